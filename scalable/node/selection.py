@@ -1,19 +1,32 @@
 """Select the records of a batch that the reader of a key range needs."""
 
 import threading
+from base64 import b64decode
 from collections import OrderedDict
 from typing import NamedTuple
 
+from google.protobuf.empty_pb2 import Empty
+from google.protobuf.message import DecodeError
+from google.protobuf.unknown_fields import UnknownFieldSet
+
 from scalable.domain.errors import BatchInvalid
 from scalable.domain.ranges import Ranges, clip_ranges
-from scalable.domain.subscriptions.key_ranges import Hashes
+from scalable.domain.subscriptions.key_ranges import ALL_HASHES, Hashes
 from scalable.storage.types import StoredBatch
+from scalable.wire.records import reserved
+from scalable.wire.records.batch import Record, decode_batch
 from scalable.wire.records.header import peek_uncompressed_bytes
 from scalable.wire.records.slices import HashIndex
 
 CACHE_BYTES = 64 * 1024 * 1024
 RECORD_OVERHEAD_BYTES = 300
 INDEX_OVERHEAD_BYTES = 1_200
+MESSAGE_COUNT_FIELD = 11
+"""The number of `num_messages_in_batch` in Pulsar's metadata."""
+
+
+class KeysHidden(Exception):
+    """A record is an encrypted batch, so it can have messages of any key range."""
 
 
 class Selection(NamedTuple):
@@ -29,13 +42,19 @@ def estimate_decoded_bytes(batch: StoredBatch) -> int:
 
 
 def select(batch: StoredBatch, hashes: Hashes, *, first_offset: int, acknowledged: Ranges) -> Selection:
-    """Select a key range's unacknowledged records from an offset on. Thread-safe. Raises BatchInvalid."""
+    """Select a key range's unacknowledged records from an offset on. Thread-safe.
+
+    Raises BatchInvalid, or KeysHidden for a part of a segment.
+    """
     index, base, scanned = _indexes.get(batch), batch.base_offset, batch.count
-    positions = index.find(hashes)
+    positions, hidden = index.find(hashes), index.hidden
     passed = clip_ranges(acknowledged, base, base + batch.count)
     if passed or first_offset > base:
         unwanted = {offset - base for run in ((base, first_offset), *passed) for offset in range(*run)}
         positions = [each for each in positions if each not in unwanted]
+        hidden = hidden - unwanted
+    if hidden and hashes != ALL_HASHES:
+        raise KeysHidden
     if len(positions) in (0, batch.count):
         return Selection(batch.payload if positions else b"", (), scanned)
     while True:
@@ -48,20 +67,37 @@ def select(batch: StoredBatch, hashes: Hashes, *, first_offset: int, acknowledge
             positions, scanned = positions[:half], positions[half]
 
 
+class _Index(HashIndex):
+    def __init__(self, batch: StoredBatch) -> None:
+        super().__init__(batch.payload, base_offset=batch.base_offset)
+        records = decode_batch(batch.payload) if self.may_have_property(reserved.ENCRYPTION) else ()
+        self.hidden = {position for position, record in enumerate(records) if _is_encrypted_batch(record)}
+
+
+def _is_encrypted_batch(record: Record) -> bool:
+    try:
+        metadata = Empty.FromString(b64decode(record.properties.get(reserved.ENCRYPTION, "")))
+    except (ValueError, DecodeError):
+        return False
+    return any(
+        each.field_number == MESSAGE_COUNT_FIELD and each.data != 1 for each in UnknownFieldSet(metadata)
+    )
+
+
 class _IndexCache:
     """The most recently decoded batches. Their content is the key, so an entry is never outdated."""
 
     def __init__(self) -> None:
-        self._entries: OrderedDict[tuple[int, bytes], tuple[HashIndex, int]] = OrderedDict()
+        self._entries: OrderedDict[tuple[int, bytes], tuple[_Index, int]] = OrderedDict()
         self._size_bytes = 0
         self._lock = threading.Lock()
 
-    def get(self, batch: StoredBatch) -> HashIndex:
+    def get(self, batch: StoredBatch) -> _Index:
         key = batch.base_offset, batch.payload
         if entry := self._entries.get(key):
             return entry[0]
         size_bytes = len(batch.payload) + estimate_decoded_bytes(batch) + INDEX_OVERHEAD_BYTES
-        entry = HashIndex(batch.payload, base_offset=batch.base_offset), size_bytes
+        entry = _Index(batch), size_bytes
         with self._lock:
             if self._entries.setdefault(key, entry) is entry:
                 self._size_bytes += size_bytes

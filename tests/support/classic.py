@@ -3,9 +3,12 @@
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from pathlib import Path
 from typing import Any
 
 import pulsar
+from cryptography.hazmat.primitives import serialization
+from cryptography.hazmat.primitives.asymmetric import rsa
 
 from scalable.services.topics.lifecycle import TopicRecord
 from tests.support.processes import LiveNode, token
@@ -30,7 +33,9 @@ def name_of(topic: TopicRecord) -> str:
     return f"persistent://{topic.name.path}"
 
 
-def send(client: Any, topic: TopicRecord, numbers: Iterable[int], *, batch_messages: int = 1) -> None:
+def send(
+    client: Any, topic: TopicRecord, numbers: Iterable[int], *, batch_messages: int = 1, **options: Any
+) -> None:
     """Publish each number with one of `KEYS` keys, and wait for the receipts."""
     results = []
     producer = client.create_producer(
@@ -39,6 +44,7 @@ def send(client: Any, topic: TopicRecord, numbers: Iterable[int], *, batch_messa
         batching_enabled=batch_messages > 1,
         batching_max_messages=max(batch_messages, 2),
         batching_max_publish_delay_ms=3_600_000,
+        **options,
     )
     for number in numbers:
         key = f"key-{number % KEYS}"
@@ -46,6 +52,17 @@ def send(client: Any, topic: TopicRecord, numbers: Iterable[int], *, batch_messa
     producer.flush()
     producer.close()
     assert set(results) == {pulsar.Result.Ok}
+
+
+def create_keys(directory: Path) -> Any:
+    """Return a reader of a new key pair for end-to-end encryption."""
+    key, pem = rsa.generate_private_key(65_537, 2_048), serialization.Encoding.PEM
+    public, private = directory / "public.pem", directory / "private.pem"
+    public.write_bytes(key.public_key().public_bytes(pem, serialization.PublicFormat.SubjectPublicKeyInfo))
+    private.write_bytes(
+        key.private_bytes(pem, serialization.PrivateFormat.TraditionalOpenSSL, serialization.NoEncryption())
+    )
+    return pulsar.CryptoKeyReader(str(public), str(private))
 
 
 def receive(consumer: Any, count: int) -> list[Any]:

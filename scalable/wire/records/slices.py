@@ -73,6 +73,9 @@ class HashIndex:
         self._positions = sorted(range(header.count), key=hashes.__getitem__)
         self._hashes = sorted(hashes)
 
+    def may_have_property(self, name: str) -> bool:
+        return name.encode() in b"".join([row[5] for row in self._rows])
+
     def find(self, hashes: Hashes) -> list[int]:
         """Return the ascending positions of a key range's records."""
         return sorted(

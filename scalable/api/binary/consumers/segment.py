@@ -82,7 +82,7 @@ class SegmentConsumer(StreamConsumer):
     async def finish(self) -> None:
         await self._settle_committed()
         await super().finish()
-        # In a new generation, the client's next consumer waits for the transactions instead of repeating them.
+        # In a new generation, the next consumer waits for the transactions instead of repeating messages.
         if held := {entry.key: entry.fence for chosen in self._held.values() for entry, _ in chosen}:
             await self._start_new_generation(held)
 

@@ -33,7 +33,6 @@ from scalable.domain.errors import (
     FeatureUnsupported,
     GenerationSuperseded,
     MessageTooLarge,
-    ScalableError,
     SegmentNotOwned,
 )
 from scalable.domain.ranges import Range, merge_ranges
@@ -87,7 +86,6 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         self._hungry: set[Cursor] = set()
         self._releasable: set[Cursor] = set()
         self._has_releasable = asyncio.Event()
-        self._rejection: ScalableError | None = None
 
     async def follow(self, subscription: SubscriptionRecord) -> None:
         """Start the session, and follow the changes of ownership."""
@@ -243,11 +241,7 @@ class StreamConsumer(SessionConsumer[StreamSession]):
                 self.enqueue(partial(self._pass, cursor, frame.end_offset, is_at_end=True))
             case ErrorFrame() if frame.segment_id is not None:
                 error = error_from_frame(frame)
-                is_lost = isinstance(error, GenerationSuperseded | SegmentNotOwned)
-                cursor = self.find_cursor(frame.segment_id, frame.hashes, frame.generation)
-                if not is_lost or (cursor and cursor.state is not State.RELEASED and not cursor.is_at_end):
-                    self._rejection = error
-                if not is_lost:
+                if not isinstance(error, GenerationSuperseded | SegmentNotOwned):
                     self.call_later("retry", RETRY_SECONDS, partial(self.fail, error))
 
     async def _pass(self, cursor: Cursor, end: int, *, is_at_end: bool = False) -> None:
@@ -381,10 +375,10 @@ class StreamConsumer(SessionConsumer[StreamSession]):
             )
 
     async def confirm(self) -> None:
-        before = self._rejection
+        before = self.session.ack_error
         await super().confirm()
-        if self._rejection is not None and self._rejection is not before:
-            raise self._rejection
+        if self.session.ack_error is not None and self.session.ack_error is not before:
+            raise self.session.ack_error
 
     def hold(self, transaction: UUID, command: commands.Ack) -> Pending:
         raise FeatureUnsupported(feature="transactions of classic consumers", remedy="Use the V5 client.")

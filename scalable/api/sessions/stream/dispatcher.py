@@ -5,6 +5,7 @@ database statement, for the batches that the tail cache lacks, and sends one del
 """
 
 import asyncio
+import logging
 from bisect import bisect_right
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -22,8 +23,10 @@ from scalable.domain.ranges import Ranges, clip_ranges
 from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.node import decoding, memory
 from scalable.node.delivery import DeliveryStages, PageRead, Sent
-from scalable.node.selection import Selection, estimate_decoded_bytes, select
+from scalable.node.runtime import node
+from scalable.node.selection import KeysHidden, Selection, estimate_decoded_bytes, select
 from scalable.node.tail_cache import tail_cache
+from scalable.services.subscriptions.key_ranges import write_exclusive
 from scalable.services.subscriptions.lifecycle import OwnershipClaim, ReadPosition
 from scalable.storage.types import ReadRequest, ReadResult, StoredBatch
 from scalable.utils.budget import Budget
@@ -34,6 +37,8 @@ from scalable.wire.frames import (
     Frame,
     Skipped,
 )
+
+logger = logging.getLogger(__name__)
 
 # A consumer's read position and permits in one key range. Performs no I/O.
 
@@ -223,7 +228,8 @@ class Dispatcher:
         self._ready: OrderedDict[SegmentReader, None] = OrderedDict()
         self._skipping: set[SegmentReader] = set()
         self._held: set[SegmentReader] = set()
-        """The readers that wait for the transaction of an earlier owner."""
+        """The readers that wait for the transaction of an earlier owner, or for a whole segment."""
+        self._needs_whole_segments = False
         self._retries = 0
         self._round_memory = memory.outgoing.reservation()
         self._has_starting = asyncio.Event()
@@ -258,7 +264,7 @@ class Dispatcher:
             reader.on_changed()
 
     def retry_held(self) -> None:
-        """Try again to start the readers that wait for a transaction."""
+        """Try again to start the readers that are held."""
         self._retries += 1
         self._starting.update(dict.fromkeys(self._held))
         self._held.clear()
@@ -292,6 +298,8 @@ class Dispatcher:
                     current = self._deliver_round(readers, await self._read(misses) if misses else {})
                     if current.oversized:
                         await self._deliver_oversized(*current.oversized)
+                if self._needs_whole_segments:
+                    await self._make_exclusive()
                 if self._ready:
                     await asyncio.sleep(0)  # Rounds from the cache never suspend.
             self._has_ready.clear()
@@ -385,9 +393,13 @@ class Dispatcher:
     async def _deliver_oversized(self, reader: SegmentReader, batch: StoredBatch) -> None:
         if reader.offset >= batch.base_offset + batch.count:  # It is acknowledged.
             return
-        selection = await decoding.run(
-            partial(reader.select, batch), size_bytes=estimate_decoded_bytes(batch)
-        )
+        try:
+            selection = await decoding.run(
+                partial(reader.select, batch), size_bytes=estimate_decoded_bytes(batch)
+            )
+        except KeysHidden:
+            self._hold_until_whole(reader)
+            return
         if reader.active:
             current = _Round(self.window, self._stages)
             self._add(reader, batch, selection, current)
@@ -418,7 +430,11 @@ class Dispatcher:
                     current.oversized = reader, batch
                     break
                 current.budget.charge(batch.payload)
-                selection = reader.select(batch)
+                try:
+                    selection = reader.select(batch)
+                except KeysHidden:
+                    self._hold_until_whole(reader)
+                    break
             self._add(reader, batch, selection, current)
             if reader.permits <= 0 or reader.offset < end or current.is_full:
                 break
@@ -437,6 +453,25 @@ class Dispatcher:
         reader.active, reader.requested_offset = False, reader.offset
         self._starting[reader] = None
         self._has_starting.set()
+
+    def _hold_until_whole(self, reader: SegmentReader) -> None:
+        if reader.active:
+            reader.active, reader.requested_offset = False, reader.offset
+            self._ready.pop(reader, None)
+            self._held.add(reader)
+            self._needs_whole_segments = True
+
+    async def _make_exclusive(self) -> None:
+        """Have the leader rejoin the ranges, because only a whole segment keeps hidden keys in order."""
+        self._needs_whole_segments, subscription = False, self._ownership.subscription
+        logger.warning(
+            "Subscription %s of %s becomes exclusive, because consumers cannot share encrypted batches",
+            subscription.name,
+            self._topic,
+        )
+        await node.call(
+            write_exclusive, name=self._topic, subscription_id=subscription.subscription_id, exclusive=True
+        )
 
     def _finish_round(self, reader: SegmentReader) -> None:
         self._ready.pop(reader, None)

@@ -44,6 +44,8 @@ class StreamSession(SubscriptionSession):
 
     sink: StreamSink
     subscription: SubscriptionRecord
+    ack_error: ScalableError | None = None
+    """Why the last rejected acknowledgement failed."""
     _ownership: OwnershipVerifier
     _acks: Acknowledgements
     _dispatcher: Dispatcher
@@ -164,6 +166,7 @@ class StreamSession(SubscriptionSession):
             self.sink.push(_detached(key, generation))
 
     def _reject_ack(self, ack: Ack, error: ScalableError) -> None:
+        self.ack_error = error
         reader = self._dispatcher.readers.get(KeyRange(ack.segment_id, ack.hashes))
         lost = isinstance(error, GenerationSuperseded | SegmentNotOwned)
         if lost and reader is not None and reader.generation == ack.generation:

@@ -1,6 +1,7 @@
 """The queue and stream consumers of Apache's V5 client, command by command."""
 
 from collections.abc import Iterator
+from functools import partial
 
 import pytest
 
@@ -10,12 +11,14 @@ from scalable.api.binary.errors import ServerError
 from scalable.client import Admin
 from scalable.domain.entries import EntryId
 from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.domain.subscriptions.key_ranges import message_hash
 from scalable.metadata.topics import TopicRecord
 from scalable.services.subscriptions.lifecycle import create_subscription
 from tests.support.processes import LiveNode, ProcessFactory
 from tests.support.topology import make_topic
 from tests.support.v5_consumers import MEMBER_ID, SUBSCRIPTION, V5Client, publish
 from tests.support.waiting import wait_until
+from tests.support.ws.peers import keys_in
 from tests.support.ws.queue_members import split
 
 
@@ -44,10 +47,8 @@ def backlog(admin: Admin, topic: TopicRecord) -> int:
     return admin.get_subscription(topic.name, SUBSCRIPTION)["msgBacklog"]
 
 
-def create_stream(topic: TopicRecord, *, key_shared: bool = False) -> None:
-    create_subscription(
-        name=topic.name, subscription=SUBSCRIPTION, kind=SubscriptionType.STREAM, key_shared=key_shared
-    )
+def create_stream(topic: TopicRecord) -> None:
+    create_subscription(name=topic.name, subscription=SUBSCRIPTION, kind=SubscriptionType.STREAM)
 
 
 # Queues
@@ -232,18 +233,74 @@ def test_stream_transaction_cannot_take_a_message_that_was_delivered_twice(
     assert backlog(admin, topic) == 0
 
 
-def test_ids_of_a_key_shared_segment_ascend(client: V5Client, topic: TopicRecord, admin: Admin) -> None:
-    create_stream(topic, key_shared=True)
-    publish(topic, 40, 40)
-    (segment,) = client.join().assignment.segments
-    assert client.subscribe(reply=commands.Error).error == ServerError.CONSUMER_BUSY
+def read_share(client: V5Client) -> None:
+    """Wait until the member has a part of the segment, and subscribe to it."""
+    update = partial(client.take, commands.ScalableTopicAssignmentUpdate)
+    while not any(each.bucket_ranges for each in update().assignment.segments):
+        pass
+    client.close_consumer()
     client.subscribe(0, SubType.KEY_SHARED)
-    entries = [client.take(commands.Deliver) for _ in range(2 * len(segment.bucket_ranges))]
 
-    ledger_ids = [each.message_id.ledger_id for each in entries]
-    assert ledger_ids == sorted(set(ledger_ids))
-    for entry in reversed(entries):
-        client.acknowledge(entry)
+
+def count_lower_half(topic: TopicRecord, offsets: range) -> int:
+    """Count the messages of the first batch that its first consumer keeps when a second joins."""
+    keys = keys_in(topic.layout.get(0).hash_range, offsets.stop)
+    return sum(message_hash(keys[each], each) < 0x8000 for each in offsets)
+
+
+@pytest.mark.slow
+def test_segment_is_shared_and_rejoined_without_repeats_and_with_ascending_ids(
+    live_node: LiveNode, client: V5Client, topic: TopicRecord, admin: Admin
+) -> None:
+    create_stream(topic)
+    publish(topic, 20)
+    client.join()
+    client.subscribe()
+    whole, kept = client.take(commands.Deliver), count_lower_half(topic, range(4, 20))
+    with V5Client(live_node.binary_url, topic, "b") as other:
+        assert not other.join().assignment.segments
+        client.acknowledge(whole, kept=0xFFFF0, cumulative=True)
+        read_share(client)
+        read_share(other)
+        shared = [client.take(commands.Deliver) for _ in range(kept)]
+        for _ in range(16 - kept):
+            other.acknowledge(other.take(commands.Deliver))
+        assert backlog(admin, topic) == kept
+        other.call(commands.ScalableTopicUnsubscribe, commands.Success, consumer_id=MEMBER_ID)
+        other.close_consumer()
+
+    admin.set_subscription_exclusive(topic.name, SUBSCRIPTION, exclusive=True)
+    client.wait_for_segments(0)
+    client.close_consumer()
+    client.subscribe()
+    rest = client.take(commands.Deliver)
+    assert (offset(rest), rest.ack_set[0].bit_count()) == (0, kept)
+    ids = [(each.message_id.ledger_id, each.message_id.entry_id) for each in (whole, *shared, rest)]
+    assert ids == sorted(set(ids))
+    client.acknowledge(rest, cumulative=True)
+    assert backlog(admin, topic) == 0
+
+
+def test_division_does_not_repeat_the_messages_of_an_open_transaction(
+    live_node: LiveNode, client: V5Client, topic: TopicRecord, admin: Admin
+) -> None:
+    create_stream(topic)
+    publish(topic, 20)
+    client.join()
+    client.subscribe()
+    transaction, kept = client.begin(), count_lower_half(topic, range(10, 20))
+    client.acknowledge(client.take(commands.Deliver), kept=0xFFC00, cumulative=True, transaction=transaction)
+    with V5Client(live_node.binary_url, topic, "b") as other:
+        other.join()
+        read_share(client)
+        read_share(other)
+        client.end(transaction)
+        for member, count in ((client, kept), (other, 10 - kept)):
+            transaction = member.begin()
+            for _ in range(count):
+                response = member.acknowledge(member.take(commands.Deliver), transaction=transaction)
+                assert not response.HasField("error")
+            member.end(transaction)
     assert backlog(admin, topic) == 0
 
 
@@ -288,9 +345,7 @@ def test_disconnected_group_members_lose_their_segments_after_the_grace_period(
 
 
 def test_handover_waits_for_a_segment_consumer_on_another_node(processes: ProcessFactory) -> None:
-    leader, other = (
-        processes.node(SCALABLE_HANDOVER_SECONDS="600", SCALABLE_NODE_TIMEOUT_SECONDS="600") for _ in range(2)
-    )
+    leader, other = (processes.node(SCALABLE_NODE_TIMEOUT_SECONDS="600") for _ in range(2))
     topic = make_topic("orders", segments=2)
     create_stream(topic)
     for segment_id in (0, 1):

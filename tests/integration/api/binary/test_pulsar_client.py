@@ -9,12 +9,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cryptography.hazmat.primitives import serialization
-from cryptography.hazmat.primitives.asymmetric import rsa
 
 from scalable.client import Admin, Producer, StreamConsumer
 from scalable.domain.operations import OperationKind
 from scalable.pulsar.client import import_pulsar
+from tests.support.classic import create_keys
 from tests.support.paths import ROOT
 from tests.support.processes import LiveNode
 from tests.support.pulsar import java_command
@@ -102,17 +101,7 @@ def test_client_reads_what_the_sdk_wrote(pulsar: Any, client: Any, live_node: Li
 def test_encrypted_message_stays_intact_and_is_labelled(
     pulsar: Any, client: Any, live_node: LiveNode, tmp_path: Path
 ) -> None:
-    topic, key, pem = (
-        make_topic("orders", segments=1),
-        rsa.generate_private_key(65_537, 2_048),
-        serialization.Encoding.PEM,
-    )
-    public, private = tmp_path / "public.pem", tmp_path / "private.pem"
-    public.write_bytes(key.public_key().public_bytes(pem, serialization.PublicFormat.SubjectPublicKeyInfo))
-    private.write_bytes(
-        key.private_bytes(pem, serialization.PrivateFormat.TraditionalOpenSSL, serialization.NoEncryption())
-    )
-    keys = pulsar.CryptoKeyReader(str(public), str(private))
+    topic, keys = make_topic("orders", segments=1), create_keys(tmp_path)
     options = {"compression_type": pulsar.CompressionType.LZ4, "schema": pulsar.schema.StringSchema()}
 
     create_producer(client, encryption_key="k", crypto_key_reader=keys, producer_name="p", **options).send(

@@ -1,0 +1,185 @@
+"""Key_Shared consumers of Apache's classic client, with its default settings."""
+
+import threading
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import pulsar
+import pytest
+
+from scalable.client import Admin
+from scalable.services.topics.lifecycle import TopicRecord
+from tests.support.classic import (
+    EARLIEST,
+    KEYS,
+    by_key,
+    connect,
+    create_keys,
+    name_of,
+    numbers,
+    receive,
+    send,
+)
+from tests.support.processes import LiveNode
+from tests.support.services.aged_topics import split
+from tests.support.topology import make_topic
+from tests.support.waiting import wait_until
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def client(live_node: LiveNode) -> Iterator[Any]:
+    with connect(live_node) as client:
+        yield client
+
+
+@pytest.fixture
+def admin(live_node: LiveNode) -> Iterator[Admin]:
+    with Admin(live_node.url, live_node.admin_token) as admin:
+        yield admin
+
+
+@pytest.fixture
+def topic(live_node: LiveNode) -> TopicRecord:
+    return make_topic(segments=1)
+
+
+def subscribe(client: Any, topic: TopicRecord, **options: Any) -> Any:
+    return client.subscribe(
+        name_of(topic), "s", pulsar.ConsumerType.KeyShared, initial_position=EARLIEST, **options
+    )
+
+
+def process(consumers: list[Any], count: int) -> list[int]:
+    """Receive and acknowledge at least `count` messages, and return their numbers."""
+    done: list[int] = []
+
+    def poll() -> bool:
+        for consumer in consumers:
+            with suppress(pulsar.Timeout):
+                while message := consumer.receive(20):
+                    done.append(int(message.data()))
+                    consumer.acknowledge(message)
+        return len(done) >= count
+
+    wait_until(poll, f"{count} messages")
+    return done
+
+
+def wait_for_backlog(admin: Admin, topic: TopicRecord, messages: int) -> None:
+    wait_until(lambda: admin.get_subscription(topic.name, "s")["msgBacklog"] == messages, "the backlog")
+
+
+def wait_until_shared(admin: Admin, topic: TopicRecord) -> None:
+    def is_shared() -> bool:
+        return all(each["units"] for each in admin.get_assignments(topic.name, "s")["consumers"])
+
+    wait_until(is_shared, "a range for every consumer")
+
+
+@pytest.mark.parametrize("batch_messages", [1, 100])
+def test_joins_and_leaves_share_a_backlog_and_repeat_nothing(
+    client: Any, topic: TopicRecord, batch_messages: int
+) -> None:
+    """The whole backlog would fit into the first consumer's receive queue."""
+    done: list[int] = []
+    stopping = threading.Event()
+
+    def work(limit: int) -> int:
+        consumer, count = subscribe(client, topic), 0
+        while count < limit and not stopping.is_set():
+            with suppress(pulsar.Timeout):
+                message = consumer.receive(50)
+                time.sleep(0.02)
+                done.append(int(message.data()))
+                consumer.acknowledge(message)
+                count += 1
+        consumer.close()
+        return count
+
+    send(client, topic, range(700), batch_messages=batch_messages)
+    with ThreadPoolExecutor(4) as pool:
+        try:
+            first = pool.submit(work, 700)
+            wait_until(lambda: len(done) >= 10, "the first messages")
+            others = [pool.submit(work, limit) for limit in (20, 700, 700)]
+            wait_until(lambda: len(set(done)) == 700, "all messages")
+        finally:
+            stopping.set()
+    assert by_key(done) == by_key(range(700))
+    assert first.result() and sum(each.result() for each in others)
+
+
+def test_stuck_key_blocks_only_itself_across_a_join_and_a_split(
+    client: Any, admin: Admin, topic: TopicRecord
+) -> None:
+    first = subscribe(client, topic, negative_ack_redelivery_delay_ms=100)
+    send(client, topic, range(KEYS), batch_messages=KEYS)
+    (stuck,) = receive(first, 1)
+    process([first], KEYS - 1)
+    consumers = [first, subscribe(client, topic)]
+    split(topic, 0)
+    send(client, topic, range(KEYS, 4 * KEYS), batch_messages=KEYS)
+    others = [number for number in range(KEYS, 4 * KEYS) if number % KEYS]
+    assert by_key(process(consumers, len(others))) == by_key(others)
+
+    first.negative_acknowledge(stuck)
+    assert process(consumers, 4) == list(range(0, 4 * KEYS, KEYS))
+    wait_for_backlog(admin, topic, 0)
+
+
+def test_consumer_that_acknowledges_nothing_receives_everything(client: Any, topic: TopicRecord) -> None:
+    send(client, topic, range(1_500), batch_messages=100)
+    assert numbers(receive(subscribe(client, topic), 1_500)) == list(range(1_500))
+
+
+def test_failover_consumer_gets_what_divided_cursors_have_left(
+    client: Any, admin: Admin, topic: TopicRecord
+) -> None:
+    busy, idle = (subscribe(client, topic) for _ in range(2))
+    wait_until_shared(admin, topic)
+    send(client, topic, range(50))
+    left = sorted(set(range(50)) - set(process([busy], 1)))
+    busy.close()
+    with pytest.raises(pulsar.ConsumerBusy):
+        client.subscribe(name_of(topic), "s", pulsar.ConsumerType.Failover)
+    idle.close()
+
+    sole = client.subscribe(name_of(topic), "s", pulsar.ConsumerType.Failover)
+    assert process([sole], len(left)) == left
+    wait_for_backlog(admin, topic, 0)
+
+
+def test_second_consumer_of_an_exclusive_subscription_stands_by(
+    client: Any, admin: Admin, topic: TopicRecord
+) -> None:
+    admin.create_subscription(topic.name, "s", exclusive=True)
+    first, standby = (subscribe(client, topic) for _ in range(2))
+    send(client, topic, range(20), batch_messages=10)
+    for message in receive(first, 20)[::2]:
+        first.acknowledge(message)
+    first.close()
+    assert process([standby], 10) == list(range(1, 20, 2))
+
+
+@pytest.mark.parametrize("batch_messages", [1, 5])
+def test_encrypted_messages_are_shared_unless_they_are_batched(
+    client: Any, admin: Admin, topic: TopicRecord, tmp_path: Path, batch_messages: int
+) -> None:
+    keys = create_keys(tmp_path)
+    first = subscribe(client, topic, crypto_key_reader=keys)
+    options = {"batch_messages": batch_messages, "encryption_key": "k", "crypto_key_reader": keys}
+    send(client, topic, range(20), **options)
+    early = receive(first, 20)
+    second = subscribe(client, topic, crypto_key_reader=keys)
+    send(client, topic, range(20, 100), **options)
+    for message in early:
+        first.acknowledge(message)
+
+    assert by_key(process([second, first], 80)) == by_key(range(20, 100))
+    assert admin.get_subscription(topic.name, "s")["exclusive"] == (batch_messages > 1)
