@@ -241,6 +241,9 @@ wait_option = click.option(
     "--wait/--no-wait", default=True, help="Wait for the operation to finish (the default)."
 )
 preview_option = click.option("--preview", is_flag=True, help="Show the result without changing anything.")
+exclusive_option = click.option(
+    "--exclusive", is_flag=True, help="Require a stream subscription with one consumer per segment."
+)
 filter_option = click.option(
     "-p",
     "--property",

@@ -16,12 +16,12 @@ from scalable.cli.params import (
     NAMESPACE,
     START,
     TOPIC,
+    exclusive_option,
     filter_option,
     pairs_to_dict,
 )
 from scalable.client import (
     AsyncCheckpointConsumer,
-    AsyncKeySharedConsumer,
     AsyncMultiTopicQueueConsumer,
     AsyncMultiTopicStreamConsumer,
     AsyncQueueConsumer,
@@ -39,14 +39,13 @@ from scalable.domain.errors import ScalableError, TopicDeleted, TopicNotFound
 from scalable.domain.names import TopicName
 from scalable.wire.json_messages import labels_to_json, value_to_json
 
-TYPES = ("stream", "key-shared", "queue", "checkpoint")
+TYPES = ("stream", "queue", "checkpoint")
 AUTO_COMMIT_SECONDS = 1.0
 ERROR_CHECK_SECONDS = 1.0
 INTERRUPTED_SECONDS = 10.0  # Bounds the final commit after Ctrl-C.
 
 AnyConsumer = (
     AsyncStreamConsumer
-    | AsyncKeySharedConsumer
     | AsyncQueueConsumer
     | AsyncCheckpointConsumer
     | AsyncMultiTopicStreamConsumer
@@ -73,7 +72,8 @@ AnyConsumer = (
     help="Where to start, unless the subscription already exists.",
 )
 @click.option("--replicated", is_flag=True, help="Mark the subscription as replicated.")
-@click.option("--name", help="Consumer name. Reuse it to keep the same segments after a restart.")
+@exclusive_option
+@click.option("--name", help="Consumer name. Reuse it to keep the same keys after a restart.")
 @click.option(
     "--max-poll-interval",
     type=DURATION,
@@ -92,6 +92,7 @@ def consume(
     idle: float | None,
     start: Any,
     replicated: bool,
+    exclusive: bool,
     name: str | None,
     max_poll_interval: float | None,
     ack: bool,
@@ -104,7 +105,9 @@ def consume(
     if kind == "checkpoint" and not ack:
         raise click.UsageError("--no-ack cannot be used with --type checkpoint.")
     if replicated and (subscription is None or kind == "checkpoint"):
-        raise click.UsageError("--replicated requires a stream, key-shared or queue --subscription.")
+        raise click.UsageError("--replicated requires a stream or queue --subscription.")
+    if exclusive and (subscription is None or kind != "stream"):
+        raise click.UsageError("--exclusive requires a stream --subscription.")
     if (topic is None) == (namespace is None):
         raise click.UsageError("Pass either TOPIC or --namespace.")
     if properties and namespace is None:
@@ -116,7 +119,8 @@ def consume(
             f"Messages consumed: {_browse(invocation, topic, start, count=count, idle=idle)}"
         )
         return
-    options: dict[str, Any] = {"name": name, **({"replicated": True} if replicated else {})}
+    given = {"name": name, "replicated": replicated, "exclusive": exclusive}
+    options: dict[str, Any] = {option: value for option, value in given.items() if value}
     if max_poll_interval is not None:
         if not MIN_INTERVAL_SECONDS <= max_poll_interval <= MAX_INTERVAL_SECONDS:
             raise click.UsageError("--max-poll-interval must be between 0.1s and 7d.")
@@ -173,8 +177,7 @@ def _topic_consumer(
         return AsyncQueueConsumer(
             invocation.url, topic, subscription, invocation.token, initial_position=start, **options
         )
-    consumer_class = AsyncKeySharedConsumer if kind == "key-shared" else AsyncStreamConsumer
-    return consumer_class(
+    return AsyncStreamConsumer(
         invocation.url, topic, subscription, invocation.token, initial_position=start, **options
     )
 

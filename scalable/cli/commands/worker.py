@@ -11,11 +11,10 @@ from typing import Any
 import click
 
 from scalable.cli.invocation import Invocation
-from scalable.cli.params import DURATION, TOPIC
+from scalable.cli.params import DURATION, TOPIC, exclusive_option
 from scalable.client import (
     JSON,
     TEXT,
-    AsyncKeySharedConsumer,
     AsyncQueueConsumer,
     AsyncStreamConsumer,
     DeserializationError,
@@ -25,11 +24,7 @@ from scalable.client import (
 from scalable.client.worker.worker import DEFAULT_SHUTDOWN_TIMEOUT_SECONDS, MAX_CONCURRENCY
 from scalable.domain.names import TopicName
 
-CONSUMERS: dict[str, Any] = {
-    "queue": AsyncQueueConsumer,
-    "stream": AsyncStreamConsumer,
-    "key-shared": AsyncKeySharedConsumer,
-}
+CONSUMERS: dict[str, Any] = {"queue": AsyncQueueConsumer, "stream": AsyncStreamConsumer}
 SERIALIZERS = {"bytes": None, "text": TEXT, "json": JSON}
 
 
@@ -40,6 +35,7 @@ SERIALIZERS = {"bytes": None, "text": TEXT, "json": JSON}
 @click.option(
     "--type", "kind", type=click.Choice(CONSUMERS), default="queue", show_default=True, help="Consumer type."
 )
+@exclusive_option
 @click.option(
     "--concurrency",
     type=click.IntRange(1, MAX_CONCURRENCY),
@@ -71,6 +67,7 @@ def worker(
     handler: str,
     subscription: str,
     kind: str,
+    exclusive: bool,
     concurrency: int,
     serializer: str,
     max_deliveries: int | None,
@@ -86,12 +83,15 @@ def worker(
     """
     if max_deliveries is not None and kind != "queue":
         raise click.UsageError("--max-deliveries requires --type queue.")
+    if exclusive and kind != "stream":
+        raise click.UsageError("--exclusive requires --type stream.")
     function = _import_handler(handler)
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s: %(message)s")
     logging.getLogger("httpx").setLevel(logging.WARNING)
     options = {
         "serializer": SERIALIZERS[serializer],
         "max_deliveries": max_deliveries,
+        "exclusive": exclusive or None,
         "prefetch_messages": prefetch,
         "ack_timeout_seconds" if kind == "queue" else "max_poll_interval_seconds": deadline,
     }

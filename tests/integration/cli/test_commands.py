@@ -93,7 +93,8 @@ def test_every_command_has_help(offline_command: Command, name: str) -> None:
         ("consume", "-s", "s"),
         ("consume", "public/default/x", "-s", "s", "--namespace", "public/default"),
         ("consume", "public/default/x", "-s", "s", "-p", "a=b"),
-        ("consume", "-s", "s", "--namespace", "public/default", "--type", "key-shared"),
+        ("consume", "-s", "s", "--namespace", "public/default", "--type", "checkpoint"),
+        ("consume", "t", "-s", "s", "--type", "queue", "--exclusive"),
         ("namespaces", "watch", "public"),
         ("retention", "set", "public/default", "--time", "1d", "--forever"),
         ("retention", "set", "public/default/x"),
@@ -347,7 +348,7 @@ def test_json_lines_carry_keys_and_properties(command: Command, topic: str, tmp_
 
 
 @pytest.mark.sweep
-@pytest.mark.parametrize("kind", ["stream", "key-shared", "queue", "checkpoint"])
+@pytest.mark.parametrize("kind", ["stream", "queue", "checkpoint"])
 def test_each_consumer_type_reads_messages_once(command: Command, topic: str, kind: str) -> None:
     command("produce", topic, "-m", "a", "-m", "b", "-k", "k")
     read = command("consume", topic, "-s", "group", "--type", kind, "-n", "2")

@@ -19,7 +19,7 @@ from tests.support.processes import LiveNode
 
 pytestmark = pytest.mark.slow
 
-KINDS = ("stream", "key-shared", "queue", "checkpoint")
+KINDS = ("stream", "queue", "checkpoint")
 
 
 def values(output: str) -> list[str]:
