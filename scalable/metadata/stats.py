@@ -1,12 +1,12 @@
 """Queries for the measured stats of topics and subscriptions, and their history."""
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 from operator import attrgetter
 from typing import Any
 
 from django.db import connection, transaction
-from django.db.models import BigIntegerField, Count, F, Max, QuerySet, Sum, Value
+from django.db.models import BigIntegerField, Count, Exists, F, Max, OuterRef, QuerySet, Sum, Value
 from django.db.models.fields.json import KeyTextTransform
 from django.db.models.functions import Cast, Coalesce
 
@@ -14,20 +14,20 @@ from scalable.domain.access import SYSTEM_TENANT
 from scalable.domain.attached import is_attached
 from scalable.domain.diagnosis import Thresholds
 from scalable.domain.replication import SUBSCRIPTION_PREFIX
+from scalable.domain.sizing import BEHIND_MS, Consumption, Sizing, estimate_clear_seconds, update_sizing
 from scalable.domain.stats import (
     LAGGING_MS,
     RETENTION_BY_STEP_MS,
     Levels,
     Measurement,
     Rates,
-    SubscriptionLevels,
     Traffic,
     rewind,
 )
-from scalable.domain.subscriptions.assignment import SubscriptionType
-from scalable.domain.subscriptions.backlog import Consumption
+from scalable.domain.subscriptions.assignment import Ownership, SubscriptionType
 from scalable.domain.subscriptions.dead_letters import REDRIVE_PREFIX
-from scalable.metadata import presence
+from scalable.domain.subscriptions.key_ranges import KeyRange
+from scalable.metadata import presence, subscriptions
 from scalable.models import (
     ConsumerRegistration,
     Subscription,
@@ -167,7 +167,7 @@ class SubscriptionSummary:
     backlog_exact: bool
     lag_ms: int | None
     ack_rate: float | None
-    consumer_capacity: float
+    suggested_consumers: int
     msg_rate_in: float
     active_segments: int
     thresholds: Thresholds
@@ -177,25 +177,11 @@ class SubscriptionSummary:
         return None if self.lag_ms is None else self.lag_ms / 1000
 
     @property
-    def _consumption(self) -> Consumption:
-        return Consumption(
-            consumers=self.consumers,
-            backlog=self.backlog or 0,
-            lag_ms=self.lag_ms or 0,
-            ack_rate=self.ack_rate or 0,
-        )
-
-    @property
     def clears_in_seconds(self) -> int | None:
-        return self._consumption.estimate_clear_seconds(self.msg_rate_in) if self.is_lagging else None
-
-    @property
-    def suggested_consumers(self) -> int:
-        shares_segments = not self.exclusive and self.type != SubscriptionType.CHECKPOINT
-        return self._consumption.suggest_consumers(
-            msg_rate_in=self.msg_rate_in,
-            capacity=self.consumer_capacity,
-            limit=None if shares_segments else self.active_segments,
+        if not self.is_lagging:
+            return None
+        return estimate_clear_seconds(
+            backlog=self.backlog or 0, ack_rate=self.ack_rate or 0, msg_rate_in=self.msg_rate_in
         )
 
     @property
@@ -310,7 +296,7 @@ def _to_summary(row: Subscription, consumers: int) -> SubscriptionSummary:
         backlog_exact=stats.backlog_exact if stats else True,
         lag_ms=local.lag_ms if local else None,
         ack_rate=local.ack_rate if local else None,
-        consumer_capacity=stats.consumer_capacity if stats else 0,
+        suggested_consumers=local.suggested_consumers if local else max(1, consumers),
         msg_rate_in=row.topic.stats.msg_rate_in if hasattr(row.topic, "stats") else 0,
         active_segments=row.topic.active_segments,
         thresholds=Thresholds.resolve(row.topic.thresholds, row.topic.namespace.thresholds),
@@ -319,6 +305,7 @@ def _to_summary(row: Subscription, consumers: int) -> SubscriptionSummary:
 
 # Measurements
 
+_MEASURED_COLUMNS = (*SUBSCRIPTION_LEVEL_COLUMNS, "backlog_exact", "acknowledged")
 _PROTECT = "SELECT id FROM {table} WHERE id = ANY(%s::bigint[]) FOR KEY SHARE SKIP LOCKED"
 
 
@@ -340,12 +327,12 @@ def store_measurements(measurements: Mapping[int, Measurement], *, at_ms: int) -
     """Store measurements by incarnation, unless a topic was deleted or has a newer measurement."""
     locked = TopicStats.objects.select_for_update().filter(pk__in=_protect(Topic, measurements))
     rows = [row for row in locked.order_by("pk") if (row.measured_at_ms or 0) < at_ms]
-    deltas, levels = {}, {}
+    deltas, by_subscription = {}, {}
     for row in rows:
         measured = measurements[row.pk]
         previous, elapsed_ms = attrgetter(*Levels._fields)(row), at_ms - (row.measured_at_ms or 0)
         deltas[row.pk] = [new - old for new, old in zip(measured.levels, previous, strict=True)]
-        levels.update({key: (each, elapsed_ms) for key, each in measured.subscriptions.items()})
+        by_subscription.update(dict.fromkeys(measured.subscriptions, (measured, elapsed_ms)))
         row.msg_rate_in, row.byte_rate_in, row.msg_rate_out, row.byte_rate_out = measured.rates
         row.backlog, row.storage_bytes, row.active_segments = measured.levels
         row.lag_ms, row.measured_at_ms = measured.lag_ms, at_ms
@@ -354,37 +341,66 @@ def store_measurements(measurements: Mapping[int, Measurement], *, at_ms: int) -
     columns = [*Rates._fields, *Levels._fields, "lag_ms", "measured_at_ms", "active_at_ms", "due_at_ms"]
     TopicStats.objects.bulk_create(rows, update_conflicts=True, unique_fields=["pk"], update_fields=columns)
     add_history("topic", Levels._fields, deltas, at_ms=at_ms)
-    _store_subscriptions(levels, count_consumers(list(levels), list(measurements)), at_ms)
+    _store_subscriptions(by_subscription, count_consumers(list(by_subscription), list(measurements)), at_ms)
 
 
 def _store_subscriptions(
-    levels: Mapping[int, tuple[SubscriptionLevels, int]], consumers: Mapping[int | None, int], at_ms: int
+    measurements: Mapping[int, tuple[Measurement, int]], consumers: Mapping[int | None, int], at_ms: int
 ) -> None:
-    keys = _protect(Subscription, levels)
-    previous = SubscriptionStats.objects.in_bulk(keys)
+    """`measurements` has each subscription's topic, and the time since that was last measured."""
+    keys = _protect(Subscription, measurements)
+    levels = {key: measurements[key][0].subscriptions[key] for key in keys}
+    behind = [key for key in keys if levels[key].behind and key in consumers]
+    ownerships = subscriptions.ownerships_by_subscription(behind) if behind else {}
+    sole = Exists(ConsumerRegistration.objects.filter(subscription=OuterRef("pk"), is_sole=True))
     rows, deltas = [], {}
-    for key in keys:
-        new, elapsed_ms = levels[key]
-        old = previous.get(key) or SubscriptionStats(acknowledged=new.acknowledged)
+    for row in Subscription.objects.filter(pk__in=keys).select_related("stats").annotate(is_sole=sole):
+        (topic, elapsed_ms), new = measurements[row.pk], levels[row.pk]
+        old = getattr(row, "stats", None) or SubscriptionStats(acknowledged=new.acknowledged)
         ack_rate = round(new.acknowledged_since(old.acknowledged) * 1000 / elapsed_ms, 3)
-        consumption = Consumption(
-            consumers=consumers.get(key, 0), backlog=new.backlog, lag_ms=new.lag_ms, ack_rate=ack_rate
-        )
-        capacity = consumption.update_capacity(old.consumer_capacity)
-        rows.append(
-            SubscriptionStats(
-                subscription_id=key, ack_rate=ack_rate, consumer_capacity=capacity, **new._asdict()
-            )
-        )
-        deltas[key] = (new.backlog - old.backlog, new.lag_ms - old.lag_ms)
+        owned = ownerships[row.pk].owned if row.pk in ownerships else {}
+        consumption = _to_consumption(row, topic, owned, consumers.get(row.pk, 0), ack_rate)
+        if row.is_sole:  # Others would be refused, or only stand by.
+            consumption = replace(consumption, limit=1)
+        sizing = update_sizing(Sizing(*attrgetter(*Sizing._fields)(old)), consumption, elapsed_ms=elapsed_ms)
+        values = {column: getattr(new, column) for column in _MEASURED_COLUMNS} | sizing._asdict()
+        rows.append(SubscriptionStats(subscription_id=row.pk, ack_rate=ack_rate, **values))
+        deltas[row.pk] = (new.backlog - old.backlog, new.lag_ms - old.lag_ms)
     SubscriptionStats.objects.bulk_create(
         rows,
         update_conflicts=True,
         unique_fields=["pk"],
-        update_fields=[*SubscriptionLevels._fields, "ack_rate", "consumer_capacity"],
+        update_fields=[*_MEASURED_COLUMNS, *Sizing._fields, "ack_rate"],
         batch_size=1_000,
     )
     add_history("subscription", SUBSCRIPTION_LEVEL_COLUMNS, deltas, at_ms=at_ms)
+
+
+def _to_consumption(
+    row: Subscription,
+    topic: Measurement,
+    owned: Mapping[KeyRange, Ownership],
+    consumers: int,
+    ack_rate: float,
+) -> Consumption:
+    levels = topic.subscriptions[row.pk]
+    owners = {key: owned[key].owner for key in levels.behind if key in owned and owned[key].owner}
+    consumption = Consumption(
+        consumers=consumers,
+        behind=len(set(owners.values())),
+        is_divisible=any(key.size > 1 for key in owners),
+        backlog=levels.backlog,
+        lag_ms=levels.lag_ms,
+        ack_rate=ack_rate,
+        msg_rate_in=topic.rates.msg_rate_in,
+        shares_segments=not row.exclusive,
+    )
+    if row.type == SubscriptionType.QUEUE:  # Any consumer can take any message.
+        behind = min(consumers, levels.backlog) if levels.lag_ms >= BEHIND_MS else 0
+        return replace(consumption, behind=behind, is_divisible=True, shares_segments=True)
+    if row.type == SubscriptionType.CHECKPOINT:  # A group that rarely commits always seems to be behind.
+        return replace(consumption, shares_segments=False, limit=topic.levels.active_segments)
+    return consumption
 
 
 def _protect(model: type[Topic | Subscription], keys: Collection[int]) -> list[int]:

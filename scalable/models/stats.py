@@ -27,7 +27,7 @@ class TopicStats(models.Model):
 
 
 class SubscriptionStats(models.Model):
-    """A subscription's last measurement. `acknowledged` counts messages by segment id."""
+    """A subscription's last measurement and its `Sizing`. `acknowledged` counts messages by segment id."""
 
     subscription = models.OneToOneField(
         Subscription, on_delete=models.CASCADE, primary_key=True, related_name="stats"
@@ -37,6 +37,9 @@ class SubscriptionStats(models.Model):
     lag_ms = models.PositiveBigIntegerField(default=0)
     ack_rate = models.FloatField(default=0)
     consumer_capacity = models.FloatField(default=0, db_default=0)
+    suggested_consumers = models.PositiveIntegerField(default=1, db_default=1)
+    consumers = models.PositiveIntegerField(default=0, db_default=0)
+    steady_ms = models.PositiveIntegerField(default=0, db_default=0)
     acknowledged = models.JSONField(default=dict)
 
     def __str__(self) -> str:

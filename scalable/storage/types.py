@@ -432,6 +432,8 @@ class SegmentLag(NamedTuple):
     is_divided: bool
     oldest_at_ms: int | None
     due_at_ms: int | None
+    ranges: Sequence[tuple[int, int, int | None]]
+    """The first hash, the last hash and `oldest_at_ms` of each key range."""
 
 
 class ClaimRequest(NamedTuple):

@@ -1,13 +1,10 @@
-"""A subscription's backlog, and the consumers that it needs."""
+"""A subscription's backlog."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass
-from math import ceil
 from typing import NamedTuple
 
-from scalable.domain.stats import LAGGING_MS
 from scalable.domain.subscriptions.assignment import assignable
 from scalable.domain.topics import Layout
 
@@ -85,51 +82,3 @@ def position_after(position: int, acknowledged: Iterable[tuple[int, int]], count
             break
         position, count = end, count - between
     return position + count
-
-
-# Suggested consumers
-#
-# Rates are in messages per second.
-
-CATCH_UP_SECONDS = 300
-MAX_GROWTH_FACTOR = 2
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Consumption:
-    """One measurement of a subscription and its consumers."""
-
-    consumers: int
-    backlog: int
-    lag_ms: int
-    ack_rate: float
-
-    @property
-    def is_saturated(self) -> bool:
-        """Whether the consumers work at their limit. A few stuck messages cause lag without a backlog."""
-        return self.lag_ms >= LAGGING_MS and self.backlog > max(self.consumers, self.ack_rate)
-
-    def estimate_clear_seconds(self, msg_rate_in: float) -> int | None:
-        """Return when the backlog is gone at the current rates, or None if it is not shrinking."""
-        surplus = self.ack_rate - msg_rate_in
-        return ceil(self.backlog / surplus) if surplus > 0 else None
-
-    def update_capacity(self, previous: float) -> float:
-        """Estimate the rate that one consumer can handle. Consumers that keep up show only a lower bound."""
-        if not (self.consumers and self.ack_rate):
-            return previous
-        observed = self.ack_rate / self.consumers
-        return observed if self.is_saturated else max(previous, observed)
-
-    def suggest_consumers(self, *, msg_rate_in: float, capacity: float, limit: int | None) -> int:
-        """Return the count that handles the incoming rate and clears the backlog in five minutes.
-
-        `capacity` is 0 if unknown. `limit` is the number of consumers that can receive messages at once.
-        """
-        current = max(1, self.consumers)
-        demand = msg_rate_in + self.backlog / CATCH_UP_SECONDS
-        needed = ceil(demand / capacity) if capacity else current
-        # More consumers do not help if none is making progress.
-        highest = current * MAX_GROWTH_FACTOR if self.is_saturated and self.ack_rate else current
-        lowest = current if self.is_saturated else 1
-        return min(max(needed, lowest), highest, limit or highest)

@@ -14,6 +14,7 @@ from scalable.domain.access import Subject
 from scalable.domain.attached import RemoteStats, RemoteSubscription, is_attached
 from scalable.domain.errors import SegmentStoreMissing, SubscriptionNotFound, TopicNotFound
 from scalable.domain.names import NamespaceName, TopicName, validate_part
+from scalable.domain.sizing import BEHIND_MS
 from scalable.domain.stats import (
     RATE_WINDOW_MS,
     STEP_MS,
@@ -163,7 +164,13 @@ def _subscription_levels(
         if pending[each.segment_id] and (since_ms := each.due_at_ms if is_queue else each.oldest_at_ms)
     ]
     acknowledged = {str(each.segment_id): each.stable_offset - pending[each.segment_id] for each in segments}
-    return SubscriptionLevels(sum(pending.values()), max([0, *ages_ms]), acknowledged, is_exact)
+    behind = [
+        KeyRange(each.segment_id, (first, last))
+        for each in segments
+        for first, last, since_ms in each.ranges
+        if pending[each.segment_id] and since_ms and now_ms - since_ms >= BEHIND_MS
+    ]
+    return SubscriptionLevels(sum(pending.values()), max([0, *ages_ms]), acknowledged, is_exact, behind)
 
 
 # Attached topics

@@ -66,7 +66,8 @@ SELECT l.incarnation, c.subscription, l.segment_id, max(log_end),
                 ) b
                 WHERE segment_batch_outcome(l.log_id, b.base_offset, b.transaction_id)
                       IS DISTINCT FROM 'aborted')
-           ) AS later)) ELSE head.stored_at_ms END)
+           ) AS later)) ELSE head.stored_at_ms END),
+       array_agg(ARRAY[c.hash_start, c.hash_end, head.stored_at_ms])
 FROM segment_log l JOIN segment_cursor c ON c.log_id = l.log_id
 CROSS JOIN LATERAL segment_current_position(c.cursor_id) AS at
 CROSS JOIN LATERAL segment_stable_offset(l) AS log_end

@@ -76,10 +76,11 @@ def test_history_follows_traffic_backlog_and_layout(rest: Rest, advance: Advance
     assert (billing["msgAckRate"], billing["lagging"]) == (1.5, True)
 
 
-@pytest.mark.parametrize(("query", "suggested"), [("keyShared=true", 3), ("type=STREAM", 1)])
+@pytest.mark.parametrize(("query", "suggested"), [("type=QUEUE", 4), ("type=STREAM", 2)])
 def test_lag_and_suggested_consumers_are_exported(
     rest: Rest, advance: Advance, query: str, suggested: int
 ) -> None:
+    """The stream's consumers own no key range, so more of them would not help."""
     key = fill(rest, "orders", 100, query)
     for name in "ab":
         Subscription.objects.get().consumers.create(name=name, created_at=database_now())
