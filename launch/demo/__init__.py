@@ -1,4 +1,4 @@
-"""Publish real events to a topic while it scales up and down, and verify their delivery."""
+"""Publish real events while a topic and its consumers scale up and down, and verify their delivery."""
 
 import argparse
 import asyncio

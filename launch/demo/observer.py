@@ -18,19 +18,6 @@ STALL_SECONDS = 600.0
 """How long a wait may make no progress. Spark can take minutes to start on a busy machine."""
 SETTLE_MS = 60_000
 """The load has settled when Spark has processed this much time after a change of rate."""
-_DECISIONS = {
-    "SPLIT": "The autoscaler decided to split.",
-    "MERGE": "The autoscaler decided to merge.",
-    "LOAD_UNKNOWN": "The autoscaler is waiting for load data.",
-    "SEGMENT_LOAD_UNKNOWN": "The autoscaler is waiting for the load of a new segment.",
-    "OPERATION_IN_FLIGHT": "The autoscaler is waiting for a split or merge to finish.",
-    "SPLIT_COOLDOWN": "The autoscaler is pausing after the last split.",
-    "MERGE_COOLDOWN": "The autoscaler is pausing after the last merge.",
-    "MERGE_WINDOW": "The autoscaler will merge if the load stays low.",
-    "MAX_SEGMENTS": "The topic has as many segments as its policy allows.",
-    "MIN_SEGMENTS": "The topic has as few segments as its policy allows.",
-    "steady": "The segments fit the load.",
-}
 
 
 @dataclass
@@ -62,8 +49,8 @@ class ScalingStats:
 
     def update_decisions(self, decisions: Sequence[Mapping[str, Any]]) -> None:
         if decisions:
-            code = decisions[0]["action"] or decisions[0]["rule"]
-            self.decision = _DECISIONS.get(code, "The autoscaler is keeping the current segments.")
+            summary = decisions[0]["explanation"]["summary"]
+            self.decision = f"{summary['title']}. {summary['reasons'][-1]}"
 
 
 class Observer:

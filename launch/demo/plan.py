@@ -8,12 +8,15 @@ from launch.demo.streams import FLIGHTS, Stream
 SMALL_RUN_EVENTS = 5_000
 """Smaller runs finish too quickly for the autoscaler, so they need not split or merge."""
 MAX_RATE = 3_000.0
+MAX_CONSUMERS = 8
+CAUGHT_UP_SECONDS = 0.5
+"""The backlog has cleared if it is no more than what the hot phase publishes in this time."""
 MIN_SPLITS = 3
 MIN_MERGES = 1
 MIN_SPLIT_RATE = 2.0
 MAX_WINDOW_SECONDS = 20
 ROUND_SHARE = 0.4
-"""The fraction of its remaining events that the hot phase publishes before it slows down."""
+"""The fraction of its remaining events that the hot phase publishes before each change."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,13 +32,18 @@ class Plan:
 
     @property
     def expects_scaling(self) -> bool:
-        """Whether the run is long enough to require splits and merges."""
+        """Whether the run is long enough to require splits, merges and a backlog that clears."""
         return self.events >= SMALL_RUN_EVENTS
 
     @property
     def warm_up_rate(self) -> float:
         """The warm-up rate. It is low to save events for the hot phase."""
         return self.hot_rate / 100
+
+    @property
+    def handler_seconds(self) -> float:
+        """How long a consumer works on one event."""
+        return 1 / (self.hot_rate * self.stream.consumer_share) if self.expects_scaling else 0
 
     def slowed(self) -> "Plan":
         """Return the plan for a machine on which the splits are late.
@@ -58,9 +66,10 @@ class Plan:
         merge_rate = round(split_rate / 2, 1)
         return {
             "enabled": True,
-            "profile": "pip-483",
+            "profile": "pip-483",  # One split at a time is easier to watch.
+            "consumerSettleSeconds": 3_600,  # Only Spark's reports cause splits.
             "minSegments": self.stream.min_segments,
-            "maxSegments": 8,
+            "maxSegments": MAX_CONSUMERS,
             "splitCooldownSeconds": 3,
             "mergeCooldownSeconds": 3,
             "mergeWindowSeconds": 4,

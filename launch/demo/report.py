@@ -47,9 +47,13 @@ def format_progress(demo: Demo) -> str:
     audit, stats = demo.audit, demo.observer.stats
     return (
         f"\\[{demo.seconds:5.1f} s] {demo.phase}: {audit.produced:,} produced, "
-        f"{audit.consumed:,} consumed; {pluralize(demo.observer.active_segments, 'segment')}, "
+        f"{format_backlog(demo)}; {pluralize(demo.observer.active_segments, 'segment')}, "
         f"{pluralize(stats.splits, 'split')}, {pluralize(stats.merges, 'merge')} by load"
     )
+
+
+def format_backlog(demo: Demo) -> str:
+    return f"{demo.backlog:,} waiting for {pluralize(demo.consumers, 'consumer')}"
 
 
 def pluralize(count: int, noun: str) -> str:
@@ -64,6 +68,8 @@ def render_progress(demo: Demo) -> Group:
     for name, value in (("produced", audit.produced), ("consumed", audit.consumed)):
         bar = ProgressBar(total=demo.plan.events, completed=value, width=40)
         bars.add_row(name, bar, f"{value:,} / {demo.plan.events:,}")
+    backlog = ProgressBar(total=demo.plan.events, completed=demo.backlog, width=40)
+    bars.add_row("backlog", backlog, format_backlog(demo))
     return Group(
         Text(f"{demo.phase}, {demo.seconds:.0f} s", style="bold"),
         bars,
@@ -98,6 +104,9 @@ def summarize(demo: Demo) -> dict[str, Any]:
         "lost": max(0, demo.sent - audit.distinct),  # Unsent events of an aborted run are not lost.
         "duplicated": audit.duplicated,
         "out_of_order": audit.out_of_order,
+        "peak_backlog": demo.peak_backlog,
+        "working_consumers": len(demo.working),
+        "catch_up_seconds": demo.catch_up_seconds,
         "splits": stats.splits,
         "merges": stats.merges,
         "epoch": topology.epoch if topology else 0,
@@ -120,6 +129,8 @@ def find_problems(demo: Demo, result: dict[str, Any]) -> Iterator[str]:
     minima = {"load_reports": 1}
     if demo.plan.expects_scaling:
         minima |= {"splits": MIN_SPLITS, "merges": MIN_MERGES}
+        if result["catch_up_seconds"] is None:
+            yield "the backlog did not clear while events were being published"
     for name, minimum in minima.items():
         if result[name] < minimum:
             yield f"{name} is {result[name]}, expected at least {minimum}"
@@ -135,6 +146,13 @@ def print_json(result: dict[str, Any]) -> None:
 def print_table(console: Console, stream: Stream, result: dict[str, Any], *, url: str) -> None:
     table = Table(title=stream.title, show_header=False, title_justify="left")
     for name, value in result.items():
-        table.add_row(name.replace("_", " "), f"{value:,}")
+        table.add_row(name.replace("_", " "), "-" if value is None else f"{value:,}")
     console.print(table)
+    if result["catch_up_seconds"] is not None:
+        console.print(
+            f"{pluralize(stream.first_consumers, 'consumer')} fell {result['peak_backlog']:,} events behind. "
+            f"With {result['working_consumers']}, the backlog cleared in {result['catch_up_seconds']:.0f} s.",
+            soft_wrap=True,
+            highlight=False,
+        )
     console.print(f"See {url}/topics/{stream.topic.path}", soft_wrap=True, highlight=False)

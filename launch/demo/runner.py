@@ -1,4 +1,4 @@
-"""Run the demo: publish at a high rate, then a low rate, while two consumers read."""
+"""Run the demo: publish at a high rate, then a low rate, while consumers fall behind and catch up."""
 
 import asyncio
 import json
@@ -12,7 +12,7 @@ from typing import Any
 from launch import pulsar_storage
 from launch.data_directory import RunningServices, exclusive_lock
 from launch.demo.observer import Observer
-from launch.demo.plan import MIN_MERGES, MIN_SPLITS, ROUND_SHARE, Plan
+from launch.demo.plan import CAUGHT_UP_SECONDS, MAX_CONSUMERS, MIN_MERGES, MIN_SPLITS, ROUND_SHARE, Plan
 from launch.demo.streams import Audit, Event
 from launch.processes.process import LaunchError
 from scalable.client import Admin, AsyncProducer, AsyncStreamConsumer, MessageId, ServiceAddress
@@ -21,7 +21,7 @@ from scalable.domain.errors import TopicNotFound
 SUBSCRIPTION = "demo"
 PREPARING = "preparing"
 PACE_SECONDS = 0.02
-MAX_CATCH_UP_SECONDS = 0.2
+MAX_BURST_SECONDS = 0.2
 DELIVERY_STALL_SECONDS = 180.0
 RETENTION_SECONDS = 3600
 """Keeps sealed segments visible on the console's map."""
@@ -35,19 +35,29 @@ class Demo:
         self.audit = Audit(plan.events)
         self.phase = PREPARING
         self.sent = 0
+        self.consumers = plan.stream.first_consumers
+        self.working: set[int] = set()
+        """The consumers that have handled an event."""
+        self.peak_backlog = 0
+        self.catch_up_seconds: float | None = None
+        """How long the backlog lasted after more consumers joined, if it cleared before the last event."""
         self.payloads: pulsar_storage.Payloads | None = None
         self._with_pulsar = with_pulsar
         self._services = services
         self._topic = plan.stream.topic
         self._admin = Admin(services.url, services.admin_token, retry_timeout_seconds=DELIVERY_STALL_SECONDS)
         self.observer = Observer(self._admin, ServiceAddress(services.url, services.admin_token), self._topic)
-        self._hot_phase_done = False
+        self._scaled_out = asyncio.Event()
         self._started_at = time.monotonic()
         self._last_delivery_at = time.monotonic()
 
     @property
     def seconds(self) -> float:
         return time.monotonic() - self._started_at
+
+    @property
+    def backlog(self) -> int:
+        return self.sent - self.audit.distinct
 
     async def run(self) -> None:
         """Run all phases. Raise LaunchError if one stalls or the topic is in use."""
@@ -62,8 +72,8 @@ class Demo:
         try:
             await asyncio.to_thread(self._recreate_topic)
             background.append(asyncio.create_task(self.observer.run()))
-            background.append(asyncio.create_task(self._consume("reader-1")))
-            background.append(asyncio.create_task(self._join_later()))
+            background += (asyncio.create_task(self._consume(number)) for number in range(MAX_CONSUMERS))
+            background.append(asyncio.create_task(self._time_catch_up()))
             await run_with_background(self._run_phases(await events), background)
         finally:
             for task in background:
@@ -124,10 +134,16 @@ class Demo:
         await measured
 
     async def _publish_hot(self, producer: AsyncProducer, events: Iterator[Event]) -> None:
-        """Publish at the full rate. While splits are late, slow down to make the remaining events last."""
+        """Publish at the full rate, and add consumers once there is a backlog.
+
+        While splits are late, slow down to make the remaining events last.
+        """
         self.phase = "hot"
         last = self.plan.events - self.plan.cold_events
         await self._pace(producer, events, int((last - self.sent) * ROUND_SHARE), self.plan.hot_rate)
+        if self.plan.expects_scaling:
+            self.consumers = MAX_CONSUMERS
+            self._scaled_out.set()
         slow = self.plan
         while self.plan.expects_scaling and self.sent < last and not self._has_split_enough():
             self.phase = "hot, at a lower rate and threshold"
@@ -139,7 +155,6 @@ class Demo:
             self.phase = "hot"
             await self._set_policy(replace(self.plan, window_seconds=slow.window_seconds))
         await self._pace(producer, events, last - self.sent, self.plan.hot_rate)
-        self._hot_phase_done = True
 
     async def _set_policy(self, plan: Plan) -> None:
         await asyncio.to_thread(self._admin.set_policy, self._topic, plan.policy)
@@ -149,6 +164,8 @@ class Demo:
 
     async def _publish_cold(self, producer: AsyncProducer, events: Iterator[Event]) -> None:
         self.phase = "cold"
+        if self.catch_up_seconds is not None:
+            self.consumers = self.plan.stream.first_consumers
         await self._pace(producer, events, self.plan.events - self.sent, self.plan.cold_rate)
 
     async def _pace(
@@ -168,11 +185,12 @@ class Demo:
             await asyncio.sleep(PACE_SECONDS)
             now = time.monotonic()
             # Limit catching up after a stall. A burst would starve the consumers on this event loop.
-            due, previous = due + rate * min(now - previous, MAX_CATCH_UP_SECONDS), now
+            due, previous = due + rate * min(now - previous, MAX_BURST_SECONDS), now
 
     async def _send(self, producer: AsyncProducer, event: Event) -> None:
         delivered = await producer.submit(event.key, event.value)
         self.sent += 1
+        self.peak_backlog = max(self.peak_backlog, self.backlog)
         delivered.add_done_callback(lambda done: self._on_receipt(event, done))
 
     def _on_receipt(self, event: Event, done: "asyncio.Future[MessageId]") -> None:
@@ -183,19 +201,39 @@ class Demo:
         else:
             self.audit.record_produced(event)
 
-    async def _join_later(self) -> None:
-        """Start the second consumer after the first split, so that the consumer count cannot cause it."""
-        while self.observer.active_segments <= 1 and not self._hot_phase_done:
-            await self.observer.changed()
-        await self._consume("reader-2")
+    async def _time_catch_up(self) -> None:
+        await self._scaled_out.wait()
+        joined_at = self.seconds
+        while self.sent < self.plan.events:
+            if self.backlog <= self.plan.hot_rate * CAUGHT_UP_SECONDS:
+                self.catch_up_seconds = round(self.seconds - joined_at, 1)
+                return
+            await asyncio.sleep(PACE_SECONDS)
 
-    async def _consume(self, name: str) -> None:
+    async def _consume(self, number: int) -> None:
+        """Run a slow consumer for as long as it is one of the first `self.consumers`."""
+        if number >= self.consumers:
+            await self._scaled_out.wait()
         async with AsyncStreamConsumer(
-            self._services.url, self._topic, SUBSCRIPTION, self._services.admin_token, name=name
+            self._services.url,
+            self._topic,
+            SUBSCRIPTION,
+            self._services.admin_token,
+            name=f"reader-{number + 1}",
         ) as consumer:
-            async for message in consumer:
+            done_at = 0.0
+            while number < self.consumers:
+                try:
+                    message = await consumer.receive(timeout_seconds=1)
+                except TimeoutError:
+                    continue
+                # Make up for late timers, so that the consumer's speed does not depend on the machine's.
+                done_at = max(done_at, time.monotonic() - MAX_BURST_SECONDS) + self.plan.handler_seconds
+                if (work_seconds := done_at - time.monotonic()) > 0:
+                    await asyncio.sleep(work_seconds)
                 self.audit.record_consumed(message.key, int(json.loads(message.value)["number"]))
                 consumer.acknowledge(message)
+                self.working.add(number)
                 self._last_delivery_at = time.monotonic()
 
     async def _until_all_consumed(self) -> None:

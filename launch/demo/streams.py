@@ -110,7 +110,8 @@ def read_weather(count: int) -> Iterator[Event]:
 class Stream:
     """A data set and its scaling parameters.
 
-    `segment_share` is the split threshold as a fraction of the hot rate.
+    `segment_share` is the split threshold as a fraction of the hot rate, and `consumer_share` the fraction
+    that one consumer can handle. The demo starts with `first_consumers`, which are too few.
     """
 
     title: str
@@ -119,6 +120,8 @@ class Stream:
     read: Callable[[int], Iterator[Event]]
     segment_share: float
     min_segments: int
+    consumer_share: float
+    first_consumers: int
 
 
 FLIGHTS = Stream(
@@ -129,15 +132,19 @@ FLIGHTS = Stream(
     # Thousands of keys. The full rate needs four to eight segments.
     segment_share=1 / 6,
     min_segments=2,
+    consumer_share=0.25,
+    first_consumers=2,
 )
 WEATHER = Stream(
     title="Weather in New York, 2013",
     topic=TopicName("public", "default", "weather"),
     total=TOTAL_OBSERVATIONS,
     read=read_weather,
-    # Three equally busy keys. A segment can carry one of them but not two.
+    # Three equally busy keys. A segment or a consumer can carry one of them but not two.
     segment_share=0.4,
     min_segments=1,
+    consumer_share=0.6,
+    first_consumers=1,
 )
 STREAMS: Mapping[str, Stream] = {"flights": FLIGHTS, "weather": WEATHER}
 

@@ -67,11 +67,14 @@ def test_demo_scales_topic_and_updates_console(tmp_path: Path) -> None:
         )
         result = wait_for_result(run, tmp_path)
     assert list(result) == [
-        *("produced", "consumed", "lost", "duplicated", "out_of_order", "splits", "merges"),
+        *("produced", "consumed", "lost", "duplicated", "out_of_order"),
+        *("peak_backlog", "working_consumers", "catch_up_seconds", "splits", "merges"),
         *("epoch", "active_segments", "load_reports", "seconds"),
     ]
     assert result["produced"] == result["consumed"] == EVENTS
     assert (result["lost"], result["duplicated"], result["out_of_order"]) == (0, 0, 0)
+    assert result["working_consumers"] > 2
+    assert result["catch_up_seconds"] is not None
     assert result["splits"] >= 3
     assert result["merges"] >= 1
     assert result["load_reports"] >= 1

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import re
 import time
 from pathlib import Path
 
@@ -13,7 +12,7 @@ import pytest
 from launch.data_directory import RunningServices, exclusive_lock
 from launch.demo import DEFAULT_EVENTS, main, parse
 from launch.demo.observer import ScalingStats
-from launch.demo.plan import MIN_SPLITS, SMALL_RUN_EVENTS, Plan, plan_for
+from launch.demo.plan import MAX_CONSUMERS, MIN_SPLITS, SMALL_RUN_EVENTS, Plan, plan_for
 from launch.demo.report import find_problems, pluralize, summarize
 from launch.demo.runner import Demo
 from launch.demo.streams import (
@@ -28,7 +27,6 @@ from launch.demo.streams import (
 )
 from launch.processes.process import LaunchError
 from scalable.client import Admin, AsyncAdmin
-from scalable.domain.autoscale.decision import GuardCode
 from scalable.domain.autoscale.policy import parse_override, resolve, violations
 from scalable.domain.errors import TopicNotFound
 from scalable.domain.keyspace import key_hash, segment_hash
@@ -149,6 +147,7 @@ def test_rates_cross_policy_thresholds(events: int, stream: Stream) -> None:
     assert not violations(policy)
     assert 0 <= plan.cold_events < events
     if plan.expects_scaling:
+        assert stream.first_consumers < plan.hot_rate * plan.handler_seconds < MAX_CONSUMERS
         assert plan.warm_up_rate < policy.split_msg_rate_in_threshold
         assert plan.cold_rate / policy.min_segments < policy.merge_msg_rate_in_threshold / 2
         for _ in range(12):
@@ -196,6 +195,11 @@ async def test_unsent_events_do_not_count_as_lost() -> None:
     assert summarize(demo)["lost"] == 2
 
 
+async def test_backlog_that_never_cleared_fails_the_demo() -> None:
+    demo = Demo(plan_for(DEFAULT_EVENTS), RunningServices(("http://127.0.0.1:1",), Path(), "t", "t"))
+    assert any("backlog did not clear" in problem for problem in find_problems(demo, summarize(demo)))
+
+
 def test_audit_detects_loss_duplicates_and_reordering() -> None:
     fine = audited(0, 1, 2)
     assert (fine.consumed, fine.lost, fine.duplicated, fine.out_of_order) == (3, 0, 0, 0)
@@ -230,13 +234,6 @@ def test_repeated_load_report_counts_once() -> None:
             {"known": True, "watermarkMs": 7, "segments": {"0": {"modifiedAtMs": modified_at_ms}}}
         )
     assert len(stats.load_reports) == 2
-
-
-def test_decisions_are_shown_as_sentences() -> None:
-    stats = ScalingStats()
-    for action, rule in [("SPLIT", "msgRateIn"), (None, "steady"), *((None, code) for code in GuardCode)]:
-        stats.update_decisions([{"action": action, "rule": rule}])
-        assert re.fullmatch(r"The [a-z ]+\.", stats.decision)
 
 
 @pytest.mark.parametrize(("count", "text"), [(0, "0 splits"), (1, "1 split"), (2, "2 splits")])
