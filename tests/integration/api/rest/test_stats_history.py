@@ -50,7 +50,7 @@ def column(rows: list[dict[str, Any]], field: str) -> list[Any]:
 
 
 @pytest.mark.sweep
-@pytest.mark.parametrize("query", ["type=STREAM", "type=QUEUE", "keyShared=true"])
+@pytest.mark.parametrize("query", ["type=STREAM", "type=QUEUE", "exclusive=true"])
 def test_history_follows_traffic_backlog_and_layout(rest: Rest, advance: Advance, query: str) -> None:
     key = fill(rest, "orders", 40, query)
     for _node in range(2):
@@ -76,11 +76,13 @@ def test_history_follows_traffic_backlog_and_layout(rest: Rest, advance: Advance
     assert (billing["msgAckRate"], billing["lagging"]) == (1.5, True)
 
 
-@pytest.mark.parametrize(("query", "suggested"), [("type=QUEUE", 4), ("type=STREAM", 2)])
+@pytest.mark.parametrize(
+    ("query", "suggested"), [("type=QUEUE", 4), ("type=STREAM", 4), ("exclusive=true", 2)]
+)
 def test_lag_and_suggested_consumers_are_exported(
     rest: Rest, advance: Advance, query: str, suggested: int
 ) -> None:
-    """The stream's consumers own no key range, so more of them would not help."""
+    """One consumer of the exclusive subscription is idle, so more would not help."""
     key = fill(rest, "orders", 100, query)
     for name in "ab":
         Subscription.objects.get().consumers.create(name=name, created_at=database_now())

@@ -11,7 +11,7 @@ from django.utils import timezone
 
 from scalable.domain.errors import MalformedPolicy, PolicyInvalid, SegmentsProtected, TopicNotFound
 from scalable.domain.names import NamespaceName, TopicName
-from scalable.models import ConsumerRegistration, Evaluation, Segment, Subscription
+from scalable.models import ConsumerRegistration, Evaluation, Segment
 from scalable.services import load, policies, retention
 from scalable.services.autoscale import evaluate as autoscaler
 from scalable.services.autoscale import snapshot
@@ -117,11 +117,10 @@ def test_adjacent_cold_segments_merge_in_one_operation() -> None:
     assert len(read_layout(topic).active) < 5
 
 
-def test_cold_key_shared_topic_is_rebucketed_instead_of_split() -> None:
+def test_cold_topic_is_rebucketed_instead_of_split() -> None:
     topic = topic_with_policy(segments=2, profile="pulsar-5.0", rebucketCooldownSeconds=600)
     report(topic, {key: {**COLD, "msgRateIn": 1.0} for key in range(2)})
     subscribe(topic, "stream", consumers=8)
-    Subscription.objects.filter(topic_id=topic.incarnation).update(key_shared=True)
     evaluate_topic(incarnation=topic.incarnation)
     found = operation_requests.list_operations(name=topic.name, limit=9)
     assert [(operation.kind.value, operation.reason) for operation in found] == [
