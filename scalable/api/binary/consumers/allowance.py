@@ -1,5 +1,6 @@
 """Keep the receive queue of a Key_Shared consumer short. See docs/design/pulsar-consumers.md."""
 
+from math import inf
 from typing import NamedTuple
 
 FIRST_MESSAGES = 32
@@ -31,15 +32,15 @@ class Allowance:
         self._latency_seconds = 0.0
         """How long the client takes to acknowledge a message that did not wait in its queue."""
         self._changed_at = 0.0
-        self._silence_seconds = 0.0
+        self._silent_since = inf
 
     def wait_seconds(self, now_seconds: float) -> float:
         """Return 0 if an entry may be sent, or else when to ask again unless an acknowledgement comes."""
         patience_seconds = min(MIN_SILENCE_SECONDS + 2 * self._latency_seconds, MAX_SILENCE_SECONDS)
         if self._is_spent and now_seconds >= self._changed_at + patience_seconds:
             # The application may be waiting for more before it acknowledges any.
+            self._silent_since = min(self._silent_since, self._changed_at)
             self.limit, self._changed_at = 2 * self.limit, now_seconds
-            self._silence_seconds += patience_seconds
         return self._changed_at + patience_seconds - now_seconds if self._is_spent else 0.0
 
     @property
@@ -54,9 +55,9 @@ class Allowance:
         if sending.sent <= self._taken:
             return
         seconds = max(now_seconds - sending.at_seconds, 0.001)
-        known_seconds = max(self._latency_seconds, self._silence_seconds)
+        known_seconds = max(self._latency_seconds, now_seconds - self._silent_since)
         self._latency_seconds = seconds if sending.queued <= MIN_MESSAGES else min(seconds, known_seconds)
-        self._taken, self._changed_at, self._silence_seconds = sending.sent, now_seconds, 0.0
+        self._taken, self._changed_at, self._silent_since = sending.sent, now_seconds, inf
         target_seconds = QUEUE_SECONDS + 2 * self._latency_seconds
         fitting = min(round(sending.queued * target_seconds / seconds), MAX_MESSAGES)
         self.limit = max(fitting, MIN_MESSAGES if seconds > target_seconds else self.limit)

@@ -112,7 +112,7 @@ def test_joins_and_leaves_share_a_backlog_and_repeat_nothing(
         finally:
             stopping.set()
     assert by_key(done) == by_key(range(700))
-    assert first.result() and sum(each.result() for each in others)
+    assert 0 < sum(each.result() for each in others) == 700 - first.result()
 
 
 def test_stuck_key_blocks_only_itself_across_a_join_and_a_split(
@@ -134,7 +134,7 @@ def test_stuck_key_blocks_only_itself_across_a_join_and_a_split(
 
 
 def test_consumer_that_acknowledges_nothing_receives_everything(client: Any, topic: TopicRecord) -> None:
-    send(client, topic, range(1_500), batch_messages=100)
+    send(client, topic, range(1_500), batch_messages=100, block_if_queue_full=True)
     assert numbers(receive(subscribe(client, topic), 1_500)) == list(range(1_500))
 
 
