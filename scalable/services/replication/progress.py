@@ -399,7 +399,8 @@ def _read_cursors(
     for row in get_storage().backlogs(incarnation=topic.incarnation, subscription=subscription.name):
         if row.segment_id in segments:
             by_id[row.segment_id].append(row)
-    passed = {key: _read_passed(topic, rows) for key, rows in by_id.items()}
+    limit = MAX_ACKNOWLEDGED_RANGES if subscription.type is SubscriptionType.QUEUE else MAX_RANGES
+    passed = {key: _read_passed(topic, rows, limit // len(rows)) for key, rows in by_id.items()}
     return (
         {key: min(rows, key=attrgetter("next_offset")) for key, rows in by_id.items()},
         {key: reduce(intersect_ranges, each.values()) for key, each in passed.items()},
@@ -407,10 +408,9 @@ def _read_cursors(
     )
 
 
-def _read_passed(topic: TopicStreams, rows: Sequence[CursorBacklog]) -> dict[Hashes, Ranges]:
+def _read_passed(topic: TopicStreams, rows: Sequence[CursorBacklog], limit: int) -> dict[Hashes, Ranges]:
     key, runs = SegmentKey(topic.incarnation, rows[0].segment_id), {}
     if any(row.acknowledged for row in rows):
-        limit = min(MAX_ACKNOWLEDGED_RANGES, MAX_RANGES // len(rows))
         with suppress(SegmentStoreMissing):  # It has just been pruned.
             states = get_storage().cursors(key, subscription=rows[0].subscription, max_ranges=limit)
             runs = {state.hashes: state.acknowledged for state in states}

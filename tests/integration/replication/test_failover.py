@@ -12,7 +12,9 @@ from scalable.client import (
     StreamConsumer,
     TransactionClient,
 )
-from tests.support.replication import TOPIC, Link, Message, Site
+from scalable.domain.subscriptions.key_ranges import message_hash
+from tests.support.replication import TOPIC, Link, Message, Site, by_key
+from tests.support.services.subscriptions import divide
 from tools.sandbox import LiveNode
 
 CONSUMERS: dict[str, Any] = {"queue": QueueConsumer, "shared": StreamConsumer, "stream": StreamConsumer}
@@ -61,3 +63,22 @@ def test_each_kind_of_consumer_continues_on_the_other_side(east: Site, west: Sit
             assert set(consume(nodes[site], subscription, len(sent))) == set(sent), subscription
         received, exported = read(nodes[site], exported, len(sent))
         assert set(received) == set(sent)
+
+
+@pytest.mark.slow
+def test_only_a_stuck_key_is_delivered_again_after_a_failover(east: Site, west: Site, link: Link) -> None:
+    west.create_topic(2)
+    sent, node, stuck = east.produce(320), east.processes.node(), message_hash("east-3", 0)
+    with Admin(node.url, node.admin_token) as admin, east:
+        admin.create_subscription(TOPIC, "shared", replicated=True)
+        divide(east.topic, "shared", [stuck, stuck + 1])
+    with StreamConsumer(node.url, TOPIC, "shared", node.admin_token) as consumer:
+        for message in islice(consumer, len(sent)):
+            if message.key != "east-3":
+                consumer.acknowledge_individually(message)
+        consumer.flush()
+    expected = [each for each in sent if each.key == "east-3"] + east.produce(16)
+    link.drain()
+    with west:
+        divide(west.topic, "shared")
+    assert by_key(consume(west.processes.node(), "shared", len(expected))) == by_key(expected)

@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Callable
-from typing import Literal
+from typing import Any, Literal
 
 import pytest
 
@@ -243,13 +243,13 @@ class _Interrupted(SegmentStorage):
 
     at: int | None = None
 
-    def seek(self, key: SegmentKey, *, subscription: str, position: int) -> CursorState:
+    def seek(self, key: SegmentKey, **options: Any) -> CursorState:
         self._maybe_fail(key)
-        return super().seek(key, subscription=subscription, position=position)
+        return super().seek(key, **options)
 
-    def skip_to(self, key: SegmentKey, *, subscription: str, position: int) -> CursorState:
+    def skip_to(self, key: SegmentKey, **options: Any) -> CursorState:
         self._maybe_fail(key)
-        return super().skip_to(key, subscription=subscription, position=position)
+        return super().skip_to(key, **options)
 
     def _maybe_fail(self, key: SegmentKey) -> None:
         if key.segment_id == self.at:
