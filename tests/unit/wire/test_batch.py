@@ -49,9 +49,9 @@ def test_records_round_trip_in_order(
 
 
 @pytest.mark.slow
-@given(st.lists(st.tuples(st.text(), st.binary()), min_size=1), st.sampled_from(Codec), BUCKET_STARTS)
-@example([("k", b"v")], Codec.NONE, [])
-def test_columns_encode_like_records(pairs: list[tuple[str, bytes]], codec: Codec, starts: list[int]) -> None:
+@given(st.lists(st.tuples(st.text(), st.binary()), min_size=1), st.sampled_from(Codec))
+@example([("k", b"v")], Codec.NONE)
+def test_columns_encode_like_records(pairs: list[tuple[str, bytes]], codec: Codec) -> None:
     records = [Record(key, value, sequence) for sequence, (key, value) in enumerate(pairs, 5)]
     keys, values = [key for key, _ in pairs], [value for _, value in pairs]
     columns = [key.encode() for key in keys], values, list(map(key_hash, keys))
