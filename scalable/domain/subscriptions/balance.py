@@ -6,6 +6,7 @@ import heapq
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import groupby
 from math import inf
 from typing import NamedTuple
 
@@ -33,7 +34,8 @@ def spread_evenly(key: KeyRange, total: float, *, points: int = 256) -> dict[int
 def divide_work(work: Work, count: int) -> list[list[KeyRange]]:
     """Cut ranges into at most `count` shares of about the same weight.
 
-    A hash that weighs a whole share gets one to itself. Those shares come first.
+    A hash that weighs a whole share gets one to itself. Those shares come first. A range that weighs less
+    than a share stays in one piece, so repeated calls do not grind the ranges down.
     """
     weights = {(key, hash16): work[key][hash16] for key in sorted(work) for hash16 in sorted(work[key])}
     total, shares = sum(weights.values()), list[list[KeyRange]]()
@@ -45,11 +47,15 @@ def divide_work(work: Work, count: int) -> list[list[KeyRange]]:
         total -= weights.pop((key, hash16))
         hot[key].append(hash16)
         shares.append([KeyRange(key.segment_id, (hash16, hash16))])
-    below = 0.0
-    for (key, hash16), weight in weights.items():
-        index = int((below + weight / 2) / total * (count - len(shares)))
-        starts[key].setdefault(index, hash16 if starts[key] else key.hashes[0])
-        below += weight
+    below, share = 0.0, total / (count - len(shares))
+    for key, group in groupby(weights.items(), key=lambda item: item[0][0]):
+        points = {hash16: weight for (_, hash16), weight in group}
+        if (size := sum(points.values())) <= share:
+            points = {key.hashes[0]: size}
+        for hash16, weight in points.items():
+            index = min(int((below + weight / 2) / share), count - len(shares) - 1)
+            starts[key].setdefault(index, hash16 if starts[key] else key.hashes[0])
+            below += weight
     others: dict[int, list[KeyRange]] = {}
     for key, by_index in starts.items():
         for index, piece in zip(by_index or [0], key.divide(by_index.values()), strict=True):
@@ -215,6 +221,8 @@ class AssignmentPlan:
 WINDOW_SECONDS = 2.0
 """Longer than the second by which the cursor of a range without messages can lag."""
 STALLED_SECONDS = 5.0
+SILENT_SECONDS = 30.0
+"""A consumer that acknowledges at shorter intervals is judged only by its acknowledgements."""
 
 
 class Reading(NamedTuple):
@@ -236,14 +244,16 @@ class Pace:
     def __init__(self, first: Reading) -> None:
         self._readings = deque([first])
         self._moved_at = self._lagged_at = first.at_seconds
+        self._moved_too_little = False
         self.sampled_at = -inf
 
     def add(self, reading: Reading) -> None:
-        if reading.passed > self._readings[-1].passed or not reading.backlog:
-            self._moved_at = reading.at_seconds
+        has_moved = reading.passed > self._readings[-1].passed or not reading.backlog
         self._readings.append(reading)
         while reading.at_seconds - self._readings[1].at_seconds >= WINDOW_SECONDS:
             self._readings.popleft()
+        if has_moved:
+            self._moved_at, self._moved_too_little = reading.at_seconds, self.is_behind
         if reading.position < self._readings[0].stable_offset:
             self._lagged_at = reading.at_seconds
 
@@ -257,6 +267,11 @@ class Pace:
     def is_behind(self) -> bool:
         """Whether work has waited for a whole window, and will take another."""
         return self._readings[-1].passed < self._readings[0].stable_offset and self.windows_to_finish > 1
+
+    @property
+    def needs_help(self) -> bool:
+        """Whether it was behind even after its last acknowledgement, or that was long ago."""
+        return self._moved_too_little or self._readings[-1].at_seconds - self._moved_at >= SILENT_SECONDS
 
     @property
     def windows_to_finish(self) -> float:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from bisect import bisect_left, bisect_right
+from collections.abc import Collection, Iterable, Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
@@ -47,10 +48,17 @@ class KeyRange(NamedTuple):
         return self.hashes[0] <= hash16 <= self.hashes[1]
 
     def contains(self, part: KeyRange) -> bool:
-        return part.segment_id == self.segment_id and all(map(self.has_hash, part.hashes))
+        return (
+            part.segment_id == self.segment_id
+            and self.hashes[0] <= part.hashes[0] <= part.hashes[1] <= self.hashes[1]
+        )
 
     def overlaps(self, other: KeyRange) -> bool:
-        return other.segment_id == self.segment_id and bool(clip_ranges((self.span,), *other.span))
+        return (
+            other.segment_id == self.segment_id
+            and self.hashes[0] <= other.hashes[1]
+            and other.hashes[0] <= self.hashes[1]
+        )
 
     def divide(self, starts: Iterable[int]) -> list[KeyRange]:
         """Return the parts if a new one begins at each of `starts`. Those outside the range are ignored."""
@@ -68,6 +76,14 @@ def by_segment(keys: Iterable[KeyRange]) -> dict[int, list[KeyRange]]:
     for key in sorted(keys):
         groups.setdefault(key.segment_id, []).append(key)
     return groups
+
+
+def find_overlapping(keys: Sequence[KeyRange], key: KeyRange) -> Sequence[KeyRange]:
+    """Return those of the sorted, disjoint ranges that overlap another."""
+    segment_id, (first, last) = key
+    low = bisect_left(keys, (segment_id, first), key=lambda each: (each.segment_id, each.hashes[1]))
+    high = bisect_right(keys, (segment_id, last), key=lambda each: (each.segment_id, each.hashes[0]))
+    return keys[low:high]
 
 
 def find_runs(keys: Iterable[KeyRange]) -> dict[KeyRange, list[KeyRange]]:

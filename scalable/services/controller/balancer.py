@@ -47,6 +47,8 @@ RETRY_SECONDS = 10.0
 """The pause after a sample or a rejoin that changed nothing."""
 RELEASE_SECONDS = 2.0
 """How long released ranges wait for their neighbours before the rejoin is given up."""
+MAX_RELEASE_SECONDS = 600.0
+"""A subscription that has become exclusive doubles that wait with each attempt, up to this."""
 REJOIN_SECONDS = 5.0
 """How long the neighbouring ranges of one owner must have caught up before they are joined."""
 FIRST_RESET_SECONDS = 30.0
@@ -98,13 +100,15 @@ class _Subscription:
         self._paces: dict[KeyRange, Pace] = {}
         self._stored = Ownerships({}, frozenset())
         self._connected: frozenset[str] = frozenset()
+        self._was_exclusive = False
         self._joining: Collection[KeyRange] = ()
-        self._now = self._release_by = self._retry_at = -inf
+        self._now = self._requested_at = self._retry_at = -inf
+        self._release_seconds = RELEASE_SECONDS
         self._reset_seconds = FIRST_RESET_SECONDS
 
     @property
     def is_rejoining(self) -> bool:
-        return bool(self._joining) and self._now < self._release_by
+        return bool(self._joining) and self._now < self._requested_at + RELEASE_SECONDS
 
     def observe(
         self,
@@ -125,6 +129,9 @@ class _Subscription:
                 paces[key] = Pace(reading)
         if self._connected != frozenset(connected):
             self._connected, self._reset_seconds = frozenset(connected), FIRST_RESET_SECONDS
+        if record.exclusive != self._was_exclusive:
+            self._was_exclusive, self._joining = record.exclusive, ()
+            self._release_seconds, self._retry_at = RELEASE_SECONDS, -inf
         self._record, self._stored, self._paces, self._now = record, stored, paces, now_seconds
         self._held: dict[str, list[KeyRange]] = {name: [] for name in sorted(connected)}
         for key in paces:
@@ -187,6 +194,13 @@ class _Subscription:
             key=lambda name: sum(key.size for key in self._held[name]),
         )
         behind = {name: keys for name, keys in busy.items() if idle and self._can_share(keys)}
+        # Work may only seem to wait, because its owner acknowledges rarely. Moving it would go on for ever.
+        if overloaded := {
+            name: keys for name, keys in behind.items() if any(self._paces[key].needs_help for key in keys)
+        }:
+            behind = overloaded
+        else:
+            idle = [name for name in idle if all(key.size == 1 for key in self._held[name])]
         sealed = {
             name: keys for name, keys in behind.items() if any(self._cursors[key].terminated for key in keys)
         }
@@ -236,7 +250,7 @@ class _Subscription:
         runs = find_runs(self._stored.owned) if self._record.exclusive else self._find_needless_divisions()
         if not runs:
             return
-        self._retry_at = self._now + RETRY_SECONDS
+        self._retry_at = self._now + RETRY_SECONDS * self._release_seconds / RELEASE_SECONDS
         if self._record.exclusive:
             plan_joins(self._record, runs)  # Interrupt nobody while it cannot succeed.
         with self._change() as plan:
@@ -245,7 +259,7 @@ class _Subscription:
                 for key, parts in runs.items()
                 if self._record.exclusive or self._is_unchanged(plan, parts)
             ]
-            self._release_by = self._now + RELEASE_SECONDS
+            self._requested_at = self._now
             self._request_releases(plan)
 
     def _request_releases(self, plan: AssignmentPlan) -> None:
@@ -277,13 +291,14 @@ class _Subscription:
         owned = {key: each for key, each in self._stored.owned.items() if each.owner is not None}
         released = [key for key in self._joining if not any(map(key.overlaps, owned))]
         if len(released) < len(self._joining):
+            if self._now < self._requested_at + self._release_seconds:
+                if self._record.exclusive:  # More ranges may have become readable.
+                    with self._change() as plan:
+                        self._request_releases(plan)
+                return
             # Joining drained ranges with others blocks descendants, so an exclusive subscription needs all.
-            if self._record.exclusive and not any(key in owned for key in self._joining):
-                with self._change() as plan:
-                    self._request_releases(plan)
-                return
-            if self.is_rejoining:
-                return
+            if self._record.exclusive:
+                released, self._release_seconds = [], min(2 * self._release_seconds, MAX_RELEASE_SECONDS)
         self._joining = ()
         try:
             with payloads.optional():

@@ -27,7 +27,7 @@ from scalable.domain.names import TopicName, validate_part
 from scalable.domain.ranges import Ranges
 from scalable.domain.replication import Pairing, reject_reserved
 from scalable.domain.subscriptions.assignment import Owned, Ownership, SubscriptionType, find_owned_parts
-from scalable.domain.subscriptions.key_ranges import KeyRange
+from scalable.domain.subscriptions.key_ranges import KeyRange, find_overlapping
 from scalable.metadata import presence, subscriptions, topics
 from scalable.metadata.replication import progress
 from scalable.metadata.subscriptions import SubscriptionRecord
@@ -370,14 +370,16 @@ def lost_segments(
 ) -> dict[KeyRange, GenerationSuperseded | SegmentNotOwned]:
     """Return an error for each key range in `generations` that the consumer has lost."""
     lost: dict[KeyRange, GenerationSuperseded | SegmentNotOwned] = {}
+    keys = [] if generations.keys() <= owned.keys() else sorted(owned)
     for key, generation in generations.items():
+        parts = {part: owned[part] for part in ([key] if key in owned else find_overlapping(keys, key))}
         try:
-            find_owned_parts(owned, key, consumer=consumer, generation=generation)
+            find_owned_parts(parts, key, consumer=consumer, generation=generation)
         except (GenerationSuperseded, SegmentNotOwned) as error:
             # A drained range has no owner, but its last one may still be reading up to the end.
             if not any(
                 key.contains(part) and each == Ownership(generation=generation)
-                for part, each in owned.items()
+                for part, each in parts.items()
             ):
                 lost[key] = error
     return lost

@@ -299,7 +299,7 @@ def test_usage_reports_backlog_bytes_and_claims(storage: SegmentStorage) -> None
 
 def test_empty_store_has_no_usage(storage: SegmentStorage) -> None:
     key = new_store(storage, "s")
-    assert [each[2:] for each in storage.usage(incarnation=key.incarnation)] == [(0, 0, 0, 0, 0)]
+    assert [each[2:7] for each in storage.usage(incarnation=key.incarnation)] == [(0, 0, 0, 0, 0)]
     assert storage.sizes(incarnation=key.incarnation) == {0: 0}
     assert {
         each.name: each.last_sequence for each in storage.producers(incarnation=key.incarnation, limit=10)

@@ -100,6 +100,7 @@ class StreamSession(SubscriptionSession):
             case Window():
                 self._dispatcher.window.set_limit(frame.limit_bytes)
             case Attach():
+                self._detach_overlapping(KeyRange(frame.segment_id, frame.hashes), frame.generation)
                 # Send no `detached` for a replaced reader: the client would apply it to the new one.
                 self._grant(self._dispatcher.attach(frame), frame.permits)
             case Detach():
@@ -128,6 +129,12 @@ class StreamSession(SubscriptionSession):
     def _detach(self, key: KeyRange) -> None:
         reader = self._dispatcher.detach(key)
         self.sink.push(_detached(key, 0 if reader is None else reader.generation))
+
+    def _detach_overlapping(self, key: KeyRange, generation: int) -> None:
+        """Stop the reader of a range's old bounds. Otherwise a client could attach every run of its parts."""
+        for other in [] if key.is_whole else list(filter(key.overlaps, self.readers)):
+            if other != key and self.readers[other].generation == generation:
+                self._detach(other)
 
     def _detach_with_error(self, reader: SegmentReader, error: ScalableError) -> None:
         if isinstance(error, TopicDeleted):

@@ -269,7 +269,7 @@ async def test_registration_can_be_retried_on_new_connection(
         await lost.send(Register())
         await eventually(lambda: registered(topic))
         lost.connection.transport.abort()
-    async with member(node, "a") as again:
+    async with member(node, "a", register=Register()) as again:
         assert set(again.owned) == {0, 1, 2, 3}
         await again.peer.send(Register())
         assert (await again.peer.expect(ErrorFrame)).code == "frame_invalid"

@@ -194,6 +194,28 @@ def test_making_a_subscription_exclusive_keeps_exactly_the_unacknowledged_messag
     assert group.handled == group.sent
 
 
+def test_owner_that_never_releases_does_not_stop_an_exclusive_subscription() -> None:
+    group = Application("a")
+    parts = group.divide(0, [100])
+    key_ranges.set_exclusive(name=group.topic.name, subscription="s", exclusive=True)
+    group.run(1)
+    group.release("a", 0, hashes=parts[0].hashes)
+    group.run(3, releasing=False)
+    assert list(group.range_owners()) == parts
+
+
+def test_consumers_that_acknowledge_rarely_keep_their_keys() -> None:
+    group = Application("a", "b")
+    group.release_all("a")
+    before = group.view("a").generation
+    for second in range(20):
+        group.publish(KEYS[:6])
+        if second % 4 == 0:
+            group.work(group.units("a" if second % 8 else "b"))
+        group.balancer.run({group.subscription_id: "ab"}, now_seconds=second)
+    assert group.view("a").generation == before
+
+
 def test_ranges_that_are_too_far_apart_are_not_joined(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(key_ranges, "JOIN_RECORDS", 300)
     group = Application("a")

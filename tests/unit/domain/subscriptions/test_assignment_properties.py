@@ -45,6 +45,7 @@ class SubscriptionModel:
         self.random.choice(
             [
                 self.join,
+                self.join,
                 self.leave,
                 self.drop,
                 self.reconnect,
@@ -58,6 +59,7 @@ class SubscriptionModel:
                 self.drain,
                 self.seek,
                 self.isolate,
+                self.move,
                 self.prune,
                 self.wait,
             ]
@@ -86,7 +88,7 @@ class SubscriptionModel:
             self.done["drop"] += 1
 
     def reconnect(self) -> None:
-        if self.disconnected_at_ms and self.random.random() < 0.3:
+        if self.disconnected_at_ms and self.random.random() < 0.5:
             del self.disconnected_at_ms[self.random.choice(sorted(self.disconnected_at_ms))]
             self.done["reconnect"] += 1
 
@@ -200,6 +202,12 @@ class SubscriptionModel:
         plan.rebalance()
         return plan.owned
 
+    def move(self) -> None:
+        """Start a handover, as the leader does for a backlog."""
+        if self.shares_segments and self.consumers and self.keys():
+            key, target = self.random.choice(self.keys()), self.random.choice(self.consumers)
+            self.write(key, self.ownerships[key].reassigned_to(target, self.consumers))
+
     def isolate(self) -> None:
         if self.shares_segments and self.keys():
             key = self.random.choice(self.keys())
@@ -295,4 +303,4 @@ def test_segment_never_has_two_owners(seed: int) -> None:
         model.step()
     assert set(model.done) >= STEPS | CHANGES
     assert model.shares_segments or model.done["no history"]
-    assert max(state.generation for state in model.ownerships.values()) > 3
+    assert max(generation for _, generation in model.granted) > 3

@@ -10,6 +10,7 @@ from scalable.wire.frames import (
     Acked,
     Attach,
     Delivery,
+    Detached,
     ErrorFrame,
     Flow,
     Isolate,
@@ -77,6 +78,7 @@ async def test_division_does_not_interrupt_a_reader(live_node: LiveNode, topic: 
         await peer.send(Ack(segment_id=0, generation=a.owned[0], position=1, ranges=[(3, 4)]))
         assert (await peer.expect(Acked)).position == 1
         await peer.send(Attach(segment_id=0, hashes=X, generation=a.owned[0], permits=9))
+        assert await peer.expect(Detached) == Detached(segment_id=0, generation=a.owned[0])
         assert await receive(peer) == {2: "x"}
 
 
@@ -103,13 +105,13 @@ async def test_no_acknowledged_message_is_repeated_however_scattered(
     live_node: LiveNode, topic: TopicRecord
 ) -> None:
     count = 2 * ACKNOWLEDGED_PAGE_RANGES + 2_000
-    await publish(topic, 0, *[make_batch("xy" * 25)] * (count // 50))
+    await publish(topic, 0, *[make_batch("xy" * 50)] * (count // 100))
     async with member(live_node, "a") as a, reader(live_node, "a") as peer:
         for first in reversed(range(1, count, 2_000)):
             ranges = [(offset, offset + 1) for offset in range(first, first + 2_000, 2)]
             await peer.send(Ack(segment_id=0, generation=a.owned[0], position=0, ranges=ranges))
             await peer.expect(Acked)
         await attach(peer, a, 0)
-        for base in range(0, count, 50):
-            assert await receive(peer) == dict.fromkeys(range(base, base + 50, 2), "x")
-            await peer.send(Flow(segment_id=0, permits=25))
+        for base in range(0, count, 100):
+            assert await receive(peer) == dict.fromkeys(range(base, base + 100, 2), "x")
+            await peer.send(Flow(segment_id=0, permits=50))
