@@ -890,7 +890,7 @@ class DeadLetterFailed(Conflict):
     message_template = "Cannot store dead letters in {topic}. {problem}"
     hint_template = (
         "Make sure that the topic exists and has space, and grant the worker's role produce on it. "
-        "Until then, the messages stay in their queue."
+        "Until then, the messages stay in their subscription."
     )
     topic: str
     problem: str
@@ -905,7 +905,7 @@ class LastAttemptShared(Conflict):
     )
     hint_template = (
         "Use one transaction for each result of receive_batch, and do not wait for more messages. "
-        "The attempt was not counted, so the messages stay in their queue."
+        "The attempt was not counted, so the messages stay in their subscription."
     )
     transaction_id: str
 

@@ -181,10 +181,10 @@ def list_tenants() -> list[str]:
 
 
 def count_reserve(tenant: str, namespace: str) -> tuple[int, int]:
-    """Count a namespace's topics that were created beyond a limit, and its queue subscriptions."""
+    """Count a namespace's topics created beyond a limit, and the subscriptions that may need one."""
     topics = Topic.objects.filter(namespace__tenant=tenant, namespace__name=namespace)
-    queues = Subscription.objects.filter(topic__in=topics, type="QUEUE")
-    return topics.filter(uses_reserve=True).count(), queues.count()
+    entitled = Subscription.objects.filter(topic__in=topics, type__in=["QUEUE", "STREAM"])
+    return topics.filter(uses_reserve=True).count(), entitled.count()
 
 
 def mark_reserve(incarnation: int) -> None:

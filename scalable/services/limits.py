@@ -167,7 +167,7 @@ def get_max_initial_segments(name: TopicName) -> int:
 def check_topic(topic: TopicRecord, *, is_for_dead_letters: bool) -> None:
     """Raise LimitExceeded if the topic that this transaction has created does not fit.
 
-    A queue cannot move past a failing message without its dead-letter topic, so each has one in reserve.
+    A subscription needs its dead-letter topic to move past a failing message, so each has one in reserve.
     """
     name = topic.name
     try:
@@ -175,8 +175,8 @@ def check_topic(topic: TopicRecord, *, is_for_dead_letters: bool) -> None:
     except LimitExceeded:
         if not is_for_dead_letters or len(topic.layout.segments) > 1:
             raise
-        taken, queues = limit_metadata.count_reserve(name.tenant, name.namespace)
-        if not queues or taken >= queues + RESERVE_TOPICS:
+        taken, entitled = limit_metadata.count_reserve(name.tenant, name.namespace)
+        if not entitled or taken >= entitled + RESERVE_TOPICS:
             raise
         limit_metadata.mark_reserve(topic.incarnation)
 

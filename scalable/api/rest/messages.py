@@ -184,7 +184,7 @@ def _serialize_message(message: BrowsedMessage, max_value_bytes: int) -> rest.Br
 class TraceQuery(ScanQuery, kw_only=True):
     """To continue, repeat `key` and add `cursor`. `subscription` leaves out all others.
 
-    `deadLetterTopic` is searched for dead letters instead of each queue's default topic.
+    `deadLetterTopic` is searched for dead letters instead of each subscription's default topic.
     """
 
     key: str

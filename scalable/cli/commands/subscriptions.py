@@ -274,7 +274,7 @@ def redrive(
     selected: tuple[rest.MessageId, ...],
     **edits: Any,
 ) -> None:
-    """Publish a queue's dead letters to TOPIC again, or an edited copy in place of one.
+    """Publish a subscription's dead letters to TOPIC again, or an edited copy in place of one.
 
     Every subscription of the topic gets the messages. The command is safe to interrupt and to repeat.
     """

@@ -17,7 +17,6 @@ from scalable.client import (
     TEXT,
     AsyncQueueConsumer,
     AsyncStreamConsumer,
-    DeserializationError,
     ShutdownTimeout,
     Worker,
 )
@@ -50,7 +49,7 @@ SERIALIZERS = {"bytes": None, "text": TEXT, "json": JSON}
     show_default=True,
     help="How to decode values.",
 )
-@click.option("--max-deliveries", type=click.IntRange(1), help="Attempts before a queue's dead-letter topic.")
+@click.option("--max-deliveries", type=click.IntRange(1), help="Attempts before the dead-letter topic.")
 @click.option("--prefetch", type=click.IntRange(1), help="Messages to buffer per segment.")
 @click.option("--deadline", type=DURATION, help="Time for one message, unless the handler extends it.")
 @click.option(
@@ -81,8 +80,6 @@ def worker(
     acknowledged when the function returns, and retried if it raises an exception. Runs until SIGTERM or
     Ctrl-C.
     """
-    if max_deliveries is not None and kind != "queue":
-        raise click.UsageError("--max-deliveries requires --type queue.")
     if exclusive and kind != "stream":
         raise click.UsageError("--exclusive requires --type stream.")
     function = _import_handler(handler)
@@ -90,7 +87,7 @@ def worker(
     logging.getLogger("httpx").setLevel(logging.WARNING)
     options = {
         "serializer": SERIALIZERS[serializer],
-        "max_deliveries": max_deliveries,
+        "max_deliveries": max_deliveries if kind == "queue" else None,
         "exclusive": exclusive or None,
         "prefetch_messages": prefetch,
         "ack_timeout_seconds" if kind == "queue" else "max_poll_interval_seconds": deadline,
@@ -99,13 +96,17 @@ def worker(
     try:
         consumer = CONSUMERS[kind](invocation.url, topic, subscription, invocation.token, **given)
         runner = Worker(
-            consumer, function, concurrency=concurrency, shutdown_timeout_seconds=shutdown_timeout
+            consumer,
+            function,
+            concurrency=concurrency,
+            max_deliveries=max_deliveries if kind == "stream" else None,
+            shutdown_timeout_seconds=shutdown_timeout,
         )
     except ValueError as error:
         raise click.UsageError(str(error)) from error
     try:
         runner.run()
-    except (DeserializationError, ShutdownTimeout) as error:
+    except ShutdownTimeout as error:
         raise click.ClickException(str(error)) from error
 
 

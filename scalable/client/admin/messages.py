@@ -121,7 +121,7 @@ class MessageAdmin(RestClient):
             topic: The topic name.
             key: The message key.
             subscription: Report only this subscription. The default is the first 100, by name.
-            dead_letter_topic: Where to look for dead letters, instead of each queue's default topic.
+            dead_letter_topic: Where to look for dead letters, instead of each subscription's default topic.
             order: Which messages come first. A cursor has its own direction.
             cursor: The `cursor` of an earlier page for the same key.
             count: The maximum number of messages, up to 100.

@@ -297,7 +297,7 @@ class SubscriptionAdmin(RestClient):
         return page_items(self._json("GET", _path(topic, subscription, "peek"), params=params), "messages")
 
     def create_dead_letter_topic(self, topic: TopicName | str, subscription: str) -> None:
-        """Create a queue subscription's default dead-letter topic, unless it exists. Workers call this.
+        """Create a subscription's default dead-letter topic, unless it exists. Workers call this.
 
         It needs `produce` and `consume` on `topic`. Every role with both can then produce to the new topic.
 
@@ -317,7 +317,7 @@ class SubscriptionAdmin(RestClient):
         max_messages: int | None = None,
         on_progress: Callable[[rest.Redrive], None] | None = None,
     ) -> rest.Redrive:
-        """Publish a queue subscription's dead letters to its topic again.
+        """Publish a subscription's dead letters to its topic again.
 
         Each dead letter is published once, even if the call is interrupted or repeated. Dead letters that
         arrive during the call are left for the next one. Every subscription of the topic gets the messages.
@@ -335,7 +335,7 @@ class SubscriptionAdmin(RestClient):
         Raises:
             TopicNotFound: The topic or the dead-letter topic does not exist.
             SubscriptionNotFound: The subscription does not exist.
-            SubscriptionTypeMismatch: It is not a QUEUE subscription.
+            SubscriptionTypeMismatch: It is a checkpoint group.
             Forbidden: The role lacks `produce` on the topic or `consume` on the dead-letter topic.
         """
         params: Json = {} if dead_letter_topic is None else {"deadLetterTopic": str(dead_letter_topic)}

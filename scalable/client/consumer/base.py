@@ -163,6 +163,7 @@ class BaseConsumer(ABC, Generic[MessageT]):
 
     _declared_options: ClassVar[type] = SubscriptionOptions
     _default_prefetch_messages: ClassVar[int] = DEFAULT_PREFETCH_MESSAGES
+    _address: ServiceAddress
 
     def __init__(self, subscription: str, serializer: Serializer | None, options: ConsumerOptions) -> None:
         reject_unknown(options, self._declared_options)
@@ -217,6 +218,14 @@ class BaseConsumer(ABC, Generic[MessageT]):
 
         Until the server has isolated the hash, the message's whole key range stops.
         """
+        return
+
+    def _set_segment_paused(self, message: MessageT, paused: bool) -> None:
+        """Stop or resume reading the message's whole segment, including ranges that are assigned later."""
+        return
+
+    def _exclude_topic(self, topic: TopicName) -> None:
+        """Keep a multi-topic consumer from subscribing to a topic. Call this before the start."""
         return
 
     def _is_releasing(self, message: MessageT) -> bool:
@@ -359,6 +368,9 @@ class BaseConsumer(ABC, Generic[MessageT]):
         if self._state < State.LEAVING:
             self._raise_failure()
 
+    async def _wait_for_change(self) -> None:
+        await self._changed.wait()
+
     async def _wait_for_failure(self) -> BaseException:
         """Wait until the consumer stops and return the cause."""
         while self._failure is None:
@@ -414,16 +426,23 @@ class ConsumerControl(Generic[MessageT]):
         self.may_peek_ahead = consumer._may_peek_ahead
         self.take = consumer._take
         self.raise_before_waiting = consumer._raise_before_waiting
+        self.wait_for_change = consumer._wait_for_change
         # Ownership
+        self.exclude_topic = consumer._exclude_topic
         self.owns = consumer._owns
         self.owns_all = consumer._owns_all
         self.set_paused = consumer._set_paused
+        self.set_segment_paused = consumer._set_segment_paused
         self.is_releasing = consumer._is_releasing
         self.give_back = consumer._give_back
         # Failure
         self.abort = partial(consumer._advance, State.ABORTING)
         self.fail = consumer._fail
         self.wait_for_failure = consumer._wait_for_failure
+
+    @property
+    def address(self) -> ServiceAddress:
+        return self._consumer._address
 
     @property
     def failure(self) -> BaseException | None:

@@ -8,6 +8,7 @@ import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager, nullcontext, suppress
+from time import monotonic
 from types import TracebackType
 from typing import Self
 
@@ -15,27 +16,27 @@ from scalable.client._utils import require_new
 from scalable.client.connection import logger, race
 from scalable.client.consumer.base import BaseConsumer, ConsumerControl, MessageT
 from scalable.client.errors import ShutdownTimeout
+from scalable.client.worker.dead_letters import DeadLetters
 from scalable.client.worker.dispatch import (
-    KeyOrderedDispatcher,
     QueueConsumers,
     StreamConsumers,
     UnorderedDispatcher,
 )
 from scalable.client.worker.handler import Handler
+from scalable.client.worker.ordered import OrderedDispatcher
+from scalable.domain.names import TopicName
 
 MAX_CONCURRENCY = 1_000
 DEFAULT_SHUTDOWN_TIMEOUT_SECONDS = 25.0
 """Shorter than the 30 seconds after which Kubernetes kills a pod."""
-CATCH_UP_FRACTION = 1 / 2
-"""The part of the shutdown timeout in which a stream's worker still starts the messages that it overtook."""
 
 
 class Worker:
     """Calls a handler for each message of a consumer, and acknowledges the message when the handler returns.
 
-    If the handler raises an exception, the message is tried again after a delay. On a queue, the consumer's
-    `max_deliveries` limits the attempts, and the dead letter keeps the exception's text. On a stream, each
-    key's messages run one at a time and in order, so a failing message holds up its key until it succeeds.
+    If the handler raises an exception, the message is tried again after a delay. `max_deliveries` limits the
+    attempts, and the dead letter keeps the exception's text. On a stream, each key's messages run one at a
+    time and in order, so a failing message holds up its key while the other keys continue.
 
     In a `with` block, the worker runs in a background thread. It is connected when the block begins, and
     stops gracefully when the block ends.
@@ -50,11 +51,15 @@ class Worker:
         ```
 
     Args:
-        consumer: An asyncio queue, stream, key-shared or multi-topic consumer that has not been started.
-            The worker starts and closes it.
+        consumer: An asyncio queue, stream or multi-topic consumer that has not been started. The worker
+            starts and closes it.
         handler: Takes a message. A blocking function runs in a thread, and an `async` one in the event loop.
             It can call `extend_deadline` and raise `Reject`.
         concurrency: How many handlers may run at once, at most 1,000.
+        max_deliveries: On a stream, move a message to the dead-letter topic after this many failed attempts
+            in this worker, and continue with its key. Unlimited by default. On a queue, set this option and
+            the next on the consumer.
+        dead_letter_topic: Defaults to `<topic>-<subscription>-DLQ`.
         shutdown_timeout_seconds: How long a stopping worker waits for the running handlers.
 
     Raises:
@@ -67,6 +72,8 @@ class Worker:
         handler: Callable[[MessageT], object],
         *,
         concurrency: int = 1,
+        max_deliveries: int | None = None,
+        dead_letter_topic: TopicName | str | None = None,
         shutdown_timeout_seconds: float = DEFAULT_SHUTDOWN_TIMEOUT_SECONDS,
     ) -> None:
         if not 1 <= concurrency <= MAX_CONCURRENCY:
@@ -74,7 +81,9 @@ class Worker:
         if not shutdown_timeout_seconds >= 0:
             raise ValueError(f"shutdown_timeout_seconds must be at least 0, got {shutdown_timeout_seconds}.")
         self._handler = Handler(handler, consumer)
-        self._dispatcher = _make_dispatcher(consumer, self._handler, concurrency)
+        self._dispatcher = _make_dispatcher(
+            consumer, self._handler, concurrency, max_deliveries, dead_letter_topic
+        )
         self._consumer, self._concurrency = consumer, concurrency
         self._shutdown_timeout_seconds = shutdown_timeout_seconds
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -91,8 +100,7 @@ class Worker:
 
         Raises:
             ShutdownTimeout: Some handlers were still running when the wait ended.
-            DeserializationError: The serializer could not decode a message of a stream.
-            DeadLetterFailed: The worker may not store the dead letters of its queue.
+            DeadLetterFailed: The worker may not store its dead letters.
             ScalableError: The consumer could not start or has failed, for example with `TopicDeleted`.
             ConnectionLost: No node could be reached within 30 seconds of the start.
             RuntimeError: The worker has already run.
@@ -142,21 +150,22 @@ class Worker:
     async def _shut_down(self) -> int:
         """Wait for the handlers and close the consumer. Return the number of unfinished messages."""
         try:
-            self._dispatcher.wind_down()
             if self._dispatcher.tasks:
                 logger.info("The worker is stopping, and waits for its handlers")
                 await race(self._wait_for_handlers(), _wait(self._impatient))
         finally:
             abandoned = self._dispatcher.cancel()
             self._handler.stop()
-            await self._consumer.close()
+            try:
+                await self._consumer.close()
+            finally:
+                await self._dispatcher.close()
         return abandoned
 
     async def _wait_for_handlers(self) -> None:
-        for fraction in (CATCH_UP_FRACTION, 1 - CATCH_UP_FRACTION):
-            if self._dispatcher.tasks:
-                await asyncio.wait(self._dispatcher.tasks, timeout=fraction * self._shutdown_timeout_seconds)
-            self._dispatcher.start_no_more()
+        deadline = monotonic() + self._shutdown_timeout_seconds
+        while self._dispatcher.tasks and monotonic() < deadline:  # A last attempt adds a dead letter's task.
+            await asyncio.wait(self._dispatcher.tasks, timeout=deadline - monotonic())
 
     @contextmanager
     def _handling_signals(self) -> Iterator[None]:
@@ -205,14 +214,23 @@ class Worker:
 
 
 def _make_dispatcher(
-    consumer: object, handler: Handler, concurrency: int
-) -> UnorderedDispatcher | KeyOrderedDispatcher:
+    consumer: object,
+    handler: Handler,
+    concurrency: int,
+    max_deliveries: int | None,
+    dead_letter_topic: TopicName | str | None,
+) -> UnorderedDispatcher | OrderedDispatcher:
     if isinstance(consumer, QueueConsumers):
+        if (max_deliveries, dead_letter_topic) != (None, None):
+            raise ValueError("On a queue, pass max_deliveries and dead_letter_topic to the consumer.")
         return UnorderedDispatcher(consumer, handler, concurrency)
     if isinstance(consumer, StreamConsumers):
-        return KeyOrderedDispatcher(consumer, handler, concurrency)
+        if max_deliveries is None and dead_letter_topic is not None:
+            raise ValueError("dead_letter_topic requires max_deliveries.")
+        letters = None if max_deliveries is None else DeadLetters(consumer, max_deliveries, dead_letter_topic)
+        return OrderedDispatcher(consumer, handler, concurrency, letters)
     raise ValueError(
-        "consumer must be an asyncio queue, stream or key-shared consumer, such as AsyncQueueConsumer, "
+        "consumer must be an asyncio queue or stream consumer, such as AsyncQueueConsumer, "
         f"even for a blocking handler. Got {type(consumer).__name__}."
     )
 

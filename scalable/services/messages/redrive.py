@@ -34,7 +34,6 @@ from scalable.services.decoding import Scan
 from scalable.services.messages import appends
 from scalable.services.messages.publish import NewMessage, Published, publish
 from scalable.services.subscriptions import lifecycle as subscriptions
-from scalable.services.subscriptions import roles
 from scalable.services.subscriptions.counting import read_batches
 from scalable.services.topics.dead_letters import find_other_writer
 from scalable.storage.registry import get_storage
@@ -130,10 +129,7 @@ class _Route:
     ) -> None:
         _check_source(name, source)
         self.name, self.subscription, self.source = name, subscription, source
-        self.origin = subscriptions.find_subscription(
-            name=name, subscription=subscription, kind=SubscriptionType.QUEUE
-        )
-        roles.require(subject, name, self.origin)
+        self.origin = subscriptions.find_acknowledging(name=name, subscription=subscription, subject=subject)
         self.incarnation = get_incarnation(source)
         self.cursor = dead_letters.redrive_subscription(name, subscription)
 

@@ -52,8 +52,8 @@ class Delivery(NamedTuple):
 class Trace:
     """A page of a key's messages, and for each of them its deliveries by subscription name.
 
-    `unchecked` names the queues in which an acknowledged message may be a dead letter. `omitted` counts the
-    subscriptions beyond the limit.
+    `unchecked` names the subscriptions in which an acknowledged message may be a dead letter. `omitted`
+    counts those beyond the limit.
     """
 
     path: list[Segment]
@@ -77,7 +77,7 @@ def trace(
 ) -> Trace:
     """Trace up to `count` messages. Those of open and aborted transactions have no value or properties.
 
-    Dead letters are looked for in `dead_letter_topic`, or else in each queue's default, if the caller
+    Dead letters are looked for in `dead_letter_topic`, or else in each subscription's default, if the caller
     `may_read` that topic.
 
     Raises SubscriptionNotFound, or any error of `browse`.
@@ -96,8 +96,8 @@ def trace(
     deliveries = list(_Deliveries(topic, shown, key).describe(page.messages)) if page.messages else []
     # A worker acknowledges after it has stored the dead letter, so reading in this order misses none.
     letters = _DeadLetters(name, key, may_read, dead_letter_topic)
-    queues = [each.name for each in shown if each.type is SubscriptionType.QUEUE]
-    unchecked = frozenset(queue for queue in queues if not letters.mark(queue, page.messages, deliveries))
+    names = [each.name for each in shown if each.type is not SubscriptionType.CHECKPOINT]
+    unchecked = frozenset(each for each in names if not letters.mark(each, page.messages, deliveries))
     hash16 = segment_hash(key_hash(key))
     path = [each for _, each in sorted(topic.layout.segments.items()) if each.hash_range.contains(hash16)]
     return Trace(path, page, deliveries, shown, unchecked, len(listed) - len(shown))
@@ -178,7 +178,7 @@ class _Deliveries:
 
 
 class _DeadLetters:
-    """Finds a key's dead letters. The cursor of a queue shows them only as acknowledged."""
+    """Finds a key's dead letters. A cursor shows them only as acknowledged."""
 
     def __init__(
         self, name: TopicName, key: str, may_read: Callable[[TopicName], bool], chosen: TopicName | None
@@ -187,26 +187,28 @@ class _DeadLetters:
         self._budget = Scan()
 
     def mark(
-        self, queue: str, messages: Sequence[BrowsedMessage], deliveries: Sequence[dict[str, Delivery]]
+        self, subscription: str, messages: Sequence[BrowsedMessage], deliveries: Sequence[dict[str, Delivery]]
     ) -> bool:
-        """Change the deliveries of the queue's dead letters, and return whether the search was complete."""
+        """Change the deliveries of dead letters, and return whether the search was complete."""
         done = [
             (message, states)
             for message, states in zip(messages, deliveries, strict=True)
-            if queue in states and states[queue].state == "acknowledged"
+            if subscription in states and states[subscription].state == "acknowledged"
         ]
         if not done:
             return True
-        letters, is_complete = self._find(queue, since_ms=min(message.stored_at_ms for message, _ in done))
+        letters, is_complete = self._find(
+            subscription, since_ms=min(message.stored_at_ms for message, _ in done)
+        )
         for message, states in done:
             if letter := letters.get(f"{message.segment_id}:{message.offset}"):
-                states[queue] = Delivery("dead_lettered", dead_letter=letter)
+                states[subscription] = Delivery("dead_lettered", dead_letter=letter)
         return is_complete
 
-    def _find(self, queue: str, *, since_ms: int) -> tuple[Mapping[str, DeadLetter], bool]:
+    def _find(self, subscription: str, *, since_ms: int) -> tuple[Mapping[str, DeadLetter], bool]:
         """Return the dead letters by the id of their original message."""
         try:
-            topic = self._chosen or dead_letters.default_topic(self._name, queue)
+            topic = self._chosen or dead_letters.default_topic(self._name, subscription)
             if not self._may_read(topic) or self._budget.is_spent:
                 return {}, False
             filters = Filters(key=self._key, since_ms=since_ms)
@@ -220,6 +222,6 @@ class _DeadLetters:
                 topic, each.segment_id, each.offset
             )
             for each in page.messages
-            if dead_letters.names_origin(each.record.properties, self._name, queue)
+            if dead_letters.names_origin(each.record.properties, self._name, subscription)
         }
         return letters, not (page.has_more or page.skipped)

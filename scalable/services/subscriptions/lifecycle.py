@@ -234,8 +234,8 @@ def find_acknowledging(
     *,
     name: TopicName,
     subscription: str,
-    incarnation: int | None,
-    subscription_id: int | None,
+    incarnation: int | None = None,
+    subscription_id: int | None = None,
     subject: Subject | None = None,
 ) -> SubscriptionRecord:
     """Return a STREAM or QUEUE subscription. Raises the same errors as `find_subscription`."""

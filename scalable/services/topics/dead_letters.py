@@ -1,4 +1,4 @@
-"""Create what a queue's dead letters need, also for workers that cannot create topics or are at a limit."""
+"""Create what dead letters need, also for workers that cannot create topics or are at a limit."""
 
 from collections.abc import Callable
 from contextlib import suppress
@@ -24,7 +24,7 @@ from scalable.metadata.access import count_role_grants, grants_at
 from scalable.metadata.subscriptions import get_incarnation
 from scalable.services import limits
 from scalable.services.access import authorization, grants
-from scalable.services.subscriptions.lifecycle import create_subscription, find_subscription
+from scalable.services.subscriptions.lifecycle import create_subscription, find_acknowledging
 from scalable.services.topics.lifecycle import create_topic
 
 _REMEDY = "Set dead_letter_topic, or use a subscription with another name."
@@ -39,7 +39,7 @@ def create_default_topic(*, name: TopicName, subscription: str, subject: Subject
     SubscriptionForbidden, AccessQuotaExceeded, LimitExceeded or DeadLetterFailed, which includes a name that
     belongs to another topic.
     """
-    find_subscription(name=name, subscription=subscription, kind=SubscriptionType.QUEUE, subject=subject)
+    find_acknowledging(name=name, subscription=subscription, subject=subject)
     topic = dead_letters.default_topic(name, subscription)
     if not _exists(topic):
         with suppress(TopicExists):
@@ -48,7 +48,7 @@ def create_default_topic(*, name: TopicName, subscription: str, subject: Subject
         problem = f"It holds the dead letters of another topic. {_REMEDY}"
         raise DeadLetterFailed(topic=str(topic), problem=problem)
     # A topic that an administrator created has no grant that tells its source.
-    _check_name_is_free(topic, name, lambda other: _has_queue(other, topic))
+    _check_name_is_free(topic, name, lambda other: _has_subscription(other, topic))
 
 
 def create_initial_subscription(*, name: TopicName, subscription: str, subject: Subject) -> None:
@@ -111,12 +111,12 @@ def _exists_or_is_migrating(topic: TopicName) -> bool:
     return _exists(topic)
 
 
-def _has_queue(source: TopicName, topic: TopicName) -> bool:
-    """Return whether `topic` is the default dead-letter topic of a queue subscription of `source`."""
+def _has_subscription(source: TopicName, topic: TopicName) -> bool:
+    """Return whether `topic` is the default dead-letter topic of a subscription of `source`."""
     subscription = topic.name.removeprefix(f"{source.name}-").removesuffix(dead_letters.TOPIC_SUFFIX)
     with suppress(
         TopicNotFound, InvalidName, SubscriptionReserved, SubscriptionNotFound, SubscriptionTypeMismatch
     ):
-        find_subscription(name=source, subscription=subscription, kind=SubscriptionType.QUEUE)
+        find_acknowledging(name=source, subscription=subscription)
         return True
     return False

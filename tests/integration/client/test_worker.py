@@ -10,7 +10,6 @@ import subprocess
 import sys
 import threading
 import time
-from collections import defaultdict
 from collections.abc import Callable
 from itertools import count
 from pathlib import Path
@@ -18,18 +17,14 @@ from typing import Any
 
 import pytest
 
-from launch.processes.process import ManagedProcess
 from scalable.client import (
     JSON,
     Admin,
     AsyncCheckpointConsumer,
-    AsyncKeySharedConsumer,
     AsyncMultiTopicQueueConsumer,
-    AsyncMultiTopicStreamConsumer,
     AsyncQueueConsumer,
     AsyncStreamConsumer,
     DeadLetterFailed,
-    DeserializationError,
     Message,
     Producer,
     QueueConsumer,
@@ -45,7 +40,7 @@ from tests.support.client import queues, streams
 from tests.support.client.queues import WAIT_SECONDS
 from tests.support.paths import ROOT
 from tests.support.processes import LiveNode
-from tests.support.waiting import eventually, wait_until
+from tests.support.waiting import wait_until
 
 NO_DELAY = (0.0, 0.0, 1.0)
 
@@ -194,156 +189,6 @@ def test_extended_handler_and_waiting_messages_do_not_time_out(
     wait_until(lambda: outlasts_its_deadline(f"{topic}-{next(numbers)}"))
 
 
-@pytest.mark.parametrize("consumer_class", [AsyncStreamConsumer, AsyncKeySharedConsumer])
-async def test_keys_stay_in_order_across_failures_and_a_split(
-    live_node: LiveNode,
-    admin: Admin,
-    topic: str,
-    worker: ManagedProcess,
-    consumer_class: Callable[..., AsyncStreamConsumer],
-) -> None:
-    await streams.fill(live_node, topic, 0, 60, keys=6)
-    await asyncio.to_thread(admin.split, topic, 0)
-    await streams.fill(live_node, topic, 60, 120, keys=6)
-    handled: dict[str | None, list[int]] = defaultdict(list)
-    failed, together = set(), asyncio.Barrier(4)
-
-    async def handle(message: Message[bytes]) -> None:
-        number = int(message.value)
-        if number < 4:
-            await together.wait()
-        await asyncio.sleep(number % 5 / 1_000)
-        if number % 7 == 6 and number not in failed:
-            failed.add(number)
-            raise Reject("once", delay_seconds=0.01)
-        handled[message.key].append(number)
-
-    runner = Worker(
-        consumer_class(live_node.url, topic, "tasks", live_node.admin_token), handle, concurrency=4
-    )
-    running = asyncio.create_task(runner.run_async())
-    await eventually(lambda: running.done() or sum(map(len, handled.values())) >= 120)
-    runner.stop()
-    await running
-    assert handled == {f"key-{key}": list(range(key, 120, 6)) for key in range(6)}
-    assert backlog(admin, topic) == 0
-
-
-async def test_failing_message_of_a_stream_is_neither_overtaken_nor_acknowledged(
-    live_node: LiveNode, admin: Admin, topic: str
-) -> None:
-    await streams.fill(live_node, topic, 0, 100, keys=2)
-    handled = []
-
-    async def handle(message: Message[bytes]) -> None:
-        if message.value == b"3":
-            raise Reject("always", delay_seconds=3_600)
-        handled.append(int(message.value))
-
-    running = asyncio.create_task(Worker(streams.member(live_node, topic, "a"), handle).run_async())
-    await eventually(lambda: 34 in handled)
-    assert backlog(admin, topic, "group") >= 97
-    await asyncio.to_thread(admin.clear_backlog, topic, "group")
-    await streams.fill(live_node, topic, 101, 102, keys=2)
-    await eventually(lambda: 101 in handled)
-    running.cancel()
-    await asyncio.wait([running])
-    assert handled == [0, 1, *range(2, 35, 2), 101]
-
-
-async def test_stopping_stream_worker_leaves_no_finished_message_unacknowledged(
-    live_node: LiveNode, admin: Admin, topic: str, caplog: pytest.LogCaptureFixture
-) -> None:
-    caplog.set_level(logging.INFO, "scalable.client")
-    await asyncio.to_thread(publish, live_node, topic, ("a", "0"), ("a", "1"), ("b", "2"), ("a", "3"))
-    release, handled = asyncio.Event(), []
-
-    async def handle(message: Message[bytes]) -> None:
-        if message.value == b"0":
-            await release.wait()
-        handled.append(int(message.value))
-
-    runner = Worker(streams.member(live_node, topic, "a"), handle, concurrency=2)
-    running = asyncio.create_task(runner.run_async())
-    await eventually(lambda: handled)
-    runner.stop()
-    await eventually(lambda: "is stopping" in caplog.text)
-    release.set()
-    await running
-    assert (handled, backlog(admin, topic, "group")) == ([2, 0, 1], 1)
-
-
-async def test_stopping_stream_worker_starts_no_handler_that_it_may_have_to_abandon(
-    live_node: LiveNode, admin: Admin, topic: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("scalable.client.worker.worker.CATCH_UP_FRACTION", 0)
-    await asyncio.to_thread(publish, live_node, topic, ("a", "0"), ("a", "1"), ("b", "2"))
-    handled: list[int] = []
-
-    async def handle(message: Message[bytes]) -> None:
-        if message.value == b"0":
-            await eventually(lambda: 2 in handled)
-            runner.stop()
-            for _ in range(100):  # Turns of the event loop, in which the time for catching up ends.
-                await asyncio.sleep(0)
-        handled.append(int(message.value))
-
-    runner = Worker(
-        streams.member(live_node, topic, "a"), handle, concurrency=2, shutdown_timeout_seconds=600
-    )
-    await runner.run_async()
-    assert (handled, backlog(admin, topic, "group")) == ([2, 0], 2)
-
-
-async def test_stream_worker_names_the_message_that_holds_it_up(
-    live_node: LiveNode, topic: str, caplog: pytest.LogCaptureFixture
-) -> None:
-    await streams.fill(live_node, topic, 0, 40, keys=2)
-
-    async def handle(message: Message[bytes]) -> None:
-        if message.value == b"3":
-            raise Reject("out of stock", delay_seconds=0.05)
-
-    running = asyncio.create_task(Worker(streams.member(live_node, topic, "a"), handle).run_async())
-    await eventually(lambda: "reads no further in the segment until message 0:3" in caplog.text)
-    running.cancel()
-    await asyncio.wait([running])
-    assert "succeeds: out of stock" in caplog.text
-
-
-@pytest.mark.sweep
-@pytest.mark.parametrize("kind", ["stream", "key-shared", "multi-topic"])
-async def test_failing_message_holds_up_only_its_segment(
-    live_node: LiveNode, admin: Admin, topic: str, kind: str
-) -> None:
-    name, token = f"{topic}-wide", live_node.admin_token
-    admin.create_topic(name, initial_segments=2, properties={"test": topic})
-    await streams.fill(live_node, name, 0, 600, keys=20)
-    handled: dict[int, list[int]] = defaultdict(list)
-    is_broken = True
-
-    async def handle(message: Message[bytes]) -> None:
-        if is_broken and message.message_id.segment_id == 0:
-            raise Reject("broken", delay_seconds=0.1)
-        handled[int(message.value) % 20].append(int(message.value))
-
-    consumers: dict[str, Callable[[], Any]] = {
-        "stream": lambda: AsyncStreamConsumer(live_node.url, name, "group", token),
-        "key-shared": lambda: AsyncKeySharedConsumer(live_node.url, name, "group", token),
-        "multi-topic": lambda: AsyncMultiTopicStreamConsumer(
-            live_node.url, "public/default", "group", token, properties={"test": topic}
-        ),
-    }
-    running = asyncio.create_task(Worker(consumers[kind](), handle).run_async())
-    healthy = sum(admin.locate(name, f"key-{key}")["lineage"][0]["segmentId"] == 1 for key in range(20))
-    await eventually(lambda: sum(map(len, handled.values())) == 30 * healthy)
-    is_broken = False
-    await eventually(lambda: backlog(admin, name, "group") == 0)
-    running.cancel()
-    await asyncio.wait([running])
-    assert handled == {key: list(range(key, 600, 20)) for key in range(20)}
-
-
 def test_worker_that_may_not_store_dead_letters_stops(live_node: LiveNode, admin: Admin, topic: str) -> None:
     def handle(_: object) -> None:
         raise Reject("always", delay_seconds=0)
@@ -395,12 +240,7 @@ def test_handler_that_outlasts_the_shutdown_is_redelivered(
 def test_worker_raises_what_stops_its_consumer(live_node: LiveNode, admin: Admin, topic: str) -> None:
     with pytest.raises(TopicNotFound), Worker(queues.member(live_node, "missing", "a"), print):
         pass
-    publish(live_node, topic, ("k", "1"), ("k", "{"))
-    with pytest.raises(DeserializationError):
-        Worker(
-            AsyncStreamConsumer(live_node.url, topic, "s", live_node.admin_token, serializer=JSON), id
-        ).run()
-    assert backlog(admin, topic, "s") == 1
+    publish(live_node, topic, ("k", "1"))
     with pytest.raises(TopicDeleted):
         Worker(queues.member(live_node, topic, "a"), lambda _: admin.delete_topic(topic, force=True)).run()
 
@@ -416,6 +256,11 @@ def test_misuse_is_rejected() -> None:
         Worker(consumer, print, concurrency=0)
     with pytest.raises(ValueError, match="AsyncQueueConsumer"):
         Worker(AsyncCheckpointConsumer(topic="t", group="g", token="token"), print)
+    with pytest.raises(ValueError, match="to the consumer"):
+        Worker(consumer, print, max_deliveries=1)
+    stream = AsyncStreamConsumer(topic="t", subscription="s", token="token")
+    with pytest.raises(ValueError, match="must differ"):
+        Worker(stream, print, max_deliveries=1, dead_letter_topic="t")
     with pytest.raises(RuntimeError, match="in a worker's handler"):
         extend_deadline(1)
 
@@ -457,3 +302,18 @@ def test_command_finishes_the_running_handler_on_sigterm(
     assert (process.returncode, backlog(admin, topic)) == (0, 2)
     with QueueConsumer(live_node.url, topic, "tasks", live_node.admin_token) as consumer:
         assert consumer.receive(WAIT_SECONDS).deliveries == 1
+
+
+@pytest.mark.slow
+def test_command_dead_letters_on_an_exclusive_stream(live_node: LiveNode, admin: Admin, topic: str) -> None:
+    publish(live_node, topic, ("k", "job"))
+    arguments = f"worker {topic} builtins:int -s tasks --type stream --exclusive --max-deliveries 1"
+    settings = {"SCALABLE_URL": live_node.url, "SCALABLE_TOKEN": live_node.admin_token}
+    command = [sys.executable, "-m", "scalable.cli", *arguments.split()]
+    with subprocess.Popen(command, env={**os.environ, **settings}) as process:
+        try:
+            assert dead_letters(live_node, admin, topic, 1)[0].value == b"job"
+        finally:
+            process.terminate()
+    assert (process.returncode, backlog(admin, topic)) == (0, 0)
+    assert admin.get_subscription(topic, "tasks")["exclusive"]

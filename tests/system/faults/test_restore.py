@@ -21,7 +21,6 @@ from launch.processes.logs import DATABASE_OUTAGE
 from scalable.client import (
     Admin,
     AsyncCheckpointConsumer,
-    AsyncKeySharedConsumer,
     AsyncMultiTopicStreamConsumer,
     AsyncNamespaceWatch,
     AsyncProducer,
@@ -140,7 +139,7 @@ class Application:
         self.reader = AsyncCheckpointConsumer(url, topic, token, group="checkpoint")
         self.consumers: list[Any] = [
             AsyncStreamConsumer(url, topic, "stream", token, name="only"),
-            AsyncKeySharedConsumer(url, topic, "key-shared", token),
+            AsyncStreamConsumer(url, topic, "exclusive", token, exclusive=True),
             AsyncQueueConsumer(url, topic, "queue", token),
             AsyncMultiTopicStreamConsumer(url, namespace, "multi-topic", token),
             self.reader,

@@ -41,6 +41,7 @@ from scalable.domain.errors import (
 )
 from scalable.domain.names import NamespaceName, TopicName
 from scalable.domain.subscriptions.checkpoint import Checkpoint
+from scalable.domain.subscriptions.dead_letters import TOPIC_SUFFIX
 
 MIN_RETRY_SECONDS = 0.1
 MAX_RETRY_SECONDS = 30 * 60.0
@@ -218,8 +219,10 @@ class BaseMultiTopicConsumer(BaseConsumer[MessageT], Generic[MessageT, ConsumerT
             )
         self._url, self._token, self._options = url, token, options
         self._shared_prefetch = SharedPrefetch(self._prefetch.per_segment, self._prefetch.bytes_per_topic)
+        self._address = ServiceAddress(url, token)
+        self._excluded: set[TopicName] = set()
         self._watch = AsyncNamespaceWatch(
-            ServiceAddress(url, token),
+            self._address,
             namespace,
             properties=properties,
             client=self.name,
@@ -262,9 +265,12 @@ class BaseMultiTopicConsumer(BaseConsumer[MessageT], Generic[MessageT, ConsumerT
         await asyncio.gather(*(_flush(consumer, timeout_seconds) for consumer in self._consumers.values()))
         self._raise_unless_closed()
 
+    def _exclude_topic(self, topic: TopicName) -> None:
+        self._excluded.add(topic)
+
     def _should_subscribe(self, topic: TopicName) -> bool:
-        """Return whether to subscribe to a topic that matches the property filter."""
-        return True
+        """Leave out the subscription's own dead letters, which would fail again."""
+        return not topic.name.endswith(f"-{self.subscription}{TOPIC_SUFFIX}") and topic not in self._excluded
 
     def _discard_state(self, number: int) -> None:
         """Discard any state kept for a closed per-topic consumer."""

@@ -21,8 +21,6 @@ from scalable.client.serializers import ReceivedT, Serializer, ValueT_co
 from scalable.client.transactions.work import BaseTransaction, work_of
 from scalable.domain.names import NamespaceName, TopicName
 
-DEAD_LETTER_SUFFIX = "-DLQ"
-
 
 class MultiTopicQueueMessage(QueueMessage[ValueT_co], frozen=True, kw_only=True):
     """A `QueueMessage` received by a multi-topic consumer."""
@@ -91,9 +89,9 @@ class AsyncMultiTopicQueueConsumer(BaseMultiTopicConsumer[MultiTopicQueueMessage
         """The numbers of the consumers whose messages wait for an isolated one, possibly of another topic."""
         self._failing: dict[int, None] = {}
         """The numbers of the consumers that could not store a dead letter."""
-        dead_letter_topic = options.get("dead_letter_topic")
-        self._dead_letter_topic = None if dead_letter_topic is None else resolve_topic(dead_letter_topic)
         super().__init__(url, namespace, subscription, token, serializer, properties, options)
+        if (dead_letter_topic := options.get("dead_letter_topic")) is not None:
+            self._exclude_topic(resolve_topic(dead_letter_topic))
 
     def acknowledge(
         self, message: MultiTopicQueueMessage, *, transaction: BaseTransaction | None = None
@@ -135,10 +133,6 @@ class AsyncMultiTopicQueueConsumer(BaseMultiTopicConsumer[MultiTopicQueueMessage
         consumer = QueueMember(self._url, topic, self.subscription, self._token, **options)
         consumer.share_isolation(self._isolation)  # A crash affects the messages of every topic.
         return consumer
-
-    def _should_subscribe(self, topic: TopicName) -> bool:
-        is_dead_letter_topic = topic.name.endswith(f"-{self.subscription}{DEAD_LETTER_SUFFIX}")
-        return not is_dead_letter_topic and topic != self._dead_letter_topic
 
     def _owns(self, message: MultiTopicQueueMessage) -> bool:
         return message.consumer in self._consumers

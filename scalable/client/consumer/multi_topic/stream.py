@@ -273,6 +273,10 @@ class AsyncMultiTopicStreamConsumer(BaseMultiTopicConsumer[MultiTopicMessage[Rec
         if consumer := self._consumers.get(message.consumer):
             consumer.control.set_paused(message, paused)
 
+    def _set_segment_paused(self, message: MultiTopicMessage, paused: bool) -> None:
+        if consumer := self._consumers.get(message.consumer):
+            consumer.control.set_segment_paused(message, paused)
+
     def _is_releasing(self, message: MultiTopicMessage) -> bool:
         consumer = self._consumers.get(message.consumer)
         return consumer is not None and consumer.control.is_releasing(message)

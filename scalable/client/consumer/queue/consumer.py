@@ -12,9 +12,9 @@ from scalable.client._utils import time_limit
 from scalable.client.admin.client import Admin
 from scalable.client.connection import ConnectionLost, ServiceAddress, Urls, logger, run_with_retries
 from scalable.client.consumer.base import DEFAULT_TIMEOUT_SECONDS, SingleTopicConsumer, State, to_unix_ms
+from scalable.client.consumer.dead_letter import DeadLetterPublisher, validate_max_deliveries
 from scalable.client.consumer.hold_sender import HoldSender, PendingHold
 from scalable.client.consumer.options import QueueOptions
-from scalable.client.consumer.queue.dead_letter import DeadLetterPublisher
 from scalable.client.consumer.queue.fetcher import TICK_FRACTION, QueueFetcher
 from scalable.client.consumer.queue.holds import QueueHolds
 from scalable.client.consumer.queue.isolation import mark_batches
@@ -22,13 +22,12 @@ from scalable.client.consumer.queue.receive_queue import QueueReceiveQueue
 from scalable.client.consumer.queue.segment import Claimed, QueueMessage, QueueSegment
 from scalable.client.credentials import Token
 from scalable.client.fork import current_process, require_process
-from scalable.client.names import resolve_topic
 from scalable.client.serializers import ReceivedT, Serializer
 from scalable.client.transactions.work import BaseTransaction, work_of
 from scalable.client.watch import AsyncTopologyWatch, Topology
 from scalable.domain.errors import DeadLetterFailed, StoredBatchLost, SubscriptionNotFound
 from scalable.domain.names import TopicName
-from scalable.domain.subscriptions.dead_letters import default_topic, shorten_reason
+from scalable.domain.subscriptions.dead_letters import shorten_reason
 
 DEFAULT_QUEUE_PREFETCH_MESSAGES = 200
 MIN_ACK_TIMEOUT_SECONDS = 0.1
@@ -128,15 +127,10 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
     ) -> DeadLetterPublisher | None:
         if self._max_deliveries is None:
             return None
-        if topic is None:
-            topic = default_topic(self.topic, self.subscription)
-        name = resolve_topic(topic)
-        if name == self.topic:
-            raise ValueError("dead_letter_topic must differ from the topic being consumed.")
         return DeadLetterPublisher(
             url,
             token,
-            name,
+            topic,
             source=self.topic,
             subscription=self.subscription,
             on_result=self._on_dead_letter_result,
@@ -473,7 +467,8 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
         self, dead_letters: DeadLetterPublisher, claimed: Claimed, location: tuple[int, int]
     ) -> None:
         try:
-            if await dead_letters.publish(claimed.message, claimed.reason):
+            attempts = claimed.message.deliveries - 1  # The application does not get this delivery.
+            if await dead_letters.publish(claimed.message, attempts, claimed.reason):
                 # Acknowledge last, so that a crash can duplicate the message but never lose it.
                 self._receive_queue.acknowledge(claimed.message)
                 self._send_acks()
@@ -500,8 +495,7 @@ def _validate_options(ack_timeout_seconds: float | None, max_deliveries: int | N
         raise ValueError(
             f"ack_timeout_seconds must be between {MIN_ACK_TIMEOUT_SECONDS} and {MAX_ACK_TIMEOUT_SECONDS}."
         )
-    if max_deliveries is not None and max_deliveries < 1:
-        raise ValueError("max_deliveries must be at least 1.")
+    validate_max_deliveries(max_deliveries)
 
 
 def _validate_backoff(backoff: tuple[float, float, float]) -> NegativeAckBackoff:

@@ -151,6 +151,9 @@ class AsyncStreamConsumer(GroupMember[ReceivedT]):
     def _set_paused(self, message: Message, paused: bool) -> None:
         self._receive_queue.set_paused(message, paused)
 
+    def _set_segment_paused(self, message: Message, paused: bool) -> None:
+        self._receive_queue.set_segment_paused(message.message_id.segment_id, paused)
+
     def _registration(self) -> Register:
         return self._register
 

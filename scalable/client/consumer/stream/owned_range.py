@@ -75,6 +75,7 @@ class OwnedRange:
         self.handover: Handover | None = None
         self.paused: dict[int, int] = {}
         """The hashes, by offset, of the messages behind which the application wants no more."""
+        self.is_segment_paused = False
         self.stuck: list[int] = []
         """The hashes that the sender should ask the server to isolate."""
         self.held_from = maxsize
@@ -119,7 +120,9 @@ class OwnedRange:
 
     @property
     def wants_messages(self) -> bool:
-        return not (self.paused or self.rewound or self.handover is Handover.DRAINING)
+        return not (
+            self.paused or self.is_segment_paused or self.rewound or self.handover is Handover.DRAINING
+        )
 
     @property
     def may_be_released(self) -> bool:

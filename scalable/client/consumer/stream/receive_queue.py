@@ -45,6 +45,7 @@ class StreamReceiveQueue:
         """The sorted ranges of each segment. Other threads read them, so they are replaced in one step."""
         self._rotation: deque[OwnedRange] = deque()
         """The ranges that have buffered messages, in round-robin order."""
+        self._paused_segments: set[int] = set()
         self._turn_numbers = count()
         self._releasable: dict[OwnedRange, None] = {}
         self.released: list[Released] = []
@@ -132,6 +133,7 @@ class StreamReceiveQueue:
             self.waits.pop(old, None)
         for owned in new:
             self.owned[owned.key] = owned
+            owned.is_segment_paused = segment_id in self._paused_segments
             if owned.buffer:
                 self._rotation.append(owned)
             if owned.rewound:
@@ -269,6 +271,14 @@ class StreamReceiveQueue:
                 owned.paused.pop(message.message_id.offset, None)
             self.review(owned)
             self.on_ranges_changed()
+
+    def set_segment_paused(self, segment_id: int, paused: bool) -> None:
+        (self._paused_segments.add if paused else self._paused_segments.discard)(segment_id)
+        for owned in self.segments.get(segment_id, ()):
+            owned.is_segment_paused = paused
+            if paused:
+                self._clear_buffer(owned)
+        self.on_ranges_changed()
 
     def rewind(self, owned: OwnedRange) -> None:
         """Drop the buffered messages and ignore later ones, so that none overtakes the redelivery."""

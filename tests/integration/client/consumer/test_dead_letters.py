@@ -19,8 +19,8 @@ from scalable.client import (
     LastAttemptShared,
     TransactionConflict,
 )
+from scalable.client.consumer.dead_letter import DeadLetterPublisher
 from scalable.client.consumer.queue import isolation
-from scalable.client.consumer.queue.dead_letter import DeadLetterPublisher
 from scalable.client.consumer.queue.segment import QueueMessage
 from scalable.client.producer.batches import MessageId
 from scalable.domain.errors import Forbidden, InvalidName, InvalidParameter, TopicNameReserved
@@ -477,11 +477,11 @@ class ForbiddenPublisher(DeadLetterPublisher):
 
 async def test_concurrent_dead_letters_share_one_connection_attempt() -> None:
     source = TopicName("public", "default", "source")
-    letters = ForbiddenPublisher("http://node", "token", source, source=source, subscription="s")
+    letters = ForbiddenPublisher("http://node", "token", None, source=source, subscription="s")
     message = QueueMessage(
         source, None, b"", MessageId(0, 0, 0), 0, 0, {}, NO_ATTRIBUTES, deliveries=2, incarnation=0
     )
-    stored = await asyncio.gather(*(letters.publish(message) for _ in range(50)))
+    stored = await asyncio.gather(*(letters.publish(message, 1) for _ in range(50)))
     assert (set(stored), letters.opened) == ({False}, 1)
 
 

@@ -19,7 +19,7 @@ const PER_NODE = "Applies on each node. The use is that of the busiest.";
 /** The label, the function that formats an amount, and the help text of each limit. */
 const LIMITS = {
   namespaces: ["Namespaces", format.number],
-  topics: ["Topics", format.number, "Queues still get their dead-letter topics at the limit."],
+  topics: ["Topics", format.number, "Workers still get their dead-letter topics at the limit."],
   segments: ["Segments", format.number, "Sealed segments count until retention removes them."],
   subscriptions: ["Subscriptions", format.number],
   cursors: ["Cursors", format.number, "A subscription has one in each segment, or in each entry bucket."],

@@ -8,7 +8,7 @@ import { messageId } from "./values.js";
 export const MAX_MESSAGES_PER_REQUEST = 1000;
 // Any producer can set the properties of a dead letter, so accept only a well-formed topic name.
 const TOPIC_NAME = /^topic:\/(\/(?!\.\.?(\/|$))[^/]{1,255}){3}$/;
-const DESCRIPTION = "Every subscription of the topic receives the messages.";
+const DESCRIPTION = "Every subscription of the topic receives them as new messages.";
 
 /** Return the topic and the subscription on which a message says that it failed, or null. */
 export function statedOrigin({ properties }) {
@@ -27,7 +27,7 @@ export function findOrigin(messages) {
 export const parseTopic = (text) => (text.includes("/") ? text : `${config.namespace}/${text}`);
 const subscriptionField = (value, suggestions) => ({
   name: "subscription",
-  label: "Queue subscription",
+  label: "Subscription",
   required: true,
   suggestions,
   value,
@@ -51,7 +51,7 @@ export const originFields = ({ target, subscription }) => [
 async function sourceFields() {
   // The form also works without suggestions.
   const { subscriptions } = await api.get(topic.path("subscriptions")).catch(() => ({ subscriptions: [] }));
-  const suggestions = subscriptions.filter(({ type }) => type === "QUEUE").map(({ name }) => name);
+  const suggestions = subscriptions.filter(({ type }) => type !== "CHECKPOINT").map(({ name }) => name);
   return [
     subscriptionField(params.get("subscription", suggestions[0]), suggestions),
     {
@@ -105,7 +105,7 @@ export async function openRedrive(origin, onSent) {
     title: "Redrive dead letters",
     submitLabel: "Redrive",
     permission: origin ? "consume" : "produce",
-    description: `Publish a queue's dead letters again. ${DESCRIPTION} It is safe to cancel and repeat a redrive.`,
+    description: `Publish dead letters again. ${DESCRIPTION} It is safe to cancel and repeat a redrive.`,
     fields: [
       ...fields,
       { name: "count", label: "Maximum messages", type: "number", min: 1, placeholder: "All" },

@@ -9,8 +9,9 @@ from contextlib import suppress
 from scalable.client._utils import time_limit
 from scalable.client.admin.client import Admin
 from scalable.client.connection import Backoff, Urls, logger, requested_delay_seconds
-from scalable.client.consumer.queue.segment import QueueMessage
+from scalable.client.consumer.message import BaseMessage
 from scalable.client.credentials import Token
+from scalable.client.names import resolve_topic
 from scalable.client.producer.producer import AsyncProducer
 from scalable.domain.errors import (
     BatchInvalid,
@@ -31,11 +32,17 @@ from scalable.domain.subscriptions.dead_letters import (
     ORIGINAL_SUBSCRIPTION,
     ORIGINAL_TOPIC,
     TOPIC_PROPERTY,
+    default_topic,
     is_default_topic,
 )
 
 MAX_RETRY_SECONDS = 30.0
 CLOSE_TIMEOUT_SECONDS = 1.0
+
+
+def validate_max_deliveries(max_deliveries: int | None) -> None:
+    if max_deliveries is not None and max_deliveries < 1:
+        raise ValueError("max_deliveries must be at least 1.")
 
 
 class DeadLetterPublisher:
@@ -50,29 +57,31 @@ class DeadLetterPublisher:
         self,
         url: Urls | None,
         token: Token | None,
-        topic: TopicName,
+        topic: TopicName | str | None,
         *,
         source: TopicName,
         subscription: str,
         on_result: Callable[[DeadLetterFailed | None], None] = lambda _: None,
     ) -> None:
         self._on_result = on_result
-        self.topic = topic
+        self.topic = default_topic(source, subscription) if topic is None else resolve_topic(topic)
+        if self.topic == source:
+            raise ValueError("dead_letter_topic must differ from the topic being consumed.")
         self._url, self._token = url, token
         self._source, self._subscription = source, subscription
-        self._is_default = is_default_topic(topic, source, subscription)
+        self._is_default = is_default_topic(self.topic, source, subscription)
         self._producer: AsyncProducer | None = None
         self._connecting = asyncio.Lock()
         self._attempts = 0
         self._connect_error: Exception | None = None
         self._stopping = asyncio.Event()
 
-    async def publish(self, message: QueueMessage, reason: str | None = None) -> bool:
+    async def publish(self, message: BaseMessage, deliveries: int, reason: str | None = None) -> bool:
         """Retry until the message is stored. Return False if `stop_retrying` is called first."""
         backoff = Backoff(limit_seconds=MAX_RETRY_SECONDS)
         while not self._stopping.is_set():
             try:
-                await self._send(await self._get_producer(), message, reason)
+                await self._send(await self._get_producer(), message, deliveries, reason)
             except Exception as error:
                 wait_seconds = requested_delay_seconds(error) + backoff.next_seconds()
                 logger.warning(
@@ -89,6 +98,15 @@ class DeadLetterPublisher:
                 self._on_result(None)
                 return True
         return False
+
+    async def publish_once(self, message: BaseMessage, deliveries: int, reason: str) -> None:
+        """Store the message or raise DeadLetterFailed."""
+        try:
+            await self._send(await self._get_producer(), message, deliveries, reason)
+        except DeadLetterFailed:
+            raise
+        except Exception as error:
+            raise self._describe(error) from error
 
     def _describe(self, error: Exception) -> DeadLetterFailed:
         if isinstance(error, DeadLetterFailed):
@@ -107,10 +125,12 @@ class DeadLetterPublisher:
             with suppress(Exception):
                 await producer.close(timeout_seconds=CLOSE_TIMEOUT_SECONDS)
 
-    async def _send(self, producer: AsyncProducer, message: QueueMessage, reason: str | None) -> None:
+    async def _send(
+        self, producer: AsyncProducer, message: BaseMessage, deliveries: int, reason: str | None
+    ) -> None:
         try:
             try:
-                await self._send_with(producer, message, self._properties(message, reason))
+                await self._send_with(producer, message, self._properties(message, deliveries, reason))
             except (BatchInvalid, BatchTooLarge, MessageTooLarge) as error:
                 logger.warning(
                     "Publishing a dead letter to %s without its origin properties: %s", self.topic, error
@@ -125,13 +145,13 @@ class DeadLetterPublisher:
             raise
 
     async def _send_with(
-        self, producer: AsyncProducer, message: QueueMessage, properties: Mapping[str, str]
+        self, producer: AsyncProducer, message: BaseMessage, properties: Mapping[str, str]
     ) -> None:
         await producer.send(
             message.key, message.value, properties=properties, event_time_ms=message.event_time_ms
         )
 
-    def _properties(self, message: QueueMessage, reason: str | None) -> dict[str, str]:
+    def _properties(self, message: BaseMessage, deliveries: int, reason: str | None) -> dict[str, str]:
         message_id = message.message_id
         optional = {
             ORIGINAL_PRODUCER: message.producer_name,
@@ -144,7 +164,7 @@ class DeadLetterPublisher:
             ORIGINAL_TOPIC: str(self._source),
             ORIGINAL_SUBSCRIPTION: self._subscription,
             ORIGINAL_MESSAGE_ID: f"{message_id.segment_id}:{message_id.offset}",
-            DELIVERIES: str(message.deliveries - 1),  # The application does not get this delivery.
+            DELIVERIES: str(deliveries),
         }
 
     async def _get_producer(self) -> AsyncProducer:

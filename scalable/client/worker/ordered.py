@@ -1,0 +1,291 @@
+"""Run a stream's messages in the order of each key. See docs/design/key-ranges.md#workers."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+from collections.abc import Hashable
+from dataclasses import dataclass
+from enum import Enum, auto
+from time import monotonic
+from typing import Any, NamedTuple
+
+from scalable.client.connection import logger, race, requested_delay_seconds
+from scalable.client.consumer.message import Message
+from scalable.client.consumer.queue.consumer import NegativeAckBackoff
+from scalable.client.errors import DeserializationError
+from scalable.client.serializers import deserialize
+from scalable.client.worker.dead_letters import DeadLetters
+from scalable.client.worker.dispatch import BaseDispatcher, StreamConsumers, needs_operator
+from scalable.client.worker.handler import Failure, Handler, describe, report_failure
+from scalable.client.worker.waiting import Budget, Entry, KeyQueue
+from scalable.domain.errors import DeadLetterFailed
+
+REVIEW_SECONDS = 0.2
+"""How often the waiting messages are checked for a seek or a handover."""
+REVIEWED_KEYS_PER_SECOND = 20_000
+SLOW_KEY_SECONDS = 1.0
+"""A key whose messages start within this time is never paused. Waiting is cheaper than isolating it."""
+MAX_REMEMBERED_RETRIES = 10_000
+
+
+class _Retry(NamedTuple):
+    failures: int
+    reason: str
+    due_at: float
+
+
+class _State(Enum):
+    WAITING = auto()
+    RUNNING = auto()
+    """A handler has a message, which has left the queue."""
+    DEAD_LETTERING = auto()
+    """The queue's first message is being published. That takes no handler, so the budget must bound it."""
+
+
+@dataclass(eq=False, slots=True)
+class _Key:
+    name: Hashable
+    queue: KeyQueue
+    state: _State = _State.WAITING
+    retry: _Retry | None = None
+    """Set if the key's oldest message has failed."""
+    timer: asyncio.TimerHandle | None = None
+
+
+class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
+    """Handles each key's messages one at a time, and retries a failed one in place.
+
+    Only `run` starts handlers, and a waiting message has no task. It can thus be left to another worker at
+    any time.
+    """
+
+    def __init__(
+        self, consumer: StreamConsumers, handler: Handler, concurrency: int, dead_letters: DeadLetters | None
+    ) -> None:
+        super().__init__(consumer, handler)
+        self._concurrency, self._dead_letters = concurrency, dead_letters
+        self._budget = Budget(self._control)
+        self._keys: dict[Hashable, _Key] = {}
+        self._last_received: _Key | None = None
+        self._ready: OrderedDict[_Key, None] = OrderedDict()
+        self._due_retries: OrderedDict[_Key, None] = OrderedDict()
+        self._running = self._running_retries = 0
+        self._retries_yield_until = 0.0
+        self._given_back: OrderedDict[Hashable, _Retry] = OrderedDict()
+        """A range can return to this worker, which must not reset its messages' attempts and delays."""
+        self._changed = asyncio.Event()
+        self._error: DeadLetterFailed | None = None
+
+    async def run(self) -> None:
+        with self._control.poll_timer:  # Only a handler can stall the consumer, not a wait for a retry.
+            await race(self._dispatch(), self._follow_consumer(), self._review())
+
+    async def close(self) -> None:
+        for key in self._keys.values():
+            self._unschedule(key)
+        if self._dead_letters is not None:
+            await self._dead_letters.close()
+
+    async def _dispatch(self) -> None:
+        while self._error is None:
+            self._changed.clear()
+            while self._running < self._concurrency and self._control.failure is None:
+                has_received = self._receive()
+                if key := self._choose():
+                    self._start(key)
+                elif not has_received:
+                    break
+            await self._changed.wait()
+        raise self._error
+
+    async def _follow_consumer(self) -> None:
+        while True:
+            await self._control.wait_for_change()
+            self._changed.set()
+
+    async def _review(self) -> None:
+        while True:
+            await asyncio.sleep(max(REVIEW_SECONDS, len(self._keys) / REVIEWED_KEYS_PER_SECOND))
+            for key in list(self._keys.values()):
+                self._drop_reassigned(key)
+            self._budget.resume_segments()
+            self._changed.set()
+            if self._dead_letters is not None:
+                await self._dead_letters.close_idle()
+
+    # Waiting messages
+
+    def _receive(self) -> bool:
+        """Move one prefetched message to its key's queue. Return whether that was possible."""
+        if not (self._make_room() and (messages := self._control.peek(1))):
+            return False
+        self._control.take(messages, 1)
+        message = messages[0]
+        name = message.topic, message.message_id if message.key is None else message.key
+        if key := self._keys.get(name):
+            key.queue.add(Entry.of(message))
+        else:
+            key = self._keys[name] = _Key(name, KeyQueue(self._control, self._budget))
+            key.queue.add(Entry.of(message))
+            self._schedule(key)
+        self._last_received = key
+        return True
+
+    def _make_room(self) -> bool:
+        """Pause the last message's key if it crowds out the others. Return False to wait for it instead."""
+        key = self._last_received
+        if key is None or not key.queue.needs_pause:
+            return True
+        if self._drop_reassigned(key):
+            return self._make_room()
+        oldest = key.queue.entries[0]
+        if key.retry is not None:
+            logger.warning(
+                "The key of %s pauses until it succeeds: %s", describe(oldest.message), key.retry.reason
+            )
+        elif monotonic() < oldest.received_at + SLOW_KEY_SECONDS:
+            return False
+        key.queue.pause()
+        return True
+
+    def _drop_reassigned(self, key: _Key) -> bool:
+        """Drop the messages whose range is lost or being handed over. Return whether there were any."""
+        entries = key.queue.entries
+        if key.state is _State.DEAD_LETTERING or not entries or self._may_start(entries[0].message):
+            return False
+        if key.state is _State.WAITING and key.retry and self._control.owns(entries[0].message):
+            self._given_back[_identify(entries[0].message)] = key.retry
+            if len(self._given_back) > MAX_REMEMBERED_RETRIES:
+                self._given_back.popitem(last=False)
+        while entries and not self._may_start(entries[0].message):
+            self._control.give_back(key.queue.pop().message)
+        if key.state is _State.WAITING:
+            key.retry = None
+            self._unschedule(key)
+            self._schedule(key)
+        return True
+
+    def _may_start(self, message: Message) -> bool:
+        return self._control.owns(message) and not self._control.is_releasing(message)
+
+    # Scheduling
+
+    def _schedule(self, key: _Key) -> None:
+        key.state = _State.WAITING
+        if not key.queue.entries:
+            del self._keys[key.name]
+            return
+        if self._given_back and key.retry is None:
+            key.retry = self._given_back.pop(_identify(key.queue.entries[0].message), None)
+        if key.retry is None:
+            self._ready[key] = None
+        else:
+            key.timer = asyncio.get_running_loop().call_later(
+                key.retry.due_at - monotonic(), self._on_due, key
+            )
+
+    def _on_due(self, key: _Key) -> None:
+        self._due_retries[key] = None
+        self._changed.set()
+
+    def _unschedule(self, key: _Key) -> None:
+        self._ready.pop(key, None)
+        self._due_retries.pop(key, None)
+        if key.timer is not None:
+            key.timer.cancel()
+
+    def _choose(self) -> _Key | None:
+        """Prefer retries, but leave half of the handlers and half of the time to the keys that work."""
+        has_share = 2 * self._running_retries < self._concurrency and monotonic() >= self._retries_yield_until
+        if self._due_retries and (has_share or not (self._ready or self._control.peek(1))):
+            return self._due_retries.popitem(last=False)[0]
+        return self._ready.popitem(last=False)[0] if self._ready else None
+
+    def _start(self, key: _Key) -> None:
+        if not (self._drop_reassigned(key) or self._give_up_if_exhausted(key)):
+            key.state = _State.RUNNING
+            self._running += 1
+            self._running_retries += key.retry is not None
+            self._spawn(self._attempt(key, key.queue.pop()))
+
+    # Attempts
+
+    async def _attempt(self, key: _Key, entry: Entry) -> None:
+        started_at = monotonic()
+        failure = await self._call(entry.message)
+        self._running -= 1
+        self._running_retries -= key.retry is not None
+        self._changed.set()
+        if failure is None:
+            self._finish(key, entry.message)
+            return
+        if key.retry is not None:
+            self._retries_yield_until = max(self._retries_yield_until, 2 * monotonic() - started_at)
+        key.retry = _plan_retry(key.retry, failure)
+        key.queue.add(entry, first=True)
+        if not self._give_up_if_exhausted(key):
+            self._schedule(key)
+
+    async def _call(self, message: Message) -> Failure | None:
+        try:
+            decoded = deserialize(message, self._control.serializer)
+        except DeserializationError as error:
+            return report_failure(message, error.__cause__ or error)
+        timer, attempt = self._control.poll_timer, object()
+        deadlines = timer.handler_deadlines
+
+        def extend(seconds: float) -> None:
+            deadlines[attempt] = max(deadlines[attempt], monotonic() + seconds)
+            timer.reset()
+
+        deadlines[attempt] = monotonic() + timer.interval_seconds
+        try:
+            return await self._handler.call(decoded, extend)
+        finally:
+            del deadlines[attempt]
+            timer.reset()
+
+    def _finish(self, key: _Key, message: Any) -> None:
+        self._consumer.acknowledge_individually(message)
+        key.retry = None
+        self._schedule(key)
+
+    def _give_up_if_exhausted(self, key: _Key) -> bool:
+        letters, retry = self._dead_letters, key.retry
+        if letters is None or retry is None or retry.failures < letters.max_deliveries:
+            return False
+        if not self._control.owns(key.queue.entries[0].message):
+            return False
+        key.state = _State.DEAD_LETTERING
+        self._spawn(self._dead_letter(key, letters, retry))
+        return True
+
+    async def _dead_letter(self, key: _Key, letters: DeadLetters, retry: _Retry) -> None:
+        message = key.queue.entries[0].message
+        try:
+            await letters.publish(message, retry.reason)
+        except DeadLetterFailed as error:
+            logger.error("Could not dead-letter %s: %s", describe(message), error)
+            if needs_operator(error):
+                self._error = error
+            cause = error.__cause__
+            delay_seconds = requested_delay_seconds(cause) if isinstance(cause, Exception) else None
+            key.retry = _plan_retry(retry, Failure(retry.reason, delay_seconds or None))
+            self._schedule(key)
+        else:  # Acknowledge last, so that a crash can duplicate the message but never lose it.
+            self._finish(key, key.queue.pop().message)
+        self._changed.set()
+
+
+def _plan_retry(previous: _Retry | None, failure: Failure) -> _Retry:
+    failures = previous.failures + 1 if previous else 1
+    delay_seconds = failure.delay_seconds
+    if delay_seconds is None:
+        delay_seconds = NegativeAckBackoff().delay_seconds(failures)
+    return _Retry(failures, failure.reason, monotonic() + delay_seconds)
+
+
+def _identify(message: Message) -> Hashable:
+    """The time distinguishes the messages of a recreated topic."""
+    return message.topic, message.message_id, message.published_at_ms

@@ -1,0 +1,388 @@
+"""Workers on streams: key order, handovers, stuck keys and dead letters."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import tracemalloc
+from collections import Counter, defaultdict
+from collections.abc import AsyncIterator, Callable, Collection, Iterable
+from contextlib import asynccontextmanager
+from typing import Any
+
+import pytest
+
+from launch.processes.process import ManagedProcess
+from scalable.client import (
+    JSON,
+    Admin,
+    AsyncMultiTopicStreamConsumer,
+    AsyncProducer,
+    AsyncStreamConsumer,
+    DeadLetterFailed,
+    Message,
+    Reject,
+    Worker,
+)
+from scalable.client.worker import waiting
+from tests.support.client.streams import fill, member
+from tests.support.processes import LiveNode
+from tests.support.waiting import eventually
+
+
+class Journal:
+    """A handler that records the numbers of each key, and rejects the `failing` keys."""
+
+    def __init__(self, failing: Collection[str | None] = (), delay_seconds: float = 3_600) -> None:
+        self.failing, self._delay_seconds = failing, delay_seconds
+        self.numbers: dict[str | None, list[int]] = defaultdict(list)
+        self.failures: Counter[str | None] = Counter()
+        self.count = 0
+
+    async def handle(self, message: Message[Any]) -> None:
+        if message.key in self.failing:
+            self.failures[message.key] += 1
+            raise Reject("out of stock", delay_seconds=self._delay_seconds)
+        self.numbers[message.key].append(int(message.value))
+        self.count += 1
+
+
+def filled(count: int, keys: int) -> dict[str, list[int]]:
+    return {f"key-{key}": list(range(key, count, keys)) for key in range(keys)}
+
+
+@asynccontextmanager
+async def running(consumer: Any, handler: Callable[[Any], object], **options: Any) -> AsyncIterator[Worker]:
+    worker = Worker(consumer, handler, **options)
+    task = asyncio.create_task(worker.run_async())
+    try:
+        yield worker
+    finally:
+        worker.stop()
+        await task
+
+
+async def publish(node: LiveNode, topic: str, messages: Iterable[tuple[str | None, str]]) -> None:
+    async with AsyncProducer(node.url, topic, node.admin_token) as producer:
+        for key, value in messages:
+            await producer.submit(key, value)
+
+
+def backlog(admin: Admin, topic: str) -> int:
+    return admin.get_subscription(topic, "group")["msgBacklog"]
+
+
+def multi_topic(node: LiveNode, admin: Admin, *topics: str) -> AsyncMultiTopicStreamConsumer:
+    properties = {"test": topics[0]}
+    for each in topics:
+        admin.create_topic(each, exist_ok=True)
+        admin.set_properties(each, properties)
+    return AsyncMultiTopicStreamConsumer(
+        node.url, "public/default", "group", node.admin_token, properties=properties
+    )
+
+
+@pytest.fixture
+def little_room(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(waiting, "MAX_SEGMENT_BYTES", 320 * waiting.MIN_MESSAGE_BYTES)
+
+
+# Order and handovers
+
+
+async def test_keys_stay_in_order_across_failures_and_a_split(
+    live_node: LiveNode, admin: Admin, topic: str, worker: ManagedProcess
+) -> None:
+    await fill(live_node, topic, 0, 60, keys=6)
+    await asyncio.to_thread(admin.split, topic, 0)
+    await fill(live_node, topic, 60, 120, keys=6)
+    journal, failed, together = Journal(), set(), asyncio.Barrier(4)
+
+    async def handle(message: Message[bytes]) -> None:
+        number = int(message.value)
+        if number < 4:
+            await together.wait()
+        await asyncio.sleep(number % 5 / 1_000)
+        if number % 7 == 6 and number not in failed:
+            failed.add(number)
+            raise Reject("once", delay_seconds=0.01)
+        await journal.handle(message)
+
+    async with running(member(live_node, topic, "a"), handle, concurrency=4):
+        await eventually(lambda: journal.count >= 120)
+    assert (journal.numbers, backlog(admin, topic)) == (filled(120, 6), 0)
+
+
+async def test_stop_starts_nothing_and_repeats_nothing(
+    live_node: LiveNode, topic: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.INFO, "scalable.client")
+    await fill(live_node, topic, 0, 30, keys=3)
+    journal = Journal({"key-1"})
+
+    async def handle(message: Message[bytes]) -> None:
+        if message.value == b"0":
+            await eventually(lambda: "is stopping" in caplog.text)
+        await journal.handle(message)
+
+    async with running(member(live_node, topic, "a"), handle, concurrency=2):
+        await eventually(lambda: journal.count == 10)
+    assert journal.numbers["key-0"] == [0]
+    journal.failing = ()
+    async with running(member(live_node, topic, "b"), handle):
+        await eventually(lambda: journal.count >= 30)
+    assert journal.numbers == filled(30, 3)
+
+
+@pytest.mark.slow
+async def test_handover_leaves_only_the_running_keys_behind(live_node: LiveNode, topic: str) -> None:
+    await fill(live_node, topic, 0, 400, keys=40)
+    journal, release = Journal(filled(400, 40)), asyncio.Event()
+    successor, slow = Journal(), {f"key-{key}" for key in range(6)}
+    successor.numbers = journal.numbers
+
+    async def handle(message: Message[bytes]) -> None:
+        if message.key in slow:
+            await release.wait()
+        await journal.handle(message)
+
+    async with running(first := member(live_node, topic, "a"), handle, concurrency=8):
+        await eventually(lambda: len(journal.failures) == 34)
+        async with running(member(live_node, topic, "b"), successor.handle):
+            await eventually(lambda: successor.count >= 100)
+            assert not slow & journal.numbers.keys()
+            assert any(each.size == 1 for each in first.owned_ranges)
+            journal.failing = ()
+            release.set()
+    async with running(member(live_node, topic, "c"), journal.handle):
+        await eventually(lambda: journal.count + successor.count >= 400)
+    assert journal.numbers == filled(400, 40)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("exclusive", [False, True])
+async def test_joins_and_leaves_repeat_nothing(
+    live_node: LiveNode, admin: Admin, topic: str, exclusive: bool
+) -> None:
+    name = f"{topic}-wide"
+    admin.create_topic(name, initial_segments=3)
+    admin.create_subscription(name, "group", exclusive=exclusive)
+    await fill(live_node, name, 0, 6_000, keys=30)
+    journal, active, overlaps, workers = Journal(), set(), [], set()
+    delay_seconds = 0.2
+
+    def join(consumer: str) -> Any:
+        async def handle(message: Message[bytes]) -> None:
+            workers.add(consumer)
+            if message.key in active:
+                overlaps.append(message.key)
+            active.add(message.key)
+            await asyncio.sleep(delay_seconds * (int(message.value) % 3))
+            active.discard(message.key)
+            await journal.handle(message)
+
+        return running(member(live_node, name, consumer), handle, concurrency=24)
+
+    async with join("a"):
+        await eventually(lambda: journal.count > 200)
+        async with join("b"), join("c"):
+            await eventually(lambda: len(workers) == 3)
+        delay_seconds = 0
+        await eventually(lambda: journal.count >= 6_000)
+    assert (journal.numbers, overlaps) == (filled(6_000, 30), [])
+
+
+# Stuck keys
+
+
+async def test_failing_keys_wait_without_a_division_until_they_are_skipped(
+    live_node: LiveNode, admin: Admin, topic: str
+) -> None:
+    await fill(live_node, topic, 0, 2_000, keys=1_000)
+    journal = Journal({f"key-{key}" for key in range(600)})
+    async with running(consumer := member(live_node, topic, "a"), journal.handle):
+        await eventually(lambda: journal.count == 800)
+        await consumer.flush()
+        assert (len(consumer.owned_ranges), backlog(admin, topic)) == (1, 1_200)
+        await asyncio.to_thread(admin.clear_backlog, topic, "group")
+        journal.failing = ()
+        await fill(live_node, topic, 2_000, 2_001, keys=1_000)
+        await eventually(lambda: journal.count > 800)
+    assert journal.numbers["key-0"] == [2_000]
+
+
+@pytest.mark.usefixtures("little_room")
+@pytest.mark.parametrize("kind", ["stream", pytest.param("multi-topic", marks=pytest.mark.slow)])
+async def test_busy_failing_keys_block_only_themselves(
+    live_node: LiveNode, admin: Admin, topic: str, kind: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    await fill(live_node, topic, 0, 800, keys=20)
+    journal = Journal({f"key-{key}" for key in range(10)}, delay_seconds=0.1)
+    consumer = member(live_node, topic, "a") if kind == "stream" else multi_topic(live_node, admin, topic)
+    async with running(consumer, journal.handle):
+        await eventually(lambda: journal.count == 400)
+        journal.failing = ()
+        await eventually(lambda: journal.count >= 800)
+    assert journal.numbers == filled(800, 20)
+    assert "pauses until it succeeds: out of stock" in caplog.text
+
+
+@pytest.mark.slow
+async def test_slow_key_blocks_only_itself(live_node: LiveNode, topic: str) -> None:
+    await fill(live_node, topic, 0, 4_000, keys=2)
+    journal = Journal()
+
+    async def handle(message: Message[bytes]) -> None:
+        if message.value == b"0":
+            await eventually(lambda: journal.count == 2_000)
+        await journal.handle(message)
+
+    async with running(member(live_node, topic, "a"), handle, concurrency=2):
+        await eventually(lambda: journal.count >= 4_000)
+    assert journal.numbers == filled(4_000, 2)
+
+
+async def test_retries_leave_time_for_other_keys(live_node: LiveNode, topic: str) -> None:
+    await publish(live_node, topic, [(None, "")] * 10)
+    await fill(live_node, topic, 0, 300)
+    journal = Journal({None}, delay_seconds=0)
+
+    async def handle(message: Message[bytes]) -> None:
+        await asyncio.sleep(0 if message.key else 0.02)
+        await journal.handle(message)
+
+    async with running(member(live_node, topic, "a"), handle):
+        await eventually(lambda: journal.count == 300)
+    assert journal.failures[None] < 300
+
+
+@pytest.mark.usefixtures("little_room")
+@pytest.mark.parametrize("key", [None, "stuck"])
+async def test_failures_that_cannot_be_isolated_pause_only_their_segment(
+    live_node: LiveNode, admin: Admin, topic: str, key: str | None, caplog: pytest.LogCaptureFixture
+) -> None:
+    admin.create_subscription(topic, "group", exclusive=True)
+    await publish(live_node, topic, [*((key, str(number)) for number in range(400)), ("last", "0")])
+    journal = Journal({key}, delay_seconds=0.2)
+    async with running(multi_topic(live_node, admin, topic, f"{topic}-healthy"), journal.handle):
+        await eventually(lambda: "pauses" in caplog.text)
+        await fill(live_node, f"{topic}-healthy", 0, 100)
+        await eventually(lambda: journal.count >= 100)
+        assert journal.numbers == filled(100, 10)
+        journal.failing = ()
+        await eventually(lambda: journal.count >= 501)
+    assert sorted(journal.numbers[key]) == list(range(400))
+
+
+@pytest.mark.slow
+async def test_stuck_key_blocks_only_itself_across_a_split_a_merge_and_a_join(
+    live_node: LiveNode, admin: Admin, topic: str, worker: ManagedProcess
+) -> None:
+    journal, joiner = Journal({"stuck"}, delay_seconds=1), set()
+    admin.create_subscription(topic, "group")
+
+    async def send(quarter: int) -> None:
+        stuck = range(quarter * 3_000, (quarter + 1) * 3_000)
+        await publish(live_node, topic, (("stuck", str(number).ljust(4_000)) for number in stuck))
+        await fill(live_node, topic, quarter * 25_000, (quarter + 1) * 25_000, keys=1_000)
+        await eventually(lambda: journal.count >= 0.99 * 25_000 * (quarter + 1))
+
+    async def handle(message: Message[bytes]) -> None:
+        joiner.add(message.key)
+        await journal.handle(message)
+
+    tracemalloc.start()
+    try:
+        async with running(member(live_node, topic, "a"), journal.handle, concurrency=16):
+            await send(0)
+            await asyncio.to_thread(admin.split, topic, 0)
+            await send(1)
+            await asyncio.to_thread(admin.merge_pair, topic, 1, 2)
+            await send(2)
+            async with running(second := member(live_node, topic, "b"), handle):
+                await eventually(lambda: 3 in second.owned_segments)
+                await send(3)
+                # The stuck key has 48 MB, and the journal 4 MB.
+                await eventually(lambda: tracemalloc.get_traced_memory()[0] < 16_000_000)
+                tracemalloc.stop()
+                assert joiner - {"stuck"}
+                journal.failing = ()
+                await eventually(lambda: journal.count >= 112_000)
+    finally:
+        tracemalloc.stop()
+    assert journal.numbers == {**filled(100_000, 1_000), "stuck": list(range(12_000))}
+
+
+# Dead letters
+
+
+async def test_key_continues_after_a_dead_letter_that_can_be_traced_and_redriven(
+    live_node: LiveNode, admin: Admin, topic: str
+) -> None:
+    admin.create_subscription(topic, "keeper")
+    await publish(live_node, topic, [("k", " 1"), ("k", "{"), ("k", "2")])
+    admin.grant_on_topic(topic, "packer", ["consume", "produce"])
+    token, attempts = admin.mint_token("packer")["token"], []
+
+    async def handle(message: Message[int]) -> None:
+        attempts.append(message.value)
+        if 2 not in attempts:
+            raise Reject(f"attempt {len(attempts)}", delay_seconds=0)
+
+    consumer = AsyncStreamConsumer(live_node.url, topic, "group", token, serializer=JSON)
+    async with running(consumer, handle, max_deliveries=2):
+        await eventually(lambda: 2 in attempts)
+    assert (attempts, backlog(admin, topic)) == ([1, 1, 2], 0)
+    letters = admin.browse_messages(f"{topic}-group-DLQ")["messages"]
+    assert {each["value"]: each["properties"]["failure-reason"] for each in letters} == {
+        " 1": "attempt 2",
+        "{": "msgspec.DecodeError: Input data was truncated",
+    }
+    assert {each["properties"]["deliveries"] for each in letters} == {"2"}
+    assert str(admin.trace_key(topic, "k")).count("dead_lettered") == 2
+    assert admin.redrive(topic, "group")["redriven"] == 2
+    assert [each["value"] for each in admin.peek(topic, "group", count=3)] == [" 1", "{"]
+
+
+async def test_message_stays_if_the_worker_may_not_store_its_dead_letter(
+    live_node: LiveNode, admin: Admin, topic: str
+) -> None:
+    await publish(live_node, topic, [("good", "0"), ("bad", "1"), ("bad", "2")])
+    admin.grant_on_topic(topic, "reader", ["consume"])
+    consumer = AsyncStreamConsumer(live_node.url, topic, "group", admin.mint_token("reader")["token"])
+    journal = Journal({"bad"})
+    with pytest.raises(DeadLetterFailed):
+        await Worker(consumer, journal.handle, max_deliveries=1).run_async()
+    assert (journal.failures, backlog(admin, topic)) == ({"bad": 1}, 2)
+
+
+@pytest.mark.slow
+async def test_key_waits_until_its_dead_letter_is_stored(
+    live_node: LiveNode, admin: Admin, topic: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    admin.create_topic(letters := f"{topic}-failed")
+    admin.delete_topic(letters)
+    await fill(live_node, topic, 0, 4, keys=2)
+    journal = Journal({"key-0"})
+    async with running(
+        member(live_node, topic, "a"), journal.handle, max_deliveries=1, dead_letter_topic=letters
+    ):
+        await eventually(lambda: "Could not dead-letter" in caplog.text and backlog(admin, topic) == 2)
+        journal.failing = ()
+        admin.create_topic(letters)
+        await eventually(lambda: journal.count == 3)
+    assert journal.numbers == {"key-0": [2], "key-1": [1, 3]}
+    assert [each["value"] for each in admin.browse_messages(letters)["messages"]] == ["0"]
+
+
+@pytest.mark.parametrize("suffix", ["-group-DLQ", "-failed"])
+async def test_multi_topic_worker_does_not_read_its_dead_letters(
+    live_node: LiveNode, admin: Admin, topic: str, suffix: str
+) -> None:
+    await publish(live_node, topic, [("bad", "0")])
+    journal, consumer = Journal({"bad"}), multi_topic(live_node, admin, topic, topic + suffix)
+    chosen = topic + suffix if suffix == "-failed" else None
+    async with running(consumer, journal.handle, max_deliveries=1, dead_letter_topic=chosen):
+        await eventually(lambda: journal.failures)
+        assert len(consumer.topics) == 1
+    assert (len(admin.browse_messages(topic + suffix)["messages"]), backlog(admin, topic)) == (1, 0)
