@@ -193,7 +193,11 @@ def format_timestamp(milliseconds: int | None) -> str | None:
 def format_range(
     segment: rest.Segment | rest.SegmentNode | rest.PlannedSegment | rest.LoadMapRow,
 ) -> str:
-    return "{start:04x}-{end:04x}".format(**segment["hashRange"])
+    return format_hashes(segment["hashRange"])
+
+
+def format_hashes(hashes: rest.HashRange) -> str:
+    return "{start:04x}-{end:04x}".format(**hashes)
 
 
 def lineage_row(node: rest.SegmentNode, parents: list[int]) -> dict[str, Any]:

@@ -6,8 +6,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple, get_args
 
+from msgspec import to_builtins
+
 from scalable.domain.quotas import QuotaAction, QuotaUsage
 from scalable.domain.stats import LAGGING_MS
+from scalable.domain.subscriptions.lag import OBSERVATION_MS, Explanation, Lag, Obstacle
 
 ProblemKind = Literal[
     "service", "quota", "transaction", "autoscaling", "overload", "replication", "lag", "dead_letters"
@@ -201,23 +204,80 @@ QUOTAS = {
         "Consume backlogs, delete unused topics or enlarge the disk.",
     ),
 }
+SHARING_OBSTACLES: Mapping[Obstacle, tuple[str, str]] = {
+    "sole_consumer": (
+        "an Exclusive or Failover consumer reads the whole topic",
+        "Replace it with Key_Shared consumers, which keep each key in order.",
+    ),
+    "exclusive": (
+        "the subscription is exclusive",
+        "Let its consumers share segments. Each key stays in order.",
+    ),
+    "encrypted_batches": (
+        "encrypted batches hide their keys",
+        "Turn off batching in the producers. Once this backlog is gone, let the consumers share segments.",
+    ),
+    "checkpoint_group": (
+        "a checkpoint group gives each segment to one consumer",
+        "Check that its consumers commit. Make them faster, or split the segment to spread new messages.",
+    ),
+    "range_limit": (
+        "the subscription has reached its limit of key ranges",
+        "Raise the tenant's or namespace's cursors limit if that is reached. Otherwise, skip stuck messages.",
+    ),
+}
+"""Why consumers cannot share a backlog, and the fix."""
 
 
-def describe_lag(
-    resource: Resource, subscription: str, *, lag_ms: int, backlog: int, consumers: int
-) -> Finding:
-    return Finding(
-        "lag",
-        "warning",
-        resource,
-        f"Subscription {subscription} is {_duration(lag_ms)} behind, with"
-        f" {_count(backlog, 'unacknowledged message')} and {_count(consumers, 'consumer')}.",
-        "Check that its consumers acknowledge their messages, or add consumers."
-        if consumers
-        else "Start a consumer. If nobody needs the messages, clear the backlog or delete the subscription.",
-        {"cause": "slow_consumers" if consumers else "no_consumers", "lagMs": lag_ms, "msgBacklog": backlog},
-        subscription,
+def describe_lag(resource: Resource, subscription: str, lag: Lag, explanation: Explanation) -> Finding:
+    reason, fix = _describe_cause(lag, explanation)
+    summary = (
+        f"Subscription {subscription} is {_duration(lag.lag_ms)} behind, with"
+        f" {_count(lag.backlog, 'unacknowledged message')} and {_count(lag.consumers, 'consumer')}. {reason}"
     )
+    details = {
+        **to_builtins(explanation),
+        "lagMs": lag.lag_ms,
+        "msgBacklog": lag.backlog,
+        "suggestedConsumers": lag.suggested_consumers,
+    }
+    # Only a second run can tell a stuck message from a slow consumer, and webhooks hear of a problem once.
+    wait_ms = min(OBSERVATION_MS, lag.threshold_ms) if explanation.watch else 0
+    return Finding("lag", "warning", resource, summary.strip(), fix, details, subscription, wait_ms=wait_ms)
+
+
+def _describe_cause(lag: Lag, found: Explanation) -> tuple[str, str]:
+    if found.obstacle:
+        reason, fix = SHARING_OBSTACLES[found.obstacle]
+        idle = _count(found.idle_consumers, "consumer") if found.idle_consumers else "More consumers"
+        return f"{idle} cannot help, because {reason}.", fix
+    sentences = {
+        "no_consumers": (
+            "",
+            "Start a consumer. If nobody needs the messages, clear the backlog or delete the subscription.",
+        ),
+        "stuck_message": (
+            f"Message {found.segment_id}:{found.offset} is stuck in consumer {found.consumer}.",
+            "Read the consumer's log. Restart it if it hangs, or skip the message if that keeps failing.",
+        ),
+        "hot_key": (
+            f"One key has more messages than consumer {found.consumer} can handle.",
+            "More consumers cannot share a key. Make its handler faster, or spread it over several keys.",
+        ),
+        "too_few_consumers": (
+            f"It needs {_count(lag.suggested_consumers, 'consumer')}.",
+            f"Add {_count(lag.suggested_consumers - lag.consumers, 'consumer')}.",
+        ),
+        "catching_up": (
+            "It is catching up.",
+            f"Wait about {_duration(1000 * (lag.clears_in_seconds or 0))}.",
+        ),
+        "slow_consumers": (
+            "The backlog is not shrinking.",
+            "Check that its consumers acknowledge their messages, and that no quota limits their rate.",
+        ),
+    }
+    return sentences[found.cause]
 
 
 def describe_overload(

@@ -2,6 +2,7 @@
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import fields
+from sys import maxsize
 from typing import Any, NamedTuple
 
 from django.db import connection
@@ -14,7 +15,7 @@ from scalable.domain.diagnosis import KINDS, Problem, ProblemKind, Resource, Sev
 from scalable.domain.quotas import Quota
 from scalable.domain.subscriptions import dead_letters
 from scalable.metadata import stats
-from scalable.models import Namespace, ReplicationLink, Subscription, Topic
+from scalable.models import Namespace, ReplicationLink, Topic
 from scalable.models import Problem as ProblemRow
 from scalable.utils import prepared
 
@@ -184,14 +185,13 @@ def read_topics(incarnations: Collection[int]) -> dict[int, Watched]:
     }
 
 
-def read_lagging() -> Iterator[tuple[Resource, str, int, int, int]]:
-    """Yield the topic, name, lag in milliseconds, backlog and consumer count of each lagging subscription."""
-    lagging = stats.filter_lagging(Subscription.objects.exclude(topic__namespace__tenant=SYSTEM_TENANT))
-    topic = (f"topic__{column}" for column in _TOPIC_COLUMNS[:4])
-    rows = list(lagging.values_list(*topic, "pk", "name", "stats__lag_ms", "stats__backlog"))
-    consumers = stats.count_consumers([row[4] for row in rows], {row[3] for row in rows})
-    for row in rows:
-        yield Resource(*row[:4]), row[5], row[6], row[7], consumers.get(row[4], 0)
+def read_lagging() -> Iterator[tuple[Resource, stats.SubscriptionSummary]]:
+    """Yield each lagging subscription with its topic."""
+    for each in stats.list_subscriptions(
+        _user_topics(), stats.SubscriptionFilter(lagging=True), limit=maxsize
+    ):
+        tenant, namespace, name = each.topic.split("/", 2)
+        yield Resource(tenant, namespace, name, each.incarnation), each
 
 
 def group_by_policy() -> list[tuple[str | None, str | None, list[int]]]:

@@ -158,6 +158,7 @@ class SubscriptionSummary:
     """One entry in a subscription list. The stats are None until the first measurement."""
 
     subscription_id: int
+    incarnation: int
     name: str
     topic: str
     type: str
@@ -167,6 +168,7 @@ class SubscriptionSummary:
     backlog_exact: bool
     lag_ms: int | None
     ack_rate: float | None
+    consumer_capacity: float
     suggested_consumers: int
     msg_rate_in: float
     active_segments: int
@@ -287,6 +289,7 @@ def _to_summary(row: Subscription, consumers: int) -> SubscriptionSummary:
     local = None if is_attached(row.topic.namespace.tenant) else stats  # Pulsar reports only the backlog.
     return SubscriptionSummary(
         subscription_id=row.pk,
+        incarnation=row.topic_id,
         name=row.name,
         topic=str(row.topic),
         type=row.type,
@@ -296,6 +299,7 @@ def _to_summary(row: Subscription, consumers: int) -> SubscriptionSummary:
         backlog_exact=stats.backlog_exact if stats else True,
         lag_ms=local.lag_ms if local else None,
         ack_rate=local.ack_rate if local else None,
+        consumer_capacity=local.consumer_capacity if local else 0,
         suggested_consumers=local.suggested_consumers if local else max(1, consumers),
         msg_rate_in=row.topic.stats.msg_rate_in if hasattr(row.topic, "stats") else 0,
         active_segments=row.topic.active_segments,

@@ -66,7 +66,14 @@ def _problem_metrics(checked: cluster.Health) -> Iterator[Metric]:
     )
     for each in diagnosis.problems:
         starts.add_metric([each.kind, each.severity, each.path, each.subject], each.started_at_ms / 1000)
-    yield from (counts, starts)
+    causes = GaugeMetricFamily(
+        "scalable_problem_cause_info",
+        "Cause of each of the most urgent problems.",
+        labels=["kind", "resource", "subject", "cause"],
+    )
+    for each in diagnosis.problems:
+        causes.add_metric([each.kind, each.path, each.subject, each.details["cause"]], 1)
+    yield from (counts, starts, causes)
     yield GaugeMetricFamily(
         "scalable_diagnosis_stale", "1 if the problems of topics are out of date.", value=diagnosis.is_stale
     )

@@ -1,28 +1,22 @@
 """Select the records of a batch that the reader of a key range needs."""
 
 import threading
-from base64 import b64decode
 from collections import OrderedDict
 from typing import NamedTuple
-
-from google.protobuf.empty_pb2 import Empty
-from google.protobuf.message import DecodeError
-from google.protobuf.unknown_fields import UnknownFieldSet
 
 from scalable.domain.errors import BatchInvalid
 from scalable.domain.ranges import Ranges, clip_ranges
 from scalable.domain.subscriptions.key_ranges import ALL_HASHES, Hashes
+from scalable.services.decoding import is_encrypted_batch
 from scalable.storage.types import StoredBatch
 from scalable.wire.records import reserved
-from scalable.wire.records.batch import Record, decode_batch
+from scalable.wire.records.batch import decode_batch
 from scalable.wire.records.header import peek_uncompressed_bytes
 from scalable.wire.records.slices import HashIndex
 
 CACHE_BYTES = 64 * 1024 * 1024
 RECORD_OVERHEAD_BYTES = 300
 INDEX_OVERHEAD_BYTES = 1_200
-MESSAGE_COUNT_FIELD = 11
-"""The number of `num_messages_in_batch` in Pulsar's metadata."""
 
 
 class KeysHidden(Exception):
@@ -71,17 +65,7 @@ class _Index(HashIndex):
     def __init__(self, batch: StoredBatch) -> None:
         super().__init__(batch.payload, base_offset=batch.base_offset)
         records = decode_batch(batch.payload) if self.may_have_property(reserved.ENCRYPTION) else ()
-        self.hidden = {position for position, record in enumerate(records) if _is_encrypted_batch(record)}
-
-
-def _is_encrypted_batch(record: Record) -> bool:
-    try:
-        metadata = Empty.FromString(b64decode(record.properties.get(reserved.ENCRYPTION, "")))
-    except (ValueError, DecodeError):
-        return False
-    return any(
-        each.field_number == MESSAGE_COUNT_FIELD and each.data != 1 for each in UnknownFieldSet(metadata)
-    )
+        self.hidden = {position for position, record in enumerate(records) if is_encrypted_batch(record)}
 
 
 class _IndexCache:

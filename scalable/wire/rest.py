@@ -831,6 +831,33 @@ class TopicStats(TypedDict):
     subscriptions: dict[str, SubscriptionStats]
 
 
+class KeyRangeStats(KeyRange):
+    """A key range's consumer and backlog. A queue's ranges are whole segments without an owner.
+
+    `position` and `lagMs` are the offset and the age of its oldest unacknowledged message. `retainedBytes`
+    is the segment's size from there on, including other keys. `waitsFor` lists the oldest 20 of the
+    `ancestorCount` segments in which the same keys must drain first. `ancestorBacklog` is their backlog.
+    """
+
+    owner: str | None
+    nextOwner: str | None
+    msgBacklog: int
+    position: int
+    lagMs: int | None
+    retainedBytes: int | None
+    drained: bool
+    waitsFor: list[int]
+    ancestorCount: int
+    ancestorBacklog: int
+
+
+class SubscriptionDetails(SubscriptionStats):
+    """A subscription and its key ranges. At their limit, a stuck key also holds up the rest of its range."""
+
+    keyRanges: list[KeyRangeStats]
+    keyRangeLimitReached: bool
+
+
 class AssignmentUnit(KeyRange):
     """An assigned key range. It moves to `nextOwner` when its owner has finished the messages that it has."""
 
@@ -1015,13 +1042,18 @@ class SplitPoints(TypedDict):
 
 
 class SegmentBacklogSummary(TypedDict):
-    """A segment's largest backlog and first three consumers. It is `blocked` if any subscription waits."""
+    """A segment's largest backlog and first three consumers.
+
+    It is `blocked` if a subscription waits for its ancestors, and `blocking` if messages of its descendants
+    wait for it.
+    """
 
     segmentId: int
     msgBacklog: int
     storageSize: int
     nodeUrl: str | None
     blocked: bool
+    blocking: bool
     consumers: list[str]
     consumerCount: int
 

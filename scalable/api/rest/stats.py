@@ -374,6 +374,13 @@ def serialize_backlogs(
                 owners[key].append(consumer.name)
     queue_consumers = [consumer.name for each in stats.subscriptions for consumer in each.queue_consumers]
     pending = [each.backlog.pending for each in stats.subscriptions]
+    blocking = {
+        ancestor
+        for each in stats.subscriptions
+        for key, ancestors in each.backlog.blockers.items()
+        if each.backlog.segments[key].messages
+        for ancestor in ancestors
+    }
     return {
         "storageSize": stats.storage_bytes,
         "totals": {each.subscription.name: each.backlog.messages for each in stats.subscriptions},
@@ -384,6 +391,7 @@ def serialize_backlogs(
                 "storageSize": stats.sizes.get(key, 0),
                 "nodeUrl": stats.node_urls.get(key),
                 "blocked": any(key in each.backlog.blockers for each in stats.subscriptions),
+                "blocking": key in blocking,
                 "consumers": (owners[key] + queue_consumers)[:MAX_CONSUMER_NAMES],
                 "consumerCount": len(owners[key]) + len(queue_consumers),
             }

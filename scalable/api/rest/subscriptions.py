@@ -59,6 +59,7 @@ from scalable.domain.errors import (
 from scalable.domain.names import TopicName, validate_part
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.dead_letters import default_topic
+from scalable.domain.subscriptions.lag import RangeProgress
 from scalable.metadata.presence import ConnectedClient
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.node import metrics
@@ -77,6 +78,7 @@ from scalable.services.stats.subscriptions import Assignments, SubscriptionStats
 from scalable.services.subscriptions import key_ranges, lifecycle
 from scalable.services.subscriptions import peek as peek_service
 from scalable.services.subscriptions import seek as seek_service
+from scalable.services.subscriptions.backlog import WAITS_LIMIT
 from scalable.services.subscriptions.cursors import AtPositions, AtTime, Start
 from scalable.services.subscriptions.peek import PeekedMessage, PeekResult
 from scalable.services.subscriptions.seek import SeekResult
@@ -229,11 +231,36 @@ def _parse_start(query: CreateSubscriptionQuery | SeekQuery, body: StartPosition
 
 
 @api.get(SUBSCRIPTION, Permission.LOOKUP, errors=[TopicNotFound, SubscriptionNotFound], attached=True)
-def get_subscription(topic: TopicName, subscription: str, request: Request) -> rest.SubscriptionStats:
-    """Get a subscription's backlog and consumers."""
+def get_subscription(topic: TopicName, subscription: str, request: Request) -> rest.SubscriptionDetails:
+    """Get a subscription's backlog, consumers and key ranges."""
     stats = subscription_stats.subscription_stats(name=topic, subscription=subscription)
     forwarded = forward_to_leader(request, stats.leader_url)
-    return forwarded or serialize_subscription_stats(stats, session_lookup(stats.subscription))
+    return forwarded or _serialize_details(stats)
+
+
+def _serialize_details(stats: SubscriptionStats) -> rest.SubscriptionDetails:
+    ranges = subscription_stats.read_progress(stats.subscription, stats.backlog)
+    return {
+        **serialize_subscription_stats(stats, session_lookup(stats.subscription)),
+        "keyRanges": list(map(_serialize_progress, ranges)),
+        "keyRangeLimitReached": subscription_stats.is_at_range_limit(stats.subscription, ranges),
+    }
+
+
+def _serialize_progress(progress: RangeProgress) -> rest.KeyRangeStats:
+    return {
+        **serialize_key_range(progress.key),
+        "owner": progress.owner,
+        "nextOwner": progress.next_owner,
+        "msgBacklog": progress.messages,
+        "position": progress.position,
+        "lagMs": progress.lag_ms,
+        "retainedBytes": progress.retained_bytes,
+        "drained": progress.is_drained,
+        "waitsFor": list(progress.blockers[:WAITS_LIMIT]),
+        "ancestorCount": len(progress.blockers),
+        "ancestorBacklog": progress.ancestor_messages,
+    }
 
 
 def serialize_subscription_stats(stats: SubscriptionStats, sessions: SessionLookup) -> rest.SubscriptionStats:
@@ -498,25 +525,38 @@ def clear_backlog(
 
 
 class SkipQuery(Query):
-    """`count` is the number of messages to skip."""
+    """`count` is the number of messages to skip. `segmentId` and `offset` name one message instead."""
 
     count: Annotated[int, Meta(ge=1, le=MAX_BIGINT)] = 1
+    segment_id: Identifier | None = None
+    offset: Identifier | None = None
     preview: bool = False
 
 
 @api.post(
     f"{SUBSCRIPTION}/skip",
     Permission.CONSUME,
-    errors=[*SEEK_ERRORS, PulsarUnavailable, StoredBatchLost],
+    errors=[
+        *SEEK_ERRORS,
+        SegmentNotFound,
+        SegmentStoreMissing,
+        PositionInvalid,
+        BatchInvalid,
+        PulsarUnavailable,
+        StoredBatchLost,
+    ],
     audit="subscription.skip",
 )
 def skip(topic: TopicName, subscription: str, query: SkipQuery, subject: Subject) -> rest.SeekPreview | None:
-    """Skip the next messages, starting with ancestor segments."""
-    return _seek_response(
-        seek_service.skip(
-            name=topic, subscription=subscription, count=query.count, preview=query.preview, subject=subject
-        )
-    )
+    """Skip the next messages, starting with ancestor segments, or one chosen message."""
+    if query.segment_id is None and query.offset is None:
+        move = partial(seek_service.skip, count=query.count)
+    elif query.segment_id is None or query.offset is None or query.count != 1:
+        problem = "pass either count, or both segmentId and offset"
+        raise InvalidParameter(parameter="offset", value=query.offset, problem=problem)
+    else:
+        move = partial(seek_service.skip_message, segment_id=query.segment_id, offset=query.offset)
+    return _seek_response(move(name=topic, subscription=subscription, preview=query.preview, subject=subject))
 
 
 class PeekQuery(Query):

@@ -49,7 +49,7 @@ def problems(
         rows = [
             {
                 **problem,
-                "summary": problem["summary"] + _name_hot_key(admin, problem),
+                "summary": problem["summary"] + _name_key(admin, problem),
                 "since": format_timestamp(problem["startedAtMs"]),
             }
             for problem in found
@@ -62,18 +62,29 @@ def problems(
     return FAILED if found or is_stale else 0
 
 
-def _name_hot_key(admin: Admin, problem: rest.Problem) -> str:
+def _name_key(admin: Admin, problem: rest.Problem) -> str:
     """Return a sentence to add. A problem has no keys, because not all who see it may read messages."""
-    if problem["details"]["cause"] not in {GuardCode.HOT_KEY, GuardCode.SEGMENT_TOO_NARROW}:
-        return ""
+    topic, details = problem["resource"], problem["details"]
     try:
-        keys = admin.get_hot_keys(problem["resource"], problem["details"]["segmentId"], count=1)["keys"]
+        if "offset" in details:
+            page = admin.browse_messages(
+                topic, segment_id=details["segmentId"], offset=details["offset"], count=1
+            )
+            keys = [
+                each["key"]
+                for each in page["messages"]
+                if each["offset"] == details["offset"] and each["key"]
+            ]
+            return f" The key is {abbreviate_key(keys[0])!r}." if keys else ""
+        if details["cause"] in {GuardCode.HOT_KEY, GuardCode.SEGMENT_TOO_NARROW}:
+            for hot in admin.get_hot_keys(topic, details["segmentId"], count=1)["keys"]:
+                key = hot["key"]
+                return (
+                    " Most messages have no key." if key is None else f" The key is {abbreviate_key(key)!r}."
+                )
     except ScalableError as error:
         return f" The key is not shown: {error.reason}"
-    if not keys:
-        return ""
-    key = keys[0]["key"]
-    return " Most messages have no key." if key is None else f" The key is {abbreviate_key(key)!r}."
+    return ""
 
 
 class ThresholdType(click.ParamType[int]):

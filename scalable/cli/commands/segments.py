@@ -11,7 +11,7 @@ import click
 from rich.console import Console
 
 from scalable.cli.invocation import Invocation, fetch_all, with_admin
-from scalable.cli.output import format_range, lineage_row
+from scalable.cli.output import format_hashes, format_range, lineage_row
 from scalable.cli.params import (
     TOPIC_OR_SEGMENT,
     epoch_option,
@@ -29,8 +29,8 @@ from scalable.wire import rest
 
 Submit = Callable[[bool], rest.Operation | None]
 CHILD_COLUMNS = ("segment", "range", "msg/s in", "msg/s out")
-MOVE_COLUMNS = ("subscription", "segmentId", "bucket", "from", "to")
-BACKLOG_COLUMNS = ("segmentId", "msgBacklog", "storageSize", "blocked", "consumerCount")
+MOVE_COLUMNS = ("subscription", "segmentId", "hashes", "from", "to")
+BACKLOG_COLUMNS = ("segmentId", "msgBacklog", "storageSize", "blocked", "blocking", "consumerCount")
 HOT_KEY_COLUMNS = ("segmentId", "key", "share", "byteShare", "messages", "sampledMessages")
 PRUNED_COLUMNS = ("segment", "range", "created epoch", "sealed", "pruned", "end offset")
 
@@ -152,8 +152,8 @@ def rebucket_segment(
 ) -> None:
     """Change a segment's number of entry buckets.
 
-    The segment is replaced by a new one with the same hash range. Key-shared consumers divide its buckets
-    among themselves.
+    The segment is replaced by a new one with the same hash range. Pulsar's V5 producers group their
+    batches by bucket.
     """
     if preview:
         _show_preview(
@@ -252,7 +252,13 @@ def _show_preview(invocation: Invocation, preview: rest.LayoutChangePreview) -> 
         [_child_row(each) for each in preview["children"]], CHILD_COLUMNS, empty="No segments."
     )
     moves = [
-        {"subscription": name, **each, "from": each["fromConsumer"], "to": each["toConsumer"]}
+        {
+            "subscription": name,
+            **each,
+            "hashes": format_hashes(each["hashes"]),
+            "from": each["fromConsumer"],
+            "to": each["toConsumer"],
+        }
         for name, changes in preview["moves"].items()
         for each in changes
     ]

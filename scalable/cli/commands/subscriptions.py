@@ -9,6 +9,7 @@ import click
 
 from scalable.cli.commands.messages import edit_options, read_edited
 from scalable.cli.invocation import Invocation, with_admin
+from scalable.cli.output import format_hashes
 from scalable.cli.params import (
     MESSAGE_ID,
     START,
@@ -25,6 +26,17 @@ from scalable.domain.subscriptions.dead_letters import default_topic
 from scalable.wire import rest
 
 KINDS = click.Choice(["STREAM", "QUEUE", "CHECKPOINT"], case_sensitive=False)
+RANGE_COLUMNS = (
+    "segmentId",
+    "hashes",
+    "owner",
+    "nextOwner",
+    "msgBacklog",
+    "position",
+    "lagMs",
+    "retainedBytes",
+    "waitsFor",
+)
 subscription_option = click.option("-s", "--subscription", required=True, help="Subscription name.")
 
 
@@ -51,6 +63,26 @@ def list_subscriptions(invocation: Invocation, admin: Admin, topic: TopicName) -
 def get(invocation: Invocation, admin: Admin, topic: TopicName, subscription: str) -> None:
     """Show a subscription's backlog and consumers."""
     invocation.output.document(admin.get_subscription(topic, subscription))
+
+
+@subscriptions.command()
+@topic_argument
+@subscription_option
+@with_admin
+def ranges(invocation: Invocation, admin: Admin, topic: TopicName, subscription: str) -> None:
+    """Show who reads which keys, and how far behind."""
+    found = admin.get_subscription(topic, subscription)
+    if invocation.output.as_json:
+        invocation.output.document(found["keyRanges"])
+        return
+    rows = [
+        {**each, "hashes": format_hashes(each["hashes"])}
+        for each in found["keyRanges"]
+        if not each["drained"]
+    ]
+    invocation.output.rows(rows, RANGE_COLUMNS, empty="No key ranges.")
+    if found["keyRangeLimitReached"]:
+        invocation.output.note("The subscription has reached its limit of key ranges.")
 
 
 @subscriptions.command()
@@ -184,17 +216,26 @@ def _decode_value(message: rest.PeekedMessage) -> str | None:
 @subscriptions.command()
 @topic_argument
 @subscription_option
-@click.option("-n", "--count", type=click.IntRange(1), required=True, help="Number of messages.")
+@click.option("-n", "--count", type=click.IntRange(1), help="Number of messages.")
+@click.option("-m", "--message", type=MESSAGE_ID, help="Skip only this message, such as a stuck one.")
 @preview_option
 @with_admin
 def skip(
-    invocation: Invocation, admin: Admin, topic: TopicName, subscription: str, count: int, preview: bool
+    invocation: Invocation,
+    admin: Admin,
+    topic: TopicName,
+    subscription: str,
+    count: int | None,
+    message: rest.MessageId | None,
+    preview: bool,
 ) -> None:
-    """Skip messages, starting with the oldest segments."""
+    """Skip the oldest messages, or one chosen message."""
+    if (count is None) == (message is None):
+        raise click.UsageError("Pass either --count or --message.")
     _show_result(
         invocation,
-        f"Skipped up to {count} messages",
-        admin.skip(topic, subscription, count, preview=preview),
+        "Skipped the message" if message else f"Skipped up to {count} messages",
+        admin.skip(topic, subscription, count or 1, message=message, preview=preview),
     )
 
 

@@ -104,13 +104,13 @@ class SubscriptionAdmin(RestClient):
         """Return the name, type and settings of each subscription of a topic."""
         return page_items(self._json("GET", topic_path(topic, "subscriptions")), "subscriptions")
 
-    def get_subscription(self, topic: TopicName | str, subscription: str) -> rest.SubscriptionStats:
-        """Return a subscription with its consumers and its backlog per segment.
+    def get_subscription(self, topic: TopicName | str, subscription: str) -> rest.SubscriptionDetails:
+        """Return a subscription with its consumers and its backlog per segment and key range.
 
         Raises:
             SubscriptionNotFound: The subscription does not exist.
         """
-        return self._result(rest.SubscriptionStats, "GET", _path(topic, subscription))
+        return self._result(rest.SubscriptionDetails, "GET", _path(topic, subscription))
 
     def delete_subscription(self, topic: TopicName | str, subscription: str, *, force: bool = False) -> None:
         """Delete a subscription.
@@ -263,14 +263,21 @@ class SubscriptionAdmin(RestClient):
         return self._move(topic, subscription, "skip-all", {}, preview=preview)
 
     def skip(
-        self, topic: TopicName | str, subscription: str, count: int, *, preview: bool = False
+        self,
+        topic: TopicName | str,
+        subscription: str,
+        count: int = 1,
+        *,
+        message: rest.MessageId | None = None,
+        preview: bool = False,
     ) -> rest.SeekPreview | None:
-        """Skip a subscription's next messages, starting with ancestor segments.
+        """Skip a subscription's next messages, starting with ancestor segments, or one chosen message.
 
         Args:
             topic: The topic name.
             subscription: The subscription name.
             count: The maximum number of messages.
+            message: The `segmentId` and `offset` of the only message to skip, such as a stuck one.
             preview: Return the planned cursor moves without applying them.
 
         Returns:
@@ -279,8 +286,12 @@ class SubscriptionAdmin(RestClient):
         Raises:
             SubscriptionNotFound: The subscription does not exist.
             SubscriptionTypeMismatch: The existing subscription has an incompatible type.
+            InvalidParameter: `message` is not in the backlog, or an open transaction has acknowledged it.
         """
-        return self._move(topic, subscription, "skip", {"count": count}, preview=preview)
+        params: Json = {"count": count}
+        if message is not None:
+            params |= {"segmentId": message["segmentId"], "offset": message["offset"]}
+        return self._move(topic, subscription, "skip", params, preview=preview)
 
     def peek(self, topic: TopicName | str, subscription: str, *, count: int = 10) -> list[rest.PeekedMessage]:
         """Read a subscription's next messages without consuming them.

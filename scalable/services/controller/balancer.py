@@ -238,7 +238,7 @@ class _Subscription:
     def _weigh(self, key: KeyRange, cpu_seconds: float) -> Weights:
         self._paces[key].sampled_at = self._now
         with payloads.optional():
-            counts, offsets = sample_hashes(self._record, key, Scan(cpu_seconds=cpu_seconds))
+            counts, _, offsets = sample_hashes(self._record, key, Scan(cpu_seconds=cpu_seconds))
         scale = max(1.0, self._cursors[key].backlog / max(1, offsets))
         unseen = UNSEEN_FRACTION * (scale - 1) * max(1, counts.total())
         weights = spread_evenly(key, unseen) if unseen else {}

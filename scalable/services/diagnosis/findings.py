@@ -79,8 +79,6 @@ DROPPING_FRACTION = RECLAIM_TO_FRACTION - 0.15
 
 def find_topic_problems(*, now_ms: int, overloaded: Collection[int | None]) -> Iterator[Finding]:
     """`overloaded` are the topics that already have an overload problem."""
-    for resource, name, lag_ms, backlog, consumers in facts.read_lagging():
-        yield diagnosis.describe_lag(resource, name, lag_ms=lag_ms, backlog=backlog, consumers=consumers)
     yield from _find_scaling_problems(now_ms, overloaded)
     yield from _find_blocks()
     yield from _find_dead_letters()

@@ -11,6 +11,7 @@ from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.diagnosis import Stored
 from scalable.services import cluster
 from scalable.services.diagnosis.findings import find_service_problems, find_topic_problems
+from scalable.services.diagnosis.lag import find_lag_problems
 from scalable.services.webhooks import delivery as webhooks
 
 
@@ -18,7 +19,9 @@ def diagnose() -> None:
     """Bring the stored problems up to date with the last stats measurements."""
     now_ms = milliseconds(database_now())
     overloaded = {each.problem.incarnation for each in problem_metadata.read_stored(["overload"])}
+    lagging = [each.problem for each in problem_metadata.read_stored(["lag"])]
     findings = [
+        *find_lag_problems(now_ms=now_ms, stored=lagging),
         *find_topic_problems(now_ms=now_ms, overloaded=overloaded),
         *find_service_problems(cluster.check_health()),
     ]

@@ -43,6 +43,7 @@ from scalable.services.subscriptions.backlog import (
     SegmentUsage,
     read_backlog,
 )
+from scalable.services.subscriptions.counting import RangeBacklog
 from scalable.storage.registry import get_storage
 from scalable.storage.types import Block, CursorBacklog, SegmentLag
 
@@ -219,10 +220,18 @@ def find_attached_subscription(stats: RemoteStats, record: SubscriptionRecord) -
 
 def to_backlog(remote: RemoteSubscription, layout: Layout) -> Backlog:
     pending = {key: each.msg_backlog for key, each in remote.segments.items() if key in layout.segments}
-    segments = {key: SegmentBacklog(layout.segments[key], (_NO_CURSOR,), pending[key]) for key in pending}
+    drained = drained_segments(layout, pending)
+    segments = {
+        key: SegmentBacklog(
+            layout.segments[key],
+            (_NO_CURSOR,),
+            count,
+            (RangeBacklog(KeyRange(key), count, 0, key in drained),),
+        )
+        for key, count in pending.items()
+    }
     if remote.type is not SubscriptionType.STREAM:
         return Backlog(segments, {})
-    drained = drained_segments(layout, pending)
     waits = blocking_ancestors(layout, drained)
     return Backlog(segments, {key: waits[key] for key in waits if key in pending and key not in drained})
 

@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from itertools import chain
 
 from django.conf import settings
 
@@ -9,15 +10,18 @@ from scalable.domain.attached import RemoteStats, is_attached
 from scalable.domain.autoscale.policy import EffectivePolicy
 from scalable.domain.errors import SubscriptionNotFound
 from scalable.domain.names import TopicName, validate_part
-from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.domain.subscriptions.assignment import Ownership, SubscriptionType
+from scalable.domain.subscriptions.key_ranges import count_spare_divisions
+from scalable.domain.subscriptions.lag import RangeProgress
 from scalable.metadata import attached, controller, load, operations, presence, topics
 from scalable.metadata import subscriptions as subscription_metadata
-from scalable.metadata.clock import NOW, milliseconds
+from scalable.metadata.clock import NOW, database_now, milliseconds
 from scalable.metadata.controller import ControllerLeaseRecord
 from scalable.metadata.presence import ConnectedClient
 from scalable.metadata.subscriptions import AssignedConsumer, SubscriptionRecord
 from scalable.metadata.topics import TopicRecord
 from scalable.services.controller.assignment import Membership, current_placement, membership
+from scalable.services.limits import count_free_cursors
 from scalable.services.load import TopicLoads, load_known
 from scalable.services.policies import resolve_auto_scale_policy
 from scalable.services.stats import collector
@@ -28,10 +32,12 @@ from scalable.services.subscriptions.backlog import (
     by_cursor,
     compute_usage,
     read_backlog,
+    read_heads,
 )
 from scalable.storage.postgres import stats as storage_stats
 from scalable.storage.registry import get_storage
 
+DIVISIONS_TO_ISOLATE = 2
 PRODUCERS_LIMIT = 1_000
 _TOPIC_QUERIES = (
     NOW,
@@ -190,6 +196,42 @@ def subscription_stats(*, name: TopicName, subscription: str) -> SubscriptionSta
         clients.get(found.subscription_id, ()),
         _url(_lease(topic)),
     )
+
+
+def read_progress(subscription: SubscriptionRecord, backlog: Backlog) -> list[RangeProgress]:
+    """Add the owner and the age to each key range of a backlog."""
+    owned = subscription_metadata.ownerships(subscription.subscription_id).owned
+    # A queue's oldest message may not be due yet, and retains only its own batch.
+    heads = (
+        {} if subscription.type is SubscriptionType.QUEUE else read_heads(subscription.incarnation, backlog)
+    )
+    now_ms, found = milliseconds(database_now()), []
+    for each in chain.from_iterable(segment.ranges for segment in backlog.segments.values()):
+        ownership, head = owned.get(each.key, Ownership()), heads.get(each.key)
+        blockers = [] if ownership.owner or each.is_drained else backlog.find_blockers(each.key)
+        found.append(
+            RangeProgress(
+                key=each.key,
+                owner=ownership.owner,
+                next_owner=ownership.next_owner or None,
+                messages=each.messages,
+                position=each.position,
+                lag_ms=max(0, now_ms - head.stored_at_ms) if head else None,
+                retained_bytes=head.retained_bytes if head else None,
+                is_drained=each.is_drained,
+                blockers=sorted({blocker.key.segment_id for blocker in blockers}),
+                ancestor_messages=sum(blocker.messages for blocker in blockers),
+            )
+        )
+    return found
+
+
+def is_at_range_limit(subscription: SubscriptionRecord, ranges: Sequence[RangeProgress]) -> bool:
+    """Return whether a subscription that shares segments has no room to isolate a key."""
+    if not subscription.shares_segments:
+        return False
+    spare = count_spare_divisions([each.key for each in ranges])
+    return min(spare, count_free_cursors(subscription.incarnation)) < DIVISIONS_TO_ISOLATE
 
 
 def assignments(*, name: TopicName, subscription: str) -> Assignments:

@@ -62,6 +62,7 @@ class Sample(NamedTuple):
     """The first waiting messages of a range by bucket hash. They were found among `offsets` offsets."""
 
     counts: Counter[int]
+    first_offsets: Mapping[int, int]
     offsets: int
 
 
@@ -69,14 +70,14 @@ def sample_hashes(subscription: SubscriptionRecord, key: KeyRange, scan: Scan) -
     """Read the oldest unacknowledged messages of a range. That can wait for Pulsar, so hold no lock."""
     store = SegmentKey(subscription.incarnation, key.segment_id)
     cursor = get_storage().cursor(store, subscription=subscription.name, hashes=key.hashes)
-    found: list[int] = []
+    found: list[tuple[int, int]] = []
     offsets = 0
     for (first, end), hashes in _read_hashes(store, cursor.unacknowledged if cursor else (), scan):
         offsets += end - first
-        found += filter(key.has_hash, hashes)
+        found += [(hash16, offset) for offset, hash16 in enumerate(hashes, first) if key.has_hash(hash16)]
         if len(found) >= SAMPLE_MESSAGES:
             break
-    return Sample(Counter(found), offsets)
+    return Sample(Counter(hash16 for hash16, _ in found), dict(reversed(found)), offsets)
 
 
 def _read_hashes(store: SegmentKey, offsets: Ranges, scan: Scan) -> Iterator[tuple[Range, Sequence[int]]]:

@@ -12,12 +12,18 @@ from django.db import transaction
 
 from scalable import events
 from scalable.domain.access import Subject
-from scalable.domain.errors import SegmentStoreMissing, SubscriptionNotFound, SubscriptionTypeMismatch
+from scalable.domain.errors import (
+    InvalidParameter,
+    SegmentStoreMissing,
+    SubscriptionNotFound,
+    SubscriptionTypeMismatch,
+)
 from scalable.domain.names import TopicName, validate_part
 from scalable.domain.ranges import clip_ranges, count_offsets, merge_ranges, subtract_ranges
 from scalable.domain.segments import SegmentState
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.backlog import next_messages, position_after
+from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.domain.topics import Layout
 from scalable.metadata import quotas, subscriptions, topics
 from scalable.metadata.clock import database_now, milliseconds
@@ -35,7 +41,7 @@ from scalable.services.subscriptions.backlog import (
     count_divided,
     read_backlog,
 )
-from scalable.services.subscriptions.counting import Unacknowledged
+from scalable.services.subscriptions.counting import Unacknowledged, read_batches
 from scalable.services.subscriptions.cursors import (
     AtTime,
     Cursor,
@@ -46,10 +52,11 @@ from scalable.services.subscriptions.cursors import (
     move_cursors,
     resolve_start,
 )
-from scalable.services.subscriptions.reconcile import reconcile_after_seek
+from scalable.services.subscriptions.reconcile import change_assignment, reconcile_after_seek
 from scalable.storage.pulsar import payloads
 from scalable.storage.registry import get_storage
-from scalable.storage.types import Ranges, SegmentKey
+from scalable.storage.types import MAX_PENDING_RANGES, Ranges, SegmentKey
+from scalable.wire.records.slices import record_bucket_hashes
 
 SKIP_BYTES = 64 * 1024 * 1024
 SKIP_RECORDS = 1_000_000
@@ -141,6 +148,79 @@ def skip(
         return _plan_skip(record, backlog, topic.layout, count)
 
     return _move(name, subscription, plan, verb="skip", preview=preview, subject=subject)
+
+
+def skip_message(
+    *,
+    name: TopicName,
+    subscription: str,
+    segment_id: int,
+    offset: int,
+    preview: bool = False,
+    subject: Subject | None = None,
+) -> SeekResult:
+    """Acknowledge one message for its consumer, which continues with the next message of the same key.
+
+    Raises InvalidParameter unless the message is in the backlog, BatchInvalid, or an error of `seek`.
+    """
+    validate_part(subscription, "subscription")
+    topic = topics.read(name)
+    record = _require_seekable(subscriptions.find(topic.incarnation, subscription), subscription)
+    roles.require(subject, name, record)
+    store = SegmentKey(topic.incarnation, topic.layout.get(segment_id).segment_id)
+    hash16, backlog = _read_hash(store, offset), read_backlog(record, topic.layout)
+    with transaction.atomic():
+        locked = subscriptions.lock(record.subscription_id)
+        roles.require(subject, name, locked)
+        lock_cursors(locked, subscriptions.read_layout(topic.incarnation))
+        _require_waiting(store, subscription, offset, hash16)
+        if not preview:
+            _acknowledge_and_restart(locked, store, offset, hash16)
+            quotas.add_skipped(locked.subscription_id, 1)
+            subscriptions.mark_active(locked.subscription_id)
+            audit.record(
+                "subscription.skip",
+                f"{name}/subscriptions/{subscription}",
+                after={"segmentId": segment_id, "offset": offset},
+            )
+            schedule_measurement_on_commit(topic.incarnation)
+    remaining = backlog.pending | {segment_id: max(0, backlog.pending.get(segment_id, 0) - 1)}
+    return _build_result(topic, backlog, _Plan({}, remaining), applied=not preview)
+
+
+def _read_hash(store: SegmentKey, offset: int) -> int:
+    for batch in read_batches(store, range(offset, offset + 1), Scan()):
+        return record_bucket_hashes(batch.payload, base_offset=batch.base_offset)[offset - batch.base_offset]
+    raise InvalidParameter(parameter="offset", value=offset, problem="the segment has no such message")
+
+
+def _require_waiting(store: SegmentKey, subscription: str, offset: int, hash16: int) -> None:
+    states = get_storage().offset_states(store, cursors=[subscription], offsets=[offset], bucket_hash=hash16)
+    state = states.get((subscription, offset))
+    if state is None or state.is_acknowledged:
+        raise InvalidParameter(parameter="offset", value=offset, problem="the message has left the backlog")
+    if state.held_by:
+        problem = f"transaction {state.held_by} holds the message, so commit or abort that first"
+        raise InvalidParameter(parameter="offset", value=offset, problem=problem)
+
+
+def _acknowledge_and_restart(locked: SubscriptionRecord, store: SegmentKey, offset: int, hash16: int) -> None:
+    storage = get_storage()
+    cursors = storage.cursors(store, subscription=locked.name, max_ranges=0)
+    key = KeyRange(store.segment_id, max(each.hashes for each in cursors if each.hashes[0] <= hash16))
+    storage.acknowledge_ranges(
+        store,
+        subscription=locked.name,
+        hashes=key.hashes,
+        generation=None,
+        ranges=[(offset, offset + 1)],
+        max_ahead=MAX_PENDING_RANGES,
+    )
+    if locked.type is SubscriptionType.STREAM:
+        with change_assignment(locked) as plan:
+            if plan.owned[key].owner and plan.divide(key, key.isolate([hash16])):
+                key = KeyRange(key.segment_id, (hash16, hash16))
+            plan.owned[key] = plan.owned[key].after_seek()
 
 
 def move_segment(*, name: TopicName, subscription: str, segment_id: int, start: Start) -> SeekResult:

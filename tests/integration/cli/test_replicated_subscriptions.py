@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from django.db import transaction
 
-from scalable.client import Admin, Checkpoint, KeySharedConsumer, Producer, QueueConsumer, StreamConsumer
+from scalable.client import Admin, Checkpoint, Producer, QueueConsumer, StreamConsumer
 from scalable.domain.keyspace import key_hash, segment_hash
 from scalable.domain.names import TopicName
 from scalable.domain.replication import Coverage
@@ -19,7 +19,6 @@ from tests.support.processes import LiveNode
 TOPIC = "public/default/moving"
 CONSUMERS: dict[str, Any] = {
     "stream": StreamConsumer,
-    "key-shared": KeySharedConsumer,
     "queue": QueueConsumer,
 }
 

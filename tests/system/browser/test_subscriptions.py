@@ -7,9 +7,13 @@ import pytest
 from django.db import connection
 from playwright.async_api import expect
 
-from scalable.client import AsyncKeySharedConsumer, AsyncQueueConsumer, AsyncStreamConsumer
+from scalable.client import AsyncQueueConsumer, AsyncStreamConsumer
+from scalable.domain.names import TopicName
+from scalable.metadata import topics
 from tests.support.console import Console
 from tests.support.rest.client import drive
+from tests.support.services.consumer_group import Group
+from tests.support.ws.peers import run_sync
 
 pytestmark = pytest.mark.slow
 ORDERS = "scalable/public/default/orders"
@@ -62,21 +66,46 @@ async def test_consumers_are_shown_with_assignments(console: Console) -> None:
     rows = page.locator("#consumers tbody tr")
     console.call("PUT", ORDERS)
     console.call("PUT", f"{ORDERS}/subscriptions/jobs?type=QUEUE")
+    console.call("PUT", f"{ORDERS}/subscriptions/billing?exclusive=true")
     await console.open_topic("orders", "subscriptions")
     await expect(page.get_by_text("No consumers connected")).to_be_visible()
     async with (
         AsyncQueueConsumer(url, "orders", "jobs", token, name="worker"),
         AsyncStreamConsumer(url, "orders", "billing", token, name="anna"),
         AsyncStreamConsumer(url, "orders", "billing", token, name="ben"),
-        AsyncKeySharedConsumer(url, "orders", "shared", token, name="carl"),
+        AsyncStreamConsumer(url, "orders", "shared", token, name="carl"),
+        AsyncStreamConsumer(url, "orders", "shared", token, name="dora"),
     ):
         await console.refresh()
-        await expect(page.locator("#subscriptions td:nth-child(4)")).to_have_text(["2", "1", "1"])
+        await expect(page.locator("#subscriptions td:nth-child(4)")).to_have_text(["2", "1", "2"])
         for name, patterns in {
             "jobs": ["workerConnectedAll.*127.0.0.1"],
             "billing": ["annaConnected#0.*127.0.0.1", "benConnectedStanding by"],
-            "shared": ["carlConnected#0 .buckets 0000-"],
+            "shared": ["carlConnected50% of #0", "doraConnected50% of #0"],
         }.items():
             await page.get_by_role("link", name=name, exact=True).click()
             await expect(rows).to_have_text([re.compile(pattern) for pattern in patterns])
         await expect(page.locator("#leader")).to_contain_text(f"Leader: {url}")
+
+
+async def test_hundreds_of_key_ranges_fit_the_page(console: Console) -> None:
+    def divide() -> None:
+        group = Group(topics.read(TopicName.resolve("orders")), exclusive=False)
+        group.divide(0, range(0, 65_536, 219))
+        group.divide(1, range(0, 65_536, 4_096))
+        group.join(*(f"pod-{number}" for number in range(12)))
+
+    page, messages = console.page, [{"key": f"k{number}", "value": "v"} for number in range(1_000)]
+    console.call("PUT", f"{ORDERS}?numInitialSegments=3")
+    console.call("POST", f"{ORDERS}/messages", messages)
+    await run_sync(divide)
+    await asyncio.to_thread(split, console)
+    console.call("POST", f"{ORDERS}/messages", messages)
+    await console.open_topic("orders", "subscriptions")
+    await expect(page.locator(".range-segment").first.locator(".range")).to_have_count(300)
+    await expect(page.get_by_role("img", name="Key ranges")).to_have_accessible_name(re.compile("2 blocked"))
+    await console.check_accessibility()
+    await console.screenshot("key-ranges")
+    await console.open_topic("orders", "topology")
+    await expect(page.get_by_role("button", name="holds up its children")).to_contain_text("#0")
+    await console.screenshot("blocking-segment")

@@ -77,8 +77,8 @@ def test_locate_at_past_time_includes_pruned_segments(rest: Rest) -> None:
 
 
 def test_locate_reports_subscription_progress(rest: Rest, orders: Orders) -> None:
-    rest.call("PUT", f"{PATH}/subscriptions/s")
-    rest.call("PUT", f"{PATH}/subscriptions/shared?keyShared=true")
+    rest.call("PUT", f"{PATH}/subscriptions/s?exclusive=true")
+    rest.call("PUT", f"{PATH}/subscriptions/shared")
     found = rest.json(f"{PATH}/locate?hash=0")
     assert [each["segmentId"] for each in found["subscriptions"]["s"]] == [0, 4]
     assert found["subscriptions"]["shared"][0] == {

@@ -47,13 +47,13 @@ def preview(rest: Rest, path: str, body: object = None) -> Any:
 
 
 def test_create_get_and_delete(api: Rest) -> None:
-    assert_no_content(api, "PUT", f"{SUBSCRIPTION}?keyShared=true&holdsPruning=false")
+    assert_no_content(api, "PUT", f"{SUBSCRIPTION}?exclusive=true&holdsPruning=false")
     assert_no_content(api, "PUT", SUBSCRIPTION)  # Idempotent.
     (listed,) = api.json(f"{PATH}/subscriptions")["subscriptions"]
     assert {**listed, "createdAtMs": 0} == {
         "name": "s",
         "type": "STREAM",
-        "keyShared": True,
+        "exclusive": True,
         "holdsPruning": False,
         "roles": [],
         "replicated": False,
@@ -123,7 +123,9 @@ def test_stats_and_assignments_without_consumers(api: Rest) -> None:
     stats = api.json(f"{PATH}/stats")
     assert stats["layout"]["epoch"] == 1
     assert stats["layout"]["segments"]["1"]["parentIds"] == [0]
-    assert stats["subscriptions"] == {"s": api.json(SUBSCRIPTION)}
+    details = api.json(SUBSCRIPTION)
+    del details["keyRanges"], details["keyRangeLimitReached"]
+    assert stats["subscriptions"] == {"s": details}
     entry = stats["subscriptions"]["s"]
     sizes = {key: each["storageSize"] for key, each in stats["layout"]["segments"].items()}
     assert sizes == {key: each["backlogSize"] for key, each in entry["segments"].items()}
@@ -162,11 +164,11 @@ def test_stats_include_unacked_messages_and_producers(api: Rest) -> None:
 
 
 REJECTED: list[tuple[str, str, object, int, str]] = [
-    ("PUT", "?type=QUEUE&keyShared=true", None, 400, "invalid_parameter"),
+    ("PUT", "?type=QUEUE&exclusive=true", None, 400, "invalid_parameter"),
     ("PUT", "?initialPosition=middle", None, 400, "invalid_parameter"),
     ("PUT", "?initialPosition=latest&timestamp=1", None, 400, "invalid_parameter"),
     ("PUT", "?timestamp=1", {"positions": {}}, 400, "invalid_parameter"),
-    ("PUT", "?keyShared=perhaps", None, 400, "invalid_parameter"),
+    ("PUT", "?exclusive=perhaps", None, 400, "invalid_parameter"),
     ("PUT", "", {"positions": {"nine": 1}}, 400, "malformed_body"),
     ("PUT", "", {"positions": {"0": -1}}, 400, "malformed_body"),
     ("PUT", "", {"positions": {"0": 1.5}}, 400, "malformed_body"),

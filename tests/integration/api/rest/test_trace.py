@@ -7,7 +7,7 @@ import pytest
 
 from scalable.domain.keyspace import bucket_hash, key_hash
 from scalable.domain.names import TopicName
-from scalable.domain.subscriptions.assignment import bucket_ranges, cursor_names
+from scalable.domain.subscriptions.key_ranges import ALL_HASHES, Hashes, KeyRange
 from scalable.metadata import topics
 from scalable.metadata.topics import TopicRecord
 from scalable.services import quotas
@@ -16,7 +16,7 @@ from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey
 from scalable.utils.prepared import execute
 from tests.support.rest.client import NAMESPACE, Rest, complete_operation
-from tests.support.services.subscriptions import CHECKPOINT, QUEUE, create
+from tests.support.services.subscriptions import CHECKPOINT, QUARTERS, QUEUE, create
 from tests.support.services.transactional_writes import abort, commit
 from tests.support.services.transactions import begin, hold_first_message
 
@@ -52,10 +52,12 @@ def states(rest: Rest, subscription: str, query: str = "") -> list[str]:
     return [each["state"] for each in deliveries(rest, subscription, query)]
 
 
-def acknowledge(topic: TopicRecord, cursor: str, *offsets: int) -> None:
+def acknowledge(topic: TopicRecord, cursor: str, *offsets: int, hashes: Hashes = ALL_HASHES) -> None:
     ranges = [(offset, offset + 1) for offset in offsets]
     store = SegmentKey(topic.incarnation, 0)
-    get_storage().acknowledge_ranges(store, subscription=cursor, generation=None, ranges=ranges)
+    get_storage().acknowledge_ranges(
+        store, subscription=cursor, generation=None, ranges=ranges, hashes=hashes
+    )
 
 
 def test_key_is_followed_across_a_split(rest: Rest, topic: TopicRecord) -> None:
@@ -132,17 +134,14 @@ def test_transactions_are_named_but_their_values_stay_hidden(rest: Rest, topic: 
     assert states(rest, "queue")[1:] == ["aborted", "waiting", "waiting", "waiting"]
 
 
-def test_key_shared_subscription_uses_the_cursor_of_the_key(rest: Rest, topic: TopicRecord) -> None:
-    create(topic, "shared", key_shared=True)
+def test_divided_subscription_uses_the_cursor_of_the_key(rest: Rest, topic: TopicRecord) -> None:
+    create(topic, "shared", divided=True)
     publish(rest, "a")
-    splits = topic.layout.get(0).entry_bucket_splits
-    cursors = dict(zip(cursor_names("shared", True, splits), bucket_ranges(splits), strict=True))
-    (own,) = (name for name, hashes in cursors.items() if hashes.contains(bucket_hash(key_hash("k"))))
-    assert len(cursors) > 1
-    for other in cursors.keys() - {own}:
-        acknowledge(topic, other, 0)
+    (own,) = (each for each in QUARTERS if KeyRange(0, each).has_hash(bucket_hash(key_hash("k"))))
+    for other in set(QUARTERS) - {own}:
+        acknowledge(topic, "shared", 0, hashes=other)
     assert states(rest, "shared") == ["unacknowledged"]
-    acknowledge(topic, own, 0)
+    acknowledge(topic, "shared", 0, hashes=own)
     assert states(rest, "shared") == ["acknowledged"]
 
 

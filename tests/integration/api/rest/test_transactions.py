@@ -45,7 +45,7 @@ def test_only_an_admin_of_every_topic_can_access_a_foreign_transaction(action: s
     source, sink, key = make_topic("source"), make_topic("sink"), begin()
     begin()  # This one has no topic yet, so no grant covers it.
     subscribe(source, "input")
-    subscribe(sink, "output", key_shared=True)
+    subscribe(sink, "output")
     append(source, 0, "input")
     hold_first_message(key, source)
     write(key, sink, 1)

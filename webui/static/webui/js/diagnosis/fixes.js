@@ -2,6 +2,7 @@
 
 import { scopeUrl } from "../admin/scopes.js";
 import { actionDialog, api, button, can, format, pageUrl, toast, topicUrl } from "../kit/index.js";
+import { lagFixes } from "./lag.js";
 
 const MAX_SEGMENTS = 65_536;
 
@@ -11,10 +12,7 @@ const change = (label, scope, onclick) =>
   button(label, { variant: "primary", permission: "admin", scope, onclick });
 
 const FIXES = {
-  lag: ({ topic, subscription }) => [
-    link("Add a consumer", topicUrl(topic, "connect")),
-    primaryLink("Manage subscription", topicUrl(topic, "subscriptions", { subscription })),
-  ],
+  lag: lagFixes,
   overload: (problem) => [
     link("Simulate a policy", topicUrl(problem.topic, "autoscaling", { action: "simulate" })),
     overloadFix(problem),

@@ -3,6 +3,7 @@
 import { scopeUrl } from "../admin/scopes.js";
 import { banner, format, h, pill, timestamp, topicUrl } from "../kit/index.js";
 import { fixButtons } from "./fixes.js";
+import { lagNote } from "./lag.js";
 
 const LABELS = {
   service: "Service failed",
@@ -40,7 +41,7 @@ export function problemBanner(problem, { showResource = false, note } = {}) {
     banner({
       tone: severityTone(severity),
       title: summary,
-      text: [fix, note && [" ", note], origin],
+      text: [fix, problem.kind === "lag" && [" ", lagNote(problem)], note && [" ", note], origin],
       actions: h("div", { class: "row" }, fixButtons(problem)),
     }),
   );

@@ -36,11 +36,18 @@ export const GROUPS = {
       options: Object.fromEntries(config.profiles.map((name) => [name, name])),
     },
     enabled: toggle("Autoscaling", "Manual splits and merges also work while it is off."),
-    minSegments: number("Minimum segments", "Merging stops at this count. By default, a topic also grows to it."),
+    minSegments: number(
+      "Minimum segments",
+      "Merging stops at this count. By default, a topic also grows to it.",
+    ),
     maxSegments: number("Maximum segments", "Splitting stops at this count."),
   },
   "Split thresholds": thresholds("split", "Split", "above which a segment splits"),
-  "Merge thresholds": thresholds("merge", "Merge", "that a segment must be below to merge, if “Load after a merge” is 0"),
+  "Merge thresholds": thresholds(
+    "merge",
+    "Merge",
+    "that a segment must be below to merge, if “Load after a merge” is 0",
+  ),
   "Scheduled scaling": {
     schedules: {
       label: "Schedules",

@@ -1,5 +1,6 @@
 /** Dialogs that create, move and delete a subscription. */
 
+import { openSetExclusive } from "../diagnosis/lag.js";
 import {
   actionDialog,
   api,
@@ -137,11 +138,11 @@ export function openCreateSubscription(exists) {
         ...roles.flatMap((role) => ["--role", role]),
       ),
     successMessage: "Created the subscription.",
-    onSuccess: (_, { name }) => params.set({ subscription: name }),
+    onSuccess: (_, { name }) => params.set({ subscription: name, consumer: null }),
   });
 }
 
-export function subscriptionButtons({ name, type }, replication) {
+export function subscriptionButtons({ name, type, exclusive }, replication) {
   if (isReserved(name)) return button("Manage replication", { icon: "globe", href: pageUrl("replication") });
   const move = {
     permission: "consume",
@@ -158,6 +159,12 @@ export function subscriptionButtons({ name, type }, replication) {
         type !== "CHECKPOINT" &&
         button("Replication…", { icon: "globe", onclick: () => openReplication(name, replication) }),
     ),
+    type === "STREAM" &&
+      button(exclusive ? "Share segments…" : "Make exclusive…", {
+        permission: "consume",
+        icon: "columns-3",
+        onclick: () => openSetExclusive(topic.name, name, !exclusive),
+      }),
     button("Reset…", { ...move, icon: "rotate-ccw", onclick: () => openReset(name) }),
     button("Skip…", { ...move, icon: "skip-forward", onclick: () => openSkip(name) }),
     button("Clear backlog…", { ...move, icon: "eraser", onclick: () => openClear(name) }),
@@ -364,6 +371,6 @@ function openDelete(name) {
     request: (query) => ({ method: "DELETE", path: topic.path("subscriptions", name), query }),
     cli: ({ force }) => command("delete", name, ...(force ? ["--force"] : [])),
     successMessage: `Deleted ${name}.`,
-    onSuccess: () => params.set({ subscription: null }),
+    onSuccess: () => params.set({ subscription: null, consumer: null }),
   });
 }

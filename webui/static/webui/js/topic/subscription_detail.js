@@ -1,5 +1,6 @@
-/** The selected subscription's history, consumers and drain state. */
+/** The selected subscription's problem, history, key ranges and consumers. */
 
+import { problemBanner } from "../diagnosis/problems.js";
 import {
   api,
   button,
@@ -9,6 +10,7 @@ import {
   format,
   h,
   localTable,
+  params,
   pill,
   poll,
   render,
@@ -17,6 +19,7 @@ import {
 import { HISTORY_INTERVAL_MS, loadHistory, timeAxis, withTimes } from "../stats/history.js";
 import { isReserved, typeLabel } from "../stats/subscriptions.js";
 import { watchAnnotations } from "./annotations.js";
+import { consumerLink, hashShare, showKeyRanges } from "./key_ranges.js";
 import { topic } from "./store.js";
 import { subscriptionButtons, subscriptionRoles } from "./subscription_actions.js";
 
@@ -40,11 +43,18 @@ const consumers = localTable(byId("consumers"), {
   pageSize: PAGE_SIZE,
   sort: "-backlog",
   key: (row) => row.consumerName,
+  dependsOn: ["consumer"],
+  filter: (row) => row.consumerName === params.get("consumer", row.consumerName),
   columns: [
-    { label: "Consumer", sort: "consumerName", cell: (row) => row.consumerName },
+    {
+      label: "Consumer",
+      sort: "consumerName",
+      cell: (row) =>
+        row.backlog === undefined || config.attached ? row.consumerName : consumerLink(row.consumerName),
+    },
     ...(config.attached ? [] : [{ label: "Status", cell: (row) => pill(...SESSIONS[row.session]) }]),
     { label: "Segments", cell: (row) => row.assignment },
-    { label: "Segment backlog", sort: "backlog", numeric: true, cell: (row) => format.number(row.backlog) },
+    { label: "Backlog", sort: "backlog", numeric: true, cell: (row) => format.number(row.backlog) },
     {
       label: "Host",
       sort: "address",
@@ -54,53 +64,29 @@ const consumers = localTable(byId("consumers"), {
   empty: () =>
     emptyState({
       icon: "unplug",
-      title: "No consumers connected",
+      title: params.get("consumer") ? "This consumer is not connected" : "No consumers connected",
       actions: !config.attached && button("View code samples", { href: topic.url("connect") }),
     }),
 });
-const segments = localTable(byId("drain-state"), {
-  label: "Drain state",
-  prefix: "segments-",
-  pageSize: PAGE_SIZE,
-  sort: "-msgBacklog",
-  key: (row) => row.id,
-  columns: [
-    {
-      label: "Segment",
-      sort: "id",
-      cell: ({ id }) => h("a", { href: topic.url("topology", { segment: id }) }, `#${id}`),
-    },
-    { label: "State", cell: drainState },
-    { label: "Backlog", sort: "msgBacklog", numeric: true, cell: (row) => format.number(row.msgBacklog) },
-  ],
-  empty: () => emptyState({ title: "No segments" }),
-});
 let shownKey;
+let shownStats;
+let problem;
 let polls = [];
 
-function drainState({ id, msgBacklog, waitsFor, ancestorCount, ancestorBacklog, consumerCount }) {
-  if (ancestorCount > 0) {
-    const ids = waitsFor.map((each) => `#${each.segmentId}`).join(", ");
-    const blockers = ancestorCount > MAX_LISTED ? `${format.number(ancestorCount)} earlier segments` : ids;
-    return [
-      pill("Blocked", "warning"),
-      ` until ${blockers} ${ancestorCount > 1 ? "drain" : "drains"} (${format.count(ancestorBacklog, "message")})`,
-    ];
-  }
-  const isSealed = topic.state?.segments.get(id)?.state === "SEALED";
-  if (msgBacklog === 0) return isSealed ? pill("Drained") : pill("Caught up", "success");
-  return consumerCount > 0
-    ? pill(isSealed ? "Draining" : "Reading", "accent")
-    : pill("Waiting for a consumer");
-}
-
-function describeConsumer({ standby, segmentIds, entryBuckets }, stats) {
+function describeConsumer({ standby, segmentIds }, stats, ranges) {
   if (stats.type === "QUEUE") return { assignment: "All, shared" };
   if (segmentIds.length === 0) return { assignment: standby ? "Standing by" : "Waiting for a handover" };
-  const label = (id) => (entryBuckets?.[id] ? `#${id} (buckets ${shortList(entryBuckets[id])})` : `#${id}`);
+  const bySegment = Map.groupBy(ranges ?? [], (each) => each.segmentId);
+  function label(id) {
+    const share = bySegment.get(id)?.reduce((sum, each) => sum + hashShare(each), 0);
+    return share < 1 ? `${share < 0.01 ? "<1%" : format.percent(Math.min(share, 0.99))} of #${id}` : `#${id}`;
+  }
   return {
     assignment: shortList(segmentIds.map(label)),
-    backlog: segmentIds.reduce((sum, id) => sum + (stats.segments[id]?.msgBacklog ?? 0), 0),
+    backlog: (ranges ?? segmentIds.map((id) => stats.segments[id])).reduce(
+      (sum, each) => sum + (each?.msgBacklog ?? 0),
+      0,
+    ),
   };
 }
 
@@ -120,8 +106,15 @@ function describeLosses({ missedMessages, skippedMessages }) {
 function showStats(name, stats) {
   render(byId("subscription-roles"), !config.attached && subscriptionRoles({ name, roles: stats.roles }));
   render(byId("leader"), !config.attached && [describeLeader(stats), ...describeLosses(stats)].join(" · "));
-  consumers.update(stats.consumers.map((each) => ({ ...each, ...describeConsumer(each, stats) })));
-  segments.update(Object.entries(stats.segments).map(([id, each]) => ({ id: Number(id), ...each })));
+  const owned = Map.groupBy(stats.keyRanges, (each) => each.owner);
+  consumers.update(
+    stats.consumers.map((each) => ({
+      ...each,
+      ...describeConsumer(each, stats, owned.get(each.consumerName)),
+    })),
+  );
+  showKeyRanges(stats, problem);
+  shownStats = stats;
 }
 
 function showHistory(history) {
@@ -133,7 +126,13 @@ function showHistory(history) {
 /** Show the subscription with this summary and keep it up to date. Without a summary, hide the detail. */
 export function showSubscription(summary) {
   const key = summary && `${typeLabel(summary)} ${summary.name}`;
-  if (key === shownKey) return;
+  problem = summary?.problem;
+  render(byId("subscription-problem"), problem && problemBanner(problem));
+  if (key === shownKey) {
+    if (shownStats) showStats(summary.name, shownStats);
+    return;
+  }
+  shownStats = null;
   shownKey = key;
   for (const { stop } of polls.splice(0)) stop();
   byId("selection").hidden = !summary;

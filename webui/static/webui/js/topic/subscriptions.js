@@ -26,7 +26,7 @@ function selectionLink(row) {
   function onclick(event) {
     if (event.ctrlKey || event.metaKey || event.shiftKey) return;
     event.preventDefault();
-    params.set({ subscription: row.name });
+    params.set({ subscription: row.name, consumer: null });
   }
   return h(
     "a",
@@ -71,7 +71,7 @@ const { stop } = poll({
     show();
   },
 });
-params.subscribe(["subscription"], show);
+params.subscribe(["subscription", "consumer"], show);
 topic.gone.then(() => {
   stop();
   showSubscription();

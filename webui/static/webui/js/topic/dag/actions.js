@@ -47,7 +47,8 @@ export function describePreview({ kind, children, moves }) {
   };
   const moved = Object.entries(moves).flatMap(([subscription, changes]) =>
     changes.map(
-      ({ segmentId, toConsumer }) => `${subscription}: segment ${segmentId} would go to ${toConsumer}.`,
+      ({ segmentId, hashes, toConsumer }) =>
+        `${subscription}: ${hashes.end - hashes.start < 0xffff ? "part of " : ""}segment ${segmentId} would go to ${toConsumer}.`,
     ),
   );
   const list = (lines) => [
@@ -165,7 +166,7 @@ function rebucket(segment) {
   changeLayout("Rebucket", {
     segment,
     description:
-      "A new segment takes over the same range. Key-shared consumers divide its entry buckets among themselves.",
+      "A new segment takes over the same range. Pulsar's V5 producers group their batches by entry bucket.",
     fields: [
       {
         name: "bucketCount",

@@ -2,7 +2,7 @@
  * The data that the graph shows on its nodes.
  * An overlay takes the view and returns a function from a node's segments to a `Reading`.
  * @typedef {{value: string, note?: string, brief?: string, fill?: number, tick?: number,
- *   tone?: string}} Reading
+ *   tone?: string, isBlocking?: boolean}} Reading
  *   `fill` and `tick` are fractions of the meter. `brief` is for the small nodes of sealed segments.
  */
 
@@ -74,5 +74,11 @@ export const OVERLAYS = new Map(Object.entries({ load, backlog, consumers }));
 /** Return the reader of the named overlay, for the time that the view shows. */
 export function readOverlay(view, name) {
   if (name === "load" && view.peaks) return peak(view);
-  return (view.isPast ? past : OVERLAYS.get(name))(view);
+  if (view.isPast) return past();
+  const read = OVERLAYS.get(name)(view);
+  return (members) => {
+    const blocking = lookUp(view.backlogs?.segments, members).filter((row) => row.blocking);
+    if (blocking.length === 0) return read(members);
+    return { brief: `${format.compact(blocking[0].msgBacklog)} left`, ...read(members), isBlocking: true };
+  };
 }

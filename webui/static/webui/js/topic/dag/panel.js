@@ -125,11 +125,7 @@ export function mountPanel(card, view) {
         h("div", { class: "row panel-actions" }, layoutButtons(segment)),
       isActive(segment) &&
         canChangeLayout() &&
-        h(
-          "p",
-          { class: "muted small" },
-          "Rebucket changes how many key-shared consumers can share this segment.",
-        ),
+        h("p", { class: "muted small" }, "Rebucket changes how Pulsar's V5 producers group their batches."),
     );
     drawChart(segment, load);
   }

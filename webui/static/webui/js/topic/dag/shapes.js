@@ -61,7 +61,7 @@ export function drawNode(node, reading, { highlighted, ...attributes }, size = S
     "g",
     {
       key: node.key,
-      class: `dag-node ${node.kind} ${(isWide && reading.tone) || ""} ${highlighted ? "related" : ""}`,
+      class: `dag-node ${node.kind} ${(isWide && reading.tone) || ""} ${reading.isBlocking ? "blocking" : ""} ${highlighted ? "related" : ""}`,
       style: { translate: `${node.column * columnWidth(size)}px ${node.row * size.row - size.node / 2}px` },
       role: "button",
       tabindex: 0,
@@ -74,7 +74,7 @@ export function drawNode(node, reading, { highlighted, ...attributes }, size = S
   );
 }
 
-function describe(node, { value, note, brief }) {
+function describe(node, { value, note, brief, isBlocking }) {
   const { kind, members } = node;
   const name = `Segment ${members[0].segmentId}`;
   const parts = {
@@ -88,10 +88,10 @@ function describe(node, { value, note, brief }) {
     ancestor: [name, format.hashRange(node), members[0].state.toLowerCase(), brief],
     leaf: [name, format.hashRange(node), value, note],
   };
-  return parts[kind].filter(Boolean).join(", ");
+  return [...parts[kind], isBlocking && "holds up its children"].filter(Boolean).join(", ");
 }
 
-function smallContent(node, { brief }, size) {
+function smallContent(node, { brief, isBlocking }, size) {
   if (node.kind === "folded")
     return [
       label(PADDING, 18, "strong", `${format.number(node.members.length)} earlier`),
@@ -100,7 +100,7 @@ function smallContent(node, { brief }, size) {
   const [{ segmentId, state }] = node.members;
   return [
     label(PADDING, 18, "strong", `#${segmentId}`),
-    label(size.ancestor - 8, 18, "end", state.toLowerCase()),
+    label(size.ancestor - 8, 18, "end", isBlocking ? "blocking" : state.toLowerCase()),
     label(PADDING, 33, "", brief ? shorten(brief, 13) : format.hashRange(node)),
   ];
 }
@@ -141,13 +141,13 @@ function wideContent(node, reading, size) {
 
 const baseline = (size) => size.node / 2 + 4;
 
-function smallLine({ kind, members }, _reading, size) {
+function smallLine({ kind, members }, { isBlocking }, size) {
   const [y, hasRoom] = [baseline(size), size !== SIZES.narrow];
   if (kind === "folded")
     return label(6, y, "strong", hasRoom ? `${format.number(members.length)} earlier` : `+${members.length}`);
   return [
     label(6, y, "strong", `#${members[0].segmentId}`),
-    hasRoom && label(size.ancestor - 8, y, "end", members[0].state.toLowerCase()),
+    hasRoom && label(size.ancestor - 8, y, "end", isBlocking ? "blocking" : members[0].state.toLowerCase()),
   ];
 }
 

@@ -1,0 +1,171 @@
+"""Decide why a subscription lags. See docs/design/diagnosis.md."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Literal, NamedTuple
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from scalable.domain.sizing import CATCH_UP_SECONDS
+from scalable.domain.subscriptions.balance import MIN_HOT_MESSAGES
+from scalable.domain.subscriptions.key_ranges import KeyRange
+
+OBSERVATION_MS = 8_000
+"""A little less than the time between two diagnoses."""
+STUCK_MESSAGES = 5
+"""A message is stuck if its consumer normally handles this many in the same time."""
+HOT_SHARE = 0.5
+
+Obstacle = Literal["sole_consumer", "exclusive", "encrypted_batches", "checkpoint_group", "range_limit"]
+"""What keeps consumers from sharing a segment."""
+Cause = Literal[
+    "no_consumers",
+    "stuck_message",
+    "hot_key",
+    "idle_consumers",
+    "too_few_consumers",
+    "catching_up",
+    "slow_consumers",
+]
+
+
+class RangeProgress(NamedTuple):
+    """A key range's owner and backlog. `position` and `lag_ms` describe its oldest waiting message.
+
+    `blockers` are the ids of the segments that it waits for, and `ancestor_messages` their backlog.
+    """
+
+    key: KeyRange
+    owner: str | None
+    next_owner: str | None
+    messages: int
+    position: int
+    lag_ms: int | None
+    retained_bytes: int | None
+    is_drained: bool
+    blockers: Sequence[int]
+    ancestor_messages: int
+
+
+class WaitingKey(NamedTuple):
+    """A key's hash, the offset of its oldest waiting message, and its share of its range's backlog."""
+
+    bucket_hash: int
+    offset: int
+    share: float
+
+
+class Watch(Struct, frozen=True, rename="camel"):
+    """What one diagnosis leaves for the next: `consumer` has been at `positions` since `since_ms`."""
+
+    consumer: str | None
+    positions: int
+    since_ms: int
+    checked_at_ms: int
+
+
+class Explanation(Struct, frozen=True, rename="camel", omit_defaults=True):
+    """The details of a lag problem. `segment_id` and `offset` name a stuck message or a hot key's."""
+
+    cause: Cause
+    segment_id: int | None = None
+    offset: int | None = None
+    consumer: str | None = None
+    retained_bytes: int | None = None
+    bucket_hash: int | None = None
+    idle_consumers: int | None = None
+    obstacle: Obstacle | None = None
+    watch: Watch | None = None
+
+
+def find_oldest(ranges: Sequence[RangeProgress]) -> RangeProgress | None:
+    """Return the range with the oldest message that a consumer can have."""
+    waiting = (each for each in ranges if each.owner and each.messages)
+    return max(waiting, key=lambda each: (each.lag_ms or 0, -each.position), default=None)
+
+
+def _blame(cause: Cause, progress: RangeProgress, key: WaitingKey) -> Explanation:
+    return Explanation(
+        cause, progress.key.segment_id, key.offset, progress.owner, bucket_hash=key.bucket_hash
+    )
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Lag:
+    """The stats of a lagging subscription. `capacity` is one consumer's rate, or 0 if that is unknown."""
+
+    lag_ms: int
+    threshold_ms: int
+    backlog: int
+    consumers: int
+    suggested_consumers: int
+    capacity: float
+    clears_in_seconds: int | None
+
+    def update(self, known: Explanation | None) -> Explanation:
+        """Keep a cause that the key ranges have shown. Otherwise, find one in the current rates."""
+        if known and (known.consumer or known.obstacle):
+            return known
+        return replace(self._explain_by_rates(), watch=known.watch if known else None)
+
+    def _explain_by_rates(self) -> Explanation:
+        if not self.consumers:
+            return Explanation("no_consumers")
+        if self.suggested_consumers > self.consumers:
+            return Explanation("too_few_consumers")
+        return Explanation("slow_consumers" if self.clears_in_seconds is None else "catching_up")
+
+    def explain(
+        self,
+        ranges: Sequence[RangeProgress],
+        *,
+        obstacle: Obstacle | None,
+        keys: Sequence[WaitingKey],
+        previous: Watch | None,
+        now_ms: int,
+    ) -> Explanation:
+        """Find the cause for an ordered subscription. `keys` is a sample of the range of `find_oldest`."""
+        if (oldest := find_oldest(ranges)) is None:
+            return self._explain_by_rates()
+        watch = Watch(oldest.owner, self._sum_positions(oldest, ranges), now_ms, now_ms)
+        if previous and (previous.consumer, previous.positions) == (watch.consumer, watch.positions):
+            watch = replace(watch, since_ms=previous.since_ms)
+        owners = [each.next_owner or each.owner for each in ranges if each.owner and self._is_lagging(each)]
+        idle = max(0, self.consumers - len(set(owners)))
+        first = min(keys, key=lambda key: key.offset, default=None)
+        busiest = max(keys, key=lambda key: key.share, default=None)
+        # The cursors of a checkpoint group move only when its application commits.
+        if first and obstacle != "checkpoint_group" and now_ms - watch.since_ms >= self._stuck_ms:
+            found = replace(_blame("stuck_message", oldest, first), retained_bytes=oldest.retained_bytes)
+        elif busiest and obstacle != "encrypted_batches" and self._is_hot(oldest, busiest, has_idle=idle > 0):
+            found = _blame("hot_key", oldest, busiest)
+        elif obstacle and owners and (idle or self._cannot_grow(obstacle, len(owners))):
+            found = Explanation("idle_consumers", idle_consumers=idle, obstacle=obstacle)
+        else:
+            found = self._explain_by_rates()
+        return replace(found, watch=watch)
+
+    @property
+    def _stuck_ms(self) -> float:
+        usual_ms = 1000 * STUCK_MESSAGES / self.capacity if self.capacity else 0
+        return min(self.threshold_ms, max(OBSERVATION_MS, usual_ms))
+
+    def _is_lagging(self, progress: RangeProgress) -> bool:
+        return (progress.lag_ms or 0) >= self.threshold_ms
+
+    def _sum_positions(self, oldest: RangeProgress, ranges: Sequence[RangeProgress]) -> int:
+        """A message may only wait for its turn while its consumer works through another range's backlog."""
+        if oldest.key.size == 1:
+            return oldest.position
+        own = (each for each in ranges if each.owner == oldest.owner)
+        return sum(each.position for each in own if each is oldest or self._is_lagging(each))
+
+    def _is_hot(self, oldest: RangeProgress, busiest: WaitingKey, *, has_idle: bool) -> bool:
+        total = oldest.messages if has_idle else self.backlog
+        return busiest.share * oldest.messages > max(MIN_HOT_MESSAGES, HOT_SHARE * total)
+
+    def _cannot_grow(self, obstacle: Obstacle, lagging_ranges: int) -> bool:
+        """Return whether more consumers are needed, but would get no work."""
+        clears_soon = self.clears_in_seconds is not None and self.clears_in_seconds <= CATCH_UP_SECONDS
+        return not clears_soon and (obstacle == "sole_consumer" or self.consumers >= lagging_ranges)

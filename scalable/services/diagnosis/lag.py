@@ -1,0 +1,112 @@
+"""Find the lagging subscriptions and their causes. See docs/design/diagnosis.md."""
+
+import logging
+from collections.abc import Iterable, Iterator, Sequence
+from time import monotonic
+
+from msgspec import convert
+
+from scalable.domain.diagnosis import Finding, Problem, describe_lag
+from scalable.domain.errors import ScalableError
+from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.domain.subscriptions.lag import (
+    Explanation,
+    Lag,
+    Obstacle,
+    RangeProgress,
+    WaitingKey,
+    Watch,
+    find_oldest,
+)
+from scalable.metadata import diagnosis as facts
+from scalable.metadata import subscriptions
+from scalable.metadata.stats import SubscriptionSummary
+from scalable.metadata.subscriptions import SubscriptionRecord
+from scalable.services.decoding import Scan, is_encrypted_batch
+from scalable.services.stats.subscriptions import is_at_range_limit, read_progress
+from scalable.services.subscriptions.backlog import read_backlog
+from scalable.services.subscriptions.counting import read_batches
+from scalable.services.subscriptions.key_ranges import sample_hashes
+from scalable.storage.pulsar import payloads
+from scalable.storage.types import SegmentKey
+from scalable.wire.records.batch import decode_batch
+
+logger = logging.getLogger(__name__)
+
+WORK_SECONDS = 2.0
+"""How long one run inspects key ranges. The other subscriptions keep their causes, and go first next time."""
+SCAN_CPU_SECONDS = 0.1
+
+
+def find_lag_problems(*, now_ms: int, stored: Iterable[Problem]) -> Iterator[Finding]:
+    """`stored` are the lag problems of the last run."""
+    known = {(each.incarnation, each.subject): convert(each.details, Explanation) for each in stored}
+    checked_at_ms = {key: each.watch.checked_at_ms for key, each in known.items() if each.watch}
+    lagging = sorted(
+        facts.read_lagging(), key=lambda row: checked_at_ms.get((row[1].incarnation, row[1].name), 0)
+    )
+    deadline = monotonic() + WORK_SECONDS
+    for resource, summary in lagging:
+        lag, explanation = _to_lag(summary), None
+        if summary.consumers and summary.type != SubscriptionType.QUEUE:
+            explanation = known.get((summary.incarnation, summary.name))
+            if monotonic() < deadline and (record := subscriptions.find(summary.incarnation, summary.name)):
+                try:
+                    with payloads.optional():
+                        explanation = _inspect(
+                            record, lag, explanation.watch if explanation else None, now_ms
+                        )
+                except ScalableError as error:
+                    logger.info(
+                        "Could not inspect subscription %s of %s: %s", summary.name, summary.topic, error
+                    )
+        yield describe_lag(resource, summary.name, lag, lag.update(explanation))
+
+
+def _to_lag(summary: SubscriptionSummary) -> Lag:
+    return Lag(
+        lag_ms=summary.lag_ms or 0,
+        threshold_ms=summary.thresholds.lag_seconds * 1000,
+        backlog=summary.backlog or 0,
+        consumers=summary.consumers,
+        suggested_consumers=summary.suggested_consumers,
+        capacity=summary.consumer_capacity,
+        clears_in_seconds=summary.clears_in_seconds,
+    )
+
+
+def _inspect(record: SubscriptionRecord, lag: Lag, previous: Watch | None, now_ms: int) -> Explanation:
+    layout = subscriptions.read_layout(record.incarnation)
+    ranges = read_progress(record, read_backlog(record, layout, Scan(cpu_seconds=SCAN_CPU_SECONDS)))
+    oldest = find_oldest(ranges)
+    return lag.explain(
+        ranges,
+        obstacle=_find_obstacle(record, ranges),
+        keys=_sample_keys(record, oldest) if oldest else (),
+        previous=previous,
+        now_ms=now_ms,
+    )
+
+
+def _find_obstacle(record: SubscriptionRecord, ranges: Sequence[RangeProgress]) -> Obstacle | None:
+    if record.type is SubscriptionType.CHECKPOINT:
+        return "checkpoint_group"
+    if subscriptions.sole_consumer(record.subscription_id):
+        return "sole_consumer"
+    if record.exclusive:
+        return "encrypted_batches" if _hides_keys(record, find_oldest(ranges)) else "exclusive"
+    return "range_limit" if is_at_range_limit(record, ranges) else None
+
+
+def _hides_keys(record: SubscriptionRecord, oldest: RangeProgress | None) -> bool:
+    if oldest is None:
+        return False
+    store = SegmentKey(record.incarnation, oldest.key.segment_id)
+    batches = read_batches(store, range(oldest.position, oldest.position + 1), Scan())
+    return any(is_encrypted_batch(each) for batch in batches for each in decode_batch(batch.payload))
+
+
+def _sample_keys(record: SubscriptionRecord, progress: RangeProgress) -> list[WaitingKey]:
+    counts, first_offsets, _ = sample_hashes(record, progress.key, Scan(cpu_seconds=SCAN_CPU_SECONDS))
+    total = counts.total()
+    return [WaitingKey(hash16, first_offsets[hash16], count / total) for hash16, count in counts.items()]

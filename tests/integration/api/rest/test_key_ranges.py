@@ -1,0 +1,153 @@
+"""Show a subscription's key ranges, explain its lag, and skip one of its messages."""
+
+from datetime import timedelta
+from typing import Any
+
+import pytest
+from django.db import connection
+
+from scalable.domain.names import TopicName
+from scalable.domain.subscriptions.key_ranges import KeyRange, message_hash
+from scalable.metadata import topics
+from scalable.metadata.clock import database_now
+from scalable.models import AuditEvent, ConsumerRegistration, TopicStats
+from scalable.services.diagnosis import lag, runs
+from scalable.services.stats.collector import collect_stats
+from tests.support.rest.client import NAMESPACE, Rest, complete_operation
+from tests.support.services.consumer_group import Group
+
+ORDERS = f"{NAMESPACE}/orders"
+SUBSCRIPTION = f"{ORDERS}/subscriptions/s"
+SKIP = f"{SUBSCRIPTION}/skip?segmentId=0&offset=3"
+KEYS = [f"secret-{number}" for number in range(40)]
+HALF = 32_768
+
+
+def start(rest: Rest, keys: list[str] = KEYS, *, exclusive: bool = False) -> Group:
+    """Give the consumer `a` messages that are an hour old."""
+    rest.call("PUT", ORDERS)
+    rest.call("POST", f"{ORDERS}/messages", [{"key": key, "value": "v"} for key in keys])
+    with connection.cursor() as cursor:
+        cursor.execute("UPDATE segment_batch SET appended_at = appended_at - interval '1 hour'")
+    group = Group(topics.read(TopicName.resolve("orders")), exclusive=exclusive)
+    group.join("a")
+    return group
+
+
+def diagnose(rest: Rest, *, at_seconds: int) -> Any:
+    """Return the details of the lag problem, if there is one."""
+    TopicStats.objects.update(due_at_ms=0)
+    collect_stats()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(runs, "database_now", lambda: database_now() + timedelta(seconds=at_seconds))
+        runs.diagnose()
+    problems = rest.json("/admin/v2/scalable-problems?kind=lag")["problems"]
+    assert "secret" not in str(problems)
+    return problems[0]["details"] if problems else None
+
+
+def diagnose_progress(rest: Rest, group: Group) -> Any:
+    diagnose(rest, at_seconds=0)
+    group.acknowledge(0, 1)
+    return diagnose(rest, at_seconds=60)
+
+
+def test_ranges_show_owners_backlogs_and_blockers(rest: Rest) -> None:
+    start(rest).join("b")
+    complete_operation(rest, f"{ORDERS}/split/0")
+    low, high, child, _ = rest.json(SUBSCRIPTION)["keyRanges"]
+    offsets = [offset for offset, key in enumerate(KEYS) if message_hash(key, 0) >= HALF]
+    assert (high["hashes"]["start"], high["owner"], high["nextOwner"]) == (HALF, "a", "b")
+    assert (high["position"], high["msgBacklog"], low["msgBacklog"]) == (
+        offsets[0],
+        len(offsets),
+        40 - len(offsets),
+    )
+    assert high["lagMs"] >= 3_600_000
+    assert (child["owner"], child["waitsFor"], child["ancestorBacklog"]) == (None, [0], 40)
+    for expected in ([False] * 3, [True, False, False]):
+        assert [each["blocking"] for each in rest.json(f"{ORDERS}/backlogs")["segments"]] == expected
+        rest.call("POST", f"{ORDERS}/messages", [{"value": "v"}])
+
+
+def test_stuck_message_is_named_and_only_its_key_restarts(
+    rest: Rest, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    group = start(rest)
+    group.acknowledge(0, 3, ranges=[(4, 40)])
+    assert diagnose(rest, at_seconds=0) is None
+    found = diagnose(rest, at_seconds=10)
+    assert (found["cause"], found["offset"], found["consumer"]) == ("stuck_message", 3, "a")
+    assert found["retainedBytes"] > 0
+    monkeypatch.setattr(lag, "WORK_SECONDS", 0)
+    assert diagnose(rest, at_seconds=20)["cause"] == "stuck_message"
+
+    generation, hash16 = group.generation(0), message_hash(KEYS[3], 3)
+    assert rest.call("POST", f"{SKIP}&preview=true").json()["backlogAfter"] == 0
+    assert rest.call("POST", SKIP).status_code == 204
+    assert [key for key, each in group.units("a").items() if each != generation] == [
+        KeyRange(0, (hash16, hash16))
+    ]
+    assert AuditEvent.objects.get(action="subscription.skip").after == {"segmentId": 0, "offset": 3}
+    assert diagnose(rest, at_seconds=30) is None
+
+
+def test_message_is_not_stuck_while_its_consumer_reads_another_backlog(rest: Rest) -> None:
+    group = start(rest)
+    (other,) = (key for key in group.divide(0, [HALF]) if not key.has_hash(message_hash(KEYS[0], 0)))
+    diagnose(rest, at_seconds=0)
+    group.acknowledge(0, 20, hashes=other.hashes)
+    assert diagnose(rest, at_seconds=60)["cause"] == "catching_up"
+    group.drain(0, hashes=other.hashes)
+    diagnose(rest, at_seconds=120)
+    assert diagnose(rest, at_seconds=180)["cause"] == "stuck_message"
+
+
+def test_hot_key_is_identified_by_one_of_its_messages(rest: Rest) -> None:
+    found = diagnose_progress(rest, start(rest, KEYS[:5] + ["secret"] * 30))
+    assert (found["cause"], found["offset"]) == ("hot_key", 5)
+
+
+@pytest.mark.parametrize("obstacle", ["exclusive", "sole_consumer", "range_limit"])
+def test_idle_consumers_are_explained(rest: Rest, obstacle: str) -> None:
+    group = start(rest, exclusive=obstacle != "range_limit")
+    assert rest.call("POST", "/admin/v2/namespaces/public/default/limits", {"cursors": 1}).status_code == 204
+    group.join("b")
+    ConsumerRegistration.objects.filter(name="a").update(is_sole=obstacle == "sole_consumer")
+    found = diagnose_progress(rest, group)
+    assert (found["cause"], found["obstacle"], found["idleConsumers"]) == ("idle_consumers", obstacle, 1)
+    assert rest.json(SUBSCRIPTION)["keyRangeLimitReached"] == (obstacle == "range_limit")
+
+
+@pytest.mark.parametrize("query", ["", "exclusive=true", "type=QUEUE"])
+def test_skip_removes_exactly_one_message_once(rest: Rest, query: str) -> None:
+    rest.call("PUT", ORDERS)
+    rest.call("PUT", f"{SUBSCRIPTION}?{query}")
+    rest.call("POST", f"{ORDERS}/messages", [{"value": "v"}] * 5)
+    assert rest.call("POST", SKIP).status_code == 204
+    for wrong in ("&offset=3", "&offset=5", "&offset=99", "&offset=1&count=2", ""):
+        assert rest.error("POST", f"{SUBSCRIPTION}/skip?segmentId=0{wrong}") == (400, "invalid_parameter")
+    assert rest.error("POST", f"{SUBSCRIPTION}/skip?segmentId=9&offset=0")[1] == "segment_not_found"
+    assert [each["offset"] for each in rest.json(f"{SUBSCRIPTION}/peek")["messages"]] == [0, 1, 2, 4]
+    assert rest.json(SUBSCRIPTION)["skippedMessages"] == 1
+
+
+def test_skip_of_the_last_message_unblocks_the_children(rest: Rest) -> None:
+    group = start(rest, KEYS[:4])
+    group.acknowledge(0, 3)
+    complete_operation(rest, f"{ORDERS}/split/0")
+    rest.call("POST", SKIP)
+    assert group.owners() == {1: "a", 2: "a"}
+
+
+def test_only_the_subscriptions_roles_can_apply_the_fixes(rest: Rest) -> None:
+    start(rest, exclusive=True)
+    assert rest.call("POST", f"{ORDERS}/permissions/app", ["consume"]).status_code == 204
+    app, fixes = (
+        Rest("app"),
+        [("POST", SKIP, None), ("PUT", f"{SUBSCRIPTION}/exclusive", {"exclusive": False})],
+    )
+    assert [app.error(*each)[1] for each in fixes] == ["subscription_forbidden"] * 2
+    rest.call("PUT", f"{SUBSCRIPTION}/roles", ["app"])
+    assert [app.call(*each).status_code for each in fixes] == [204, 204]
+    assert not app.json(SUBSCRIPTION)["exclusive"]

@@ -1,0 +1,149 @@
+"""Real consumers provoke each cause of lag, and the console's advice ends it."""
+
+import asyncio
+import re
+from collections import defaultdict
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack
+
+import pytest
+import pytest_asyncio
+from playwright.async_api import Locator, expect
+
+from scalable.client import AsyncStreamConsumer, Message, Worker
+from scalable.models import TopicStats
+from scalable.services.diagnosis.runs import diagnose
+from scalable.services.stats.collector import collect_stats
+from scalable.utils import prepared
+from tests.support.console import Console
+from tests.support.ws.peers import run_sync
+
+pytestmark = pytest.mark.slow
+ORDERS = "scalable/public/default/orders"
+BILLING = f"{ORDERS}/subscriptions/billing"
+
+
+class Application:
+    """Workers that take `handler_seconds` per message, and always fail on the `poison` value."""
+
+    def __init__(self, console: Console, stack: AsyncExitStack) -> None:
+        self.console, self._stack, self._workers = console, stack, 0
+        self.handler_seconds, self.poison = 0.1, -1
+        self.sent: dict[str | None, list[int]] = defaultdict(list)
+        self.handled: dict[str | None, list[int]] = defaultdict(list)
+
+    def send(self, keys: list[str]) -> None:
+        messages = [{"key": key, "value": str(number)} for number, key in enumerate(keys)]
+        self.console.call("POST", f"{ORDERS}/messages", messages)
+        for number, key in enumerate(keys):
+            self.sent[key].append(number)
+
+    def add_workers(self, count: int) -> None:
+        node = self.console.node
+        for _ in range(count):
+            self._workers += 1
+            consumer = AsyncStreamConsumer(
+                node.url, "orders", "billing", node.admin_token, name=f"pod-{self._workers}"
+            )
+            worker = Worker(consumer, self._handle)
+            self._stack.push_async_callback(asyncio.gather, asyncio.create_task(worker.run_async()))
+            self._stack.callback(worker.stop)
+
+    async def _handle(self, message: Message) -> None:
+        if (number := int(message.value)) == self.poison:
+            raise ValueError("This order is malformed.")
+        await asyncio.sleep(self.handler_seconds)
+        self.handled[message.key].append(number)
+
+    async def expect_problem(self, text: str) -> Locator:
+        await self.console.open_topic("orders", "subscriptions")
+        banner = self.console.page.locator("#subscription-problem")
+        await expect(banner).to_contain_text(text)
+        return banner
+
+    async def expect_recovery(self) -> None:
+        await expect(self.console.page.locator("#subscription-problem")).to_be_empty()
+        assert self.handled == self.sent
+
+
+def measure_and_diagnose() -> None:
+    TopicStats.objects.update(due_at_ms=0)
+    collect_stats()
+    diagnose()
+
+
+@pytest_asyncio.fixture(loop_scope="session")
+async def application(console: Console) -> AsyncIterator[Application]:
+    """Also run the periodic task, more often than beat would."""
+
+    async def repeat() -> None:
+        while not finished.is_set():
+            await run_sync(measure_and_diagnose)
+            await asyncio.sleep(1)
+
+    console.call("PUT", ORDERS)
+    console.call("POST", f"{ORDERS}/thresholds", {"lagSeconds": 2})
+    finished = asyncio.Event()
+    async with AsyncExitStack() as stack:
+        stack.push_async_callback(asyncio.gather, asyncio.create_task(repeat()))
+        stack.callback(finished.set)
+        yield Application(console, stack)
+
+
+async def test_stuck_message_is_skipped(console: Console, application: Application) -> None:
+    page = console.page
+    application.handler_seconds, application.poison = 0, 7
+    application.send([f"customer-{number % 20}" for number in range(100)])
+    application.add_workers(2)
+    banner = await application.expect_problem("Message 0:7 is stuck in consumer pod-")
+    await expect(banner).to_contain_text("The key is customer-7.")
+    await banner.get_by_role("link", name="View message").click()
+    await expect(page.get_by_role("dialog")).to_contain_text("customer-7")
+    await page.go_back()
+    await banner.get_by_role("link", name="View consumer").click()
+    await expect(page.locator("#drain-state")).to_contain_text(re.compile(r"Only \w{4}pod-\dStuck"))
+    await expect(page.locator("#consumers tbody tr")).to_have_count(1)
+    await console.check_accessibility()
+    await console.screenshot("stuck-message")
+    await banner.get_by_role("button", name="Skip message").click()
+    await page.locator("dialog [type=submit]").click()
+    application.sent["customer-7"].remove(7)
+    await application.expect_recovery()
+    await expect(page.locator("#leader")).to_contain_text("1 message skipped")
+
+
+async def test_hot_key_is_named(console: Console, application: Application) -> None:
+    application.send(["wholesaler" if number % 20 else f"k{number}" for number in range(1_000)])
+    application.add_workers(2)
+    banner = await application.expect_problem("Make its handler faster")
+    await expect(banner).to_contain_text("The key is wholesaler.")
+    await console.screenshot("hot-key")
+    application.handler_seconds = 0
+    await application.expect_recovery()
+
+
+async def test_idle_consumers_get_work(console: Console, application: Application) -> None:
+    console.call("PUT", f"{BILLING}?exclusive=true")
+    application.handler_seconds = 0.3
+    application.send([f"k{number % 100}" for number in range(300)])  # Too many for one, within the timeout.
+    application.add_workers(12)
+    banner = await application.expect_problem("11 consumers cannot help, because the subscription is excl")
+    await console.screenshot("idle-consumers")
+    await banner.get_by_role("button", name="Share segments").click()
+    await console.page.locator("dialog [type=submit]").click()
+    await application.expect_recovery()
+
+
+async def test_needed_consumers_catch_up(console: Console, application: Application) -> None:
+    application.handler_seconds = 0.7
+    application.send([f"k{number % 100}" for number in range(1_000)])
+    await run_sync(prepared.execute, "UPDATE segment_batch SET appended_at = appended_at - interval '1 min'")
+    application.add_workers(1)
+    banner = await application.expect_problem("It needs")
+    (missing,) = map(int, re.findall(r"Add (\d+) consumer", await banner.inner_text()))
+    application.add_workers(missing)
+    await expect(banner).to_contain_text(f"and {missing + 1} consumers. It is catching up.")
+    await expect(console.page.locator("#consumers tbody tr")).to_contain_text(["% of #0"] * (missing + 1))
+    await console.screenshot("catching-up")
+    application.handler_seconds = 0  # The suggestion allows five minutes.
+    await application.expect_recovery()

@@ -1,0 +1,105 @@
+/** The fixes for each cause of lag, and the key that causes it. */
+
+import { actionDialog, api, button, can, format, h, render, topicUrl } from "../kit/index.js";
+import { textPreview } from "../messages/values.js";
+
+const keysByProblem = new Map();
+const messageId = ({ segmentId, offset }) => `${segmentId}:${offset}`;
+const path = (topic, subscription, action) =>
+  api.path("scalable", topic, "subscriptions", subscription, action);
+
+export function lagFixes(problem) {
+  const { topic, subscription, details } = problem;
+  const link = (label, tab, query, variant) => button(label, { variant, href: topicUrl(topic, tab, query) });
+  const change = (label, onclick) =>
+    button(label, { variant: "primary", permission: "consume", scope: topic, onclick });
+  const manage = link("Manage subscription", "subscriptions", { subscription });
+  const consumer = link("View consumer", "subscriptions", { subscription, consumer: details.consumer });
+  const message = can("read", topic) && link("View message", "messages", { message: messageId(details) });
+  switch (details.cause) {
+    case "stuck_message":
+      return [message, consumer, change("Skip message…", () => openSkipMessage(problem))];
+    case "hot_key":
+      return [message, consumer];
+    case "no_consumers":
+    case "too_few_consumers":
+      return [manage, link("Add a consumer", "connect", {}, "primary")];
+    default:
+      return [
+        manage,
+        details.obstacle === "exclusive" &&
+          change("Share segments…", () => openSetExclusive(topic, subscription, false)),
+      ];
+  }
+}
+
+function openSkipMessage({ topic, subscription, details: { segmentId, offset } }) {
+  const id = messageId({ segmentId, offset });
+  actionDialog({
+    title: "Skip message",
+    description: `Message ${id} will count as acknowledged for ${subscription}, and its key will continue with the next message. Other subscriptions are not affected.`,
+    permission: "consume",
+    scope: topic,
+    danger: true,
+    request: () => ({
+      method: "POST",
+      path: path(topic, subscription, "skip"),
+      query: { segmentId, offset },
+    }),
+    cli: () => ["subscriptions", "skip", topic, "--subscription", subscription, "--message", id],
+    successMessage: "Skipped the message.",
+  });
+}
+
+export function openSetExclusive(topic, subscription, exclusive) {
+  actionDialog({
+    title: exclusive ? "Make exclusive" : "Share segments",
+    description: exclusive
+      ? `Each segment will have one consumer of ${subscription}, and further consumers will stand by.`
+      : `The consumers of ${subscription} will share segments. Each key stays in order, but different keys of a segment do not. A consumer that asks for an exclusive subscription can no longer connect.`,
+    permission: "consume",
+    scope: topic,
+    request: () => ({ method: "PUT", path: path(topic, subscription, "exclusive"), body: { exclusive } }),
+    cli: () => ["subscriptions", "set-exclusive", topic, "--subscription", subscription, String(exclusive)],
+    successMessage: `Saved ${subscription}.`,
+  });
+}
+
+/** Name the stuck or hot key, for roles that may read messages. The node fills itself in. */
+export function lagNote(problem) {
+  const { id, topic, details } = problem;
+  if (details.offset === undefined) return null;
+  const subject = details.cause === "hot_key" ? details.bucketHash : messageId(details);
+  if (can("read", topic) && keysByProblem.get(id)?.subject !== subject) loadKey(problem, { subject });
+  return [
+    h("span", { "data-problem-key": id }, describeKey(problem)),
+    details.retainedBytes > 0 &&
+      ` The message keeps ${format.bytes(details.retainedBytes)} from being deleted.`,
+  ];
+}
+
+async function loadKey(problem, entry) {
+  const { segmentId, offset } = problem.details;
+  keysByProblem.set(problem.id, entry);
+  try {
+    const query = { segmentId, offset, count: 1, maxValueBytes: 1 };
+    const { messages } = await api.get(api.path("scalable", problem.topic, "messages"), query);
+    entry.key = messages.find((each) => each.offset === offset)?.key;
+  } catch (error) {
+    entry.error = error;
+  }
+  for (const element of document.querySelectorAll(`[data-problem-key="${problem.id}"]`))
+    render(element, describeKey(problem));
+}
+
+function describeKey({ id, topic }) {
+  const { key, error } = keysByProblem.get(id) ?? {};
+  if (error) return `Could not load the key. ${error.reason}`;
+  return (
+    key && [
+      "The key is ",
+      h("a", { href: topicUrl(topic, "trace", { key }), title: "Trace this key" }, textPreview(key)),
+      ".",
+    ]
+  );
+}
