@@ -17,7 +17,6 @@ from scalable.client import (
     BatchLimits,
     CheckpointConsumer,
     ConnectionLost,
-    KeySharedConsumer,
     Producer,
     StreamConsumer,
     TransactionClient,
@@ -54,12 +53,12 @@ def fill(node: LiveNode, topic: str, count: int) -> None:
             producer.submit(f"k{number % 7}", str(number).encode())
 
 
-def test_key_shared_consumer(live_node: LiveNode, admin: Admin, topic: str) -> None:
+def test_individual_acknowledgement(live_node: LiveNode, admin: Admin, topic: str) -> None:
     fill(live_node, topic, 60)
     args = (live_node.url, topic, "s", live_node.admin_token)
-    with KeySharedConsumer(*args, name="a") as consumer:
-        assert (consumer.name, consumer.owned_segments, consumer.standby) == ("a", (0, 0, 0, 0), False)
-        assert [bucket for _, bucket in consumer.owned_buckets] == [0, 1, 2, 3]
+    with StreamConsumer(*args, name="a") as consumer:
+        assert (consumer.name, consumer.owned_segments, consumer.standby) == ("a", (0,), False)
+        assert [each.hashes for each in consumer.owned_ranges] == [(0, 65_535)]
         received = [consumer.receive(timeout_seconds=60) for _ in range(60)]
         assert consumer.acknowledge_individually(received[0])
         assert all(consumer.acknowledge(message) for message in received)
@@ -100,7 +99,7 @@ def _fail_after(count: int, consumer: CheckpointConsumer) -> None:
 
 
 def test_closed_consumer_raises_and_can_be_closed_again(live_node: LiveNode, topic: str) -> None:
-    with KeySharedConsumer(live_node.url, topic, "s", live_node.admin_token) as consumer:
+    with StreamConsumer(live_node.url, topic, "s", live_node.admin_token) as consumer:
         consumer.close()
     with pytest.raises(ConnectionLost):
         consumer.receive(timeout_seconds=60)

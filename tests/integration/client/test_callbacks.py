@@ -9,7 +9,6 @@ from typing import Any
 import pytest
 
 from scalable.client import (
-    AsyncKeySharedConsumer,
     AsyncMultiTopicStreamConsumer,
     AsyncNamespaceWatch,
     AsyncProducer,
@@ -74,7 +73,6 @@ async def test_callback_error_stops_watch(
 
 CONSUMERS: dict[str, Callable[[LiveNode, str], Any]] = {
     "stream": lambda node, topic: AsyncStreamConsumer(node.url, topic, "s", node.admin_token),
-    "key-shared": lambda node, topic: AsyncKeySharedConsumer(node.url, topic, "k", node.admin_token),
     "queue": lambda node, topic: AsyncQueueConsumer(node.url, topic, "q", node.admin_token),
     "multi-topic": lambda node, _: AsyncMultiTopicStreamConsumer(
         node.url, "public/default", "n", node.admin_token

@@ -25,7 +25,7 @@ from tests.support.client.interrupts import (
 from tests.support.client.topic_reader import stored_records
 from tests.support.processes import LiveNode
 
-KINDS = ["Stream", "KeyShared", "Checkpoint", "Queue", "MultiTopicStream", "MultiTopicQueue"]
+KINDS = ["Stream", "Checkpoint", "Queue", "MultiTopicStream", "MultiTopicQueue"]
 
 
 def fill(node: LiveNode, topic: str, messages: int) -> None:

@@ -11,7 +11,6 @@ import pytest
 from scalable.client import (
     Admin,
     AsyncCheckpointConsumer,
-    AsyncKeySharedConsumer,
     AsyncMultiTopicQueueConsumer,
     AsyncMultiTopicStreamConsumer,
     AsyncProducer,
@@ -26,7 +25,6 @@ from tests.support.waiting import eventually
 Make = Callable[[str, str, str], Any]
 MEMBERS: dict[str, Make] = {
     "stream": lambda url, topic, token: AsyncStreamConsumer(url, topic, "s", token),
-    "key-shared": lambda url, topic, token: AsyncKeySharedConsumer(url, topic, "k", token),
     "checkpoint": lambda url, topic, token: AsyncCheckpointConsumer(url, topic, token, group="c"),
 }
 CLIENTS: dict[str, Make] = {
@@ -85,9 +83,8 @@ class Session:
         self.sent.append(frame)
 
 
-@pytest.mark.parametrize("kind", ["stream", "key-shared"])
-async def test_consumer_leaves_even_if_flush_times_out(monkeypatch: pytest.MonkeyPatch, kind: str) -> None:
-    member, session = MEMBERS[kind]("http://node", "topic://public/default/t", "token"), Session()
+async def test_consumer_leaves_even_if_flush_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    member, session = MEMBERS["stream"]("http://node", "topic://public/default/t", "token"), Session()
     monkeypatch.setattr(member, "_finish", asyncio.Event().wait)
     member._task = asyncio.create_task(member._report(session))
     await member.close(0.05)

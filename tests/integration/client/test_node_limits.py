@@ -10,7 +10,6 @@ import pytest
 from scalable.client import (
     Admin,
     AsyncCheckpointConsumer,
-    AsyncKeySharedConsumer,
     AsyncProducer,
     AsyncQueueConsumer,
     AsyncStreamConsumer,
@@ -42,7 +41,7 @@ def limited_node(processes: ProcessFactory) -> LiveNode:
 
 @pytest.mark.parametrize(
     "kind",
-    [AsyncStreamConsumer, AsyncKeySharedConsumer, AsyncQueueConsumer, AsyncCheckpointConsumer],
+    [AsyncStreamConsumer, AsyncQueueConsumer, AsyncCheckpointConsumer],
     ids=lambda kind: kind.__name__,
 )
 async def test_prefetch_is_capped_at_node_permits(limited_node: LiveNode, kind: Any) -> None:

@@ -33,9 +33,7 @@ def test_null_differs_from_empty(name: str) -> None:
 
 
 @pytest.mark.sweep
-@pytest.mark.parametrize(
-    "kind", ["Stream", "KeyShared", "Checkpoint", "Queue", "MultiTopicStream", "MultiTopicQueue"]
-)
+@pytest.mark.parametrize("kind", ["Stream", "Checkpoint", "Queue", "MultiTopicStream", "MultiTopicQueue"])
 def test_consumer_decodes_values_and_survives_a_bad_one(admin: Admin, name: str, kind: str) -> None:
     admin.set_properties(name, {"test": name})
     with Producer(topic=name) as raw, Producer(topic=name, serializer=JSON) as producer:

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from scalable.client.consumer.message import Message
-from scalable.client.consumer.stream.receive_queue import StreamReceiveQueue
+from scalable.client.consumer.stream.receive_queue import RangePosition, StreamReceiveQueue
 from scalable.domain.names import TopicName
+from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.wire.frames import AssignedSegment, Assignment, Delivery
 from scalable.wire.records.batch import Record, encode_batch
 
@@ -32,8 +35,9 @@ def assignment(
         generation=generation,
         epoch=0,
         incarnation=1,
-        segments=list(segments),
-        releasing=[(segment_id, 0) for segment_id in releasing],
+        segments=[
+            replace(each, releasing=True) if each.segment_id in releasing else each for each in segments
+        ],
     )
 
 
@@ -50,6 +54,10 @@ def take(receive_queue: StreamReceiveQueue) -> list[Message]:
     while (message := receive_queue.next_message()) is not None:
         taken.append(message)
     return taken
+
+
+def acknowledge(receive_queue: StreamReceiveQueue, position: int, *, generation: int = 1) -> None:
+    receive_queue.acknowledge_positions([RangePosition(KeyRange(0), generation, position)])
 
 
 def offsets(messages: list[Message]) -> list[int]:

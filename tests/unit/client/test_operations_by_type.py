@@ -9,13 +9,11 @@ import pytest
 
 from scalable.client import (
     AsyncCheckpointConsumer,
-    AsyncKeySharedConsumer,
     AsyncMultiTopicQueueConsumer,
     AsyncMultiTopicStreamConsumer,
     AsyncQueueConsumer,
     AsyncStreamConsumer,
     CheckpointConsumer,
-    KeySharedConsumer,
     MultiTopicQueueConsumer,
     MultiTopicQueueMessage,
     MultiTopicStreamConsumer,
@@ -48,19 +46,7 @@ def test_stream_consumer_has_no_nack_or_checkpoint() -> None:
     with pytest.raises(AttributeError):
         consumer.negative_acknowledge(None)  # type: ignore[attr-defined]
     with pytest.raises(AttributeError):
-        consumer.acknowledge_individually(None)  # type: ignore[attr-defined]
-    with pytest.raises(AttributeError):
         consumer.checkpoint()  # type: ignore[attr-defined]
-
-
-def test_key_shared_consumer_has_no_positions() -> None:
-    consumer = AsyncKeySharedConsumer(URL, TOPIC, "s", "token")
-    with pytest.raises(AttributeError):
-        consumer.positions()  # type: ignore[attr-defined]
-    with pytest.raises(AttributeError):
-        consumer.acknowledge_all()  # type: ignore[attr-defined]
-    with pytest.raises(AttributeError):
-        consumer.negative_acknowledge(None)  # type: ignore[attr-defined]
 
 
 def test_checkpoint_consumer_has_no_acks() -> None:
@@ -108,8 +94,6 @@ def test_multi_topic_queue_consumer_has_no_cumulative_ack() -> None:
 def test_blocking_consumers_have_same_restrictions() -> None:
     with pytest.raises(AttributeError):
         _ = StreamConsumer.negative_acknowledge  # type: ignore[attr-defined]
-    with pytest.raises(AttributeError):
-        _ = KeySharedConsumer.positions  # type: ignore[attr-defined]
     with pytest.raises(AttributeError):
         _ = CheckpointConsumer.acknowledge  # type: ignore[attr-defined]
     with pytest.raises(AttributeError):

@@ -53,11 +53,7 @@ def test_async_admin_methods_are_documented_coroutines() -> None:
 
 @pytest.mark.parametrize(
     "name",
-    [
-        name
-        for name in client.__all__
-        if re.fullmatch(r"\w*(Stream|KeyShared|Queue|Checkpoint)Consumer", name)
-    ],
+    [name for name in client.__all__ if re.fullmatch(r"\w*(Stream|Queue|Checkpoint)Consumer", name)],
 )
 def test_consumer_rejects_an_option_of_another_type(name: str) -> None:
     source = "public/default" if "MultiTopic" in name else "orders"

@@ -7,7 +7,6 @@ from typing import Any
 from launch.ports import free_port
 from scalable.client import (
     AsyncCheckpointConsumer,
-    AsyncKeySharedConsumer,
     AsyncMultiTopicQueueConsumer,
     AsyncMultiTopicStreamConsumer,
     AsyncNamespaceWatch,
@@ -24,7 +23,6 @@ TOPIC = TopicName("public", "default", "t")
 CLIENTS: dict[str, Callable[[str], Any]] = {
     "producer": lambda url: AsyncProducer(url, TOPIC, ""),
     "stream": lambda url: AsyncStreamConsumer(url, TOPIC, "s", ""),
-    "key-shared": lambda url: AsyncKeySharedConsumer(url, TOPIC, "s", ""),
     "queue": lambda url: AsyncQueueConsumer(url, TOPIC, "s", ""),
     "checkpoint": lambda url: AsyncCheckpointConsumer(url, TOPIC, "", group="g"),
     "multi-topic-stream": lambda url: AsyncMultiTopicStreamConsumer(url, "public/default", "s", ""),

@@ -41,7 +41,7 @@ def check_blocking_clients() -> None:
     assert_type(client.StreamConsumer().receive().value, bytes)
     assert_type(client.StreamConsumer(serializer=JSON).receive().value, Any)
     assert_type(client.StreamConsumer(serializer=TEXT).receive().value, str)
-    assert_type(client.KeySharedConsumer(serializer=ORDERS).receive_batch(), list[Message[Order]])
+    assert_type(client.StreamConsumer(serializer=ORDERS).receive_batch(), list[Message[Order]])
     assert_type(client.CheckpointConsumer(serializer=ORDERS, group="g").receive().value, Order)
     assert_type(next(iter(client.QueueConsumer(serializer=ORDERS))), QueueMessage[Order])
     assert_type(client.MultiTopicStreamConsumer(serializer=ORDERS).receive().value, Order)
@@ -58,7 +58,7 @@ async def check_asyncio_clients() -> None:
 
     assert_type((await client.AsyncQueueConsumer().receive()).value, bytes)
     assert_type(await client.AsyncQueueConsumer(serializer=ORDERS).receive(), QueueMessage[Order])
-    assert_type((await client.AsyncKeySharedConsumer(serializer=ORDERS).receive()).value, Order)
+    assert_type((await client.AsyncStreamConsumer(serializer=ORDERS).receive()).value, Order)
     assert_type((await client.AsyncCheckpointConsumer(serializer=ORDERS, group="g").receive()).value, Order)
     assert_type((await client.AsyncMultiTopicStreamConsumer(serializer=ORDERS).receive()).value, Order)
     assert_type((await client.AsyncMultiTopicQueueConsumer(serializer=ORDERS).receive()).value, Order)

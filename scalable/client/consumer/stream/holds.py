@@ -77,9 +77,8 @@ class StreamHolds:
             offsets = groups.get(owned, [])
             first_named = min(offsets, default=position)
             if position and position - 1 not in offsets:  # A message of another range covers these.
-                if position <= entry.held.get(owned, HeldOffsets()).position and not offsets:
-                    continue
-                offsets += deque(owned.unfinished_before(position), maxlen=1)
+                start = entry.held.get(owned, HeldOffsets()).position
+                offsets += deque(owned.unfinished_offsets(start, position), maxlen=1)
             if not offsets:
                 continue
             end = min(position, max(offsets) + 1)
@@ -159,7 +158,7 @@ class StreamHolds:
     def _has_aborted_input(self, owned: OwnedRange, *, before: int) -> bool:
         start = max([owned.acknowledged, *(held.position for held in self._holds(owned))])
         end = min(before, owned.consumed_at_abort)
-        return start < end and self._has_unheld(owned, owned.unfinished_before(end))
+        return start < end and self._has_unheld(owned, owned.unfinished_offsets(start, end))
 
     def _has_unheld(self, owned: OwnedRange, offsets: Iterable[int]) -> bool:
         holds = self._holds(owned)
@@ -203,7 +202,7 @@ class StreamHolds:
     def _rewind(self, entry: _Input) -> None:
         for owned in entry.rewind_on_abort.union(entry.held):
             for part in self._queue.find_parts(owned.key, owned.generation):
-                if part in entry.held or self._has_unheld(part, part.unfinished_before(part.consumed)):
+                if part in entry.held or self._has_unheld(part, part.unfinished_offsets()):
                     self._queue.rewind(part)
 
     def _is_current(self, owned: OwnedRange) -> bool:

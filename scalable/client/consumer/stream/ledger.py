@@ -93,28 +93,29 @@ class Ledger:
         while self._batches and self._batches[0].offsets[-1] < self.frontier:
             self._pop_batch()
 
-    def _forgotten_ahead(self) -> Iterator[int]:
+    def _forgotten_from(self, start: int) -> Iterator[int]:
         bounds = self._forgotten
-        for index in range(bisect_right(bounds, self.frontier) // 2 * 2, len(bounds), 2):
-            yield from range(max(self.frontier, bounds[index]), bounds[index + 1])
+        for index in range(bisect_right(bounds, start) // 2 * 2, len(bounds), 2):
+            yield from range(max(start, bounds[index]), bounds[index + 1])
 
-    def ahead(self, end: int) -> Iterator[Entry]:
+    def ahead(self, end: int, start: int = 0) -> Iterator[Entry]:
         """Yield the messages from the frontier up to `end`."""
+        start = max(start, self.frontier)
         if self._forgotten:
-            yield from ((offset, None) for offset in takewhile(end.__gt__, self._forgotten_ahead()))
+            yield from ((offset, None) for offset in takewhile(end.__gt__, self._forgotten_from(start)))
         for batch in self._batches:
             if batch.offsets[0] >= end:
                 return
-            yield from batch.between(self.frontier, end)
+            yield from batch.between(start, end)
 
-    def unfinished(self, end: int) -> Iterator[Entry]:
+    def unfinished(self, end: int, start: int = 0) -> Iterator[Entry]:
         """Yield the messages before `end` that are neither acknowledged nor given back."""
         for entry in self.overtaken.items():
             if entry[0] >= end:
                 return
-            if entry[0] not in self.given_back:
+            if entry[0] >= start and entry[0] not in self.given_back:
                 yield entry
-        yield from self.ahead(end)
+        yield from self.ahead(end, start)
 
     # Acknowledgements
 
@@ -127,7 +128,7 @@ class Ledger:
         """Move the frontier to the next message, or to `received` if there is none."""
         self._drop_passed()
         if self._forgotten:
-            self.frontier = next(self._forgotten_ahead())
+            self.frontier = next(self._forgotten_from(self.frontier))
         elif self._batches:
             offsets = self._batches[0].offsets
             self.frontier = offsets[bisect_left(offsets, self.frontier)]

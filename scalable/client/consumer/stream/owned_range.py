@@ -133,8 +133,8 @@ class OwnedRange:
         """Return whether the message at this offset is consumed but not acknowledged."""
         return self.ledger.frontier <= offset < self.consumed or offset in self.ledger.overtaken
 
-    def unfinished_before(self, end: int) -> Iterator[int]:
-        return map(itemgetter(0), self.ledger.unfinished(min(end, self.consumed)))
+    def unfinished_offsets(self, start: int = 0, end: int = maxsize) -> Iterator[int]:
+        return map(itemgetter(0), self.ledger.unfinished(min(end, self.consumed), start))
 
     def _pass_gap(self) -> None:
         if self.acknowledges and not self.rewound:

@@ -193,8 +193,7 @@ class StreamReceiveQueue:
         if not self.has(owned):
             return
         if owned.parts and (owned.rewound or owned.is_divisible):
-            self._replace(owned.segment_id, owned, owned.divide())
-            self.on_ranges_changed()
+            self._divide(owned)
             return
         if owned.ledger.given_back:
             self._set_handover(owned, Handover.DRAINING)
@@ -209,6 +208,12 @@ class StreamReceiveQueue:
             self.on_wait()
         if owned.acknowledges and owned.may_be_released:
             self._releasable[owned] = None
+
+    def _divide(self, owned: OwnedRange) -> None:
+        if any(message.encrypted for message in owned.buffer):  # No part may pass its hidden keys.
+            self._clear_buffer(owned)
+        self._replace(owned.segment_id, owned, owned.divide())
+        self.on_ranges_changed()
 
     def _set_handover(self, owned: OwnedRange, handover: Handover | None) -> None:
         if handover is not owned.handover:

@@ -32,7 +32,7 @@ class Wait:
         """Note any progress. Return whether something waits for the application."""
         owned = self._owned
         is_awaited = (owned.handover or owned.paused or owned.is_exhausted) and not owned.rewound
-        position = next(owned.unfinished_before(owned.consumed), None) if is_awaited else None
+        position = next(owned.unfinished_offsets(), None) if is_awaited else None
         if position != self._position:
             self._position, self._progress_at = position, now
         return position is not None

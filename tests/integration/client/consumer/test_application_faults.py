@@ -11,7 +11,6 @@ import pytest
 from scalable.client import (
     Admin,
     AsyncCheckpointConsumer,
-    AsyncKeySharedConsumer,
     AsyncMultiTopicStreamConsumer,
     AsyncProducer,
     AsyncQueueConsumer,
@@ -20,11 +19,12 @@ from scalable.client import (
 from scalable.client.consumer.base import ConsumerControl
 from scalable.domain.errors import ConsumerStalled, SessionSuperseded
 from tests.support.client.proxy import TcpProxy
+from tests.support.client.streams import DividedConsumer
 from tests.support.processes import LiveNode
 from tests.support.waiting import eventually, wait_until
 
 WAIT_SECONDS = 60
-ASSIGNED = ["stream", "key-shared", "checkpoint", "multi-topic"]
+ASSIGNED = ["stream", "divided", "checkpoint", "multi-topic"]
 
 
 def make(kind: str, node: LiveNode, topic: str, **options: Any) -> Any:
@@ -34,7 +34,7 @@ def make(kind: str, node: LiveNode, topic: str, **options: Any) -> Any:
         return AsyncMultiTopicStreamConsumer(node.url, "public/default", "s", node.admin_token, **options)
     classes: dict[str, Any] = {
         "stream": AsyncStreamConsumer,
-        "key-shared": AsyncKeySharedConsumer,
+        "divided": DividedConsumer,
         "queue": AsyncQueueConsumer,
     }
     return classes[kind](node.url, topic, "s", node.admin_token, **options)
@@ -69,7 +69,7 @@ async def test_replaced_consumer_raises_despite_buffered_messages(
 
 
 @pytest.mark.sweep
-@pytest.mark.parametrize("kind", ["stream", "key-shared", "queue", "multi-topic"])
+@pytest.mark.parametrize("kind", ["stream", "divided", "queue", "multi-topic"])
 async def test_blocking_handler_does_not_starve_acknowledgements(
     live_node: LiveNode, admin: Admin, topic: str, kind: str
 ) -> None:
@@ -129,7 +129,7 @@ async def test_auto_commit_excludes_the_message_in_progress(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", ["stream", "key-shared"])
+@pytest.mark.parametrize("kind", ["stream", "divided"])
 async def test_segments_share_the_byte_budget(live_node: LiveNode, admin: Admin, kind: str) -> None:
     admin.create_topic("large", initial_segments=4)
     async with AsyncProducer(live_node.url, "large", live_node.admin_token) as producer:

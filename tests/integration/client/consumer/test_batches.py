@@ -9,7 +9,6 @@ from scalable.client import (
     Admin,
     ConnectionLost,
     DeserializationError,
-    KeySharedConsumer,
     MultiTopicStreamConsumer,
     Producer,
     QueueConsumer,
@@ -28,7 +27,7 @@ def publish(node: LiveNode, topic: str, *values: str) -> None:
 
 
 @pytest.mark.sweep
-@pytest.mark.parametrize("kind", [StreamConsumer, KeySharedConsumer, QueueConsumer])
+@pytest.mark.parametrize("kind", [StreamConsumer, QueueConsumer])
 def test_acknowledged_batches_are_not_redelivered(live_node: LiveNode, topic: str, kind: Any) -> None:
     publish(live_node, topic, *map(str, range(50)))
     values: list[int] = []

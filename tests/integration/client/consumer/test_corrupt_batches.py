@@ -9,13 +9,13 @@ import pytest
 
 from scalable.client import (
     Admin,
-    AsyncKeySharedConsumer,
     AsyncProducer,
     AsyncQueueConsumer,
     AsyncStreamConsumer,
 )
 from scalable.domain.errors import BatchInvalid
 from tests.support.client.corrupt_batches import BYTES, corrupt_batch
+from tests.support.client.streams import DividedConsumer
 from tests.support.processes import LiveNode
 from tests.support.ws.peers import run_sync
 
@@ -75,16 +75,16 @@ async def test_corrupt_batch_stops_consumer_until_skipped(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("at", BYTES)
-async def test_corrupt_batch_stops_key_shared_consumer_but_not_peek(
+async def test_corrupt_batch_stops_divided_consumer_but_not_peek(
     live_node: LiveNode, admin: Admin, topic: str, at: str
 ) -> None:
     await publish_with_corrupt_batch(live_node, admin, topic, at)
     for _ in range(2):
         with pytest.raises(BatchInvalid, match="segment 0 at offset 1"):
             await acknowledge_all(
-                AsyncKeySharedConsumer(live_node.url, topic, "s", live_node.admin_token, name="worker")
+                DividedConsumer(live_node.url, topic, "s", live_node.admin_token, name="worker")
             )
     seen = await asyncio.to_thread(admin.peek, topic, "s")
     assert [each["offset"] for each in seen if each["offset"] > 0] == [2, 3]
-    consumer = AsyncKeySharedConsumer(live_node.url, topic, "s", live_node.admin_token, name="worker")
+    consumer = DividedConsumer(live_node.url, topic, "s", live_node.admin_token, name="worker")
     await skip_and_resume(admin, topic, consumer)

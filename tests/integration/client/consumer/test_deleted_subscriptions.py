@@ -16,7 +16,6 @@ import pytest
 from scalable.client import (
     Admin,
     AsyncCheckpointConsumer,
-    AsyncKeySharedConsumer,
     AsyncMultiTopicQueueConsumer,
     AsyncMultiTopicStreamConsumer,
     AsyncQueueConsumer,
@@ -38,12 +37,12 @@ MESSAGES = 5
 WAIT_SECONDS = 60
 KINDS: dict[str, dict[str, Any]] = {
     "stream": {"kind": "STREAM"},
-    "shared": {"kind": "STREAM", "key_shared": True},
+    "exclusive": {"kind": "STREAM", "exclusive": True},
     "checkpoint": {"kind": "CHECKPOINT"},
     "queue": {"kind": "QUEUE"},
 }
 """Creation options by subscription name."""
-Consumer = AsyncStreamConsumer | AsyncKeySharedConsumer | AsyncCheckpointConsumer | AsyncQueueConsumer
+Consumer = AsyncStreamConsumer | AsyncCheckpointConsumer | AsyncQueueConsumer
 
 
 class Scenario:
@@ -56,7 +55,7 @@ class Scenario:
         url, token = self.proxy.url, self.node.admin_token
         return {
             "stream": AsyncStreamConsumer(url, TOPIC, "stream", token),
-            "shared": AsyncKeySharedConsumer(url, TOPIC, "shared", token),
+            "exclusive": AsyncStreamConsumer(url, TOPIC, "exclusive", token),
             "checkpoint": AsyncCheckpointConsumer(url, TOPIC, token, group="checkpoint"),
             "queue": AsyncQueueConsumer(url, TOPIC, "queue", token),
         }

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 
-from scalable.client import Admin, AsyncKeySharedConsumer, AsyncProducer, AsyncStreamConsumer
+from scalable.client import Admin, AsyncProducer, AsyncStreamConsumer
 from tests.support.client.proxy import TcpProxy
 from tests.support.processes import LiveNode, ProcessFactory
 
@@ -47,8 +47,8 @@ async def test_redelivered_duplicates_return_permits(
 async def test_individually_acknowledged_messages_return_permits(
     live_node: LiveNode, admin: Admin, topic: str
 ) -> None:
-    def member() -> AsyncKeySharedConsumer:
-        return AsyncKeySharedConsumer(
+    def member() -> AsyncStreamConsumer:
+        return AsyncStreamConsumer(
             live_node.url, topic, "shared", live_node.admin_token, name="a", prefetch_messages=1
         )
 

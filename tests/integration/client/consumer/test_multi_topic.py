@@ -13,7 +13,6 @@ import pytest
 from scalable.client import (
     Admin,
     AsyncCheckpointConsumer,
-    AsyncKeySharedConsumer,
     AsyncMultiTopicQueueConsumer,
     AsyncMultiTopicStreamConsumer,
     AsyncProducer,
@@ -303,7 +302,6 @@ def checkpoint_consumer(
         (AsyncMultiTopicQueueConsumer, "a/b"),
         (AsyncStreamConsumer, "topic://a/b/c"),
         (AsyncQueueConsumer, "topic://a/b/c"),
-        (AsyncKeySharedConsumer, "topic://a/b/c"),
         (checkpoint_consumer, "topic://a/b/c"),
     ],
 )

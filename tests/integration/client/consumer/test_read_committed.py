@@ -7,16 +7,16 @@ import pytest
 from scalable.client import (
     Admin,
     AsyncCheckpointConsumer,
-    AsyncKeySharedConsumer,
     AsyncQueueConsumer,
     AsyncStreamConsumer,
 )
+from tests.support.client.streams import DividedConsumer
 from tests.support.processes import LiveNode
 from tests.support.services.aged_topics import split
 from tests.support.topology import make_topic
 from tests.support.ws.peers import run_sync
 
-CONSUMERS = {"stream": AsyncStreamConsumer, "key-shared": AsyncKeySharedConsumer, "queue": AsyncQueueConsumer}
+CONSUMERS = {"stream": AsyncStreamConsumer, "divided": DividedConsumer, "queue": AsyncQueueConsumer}
 
 
 def make_consumer(kind: str, node: LiveNode, topic: str) -> Any:

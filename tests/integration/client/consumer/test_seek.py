@@ -10,7 +10,7 @@ from collections import Counter
 import pytest
 
 from launch.processes.process import ManagedProcess
-from scalable.client import Admin, AsyncKeySharedConsumer, AsyncQueueConsumer
+from scalable.client import Admin, AsyncQueueConsumer, AsyncStreamConsumer
 from scalable.domain.errors import SubscriptionNotFound
 from tests.support.client.queues import member as queue_member
 from tests.support.client.streams import fill, member, read
@@ -108,7 +108,7 @@ async def test_seek_redelivers_to_queue_consumers(
     assert sorted(int(each) for each in again) == list(range(30))
 
 
-async def test_seek_redelivers_to_key_shared_consumers_in_order(
+async def test_seek_redelivers_to_sharing_consumers_in_order(
     live_node: LiveNode, topic: str, admin: Admin
 ) -> None:
     await fill(live_node, topic, 0, 60)
@@ -120,17 +120,17 @@ async def test_seek_redelivers_to_key_shared_consumers_in_order(
     assert [int(each) for each in again if int(each) % 10 == 3] == [3, 13, 23, 33, 43, 53]
 
 
-def shared_member(node: LiveNode, topic: str, name: str) -> AsyncKeySharedConsumer:
-    return AsyncKeySharedConsumer(node.url, topic, "shared", node.admin_token, name=name)
+def shared_member(node: LiveNode, topic: str, name: str) -> AsyncStreamConsumer:
+    return AsyncStreamConsumer(node.url, topic, "shared", node.admin_token, name=name)
 
 
 async def drain(
-    admin: Admin, topic: str, subscription: str, *members: AsyncQueueConsumer | AsyncKeySharedConsumer
+    admin: Admin, topic: str, subscription: str, *members: AsyncQueueConsumer | AsyncStreamConsumer
 ) -> list[bytes]:
     """Consume the whole backlog and return the values in delivery order."""
     received: list[bytes] = []
 
-    async def consume(each: AsyncQueueConsumer | AsyncKeySharedConsumer) -> None:
+    async def consume(each: AsyncQueueConsumer | AsyncStreamConsumer) -> None:
         while True:
             message = await each.receive()
             received.append(message.value)

@@ -3,55 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 
 import pytest
 
 from launch.processes.process import ManagedProcess
-from scalable.client import Admin, AsyncStreamConsumer, Message
+from scalable.client import Admin, AsyncStreamConsumer
 from scalable.domain.errors import SessionSuperseded, SubscriptionTypeMismatch, TopicDeleted, TopicNotFound
 from tests.support.client.proxy import TcpProxy
-from tests.support.client.streams import fill, member, read
+from tests.support.client.streams import Group, fill, member, read
 from tests.support.client.topic_reader import active_ids
 from tests.support.processes import LiveNode, ProcessFactory
 from tests.support.waiting import eventually
-
-
-class Group:
-    """Runs consumers concurrently and records their messages."""
-
-    def __init__(self) -> None:
-        self.received: list[tuple[str, Message]] = []
-        self.grew = asyncio.Event()
-
-    @asynccontextmanager
-    async def reading(self, consumer: AsyncStreamConsumer) -> AsyncIterator[AsyncStreamConsumer]:
-        async with consumer:
-            task = asyncio.create_task(self._read(consumer))
-            yield consumer
-        await task
-
-    async def _read(self, consumer: AsyncStreamConsumer) -> None:
-        async for message in consumer:
-            self.received.append((consumer.name, message))
-            consumer.acknowledge(message)
-            self.grew.set()
-
-    async def until(self, count: int) -> None:
-        async with asyncio.timeout(30):
-            while len(self.received) < count:
-                self.grew.clear()
-                await self.grew.wait()
-
-    def check(self, count: int) -> None:
-        """Assert that every message arrived exactly once and in key order."""
-        numbers = [int(message.value) for _, message in self.received]
-        assert sorted(numbers) == list(range(count))
-        by_key: dict[str | None, list[int]] = {}
-        for _, message in self.received:
-            by_key.setdefault(message.key, []).append(int(message.value))
-        assert all(values == sorted(values) for values in by_key.values())
 
 
 async def test_messages_are_ordered_and_acks_persist(live_node: LiveNode, admin: Admin, topic: str) -> None:
@@ -83,13 +45,11 @@ async def test_unknown_topic_and_wrong_subscription_type_are_rejected(
 async def test_new_session_supersedes_consumer_with_same_name(
     live_node: LiveNode, admin: Admin, topic: str
 ) -> None:
-    async with member(live_node, topic, "a") as first, member(live_node, topic, "b") as idle:
-        assert idle.standby, "one segment has one owner"
-        async with member(live_node, topic, "a") as second:
-            with pytest.raises(SessionSuperseded):
-                await first.receive(timeout_seconds=25)
-            await fill(live_node, topic, 0, 1)
-            assert (await second.receive(timeout_seconds=25)).value == b"0"
+    async with member(live_node, topic, "a") as first, member(live_node, topic, "a") as second:
+        with pytest.raises(SessionSuperseded):
+            await first.receive(timeout_seconds=25)
+        await fill(live_node, topic, 0, 1)
+        assert (await second.receive(timeout_seconds=25)).value == b"0"
 
 
 async def test_topic_deletion_stops_consumer(live_node: LiveNode, admin: Admin, topic: str) -> None:

@@ -17,6 +17,7 @@ from scalable.services import transactions as transaction_service
 from scalable.services.operations.requests import request_split
 from scalable.wire.frames import Accepted, ErrorFrame, HeldMessages, Hold, Redeliver
 from tests.support.client.proxy import TcpProxy
+from tests.support.client.streams import DividedConsumer
 from tests.support.processes import LiveNode
 from tests.support.services.transactions import expire
 from tests.support.topology import ACTOR, drive
@@ -24,7 +25,7 @@ from tests.support.waiting import eventually
 from tests.support.ws.peers import run_sync, socket
 
 WAIT_SECONDS = 60
-ORDERED = ["Stream", "KeyShared", "MultiTopicStream"]
+ORDERED = ["Stream", "Divided", "MultiTopicStream"]
 KINDS = [*ORDERED, "Queue", "MultiTopicQueue"]
 
 
@@ -37,6 +38,8 @@ async def transactions(live_node: LiveNode) -> AsyncIterator[AsyncTransactionCli
 def make(
     kind: str, node: LiveNode, topic: str, *, url: str = "", prefix: str = "Async", **options: Any
 ) -> Any:
+    if kind == "Divided":
+        return DividedConsumer(url or node.url, topic, kind, node.admin_token, **options)
     source = "public/default" if kind.startswith("MultiTopic") else topic
     return getattr(client, f"{prefix}{kind}Consumer")(
         url or node.url, source, kind, node.admin_token, **options
@@ -95,7 +98,7 @@ def test_blocking_consumers(live_node: LiveNode, admin: Admin, topic: str) -> No
     with client.Producer(live_node.url, topic, live_node.admin_token) as producer:
         producer.send("key", b"0")
     with client.TransactionClient(live_node.url, live_node.admin_token) as transactions:
-        for kind in KINDS:
+        for kind in (each for each in KINDS if each != "Divided"):
             with make(kind, live_node, topic, prefix="") as consumer:
                 aborted = transactions.begin()
                 consumer.acknowledge(consumer.receive(WAIT_SECONDS), transaction=aborted)
@@ -250,7 +253,7 @@ async def test_individual_acknowledgements_end_independently(
     live_node: LiveNode, topic: str, transactions: AsyncTransactionClient
 ) -> None:
     await publish(live_node, topic, range(3))
-    async with make("KeyShared", live_node, topic) as consumer:
+    async with make("Divided", live_node, topic) as consumer:
         messages = await take(consumer, 2)
         first, second, rival = [await transactions.begin() for _ in range(3)]
         assert consumer.acknowledge_individually(messages[0], transaction=first)

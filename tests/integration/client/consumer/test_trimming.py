@@ -12,7 +12,6 @@ from launch.processes.process import ManagedProcess
 from scalable.client import (
     Admin,
     AsyncCheckpointConsumer,
-    AsyncKeySharedConsumer,
     AsyncProducer,
     AsyncQueueConsumer,
     AsyncStreamConsumer,
@@ -25,13 +24,14 @@ from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey
 from tests.support.processes import LiveNode
 from tests.support.services.aged_topics import acknowledge, subscribe
+from tests.support.services.subscriptions import divide
 from tests.support.ws.peers import run_sync
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.slow]
 
 KINDS: dict[str, dict[str, Any]] = {
     "stream": {"kind": SubscriptionType.STREAM},
-    "key-shared": {"kind": SubscriptionType.STREAM, "key_shared": True},
+    "divided": {"kind": SubscriptionType.STREAM},
     "queue": {"kind": SubscriptionType.QUEUE},
     "checkpoint": {"kind": SubscriptionType.CHECKPOINT},
 }
@@ -41,10 +41,8 @@ MESSAGES, PREFETCH = 20, 2
 def make_consumer(kind: str, node: LiveNode, topic: str) -> Any:
     options: dict[str, Any] = {"name": "slow", "prefetch_messages": PREFETCH}
     match kind:
-        case "stream":
+        case "stream" | "divided":
             return AsyncStreamConsumer(node.url, topic, "loose", node.admin_token, **options)
-        case "key-shared":
-            return AsyncKeySharedConsumer(node.url, topic, "loose", node.admin_token, **options)
         case "queue":
             return AsyncQueueConsumer(node.url, topic, "loose", node.admin_token, **options)
         case _:
@@ -74,6 +72,8 @@ def subscribe_both(topic: str, kind: str) -> None:
     record = topics.get_topic(name=TopicName.parse(topic))
     subscribe(record, "quick")
     subscribe(record, "loose", holds_pruning=False, **KINDS[kind])
+    if kind == "divided":
+        divide(record, "loose")
 
 
 def overtake(topic: str, position: int) -> int:

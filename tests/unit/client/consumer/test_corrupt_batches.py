@@ -11,7 +11,7 @@ import pytest
 from scalable.client import AsyncQueueConsumer
 from scalable.domain.errors import BatchInvalid, StoredBatchLost
 from scalable.wire.frames import ErrorFrame
-from tests.support.client import bucket_frames, queue_frames, stream_frames
+from tests.support.client import queue_frames, stream_frames
 
 OFFSET = 40
 
@@ -27,19 +27,13 @@ def to_a_stream() -> None:
     receive_queue.deliver(msgspec.structs.replace(delivery, batch=corrupt(delivery.batch)))
 
 
-def to_a_bucket() -> None:
-    delivery = bucket_frames.delivery("mmm", base_offset=OFFSET)
-    receive_queue, _ = bucket_frames.owning()
-    receive_queue.deliver(msgspec.structs.replace(delivery, batch=corrupt(delivery.batch)))
-
-
 def to_a_queue() -> None:
     delivery = queue_frames.delivery((OFFSET, OFFSET + 3, 1), base=OFFSET)
     receive_queue = queue_frames.make_queue(0)
     receive_queue.deliver(msgspec.structs.replace(delivery, batch=corrupt(delivery.batch)), 0.0)
 
 
-@pytest.mark.parametrize("deliver", [to_a_stream, to_a_bucket, to_a_queue])
+@pytest.mark.parametrize("deliver", [to_a_stream, to_a_queue])
 def test_error_names_segment_and_offset(deliver: Callable[[], None]) -> None:
     with pytest.raises(BatchInvalid, match=rf"checksum.*segment 0 at offset {OFFSET}"):
         deliver()

@@ -11,14 +11,15 @@ from hypothesis import strategies as st
 from scalable.client.consumer.base import Prefetch, SharedPrefetch
 from scalable.client.consumer.multi_topic.stream import DeliveryTracker, Ownership
 from scalable.client.consumer.queue.segment import QueueSegment
-from scalable.client.consumer.stream.receive_queue import OwnedSegment
+from scalable.client.consumer.stream.owned_range import OwnedRange
+from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.wire.frames import AssignedSegment
 
-A, B = Ownership(1, 0, 7), Ownership(2, 0, 7)
+A, B = Ownership(1, KeyRange(0), 7), Ownership(2, KeyRange(0), 7)
 
 
 def test_message_covers_all_earlier_messages() -> None:
-    tracker = DeliveryTracker()
+    tracker = DeliveryTracker(lambda _: 0)
     numbers = [
         tracker.record(ownership, position) for ownership, position in ((A, 1), (B, 1), (A, 2), (B, 2))
     ]
@@ -32,17 +33,24 @@ def test_message_covers_all_earlier_messages() -> None:
     assert tracker.up_to(3) == {}
 
 
+def test_acknowledged_entries_make_room_first() -> None:
+    tracker = DeliveryTracker(lambda _: 8, 10)
+    for position in range(1, 12):
+        tracker.record(A, position)
+    assert [tracker.up_to(number) for number in range(7, 11)] == [{}, {A: 9}, {A: 10}, {A: 11}]
+
+
 def test_generations_are_tracked_separately() -> None:
-    tracker = DeliveryTracker()
+    tracker = DeliveryTracker(lambda _: 0)
     tracker.record(A, 9)
     number = tracker.record(A._replace(generation=8), 5)  # restarts at an earlier position
     assert tracker.up_to(number) == {A: 9, A._replace(generation=8): 5}
 
 
-@given(st.lists(st.sampled_from([A, B, Ownership(3, 1, 1)]), max_size=60), st.integers(2, 20))
+@given(st.lists(st.sampled_from([A, B, Ownership(3, KeyRange(1), 1)]), max_size=60), st.integers(2, 20))
 def test_tracker_is_bounded_and_never_covers_later_messages(ownerships: list[Ownership], bound: int) -> None:
-    tracker = DeliveryTracker(bound)
-    exact = DeliveryTracker()
+    tracker = DeliveryTracker(lambda _: 0, bound)
+    exact = DeliveryTracker(lambda _: 0)
     for position, ownership in enumerate(ownerships, start=1):
         number = tracker.record(ownership, position)
         exact.record(ownership, position)
@@ -68,8 +76,8 @@ def test_shared_prefetch_is_even_and_at_least_one() -> None:
         Prefetch(0)
 
 
-def owned() -> OwnedSegment:
-    return OwnedSegment(
+def owned() -> OwnedRange:
+    return OwnedRange(
         AssignedSegment(
             segment_id=0, start=0, end=65535, name="", state="ACTIVE", generation=1, position=0, url=""
         )
@@ -77,7 +85,7 @@ def owned() -> OwnedSegment:
 
 
 @pytest.mark.parametrize("make", [owned, lambda: QueueSegment(0)])
-def test_permits_follow_changing_limit(make: Callable[[], OwnedSegment | QueueSegment]) -> None:
+def test_permits_follow_changing_limit(make: Callable[[], OwnedRange | QueueSegment]) -> None:
     segment = make()
     assert segment.initial_permits(10) == 10
     segment.owed_permits += 4

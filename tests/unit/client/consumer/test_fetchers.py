@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial
 
@@ -18,7 +18,7 @@ from scalable.client.consumer.queue.fetcher import QueueFetcher
 from scalable.client.consumer.queue.receive_queue import QueueReceiveQueue
 from scalable.client.consumer.stream.consumer import AsyncStreamConsumer
 from scalable.client.consumer.stream.fetcher import NodeRoute, StreamFetcher
-from scalable.client.consumer.stream.receive_queue import OwnedBucket, OwnedSegment, StreamReceiveQueue
+from scalable.client.consumer.stream.receive_queue import StreamReceiveQueue
 from scalable.domain.errors import (
     GenerationSuperseded,
     Internal,
@@ -29,7 +29,6 @@ from scalable.domain.errors import (
 from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.wire.frames import (
     Ack,
-    AssignedSegment,
     Attach,
     ConsumeClientFrame,
     Detach,
@@ -46,16 +45,22 @@ from scalable.wire.frames.data import encode_delivery
 from scalable.wire.frames.queue import encode_queue_delivery
 from tests.support.client import queue_frames
 from tests.support.client.scripted_node import TIMEOUT_SECONDS, ScriptedNode, running, serving
-from tests.support.client.stream_frames import TOPIC, assigned, assignment, delivery, offsets, take
+from tests.support.client.stream_frames import (
+    TOPIC,
+    acknowledge,
+    assigned,
+    assignment,
+    delivery,
+    offsets,
+    take,
+)
 
 
 class Consumer:
     """A receive queue that owns segment 0, and its fetcher."""
 
-    def __init__(
-        self, url: str, segment_factory: Callable[[AssignedSegment], OwnedSegment], *, prefetch: int
-    ) -> None:
-        self.receive_queue = StreamReceiveQueue(TOPIC, segment_factory)
+    def __init__(self, url: str, *, prefetch: int) -> None:
+        self.receive_queue = StreamReceiveQueue(TOPIC)
         self.url = url
         self.fetcher = StreamFetcher(
             NodeRoute(url, partial(ServiceAddress, url, "token")),
@@ -83,31 +88,26 @@ class Consumer:
 
 
 @asynccontextmanager
-async def consuming(
-    segment_factory: Callable[[AssignedSegment], OwnedSegment] = OwnedSegment, *, prefetch: int
-) -> AsyncIterator[tuple[ScriptedNode, Consumer]]:
+async def consuming(*, prefetch: int) -> AsyncIterator[tuple[ScriptedNode, Consumer]]:
     node = ScriptedNode(decoder(ConsumeClientFrame))
     async with serving(node) as url:
-        consumer = Consumer(url, segment_factory, prefetch=prefetch)
+        consumer = Consumer(url, prefetch=prefetch)
         async with running(consumer.fetcher):
             assert await node.receive() == attach(prefetch)
             yield node, consumer
 
 
-def attach(permits: int) -> Attach:
-    return Attach(segment_id=0, generation=1, permits=permits, bucket=0)
+def attach(permits: int, position: int = 0) -> Attach:
+    return Attach(segment_id=0, generation=1, permits=permits, position=position)
 
 
-@pytest.mark.parametrize("segment_factory", [OwnedSegment, OwnedBucket])
-async def test_duplicate_delivery_returns_permits(
-    segment_factory: Callable[[AssignedSegment], OwnedSegment],
-) -> None:
-    async with consuming(segment_factory, prefetch=1) as (node, consumer):
+async def test_duplicate_delivery_returns_permits() -> None:
+    async with consuming(prefetch=1) as (node, consumer):
         await node.send(encode_delivery(delivery(0, 1)))
         await consumer.until_received(1)
         assert offsets(take(consumer.receive_queue)) == [0]
         consumer.fetcher.wake()
-        flow = Flow(segment_id=0, permits=1, bucket=0)
+        flow = Flow(segment_id=0, permits=1)
         assert await node.receive() == flow
         for _ in range(3):
             await node.send(encode_delivery(delivery(0, 1)))
@@ -121,9 +121,9 @@ async def test_cancelled_handover_refetches_dropped_messages() -> None:
         consumer.receive_queue.next_message()
         consumer.assign(generation=2, releasing=(0,))
         consumer.assign(generation=3)
-        assert await node.receive() == Detach(segment_id=0, bucket=0)
+        assert await node.receive() == Detach(segment_id=0)
         await node.send(encode_delivery(delivery(4, 2)), Detached(segment_id=0, generation=1))
-        assert await node.receive() == attach(10)
+        assert await node.receive() == attach(10, 1)
         await node.send(encode_delivery(delivery(0, 6)))
         await consumer.until_received(6)
         assert offsets(take(consumer.receive_queue)) == [1, 2, 3, 4, 5]
@@ -141,16 +141,16 @@ async def test_rejected_ack_is_resent() -> None:
         await node.send(encode_delivery(delivery(0, 1)))
         await consumer.until_received(1)
         take(consumer.receive_queue)
-        consumer.receive_queue.acknowledge(0, 1)
+        acknowledge(consumer.receive_queue, 1)
         consumer.fetcher.wake()
         ack = Ack(segment_id=0, generation=1, position=1)
         assert await node.receive() == ack
-        assert await node.receive() == Flow(segment_id=0, permits=1, bucket=0)
+        assert await node.receive() == Flow(segment_id=0, permits=1)
         await node.send(error_frame(Internal(reference="r"), segment_id=0))
         assert await node.receive() == ack
-        assert await node.receive() == Detach(segment_id=0, bucket=0)
+        assert await node.receive() == Detach(segment_id=0)
         await node.send(Detached(segment_id=0, generation=1))
-        assert await node.receive() == attach(2)
+        assert await node.receive() == attach(2, 1)
 
 
 @asynccontextmanager

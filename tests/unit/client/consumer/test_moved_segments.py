@@ -15,7 +15,8 @@ from scalable.client.connection import ServiceAddress
 from scalable.client.consumer.base import Membership, Prefetch
 from scalable.client.consumer.stream.checkpoint import CheckpointSegment
 from scalable.client.consumer.stream.fetcher import NodeRoute, StreamFetcher
-from scalable.client.consumer.stream.receive_queue import OwnedBucket, OwnedSegment, StreamReceiveQueue
+from scalable.client.consumer.stream.owned_range import OwnedRange
+from scalable.client.consumer.stream.receive_queue import StreamReceiveQueue
 from scalable.domain.errors import Internal
 from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.wire.frames import (
@@ -31,17 +32,24 @@ from scalable.wire.frames import (
     encode_delivery,
 )
 from tests.support.client.scripted_node import TIMEOUT_SECONDS, ScriptedNode, running, serving
-from tests.support.client.stream_frames import TOPIC, assigned, assignment, delivery, offsets, take
+from tests.support.client.stream_frames import (
+    TOPIC,
+    acknowledge,
+    assigned,
+    assignment,
+    delivery,
+    offsets,
+    take,
+)
 
-SegmentFactory = Callable[[AssignedSegment], OwnedSegment]
+SegmentFactory = Callable[[AssignedSegment], OwnedRange]
 KINDS: dict[str, SegmentFactory] = {
-    "stream": OwnedSegment,
-    "key-shared": OwnedBucket,
+    "stream": OwnedRange,
     "checkpoint": lambda one: CheckpointSegment(
         one, lambda skipped: pytest.fail(f"nothing was pruned: {skipped}")
     ),
 }
-DETACH, DETACHED = Detach(segment_id=0, bucket=0), Detached(segment_id=0, generation=1)
+DETACH, DETACHED = Detach(segment_id=0), Detached(segment_id=0, generation=1)
 
 
 class TwoNodeConsumer:
@@ -69,7 +77,7 @@ class TwoNodeConsumer:
         for fetcher in self.fetchers:
             fetcher.wake()
 
-    async def until(self, predicate: Callable[[OwnedSegment], bool]) -> None:
+    async def until(self, predicate: Callable[[OwnedRange], bool]) -> None:
         async with asyncio.timeout(TIMEOUT_SECONDS):
             while not predicate(self.receive_queue.owned[KeyRange(0)]):
                 self._changed.clear()
@@ -106,7 +114,7 @@ async def test_messages_dropped_while_suspended_come_from_new_node(
         consumer.move_to(1)
         assert await one.receive() == DETACH
         await one.send(encode_delivery(delivery(4, 2)))  # already in flight
-        await one.send(Skipped(segment_id=0, bucket=0, position=6, generation=1))
+        await one.send(Skipped(segment_id=0, position=6, generation=1))
         await one.send(EndOfSegment(segment_id=0, end_offset=6, generation=1), DETACHED)
         assert isinstance(await other.receive(), Attach)
         await other.send(encode_delivery(delivery(0, 4)), encode_delivery(delivery(4, 2)))
@@ -151,7 +159,7 @@ async def test_new_generation_attaches_without_waiting_for_detach(segment_factor
 
 
 async def test_segment_moved_during_send_is_detached_again() -> None:
-    consumer = TwoNodeConsumer(["http://one", "http://other"], OwnedSegment)
+    consumer = TwoNodeConsumer(["http://one", "http://other"], OwnedRange)
     one, other = consumer.fetchers
     (attach,) = one._take_requests(100)
     consumer.move_to(1)
@@ -162,7 +170,7 @@ async def test_segment_moved_during_send_is_detached_again() -> None:
 
 
 async def test_old_nodes_error_does_not_suspend_segment() -> None:
-    async with two_nodes(OwnedSegment) as (one, other, consumer):
+    async with two_nodes(OwnedRange) as (one, other, consumer):
         await one.send(encode_delivery(delivery(0, 1)))
         await consumer.until_received(1)
         take(consumer.receive_queue)
@@ -170,7 +178,7 @@ async def test_old_nodes_error_does_not_suspend_segment() -> None:
         assert await one.receive() == DETACH
         await one.send(error_frame(Internal(reference="r"), segment_id=0), DETACHED)
         assert isinstance(await other.receive(), Attach)
-        consumer.receive_queue.acknowledge(0, 1)
+        acknowledge(consumer.receive_queue, 1)
         consumer.fetchers[1].wake()
         assert await other.receive() == Ack(segment_id=0, generation=1, position=1)
         assert not consumer.receive_queue.owned[KeyRange(0)].suspended

@@ -17,15 +17,23 @@ from scalable.client.connection import ServiceAddress
 from scalable.client.consumer.base import Membership, Prefetch
 from scalable.client.consumer.stream.checkpoint import CheckpointSegment
 from scalable.client.consumer.stream.fetcher import NodeRoute, StreamFetcher
-from scalable.client.consumer.stream.receive_queue import OwnedBucket, OwnedSegment, StreamReceiveQueue
+from scalable.client.consumer.stream.owned_range import OwnedRange
+from scalable.client.consumer.stream.receive_queue import StreamReceiveQueue
 from scalable.domain.errors import GenerationSuperseded, Internal, ScalableError, SegmentNotOwned
 from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.wire.frames import Acked, AssignedSegment, Detached, EndOfSegment, ErrorFrame, Skipped
-from tests.support.client.stream_frames import TOPIC, assigned, assignment, delivery, offsets, take
+from tests.support.client.stream_frames import (
+    TOPIC,
+    acknowledge,
+    assigned,
+    assignment,
+    delivery,
+    offsets,
+    take,
+)
 
-OWNERS: dict[str, Callable[[AssignedSegment], OwnedSegment]] = {
-    "stream": OwnedSegment,
-    "bucket": OwnedBucket,
+OWNERS: dict[str, Callable[[AssignedSegment], OwnedRange]] = {
+    "stream": OwnedRange,
     "checkpoint": lambda one: CheckpointSegment(one, lambda _: None),
 }
 
@@ -37,7 +45,7 @@ def error(known: ScalableError) -> ErrorFrame:
 LATE = [
     Acked(segment_id=0, position=5, generation=1),
     Acked(segment_id=0, position=0, ranges=[(1, 4)], generation=1),
-    Skipped(segment_id=0, bucket=0, position=5, generation=1),
+    Skipped(segment_id=0, position=5, generation=1),
     EndOfSegment(segment_id=0, end_offset=5, generation=1),
     Detached(segment_id=0, generation=1),
     Detached(segment_id=0),
@@ -72,7 +80,7 @@ async def test_stale_frames_are_ignored(
     if isinstance(late, ErrorFrame):
         fetcher._on_error(late)
     else:
-        fetcher._on_segment_update(late)
+        fetcher._on_range_update(late)
 
     assert (receive_queue.owned[KeyRange(0)] is segment, segment.attached, segment.suspended) == (
         True,
@@ -85,8 +93,7 @@ async def test_stale_frames_are_ignored(
     again = take(receive_queue)
     assert offsets(again) == [0, 1, 2, 3, 4]
     if kind != "checkpoint":
-        receive_queue.acknowledge(0, 5)
+        acknowledge(receive_queue, 5, generation=2)
         assert segment.unconfirmed
-        ack = segment.next_ack()
-        assert ack is not None
+        (ack,) = segment.take_acks()
         assert (ack.position, ack.generation) == (5, 2)

@@ -4,11 +4,21 @@ from __future__ import annotations
 
 from scalable.client.consumer.message import Message
 from scalable.client.consumer.stream.checkpoint import CheckpointSegment
-from scalable.client.consumer.stream.receive_queue import OwnedSegment, StreamReceiveQueue
+from scalable.client.consumer.stream.owned_range import OwnedRange
+from scalable.client.consumer.stream.receive_queue import StreamReceiveQueue
 from scalable.domain.subscriptions.checkpoint import Skipped
 from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.wire.frames import Acked
-from tests.support.client.stream_frames import TOPIC, assigned, assignment, delivery, offsets, owning, take
+from tests.support.client.stream_frames import (
+    TOPIC,
+    acknowledge,
+    assigned,
+    assignment,
+    delivery,
+    offsets,
+    owning,
+    take,
+)
 
 
 def test_messages_are_ordered_and_carry_ids() -> None:
@@ -37,16 +47,17 @@ def test_assignments_are_ordered_by_term_first() -> None:
     receive_queue = owning(assigned(0))
     assert receive_queue.apply(assignment(assigned(1), generation=1, term=2))
     assert not receive_queue.apply(assignment(assigned(0), generation=9, term=1))
-    assert list(receive_queue.owned) == [(1, 0)]
+    assert list(receive_queue.owned) == [KeyRange(1)]
 
 
 def test_revoked_segment_drops_buffered_and_late_messages() -> None:
     receive_queue = owning(assigned(0), assigned(1))
     receive_queue.deliver(delivery(0, 3))
+    (old,) = receive_queue.next_messages(1)
     receive_queue.apply(assignment(assigned(1), generation=2))
     receive_queue.deliver(delivery(3, 1))
     assert take(receive_queue) == []
-    assert not receive_queue.acknowledge(0, 1)
+    assert not receive_queue.acknowledge(old)
 
 
 def test_new_generation_starts_at_assigned_position() -> None:
@@ -58,7 +69,7 @@ def test_new_generation_starts_at_assigned_position() -> None:
     assert take(receive_queue) == []
     receive_queue.deliver(delivery(0, 3, skip_to=1, generation=2))
     assert offsets(take(receive_queue)) == [1, 2]
-    assert not receive_queue.acknowledge(0, 1, generation=old.generation)
+    assert not receive_queue.acknowledge(old)
 
 
 def test_release_waits_for_durable_acks() -> None:
@@ -76,7 +87,7 @@ def test_release_waits_for_durable_acks() -> None:
     assert first is not None
     assert second is not None
     assert not segment.may_be_released
-    receive_queue.acknowledge(0, 2)
+    acknowledge(receive_queue, 2)
     assert not segment.may_be_released
     receive_queue.owned[KeyRange(0)].on_acked(Acked(segment_id=0, position=1))
     assert not segment.may_be_released
@@ -103,7 +114,7 @@ def test_ack_is_capped_at_consumed_position() -> None:
     receive_queue = owning(assigned(0))
     receive_queue.deliver(delivery(0, 4))
     receive_queue.next_message()
-    receive_queue.acknowledge(0, 1_000)
+    acknowledge(receive_queue, 1_000)
     assert receive_queue.owned[KeyRange(0)].acknowledged == 1
 
 
@@ -137,7 +148,7 @@ def test_checkpoint_segment_reports_trimmed_gap() -> None:
 def test_next_message_does_not_scan_idle_segments() -> None:
     polled: list[int] = []
 
-    class Watched(OwnedSegment):
+    class Watched(OwnedRange):
         def pop_message(self) -> Message:
             polled.append(self.segment_id)
             return super().pop_message()
@@ -153,8 +164,8 @@ def test_segment_is_released_once_unless_handover_is_cancelled() -> None:
     receive_queue.owned[KeyRange(2)].attached = True
     receive_queue.apply(assignment(assigned(0), assigned(1), assigned(2), generation=2, releasing=(0, 1, 2)))
     receive_queue.apply(assignment(assigned(0), assigned(1), assigned(2), generation=3, releasing=(1, 2)))
-    assert [segment.segment_id for segment in receive_queue.take_released()] == [1]
+    assert [receive_queue.release(each).segment_id for each in receive_queue.take_releasable()] == [1]
     receive_queue.owned[KeyRange(2)].end_attachment()
-    receive_queue.check_releasable(receive_queue.owned[KeyRange(2)])
-    assert [segment.segment_id for segment in receive_queue.take_released()] == [2]
-    assert (receive_queue.take_released(), list(receive_queue.owned)) == ([], [KeyRange(0)])
+    receive_queue.review(receive_queue.owned[KeyRange(2)])
+    assert [receive_queue.release(each).segment_id for each in receive_queue.take_releasable()] == [2]
+    assert (receive_queue.take_releasable(), list(receive_queue.owned)) == ([], [KeyRange(0)])
