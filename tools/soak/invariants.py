@@ -108,12 +108,13 @@ def _check_single_owner(snapshot: Snapshot) -> Iterator[str]:
 
 def _check_ancestors_drained(snapshot: Snapshot) -> Iterator[str]:
     for unit in sorted(owned.unit for owned in snapshot.owned):
-        ancestors = _ancestors(unit.segment_id, snapshot.parents)
+        child = unit.segment_id
+        ancestors = _ancestors(child, snapshot.parents)
         for (ancestor, hashes), backlog in snapshot.backlogs.items():
             if backlog and ancestor in ancestors and unit.overlaps(unit._replace(hashes=hashes)):
-                yield f"{unit.segment_id} has an owner while its ancestor {ancestor} has {backlog} messages left"
+                yield f"{child} has an owner while its ancestor {ancestor} has {backlog} messages left"
         if waits := snapshot.waits.get(unit):
-            yield f"{unit.segment_id} has an owner while it waits for {waits}"
+            yield f"{child} has an owner while it waits for {waits}"
 
 
 def _ancestors(segment_id: int, parents: Mapping[int, tuple[int, ...]]) -> set[int]:
