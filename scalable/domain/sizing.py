@@ -88,9 +88,10 @@ def _suggest(measured: Consumption, capacity: float, *, may_shrink: bool) -> int
     if not capacity:
         return current
     demand = measured.msg_rate_in + measured.backlog / CATCH_UP_SECONDS
-    if is_lagging and not measured.is_saturated:
-        demand = measured.ack_rate  # The rest waits for a hot or stuck key, whatever the number of consumers.
     needed = ceil(demand / (TARGET_UTILIZATION * capacity))
+    if is_lagging and not measured.is_saturated:
+        # A hot or stuck key occupies one consumer, however many of its messages arrive or wait.
+        needed = measured.behind + ceil(measured.ack_rate / (TARGET_UTILIZATION * capacity))
     if is_lagging and measured.is_saturated and demand > current * capacity:
         return min(needed, current + max(current, MAX_ADDED))
     if not may_shrink or (is_lagging and not measured.shares_segments):

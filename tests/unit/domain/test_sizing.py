@@ -77,15 +77,15 @@ def test_deployment_follows_a_handler_that_becomes_slower(deployment: Deployment
     assert deployment.backlog < 200
 
 
-@pytest.mark.parametrize(("rate", "needed"), [(0, 2), (200, 6)])
-def test_hot_key_keeps_no_idle_consumers(deployment: Deployment, rate: int, needed: int) -> None:
+@pytest.mark.parametrize(("rate", "needed"), [(0, 3), (200, 7)])
+def test_consumers_that_a_hot_key_leaves_idle_are_removed(deployment: Deployment, rate: int, needed: int) -> None:
     assert final_count(deployment.run(rate, key_rate=500)) == needed
     assert deployment.backlog <= rate
 
 
 def test_stuck_key_neither_adds_consumers_nor_hides_a_change_of_load(deployment: Deployment) -> None:
     assert deployment.run(30, key_rate=5, is_stuck=True) == [1]
-    assert 11 <= final_count(deployment.run(500, key_rate=5, is_stuck=True)) <= 13
+    assert 11 <= final_count(deployment.run(500, key_rate=5, is_stuck=True)) <= 14
     assert final_count(deployment.run(0, key_rate=5, is_stuck=True)) == 2
 
 
