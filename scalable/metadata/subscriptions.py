@@ -297,6 +297,14 @@ def write_exclusive(subscription_id: int, exclusive: bool) -> None:
     Subscription.objects.filter(pk=subscription_id).update(exclusive=exclusive)
 
 
+def mark_shared(subscription_id: int) -> None:
+    Subscription.objects.filter(pk=subscription_id, was_shared=False).update(was_shared=True)
+
+
+def was_shared(subscription_id: int) -> bool:
+    return Subscription.objects.filter(pk=subscription_id, was_shared=True).exists()
+
+
 def mark_multi_topic(subscription_id: int) -> None:
     Subscription.objects.filter(pk=subscription_id).update(multi_topic=True)
 

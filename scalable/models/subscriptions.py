@@ -18,7 +18,8 @@ class Subscription(models.Model):
     `scalable.domain.replication.Pairing`. It stays when the replication is disabled. `roles` may use the
     subscription. Its database default keeps subscriptions from before that column open to every consumer.
     `sought_stamps` are the commit timestamps that Pulsar's Key_Shared consumers have sought. An
-    `exclusive` STREAM subscription assigns only whole segments.
+    `exclusive` STREAM subscription assigns only whole segments. `was_shared` is set by a rejoin of key ranges
+    and by a Key_Shared consumer, which can both leave many batches partly acknowledged.
     """
 
     topic = models.ForeignKey(Topic, on_delete=models.CASCADE, related_name="subscriptions")
@@ -28,6 +29,7 @@ class Subscription(models.Model):
     )
     roles = ArrayField(models.CharField(max_length=255), default=list, db_default=["*"])
     exclusive = models.BooleanField(default=False)
+    was_shared = models.BooleanField(db_default=False)
     multi_topic = models.BooleanField(db_default=False, default=False)
     replicated = models.BooleanField(db_default=False, default=False)
     pairing = models.JSONField(null=True)

@@ -162,6 +162,7 @@ def apply_joins(subscription: SubscriptionRecord, joins: Sequence[Join]) -> None
     for join in joins:
         if not _try_to_join(locked, stored, join):
             raise KeyRangesApart(subscription=locked.name, segment_id=join.key.segment_id)
+    subscriptions.mark_shared(locked.subscription_id)
     reconcile_locked(locked)
 
 

@@ -17,7 +17,7 @@ from scalable.domain.entries import LATEST
 from scalable.domain.errors import FeatureUnsupported
 from scalable.domain.names import validate_part
 from scalable.domain.subscriptions.assignment import Owned
-from scalable.metadata.subscriptions import add_sought_timestamp, sought_timestamps
+from scalable.metadata.subscriptions import add_sought_timestamp, mark_shared, sought_timestamps
 from scalable.node.runtime import node
 from scalable.node.tail_cache import tail_cache
 from scalable.services.controller import sessions
@@ -102,6 +102,7 @@ class KeySharedConsumer(StreamConsumer):
         self._sought = await node.call(sought_timestamps, subscription.subscription_id)
         self._member = Member(self.topic, subscription, choose_member_name(self), self.fail)
         await self._member.join()
+        await node.call(mark_shared, subscription.subscription_id)
         await self.follow(subscription)
 
     def must_drop_buffer(self, cursor: Cursor, previous: Owned) -> bool:

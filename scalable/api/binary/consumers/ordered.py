@@ -31,7 +31,7 @@ from scalable.domain.errors import (
     StoredBatchLost,
     TooManyRequests,
 )
-from scalable.metadata.subscriptions import SubscriptionRecord
+from scalable.metadata.subscriptions import SubscriptionRecord, was_shared
 from scalable.node.connections import Credentials
 from scalable.node.runtime import node
 from scalable.services.controller import sessions
@@ -186,7 +186,7 @@ class SoleConsumer(OrderedConsumer):
         super().__init__(connection, command, target)
         self._is_failover = command.sub_type == commands.SubType.FAILOVER
         self._member: SoleMember | None = None
-        self._knows_role = False
+        self._knows_role = self._was_shared = False
         self._last_divided = self._last_read = EARLIEST
         """Between these ids, every entry is known to be a whole batch."""
         self._acks: list[tuple[EntryAck, bool]] = []
@@ -227,6 +227,7 @@ class SoleConsumer(OrderedConsumer):
 
     async def _take_over(self, member: SoleMember) -> None:
         await member.join()
+        self._was_shared = await node.call(was_shared, self.subscription.subscription_id)
         self.start_reading()
         if self._knows_role:
             self._report_role()
@@ -298,7 +299,7 @@ class SoleConsumer(OrderedConsumer):
         This must not change when the client sends an ack set. After a cumulative acknowledgement within the
         remainder, it would drop the original entry as a duplicate.
         """
-        return self.subscription.replicated and not self._is_java
+        return (self.subscription.replicated or self._was_shared) and not self._is_java
 
     @property
     def _understands_ack_sets(self) -> bool:

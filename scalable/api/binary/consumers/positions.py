@@ -54,7 +54,7 @@ async def refuse_remainder(reader: OrderedReader, target: EntryId) -> None:
     """Refuse to start at a remainder. The original entry has a lower id, so the client would pass over it."""
     if reader.segment_id is None and await resolve_remainder(reader, target) != target:
         raise FeatureUnsupported(
-            feature="starting at an id from a partly acknowledged batch of a replicated subscription",
+            feature="starting at an id from a partly acknowledged batch",
             remedy="Seek by time, or use the id of a message from an earlier batch.",
         )
 

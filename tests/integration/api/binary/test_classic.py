@@ -286,4 +286,3 @@ def test_unsupported_consumers_are_refused_with_a_reason(client: RawClient, topi
     subscribe(client, topic)
     close(client)
     assert "has type STREAM" in refusal(sub_type=SubType.SHARED)
-    assert "key sharing" in refusal(sub_type=SubType.KEY_SHARED)

@@ -15,6 +15,7 @@ from scalable.domain.subscriptions.key_ranges import message_hash
 from scalable.metadata.topics import TopicRecord
 from scalable.services.subscriptions.lifecycle import create_subscription
 from tests.support.processes import LiveNode, ProcessFactory
+from tests.support.services.subscriptions import divide
 from tests.support.topology import make_topic
 from tests.support.v5_consumers import MEMBER_ID, SUBSCRIPTION, V5Client, publish
 from tests.support.waiting import wait_until
@@ -302,6 +303,33 @@ def test_division_does_not_repeat_the_messages_of_an_open_transaction(
                 assert not response.HasField("error")
             member.end(transaction)
     assert backlog(admin, topic) == 0
+
+
+def test_exclusive_consumer_is_refused_while_ranges_cannot_be_joined(
+    client: V5Client, topic: TopicRecord, admin: Admin
+) -> None:
+    create_stream(topic)
+    publish(topic, 20)
+    divide(topic, SUBSCRIPTION, [0x8000])
+    client.join()
+    client.subscribe(0, SubType.KEY_SHARED)
+    transaction = client.begin()
+    client.acknowledge(client.take(commands.Deliver), transaction=transaction)
+    client.close_consumer()
+    client.call(commands.ScalableTopicUnsubscribe, commands.Success, consumer_id=MEMBER_ID)
+    wait_until(lambda: not admin.get_assignments(topic.name, SUBSCRIPTION)["consumers"], "the leave")
+
+    fields = {
+        "topic": f"persistent://{topic.name.path}",
+        "subscription": SUBSCRIPTION,
+        "sub_type": SubType.EXCLUSIVE,
+        "consumer_id": 1,
+    }
+    refusal = client.call(commands.Subscribe, commands.Error, **fields)
+    assert (refusal.error, "cannot be joined" in refusal.message) == (ServerError.NOT_ALLOWED, True)
+    client.end(transaction)
+    client.call(commands.Subscribe, commands.Success, **fields)
+    assert backlog(admin, topic) == 19
 
 
 def test_second_member_with_the_same_name_is_refused(

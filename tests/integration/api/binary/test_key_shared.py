@@ -133,6 +133,28 @@ def test_stuck_key_blocks_only_itself_across_a_join_and_a_split(
     wait_for_backlog(admin, topic, 0)
 
 
+def test_skip_of_a_stuck_message_repeats_no_other_key(client: Any, admin: Admin, topic: TopicRecord) -> None:
+    consumer = subscribe(client, topic)
+    send(client, topic, range(KEYS), batch_messages=KEYS)
+    _, *others = receive(consumer, KEYS)
+    admin.skip(topic.name, "s", message={"segmentId": 0, "offset": 0})
+    send(client, topic, range(KEYS, 2 * KEYS))
+    assert sorted(process([consumer], KEYS)) == list(range(KEYS, 2 * KEYS))
+    for message in others:
+        consumer.acknowledge(message)
+    wait_for_backlog(admin, topic, 0)
+
+
+def test_seek_moves_the_ranges_of_all_consumers(client: Any, admin: Admin, topic: TopicRecord) -> None:
+    consumers = [subscribe(client, topic) for _ in range(2)]
+    wait_until_shared(admin, topic)
+    send(client, topic, range(50), batch_messages=10)
+    process(consumers, 50)
+    wait_for_backlog(admin, topic, 0)
+    consumers[0].seek(pulsar.MessageId.earliest)
+    assert by_key(process(consumers, 50)) == by_key(range(50))
+
+
 def test_consumer_that_acknowledges_nothing_receives_everything(client: Any, topic: TopicRecord) -> None:
     send(client, topic, range(1_500), batch_messages=100, block_if_queue_full=True)
     assert numbers(receive(subscribe(client, topic), 1_500)) == list(range(1_500))
@@ -143,7 +165,7 @@ def test_failover_consumer_gets_what_divided_cursors_have_left(
 ) -> None:
     busy, idle = (subscribe(client, topic) for _ in range(2))
     wait_until_shared(admin, topic)
-    send(client, topic, range(50))
+    send(client, topic, range(50), batch_messages=10)
     left = sorted(set(range(50)) - set(process([busy], 1)))
     busy.close()
     with pytest.raises(pulsar.ConsumerBusy):
