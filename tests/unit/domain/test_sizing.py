@@ -78,7 +78,9 @@ def test_deployment_follows_a_handler_that_becomes_slower(deployment: Deployment
 
 
 @pytest.mark.parametrize(("rate", "needed"), [(0, 3), (200, 7)])
-def test_consumers_that_a_hot_key_leaves_idle_are_removed(deployment: Deployment, rate: int, needed: int) -> None:
+def test_consumers_that_a_hot_key_leaves_idle_are_removed(
+    deployment: Deployment, rate: int, needed: int
+) -> None:
     assert final_count(deployment.run(rate, key_rate=500)) == needed
     assert deployment.backlog <= rate
 

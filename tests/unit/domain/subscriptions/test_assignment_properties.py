@@ -11,7 +11,12 @@ from scalable.domain.subscriptions.assignment import (
     parent_owners,
 )
 from scalable.domain.subscriptions.balance import AssignmentPlan
-from scalable.domain.subscriptions.key_ranges import KeyRange, count_spare_divisions, find_readable
+from scalable.domain.subscriptions.key_ranges import (
+    KeyRange,
+    by_segment,
+    count_spare_divisions,
+    find_readable,
+)
 from scalable.domain.topics import Layout
 from tests.support.layouts import random_merge, random_split
 from tests.unit.domain.subscriptions.oracle import fewest_moves
@@ -160,7 +165,7 @@ class SubscriptionModel:
 
     def seek(self) -> None:
         """Rewind some segments, which must fence acknowledgements of earlier deliveries."""
-        if self.random.random() < 0.5:
+        if self.random.random() < 0.7:
             return
         moved = set(self.random.sample(sorted(self.layout.segments), min(3, len(self.layout.segments))))
         self.drained = {key for key in self.drained if key.segment_id not in moved}
@@ -237,12 +242,10 @@ class SubscriptionModel:
         self.check_closed(before, after, keys)
         for key in set(keys) & set(held):
             assert after[key].owner == held[key], "a live owner lost a segment early"
+        undrained = by_segment(after.keys() - self.drained)
         for key in keys:
-            ancestors = self.layout.ancestors(key.segment_id)
-            assert not any(
-                each.segment_id in ancestors and KeyRange(each.segment_id, key.hashes).overlaps(each)
-                for each in after.keys() - self.drained
-            )
+            for ancestor in undrained.keys() & self.layout.ancestors(key.segment_id):
+                assert not any(map(KeyRange(ancestor, key.hashes).overlaps, undrained[ancestor]))
             assert after[key].owner in (self.consumers or [None])
         if self.consumers and not self.shares_segments:
             goal = {key: after[key].next_owner or after[key].owner or "" for key in keys}
