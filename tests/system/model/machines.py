@@ -209,7 +209,7 @@ class TopicMachine(RuleBasedStateMachine):
             self._move(ledger, skipped=[job], replayed=[])
 
     @rule()
-    def check_progress(self) -> None:
+    def expect_progress(self) -> None:
         """Check that the streams deliver every job, except those of a stuck key."""
         self._commit_transactions()
         self.application.send(self.application.new_jobs(MANY_KEYS))
