@@ -249,7 +249,7 @@ def describe_lag(resource: Resource, subscription: str, lag: Lag, explanation: E
 def _describe_cause(lag: Lag, found: Explanation) -> tuple[str, str]:
     if found.obstacle:
         reason, fix = SHARING_OBSTACLES[found.obstacle]
-        idle = _count(found.idle_consumers, "consumer") if found.idle_consumers else "More consumers"
+        idle = f"Of those, {found.idle_consumers:,}" if found.idle_consumers else "More consumers"
         return f"{idle} cannot help, because {reason}.", fix
     sentences = {
         "no_consumers": (

@@ -38,7 +38,7 @@ def test_stuck_key_is_named_and_skipped(
         assert command("subscriptions", "skip", *TARGET).status == 2
         assert command("subscriptions", "skip", *TARGET, "--message", "0:1").status == 0
         following = consumer.receive(30)
-        assert following.offset == 3
+        assert following.message_id.offset == 3
         consumer.acknowledge(following)
         consumer.acknowledge(unfinished)
     with Admin(live_node.url, live_node.admin_token) as admin:

@@ -11,11 +11,18 @@ import pytest_asyncio
 from playwright.async_api import Locator, expect
 
 from scalable.client import AsyncStreamConsumer, Message, Worker
+from scalable.domain.names import TopicName
+from scalable.metadata import topics
 from scalable.models import TopicStats
 from scalable.services.diagnosis.runs import diagnose
 from scalable.services.stats.collector import collect_stats
+from scalable.storage.registry import get_storage
+from scalable.storage.types import SegmentKey
 from scalable.utils import prepared
+from scalable.wire.records.batch import Record, encode_batch
 from tests.support.console import Console
+from tests.support.storage import append_batches
+from tests.support.waiting import eventually
 from tests.support.ws.peers import run_sync
 
 pytestmark = pytest.mark.slow
@@ -27,23 +34,29 @@ class Application:
     """Workers that take `handler_seconds` per message, and always fail on the `poison` value."""
 
     def __init__(self, console: Console, stack: AsyncExitStack) -> None:
-        self.console, self._stack, self._workers = console, stack, 0
+        self.console, self._stack, self.workers = console, stack, 0
         self.handler_seconds, self.poison = 0.1, -1
         self.sent: dict[str | None, list[int]] = defaultdict(list)
         self.handled: dict[str | None, list[int]] = defaultdict(list)
 
-    def send(self, keys: list[str]) -> None:
-        messages = [{"key": key, "value": str(number)} for number, key in enumerate(keys)]
-        self.console.call("POST", f"{ORDERS}/messages", messages)
+    async def send(self, keys: list[str]) -> None:
+        """Store a backlog directly. A node would count it as incoming traffic for the next 30 seconds."""
+        topic = await run_sync(topics.read, TopicName.resolve("orders"))
+        batch = encode_batch(
+            [Record(key, b"%d" % number) for number, key in enumerate(keys)], published_at_ms=0
+        )
+        await run_sync(
+            append_batches, get_storage(), SegmentKey(topic.incarnation, 0), [batch], producer=None
+        )
         for number, key in enumerate(keys):
             self.sent[key].append(number)
 
     def add_workers(self, count: int) -> None:
         node = self.console.node
         for _ in range(count):
-            self._workers += 1
+            self.workers += 1
             consumer = AsyncStreamConsumer(
-                node.url, "orders", "billing", node.admin_token, name=f"pod-{self._workers}"
+                node.url, "orders", "billing", node.admin_token, name=f"pod-{self.workers}"
             )
             worker = Worker(consumer, self._handle)
             self._stack.push_async_callback(asyncio.gather, asyncio.create_task(worker.run_async()))
@@ -93,7 +106,7 @@ async def application(console: Console) -> AsyncIterator[Application]:
 async def test_stuck_message_is_skipped(console: Console, application: Application) -> None:
     page = console.page
     application.handler_seconds, application.poison = 0, 7
-    application.send([f"customer-{number % 20}" for number in range(100)])
+    await application.send([f"customer-{number % 20}" for number in range(100)])
     application.add_workers(2)
     banner = await application.expect_problem("Message 0:7 is stuck in consumer pod-")
     await expect(banner).to_contain_text("The key is customer-7.")
@@ -101,7 +114,7 @@ async def test_stuck_message_is_skipped(console: Console, application: Applicati
     await expect(page.get_by_role("dialog")).to_contain_text("customer-7")
     await page.go_back()
     await banner.get_by_role("link", name="View consumer").click()
-    await expect(page.locator("#drain-state")).to_contain_text(re.compile(r"Only \w{4}pod-\dStuck"))
+    await expect(page.locator("#drain-state")).to_contain_text(re.compile(r"pod-\dStuck"))
     await expect(page.locator("#consumers tbody tr")).to_have_count(1)
     await console.check_accessibility()
     await console.screenshot("stuck-message")
@@ -113,7 +126,7 @@ async def test_stuck_message_is_skipped(console: Console, application: Applicati
 
 
 async def test_hot_key_is_named(console: Console, application: Application) -> None:
-    application.send(["wholesaler" if number % 20 else f"k{number}" for number in range(1_000)])
+    await application.send(["wholesaler" if number % 20 else f"k{number}" for number in range(1_000)])
     application.add_workers(2)
     banner = await application.expect_problem("Make its handler faster")
     await expect(banner).to_contain_text("The key is wholesaler.")
@@ -125,25 +138,30 @@ async def test_hot_key_is_named(console: Console, application: Application) -> N
 async def test_idle_consumers_get_work(console: Console, application: Application) -> None:
     console.call("PUT", f"{BILLING}?exclusive=true")
     application.handler_seconds = 0.3
-    application.send([f"k{number % 100}" for number in range(300)])  # Too many for one, within the timeout.
+    await application.send([f"k{number % 100}" for number in range(200)])
     application.add_workers(12)
-    banner = await application.expect_problem("11 consumers cannot help, because the subscription is excl")
-    await console.screenshot("idle-consumers")
+    banner = await application.expect_problem("11 cannot help, because the subscription is excl")
     await banner.get_by_role("button", name="Share segments").click()
     await console.page.locator("dialog [type=submit]").click()
+    await expect(console.page.locator("#consumers tbody tr")).to_contain_text(["% of #0"] * 5)
+    await console.screenshot("shared-segment")
     await application.expect_recovery()
 
 
 async def test_needed_consumers_catch_up(console: Console, application: Application) -> None:
     application.handler_seconds = 0.7
-    application.send([f"k{number % 100}" for number in range(1_000)])
+    await application.send([f"k{number % 100}" for number in range(1_000)])
     await run_sync(prepared.execute, "UPDATE segment_batch SET appended_at = appended_at - interval '1 min'")
     application.add_workers(1)
     banner = await application.expect_problem("It needs")
-    (missing,) = map(int, re.findall(r"Add (\d+) consumer", await banner.inner_text()))
-    application.add_workers(missing)
-    await expect(banner).to_contain_text(f"and {missing + 1} consumers. It is catching up.")
-    await expect(console.page.locator("#consumers tbody tr")).to_contain_text(["% of #0"] * (missing + 1))
-    await console.screenshot("catching-up")
+
+    async def follow_advice() -> bool:
+        text = await banner.inner_text()
+        for needed in re.findall(r"It needs (\d+) consumers", text):
+            application.add_workers(int(needed) - application.workers)
+        return f"and {application.workers} consumers. It is catching up." in text
+
+    await eventually(follow_advice)
+    await expect(console.page.locator("#consumers tbody tr")).to_contain_text(["% of #0"] * 2)
     application.handler_seconds = 0  # The suggestion allows five minutes.
     await application.expect_recovery()

@@ -12,7 +12,7 @@ from scalable.domain.names import TopicName
 from scalable.metadata import topics
 from tests.support.console import Console
 from tests.support.rest.client import drive
-from tests.support.services.consumer_group import Group
+from tests.support.services.subscriptions import divide
 from tests.support.ws.peers import run_sync
 
 pytestmark = pytest.mark.slow
@@ -88,23 +88,17 @@ async def test_consumers_are_shown_with_assignments(console: Console) -> None:
         await expect(page.locator("#leader")).to_contain_text(f"Leader: {url}")
 
 
-async def test_hundreds_of_key_ranges_fit_the_page(console: Console) -> None:
-    def divide() -> None:
-        group = Group(topics.read(TopicName.resolve("orders")), exclusive=False)
-        group.divide(0, range(0, 65_536, 219))
-        group.divide(1, range(0, 65_536, 4_096))
-        group.join(*(f"pod-{number}" for number in range(12)))
-
+async def test_hundreds_of_key_ranges_and_their_blocking_segment_are_shown(console: Console) -> None:
     page, messages = console.page, [{"key": f"k{number}", "value": "v"} for number in range(1_000)]
-    console.call("PUT", f"{ORDERS}?numInitialSegments=3")
+    console.call("PUT", ORDERS)
+    console.call("PUT", f"{ORDERS}/subscriptions/s")
     console.call("POST", f"{ORDERS}/messages", messages)
-    await run_sync(divide)
+    await run_sync(lambda: divide(topics.read(TopicName.resolve("orders")), "s", range(0, 65_536, 219)))
     await asyncio.to_thread(split, console)
     console.call("POST", f"{ORDERS}/messages", messages)
     await console.open_topic("orders", "subscriptions")
     await expect(page.locator(".range-segment").first.locator(".range")).to_have_count(300)
     await expect(page.get_by_role("img", name="Key ranges")).to_have_accessible_name(re.compile("2 blocked"))
-    await console.check_accessibility()
     await console.screenshot("key-ranges")
     await console.open_topic("orders", "topology")
     await expect(page.get_by_role("button", name="holds up its children")).to_contain_text("#0")

@@ -1,5 +1,6 @@
 """Show a subscription's key ranges, explain its lag, and skip one of its messages."""
 
+from base64 import b64encode
 from datetime import timedelta
 from typing import Any
 
@@ -10,11 +11,17 @@ from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.key_ranges import KeyRange, message_hash
 from scalable.metadata import topics
 from scalable.metadata.clock import database_now
-from scalable.models import AuditEvent, ConsumerRegistration, TopicStats
+from scalable.models import AuditEvent, ConsumerRegistration, Node, TopicStats
+from scalable.services.decoding import MESSAGE_COUNT_FIELD
 from scalable.services.diagnosis import lag, runs
 from scalable.services.stats.collector import collect_stats
+from scalable.storage.registry import get_storage
+from scalable.storage.types import SegmentKey
+from scalable.wire.records import reserved
+from scalable.wire.records.batch import Record, encode_batch
 from tests.support.rest.client import NAMESPACE, Rest, complete_operation
 from tests.support.services.consumer_group import Group
+from tests.support.storage import append_batches
 
 ORDERS = f"{NAMESPACE}/orders"
 SUBSCRIPTION = f"{ORDERS}/subscriptions/s"
@@ -30,6 +37,7 @@ def start(rest: Rest, keys: list[str] = KEYS, *, exclusive: bool = False) -> Gro
     with connection.cursor() as cursor:
         cursor.execute("UPDATE segment_batch SET appended_at = appended_at - interval '1 hour'")
     group = Group(topics.read(TopicName.resolve("orders")), exclusive=exclusive)
+    Node.objects.update(url="http://127.0.0.1:1")  # Requests try to reach the leader.
     group.join("a")
     return group
 
@@ -117,6 +125,17 @@ def test_idle_consumers_are_explained(rest: Rest, obstacle: str) -> None:
     found = diagnose_progress(rest, group)
     assert (found["cause"], found["obstacle"], found["idleConsumers"]) == ("idle_consumers", obstacle, 1)
     assert rest.json(SUBSCRIPTION)["keyRangeLimitReached"] == (obstacle == "range_limit")
+
+
+def test_sharing_is_not_advised_for_encrypted_batches(rest: Rest) -> None:
+    rest.call("PUT", ORDERS)
+    properties = {reserved.ENCRYPTION: b64encode(bytes([MESSAGE_COUNT_FIELD << 3, 10])).decode()}
+    batch = encode_batch([Record("secret", b"v", properties=properties)] * 2, published_at_ms=0)
+    store = SegmentKey(topics.read(TopicName.resolve("orders")).incarnation, 0)
+    append_batches(get_storage(), store, [batch], producer=None)
+    group = start(rest, exclusive=True)
+    group.join("b")
+    assert diagnose_progress(rest, group)["obstacle"] == "encrypted_batches"
 
 
 @pytest.mark.parametrize("query", ["", "exclusive=true", "type=QUEUE"])

@@ -1,6 +1,6 @@
 /** The fixes for each cause of lag, and the key that causes it. */
 
-import { actionDialog, api, button, can, format, h, render, topicUrl } from "../kit/index.js";
+import { actionDialog, api, button, can, config, format, h, params, render, topicUrl } from "../kit/index.js";
 import { textPreview } from "../messages/values.js";
 
 const keysByProblem = new Map();
@@ -13,7 +13,8 @@ export function lagFixes(problem) {
   const link = (label, tab, query, variant) => button(label, { variant, href: topicUrl(topic, tab, query) });
   const change = (label, onclick) =>
     button(label, { variant: "primary", permission: "consume", scope: topic, onclick });
-  const manage = link("Manage subscription", "subscriptions", { subscription });
+  const isOpen = config.topic === topic && params.get("subscription") === subscription;
+  const manage = !isOpen && link("Manage subscription", "subscriptions", { subscription });
   const consumer = link("View consumer", "subscriptions", { subscription, consumer: details.consumer });
   const message = can("read", topic) && link("View message", "messages", { message: messageId(details) });
   switch (details.cause) {

@@ -16,6 +16,8 @@ import { topic } from "./store.js";
 
 const HASHES = 65_536;
 const MAX_SEGMENTS = 32;
+// With more ranges, a segment has no room for labels, and its bars need a scale of their own.
+const MAX_LABELLED = 32;
 const MAX_BLOCKERS = 6;
 // A range of one hash is drawn as wide as this part of the average, so that a stuck key is easy to see.
 const MIN_WIDTH = 0.4;
@@ -123,43 +125,52 @@ function drawRange(range, { count, scale }) {
       title: lines.filter(Boolean).join("\n"),
       style: {
         "--width": Math.max(size(range), (MIN_WIDTH * HASHES) / count, tone === "danger" ? HASHES / 12 : 0),
-        "--fill": `max(3px, ${(100 * msgBacklog) / scale}%)`,
+        "--fill": msgBacklog / scale,
       },
       "data-range-tone": tone,
       "data-owner": owner,
       onclick: () => owner && select(owner),
     },
-    h(
-      "div",
-      { class: "range-label" },
-      h("b", { class: "truncate" }, owner ?? state),
+    (count <= MAX_LABELLED || tone === "danger") &&
       h(
-        "span",
-        { class: "truncate" },
-        owner && tone === "danger" && `${state} · `,
-        behind || (owner && state),
+        "div",
+        { class: "range-label" },
+        h("b", { class: "truncate" }, h("bdi", {}, owner ?? state)),
+        h(
+          "span",
+          { class: "truncate" },
+          owner && tone === "danger" && `${state} · `,
+          msgBacklog > 0 ? format.compact(msgBacklog) : owner && state,
+          lagMs > 0 && h("span", { class: "range-lag" }, ` · ${format.duration(lagMs)}`),
+        ),
       ),
-    ),
-    h("div", { class: "range-bar" }),
   );
 }
 
-function drawSegment(ranges, scale) {
+function drawSegment(ranges, commonScale) {
   const [{ segmentId }] = ranges;
-  const notes = [isSealed(segmentId) && "sealed", ranges.length > 1 && format.count(ranges.length, "range")];
+  const count = ranges.length;
+  const scale = count > MAX_LABELLED ? largest(ranges, "msgBacklog") || 1 : commonScale;
+  const notes = [
+    isSealed(segmentId) && "sealed",
+    count > 1 && format.count(count, "range"),
+    count > MAX_LABELLED &&
+      format.count(new Set(ranges.flatMap((each) => each.owner ?? [])).size, "consumer"),
+    count > MAX_LABELLED && `a full bar here is ${format.count(scale, "message")}`,
+  ];
   return h(
     "div",
-    { key: segmentId, class: "range-segment", style: { "--ranges": ranges.length } },
+    { key: segmentId, class: "range-segment", style: { "--ranges": count } },
     h(
       "p",
-      { class: "small truncate" },
+      { class: "small" },
       h("b", {}, `#${segmentId} `),
       h("span", { class: "muted" }, notes.filter(Boolean).join(" · ")),
     ),
     h(
       "div",
       { class: "range-strip" },
-      ranges.map((each) => drawRange(each, { count: ranges.length, scale })),
+      ranges.map((each) => drawRange(each, { count, scale })),
     ),
   );
 }

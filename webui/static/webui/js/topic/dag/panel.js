@@ -167,7 +167,7 @@ export function mountPanel(card, view) {
     const progress =
       ancestorCount > 0
         ? [
-            "Blocked until ",
+            consumers.length > 0 ? `${owners}. Some keys wait until ` : "Blocked until ",
             ancestorCount > MAX_LINKS ? `${format.number(ancestorCount)} earlier segments` : links(blockers),
             ` ${ancestorCount > 1 ? "drain" : "drains"} (${format.count(ancestorBacklog, "message")}).`,
           ]
