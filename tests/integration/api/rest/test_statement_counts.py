@@ -49,7 +49,7 @@ def test_statements_per_request(segments: int, monkeypatch: pytest.MonkeyPatch) 
         "subscribe": 12 + segments,
         "get": 1,
         "stats": 1,
-        "split": 35,
-        "merge": 34,
+        "split": 34,
+        "merge": 33,
         "delete": 14,
     }

@@ -18,6 +18,7 @@ FORBIDDEN = (403, "subscription_forbidden")
 CHANGES: dict[str, tuple[str, str, Any]] = {
     "createSubscription": ("PUT", "?type=QUEUE&replicated=true&role=stranger", None),
     "setSubscriptionRoles": ("PUT", "/roles", ["billing", "stranger"]),
+    "setSubscriptionExclusive": ("PUT", "/exclusive", {"exclusive": True}),
     "deleteSubscription": ("DELETE", "?force=true", None),
     "seek": ("POST", "/seek?timestamp=0", None),
     "skip": ("POST", "/skip", None),
