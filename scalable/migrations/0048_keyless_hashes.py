@@ -5,12 +5,12 @@ In a segment that entry buckets divided, every cursor gets the state that the ba
 
 import struct
 from bisect import bisect_right
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import mmh3
 from django.db import migrations
 
-from scalable.domain.ranges import clip_ranges, count_offsets, merge_ranges
+from scalable.domain.ranges import Ranges, clip_ranges, count_offsets, merge_ranges
 
 PAGE_BATCHES = 10_000
 MAX_GAPS = 90_000
@@ -64,25 +64,21 @@ class Batch(NamedTuple):
 class Bucket:
     """A cursor's old state, and the new one as far as it has been built."""
 
-    def __init__(self, cursor_id, hash_start, position, frontier, pending):
-        self.cursor_id, self.hash_start, self.position, self.frontier = (
-            cursor_id,
-            hash_start,
-            position,
-            frontier,
-        )
+    def __init__(self, cursor_id: int, hash_start: int, position: int, frontier: int, pending: Any) -> None:
+        self.cursor_id, self.hash_start = cursor_id, hash_start
+        self.position, self.frontier = position, frontier
         self.old = merge_ranges([*map(tuple, pending), (frontier, ENDLESS)])
-        self.rows, self.is_changed = [], False
+        self.rows, self.is_changed = list[tuple[int, int, int]](), False
 
-    def find(self, batch):
+    def find(self, batch: Batch) -> Ranges:
         return clip_ranges(self.old, batch.first, batch.end)
 
-    def add(self, batch, unacknowledged):
+    def add(self, batch: Batch, unacknowledged: Ranges) -> None:
         if len(self.rows) < MAX_GAPS:
             self.rows += [(first, end, batch.first) for first, end in unacknowledged]
         self.is_changed |= unacknowledged != self.find(batch)
 
-    def store(self, database, end):
+    def store(self, database: Any, end: int) -> None:
         rows = self.rows
         frontier = end if len(rows) < MAX_GAPS else rows[-1][1]
         while rows and rows[-1][1] == frontier:
@@ -96,7 +92,7 @@ class Bucket:
         )
 
 
-def find_states(batch, buckets):
+def find_states(batch: Batch, buckets: list[Bucket]) -> list[Ranges]:
     """Return the offsets of a batch that each cursor must have as unacknowledged."""
     states, header = [each.find(batch) for each in buckets], batch.header
     if header is None or header[4:5] == b"\0":  # It has keys.
@@ -108,15 +104,15 @@ def find_states(batch, buckets):
     old = states[bisect_right(buckets, hash16, key=lambda each: each.hash_start) - 1]
     if (batch.end - batch.first, low, high) == (1, 0, 0xFFFF):  # Its hash stays the same.
         return states
-    return [
-        old if header else merge_ranges(old + each) for each in states
-    ]  # Without a header, it may have keys.
+    if not header:  # It may have keys after all.
+        return [merge_ranges(old + each) for each in states]
+    return [old] * len(buckets)
 
 
-def convert(apps, schema_editor):
+def convert(apps: Any, schema_editor: Any) -> None:
     with schema_editor.connection.cursor() as database:
 
-        def fetch(query, parameters=None):
+        def fetch(query: str, parameters: Any = None) -> Any:
             database.execute(query, parameters)
             return database.fetchall()
 

@@ -203,7 +203,7 @@ class DividedCount:
                 )
 
     def _read(self, window: Range, budget: Budget) -> None:
-        while (todo := clip_ranges(self._unknown, *window)) and not (budget.is_spent or self._scan.is_spent):
+        while (todo := clip_ranges(self._unknown, *window)) and not self._is_spent(budget):
             first = end = todo[0][0]
             nearby = clip_ranges(todo, first, first + budget.records)
             page = get_storage().read(
@@ -213,7 +213,7 @@ class DividedCount:
                 max_batches=min(WINDOW_BATCHES, nearby[-1][1] - first),
             )
             for batch in page.batches:
-                if batch.base_offset >= window[1] or budget.is_spent or self._scan.is_spent:
+                if batch.base_offset >= window[1] or self._is_spent(budget):
                     break
                 budget.charge(batch.payload)
                 self._scan.charge(batch.payload)
@@ -222,6 +222,9 @@ class DividedCount:
             if end == first:  # A trim has deleted them.
                 return
             self._unknown = subtract_ranges(self._unknown, ((first, end),))
+
+    def _is_spent(self, window: Budget) -> bool:
+        return window.is_spent or self._scan.is_spent
 
     def _count(self, batch: StoredBatch, first: int) -> None:
         base, indexes = batch.base_offset, self._unread.find_cursors(batch)

@@ -72,7 +72,8 @@ def test_backlog_names_the_oldest_message_and_the_storage_that_it_retains() -> N
 def test_key_a_million_offsets_back_is_estimated_but_skipped_exactly() -> None:
     group = stuck_group(batches=2_000, keys=500)
     (summary,) = collector.topic_summary(name=group.topic.name).subscriptions
-    assert (summary.backlog, summary.backlog_exact) == (pytest.approx(2_000, rel=0.05), False)
+    assert summary.backlog in range(1_900, 2_100)
+    assert not summary.backlog_exact
     seek.skip(name=group.topic.name, subscription="s", count=10)
     (message,) = peek(name=group.topic.name, subscription="s", count=1).messages
     assert (message.offset, group.subscription.skipped_messages) == (5_007, 10)
