@@ -4,8 +4,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from scalable.domain.subscriptions.key_ranges import KeyRange
-
 STEP_MS = 10_000
 """Nodes report their traffic at multiples of this interval."""
 REPORT_DELAY_MS = 2_000
@@ -70,8 +68,8 @@ class SubscriptionLevels(NamedTuple):
     lag_ms: int
     acknowledged: Mapping[str, int]
     backlog_exact: bool = True
-    behind: Sequence[KeyRange] = ()
-    """The key ranges in which a message has waited for several seconds."""
+    behind: Sequence[tuple[int, tuple[int, int]]] = ()
+    """The segment id and the hashes of each key range in which a message has waited for several seconds."""
 
     def acknowledged_since(self, earlier: Mapping[str, int]) -> int:
         """Return the number of messages acknowledged since the `earlier` counts.

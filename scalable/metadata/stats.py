@@ -388,7 +388,8 @@ def _to_consumption(
     ack_rate: float,
 ) -> Consumption:
     levels = topic.subscriptions[row.pk]
-    owners = {key: owned[key].owner for key in levels.behind if key in owned and owned[key].owner}
+    waiting = set(levels.behind)
+    owners = {key: each.owner for key, each in owned.items() if each.owner and key in waiting}
     consumption = Consumption(
         consumers=consumers,
         behind=len(set(owners.values())),
