@@ -10,7 +10,7 @@ from django.db.models import F
 from scalable.domain.autoscale.decision import FailureBackoff
 from scalable.domain.operations import Outcome
 from scalable.metadata import operations as rows
-from scalable.models import Evaluation, Operation, Subscription
+from scalable.models import Evaluation, Operation
 from scalable.services.autoscale import evaluate as autoscaler
 from scalable.services.autoscale.evaluate import evaluate_due_topics
 from scalable.services.operations import requests as operation_requests
@@ -73,7 +73,6 @@ def short_of_buckets() -> TopicRecord:
     """Create a topic that needs more entry buckets."""
     topic = topic_with_policy("short", maxSegments=1, profile="pulsar-5.0", **CONTINUOUS)
     subscribe(topic, "group", consumers=9)
-    Subscription.objects.filter(topic_id=topic.incarnation).update(key_shared=True)
     return topic
 
 
