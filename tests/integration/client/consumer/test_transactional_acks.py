@@ -12,6 +12,7 @@ import pytest
 from scalable import client
 from scalable.client import Admin, AsyncProducer, AsyncTransactionClient, TransactionConflict
 from scalable.domain.names import TopicName
+from scalable.domain.subscriptions.key_ranges import ALL_HASHES
 from scalable.domain.transactions import parse_transaction_id
 from scalable.services import transactions as transaction_service
 from scalable.services.operations.requests import request_split
@@ -310,6 +311,6 @@ async def test_only_the_owner_can_hold_or_rewind_a_segment(
         held = HeldMessages(segment_id=0, fence=message.generation, ranges=[(0, 1)], position=1)
         await other.send(Hold(transaction_id=transaction.transaction_id, cursors=[held]))
         assert (await other.wait_for(ErrorFrame)).code == "transaction_conflict"
-        await other.send(Redeliver(cursors=[(0, 0, message.generation)]))
+        await other.send(Redeliver(cursors=[(0, ALL_HASHES, message.generation)]))
         await other.expect(Accepted)
         assert consumer.acknowledge(message, transaction=transaction)
