@@ -177,7 +177,7 @@ def test_backpressure_and_frame_sizes_match_code() -> None:
     text = " ".join(section(PAGE, "Common protocol").split())
     for sentence in (
         f"{controller.MAX_WAITING_FRAMES:,} controller frames",
-        f"acknowledgements for {acks.MAX_WAITING_ACKS:,} segments or buckets",
+        f"acknowledgements for {acks.MAX_WAITING_ACKS:,} key ranges",
         f"{producer_session.MAX_QUEUED_BYTES >> 20} MiB of batches",
         f"adds {delivery} bytes to its batch",
         f"adds {one - range_bytes} bytes plus {range_bytes} per range",
