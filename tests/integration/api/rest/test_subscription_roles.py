@@ -64,13 +64,15 @@ def test_only_the_creator_can_change_a_subscription(operation: str) -> None:
     (method, path, body), kind = CHANGES[operation], "QUEUE"
     if operation == "holdCheckpoint":
         body, kind = checkpoint(), "CHECKPOINT"
+    if operation == "setSubscriptionExclusive":
+        kind = "STREAM"
     if operation == "redriveSelected":
         origin = {"original-topic": "topic://public/default/orders", "original-subscription": "billing"}
         Rest().call("POST", f"{NAMESPACE}/failed/messages", {"value": "invoice", "properties": origin})
     assert Rest("billing").call("PUT", f"{BILLING}?type={kind}").status_code == 204
-    before = snapshot_rows(), Rest().json(BILLING)
+    before = snapshot_rows(), Rest().json(f"{TOPIC}/stats")["subscriptions"]
     assert Rest("stranger").error(method, BILLING + path, body) == FORBIDDEN
-    assert (snapshot_rows(), Rest().json(BILLING)) == before
+    assert (snapshot_rows(), Rest().json(f"{TOPIC}/stats")["subscriptions"]) == before
     assert Rest("billing").call(method, BILLING + path, body).status_code in {200, 204}
 
 
