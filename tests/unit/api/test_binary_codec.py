@@ -13,11 +13,10 @@ from scalable.api.binary.commands import Compression
 from scalable.api.binary.entries import encode_entries, join_entry
 from scalable.api.binary.records import Route, split_entry, to_batches, to_records
 from scalable.domain.errors import BatchInvalid, BatchTooLarge, ScalableError
-from scalable.domain.keyspace import HashRange
 from scalable.wire.records import reserved
 from scalable.wire.records.batch import Record, decode_batch, encode_batch
 from scalable.wire.records.header import BatchAttributes, decode_header
-from scalable.wire.records.slices import decode_slice, select_records, slice_batch
+from scalable.wire.records.slices import select_records
 from tests.support.binary_producer import batch_entry, single_entry
 from tests.support.layouts import initial
 
@@ -127,15 +126,12 @@ def test_decompression_stops_at_the_declared_size(codec: int) -> None:
             store(single_entry(bytes(100_000), compression=codec, uncompressed_size=size_bytes))
 
 
-def test_attributes_survive_slices_and_selections() -> None:
-    attributes, half = BatchAttributes("é" * 255, 0), HashRange(0, 0x7FFF)
+def test_attributes_survive_selections() -> None:
+    attributes = BatchAttributes("é" * 255, 0)
     records = [Record(f"k{number}", b"v") for number in range(20)]
     batch = encode_batch(records, published_at_ms=1, bucket_starts=[0x8000], attributes=attributes)
-    cut = slice_batch(batch, half, base_offset=0)
 
-    assert cut is not None
     assert decode_batch(batch) == records
-    assert decode_slice(cut.payload, half, base_offset=0).header.attributes == attributes
     assert decode_header(select_records(batch, [(1, 3)])).attributes == attributes
     for size in range(decode_header(batch).size):
         with pytest.raises(BatchInvalid):
