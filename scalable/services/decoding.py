@@ -34,6 +34,7 @@ def is_encrypted_batch(record: Record) -> bool:
         metadata = Empty.FromString(b64decode(record.properties.get(reserved.ENCRYPTION, "")))
     except (ValueError, DecodeError):
         return False
+    fields = UnknownFieldSet(metadata)
     return any(
-        each.field_number == MESSAGE_COUNT_FIELD and each.data != 1 for each in UnknownFieldSet(metadata)
+        fields[at].field_number == MESSAGE_COUNT_FIELD and fields[at].data != 1 for at in range(len(fields))
     )

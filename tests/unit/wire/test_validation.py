@@ -10,10 +10,10 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from scalable.domain.errors import BatchInvalid, BatchTooLarge, MessageTooLarge, TooManyProperties
-from scalable.domain.keyspace import FULL_RANGE
+from scalable.domain.subscriptions.key_ranges import ALL_HASHES
 from scalable.wire.records.batch import MAX_PROPERTIES, Codec, Record, decode_batch, encode_batch
 from scalable.wire.records.header import BatchHeader, Mode, decode_header, encode_header
-from scalable.wire.records.slices import decode_slice, select_records
+from scalable.wire.records.slices import HashIndex, select_records
 from scalable.wire.records.validation import validate_batch
 
 RECORDS = [
@@ -62,7 +62,7 @@ def test_every_reader_decodes_a_valid_batch(batch: bytes, index: int, byte: int)
     if is_valid:
         sequences = [record.sequence for record in decode_batch(changed)]
         assert sequences == [7, sequences[1], 10] == sorted(set(sequences))
-        assert len(decode_slice(changed, FULL_RANGE, base_offset=0).records) == 3
+        assert len(HashIndex(changed, base_offset=0).find(ALL_HASHES)) == 3
         assert len(decode_batch(select_records(changed, [(1, 3)]))) == 2
 
 

@@ -1,1 +1,1 @@
-"""Ordered consumers: stream, key-shared and checkpoint."""
+"""Ordered consumers: stream and checkpoint."""

@@ -184,7 +184,7 @@ def test_topics_can_be_added_to_a_stream_and_removed(source: Source, a: TopicRec
     assert source.stream(offset, subscribe="b,a") == [[2, 3]]
     for topic in (a, b):
         (held,) = get_storage().backlogs(incarnation=topic.incarnation)
-        assert held.cursor == offset["subscription"]
+        assert held.subscription == offset["subscription"]
     append(a, 4)
     append(b, 5)
     assert source.stream(offset, subscribe="b") == [[5]]

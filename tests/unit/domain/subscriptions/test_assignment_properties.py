@@ -246,7 +246,7 @@ class SubscriptionModel:
         for key in keys:
             for ancestor in undrained.keys() & self.layout.ancestors(key.segment_id):
                 assert not any(map(KeyRange(ancestor, key.hashes).overlaps, undrained[ancestor]))
-            assert after[key].owner in (self.consumers or [None])
+            assert after[key].owner in self.consumers or not self.consumers
         if self.consumers and not self.shares_segments:
             goal = {key: after[key].next_owner or after[key].owner or "" for key in keys}
             self.check_balance(held, goal)

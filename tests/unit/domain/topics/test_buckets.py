@@ -20,7 +20,6 @@ from scalable.domain.segments import (
     equal_splits,
     initial_splits,
 )
-from scalable.domain.subscriptions.assignment import bucket_ranges
 from scalable.domain.topics import Layout, LayoutChange, layout_from_json
 
 NOW_MS = 123
@@ -75,11 +74,6 @@ def test_merge_sums_buckets_up_to_limit(segments: int, budget: int, limit: int, 
     before = layout(segments, budget)
     after = before.apply(before.plan_merge([0, 1], max_buckets=limit), NOW_MS)
     assert after.get(segments).bucket_count == expected
-
-
-def test_bucket_ranges() -> None:
-    ranges = [hash_range.hex for hash_range in bucket_ranges([16384, 32768, 49152])]
-    assert ranges == ["0000-3fff", "4000-7fff", "8000-bfff", "c000-ffff"]
 
 
 def test_rebucket_creates_child_with_same_range() -> None:
