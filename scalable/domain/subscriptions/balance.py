@@ -246,6 +246,8 @@ class Pace:
         self._moved_at = self._lagged_at = first.at_seconds
         self._moved_too_little = False
         self.sampled_at = -inf
+        self.missed_rejoins = 0
+        """How often the owner has not released the range in time, while its neighbours waited."""
 
     def add(self, reading: Reading) -> None:
         has_moved = reading.passed > self._readings[-1].passed or not reading.backlog

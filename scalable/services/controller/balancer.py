@@ -54,6 +54,8 @@ REJOIN_SECONDS = 5.0
 FIRST_RESET_SECONDS = 30.0
 MAX_RESET_SECONDS = 3_600.0
 """The same for different owners. It doubles each time, because the load may need the uneven ranges."""
+MISSED_REJOIN_FACTOR = 4
+"""Extends both for a range that was not released. Its owner may hold a message that has expired."""
 
 
 class Balancer:
@@ -272,7 +274,9 @@ class _Subscription:
             return [
                 key
                 for key in keys
-                if self._paces[key].caught_up_seconds >= seconds and not self._stored.owned[key].in_hand_over
+                if self._paces[key].caught_up_seconds
+                >= seconds * MISSED_REJOIN_FACTOR ** self._paces[key].missed_rejoins
+                and not self._stored.owned[key].in_hand_over
             ]
 
         runs = find_runs(select(self._paces.keys() & self._stored.drained_ranges, REJOIN_SECONDS))
@@ -299,6 +303,9 @@ class _Subscription:
             # Joining drained ranges with others blocks descendants, so an exclusive subscription needs all.
             if self._record.exclusive:
                 released, self._release_seconds = [], min(2 * self._release_seconds, MAX_RELEASE_SECONDS)
+            else:
+                for key in owned.keys() & self._paces.keys():
+                    self._paces[key].missed_rejoins += owned[key].target == NOBODY
         self._joining = ()
         try:
             with payloads.optional():

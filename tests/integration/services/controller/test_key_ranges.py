@@ -181,6 +181,19 @@ def test_unfinished_rejoin_is_given_up(fails_over: bool) -> None:
     assert (group.range_owners(), group.releasing("a")) == ({low: "a", high: "a"}, [])
 
 
+def test_range_that_is_never_released_rarely_interrupts_its_neighbour() -> None:
+    group = Application("a")
+    low, _ = group.divide(0, [100])
+    interruptions = 0
+    for _ in range(12):
+        group.seconds += 5
+        group.run(1, releasing=False)
+        if group.releasing("a"):
+            group.release("a", 0, hashes=low.hashes)
+            interruptions += 1
+    assert interruptions == 2
+
+
 def test_making_a_subscription_exclusive_keeps_exactly_the_unacknowledged_messages() -> None:
     group = Application("a", "b", "c")
     group.publish(KEYS * 2)
