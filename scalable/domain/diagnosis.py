@@ -258,7 +258,8 @@ def _describe_cause(lag: Lag, found: Explanation) -> tuple[str, str]:
         ),
         "stuck_message": (
             f"Message {found.segment_id}:{found.offset} is stuck in consumer {found.consumer}.",
-            "Read the consumer's log. Restart it if it hangs, or skip the message if that keeps failing.",
+            "Read the consumer's log. Restart it if it hangs, or skip the message if that keeps failing."
+            " If the consumer has crashed, others take over after the session grace.",
         ),
         "hot_key": (
             f"One key has more messages than consumer {found.consumer} can handle.",

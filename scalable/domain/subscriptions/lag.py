@@ -15,6 +15,8 @@ OBSERVATION_MS = 8_000
 """A little less than the time between two diagnoses."""
 STUCK_MESSAGES = 5
 """A message is stuck if its consumer normally handles this many in the same time."""
+PAUSE_THRESHOLDS = 2
+"""A consumer that was seen working may pause for this many lag thresholds: by default, the session grace."""
 HOT_SHARE = 0.5
 
 Obstacle = Literal["sole_consumer", "exclusive", "encrypted_batches", "checkpoint_group", "range_limit"]
@@ -63,6 +65,7 @@ class Watch(Struct, frozen=True, rename="camel"):
     positions: int
     since_ms: int
     checked_at_ms: int
+    has_moved: bool = False
 
 
 class Explanation(Struct, frozen=True, rename="camel", omit_defaults=True):
@@ -128,15 +131,15 @@ class Lag:
         """Find the cause for an ordered subscription. `keys` is a sample of the range of `find_oldest`."""
         if (oldest := find_oldest(ranges)) is None:
             return self._explain_by_rates()
-        watch = Watch(oldest.owner, self._sum_positions(oldest, ranges), now_ms, now_ms)
+        watch = Watch(oldest.owner, self._sum_positions(oldest, ranges), now_ms, now_ms, previous is not None)
         if previous and (previous.consumer, previous.positions) == (watch.consumer, watch.positions):
-            watch = replace(watch, since_ms=previous.since_ms)
+            watch = replace(previous, checked_at_ms=now_ms)
         owners = [each.next_owner or each.owner for each in ranges if each.owner and self._is_lagging(each)]
         idle = max(0, self.consumers - len(set(owners)))
         first = min(keys, key=lambda key: key.offset, default=None)
         busiest = max(keys, key=lambda key: key.share, default=None)
         # The cursors of a checkpoint group move only when its application commits.
-        if first and obstacle != "checkpoint_group" and now_ms - watch.since_ms >= self._stuck_ms:
+        if first and obstacle != "checkpoint_group" and self._is_stuck(watch):
             found = replace(_blame("stuck_message", oldest, first), retained_bytes=oldest.retained_bytes)
         elif busiest and obstacle != "encrypted_batches" and self._is_hot(oldest, busiest, has_idle=idle > 0):
             found = _blame("hot_key", oldest, busiest)
@@ -146,10 +149,12 @@ class Lag:
             found = self._explain_by_rates()
         return replace(found, watch=watch)
 
-    @property
-    def _stuck_ms(self) -> float:
+    def _is_stuck(self, watch: Watch) -> bool:
         usual_ms = 1000 * STUCK_MESSAGES / self.capacity if self.capacity else 0
-        return min(self.threshold_ms, max(OBSERVATION_MS, usual_ms))
+        patience_ms = min(self.threshold_ms, max(OBSERVATION_MS, usual_ms))
+        if watch.has_moved:
+            patience_ms = PAUSE_THRESHOLDS * self.threshold_ms
+        return watch.checked_at_ms - watch.since_ms >= patience_ms
 
     def _is_lagging(self, progress: RangeProgress) -> bool:
         return (progress.lag_ms or 0) >= self.threshold_ms

@@ -111,6 +111,12 @@ def test_message_is_not_stuck_while_its_consumer_reads_another_backlog(rest: Res
     assert diagnose(rest, at_seconds=180)["cause"] == "stuck_message"
 
 
+def test_pause_in_a_moving_backlog_is_not_blamed_on_a_message(rest: Rest) -> None:
+    diagnose_progress(rest, start(rest))
+    assert diagnose(rest, at_seconds=100)["cause"] != "stuck_message"
+    assert diagnose(rest, at_seconds=400)["cause"] == "stuck_message"
+
+
 def test_hot_key_is_identified_by_one_of_its_messages(rest: Rest) -> None:
     found = diagnose_progress(rest, start(rest, KEYS[:5] + ["secret"] * 30))
     assert (found["cause"], found["offset"]) == ("hot_key", 5)
