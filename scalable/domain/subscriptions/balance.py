@@ -255,7 +255,8 @@ class Pace:
         while reading.at_seconds - self._readings[1].at_seconds >= WINDOW_SECONDS:
             self._readings.popleft()
         if has_moved:
-            self._moved_at, self._moved_too_little = reading.at_seconds, self.is_behind
+            # A new owner passes the offsets of other ranges even before its application starts.
+            self._moved_at, self._moved_too_little = reading.at_seconds, self.is_known and self.is_behind
         if reading.position < self._readings[0].stable_offset:
             self._lagged_at = reading.at_seconds
 
