@@ -11,6 +11,7 @@ from math import inf
 from typing import NamedTuple
 
 from scalable.domain.keyspace import KEYSPACE_SIZE
+from scalable.domain.ranges import subtract_ranges
 from scalable.domain.subscriptions.assignment import NOBODY, Ownership, assign, parent_owners
 from scalable.domain.subscriptions.key_ranges import KeyRange, by_segment, find_blocked_hashes, find_readable
 from scalable.domain.topics import Layout
@@ -147,11 +148,24 @@ class AssignmentPlan:
                     self.move(part, targets[part])
 
     def bypass(self, slow: Collection[KeyRange]) -> None:
-        """Divide the descendants of slow ranges, so that only the same hashes wait for them."""
-        keys = by_segment(self.owned)
-        for segment_id, spans in find_blocked_hashes(self.layout, slow).items():
-            for key in keys[segment_id] if spans else ():
-                self.divide(key, key.divide(edge for span in spans for edge in span))
+        """Divide the descendants of slow ranges, so that only the same hashes wait for them.
+
+        If the limit does not allow that, free the widest gaps between those hashes.
+        """
+        gaps = [
+            KeyRange(segment_id, (first, end - 1))
+            for segment_id, spans in find_blocked_hashes(self.layout, slow).items()
+            for first, end in subtract_ranges([(0, KEYSPACE_SIZE)], spans)
+        ]
+        edges = {(key.segment_id, edge) for key in self.owned for edge in key.span}
+        cuts, count = dict[int, list[int]](), 0
+        for gap in sorted(gaps, key=lambda gap: -gap.size):
+            missing = [edge for edge in gap.span if (gap.segment_id, edge) not in edges]
+            if missing and count + len(missing) <= self._count_spare():
+                cuts.setdefault(gap.segment_id, []).extend(missing)
+                count += len(missing)
+        for key in [key for key in self.owned if key.segment_id in cuts]:
+            self.divide(key, key.divide(cuts[key.segment_id]))
 
     def rebalance(self) -> None:
         """Give every readable range an owner, and every consumer a range if possible. Idempotent."""

@@ -264,6 +264,18 @@ def test_consumers_wait_at_the_limit_of_ranges(monkeypatch: pytest.MonkeyPatch) 
     assert len(set(group.range_owners().values())) == len(group.ranges) == 3
 
 
+def test_stuck_keys_beyond_the_limit_stop_no_whole_child(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(domain, "MAX_DIVISIONS", 8)
+    group = Application("a")
+    group.publish(KEYS[:1])
+    drive(request(OperationKind.SPLIT, group.topic))
+    for key in group.divide(0, [30_000, 30_001, 30_009, 30_010])[::2]:
+        group.drain(0, hashes=key.hashes)
+    group.balancer.run({group.subscription_id: "a"}, now_seconds=0)
+    waiting = [key for key in group.ranges if key.segment_id and key not in group.range_owners()]
+    assert waiting == [KeyRange(child, (30_000, 30_009)) for child in (1, 2)]
+
+
 def test_database_rejects_ranges_with_a_gap() -> None:
     group = Application("a")
     with pytest.raises(IntegrityError, match="cover each hash once"), transaction.atomic():  # noqa: PT012
