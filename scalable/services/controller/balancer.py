@@ -48,7 +48,7 @@ RETRY_SECONDS = 10.0
 RELEASE_SECONDS = 2.0
 """How long released ranges wait for their neighbours before the rejoin is given up."""
 MAX_RELEASE_SECONDS = 600.0
-"""A subscription that has become exclusive doubles that wait with each attempt, up to this."""
+"""A subscription that has become exclusive doubles that wait for slow owners, up to this."""
 REJOIN_SECONDS = 5.0
 """How long the neighbouring ranges of one owner must have caught up before they are joined."""
 FIRST_RESET_SECONDS = 30.0
@@ -105,7 +105,8 @@ class _Subscription:
         self._was_exclusive = False
         self._joining: Collection[KeyRange] = ()
         self._now = self._requested_at = self._retry_at = -inf
-        self._release_seconds = RELEASE_SECONDS
+        self._release_seconds = self._backoff_seconds = RELEASE_SECONDS
+        self._unreleased: set[tuple[int, int]] = set()
         self._reset_seconds = FIRST_RESET_SECONDS
 
     @property
@@ -133,7 +134,8 @@ class _Subscription:
             self._connected, self._reset_seconds = frozenset(connected), FIRST_RESET_SECONDS
         if record.exclusive != self._was_exclusive:
             self._was_exclusive, self._joining = record.exclusive, ()
-            self._release_seconds, self._retry_at = RELEASE_SECONDS, -inf
+            self._release_seconds = self._backoff_seconds = RELEASE_SECONDS
+            self._retry_at = -inf
         self._record, self._stored, self._paces, self._now = record, stored, paces, now_seconds
         self._held: dict[str, list[KeyRange]] = {name: [] for name in sorted(connected)}
         for key in paces:
@@ -252,7 +254,7 @@ class _Subscription:
         runs = find_runs(self._stored.owned) if self._record.exclusive else self._find_needless_divisions()
         if not runs:
             return
-        self._retry_at = self._now + RETRY_SECONDS * self._release_seconds / RELEASE_SECONDS
+        self._retry_at = self._now + RETRY_SECONDS
         if self._record.exclusive:
             plan_joins(self._record, runs)  # Interrupt nobody while it cannot succeed.
         with self._change() as plan:
@@ -302,7 +304,8 @@ class _Subscription:
                 return
             # Joining drained ranges with others blocks descendants, so an exclusive subscription needs all.
             if self._record.exclusive:
-                released, self._release_seconds = [], min(2 * self._release_seconds, MAX_RELEASE_SECONDS)
+                released = []
+                self._back_off([key for key in owned.keys() & self._cursors.keys() if not key.is_whole])
             else:
                 for key in owned.keys() & self._paces.keys():
                     self._paces[key].missed_rejoins += owned[key].target == NOBODY
@@ -317,3 +320,11 @@ class _Subscription:
                     for key, each in plan.owned.items()
                     if each.target == NOBODY
                 }
+
+    def _back_off(self, unreleased: Collection[KeyRange]) -> None:
+        """Wait longer for slow owners next time, but not for a message that was unfinished last time too."""
+        positions = {(key.segment_id, self._cursors[key].position) for key in unreleased}
+        self._backoff_seconds = min(2 * self._backoff_seconds, MAX_RELEASE_SECONDS)
+        self._retry_at = self._now + self._backoff_seconds
+        self._release_seconds = RELEASE_SECONDS if positions & self._unreleased else self._backoff_seconds
+        self._unreleased = positions

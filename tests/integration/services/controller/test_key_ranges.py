@@ -212,10 +212,13 @@ def test_owner_that_never_releases_does_not_stop_an_exclusive_subscription() -> 
     group = Application("a")
     parts = group.divide(0, [100])
     key_ranges.set_exclusive(name=group.topic.name, subscription="s", exclusive=True)
-    group.run(1)
-    group.release("a", 0, hashes=parts[0].hashes)
-    group.run(3, releasing=False)
-    assert list(group.range_owners()) == parts
+    for _ in range(4):
+        group.seconds += 600
+        group.run(1, releasing=False)
+        group.release("a", 0, hashes=parts[0].hashes)
+        assert list(group.range_owners()) == parts[1:]
+        group.run(4, releasing=False)
+        assert list(group.range_owners()) == parts
 
 
 def test_consumers_that_acknowledge_rarely_keep_their_keys() -> None:
