@@ -111,7 +111,7 @@ async def test_stale_producer_gets_topic_deleted(node: LiveNode, db: None) -> No
 
 async def test_stale_stream_ack_is_rejected(node: LiveNode, db: None) -> None:
     previous = await run_sync(create_topic)
-    async with member(node, "c") as consumer, reader(node, "c") as peer:
+    async with member(node, "c", register=Register()) as consumer, reader(node, "c") as peer:
         await attach(peer, consumer, 0)
         await peer.receive()
         recreated = await run_sync(recreate_topic, previous)
@@ -166,7 +166,7 @@ CONTROLLER_FRAMES: dict[str, Callable[[int], Frame]] = {
 @pytest.mark.parametrize("make", CONTROLLER_FRAMES.values(), ids=CONTROLLER_FRAMES.keys())
 async def test_stale_controller_session_ends(node: LiveNode, db: None, make: Callable[[int], Frame]) -> None:
     previous = await run_sync(create_topic)
-    async with member(node, "c") as consumer:
+    async with member(node, "c", register=Register()) as consumer:
         recreated = await run_sync(recreate_topic, previous)
         await assert_rejected(consumer.peer, make(consumer.owned[0]))
     assert await run_sync(untouched, recreated)
