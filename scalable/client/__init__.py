@@ -26,6 +26,7 @@ from scalable.client.consumer.stream.checkpoint import AsyncCheckpointConsumer
 from scalable.client.consumer.stream.consumer import AsyncStreamConsumer, Positions
 from scalable.client.credentials import TokenFile
 from scalable.client.errors import (
+    AcknowledgementOverdue,
     DeserializationError,
     SendTimeout,
     SerializationError,
@@ -52,6 +53,7 @@ from scalable.domain.subscriptions.checkpoint import merge as merge_checkpoints
 __all__ = [
     "JSON",
     "TEXT",
+    "AcknowledgementOverdue",
     "Admin",
     "AsyncAdmin",
     "AsyncCheckpointConsumer",

@@ -25,6 +25,12 @@ class DeserializationError(ValueError):
         self.message = message
 
 
+class AcknowledgementOverdue(RuntimeError):
+    """A stream consumer waits for messages that wait for its own acknowledgement. It remains usable."""
+
+    code = "acknowledgement_overdue"
+
+
 class SendTimeout(TimeoutError):
     """The server did not confirm messages in time.
 

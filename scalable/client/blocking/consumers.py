@@ -78,6 +78,7 @@ class BlockingConsumer(Generic[MessageT]):
             DeserializationError: The serializer could not decode the next message.
             UsedAfterFork: The consumer belongs to the parent process.
             DeadLetterFailed: A queue consumer is idle and cannot store a dead letter. It keeps trying.
+            AcknowledgementOverdue: A sealed segment has waited too long for a cumulative acknowledgement.
             LastAttemptShared: A failed transaction combined a queue message that must run alone with others.
             ConnectionLost: The consumer is closed.
             ScalableError: The consumer has failed, for example with `TopicDeleted`.

@@ -150,12 +150,15 @@ class AssignmentPlan:
     def bypass(self, slow: Collection[KeyRange]) -> None:
         """Divide the descendants of slow ranges, so that only the same hashes wait for them.
 
-        If the limit does not allow that, free the widest gaps between those hashes.
+        A descendant is left alone while it waits for other ranges too, because most delays end before that.
+        If the limit does not allow all divisions, free the widest gaps between the hashes.
         """
+        blocked = find_blocked_hashes(self.layout, self.owned.keys() - self.drained)
         gaps = [
             KeyRange(segment_id, (first, end - 1))
             for segment_id, spans in find_blocked_hashes(self.layout, slow).items()
             for first, end in subtract_ranges([(0, KEYSPACE_SIZE)], spans)
+            if subtract_ranges([(first, end)], blocked[segment_id])
         ]
         edges = {(key.segment_id, edge) for key in self.owned for edge in key.span}
         cuts, count = dict[int, list[int]](), 0
@@ -212,13 +215,22 @@ class AssignmentPlan:
                 unowned.append(key)
             else:
                 self.move(key, target)
-        widths = sorted(
-            (self.measure_width(keys), name) for name, keys in self.group_by_target(readable).items()
-        )
-        for key in sorted(unowned, key=lambda key: -self.measure_width([key])):
-            width, name = widths[0]
+        self._spread([key for key in unowned if key.size > 1], readable, self.measure_width)
+        # A single hash has next to no width, but it was isolated because it has work.
+        self._spread([key for key in unowned if key.size == 1], readable, _count_isolated)
+
+    def _spread(
+        self,
+        unowned: Collection[KeyRange],
+        readable: Sequence[KeyRange],
+        weigh: Callable[[Iterable[KeyRange]], float],
+    ) -> None:
+        groups = self.group_by_target(readable) if unowned else {}
+        loads = sorted((weigh(keys), self.measure_width(keys), name) for name, keys in groups.items())
+        for key in sorted(unowned, key=lambda key: -weigh([key])):
+            load, width, name = loads[0]
             self.move(key, name)
-            heapq.heapreplace(widths, (width + self.measure_width([key]), name))
+            heapq.heapreplace(loads, (load + weigh([key]), width, name))
 
     def _employ_idle(self, readable: Sequence[KeyRange]) -> None:
         groups = self.group_by_target(readable)
@@ -228,6 +240,10 @@ class AssignmentPlan:
             points = len(helpers) + 1
             work = {key: spread_evenly(key, self.measure_width([key]), points=points) for key in wide[name]}
             self.share(work, [name, *helpers])
+
+
+def _count_isolated(keys: Iterable[KeyRange]) -> int:
+    return sum(key.size == 1 for key in keys)
 
 
 # The pace of a range

@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any
 
 from scalable.client import (
+    AcknowledgementOverdue,
     Admin,
     CheckpointConsumer,
     CheckpointSuperseded,
@@ -181,7 +182,7 @@ class Application:
         is_expected = bool(ledger.due.difference(*(each.jobs for each in peers)))
         try:
             messages = worker.consumer.receive_batch(count, 0.2 / len(peers) if is_expected else 0.01)
-        except (TimeoutError, Interrupt, LastAttemptShared):
+        except (TimeoutError, Interrupt, AcknowledgementOverdue, LastAttemptShared):
             return False
         finally:
             worker.decodes_until_interrupt = 0

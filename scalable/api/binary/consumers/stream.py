@@ -134,7 +134,8 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         undivided = self.cursors.keys() - self.owned.keys()
         for key, each in self.owned.items():
             is_new = each.owner == self.member_name and key not in self.cursors
-            if is_new and self.can_read(key) and not any(map(key.overlaps, undivided)):
+            # Nobody else releases a range while this consumer is open, even if it cannot read it.
+            if is_new and (self.can_read(key) or each.in_hand_over) and not any(map(key.overlaps, undivided)):
                 self._attach(cursor := Cursor(key, each.generation))
                 self._set_releasing(cursor, each.in_hand_over)
 

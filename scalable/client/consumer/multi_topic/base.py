@@ -233,6 +233,8 @@ class BaseMultiTopicConsumer(BaseConsumer[MessageT], Generic[MessageT, ConsumerT
         self._closing_topics: dict[TopicName, TopicSupervisor[ConsumerT]] = {}
         self._first_number = secrets.randbits(NUMBER_BITS) << NUMBER_BITS
         self._numbers = count(self._first_number)
+        self._failing: dict[int, None] = {}
+        """The numbers of the consumers that keep running, but have an error for the application."""
         self._consumer_numbers: dict[ConsumerT, int] = {}
         self._consumers: dict[int, ConsumerT] = {}
         self._ready: OrderedDict[ConsumerT, None] = OrderedDict()
@@ -413,6 +415,7 @@ class BaseMultiTopicConsumer(BaseConsumer[MessageT], Generic[MessageT, ConsumerT
         self._ready.pop(consumer, None)
         number = self._consumer_numbers.pop(consumer)
         del self._consumers[number]
+        self._failing.pop(number, None)
         self._discard_state(number)
         self._notify()
 
@@ -424,6 +427,11 @@ class BaseMultiTopicConsumer(BaseConsumer[MessageT], Generic[MessageT, ConsumerT
         self._notify()
 
     # Messages
+
+    def _raise_before_waiting(self) -> None:
+        self._raise_failure()
+        while self._failing:
+            self._consumers[self._failing.popitem()[0]].control.raise_before_waiting()
 
     def _peek(self, limit: int) -> list[MessageT]:
         """Let each topic in turn give as many messages as it has."""

@@ -87,8 +87,6 @@ class AsyncMultiTopicQueueConsumer(BaseMultiTopicConsumer[MultiTopicQueueMessage
         self._isolation = SuspectIsolation()
         self._held_back: dict[int, None] = {}
         """The numbers of the consumers whose messages wait for an isolated one, possibly of another topic."""
-        self._failing: dict[int, None] = {}
-        """The numbers of the consumers that could not store a dead letter."""
         super().__init__(url, namespace, subscription, token, serializer, properties, options)
         if (dead_letter_topic := options.get("dead_letter_topic")) is not None:
             self._exclude_topic(resolve_topic(dead_letter_topic))
@@ -139,12 +137,6 @@ class AsyncMultiTopicQueueConsumer(BaseMultiTopicConsumer[MultiTopicQueueMessage
 
     def _discard_state(self, number: int) -> None:
         self._held_back.pop(number, None)
-        self._failing.pop(number, None)
-
-    def _raise_before_waiting(self) -> None:
-        self._raise_failure()
-        while self._failing:
-            self._consumers[self._failing.popitem()[0]].control.raise_before_waiting()
 
     def _peek(self, limit: int) -> list[MultiTopicQueueMessage]:
         for number in self._held_back:

@@ -138,6 +138,13 @@ class StreamMember(AsyncStreamConsumer, TopicMember):
         parts = self._receive_queue.find_parts(ownership.key, ownership.generation)
         return min((each.acknowledged for each in parts), default=maxsize)
 
+    @property
+    def is_overdue(self) -> bool:
+        return bool(self._overdue)
+
+    def _raise_before_waiting(self) -> None:
+        self._raise_overdue()  # A failure appears in `topic_errors`, and the other topics go on.
+
     def _registration(self) -> Register:
         return msgspec.structs.replace(super()._registration(), multi_topic=True)
 
@@ -298,6 +305,8 @@ class AsyncMultiTopicStreamConsumer(BaseMultiTopicConsumer[MultiTopicMessage[Rec
     def _peek_topic(
         self, consumer: StreamMember, number: int, limit: int, *, index: int
     ) -> list[MultiTopicMessage]:
+        if consumer.is_overdue:
+            self._failing[number] = None
         return [
             MultiTopicMessage(*msgspec.structs.astuple(message), consumer=number, number=order)
             for order, message in enumerate(consumer.control.peek(limit), self._tracker.next_number + index)

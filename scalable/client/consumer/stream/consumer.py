@@ -8,13 +8,15 @@ from typing import Unpack
 import msgspec
 
 from scalable.client._utils import time_limit
-from scalable.client.connection import Connection, ServiceAddress, Urls
+from scalable.client.connection import Connection, ServiceAddress, Urls, logger
 from scalable.client.consumer.base import DEFAULT_TIMEOUT_SECONDS, registration
 from scalable.client.consumer.message import Message
 from scalable.client.consumer.options import StreamOptions
 from scalable.client.consumer.stream.group_member import GroupMember
+from scalable.client.consumer.stream.owned_range import OwnedRange
 from scalable.client.consumer.stream.receive_queue import RangePosition
 from scalable.client.credentials import Token
+from scalable.client.errors import AcknowledgementOverdue
 from scalable.client.serializers import ReceivedT, Serializer
 from scalable.client.transactions.work import BaseTransaction, work_of
 from scalable.domain.names import TopicName
@@ -81,6 +83,8 @@ class AsyncStreamConsumer(GroupMember[ReceivedT]):
             replicated=options.get("replicated", False),
             exclusive=options.get("exclusive", False),
         )
+        self._overdue: list[OwnedRange] = []
+        self._acknowledges_cumulatively = self._acknowledges_individually = False
 
     def acknowledge(self, message: Message, *, transaction: BaseTransaction | None = None) -> bool:
         """Acknowledge a message and those received before it from its segment.
@@ -88,6 +92,7 @@ class AsyncStreamConsumer(GroupMember[ReceivedT]):
         See `StreamConsumer.acknowledge`.
         """
         self._record_activity()
+        self._acknowledges_cumulatively = True
         if transaction is not None:
             return self._holds.acknowledge((message,), work_of(transaction))
         return self._receive_queue.acknowledge(message)
@@ -97,6 +102,7 @@ class AsyncStreamConsumer(GroupMember[ReceivedT]):
     ) -> bool:
         """Acknowledge a single message. See `StreamConsumer.acknowledge_individually`."""
         self._record_activity()
+        self._acknowledges_individually = True
         if transaction is not None:
             return self._holds.acknowledge((message,), work_of(transaction), cumulative=False)
         return self._receive_queue.acknowledge_individually(message)
@@ -106,6 +112,7 @@ class AsyncStreamConsumer(GroupMember[ReceivedT]):
     ) -> bool:
         """Acknowledge several messages. See `StreamConsumer.acknowledge_batch`."""
         self._record_activity()
+        self._acknowledges_cumulatively = True
         if transaction is not None:
             return self._holds.acknowledge(messages, work_of(transaction))
         return self._receive_queue.acknowledge_messages(messages)
@@ -129,6 +136,7 @@ class AsyncStreamConsumer(GroupMember[ReceivedT]):
                 "could acknowledge messages that are still being processed."
             )
         self._record_activity()
+        self._acknowledges_cumulatively = True
         self._receive_queue.acknowledge_positions(positions.ranges)
 
     def acknowledge_all(self) -> None:
@@ -153,6 +161,33 @@ class AsyncStreamConsumer(GroupMember[ReceivedT]):
 
     def _set_segment_paused(self, message: Message, paused: bool) -> None:
         self._receive_queue.set_segment_paused(message.message_id.segment_id, paused)
+
+    def _report_overdue(self, now: float) -> None:
+        """An application that acknowledges individually may leave a key unfinished on purpose."""
+        waits, limit_seconds = self._receive_queue.waits, self._poll_timer.interval_seconds
+        overdue = [owned for owned, wait in waits.items() if wait.is_overdue(now, limit_seconds)]
+        if overdue and not self._acknowledges_individually:
+            logger.warning("%s", self._describe_overdue(overdue[0]))
+            if self._acknowledges_cumulatively:
+                self._overdue = overdue
+                self._notify()
+
+    def _describe_overdue(self, owned: OwnedRange) -> str:
+        return (
+            f"Segment {owned.segment_id} of {self.topic} has ended, and later messages wait until consumer "
+            f"{self.name} acknowledges what it has received. Acknowledge also when receive times out, or use "
+            "receive_batch. If processing takes this long, raise max_poll_interval_seconds."
+        )
+
+    def _raise_before_waiting(self) -> None:
+        self._raise_failure()
+        self._raise_overdue()
+
+    def _raise_overdue(self) -> None:
+        overdue, self._overdue = self._overdue, []
+        for owned in overdue:
+            if self._receive_queue.has(owned) and owned.has_unfinished:
+                raise AcknowledgementOverdue(self._describe_overdue(owned))
 
     def _registration(self) -> Register:
         return self._register

@@ -112,6 +112,10 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
         """Send any frames that must precede `leave`."""
         return
 
+    def _report_overdue(self, now: float) -> None:
+        """Tell the application if a sealed segment has waited too long for its acknowledgements."""
+        return
+
     def _on_frame(self, frame: Frame) -> None:
         """Handle a controller frame other than an assignment or error."""
         return
@@ -361,6 +365,7 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
         overdue = set(queue.released)  # The previous session may have lost them.
         while True:
             queue.check_waits(now := monotonic())
+            self._report_overdue(now)
             if queue.has_releasable:  # No confirmation follows if the cursor was already ahead.
                 self._notify()
             if now >= repeat_at and self._state < State.LEAVING:

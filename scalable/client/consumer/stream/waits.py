@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from math import inf
+from sys import maxsize
 
 from scalable.client.consumer.stream.owned_range import Handover, OwnedRange
 from scalable.wire.frames.consume import MAX_ISOLATED_HASHES
@@ -17,6 +18,8 @@ FIRST_PAUSE_SECONDS = 2.0
 MAX_PAUSE_SECONDS = 300.0
 BUSY_PAUSE_FACTOR = 5
 """An application that has other messages is likely to acknowledge without help, so its pauses are longer."""
+MIN_OVERDUE_SECONDS = 60.0
+"""Leaves time for an isolation to bring the application other keys' messages."""
 
 
 class Wait:
@@ -25,7 +28,7 @@ class Wait:
     def __init__(self, owned: OwnedRange) -> None:
         self._owned = owned
         self._position: int | None = None
-        self._progress_at = self._switched_at = self._isolated_at = -inf
+        self._progress_at = self._switched_at = self._isolated_at = self._reported_at = -inf
         self._pause_seconds = FIRST_PAUSE_SECONDS
 
     def observe(self, now: float) -> bool:
@@ -52,6 +55,14 @@ class Wait:
             handover, self._switched_at = Handover.DRAINING, now
             self._pause_seconds = min(2 * self._pause_seconds, MAX_PAUSE_SECONDS)
         return handover
+
+    def is_overdue(self, now: float, limit_seconds: float) -> bool:
+        """Return True once for each period in which the range has ended, but has made no progress."""
+        owned, since = self._owned, max(self._progress_at, self._reported_at)
+        is_awaited = self._position is not None and owned.is_exhausted and owned.held_from == maxsize
+        if is_overdue := is_awaited and now >= since + max(limit_seconds, MIN_OVERDUE_SECONDS):
+            self._reported_at = now
+        return is_overdue
 
     def find_stuck(self, now: float) -> Collection[int]:
         """Return the hashes to isolate now."""

@@ -270,10 +270,9 @@ def test_segment_is_shared_and_rejoined_without_repeats_and_with_ascending_ids(
         other.call(commands.ScalableTopicUnsubscribe, commands.Success, consumer_id=MEMBER_ID)
         other.close_consumer()
 
-    admin.set_subscription_exclusive(topic.name, SUBSCRIPTION, exclusive=True)
-    client.wait_for_segments(0)
     client.close_consumer()
-    client.subscribe()
+    client.subscribe()  # It cannot read the parts, but must release them.
+    admin.set_subscription_exclusive(topic.name, SUBSCRIPTION, exclusive=True)
     rest = client.take(commands.Deliver)
     assert (offset(rest), rest.ack_set[0].bit_count()) == (0, kept)
     ids = [(each.message_id.ledger_id, each.message_id.entry_id) for each in (whole, *shared, rest)]

@@ -9,14 +9,17 @@ import pytest
 
 from launch.processes.process import ManagedProcess
 from scalable.client import (
+    AcknowledgementOverdue,
     Admin,
     AsyncMultiTopicStreamConsumer,
     AsyncProducer,
     AsyncStreamConsumer,
     AsyncTransactionClient,
     Message,
+    MultiTopicStreamConsumer,
     StreamConsumer,
 )
+from scalable.client.consumer.stream import waits
 from scalable.domain.subscriptions.key_ranges import KeyRange
 from tests.support.client.proxy import crashing
 from tests.support.client.streams import Group, divide_in_four, fill, read
@@ -101,6 +104,38 @@ async def test_blocking_consumer_that_acknowledges_rarely_hands_over(live_node: 
             await asyncio.to_thread(first.close)
             await group.until(3_000)
     group.check(3_000)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("multi_topic", [False, True])
+def test_consumer_that_waits_to_fill_a_batch_across_a_split_gets_an_error(
+    live_node: LiveNode,
+    admin: Admin,
+    topic: str,
+    worker: ManagedProcess,
+    monkeypatch: pytest.MonkeyPatch,
+    multi_topic: bool,
+) -> None:
+    monkeypatch.setattr(waits, "MIN_OVERDUE_SECONDS", 0)
+    admin.create_subscription(topic, "shared")
+    asyncio.run(fill(live_node, topic, 0, 15, keys=1))
+    admin.split(topic, 0)
+    asyncio.run(fill(live_node, topic, 15, 20, keys=1))
+    kind, source = (MultiTopicStreamConsumer, "public/default") if multi_topic else (StreamConsumer, topic)
+    with kind(
+        live_node.url, source, "shared", live_node.admin_token, max_poll_interval_seconds=5
+    ) as consumer:
+
+        def receive(count: int) -> None:
+            for _ in range(count):
+                consumer.receive(TIMEOUT_SECONDS)
+            consumer.acknowledge_all()
+
+        receive(10)
+        with pytest.raises(AcknowledgementOverdue, match="Segment 0"):
+            receive(10)
+        consumer.acknowledge_all()
+        receive(5)
 
 
 async def test_positions_from_before_a_division_stay_exact(live_node: LiveNode, topic: str) -> None:

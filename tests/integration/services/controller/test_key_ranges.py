@@ -144,9 +144,20 @@ def test_stuck_key_blocks_only_itself_in_all_descendants() -> None:
     drive(request_merge(name=group.topic.name, segment_ids=[1, 2], actor=ACTOR))
     group.publish(["stuck", *KEYS[:40]])
     group.isolate_stuck()
-    group.run(3)
+    group.run(1)
+    assert all(key.is_whole for key in group.ranges if key.segment_id == 3), "no key has reached it yet"
+    group.run(2)
     assert group.sent - group.handled == {"stuck": 2}
     assert [key.segment_id for key in group.range_owners() if key.has_hash(message_hash("stuck", 0))] == [0]
+
+
+def test_isolated_keys_of_a_consumer_that_leaves_go_to_all_others() -> None:
+    group = Application("a")
+    group.divide(0, range(1, 10))
+    group.join("b", "c", "d")
+    group.leave("a")
+    owners = [name for key, name in group.range_owners().items() if key.size == 1]
+    assert Counter(owners) == dict.fromkeys("bcd", 3)
 
 
 def test_ranges_rejoin_under_traffic_when_consumers_leave() -> None:
