@@ -112,9 +112,11 @@ def test_uv_retries_with_system_certificates(
         run.install_packages(["sh", "-c", "false"], "/usr/bin/uv")
 
 
-def test_changed_requirements_trigger_reinstall(
-    run: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+@pytest.mark.parametrize("changed", ["locks/server.txt", "pyproject.toml"])
+def test_changed_requirements_or_version_trigger_reinstall(
+    run: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, changed: str
 ) -> None:
+    shutil.copy(ROOT / "pyproject.toml", tmp_path)
     shutil.copytree(ROOT / "locks", tmp_path / "locks")
     monkeypatch.setattr(run, "ROOT", tmp_path)
     monkeypatch.setattr(run, "VENV", tmp_path)
@@ -122,7 +124,7 @@ def test_changed_requirements_trigger_reinstall(
     run.stamp(developer=True).touch()
     assert run.is_installed(developer=True)
     assert run.is_installed(developer=False)
-    (tmp_path / "locks" / "server.txt").write_text("another")
+    (tmp_path / changed).write_text("another")
     assert not run.is_installed(developer=False)
 
 
@@ -143,9 +145,12 @@ def test_package_with_another_hash_is_refused(
     run.make_environment(uv, needs_pip=not uv)
     (tmp_path / "locks").mkdir()
     run.lock_path("build").write_text(re.sub(r"sha256:\w+", "sha256:" + "0" * 64, entry))
+    earlier_stamp = run.VENV / ".installed-earlier"
+    earlier_stamp.touch()
     with pytest.raises(run.SetupError, match="could not install the packages"):
         run.install(uv, developer=False)
     assert re.search("Hash mismatch|DO NOT MATCH THE HASHES", capfd.readouterr().err)
+    assert not earlier_stamp.exists()
 
 
 def test_venv_with_broken_interpreter_is_recreated(
