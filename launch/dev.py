@@ -30,7 +30,7 @@ from scalable.utils.env import CLIENT_VARIABLES
 
 DEFAULT_DATA = Path(".scalable-topics")
 INHERITED = re.compile(
-    r"PATH|HOME|USER|LOGNAME|LANG|TZ|TMPDIR|PYTHON(HOME|PATH|USERBASE|PYCACHEPREFIX)"
+    r"PATH|HOME|USER|LOGNAME|LANG|TZ|TMPDIR|PYTHON(HOME|USERBASE|PYCACHEPREFIX)"
     r"|(LC|XDG|SSL|LD|DYLD|CONDA|RATTLER)_\w+|(?i:\w+_proxy|scalable\w+)"
 )
 """The other variables belong to the application. Its DATABASE_URL or CELERY_BROKER_URL must not be used."""

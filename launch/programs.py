@@ -98,7 +98,7 @@ def install(name: str, *specs: str, alternative: str = "") -> Path:
 def _install_once(prefix: Path, specs: Sequence[str]) -> None:
     if find_spec("rattler") is None:
         raise LaunchError(
-            f"cannot download {', '.join(specs)} without py-rattler", "install scalable-topics-server[dev]"
+            f"cannot download {', '.join(specs)} without py-rattler", "install the server's `dev` extra"
         )
     with prefix.with_name(f"{prefix.name}.lock").open("w") as lock:
         try:

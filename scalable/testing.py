@@ -37,6 +37,8 @@ if TYPE_CHECKING:  # A run without these fixtures does not pay for importing the
 START_TIMEOUT_SECONDS = 1_800
 """The first start downloads PostgreSQL and Valkey."""
 POLL_SECONDS = 0.05
+APPLICATION_PREFIXES = ("PYTHON", "SCALABLE_")
+"""These variables configure the application's interpreter and clients, so the server does not get them."""
 
 
 @dataclass(frozen=True)
@@ -148,10 +150,9 @@ def _start_unless_running(home: Path, settings: Mapping[str, str]) -> None:
         (home / "data").unlink(missing_ok=True)
         (home / "data").symlink_to(data)
         command, directory = _find_command()
-        # These variables configure the application's clients, and may point to a real installation.
-        environment = {name: value for name, value in os.environ.items() if not name.startswith("SCALABLE_")}
-        if directory is None:
-            environment.pop("PYTHONPATH", None)
+        environment = {
+            name: value for name, value in os.environ.items() if not name.startswith(APPLICATION_PREFIXES)
+        }
         with log.open("w") as output:
             process = subprocess.Popen(
                 [*command, "--data-dir", data, "--while-locked", home / "users"],
@@ -177,16 +178,15 @@ def _start_unless_running(home: Path, settings: Mapping[str, str]) -> None:
 
 
 def _find_command() -> tuple[list[str], Path | None]:
-    """Return the server's command and working directory. It may be installed in another environment."""
+    """Return the server's command and working directory."""
     root = Path(__file__).resolve().parents[1]
-    if (root / "scalable" / "settings.py").exists():
-        # Python searches the working directory first, so the application's modules cannot hide the server's.
+    if Path(sys.prefix).resolve() == (root / ".venv").resolve():  # `./run` has installed the server here.
         return [sys.executable, "-m", "launch.dev"], root
     if program := shutil.which("scalable-topics-dev"):
         return [program], None
     pytest.fail(
-        "The Scalable Topics server is not installed. Install scalable-topics-server[dev] in this "
-        "environment, or put its scalable-topics-dev command on the PATH.",
+        "The command scalable-topics-dev is not on the PATH. Install the server in its own environment. "
+        'In a clone of Scalable Topics, run: uv tool install "./deploy/server[dev]" --with .',
         pytrace=False,
     )
 

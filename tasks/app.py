@@ -2,6 +2,7 @@
 
 import logging
 import os
+import sys
 from datetime import UTC, datetime, time, timezone
 from typing import Any
 
@@ -39,7 +40,11 @@ RETENTION_WORK_SECONDS = 0.8 * RETENTION_TICK_SECONDS
 """Time budget of one tick, chosen so that it ends before the next one starts."""
 
 install_patched_transport()
+_import_path = list(sys.path)
 app = Celery("scalable")
+# Celery has put the working directory first, where its modules would hide the server's. Move it to the end.
+# If it were removed, Celery would put it first again for each import.
+sys.path[:] = dict.fromkeys([*_import_path, *sys.path])
 app.config_from_object("django.conf:settings", namespace="CELERY")
 app.conf.imports = ["tasks.jobs"]
 app.conf.beat_scheduler = "tasks.monitoring:ReportingScheduler"

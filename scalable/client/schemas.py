@@ -17,7 +17,7 @@ MAX_CACHED_SCHEMAS = 1_000
 class SchemaDecoder:
     """Decodes Avro, JSON, native Protobuf, string and numeric values. It is thread-safe.
 
-    Avro and Protobuf need `pip install scalable-topics[schemas]`. The first value of each schema version
+    Avro and Protobuf need the client's `schemas` extra. The first value of each schema version
     makes a blocking request. Use a new decoder if a topic is deleted and created again.
 
     Args:

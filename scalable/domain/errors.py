@@ -1527,7 +1527,7 @@ class PulsarNotConfigured(PreconditionFailed):
 
     code = "pulsar_not_configured"
     message_template = "The server is not set up for Apache Pulsar: {problem}."
-    hint_template = "Install scalable-topics-server[pulsar] and check the PULSAR_* settings of every process."
+    hint_template = "Install the server's `pulsar` extra and check the PULSAR_* settings of every process."
     problem: str
 
 

@@ -57,7 +57,7 @@ def _attempt(function: Callable[[Any], Any], argument: object) -> Any:
     try:
         return function(argument)
     except ImportError as error:
-        raise ValueUndecodable(problem="install `scalable-topics[schemas]`") from error
+        raise ValueUndecodable(problem="install the client's `schemas` extra") from error
     except Exception as error:  # The libraries raise many built-in errors for malformed input.
         raise ValueUndecodable(problem=str(error) or type(error).__name__) from error
 

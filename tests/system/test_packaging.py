@@ -2,6 +2,7 @@
 
 import os
 import re
+import shlex
 import shutil
 import subprocess
 import sys
@@ -34,6 +35,15 @@ MAX_CLIENT_BYTES = 80_000_000
 UV = shutil.which("uv") or shutil.which("uv", path=Path(sys.executable).parent)
 SERVER = ROOT / "deploy" / "server"
 NEWEST_PYTHON = ("python==3.15.0", "python_abi 3.15.* *_cp315")
+NEWEST_DJANGO = "6.1.4"
+GUIDE = ROOT / "docs" / "how-to" / "testing.md"
+CLONE = "/path/to/scalable-topics"
+OWN_MODULES_TEST = """
+import launch, spark, tasks, webui
+
+def test_application_keeps_its_modules(scalable_namespace):
+    assert {module.OWNER for module in (launch, spark, tasks, webui)} == {"shop"}
+"""
 FIND_SERVER_MODULES = """
 from importlib.util import find_spec
 print(*filter(find_spec, ["django", "pyspark", "tasks", "spark", "webui", "scalable.settings"]))
@@ -51,7 +61,7 @@ for part in reader.partitions():
 
 def run(*command: str | Path, cwd: Path, **variables: str) -> str:
     inherited = {name: value for name, value in os.environ.items() if name != "DJANGO_SETTINGS_MODULE"}
-    environment = {**inherited, **variables, "PYTHONPATH": ""}
+    environment = {**inherited, "PYTHONPATH": "", **variables}
     result = subprocess.run(command, cwd=cwd, env=environment, capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stdout + result.stderr
     return result.stdout
@@ -115,6 +125,22 @@ def link_spark_extra(programs: Path) -> None:
         (packages / name).symlink_to(Path(sysconfig.get_path("platlib"), name))
 
 
+def read_guide(start: str, client_wheel: Path, server_wheel: Path) -> list[str]:
+    """Return the arguments of a command in the testing guide, with the wheels in place of their sources."""
+    (line,) = re.findall(f"^{start} (.+)", GUIDE.read_text(), re.MULTILINE)
+    return [
+        each.replace(f"{CLONE}/deploy/server", str(server_wheel)).replace(CLONE, str(client_wheel))
+        for each in shlex.split(line)
+    ]
+
+
+def write_own_modules(directory: Path, *others: str) -> dict[str, str]:
+    """Give an application modules with the names of the server's packages. Return its shell's variables."""
+    for name in ("launch", "spark", "tasks", "webui", *others):
+        (directory / f"{name}.py").write_text('OWNER = "shop"')
+    return {"PYTHONPATH": str(directory), "DJANGO_SETTINGS_MODULE": "shop.settings"}
+
+
 def list_files(wheel: Path) -> set[str]:
     with zipfile.ZipFile(wheel) as archive:
         return {name for name in archive.namelist() if ".dist-info/" not in name}
@@ -132,9 +158,34 @@ def server_wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def server_programs(client_wheel: Path, server_wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Both wheels on their lowest versions. The tests in other files use the locked versions."""
+    """The server, installed as in the guide but on its lowest versions. Other files test the locked ones."""
+    assert UV, "The guide needs uv."
     directory = tmp_path_factory.mktemp("installed")
-    return install(directory, client_wheel, f"{server_wheel}[dev]", pins=lowest_versions(ROOT, SERVER))
+    (directory / "pins.txt").write_text("\n".join(map(str, lowest_versions(ROOT, SERVER))))
+    arguments = read_guide("uv tool install", client_wheel, server_wheel)
+    run(
+        *(UV, "tool", "install", *arguments, "--constraints=pins.txt", f"--python={sys.executable}"),
+        cwd=directory,
+        UV_SYSTEM_CERTS="1",
+        UV_TOOL_DIR=str(directory / "tools"),
+        UV_TOOL_BIN_DIR=str(directory / "bin"),
+    )
+    return directory / "tools" / "scalable-topics-server" / "bin"
+
+
+@pytest.fixture(scope="module")
+def application_programs(
+    client_wheel: Path, server_wheel: Path, tmp_path_factory: pytest.TempPathFactory
+) -> Path:
+    """An application's environment on the newest Python and Django, with what the guide adds to it."""
+    python = install_program("python", *NEWEST_PYTHON) / "bin" / "python"
+    # The locked zstandard has no wheel for this Python, and would need a compiler.
+    newer = {"django": NEWEST_DJANGO, "zstandard": "0.26.0"}
+    pins = [each for each in locked_versions() if each.name not in newer]
+    pins += [Requirement(f"{name}=={version}") for name, version in newer.items()]
+    packages = [f"{client_wheel}[django]", "pytest-django", "pytest-xdist"]
+    packages += read_guide("pip install", client_wheel, server_wheel)
+    return install(tmp_path_factory.mktemp("application"), *packages, pins=pins, python=python)
 
 
 def test_each_product_file_is_in_exactly_one_wheel(client_wheel: Path, server_wheel: Path) -> None:
@@ -146,7 +197,7 @@ def test_each_product_file_is_in_exactly_one_wheel(client_wheel: Path, server_wh
         for package in ("scalable", "spark", "tasks", "webui")
         for path in (ROOT / package).rglob("*")
         if path.is_file() and "__pycache__" not in path.parts
-    } | {name for name in server if name.startswith("launch/")}
+    } | {name for name in server if name.startswith("launch/")} | {"scalable_topics_server.py"}
     assert "launch/commands.py" not in server
 
 
@@ -172,30 +223,28 @@ def test_client_wheel_is_small_and_works_on_its_lowest_versions(
 @pytest.mark.timeout(900)
 @pytest.mark.usefixtures("celery_worker_process")
 def test_client_wheel_works_on_the_newest_python(
-    client_wheel: Path, live_node: LiveNode, tmp_path: Path
+    application_programs: Path, live_node: LiveNode, tmp_path: Path
 ) -> None:
-    python = install_program("python", *NEWEST_PYTHON) / "bin" / "python"
-    # The locked zstandard has no wheel for this Python, and would need a compiler.
-    pins = [
-        Requirement("zstandard==0.26.0"),
-        *(each for each in locked_versions() if each.name != "zstandard"),
-    ]
-    programs = install(tmp_path, client_wheel, pins=pins, python=python)
-    use_cli_and_sdk(programs, live_node.url, tmp_path)
+    use_cli_and_sdk(application_programs, live_node.url, tmp_path)
 
 
 @pytest.mark.timeout(900)
-def test_server_wheel_runs_a_node_and_a_worker_on_its_lowest_versions(
+def test_server_wheel_runs_on_its_lowest_versions_in_the_shell_of_an_application(
     server_programs: Path, processes: ProcessFactory, service_environment: dict[str, str], tmp_path: Path
 ) -> None:
-    run(server_programs / "scalable-topics-server", "prepare", tmp_path, cwd=tmp_path, **service_environment)
+    project = tmp_path / "project"
+    project.mkdir()
+    environment = {**service_environment, **write_own_modules(project, "django", "scalable")}
+    server = str(server_programs / "scalable-topics-server")
+    run(server_programs / "scalable-topics-dev", "--help", cwd=project, **environment)
+    run(server, "prepare", tmp_path, cwd=project, **environment)
     assert (tmp_path / "system-token").exists()
-    environment = {**service_environment, "PYTHONPATH": ""}
     port = free_port()
-    for spec in (web_spec(port=port, environment=environment), worker_spec(environment=environment)):
-        processes.run(
-            replace(spec, argv=(str(server_programs / "python"), *spec.argv[1:]), directory=tmp_path)
-        )
+    # Without a URL, `serve` derives one and starts the node in a new interpreter.
+    web = web_spec(port=port, environment={**environment, "SCALABLE_NODE_URL": ""})
+    for spec in (web, worker_spec(environment=environment)):
+        arguments = spec.argv[spec.argv.index("scalable") + 1 :]
+        processes.run(replace(spec, argv=(server, *arguments), directory=project))
     url = f"http://127.0.0.1:{port}"
 
     use_cli_and_sdk(server_programs, url, tmp_path)
@@ -206,23 +255,26 @@ def test_server_wheel_runs_a_node_and_a_worker_on_its_lowest_versions(
 
 
 @pytest.mark.timeout(900)
-def test_example_project_passes_its_tests_with_only_the_wheels(
-    client_wheel: Path, server_programs: Path, tmp_path: Path
+def test_application_on_the_newest_django_passes_its_tests_by_following_the_guide(
+    application_programs: Path, server_programs: Path, tmp_path: Path
 ) -> None:
-    """The project has only the client and Django. The fixtures find the server in another environment."""
     project = shutil.copytree(ROOT / "examples" / "django_shop", tmp_path / "project")
-    programs = install(
-        project, f"{client_wheel}[django]", "pytest-django", "pytest-xdist", pins=locked_versions()
+    first_example = re.findall(r"```python\n(.+?)```", GUIDE.read_text(), re.DOTALL)[0]
+    (project / "tests" / "test_guide.py").write_text(first_example + OWN_MODULES_TEST)
+    assert run(application_programs / "python", "-c", FIND_SERVER_MODULES, cwd=tmp_path).split() == ["django"]
+    call = partial(
+        run,
+        cwd=project,
+        PATH=f"{server_programs}{os.pathsep}{os.environ['PATH']}",
+        PYTHONWARNINGS="error::DeprecationWarning,error::PendingDeprecationWarning",
+        **write_own_modules(project),
     )
-    assert not (programs / "celery").exists()
 
-    run(programs / "python", "manage.py", "makemigrations", "--check", cwd=project)
-    search_path = f"{server_programs}{os.pathsep}{os.environ['PATH']}"
-    output = run(
-        programs / "pytest", "-n", "2", f"--basetemp={tmp_path / 'run'}", cwd=project, PATH=search_path
-    )
+    call(application_programs / "python", "manage.py", "makemigrations", "--check")
+    output = call(application_programs / "pytest", "-v", "-n", "2", f"--basetemp={tmp_path / 'run'}")
 
-    assert "4 passed" in output
+    assert f"django: version: {NEWEST_DJANGO}" in output
+    assert {"test_guide", "test_orders"} <= set(re.findall(r"PASSED tests/(\w+)", output))
     commands = [" ".join(each.info["cmdline"] or ()) for each in psutil.process_iter(["cmdline"])]
     assert [
         command for command in commands if str(tmp_path) in command or str(server_programs) in command

@@ -12,7 +12,7 @@ class Command(BaseCommand):
 
     def run_from_argv(self, argv: list[str]) -> NoReturn:
         if find_spec("pyspark") is None:
-            sys.exit("The load reporter needs Spark. Install scalable-topics-server[spark].")
+            sys.exit("The load reporter needs Spark. Install the server's `spark` extra.")
         from spark.streaming import load_report
 
         sys.exit(load_report.main(argv[2:]))

@@ -31,3 +31,12 @@ def test_documents_cited_in_source_code_exist() -> None:
         if not (ROOT / target).exists()
     ]
     assert broken == []
+
+
+def test_no_instruction_installs_the_project_by_name() -> None:
+    """The project is not on PyPI, so anyone could publish a package with its name there."""
+    by_name = re.compile(r"(?<!/)scalable-topics(-server)?\[|(pipx?|tool) install ['\"]?scalable-topics")
+    folders = ("docs", "examples", "launch", "scalable", "webui")
+    paths = [ROOT / "README.md", *(path for folder in folders for path in (ROOT / folder).rglob("*"))]
+    texts = [path for path in paths if path.suffix in (".md", ".py", ".js", ".html") and path.is_file()]
+    assert [path for path in texts if by_name.search(path.read_text())] == []
