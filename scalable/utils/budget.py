@@ -4,8 +4,9 @@ The stored size of a batch says little about its cost: 200 compressed bytes can 
 """
 
 from dataclasses import dataclass, field
-from time import monotonic, thread_time
+from time import monotonic
 
+from scalable.utils.limited_process import cpu_time
 from scalable.wire.records.header import peek_count, peek_uncompressed_bytes
 
 
@@ -29,14 +30,14 @@ class Budget:
     elapsed_seconds: float = 10.0
     _is_used: bool = field(default=False, init=False)
     _started_at: float = field(default_factory=monotonic, init=False)
-    _started_at_cpu: float = field(default_factory=thread_time, init=False)
+    _started_at_cpu: float = field(default_factory=cpu_time, init=False)
 
     @property
     def is_spent(self) -> bool:
         return self._is_used and (
             min(self.size_bytes, self.records, self.batches) <= 0
             or monotonic() - self._started_at >= self.elapsed_seconds
-            or thread_time() - self._started_at_cpu >= self.cpu_seconds
+            or cpu_time() - self._started_at_cpu >= self.cpu_seconds
         )
 
     def charge(self, batch: bytes) -> None:

@@ -7,7 +7,8 @@ and a short value could expand to billions of objects.
 from __future__ import annotations
 
 import io
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
+from decimal import Decimal
 from itertools import islice
 from typing import Any
 
@@ -17,6 +18,7 @@ from avro.schema import Schema
 
 MAX_EXPANDED_TYPES = 10_000
 MAX_DECIMAL_BYTES = 256
+MAX_DECIMAL_SCALE = 1_000
 STEPS_PER_BYTE = 8
 
 
@@ -59,26 +61,51 @@ def _children(schema: Schema) -> list[Schema]:
 
 
 class _Reader(DatumReader):
+    """Reads the complex types itself. The library examines their whole definition again for every object."""
+
     def __init__(self, schema: Schema, *, steps: int) -> None:
         super().__init__(schema)
         self._steps = steps
 
     def read_data(self, writers_schema: Schema, readers_schema: Schema, decoder: BinaryDecoder) -> object:
+        return self._read(writers_schema, decoder)
+
+    def _read(self, schema: Schema, decoder: BinaryDecoder) -> object:
         self._steps -= 1
         if self._steps < 0:
             raise ValueError("the value expands to too many objects")
-        # Both schemas are the same. Matching a union's branch against all others would take quadratic time.
-        if isinstance(writers_schema, avro.schema.UnionSchema):
-            index = decoder.read_long()
-            if not 0 <= index < len(writers_schema.schemas):
-                raise ValueError(f"the union has no branch {index}")
-            branch = writers_schema.schemas[index]
-            return self.read_data(branch, branch, decoder)
-        return super().read_data(writers_schema, readers_schema, decoder)
+        match schema:
+            case avro.schema.RecordSchema():
+                return {field.name: self._read(field.type, decoder) for field in schema.fields}
+            case avro.schema.UnionSchema():
+                return self._read(_choose(schema.schemas, decoder), decoder)
+            case avro.schema.EnumSchema():
+                return _choose(schema.symbols, decoder)
+            case avro.schema.ArraySchema():
+                return [self._read(schema.items, decoder) for _ in _each_item(decoder)]
+            case avro.schema.MapSchema():
+                return {decoder.read_utf8(): self._read(schema.values, decoder) for _ in _each_item(decoder)}
+        return super().read_data(schema, schema, decoder)
+
+
+def _choose(choices: Sequence[Any], decoder: BinaryDecoder) -> Any:
+    index = decoder.read_long()
+    if not 0 <= index < len(choices):
+        raise ValueError(f"a union or an enum has no index {index}")
+    return choices[index]
+
+
+def _each_item(decoder: BinaryDecoder) -> Iterator[int]:
+    """Read the block headers of an array or a map, and yield before each item."""
+    while count := decoder.read_long():
+        if count < 0:  # The block's size follows.
+            decoder.read_long()
+        yield from range(abs(count))
 
 
 class _Decoder(BinaryDecoder):
-    def read_decimal_from_fixed(self, precision: int, scale: int, size: int) -> Any:
-        if size > MAX_DECIMAL_BYTES:  # The conversion takes quadratic time.
-            raise ValueError(f"a decimal is longer than {MAX_DECIMAL_BYTES} bytes")
-        return super().read_decimal_from_fixed(precision, scale, size)
+    def read_decimal_from_fixed(self, precision: int, scale: int, size: int) -> Decimal:
+        # The conversion takes quadratic time, and the JSON form has a digit for each place.
+        if size > MAX_DECIMAL_BYTES or scale > MAX_DECIMAL_SCALE:
+            raise ValueError(f"a decimal has over {MAX_DECIMAL_BYTES} bytes or {MAX_DECIMAL_SCALE} places")
+        return Decimal(f"{int.from_bytes(self.read(size), signed=True)}E-{scale}")

@@ -11,6 +11,7 @@ import io
 import json
 import struct
 from collections.abc import Callable
+from decimal import Decimal
 from functools import partial
 from typing import Any
 
@@ -21,7 +22,8 @@ from scalable.domain.schemas import Schema, SchemaType
 
 Decode = Callable[[bytes], Any]
 
-_JSON = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"), default=msgspec.to_builtins)
+MAX_PROBLEM_CHARACTERS = 300
+"""A library's error can quote the whole schema."""
 _NUMBER_FORMATS = {
     SchemaType.BOOLEAN: "?",
     SchemaType.INT8: "b",
@@ -38,17 +40,24 @@ def build_decoder(schema: Schema) -> Decode:
     return partial(_attempt, _attempt(_build, schema))
 
 
+def _to_builtin(value: object) -> object:
+    return f"{value:f}" if isinstance(value, Decimal) else msgspec.to_builtins(value)
+
+
+_JSON = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"), default=_to_builtin)
+
+
 def to_json(decoded: object, *, max_bytes: int) -> str:
     """Return a decoded value as JSON text, with bytes in Base64. Raises ValueUndecodable."""
 
     def encode(value: object) -> str:
-        text = io.StringIO()
+        text = io.BytesIO()
         # Every record repeats its field names, so the text can be far larger than the value.
         for chunk in _JSON.iterencode(value):
-            text.write(chunk)
+            text.write(chunk.encode())  # This rejects half of a surrogate pair.
             if text.tell() > max_bytes:
                 raise ValueError(f"its JSON form is larger than {max_bytes} bytes")
-        return text.getvalue().encode().decode()  # This rejects half of a surrogate pair.
+        return text.getvalue().decode()
 
     return str(_attempt(encode, decoded))
 
@@ -59,7 +68,7 @@ def _attempt(function: Callable[[Any], Any], argument: object) -> Any:
     except ImportError as error:
         raise ValueUndecodable(problem="install the client's `schemas` extra") from error
     except Exception as error:  # The libraries raise many built-in errors for malformed input.
-        raise ValueUndecodable(problem=str(error) or type(error).__name__) from error
+        raise ValueUndecodable(problem=str(error)[:MAX_PROBLEM_CHARACTERS] or type(error).__name__) from error
 
 
 def _build(schema: Schema) -> Decode:

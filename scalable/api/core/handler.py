@@ -9,7 +9,6 @@ from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
 from functools import partial
 from io import BytesIO
-from time import thread_time
 from typing import IO, Any
 
 from asgiref.sync import sync_to_async
@@ -31,6 +30,7 @@ from scalable.api.core.request import NodeRequest, has_body, is_probe
 from scalable.node import fairness, memory
 from scalable.node.executor import WAITING_PER_THREAD, ServiceExecutor, drop_if_hung_up
 from scalable.node.fairness import FairPool, Reservation
+from scalable.utils.limited_process import cpu_time
 from scalable.utils.threads import on_release
 
 BROWSING_PATHS = ("/messages", "/peek", "/trace", "/hotKeys")
@@ -163,11 +163,11 @@ class HttpHandler(ASGIHandler):
         return response
 
     def _respond(self, scope: Any, body: IO[bytes]) -> tuple[HttpResponse, float]:
-        started_at = thread_time()
+        started_at = cpu_time()
         signals.request_started.send(sender=type(self), scope=scope)
         response = self._get_response_to(scope, body)
         response.close()  # This releases the database connection before a slow client can hold it.
-        return response, thread_time() - started_at
+        return response, cpu_time() - started_at
 
     def _read(self, scope: Any) -> HttpResponse:
         drop_if_hung_up(connections[DEFAULT_DB_ALIAS])

@@ -4,10 +4,10 @@ import base64
 import heapq
 import zlib
 from collections import deque
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from graphlib import TopologicalSorter
-from time import monotonic
 from typing import Annotated, NamedTuple, Self
 from uuid import UUID
 
@@ -22,11 +22,13 @@ from scalable.metadata import topics
 from scalable.metadata.timelines import current_timeline
 from scalable.metadata.topics import TopicRecord
 from scalable.services.decoding import Scan
-from scalable.services.messages.search import Matcher, Search
+from scalable.services.messages.search import Matcher, Matches, Search
+from scalable.services.messages.values import read_schema
 from scalable.services.timelines import verify_counters
 from scalable.storage.pulsar.catalog import release_connection
 from scalable.storage.registry import get_storage
 from scalable.storage.types import BatchOutcome, BatchSummary, ListedBatch, SegmentKey
+from scalable.utils.limited_process import LimitedProcess, LimitExceeded
 from scalable.wire.json_messages import MAX_PAGE_BYTES, page_bytes
 from scalable.wire.records.batch import (
     BatchHeader,
@@ -86,6 +88,8 @@ READ_AHEAD_BYTES = 4 * 1024 * 1024
 BATCH_SECONDS = 0.5
 """A search can end within a batch after this time, because each of its values may be costly to decode."""
 NO_SEARCH = Search()
+
+MatchBatch = Callable[[bytes, int, range, int, float], Matches | None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -160,8 +164,11 @@ def browse(
     ends = {segment_id: range(span.stop, span.stop) for segment_id, span in page.unread.items()}
     if cursor is not None:
         page.resume(cursor, retained)
-    unread, matcher = page.remaining, Matcher(name, search, subject) if search else None
-    page.run(count, matcher, budget or Scan())
+    unread = page.remaining
+    with LimitedProcess(
+        partial(Matcher, search, filters.key), partial(read_schema, name, subject)
+    ) as matcher:
+        page.run(count, matcher.call, budget or Scan())
     return MessagePage(
         messages=page.messages,
         cursor=page.cursor(),
@@ -169,7 +176,7 @@ def browse(
         skipped=page.skipped,
         scanned=unread - page.remaining,
         remaining=page.remaining,
-        undecoded=matcher.undecoded if matcher else 0,
+        undecoded=page.undecoded,
     )
 
 
@@ -226,6 +233,8 @@ class _Page:
     uncommitted: bool = False
     messages: list[BrowsedMessage] = field(default_factory=list)
     skipped: bool = False
+    undecoded: int = 0
+    _size_bytes: int = 0
     _queues: dict[int, deque[BatchSummary]] = field(default_factory=dict)
     _read_ahead: dict[int, dict[int, ListedBatch]] = field(default_factory=dict)
 
@@ -278,21 +287,18 @@ class _Page:
             else:
                 del self.unread[segment_id]
 
-    def run(self, count: int, matcher: Matcher | None, budget: Scan) -> None:
-        size_bytes = 0
+    def run(self, count: int, match: MatchBatch, budget: Scan) -> None:
         for number, batch in enumerate(self._merge(), start=1):
             span = self.unread[batch.segment_id]
             offsets = range(max(span.start, batch.base_offset), min(span.stop, batch.end_offset))
             self.skipped |= not self.backward and offsets.start > span.start
-            candidates = self._read(batch, offsets, budget)
-            deadline = monotonic() + BATCH_SECONDS
-            for message in candidates:
-                if matcher is None or matcher.matches(message.record, message.header.attributes):
-                    self.messages.append(message)
-                    size_bytes += page_bytes(message.record)
-                is_full = len(self.messages) == count or size_bytes >= MAX_PAGE_BYTES
-                if is_full or (matcher and monotonic() >= deadline):
-                    self._advance(batch.segment_id, message.offset if self.backward else message.offset + 1)
+            if stored := self._read(batch, budget):
+                ordered = offsets[::-1] if self.backward else offsets
+                found = self._find(stored.payload, batch.base_offset, ordered, count, match)
+                if found is None:
+                    self.skipped = True
+                elif (last := self._add(batch, stored, found, count)) is not None:
+                    self._advance(batch.segment_id, last if self.backward else last + 1)
                     return
             self._advance(batch.segment_id, offsets.start if self.backward else offsets.stop)
             if number >= MAX_SCAN_BATCHES or budget.is_spent:
@@ -364,31 +370,56 @@ class _Page:
             and self.filters.may_match(batch.hash_min, batch.hash_max)
         )
 
-    def _read(self, batch: BatchSummary, offsets: range, budget: Scan) -> Iterable[BrowsedMessage]:
-        """Decode a batch, and return its messages at these offsets that have the wanted key."""
+    def _read(self, batch: BatchSummary, budget: Scan) -> ListedBatch | None:
         if not self._is_wanted(batch):
-            return ()
-        key, stored_at_ms = self.filters.key, batch.stored_at_us // 1_000
+            return None
         if (stored := self._fetch(batch)) is None:
             self.skipped = True
-            return ()
-        budget.charge(stored.payload)
-        if self.search:  # A small batch can also take long to match.
-            release_connection()
+        else:
+            budget.charge(stored.payload)
+        return stored
+
+    def _find(
+        self, payload: bytes, base_offset: int, offsets: range, count: int, match: MatchBatch
+    ) -> Matches | None:
+        """Return the wanted records at these offsets, or None if the batch is corrupt."""
+        key = self.filters.key
         try:
-            if key is not None and not _has_key(stored.payload, key):
-                return ()
-            header, records = decode_header(stored.payload), decode_batch(stored.payload)
+            if key is not None and not _has_key(payload, key):
+                return Matches({})
+            if self.search:
+                release_connection()  # A small batch can also take long to match.
+                return match(payload, base_offset, offsets, count, BATCH_SECONDS)
+            records = decode_batch(payload)
         except BatchInvalid:
-            self.skipped = True
-            return ()
-        return (
-            BrowsedMessage(
-                batch.segment_id, offset, record, header, stored_at_ms, stored.outcome, stored.transaction_id
+            return None
+        except LimitExceeded:
+            return Matches(dict.fromkeys(offsets))
+        return Matches({at: each for at in offsets if key in (None, (each := records[at - base_offset]).key)})
+
+    def _add(self, batch: BatchSummary, stored: ListedBatch, found: Matches, count: int) -> int | None:
+        """Add records until the page is full. If it ends in this batch, return its last offset."""
+        header, stored_at_ms = None, batch.stored_at_us // 1_000
+        for offset, record in found.records.items():
+            if record is None:
+                self.undecoded += 1
+                continue
+            header = header or decode_header(stored.payload)
+            self.messages.append(
+                BrowsedMessage(
+                    batch.segment_id,
+                    offset,
+                    record,
+                    header,
+                    stored_at_ms,
+                    stored.outcome,
+                    stored.transaction_id,
+                )
             )
-            for offset in (reversed(offsets) if self.backward else offsets)
-            if key in (None, (record := records[offset - batch.base_offset]).key)
-        )
+            self._size_bytes += page_bytes(record)
+            if len(self.messages) == count or self._size_bytes >= MAX_PAGE_BYTES:
+                return offset
+        return found.stopped_at
 
     def _fetch(self, batch: BatchSummary) -> ListedBatch | None:
         """Return None if the batch was deleted or skipped after it was listed."""

@@ -1,23 +1,33 @@
-"""Match messages by text, JSON field or property. `browse` does the scanning (see docs/design/search.md)."""
+"""Match messages by text, JSON field or property. `browse` does the scanning.
+
+This runs in a `LimitedProcess`, so it must not import Django (see docs/design/search.md).
+"""
 
 import json
-from collections.abc import Sequence
+import re
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from itertools import chain
+from time import monotonic
+from typing import NamedTuple
 
-from scalable.domain.access import Subject
-from scalable.domain.names import TopicName
+from msgspec.structs import replace
+
+from scalable.domain.errors import BatchInvalid
 from scalable.domain.schemas import SchemaType
-from scalable.services.messages.values import ValueDecoder
-from scalable.wire.records.batch import Record
-from scalable.wire.records.header import BatchAttributes
+from scalable.services.messages.decoder import ReadSchema, ValueDecoder, schema_key
+from scalable.wire.records.batch import Record, decode_batch
+from scalable.wire.records.header import BatchAttributes, decode_header
 
+MAX_ESCAPE_DEPTH = 4
+"""JSON in a string of other JSON is escaped once more."""
 MAX_JSON_CHARACTERS = 1024 * 1024
 """Parsed JSON can take thirty times the memory of its text."""
 TEXT_SCHEMAS = frozenset({SchemaType.JSON, SchemaType.STRING})
 """Their values can be searched as they are."""
 # Numbers stay text, so that long ones are not rounded.
 _parse_json = json.JSONDecoder(parse_int=str, parse_float=str, parse_constant=str).decode
+_parse_string: Callable[[str], str] = json.JSONDecoder(strict=False).decode
+_STRAY_BACKSLASH = re.compile(r'\\(?!u[0-9a-fA-F]{4}|["/bfnrt])')
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,22 +48,47 @@ class Search:
         return bool(self.text or self.fields or self.properties)
 
 
-class Matcher:
-    """Applies a search during one request.
+class Matches(NamedTuple):
+    """The result for one batch.
 
-    `undecoded` counts the messages that did not match, but whose values it could not read completely.
+    Attributes:
+        records: The matches by offset. None is a value that did not match, but could not be read completely.
+        stopped_at: The last offset that was examined, if the page must end there.
     """
 
-    def __init__(self, name: TopicName, search: Search, subject: Subject | None) -> None:
-        self.undecoded = 0
-        self._search = search
-        self._decoder = ValueDecoder(name, subject, ignored=TEXT_SCHEMAS)
-        self._text = search.text.casefold()
-        # Many JSON encoders write "é" as "\u00e9".
-        spellings = (search.text, search.text.lower(), search.text.title(), search.text.upper())
-        self._texts = {self._text, *(json.dumps(each)[1:-1].casefold() for each in spellings)}
+    records: dict[int, Record | None]
+    stopped_at: int | None = None
 
-    def matches(self, record: Record, attributes: BatchAttributes) -> bool:
+
+class Matcher:
+    """Applies a search to the messages with `key`, or to all, during one request."""
+
+    def __init__(self, search: Search, key: str | None, read_schema: ReadSchema) -> None:
+        self._search, self._key, self._text = search, key, search.text.casefold()
+        self._decode = ValueDecoder(read_schema, ignored=TEXT_SCHEMAS)
+
+    def __call__(
+        self, batch: bytes, base_offset: int, offsets: range, count: int, seconds: float
+    ) -> Matches | None:
+        """Stop after `count` matches, or after the time. Return None if the batch is corrupt."""
+        try:
+            attributes, records = decode_header(batch).attributes, decode_batch(batch)
+        except BatchInvalid:
+            return None
+        deadline, found = monotonic() + seconds, dict[int, Record | None]()
+        for offset in offsets:
+            record = records[offset - base_offset]
+            if is_match := self._key in (None, record.key) and self._matches(record, attributes):
+                found[offset] = replace(record, properties=dict(record.properties))
+                count -= 1
+            elif is_match is None:
+                found[offset] = None
+            if not count or monotonic() >= deadline:
+                return Matches(found, offset)
+        return Matches(found)
+
+    def _matches(self, record: Record, attributes: BatchAttributes) -> bool | None:
+        """Return None if there is no match in what can be read."""
         for name, expected in self._search.properties:
             if record.properties.get(name) != expected:
                 return False
@@ -63,25 +98,22 @@ class Matcher:
         if record.value is None:
             return False
         if record.is_encrypted:
-            self.undecoded += 1
-            return False
-        value, problem = self._decoder.decode(record, attributes)
-        is_raw = value is None
-        if value is None:
-            value = record.value.decode(errors="replace")
-        if needs_text and not any(map(value.casefold().__contains__, self._texts)):
-            is_match: bool | None = False
-        else:
-            is_match = self._has_fields(value)
-        if not is_match and (is_match is None or (is_raw and problem)):
-            self.undecoded += 1
-        return bool(is_match)
+            return None
+        decoded, problem = self._decode(record.value, schema_key(record, attributes))
+        value = record.value.decode(errors="replace") if decoded is None else decoded
+        is_match = (not needs_text or self._is_in(value)) and self._has_fields(value)
+        return None if not is_match and decoded is None and problem else is_match
 
     def _is_in_labels(self, record: Record) -> bool:
-        if not record.properties:
-            return self._text in (record.key or "").casefold()
-        labels = chain([record.key or ""], record.properties.values())
-        return any(self._text in label.casefold() for label in labels)
+        return self._is_in(record.key or "") or any(map(self._is_in, record.properties.values()))
+
+    def _is_in(self, text: str, depth: int = MAX_ESCAPE_DEPTH) -> bool:
+        if self._text in text.casefold():
+            return True
+        if not depth or "\\" not in text:
+            return False
+        plain = _unescape(text)
+        return plain != text and self._is_in(plain, depth - 1)
 
     def _has_fields(self, value: str) -> bool | None:
         """Return None if the value is too large or too deeply nested to tell."""
@@ -100,6 +132,12 @@ class Matcher:
             return False
         except RecursionError:
             return None
+
+
+def _unescape(text: str) -> str:
+    """Resolve JSON's escapes in any text. Parsing it as one string is much faster than a call for each."""
+    text = _STRAY_BACKSLASH.sub(r"\\u005c", text.replace(r"\\", r"\u005c"))
+    return _parse_string('"' + text.replace(r"\"", '"').replace('"', r"\"") + '"')
 
 
 def _leads_to(node: object, path: str, expected: str) -> bool:

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from scalable.domain.errors import ValueUndecodable
 from scalable.domain.schemas import Schema, SchemaType
-from scalable.wire.schemas import build_decoder
+from scalable.wire.schemas import build_decoder, to_json
 from tests.support.schemas import ORDER, encode_avro, protobuf_definition, record
 
 PEARS = {"item": "pear", "count": 3, "note": "ripe"}
@@ -42,6 +42,20 @@ def avro_schema(definition: object) -> Schema:
 )
 def test_value_is_decoded(schema: Schema, value: bytes, expected: object) -> None:
     assert build_decoder(schema)(value) == expected
+
+
+def test_avro_collections_can_have_several_blocks() -> None:
+    colours = {"type": "array", "items": {"type": "enum", "name": "Colour", "symbols": ["red", "blue"]}}
+    decode = build_decoder(avro_schema({"type": "map", "values": colours}))
+    assert decode(b"\x02\x02a" + b"\x03\x04\x02\x00" + b"\x02\x02" + b"\0\0") == {
+        "a": ["blue", "red", "blue"]
+    }
+
+
+@pytest.mark.parametrize(("value", "text"), [(b"\x02\x00", '"0.00000000"'), (b"\x02\xff", '"-0.00000001"')])
+def test_decimal_is_written_without_an_exponent(value: bytes, text: str) -> None:
+    schema = avro_schema({"type": "bytes", "logicalType": "decimal", "precision": 9, "scale": 8})
+    assert to_json(build_decoder(schema)(value), max_bytes=100) == text
 
 
 def nested_nulls(depth: int) -> object:

@@ -5,6 +5,7 @@ import json
 from typing import Any
 
 import pytest
+from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSet
 
 from scalable.domain import schemas
 from tests.support.rest.client import NAMESPACE, Rest
@@ -131,3 +132,35 @@ def test_decoded_text_is_bounded(rest: Rest) -> None:
 
     assert decoded is None
     assert "larger than" in str(problem)
+
+
+def test_problem_does_not_repeat_a_long_schema(rest: Rest) -> None:
+    register(rest, avro(json.dumps("n" * 100_000)))
+    ((_, problem),) = browse_decoded(rest, b"")
+    assert 0 < len(problem or "") < 1_000
+
+
+def test_large_enum_is_decoded_within_the_budget(rest: Rest) -> None:
+    enum = {"type": "enum", "name": "E", "symbols": [f"s{number}" for number in range(25_000)]}
+    register(rest, avro(json.dumps({"type": "array", "items": enum})))
+    value = encode_avro('{"type": "array", "items": "int"}', [24_999] * 10_000)
+    ((decoded, _),) = browse_decoded(rest, value)
+    assert json.loads(decoded or "") == ["s24999"] * 10_000
+
+
+@pytest.mark.slow
+def test_protobuf_value_that_exhausts_memory_does_not_hide_the_others(rest: Rest) -> None:
+    file = FileDescriptorProto(name="node.proto")
+    node = file.message_type.add(name="Node")
+    node.field.add(name="children", number=1, label="LABEL_REPEATED", type_name=".Node")
+    node.field.add(name="n" * 100_000, number=2, type="TYPE_BOOL")
+    files = base64.b64encode(FileDescriptorSet(file=[file]).SerializeToString()).decode()
+    definition = json.dumps({"fileDescriptorSet": files, "rootMessageTypeName": "Node"})
+    register(rest, {"type": "PROTOBUF_NATIVE", "schema": definition})
+
+    # Each child gets its own copy of the long name.
+    good, bomb = browse_decoded(rest, b"\x0a\x00", b"\x0a\x02\x10\x01" * 16_000)
+
+    assert good == ('{"children":[{}]}', None)
+    assert "memory" in str(bomb[1]).lower()
+    assert rest.json(f"{TOPIC}/messages?text=children&order=newest")["undecoded"] == 1

@@ -11,6 +11,7 @@ import pytest
 from django.db import connection
 
 from scalable.services.messages import browse, hot_keys, search
+from scalable.utils.limited_process import LimitedProcess
 from tests.support.rest.client import NAMESPACE, Rest, complete_operation
 from tests.support.schemas import ORDER, encode_avro
 from tests.support.services.transactional_writes import abort
@@ -62,6 +63,24 @@ def test_text_is_found_in_keys_values_and_properties(rest: Rest) -> None:
     assert find(rest, text="MALMÖ", order="newest") == "escaped plain"
     assert find(rest, text="lamp", property="item=Lamps") == "labelled"
     assert find(rest, property="item=lamps") == find(rest, text="lamp", key="other") == ""
+
+
+def test_text_is_found_however_json_escaped_it(rest: Rest) -> None:
+    values = {
+        "заказ отменён": json.dumps({"a": "Заказ отменён"}),
+        "at&t": r'{"a":"AT\u0026T"}',
+        "/orders/7": r'{"a":"\/orders\/7"}',
+        "+47": r'{"a":"\u002B47"}',
+        "ok 🍐": r'{"a":"OK \uD83C\udf50", "half": "\ud83c"}',
+        'say "hi"\n': r'{"a":"say \"hi\u0022\n"}',
+        r"c:\new": r'{"a":"C:\\new\\"}',
+        r"d:\temp": r"plain D:\temp",
+        "tromsø": json.dumps({"body": json.dumps({"city": "Tromsø"})}),
+        "<b>": 'log \\x \\u12\n{"a":"\\u003cb\\u003e"} \\',
+    }
+    publish(rest, *({"key": str(key), "value": value} for key, value in enumerate(values.values())))
+    publish(rest, {"key": "label", "value": "", "properties": {"user": json.dumps({"name": "Zoë"})}})
+    assert [find(rest, text=text) for text in [*values, "zoë"]] == [*map(str, range(len(values))), "label"]
 
 
 def test_json_fields_match_exactly(rest: Rest) -> None:
@@ -180,12 +199,13 @@ def test_values_are_matched_without_a_connection(rest: Rest, monkeypatch: pytest
     for _ in range(3):
         publish(rest, {"key": "k", "value": {"id": 7}})
     connected = []
+    original: Any = LimitedProcess.call
 
-    def parse(text: str) -> Any:
+    def call(*arguments: Any) -> Any:
         connected.append(connection.connection is not None)
-        return json.loads(text, parse_int=str)
+        return original(*arguments)
 
-    monkeypatch.setattr(search, "_parse_json", parse)
+    monkeypatch.setattr(LimitedProcess, "call", call)
     assert (find(rest, field="id=7"), connected) == ("k k k", [False] * 3)
 
 
