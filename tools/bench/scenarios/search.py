@@ -121,6 +121,7 @@ def run(bench: Bench) -> Iterator[Comparison]:
         sides=("Idle node", "During a search"),
         baseline=[statistics.median(latencies) for _, latencies in idle],
         product=[statistics.median(latencies) for _, latencies in busy],
+        required="<= 3",
     )
     yield Comparison(
         label="Longest wait for a search",
