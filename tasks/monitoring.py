@@ -107,6 +107,7 @@ def _send_heartbeats(name: str) -> None:
     while not _stopping.is_set():
         with best_effort("record a heartbeat"):
             if not is_start_recorded:
+                cluster.detect_cluster_start()
                 cluster.record_start("worker", name)
                 is_start_recorded = True
             cluster.record_heartbeat("worker", name)
@@ -161,6 +162,7 @@ class ReportingScheduler(PersistentScheduler):
         if time.monotonic() >= self._publish_at:
             with best_effort("publish the schedule"), limit_statements(SHORT_STATEMENT_SECONDS):
                 if not self._is_start_recorded:
+                    cluster.detect_cluster_start()
                     cluster.record_start("beat", "beat")
                     self._is_start_recorded = True
                 entries = [_describe(self.schedule[name]) for name in app.conf.beat_schedule]

@@ -4,7 +4,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import Literal, cast
 
-from django.db.models import F, Max
+from django.db.models import F
 
 from scalable.domain.errors import ScheduleNotFound
 from scalable.domain.versions import VERSION
@@ -14,6 +14,8 @@ from scalable.wire.rest import ProcessKind
 
 # Heartbeats
 
+CLUSTER = "cluster"
+"""The kind of the `Process` row that stands for the whole cluster."""
 HeartbeatKind = Literal["worker", "beat"]
 
 
@@ -77,14 +79,23 @@ def add_restart(kind: str, name: str, *, error: str) -> None:
     )
 
 
-def read_last_start_ms() -> int | None:
-    """Return when the newest process started."""
-    return optional_milliseconds(Process.objects.aggregate(newest=Max("started_at"))["newest"])
+def list_running(kind: str) -> list[str]:
+    return list(Process.objects.filter(kind=kind, is_running=True).values_list("name", flat=True))
+
+
+def write_cluster_start() -> None:
+    lock_process(CLUSTER, CLUSTER)
+
+
+def read_cluster_start_ms() -> int | None:
+    return optional_milliseconds(
+        Process.objects.filter(kind=CLUSTER).values_list("started_at", flat=True).first()
+    )
 
 
 def trim_processes(*, keep: int) -> None:
     """Delete all but the `keep` processes that started last."""
-    for row in Process.objects.order_by("-started_at")[keep:]:
+    for row in Process.objects.exclude(kind=CLUSTER).order_by("-started_at")[keep:]:
         row.delete()
 
 

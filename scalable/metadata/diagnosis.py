@@ -6,7 +6,7 @@ from sys import maxsize
 from typing import Any, NamedTuple
 
 from django.db import connection
-from django.db.models import Case, Count, Exists, F, Min, OuterRef, Q, QuerySet, Sum, When
+from django.db.models import Case, Count, Exists, F, OuterRef, Q, QuerySet, Sum, When
 from django.db.models.functions import Coalesce
 
 from scalable.domain import replication
@@ -211,18 +211,22 @@ def read_hot_segments(limits: Mapping[int, Sequence[float]]) -> list[HotSegment]
         return [HotSegment(*row) for row in cursor.fetchall()]
 
 
-def read_dead_letter_topics() -> list[tuple[Watched, int | None]]:
-    """Return those that hold messages, each with the smallest backlog of its subscriptions, if it has any."""
+def read_dead_letter_topics() -> list[tuple[Watched, dict[str, int | None]]]:
+    """Return those that hold messages, each with the last measured backlogs of its subscriptions."""
     marked = Q(properties__contains={dead_letters.TOPIC_PROPERTY: "true"})
     rows = _user_topics().filter(
         marked | Q(name__endswith=dead_letters.TOPIC_SUFFIX), stats__storage_bytes__gt=0
     )
-    # Copying a dead letter to a peer does not handle it.
-    readers = ~Q(subscriptions__name__startswith=replication.SUBSCRIPTION_PREFIX)
-    backlogs = rows.values_list(*_TOPIC_COLUMNS).annotate(
-        backlog=Min("subscriptions__stats__backlog", filter=readers)
-    )
-    return [(_to_watched(row), row[-1]) for row in backlogs]
+    found: dict[Resource, tuple[Watched, dict[str, int | None]]] = {}
+    for *row, name, backlog in rows.values_list(
+        *_TOPIC_COLUMNS, "subscriptions__name", "subscriptions__stats__backlog"
+    ).order_by("pk"):
+        topic = _to_watched(row)
+        _, backlogs = found.setdefault(topic.resource, (topic, {}))
+        # Copying a dead letter to a peer does not handle it.
+        if name and not name.startswith(replication.SUBSCRIPTION_PREFIX):
+            backlogs[name] = backlog
+    return list(found.values())
 
 
 def read_limited_topics() -> list[tuple[Watched, Quota, bool, int]]:

@@ -132,6 +132,7 @@ class Node:
     def _register(self) -> int:
         """Prepare the node's rows and caches, and return the timeline that they belong to."""
         timeline = current_timeline(refresh=True)
+        cluster.detect_cluster_start()
         session_service.register_node(node_id=self.id, url=self.url, binary_urls=self.binary_urls)
         limit_metadata.cache.refresh()
         rules.refresh()  # They decide whose allocation the first requests use.

@@ -62,6 +62,22 @@ MAX_ERROR_CHARACTERS = 1_000
 UNKNOWN_RESTART_CAUSE = "The process did not stop cleanly. Check its log, and whether it ran out of memory."
 
 
+def detect_cluster_start() -> None:
+    """Call this before a process's first heartbeat. The cluster starts now if nothing else is running."""
+    nodes = sessions.list_nodes(limit=MAX_NODES, offset=0)
+    if not (any(map(nodes.is_alive, nodes.nodes)) or _is_running("worker") or _is_running("beat")):
+        cluster_metadata.write_cluster_start()
+
+
+def _is_running(kind: HeartbeatKind) -> bool:
+    """A recent heartbeat can be that of a process which has since been stopped."""
+    seen, cutoff_ms = (
+        cluster_metadata.read_heartbeats(kind),
+        milliseconds(database_now()) - HEARTBEAT_TIMEOUT_MS,
+    )
+    return any(seen.get(name, 0) >= cutoff_ms for name in cluster_metadata.list_running(kind))
+
+
 @transaction.atomic
 def record_start(kind: ProcessKind, name: str) -> None:
     """Mark this process as running. Count a restart if its predecessor failed."""
@@ -283,12 +299,13 @@ def is_diagnosis_current() -> bool:
 
 
 def _excuse_starting(components: list[Component], nodes: sessions.NodePage, now_ms: int) -> list[Component]:
-    """Mark the components that have had no time to report since the oldest running node started."""
+    """Mark the components that have had no time to report since the cluster started."""
     silent = [each for each in components if each.kind in STARTUP_MS and each.status in {"down", "stalled"}]
     if not silent:
         return components
+    # After an outage of the database, a new process may have missed the nodes that kept running.
     starts = [node.started_at_ms for node in nodes.nodes if nodes.is_alive(node)]
-    since_ms = min(starts) if starts else cluster_metadata.read_last_start_ms() or 0
+    since_ms = min(filter(None, [cluster_metadata.read_cluster_start_ms(), *starts]), default=0)
 
     def is_starting(component: Component) -> bool:
         return (component.last_seen_at_ms or 0) < since_ms and now_ms - since_ms < STARTUP_MS[component.kind]

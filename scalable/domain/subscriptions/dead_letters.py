@@ -1,7 +1,7 @@
 """The names and message properties that link a dead letter to the subscription where it failed."""
 
 import re
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from hashlib import sha256
 
 from scalable.domain.names import TopicName
@@ -26,6 +26,8 @@ ORIGIN_PROPERTIES = frozenset(
 )
 MAX_REASON_CHARACTERS = 1_000
 REDRIVE_PREFIX = "dlq-redrive-"
+REDRIVEN = f"{REDRIVE_PREFIX}all"
+"""The subscription that acknowledges only what was redriven. The first skip creates it."""
 TOPIC_SUFFIX = "-DLQ"
 TOPIC_PROPERTY = "dead-letter-topic"
 """A topic created with this property set to "true" gets the dead-letter retention, whatever its name."""
@@ -89,6 +91,13 @@ def redrive_subscription(topic: TopicName, subscription: str) -> str:
     Each original subscription needs its own, because several can share a dead-letter topic.
     """
     return REDRIVE_PREFIX + sha256(f"{topic}/{subscription}".encode()).hexdigest()[:16]
+
+
+def select_handlers(subscriptions: Collection[str]) -> list[str]:
+    """Return the subscriptions of a dead-letter topic that have handled what they have acknowledged."""
+    if REDRIVEN not in subscriptions:
+        return list(subscriptions)
+    return [name for name in subscriptions if name == REDRIVEN or not name.startswith(REDRIVE_PREFIX)]
 
 
 def _default_name(topic: TopicName, subscription: str) -> str:

@@ -1,8 +1,10 @@
-"""Find what is wrong now. The number of queries does not depend on the number of topics."""
+"""Find what is wrong now. Each kind of fact is read for all topics at once."""
 
 import json
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping
+from contextlib import suppress
+from time import monotonic
 from typing import Any
 
 from scalable.domain import diagnosis
@@ -10,8 +12,11 @@ from scalable.domain.autoscale.decision import GuardCode
 from scalable.domain.autoscale.policy import AutoScalePolicy, violations
 from scalable.domain.autoscale.snapshot import ratio
 from scalable.domain.diagnosis import OFF, Finding, Resource, Thresholds, reaches
+from scalable.domain.errors import SegmentStoreMissing
 from scalable.domain.load import METRICS
 from scalable.domain.quotas import RECLAIM_TO_FRACTION, Quota, QuotaUsage
+from scalable.domain.ranges import count_offsets
+from scalable.domain.subscriptions.dead_letters import select_handlers
 from scalable.metadata import autoscale, load
 from scalable.metadata import diagnosis as facts
 from scalable.metadata import limits as limit_metadata
@@ -21,6 +26,7 @@ from scalable.services.cluster import Component, Health
 from scalable.services.limits import list_storage_limits
 from scalable.services.load import load_known
 from scalable.services.policies import MALFORMED_POLICY_ERRORS, resolve_auto_scale_policy
+from scalable.services.subscriptions.counting import read_common_backlog
 from scalable.storage.registry import get_storage
 
 # Services
@@ -73,6 +79,8 @@ def _describe_component(component: Component, *, wait_ms: int) -> Finding:
 ROUTINE_COOLDOWN_SECONDS = 300
 """Waiting for a cooldown of up to this length is a normal part of scaling."""
 MAX_VIOLATION_CHARACTERS = 300
+COMPARING_SECONDS = 2.0
+"""How long one run compares the subscriptions of dead-letter topics."""
 DROPPING_FRACTION = RECLAIM_TO_FRACTION - 0.15
 """Eviction deletes whole batches, so it can leave less than it aims for."""
 
@@ -174,11 +182,21 @@ def _find_blocks() -> Iterator[Finding]:
 
 
 def _find_dead_letters() -> Iterator[Finding]:
-    topics = facts.read_dead_letter_topics()
-    unread = [topic.resource.incarnation or 0 for topic, backlog in topics if backlog is None]
+    topics = [
+        (topic, {name: count for name in select_handlers(backlogs) if (count := backlogs[name]) is not None})
+        for topic, backlogs in facts.read_dead_letter_topics()
+    ]
+    unread = [topic.resource.incarnation or 0 for topic, backlogs in topics if not backlogs]
     stored = get_storage().count_messages(incarnations=unread) if unread else {}
-    for (resource, thresholds), backlog in topics:
-        messages = stored.get(resource.incarnation or 0, 0) if backlog is None else backlog
+    deadline = monotonic() + COMPARING_SECONDS
+    for (resource, thresholds), backlogs in topics:
+        incarnation = resource.incarnation or 0
+        messages = min(backlogs.values(), default=stored.get(incarnation, 0))
+        # Several subscriptions may each have handled a part.
+        if len(backlogs) > 1 and reaches(messages, thresholds.dead_letters) and monotonic() < deadline:
+            with suppress(SegmentStoreMissing):
+                left = read_common_backlog(incarnation, backlogs.__contains__).values()
+                messages = min(messages, sum(count_offsets(each.offsets) for each in left))
         if reaches(messages, thresholds.dead_letters):
             yield diagnosis.describe_dead_letters(resource, messages)
 

@@ -3,6 +3,9 @@
 A subscription on the dead-letter topic records which of them are done. It acknowledges them in the
 transaction that stores the messages, so a failed, repeated or concurrent request neither loses nor duplicates
 any. A bulk redrive moves its cursors, and a selected one acknowledges single offsets ahead of them.
+
+A bulk redrive also passes the dead letters of other subscriptions. From the first such skip, one more
+subscription records what was really redriven, so that the diagnosis can count the rest.
 """
 
 from abc import ABC, abstractmethod
@@ -24,8 +27,10 @@ from scalable.domain.errors import (
     TooManyRequests,
 )
 from scalable.domain.names import MAX_NAME_LENGTH, TopicName
+from scalable.domain.ranges import Ranges, merge_ranges, subtract_ranges
 from scalable.domain.subscriptions import dead_letters
 from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.metadata import subscriptions as subscription_metadata
 from scalable.metadata import topics
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.subscriptions import get_incarnation
@@ -34,7 +39,7 @@ from scalable.services.decoding import Scan
 from scalable.services.messages import appends
 from scalable.services.messages.publish import NewMessage, Published, publish
 from scalable.services.subscriptions import lifecycle as subscriptions
-from scalable.services.subscriptions.counting import read_batches
+from scalable.services.subscriptions.counting import read_batches, read_common_backlog
 from scalable.services.topics.dead_letters import find_other_writer
 from scalable.storage.registry import get_storage
 from scalable.storage.types import MAX_PENDING_RANGES, AppendRequest, AppendResult, SegmentKey, StoredBatch
@@ -162,9 +167,40 @@ class _Route:
         """Lock both topics, which serializes redrives, and create the cursors if this is the first."""
         for each in sorted([self.origin.incarnation, self.incarnation]):
             topics.lock_row(each)
+        self._subscribe(self.cursor, limited=True)
+
+    def is_shared(self) -> bool:
+        return subscription_metadata.find(self.incarnation, dead_letters.REDRIVEN) is not None
+
+    def share(self) -> None:
+        """Call this before the first skip. Until then, redrives have published all that they have passed."""
+        left = read_common_backlog(
+            self.incarnation, lambda name: name.startswith(dead_letters.REDRIVE_PREFIX)
+        )
+        self._subscribe(dead_letters.REDRIVEN, limited=False)
+        for segment_id, (offsets, end) in left.items():
+            self.mark_redriven(segment_id, subtract_ranges([(0, end)], offsets))
+
+    def mark_redriven(self, segment_id: int, offsets: Ranges) -> None:
+        # Behind too many other batches, these keep counting as unhandled. That must not stop the redrive.
+        with suppress(PositionInvalid):
+            self.acknowledge(dead_letters.REDRIVEN, segment_id, offsets)
+
+    def acknowledge(self, cursor: str, segment_id: int, offsets: Ranges) -> None:
+        """Raises PositionInvalid if that would pass too many batches."""
+        get_storage().acknowledge_ranges(
+            self.store(segment_id),
+            subscription=cursor,
+            generation=None,
+            ranges=offsets,
+            max_ahead=MAX_BATCHES_PASSED,
+        )
+
+    def _subscribe(self, cursor: str, *, limited: bool) -> None:
         subscriptions.create_subscription(
             name=self.source,
-            subscription=self.cursor,
+            subscription=cursor,
+            limited=limited,
             kind=SubscriptionType.QUEUE,
             holds_pruning=False,
             incarnation=self.incarnation,
@@ -189,6 +225,8 @@ class _Attempt(ABC):
 
     _route: _Route
     _messages: list[NewMessage]
+    _redriven: list[LetterId]
+    _skips_others = False
     _result: RedriveResult
 
     @abstractmethod
@@ -220,7 +258,12 @@ class _Attempt(ABC):
             route.lock()
             if not self._is_current():
                 raise _CursorMoved
+            if self._skips_others and not route.is_shared():
+                route.share()
             yield
+            if route.is_shared():
+                for segment_id, offsets in _by_segment(self._redriven).items():
+                    route.mark_redriven(segment_id, _to_ranges(offsets))
             audit.record(
                 "subscription.redrive",
                 f"{route.name}/subscriptions/{route.subscription}",
@@ -252,8 +295,10 @@ class _Bulk(_Attempt):
             )
         page = _take(self._read_letters(), max_messages)
         self._page, self._done = list(page), route.find_done(page)
-        letters = [letter for letter_id, letter in page.items() if letter_id not in self._done]
-        self._messages = route.restore(filter(route.carries, letters))
+        letters = [letter_id for letter_id in page if letter_id not in self._done]
+        self._redriven = [letter_id for letter_id in letters if route.carries(page[letter_id])]
+        self._skips_others = self._redriven != letters
+        self._messages = route.restore(page[letter_id] for letter_id in self._redriven)
         redriven, remaining = len(self._messages), max(0, sum(counts.values()) - len(letters))
         self._result = RedriveResult(redriven, len(letters) - redriven, remaining, before_ms)
 
@@ -293,7 +338,7 @@ class _Selected(_Attempt):
         self._route = route
         wanted = sorted(selection.keys() - route.find_done(selection))
         page = _take(self._read_letters(wanted), MAX_MESSAGES)
-        self._page = list(page)
+        self._page = self._redriven = list(page)
         self._edited = [letter_id for letter_id in page if selection[letter_id]]
         restored = zip(page, route.restore(page.values()), strict=True)
         self._messages = [_edit(letter, selection[letter_id]) for letter_id, letter in restored]
@@ -326,13 +371,7 @@ class _Selected(_Attempt):
     def _acknowledge(self) -> Mapping[str, object]:
         for segment_id, offsets in _by_segment(self._page).items():
             try:
-                get_storage().acknowledge_ranges(
-                    self._route.store(segment_id),
-                    subscription=self._route.cursor,
-                    generation=None,
-                    ranges=[(offset, offset + 1) for offset in offsets],
-                    max_ahead=MAX_BATCHES_PASSED,
-                )
+                self._route.acknowledge(self._route.cursor, segment_id, _to_ranges(offsets))
             except PositionInvalid as error:
                 problem = f"over {MAX_BATCHES_PASSED} older batches wait for a redrive. Redrive some of them"
                 raise _invalid_selection(LetterId(segment_id, offsets[-1]), problem) from error
@@ -349,6 +388,10 @@ def _by_segment(letter_ids: Iterable[LetterId]) -> dict[int, list[int]]:
     for segment_id, offset in sorted(letter_ids):
         offsets[segment_id].append(offset)
     return offsets
+
+
+def _to_ranges(offsets: Iterable[int]) -> Ranges:
+    return merge_ranges((offset, offset + 1) for offset in offsets)
 
 
 def _take(letters: Iterable[tuple[LetterId, NewMessage]], max_messages: int) -> Letters:

@@ -5,9 +5,9 @@ A cursor counts the offsets of all key ranges, so only the keys tell how many me
 
 from bisect import bisect_right
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from itertools import accumulate, chain, pairwise
+from itertools import accumulate, chain, groupby, pairwise
 from math import ceil
 from typing import NamedTuple
 
@@ -122,6 +122,28 @@ class Unacknowledged:
                     batch,
                     [at for at, index in enumerate(indexes, batch.base_offset) if self.has(index, at)],
                 )
+
+
+class CommonBacklog(NamedTuple):
+    """The offsets below `end` that none of several subscriptions has acknowledged."""
+
+    offsets: Ranges
+    end: int
+
+
+def read_common_backlog(incarnation: int, is_counted: Callable[[str], bool]) -> dict[int, CommonBacklog]:
+    """Compare the subscriptions that `is_counted` selects, by segment id. Raises SegmentStoreMissing."""
+    found: dict[int, CommonBacklog] = {}
+    cursors = (
+        each for each in get_storage().backlogs(incarnation=incarnation) if is_counted(each.subscription)
+    )
+    for (segment_id, _), own in groupby(cursors, lambda each: (each.segment_id, each.subscription)):
+        unread = Unacknowledged(incarnation, list(own))
+        offsets = subtract_ranges(unread.offsets, unread.read_aborted())
+        if segment_id in found:
+            offsets = intersect_ranges(offsets, found[segment_id].offsets)
+        found[segment_id] = CommonBacklog(offsets, unread.cursors[0].stable_offset)
+    return found
 
 
 class RangeBacklog(NamedTuple):

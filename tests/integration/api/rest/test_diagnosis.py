@@ -16,10 +16,20 @@ from scalable.metadata import topics
 from scalable.metadata.clock import database_now
 from scalable.metadata.cluster import ScheduleEntry
 from scalable.metadata.replication.links import record_gap
-from scalable.models import Heartbeat, LoadWatermark, Node, ReplicationLink, Schedule, Topic, TopicStats
+from scalable.models import (
+    Heartbeat,
+    LoadWatermark,
+    Node,
+    Process,
+    ReplicationLink,
+    Schedule,
+    Topic,
+    TopicStats,
+)
 from scalable.models import Problem as ProblemRow
 from scalable.node.cluster_metrics import health_metrics
 from scalable.services import cluster, quotas
+from scalable.services.controller.sessions import register_node
 from scalable.services.diagnosis import runs
 from scalable.services.stats.collector import collect_stats
 from scalable.storage.registry import get_storage
@@ -202,6 +212,44 @@ def test_dead_letters_count_until_a_subscription_has_handled_them(rest: Rest) ->
     assert diagnose(rest) == []
 
 
+@pytest.mark.parametrize("ending", ["redrive", "acknowledge"])
+def test_skipped_dead_letters_count_until_they_are_handled(rest: Rest, ending: str) -> None:
+    letters, query = f"{NAMESPACE}/shared-DLQ", f"?deadLetterTopic={PATH}/shared-DLQ"
+    call(rest, "POST", f"{SETTINGS}/thresholds", {"lagSeconds": -1})
+    for path in (letters, ORDERS, *(f"{ORDERS}/subscriptions/{name}?type=QUEUE" for name in "ab")):
+        call(rest, "PUT", path)
+
+    def fail(names: str) -> None:
+        origins = [
+            {"original-topic": f"topic://{PATH}/orders", "original-subscription": name} for name in names
+        ]
+        call(
+            rest,
+            "POST",
+            f"{letters}/messages",
+            [{"key": "k", "value": "v", "properties": each} for each in origins],
+        )
+
+    def count_after(path: str, body: object = None) -> int:
+        call(rest, "POST", path, body)
+        return sum(each["details"]["messages"] for each in diagnose(rest))
+
+    fail("aa")
+    assert count_after(f"{ORDERS}/subscriptions/a/redrive{query}") == 0
+    fail("bababa")
+    assert count_after(f"{ORDERS}/subscriptions/a/redrive{query}") == 3
+    selection = {"messages": [{"segmentId": 0, "offset": 6}]}
+    assert count_after(f"{ORDERS}/subscriptions/b/redriveSelected{query}", selection) == 2
+    if ending == "redrive":
+        assert count_after(f"{ORDERS}/subscriptions/b/redrive{query}") == 0
+    else:
+        call(rest, "PUT", f"{letters}/subscriptions/support")
+        store = SegmentKey(topics.read(TopicName.resolve(f"{PATH}/shared-DLQ")).incarnation, 0)
+        for position, expected in ((3, [1]), (5, [])):
+            get_storage().skip_to(store, subscription="support", position=position)
+            assert [each["details"]["messages"] for each in diagnose(rest)] == expected
+
+
 def test_replication_does_not_handle_dead_letters(rest: Rest) -> None:
     fill(rest, f"{ORDERS}-mail-DLQ", 3)
     letters = topics.read(TopicName.resolve(f"{PATH}/orders-mail-DLQ"))
@@ -319,6 +367,31 @@ def test_starting_service_is_no_problem_until_its_time_is_up(rest: Rest) -> None
     )
     Node.objects.update(started_at=now - timedelta(minutes=5))
     assert causes(rest) == ["spark"]
+
+
+@pytest.mark.parametrize("survivor", ["node", "beat", None])
+def test_dead_service_is_starting_only_after_a_full_stop(rest: Rest, survivor: str | None) -> None:
+    def start_node(url: str) -> None:
+        cluster.detect_cluster_start()
+        register_node(node_id=uuid.uuid4(), url=url)
+        Node.objects.update(heartbeat_at=now + timedelta(hours=1))
+
+    now = database_now()
+    start_node("oldest")
+    cluster.record_start("beat", "beat")
+    for model in (Node, Process):
+        model.objects.update(started_at=now - timedelta(days=2))
+    LoadWatermark.objects.update(watermark=now - timedelta(days=1))
+    assert causes(rest) == ["spark"]
+
+    if survivor != "beat":
+        cluster.record_stop("beat", "beat")
+    if survivor == "node":
+        start_node("new")
+    Node.objects.filter(url="oldest").delete()
+    start_node("oldest")
+
+    assert causes(rest) == (["spark"] if survivor else [])
 
 
 def test_number_of_queries_does_not_grow_with_the_problems(rest: Rest) -> None:
