@@ -8,7 +8,7 @@ from contextlib import AsyncExitStack
 
 import pytest
 import pytest_asyncio
-from playwright.async_api import Locator, expect
+from playwright.async_api import Locator, Route, expect
 
 from scalable.client import AsyncStreamConsumer, Message, Worker
 from scalable.domain.names import TopicName
@@ -165,3 +165,18 @@ async def test_needed_consumers_catch_up(console: Console, application: Applicat
     await expect(console.page.locator("#consumers tbody tr")).to_contain_text(["% of #0"] * 2)
     application.handler_seconds = 0  # The suggestion allows five minutes.
     await application.expect_recovery()
+
+
+async def test_work_on_prefetched_messages_is_not_shown_as_zero(console: Console) -> None:
+    async def report_acknowledgements(route: Route) -> None:
+        """A real consumer would have to work until its prefetch has left the rate's 30 seconds."""
+        summary = await (await route.fetch()).json()
+        summary["subscriptions"][0] |= {"consumerCount": 1, "msgAckRate": 9.9}
+        await route.fulfill(json=summary)
+
+    console.call("PUT", ORDERS)
+    console.call("PUT", BILLING)
+    await console.page.route("**/stats/summary", report_acknowledgements)
+    await console.open_topic("orders")
+    await expect(console.page.locator("#totals")).to_contain_text(re.compile(r"9\.9.*from prefetch"))
+    await console.page.unroute_all(behavior="wait")

@@ -55,20 +55,26 @@ function withSizes(stats, backlogs) {
 
 function tiles({ state, stats: measured, backlogs, history, retentionPolicy }) {
   const stats = withSizes(measured, backlogs);
-  const consumers = stats.subscriptions.reduce((sum, each) => sum + each.consumerCount, 0);
   return statsTiles(stats, history, {
     msgRateIn: {
       note: `${format.byteRate(stats.byteRateIn)} · ${format.count(stats.producerCount, "producer")}`,
     },
-    msgRateOut: {
-      note: `${format.count(stats.subscriptions.length, "subscription")} · ${format.count(consumers, "consumer")}`,
-    },
+    msgRateOut: messagesOut(stats),
     msgBacklog: { label: "Largest backlog", ...largestBacklog(stats, history) },
     activeSegments: state && segmentCount(state),
     storageSize: {
       note: retentionPolicy && `Retention: ${describeRetention(retentionPolicy.effective.value)}`,
     },
   });
+}
+
+/** Consumers can work on prefetched messages for minutes, during which the nodes deliver nothing. */
+function messagesOut({ subscriptions, msgRateOut }) {
+  const sum = (field) => subscriptions.reduce((total, each) => total + (each[field] ?? 0), 0);
+  const consumers = format.count(sum("consumerCount"), "consumer");
+  if (msgRateOut === 0 && sum("consumerCount") > 0 && sum("msgAckRate") > 0)
+    return { value: format.rate(sum("msgAckRate")), note: `Acknowledged from prefetch · ${consumers}` };
+  return { note: `${format.count(subscriptions.length, "subscription")} · ${consumers}` };
 }
 
 function largestBacklog({ subscriptions, blockedBy }, history) {
