@@ -5,7 +5,7 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from functools import cache, cached_property, reduce
+from functools import cache, cached_property, partial, reduce
 from itertools import chain
 from operator import attrgetter
 from sys import maxsize
@@ -400,7 +400,7 @@ def _read_cursors(
         if row.segment_id in segments:
             by_id[row.segment_id].append(row)
     limit = MAX_ACKNOWLEDGED_RANGES if subscription.type is SubscriptionType.QUEUE else MAX_RANGES
-    passed = {key: _read_passed(topic, rows, limit // len(rows)) for key, rows in by_id.items()}
+    passed = {key: _read_passed(topic, rows, limit) for key, rows in by_id.items()}
     return (
         {key: min(rows, key=attrgetter("next_offset")) for key, rows in by_id.items()},
         {key: reduce(intersect_ranges, each.values()) for key, each in passed.items()},
@@ -409,11 +409,16 @@ def _read_cursors(
 
 
 def _read_passed(topic: TopicStreams, rows: Sequence[CursorBacklog], limit: int) -> dict[Hashes, Ranges]:
+    """The cursors share `limit` runs. Those with many gaps get what the others do not need."""
     key, runs = SegmentKey(topic.incarnation, rows[0].segment_id), {}
     if any(row.acknowledged for row in rows):
         with suppress(SegmentStoreMissing):  # It has just been pruned.
-            states = get_storage().cursors(key, subscription=rows[0].subscription, max_ranges=limit)
-            runs = {state.hashes: state.acknowledged for state in states}
+            read = partial(get_storage().cursors, key, subscription=rows[0].subscription)
+            share = limit // len(rows)
+            runs = {state.hashes: state.acknowledged for state in read(max_ranges=share)}
+            cut_short = sum(len(each) >= share for each in runs.values())
+            if cut_short and (spare := (limit - sum(map(len, runs.values()))) // cut_short) > 0:
+                runs = {state.hashes: state.acknowledged for state in read(max_ranges=share + spare)}
     return {row.hashes: merge_ranges([(0, row.next_offset), *runs.get(row.hashes, ())]) for row in rows}
 
 

@@ -245,6 +245,7 @@ def respond_to_exchange(*, name: TopicName, request: ProgressRequest, role: str)
 def _build_report(topic: TopicStreams, since: Mapping[str, int], conflicts: dict[str, str]) -> ProgressReport:
     timelines, entries = replication_progress.read_timelines(topic), []
     replicated = [each for each in subscription_metadata.list_for_topic(topic.incarnation) if each.replicated]
+    spare_ranges = REPORT_RANGES
     for subscription in replicated:
         synchronize(subscription)
         state = progress_metadata.find_state(subscription.subscription_id)
@@ -256,8 +257,9 @@ def _build_report(topic: TopicStreams, since: Mapping[str, int], conflicts: dict
             subscription.subscription_id,
             since=since.get(state_id, 0),
             max_streams=REPORT_STREAMS // len(replicated),
-            max_ranges=REPORT_RANGES // len(replicated),
+            max_ranges=max(spare_ranges // 2, REPORT_RANGES // len(replicated)),
         )
+        spare_ranges -= sum(each.size for each in changes.values())
         pairing = progress_metadata.read_pairing(
             subscription.subscription_id
         )  # It must be as new as the changes.

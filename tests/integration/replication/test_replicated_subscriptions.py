@@ -303,6 +303,31 @@ def test_stuck_key_keeps_the_progress_small(east: Site, west: Site, link: Link) 
     assert max(sizes) < 20
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(("gaps", "is_isolated"), [(200, False), (8_500, True)])
+def test_gaps_of_a_stuck_key_repeat_no_other_key(
+    east: Site, west: Site, link: Link, gaps: int, is_isolated: bool
+) -> None:
+    subscribe(east)
+    topic, stuck = east.topic, message_hash("stuck", 0)
+    neighbour = next(key for n in range(10_000) if message_hash(key := str(n), 0) >> 10 == stuck >> 10)
+    with east:
+        publish(name=TOPIC, messages=[NewMessage(Record(key, b"")) for key in ["stuck", neighbour] * gaps])
+        divide(topic, starts=[stuck, stuck + 1] if is_isolated else list(range(0, 0x10000, 1_024)))
+        for row in get_storage().backlogs(incarnation=topic.incarnation, subscription="s"):
+            others = [(offset, offset + 1) for offset in range(1, 2 * gaps, 2)]
+            get_storage().acknowledge_ranges(
+                SegmentKey(topic.incarnation, 0),
+                subscription="s",
+                hashes=row.hashes,
+                generation=None,
+                ranges=others if row.key_range.has_hash(stuck) else [(0, 2 * gaps)],
+            )
+    link.drain()
+    run(link)
+    assert deliver(west) == {Message("stuck", b""): gaps}
+
+
 def test_seek_between_the_key_ranges_replays_those_that_were_ahead(east: Site, link: Link) -> None:
     subscribe(east)
     sent = east.produce(40)
