@@ -256,10 +256,13 @@ def _describe_cause(lag: Lag, found: Explanation) -> tuple[str, str]:
             "",
             "Start a consumer. If nobody needs the messages, clear the backlog or delete the subscription.",
         ),
+        "disconnected_consumer": (
+            f"Consumer {found.consumer} has disconnected, and its keys wait for it.",
+            "Restart it under the same name. Otherwise, other consumers take over after the session grace.",
+        ),
         "stuck_message": (
             f"Message {found.segment_id}:{found.offset} is stuck in consumer {found.consumer}.",
-            "Read the consumer's log. Restart it if it hangs, or skip the message if that keeps failing."
-            " If the consumer has crashed, others take over after the session grace.",
+            "Read the consumer's log. Restart it if it hangs, or skip the message if that keeps failing.",
         ),
         "hot_key": (
             f"One key has more messages than consumer {found.consumer} can handle.",

@@ -30,15 +30,15 @@ from scalable.utils import prepared
 # A wide split changes hundreds of rows. Passing arrays avoids the cost of building model instances.
 _WRITE_OWNERSHIPS = """
 INSERT INTO scalable_assignment (
-    subscription_id, segment_id, hash_start, hash_end, owner, next_owner, generation, drained
+    subscription_id, segment_id, hash_start, hash_end, owner, next_owner, generation, drained, skipped
 )
-SELECT * FROM unnest(
+SELECT id, segment, low, high, owner, next_owner, generation, drained, skipped::bigint[] FROM unnest(
     %s::bigint[], %s::bigint[], %s::integer[], %s::integer[], %s::text[], %s::text[], %s::bigint[],
-    %s::boolean[]
-)
+    %s::boolean[], %s::text[]
+) AS changed (id, segment, low, high, owner, next_owner, generation, drained, skipped)
 ON CONFLICT (subscription_id, segment_id, hash_start) DO UPDATE SET
     owner = excluded.owner, next_owner = excluded.next_owner, generation = excluded.generation,
-    hash_end = excluded.hash_end, drained = excluded.drained
+    hash_end = excluded.hash_end, drained = excluded.drained, skipped = excluded.skipped
 """
 _OTHER_TIMESTAMPS = """
 ARRAY(SELECT stamp FROM unnest(sought_stamps) AS stamp WHERE stamp >= %(lowest)s AND stamp <> %(stamp)s)
@@ -54,7 +54,7 @@ SELECT id, topic_id, name, type, assignment_generation, created_at, exclusive, h
   FROM scalable_subscription
 """
 _OWNERSHIPS = """
-SELECT subscription_id, segment_id, hash_start, hash_end, drained, owner, next_owner, generation
+SELECT subscription_id, segment_id, hash_start, hash_end, drained, owner, next_owner, generation, skipped
   FROM scalable_assignment WHERE subscription_id = ANY(%s::bigint[])
 """
 _NEEDS_BALANCING = f"""
@@ -385,6 +385,18 @@ def write_consumers(subscription_id: int, sessions: Mapping[str, str], *, is_sol
     prepared.execute(_WRITE_CONSUMERS, [subscription_id, is_sole, names, [sessions[name] for name in names]])
 
 
+def disconnected_consumers(subscription_id: int) -> list[str]:
+    rows = ConsumerRegistration.objects.filter(subscription_id=subscription_id, is_disconnected=True)
+    return list(rows.values_list("name", flat=True))
+
+
+def write_disconnected(subscription_id: int, names: Collection[str]) -> None:
+    """Mark exactly these consumers as disconnected. The caller must hold the subscription lock."""
+    rows = ConsumerRegistration.objects.filter(subscription_id=subscription_id)
+    rows.filter(is_disconnected=True).exclude(name__in=names).update(is_disconnected=False)
+    rows.filter(is_disconnected=False, name__in=names).update(is_disconnected=True)
+
+
 def remove_consumers(subscription_id: int, names: Collection[str]) -> bool:
     """Unregister consumers and return whether any existed. The caller must hold the subscription lock."""
     rows = ConsumerRegistration.objects.filter(subscription_id=subscription_id, name__in=names)
@@ -414,9 +426,9 @@ def ownerships_by_subscription(subscription_ids: Collection[int]) -> dict[int, O
 
 def _to_ownerships(rows: list[prepared.Row]) -> Ownerships:
     owned, drained = {}, []
-    for _, segment_id, first, last, is_drained, *columns in rows:
+    for _, segment_id, first, last, is_drained, owner, next_owner, generation, skipped in rows:
         key = KeyRange(segment_id, (first, last))
-        owned[key] = Ownership(*columns)
+        owned[key] = Ownership(owner, next_owner, generation, tuple(skipped))
         if is_drained:
             drained.append(key)
     return Ownerships(owned, frozenset(drained))
@@ -433,6 +445,7 @@ def write_ownerships(changes: Mapping[int, Ownerships]) -> None:
             each.next_owner,
             each.generation,
             key in changed.drained_ranges,
+            "{" + ",".join(map(str, each.skipped)) + "}",  # `unnest` would flatten nested arrays.
         )
         for subscription_id, changed in sorted(changes.items())
         for key, each in sorted(changed.owned.items())
@@ -549,7 +562,7 @@ SELECT coalesce(lease.term, 0), lease.node_id, topic.id, topic.epoch,
   LEFT JOIN scalable_controllerlease AS lease ON lease.topic_id = topic.id
   LEFT JOIN LATERAL (
        SELECT unit.segment_id, unit.hash_start, unit.hash_end, unit.owner, unit.next_owner, unit.generation,
-              segment.hash_start, segment.hash_end, segment.state
+              segment.hash_start, segment.hash_end, segment.state, unit.skipped
          FROM scalable_assignment AS unit
          JOIN scalable_segment AS segment
            ON segment.topic_id = subscription.topic_id AND segment.segment_id = unit.segment_id
@@ -587,6 +600,7 @@ class AssignedUnit:
     generation: int
     hash_range: HashRange
     state: SegmentState
+    skipped: tuple[int, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -629,7 +643,7 @@ def registered_assignment(subscription_id: int) -> frozenset[str]:
 
 
 def _unit(row: tuple[Any, ...]) -> AssignedUnit:
-    segment_id, first, last, owner, next_owner, generation, start, end, state = row
+    segment_id, first, last, owner, next_owner, generation, start, end, state, skipped = row
     return AssignedUnit(
         key=KeyRange(segment_id, (first, last)),
         owner=owner,
@@ -637,6 +651,7 @@ def _unit(row: tuple[Any, ...]) -> AssignedUnit:
         generation=generation,
         hash_range=HashRange(start, end),
         state=SegmentState(state),
+        skipped=tuple(skipped),
     )
 
 

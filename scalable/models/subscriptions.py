@@ -65,12 +65,14 @@ class ConsumerRegistration(models.Model):
     """A consumer's durable session (PIP-468, Consumer Session Lifecycle).
 
     `session_id` identifies the consumer instance that holds the name. A consumer with `is_sole` reads all
-    segments in commit order, so nobody else can join its subscription.
+    segments in commit order, so nobody else can join its subscription. `is_disconnected` is the leader's
+    last report, which only the diagnosis uses.
     """
 
     subscription = models.ForeignKey(Subscription, on_delete=models.CASCADE, related_name="consumers")
     name = models.CharField(max_length=255)
     session_id = models.CharField(max_length=255, db_default="", default="")
+    is_disconnected = models.BooleanField(db_default=False)
     is_sole = models.BooleanField(db_default=False, default=False)
     created_at = models.DateTimeField()
 
@@ -97,6 +99,7 @@ class Assignment(models.Model):
     owner = models.CharField(max_length=255, null=True)
     next_owner = models.CharField(max_length=255, null=True)
     generation = models.BigIntegerField(default=0)
+    skipped = ArrayField(models.BigIntegerField(), db_default=[], blank=True)
     drained = models.BooleanField(default=False)
     position = models.BigIntegerField(null=True)
     delivered_generation = models.BigIntegerField(db_default=-1)

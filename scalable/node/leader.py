@@ -1,6 +1,6 @@
 """Consumer sessions of the topics that this node leads (PIP-468, Consumer Session Lifecycle).
 
-Connection state is kept only in memory. A disconnected consumer keeps its segments for the grace period,
+Connection state is kept in memory. A disconnected consumer keeps its segments for the grace period,
 which restarts when the leader changes. The database fences the writes of a former leader by its term.
 """
 
@@ -77,6 +77,8 @@ class LedTopic:
     leader: Leader
     last_used_at: float
     sessions: dict[SessionKey, Session] = field(default_factory=dict)
+    reported: dict[int, dict[str, float] | None] = field(default_factory=dict)
+    """The reported disconnections and their times by subscription id. None after a change of leader."""
 
 
 class SessionTracker:
@@ -215,8 +217,20 @@ class SessionTracker:
             seconds = grace_seconds.get(led.leader.incarnation)
             expired = [key for key, session in led.sessions.items() if self._is_expired(session, seconds)]
             await asyncio.gather(*(self._expire(led, key, seconds) for key in expired))
+            await self._report_disconnected(led)
             if not led.sessions and self._clock() - led.last_used_at > IDLE_SECONDS:
                 self._led.pop(led.leader.incarnation, None)
+
+    async def _report_disconnected(self, led: LedTopic) -> None:
+        """Store the changes, so that the diagnosis can tell a crashed consumer from a stuck message."""
+        current: dict[int, dict[str, float]] = {key: {} for key in led.reported}
+        for (key, consumer), session in led.sessions.items():
+            if session.connection is None:
+                current.setdefault(key, {})[consumer] = session.disconnected_at
+        if changes := {key: list(each) for key, each in current.items() if each != led.reported.get(key)}:
+            with suppress(TermSuperseded):  # The next sweep steps down.
+                await self._call(sessions.report_disconnected, leader=led.leader, consumers=changes)
+        led.reported = {key: each for key, each in current.items() if each}
 
     async def _drop_lost_leaderships(self, node_id: uuid.UUID) -> None:
         """Step down from topics that another node has taken over. A former leader is not notified."""
@@ -234,6 +248,7 @@ class SessionTracker:
         led = LedTopic(leader, last_used_at=self._clock())
         for key in await self._call(sessions.registrations, incarnation=leader.incarnation):
             led.sessions[key] = Session(disconnected_at=self._clock())
+            led.reported[key[0]] = None
         known = self._led.get(leader.incarnation)
         if known is not None and known.leader == leader:  # A concurrent call got here first.
             return known

@@ -425,4 +425,5 @@ def _assigned_segment(owned: OwnedSegment, url: str) -> AssignedSegment:
         url=url,
         hashes=owned.hashes,
         releasing=owned.releasing,
+        skipped=owned.skipped,
     )

@@ -228,8 +228,8 @@ class BaseConsumer(ABC, Generic[MessageT]):
         """Keep a multi-topic consumer from subscribing to a topic. Call this before the start."""
         return
 
-    def _is_releasing(self, message: MessageT) -> bool:
-        """Return whether the message's key range is being handed over."""
+    def _is_recalled(self, message: MessageT) -> bool:
+        """Return whether the message was skipped, or its key range is being handed over."""
         return False
 
     def _give_back(self, message: MessageT) -> None:
@@ -433,7 +433,7 @@ class ConsumerControl(Generic[MessageT]):
         self.owns_all = consumer._owns_all
         self.set_paused = consumer._set_paused
         self.set_segment_paused = consumer._set_segment_paused
-        self.is_releasing = consumer._is_releasing
+        self.is_recalled = consumer._is_recalled
         self.give_back = consumer._give_back
         # Failure
         self.abort = partial(consumer._advance, State.ABORTING)

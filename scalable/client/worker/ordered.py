@@ -150,7 +150,7 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         return True
 
     def _drop_reassigned(self, key: _Key) -> bool:
-        """Drop the messages whose range is lost or being handed over. Return whether there were any."""
+        """Drop the messages that are lost, skipped or being handed over. Return whether there were any."""
         entries = key.queue.entries
         if key.state is _State.DEAD_LETTERING or not entries or self._may_start(entries[0].message):
             return False
@@ -167,7 +167,7 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         return True
 
     def _may_start(self, message: Message) -> bool:
-        return self._control.owns(message) and not self._control.is_releasing(message)
+        return self._control.owns(message) and not self._control.is_recalled(message)
 
     # Scheduling
 

@@ -159,17 +159,22 @@ def _round_robin(keys: Sequence[KeyT], free_slots: Mapping[str, int]) -> dict[Ke
 # owner gets a higher generation, which fences the previous owner's acknowledgements. If the next owner leaves
 # first, the handover is cancelled and the generation is unchanged.
 
+MAX_SKIPPED = 256
 NOBODY = ""
 """The next owner of a range that must be without an owner, so that it can rejoin its neighbours."""
 
 
 @dataclass(frozen=True, slots=True)
 class Ownership:
-    """The owner of a key range. `next_owner` is set during a handover."""
+    """The owner of a key range. `next_owner` is set during a handover.
+
+    `skipped` has the offsets of the latest messages that an operator has acknowledged in this generation.
+    """
 
     owner: str | None = None
     next_owner: str | None = None
     generation: int = 0
+    skipped: tuple[int, ...] = ()
 
     @property
     def in_hand_over(self) -> bool:
@@ -197,7 +202,11 @@ class Ownership:
 
     def after_seek(self) -> Ownership:
         """Start a new generation, so that messages delivered before the seek cannot be acknowledged."""
-        return replace(self, generation=self.generation + 1)
+        return replace(self, generation=self.generation + 1, skipped=())
+
+    def after_skip(self, offset: int) -> Ownership:
+        """Tell the owner to forget a message, which it may have received."""
+        return replace(self, skipped=(*self.skipped, offset)[-MAX_SKIPPED:]) if self.owner else self
 
     def restarted(self) -> Ownership:
         """Start a new generation when the owner has nothing left to finish. A pending handover completes."""

@@ -1,6 +1,6 @@
 """Decide why a subscription lags. See docs/design/diagnosis.md."""
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
@@ -16,13 +16,14 @@ OBSERVATION_MS = 8_000
 STUCK_MESSAGES = 5
 """A message is stuck if its consumer normally handles this many in the same time."""
 PAUSE_THRESHOLDS = 2
-"""A consumer that was seen working may pause for this many lag thresholds: by default, the session grace."""
+"""A consumer that was seen working may pause for this many lag thresholds."""
 HOT_SHARE = 0.5
 
 Obstacle = Literal["sole_consumer", "exclusive", "encrypted_batches", "checkpoint_group", "range_limit"]
 """What keeps consumers from sharing a segment."""
 Cause = Literal[
     "no_consumers",
+    "disconnected_consumer",
     "stuck_message",
     "hot_key",
     "idle_consumers",
@@ -125,6 +126,7 @@ class Lag:
         *,
         obstacle: Obstacle | None,
         keys: Sequence[WaitingKey],
+        disconnected: Collection[str],
         previous: Watch | None,
         now_ms: int,
     ) -> Explanation:
@@ -132,6 +134,10 @@ class Lag:
         if (oldest := find_oldest(ranges)) is None:
             return self._explain_by_rates()
         watch = Watch(oldest.owner, self._sum_positions(oldest, ranges), now_ms, now_ms, previous is not None)
+        if oldest.owner in disconnected:  # The wait for a stuck message starts again when it returns.
+            return Explanation(
+                "disconnected_consumer", consumer=oldest.owner, watch=replace(watch, consumer=None)
+            )
         if previous and (previous.consumer, previous.positions) == (watch.consumer, watch.positions):
             watch = replace(previous, checked_at_ms=now_ms)
         owners = [each.next_owner or each.owner for each in ranges if each.owner and self._is_lagging(each)]

@@ -54,6 +54,7 @@ class OwnedSegment:
     position: int
     hashes: Hashes
     releasing: bool
+    skipped: tuple[int, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,6 +120,7 @@ class Assignments:
             position=self.positions.get(unit.key, 0),
             hashes=unit.key.hashes,
             releasing=unit.next_owner is not None,
+            skipped=unit.skipped,
         )
 
 

@@ -264,6 +264,14 @@ def remove_consumers(*, leader: Leader, subscription_id: int, consumers: Collect
             _request_evaluation(locked.incarnation)
 
 
+@transaction.atomic
+def report_disconnected(*, leader: Leader, consumers: Mapping[int, Collection[str]]) -> None:
+    """Store the consumers that are in their grace period, by subscription id. Raises TermSuperseded."""
+    require_leader(leader)
+    for locked in subscriptions.lock_many(list(consumers)):
+        subscriptions.write_disconnected(locked.subscription_id, consumers[locked.subscription_id])
+
+
 def _request_evaluation(incarnation: int) -> None:
     """Trigger the autoscaler. If the event is lost, the next tick finds the topic due."""
     autoscale.schedule(incarnation)

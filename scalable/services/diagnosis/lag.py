@@ -83,6 +83,7 @@ def _inspect(record: SubscriptionRecord, lag: Lag, previous: Watch | None, now_m
         ranges,
         obstacle=_find_obstacle(record, ranges),
         keys=_sample_keys(record, oldest) if oldest else (),
+        disconnected=subscriptions.disconnected_consumers(record.subscription_id),
         previous=previous,
         now_ms=now_ms,
     )

@@ -39,6 +39,11 @@ WINDOW_BYTES = 1024 * 1024
 """A count reads about this much at each of `WINDOWS` places of a segment."""
 
 
+def read_batch(store: SegmentKey, offset: int) -> StoredBatch | None:
+    """Return the batch that has an offset, if it is readable."""
+    return next(read_batches(store, range(offset, offset + 1), Scan()), None)
+
+
 def read_batches(
     key: SegmentKey,
     offsets: range,

@@ -1,7 +1,7 @@
 """Seek, skip or clear a subscription's backlog atomically across all segments.
 
 The lock order is topic, subscription, then cursors. Owners get a new generation, so messages
-delivered before the change can no longer be acknowledged.
+delivered before the change can no longer be acknowledged. Only `skip_message` interrupts nobody.
 """
 
 from collections.abc import Callable, Mapping
@@ -41,7 +41,7 @@ from scalable.services.subscriptions.backlog import (
     count_divided,
     read_backlog,
 )
-from scalable.services.subscriptions.counting import Unacknowledged, read_batches
+from scalable.services.subscriptions.counting import Unacknowledged, read_batch
 from scalable.services.subscriptions.cursors import (
     AtTime,
     Cursor,
@@ -175,7 +175,7 @@ def skip_message(
         lock_cursors(locked, subscriptions.read_layout(topic.incarnation))
         _require_waiting(store, subscription, offset, hash16)
         if not preview:
-            _acknowledge_and_restart(locked, store, offset, hash16)
+            _acknowledge_for_owner(locked, store, offset, hash16)
             quotas.add_skipped(locked.subscription_id, 1)
             subscriptions.mark_active(locked.subscription_id)
             audit.record(
@@ -189,7 +189,7 @@ def skip_message(
 
 
 def _read_hash(store: SegmentKey, offset: int) -> int:
-    for batch in read_batches(store, range(offset, offset + 1), Scan()):
+    if batch := read_batch(store, offset):
         return record_bucket_hashes(batch.payload, base_offset=batch.base_offset)[offset - batch.base_offset]
     raise InvalidParameter(parameter="offset", value=offset, problem="the segment has no such message")
 
@@ -204,7 +204,7 @@ def _require_waiting(store: SegmentKey, subscription: str, offset: int, hash16: 
         raise InvalidParameter(parameter="offset", value=offset, problem=problem)
 
 
-def _acknowledge_and_restart(locked: SubscriptionRecord, store: SegmentKey, offset: int, hash16: int) -> None:
+def _acknowledge_for_owner(locked: SubscriptionRecord, store: SegmentKey, offset: int, hash16: int) -> None:
     storage = get_storage()
     cursors = storage.cursors(store, subscription=locked.name, max_ranges=0)
     key = KeyRange(store.segment_id, max(each.hashes for each in cursors if each.hashes[0] <= hash16))
@@ -218,9 +218,7 @@ def _acknowledge_and_restart(locked: SubscriptionRecord, store: SegmentKey, offs
     )
     if locked.type is SubscriptionType.STREAM:
         with change_assignment(locked) as plan:
-            if plan.owned[key].owner and plan.divide(key, key.isolate([hash16])):
-                key = KeyRange(key.segment_id, (hash16, hash16))
-            plan.owned[key] = plan.owned[key].after_seek()
+            plan.owned[key] = plan.owned[key].after_skip(offset)
 
 
 def move_segment(*, name: TopicName, subscription: str, segment_id: int, start: Start) -> SeekResult:

@@ -112,7 +112,8 @@ class AssignedSegment(msgspec.Struct, frozen=True, kw_only=True):
     """A key range that the consumer owns. Acknowledgements must carry its `generation`.
 
     `start` and `end` are the segment's hash range, and `hashes` the range's bucket hashes. If `releasing` is
-    set, the client acknowledges what the application has received and then sends `released`.
+    set, the client acknowledges what the application has received and then sends `released`. An operator has
+    acknowledged the offsets in `skipped`.
     """
 
     segment_id: int
@@ -125,6 +126,7 @@ class AssignedSegment(msgspec.Struct, frozen=True, kw_only=True):
     url: str
     hashes: Hashes = ALL_HASHES
     releasing: bool = False
+    skipped: tuple[int, ...] = ()
 
 
 class Assignment(ServerSent, frozen=True, tag="assignment"):

@@ -31,15 +31,13 @@ def test_stuck_key_is_named_and_skipped(
     assert command("subscriptions", "create", *TARGET, "--exclusive").status == 0
     assert command("subscriptions", "set-exclusive", *TARGET, "false").status == 0
     with StreamConsumer(live_node.url, TOPIC, "billing", live_node.admin_token, name="anna") as consumer:
-        first, _, unfinished, _ = (consumer.receive(30) for _ in range(4))
+        first, _, unfinished, following = (consumer.receive(30) for _ in range(4))
         consumer.acknowledge(first)
         wait_until(is_named)
         assert "anna" in command("subscriptions", "ranges", *TARGET).out
         assert command("subscriptions", "skip", *TARGET).status == 2
         assert command("subscriptions", "skip", *TARGET, "--message", "0:1").status == 0
-        following = consumer.receive(30)
-        assert following.message_id.offset == 3
-        consumer.acknowledge(following)
-        consumer.acknowledge(unfinished)
+        assert consumer.acknowledge_individually(following)
+        assert consumer.acknowledge_individually(unfinished)
     with Admin(live_node.url, live_node.admin_token) as admin:
         assert admin.get_subscription(TOPIC, "billing")["msgBacklog"] == 0

@@ -97,6 +97,21 @@ async def test_failed_leave_expires_after_grace(node: Node, group: Group) -> Non
     assert await consumers(node, group) == []
 
 
+async def test_sweep_stores_who_is_disconnected(node: Node, group: Group) -> None:
+    async def sweep(tracker: SessionTracker) -> list[str]:
+        await tracker.sweep(node_id=node_id)
+        return await node.call(subscriptions.disconnected_consumers, key[0])
+
+    node_id, key, connection = group.leader.node_id, await session_key(node, group), Connection()
+    successor = SessionTracker(call=node.call, clock=lambda: node.now)
+    for tracker in (node.tracker, node.tracker, successor):
+        led = await tracker.lead(group.topic.name, node_id=node_id)
+        tracker.connect(led, key, connection)
+        assert await sweep(tracker) == []
+        tracker.disconnect(led, key, connection)
+        assert await sweep(tracker) == ["a"]
+
+
 async def test_failed_expiry_is_retried(node: Node, group: Group) -> None:
     node_id = group.leader.node_id
     await node.tracker.lead(group.topic.name, node_id=node_id)

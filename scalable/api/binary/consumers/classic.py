@@ -2,13 +2,16 @@
 
 import asyncio
 import time
+from collections.abc import Sequence
 
 from scalable.api.binary import commands
 from scalable.api.binary.connection import Connection
 from scalable.api.binary.consumers.base import Consumer, Id, Pending
 from scalable.api.binary.consumers.cursor import Cursor, State
+from scalable.api.binary.consumers.delivery import DeliveredEntry
 from scalable.api.binary.consumers.queue import QueueConsumer
 from scalable.api.binary.consumers.stream import StreamConsumer
+from scalable.api.binary.entries import Entry, encode_remainder
 from scalable.api.binary.names import Target
 from scalable.api.binary.topics import find_topic
 from scalable.api.sessions.ordered import Member
@@ -16,12 +19,14 @@ from scalable.domain.access import Permission
 from scalable.domain.entries import LATEST
 from scalable.domain.errors import FeatureUnsupported
 from scalable.domain.names import validate_part
-from scalable.domain.subscriptions.assignment import Owned
+from scalable.domain.subscriptions.key_ranges import find_gap_hashes
 from scalable.metadata.subscriptions import add_sought_timestamp, mark_shared, sought_timestamps
 from scalable.node.runtime import node
 from scalable.node.tail_cache import tail_cache
 from scalable.services.controller import sessions
 from scalable.services.messages import ordered
+from scalable.services.subscriptions.counting import read_batch
+from scalable.storage.types import SegmentKey
 from scalable.wire.frames import Delivery, Isolate, QueueDelivery
 from scalable.wire.frames.consume import MAX_ISOLATED_HASHES
 
@@ -78,6 +83,7 @@ class KeySharedConsumer(StreamConsumer):
         self._member: Member | None = None
         self._sought: frozenset[int] = frozenset()
         self._draining: set[Cursor] = set()
+        self._closing_gaps: set[Cursor] = set()
 
     @property
     def member_name(self) -> str:
@@ -105,17 +111,40 @@ class KeySharedConsumer(StreamConsumer):
         await node.call(mark_shared, subscription.subscription_id)
         await self.follow(subscription)
 
-    def must_drop_buffer(self, cursor: Cursor, previous: Owned) -> bool:
-        """A seek restarts all ranges of a segment. The skip of a stuck message restarts only its hash."""
-        before, after = (
-            {
-                (key.hashes[0], each.generation)
-                for key, each in owned.items()
-                if key.segment_id == cursor.key.segment_id
-            }
-            for owned in (previous, self.owned)
-        )
-        return cursor.key.size > 1 or before.isdisjoint(after)
+    async def drop_skipped(self, entry: DeliveredEntry, skipped: frozenset[int]) -> None:
+        """Make the other messages a new entry. A client without ack sets would never finish this one."""
+        while (bits := entry.find_bits(skipped)) not in {0, entry.pending}:
+            before = entry.id, entry.pending
+            offsets = [offset for run in entry.ranges(entry.pending & ~bits) for offset in range(*run)]
+            if (data := await self._encode(entry.key.segment_id, offsets)) is None:
+                break
+            if (entry.id, entry.pending) == before:
+                self.cursors[entry.key].shrink(entry, offsets)
+                self.replace_data(entry, (self._avoid_sought(entry.id[0] - 1), entry.id[1]), data)
+        await super().drop_skipped(entry, skipped)
+
+    async def _encode(self, segment_id: int, offsets: Sequence[int]) -> bytes | None:
+        """Return an entry with some messages of one batch, unless that was deleted."""
+        store = SegmentKey(self.session.subscription.incarnation, segment_id)
+        if (batch := await node.call(read_batch, store, offsets[0])) is None:
+            return None
+        pending = sum(1 << offset - batch.base_offset for offset in offsets)
+        return (await encode_remainder(batch.payload, Entry(0, batch.count, 0, b""), pending)).data or None
+
+    def on_many_gaps(self, cursor: Cursor) -> None:
+        if cursor not in self._closing_gaps:
+            self._closing_gaps.add(cursor)
+            self.spawn(self._close_gaps(cursor))
+
+    async def _close_gaps(self, cursor: Cursor) -> None:
+        while cursor.has_many_gaps:
+            position = cursor.position
+            await asyncio.sleep(STALLED_SECONDS)
+            is_due = cursor.position == position and cursor.is_divisible
+            if is_due and (stuck := find_gap_hashes(cursor.list_overtaken_hashes())):
+                segment_id = cursor.key.segment_id
+                self.request(Isolate(segment_id=segment_id, generation=cursor.generation, stuck=list(stuck)))
+        self._closing_gaps.remove(cursor)
 
     def on_draining(self, cursor: Cursor) -> None:
         if cursor.entries and cursor.key.size > 1 and cursor not in self._draining:
@@ -164,9 +193,12 @@ class KeySharedConsumer(StreamConsumer):
 
     def make_id(self, delivery: Delivery | QueueDelivery, fence: int, offset: int) -> Id:
         timestamp_us, entry = super().make_id(delivery, fence, offset)
+        return self._avoid_sought(timestamp_us), entry
+
+    def _avoid_sought(self, timestamp_us: int) -> int:
         while timestamp_us in self._sought:
             timestamp_us -= 1
-        return timestamp_us, entry
+        return timestamp_us
 
     async def closed(self) -> None:
         try:

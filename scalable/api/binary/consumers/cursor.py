@@ -10,7 +10,7 @@ from enum import Enum, auto
 
 from scalable.api.binary.consumers.delivery import DeliveredEntry
 from scalable.domain.ranges import Range, Ranges, merge_ranges, subtract_ranges
-from scalable.domain.subscriptions.key_ranges import KeyRange
+from scalable.domain.subscriptions.key_ranges import MANY_GAPS, KeyRange
 
 
 class State(Enum):
@@ -33,6 +33,7 @@ class Cursor:
         through: The entry id and ack set of the last cumulative ACK. After a reconnect, it can name an entry
             that has not been delivered again. The client would drop that entry without another ACK.
         parked: The entries that are kept back during a handover.
+        skipped: The offsets that an operator has acknowledged.
     """
 
     key: KeyRange
@@ -46,6 +47,7 @@ class Cursor:
     stored: int = 0
     through: tuple[int, int] = (-1, 0)
     parked: list[DeliveredEntry] = field(default_factory=list)
+    skipped: frozenset[int] = frozenset()
     _passed: int = 0
     _ahead: deque[DeliveredEntry] = field(default_factory=deque)
 
@@ -63,6 +65,18 @@ class Cursor:
     @property
     def is_divisible(self) -> bool:
         return all(each.hash16 is not None and not each.held & each.pending for each in self.entries.values())
+
+    @property
+    def has_many_gaps(self) -> bool:
+        return len(self.entries) - len(self._ahead) >= MANY_GAPS and self.key.size > 1
+
+    def list_overtaken_hashes(self) -> list[int | None]:
+        return [entry.hash16 for offset, entry in self.entries.items() if offset < self._passed]
+
+    def shrink(self, entry: DeliveredEntry, offsets: Sequence[int]) -> None:
+        """Reduce an entry to some of its messages."""
+        entry.offsets, entry.messages, entry.pending = offsets, len(offsets), (1 << len(offsets)) - 1
+        self.entries = OrderedDict((each.offsets[0], each) for each in self.entries.values())
 
     def add(self, entry: DeliveredEntry) -> None:
         entry.key = self.key

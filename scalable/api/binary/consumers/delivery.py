@@ -3,7 +3,7 @@
 import asyncio
 import time
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Container, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Generic, TypeVar
 from uuid import UUID
@@ -62,6 +62,11 @@ class DeliveredEntry:
     @property
     def first_pending_offset(self) -> int:
         return self.offsets[min((self.pending & -self.pending).bit_length(), len(self.offsets)) - 1]
+
+    def find_bits(self, offsets: Container[int]) -> int:
+        """Return the bits of the pending messages at these offsets."""
+        bits = sum(1 << index for index, offset in enumerate(self.offsets) if offset in offsets)
+        return self.pending if bits and len(self.offsets) != self.messages else bits & self.pending
 
     def ranges(self, bits: int) -> list[Range]:
         """Return the offsets of these pending messages. An encrypted batch has one offset for all of them."""
@@ -156,6 +161,13 @@ class SessionConsumer(Consumer, Generic[S]):
         self.entries[entry.id] = entry
         self._held_bytes += len(entry.data)
         self.outbox.append(entry)
+
+    def replace_data(self, entry: DeliveredEntry, entry_id: Id, data: bytes) -> None:
+        """Give an entry another id and content. If the client has the old one, send it again."""
+        self.entries[entry_id] = self.entries.pop(entry.id)
+        self._held_bytes += len(data) - len(entry.data)
+        entry.id, entry.data = entry_id, data
+        self.redeliver([entry_id])
 
     def clear(self, entry: DeliveredEntry, bits: int) -> None:
         """Mark messages as no longer pending, and forget the entry after its last one."""

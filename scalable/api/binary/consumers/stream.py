@@ -103,12 +103,15 @@ class StreamConsumer(SessionConsumer[StreamSession]):
     def can_read(self, key: KeyRange) -> bool:
         return True
 
-    def must_drop_buffer(self, cursor: Cursor, previous: Owned) -> bool:
-        """Return whether to close the consumer because a range that is in use has a new generation."""
-        return True
+    async def drop_skipped(self, entry: DeliveredEntry, skipped: frozenset[int]) -> None:
+        """Forget those of an entry's messages that an operator has acknowledged."""
+        self.settle([(entry, entry.find_bits(skipped))])
 
     def on_draining(self, cursor: Cursor) -> None:
         """React to a handover or the end of a sealed segment, which wait for the range's entries."""
+
+    def on_many_gaps(self, cursor: Cursor) -> None:
+        """React to many unacknowledged entries between the acknowledged ones."""
 
     async def before_first_delivery(self, cursor: Cursor) -> None:
         """Prepare a cursor that has something to deliver. An error closes the consumer."""
@@ -125,12 +128,11 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         owned = await node.coalesced.owned(self.session.subscription)
         if self.is_closing:
             return
-        previous = self.owned
         self.owned = {key: each for key, each in owned.items() if self.segment_id in {None, key.segment_id}}
         for key in self.cursors.keys() - self.owned.keys():
             self._follow_division(self.cursors[key])
         for cursor in list(self.cursors.values()):
-            self._follow_owner(cursor, previous)
+            self._follow_owner(cursor)
         undivided = self.cursors.keys() - self.owned.keys()
         for key, each in self.owned.items():
             is_new = each.owner == self.member_name and key not in self.cursors
@@ -138,6 +140,20 @@ class StreamConsumer(SessionConsumer[StreamSession]):
             if is_new and (self.can_read(key) or each.in_hand_over) and not any(map(key.overlaps, undivided)):
                 self._attach(cursor := Cursor(key, each.generation))
                 self._set_releasing(cursor, each.in_hand_over)
+        await self._follow_skips()
+
+    async def _follow_skips(self) -> None:
+        marked = {key: each for key, each in self.owned.items() if each.skipped}
+        for cursor in list(self.cursors.values()) if marked else ():
+            parts = [each for key, each in marked.items() if cursor.key.contains(key)]
+            if (skipped := frozenset(offset for each in parts for offset in each.skipped)) != cursor.skipped:
+                cursor.skipped = skipped
+                await self._drop_all_skipped(cursor, list(cursor.entries.values()))
+
+    async def _drop_all_skipped(self, cursor: Cursor, entries: Sequence[DeliveredEntry]) -> None:
+        for entry in entries if cursor.skipped else ():
+            if not cursor.skipped.isdisjoint(entry.offsets):
+                await self.drop_skipped(entry, cursor.skipped)
 
     def _follow_division(self, cursor: Cursor) -> None:
         keys = sorted(filter(cursor.key.contains, self.owned))
@@ -151,12 +167,12 @@ class StreamConsumer(SessionConsumer[StreamSession]):
                 if self.owned[part.key].generation == part.generation:
                     self.store(part, passed=part.end)
 
-    def _follow_owner(self, cursor: Cursor, previous: Owned) -> None:
+    def _follow_owner(self, cursor: Cursor) -> None:
         key, generation = cursor.key, cursor.generation
         keys = [key] if key in self.owned else filter(key.overlaps, self.owned)
         parts = [self.owned[each] for each in keys]
         newest = max((each.generation for each in parts), default=generation)
-        if newest > generation and cursor.is_in_use and self.must_drop_buffer(cursor, previous):
+        if newest > generation and cursor.is_in_use:
             raise GenerationSuperseded(
                 segment_id=key.segment_id, generation=generation, current_generation=newest
             )
@@ -299,6 +315,7 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         self._hungry.add(cursor)
         if cursor.position > max(delivery.first_offset, cursor.requested):
             self.store(cursor)
+        await self._drop_all_skipped(cursor, entries)
 
     async def build_entries(self, cursor: Cursor, delivery: Delivery) -> list[DeliveredEntry]:
         """Return entries of one hash each, so that each key can be acknowledged and moved on its own."""
@@ -355,6 +372,8 @@ class StreamConsumer(SessionConsumer[StreamSession]):
                 ranges = grouped.get((key, fence), [])
                 self.store(cursor, ranges, passed=ranges[-1][1] if ranges else 0)
                 self._check_release(cursor)
+                if cursor.has_many_gaps:
+                    self.on_many_gaps(cursor)
 
     def store(
         self, cursor: Cursor, ranges: Iterable[Range] = (), *, passed: int = 0, at_least: int = 0

@@ -284,9 +284,9 @@ class AsyncMultiTopicStreamConsumer(BaseMultiTopicConsumer[MultiTopicMessage[Rec
         if consumer := self._consumers.get(message.consumer):
             consumer.control.set_segment_paused(message, paused)
 
-    def _is_releasing(self, message: MultiTopicMessage) -> bool:
+    def _is_recalled(self, message: MultiTopicMessage) -> bool:
         consumer = self._consumers.get(message.consumer)
-        return consumer is not None and consumer.control.is_releasing(message)
+        return consumer is not None and consumer.control.is_recalled(message)
 
     def _give_back(self, message: MultiTopicMessage) -> None:
         if consumer := self._consumers.get(message.consumer):

@@ -148,9 +148,11 @@ class AsyncStreamConsumer(GroupMember[ReceivedT]):
         """The assigned key ranges, each a segment id with its first and last bucket hash."""
         return tuple(sorted(self._receive_queue.owned))
 
-    def _is_releasing(self, message: Message) -> bool:
+    def _is_recalled(self, message: Message) -> bool:
         owned = self._receive_queue.find(message)
-        return owned is not None and owned.handover is not None
+        return owned is not None and (
+            owned.handover is not None or message.message_id.offset in owned.skipped
+        )
 
     def _give_back(self, message: Message) -> None:
         self._receive_queue.give_back(message)

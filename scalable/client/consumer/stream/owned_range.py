@@ -17,7 +17,7 @@ from scalable.client.consumer.message import Message
 from scalable.client.consumer.stream.ledger import BATCH_WEIGHT, Entry, Hasher, Ledger
 from scalable.client.producer.batches import MessageId
 from scalable.domain.names import TopicName
-from scalable.domain.subscriptions.key_ranges import KeyRange, message_hash
+from scalable.domain.subscriptions.key_ranges import MANY_GAPS, KeyRange, message_hash
 from scalable.wire.frames import Ack, Acked, AssignedSegment, Delivery
 from scalable.wire.frames.consume import MAX_ACK_RANGES
 from scalable.wire.records import reserved
@@ -78,6 +78,8 @@ class OwnedRange:
         self.is_segment_paused = False
         self.stuck: list[int] = []
         """The hashes that the sender should ask the server to isolate."""
+        self.skipped = frozenset(assigned.skipped)
+        """The offsets that an operator has acknowledged."""
         self.held_from = maxsize
         """The first offset that a transaction holds. Ordinary acknowledgements wait there for its commit."""
         self._deferred = 0
@@ -112,6 +114,10 @@ class OwnedRange:
         self._pass_gap()
         ledger = self.ledger
         return ledger.frontier < self.consumed or len(ledger.overtaken) > len(ledger.given_back)
+
+    @property
+    def has_many_gaps(self) -> bool:
+        return len(self.ledger.overtaken) >= MANY_GAPS and self.key.size > 1
 
     @property
     def is_exhausted(self) -> bool:

@@ -113,11 +113,20 @@ class StreamReceiveQueue:
             owned.on_connection_lost()
         owned.assigned, owned.suspended = parts[0], False
         owned.parts = () if parts[0].hashes == owned.key.hashes else parts
+        self._drop_skipped(owned, frozenset(offset for each in parts for offset in each.skipped))
         has_lost_part = sum(_key_of(each).size for each in parts) < owned.key.size
         if has_lost_part and not owned.is_divisible:
             self.rewind(owned)
         else:
             self.review(owned)
+
+    def _drop_skipped(self, owned: OwnedRange, offsets: frozenset[int]) -> None:
+        for offset in sorted(offsets - owned.skipped):
+            if offset < owned.consumed:
+                owned.acknowledge_one(offset)
+            else:  # The server leaves it out when the range is attached again.
+                self._clear_buffer(owned)
+        owned.skipped = offsets
 
     def _replace(self, segment_id: int, old: OwnedRange | None, new: Sequence[OwnedRange]) -> None:
         others = [each for each in self.segments.get(segment_id, ()) if each is not old]
@@ -201,7 +210,7 @@ class StreamReceiveQueue:
             self._set_handover(owned, None)
         elif owned.handover is None or not owned.has_unfinished:
             self._set_handover(owned, Handover.DRAINING)
-        if not (owned.handover or owned.paused or owned.end_offset is not None):
+        if not (owned.handover or owned.paused or owned.end_offset is not None or owned.has_many_gaps):
             self.waits.pop(owned, None)
         elif owned.acknowledges and owned not in self.waits:
             self.waits[owned] = Wait(owned)
@@ -436,7 +445,7 @@ class StreamReceiveQueue:
         if (owned := self.find(message)) is None:
             return False
         owned.acknowledge_one(message.message_id.offset)
-        if owned.handover:
+        if owned.handover or (owned.has_many_gaps and owned not in self.waits):
             self.review(owned)
         return True
 

@@ -7,6 +7,7 @@ from math import inf
 from sys import maxsize
 
 from scalable.client.consumer.stream.owned_range import Handover, OwnedRange
+from scalable.domain.subscriptions.key_ranges import find_gap_hashes
 from scalable.wire.frames.consume import MAX_ISOLATED_HASHES
 
 CHECK_SECONDS = 0.25
@@ -34,8 +35,8 @@ class Wait:
     def observe(self, now: float) -> bool:
         """Note any progress. Return whether something waits for the application."""
         owned = self._owned
-        is_awaited = (owned.handover or owned.paused or owned.is_exhausted) and not owned.rewound
-        position = next(owned.unfinished_offsets(), None) if is_awaited else None
+        is_awaited = owned.handover or owned.paused or owned.is_exhausted or owned.has_many_gaps
+        position = next(owned.unfinished_offsets(), None) if is_awaited and not owned.rewound else None
         if position != self._position:
             self._position, self._progress_at = position, now
         return position is not None
@@ -73,6 +74,8 @@ class Wait:
         is_long = waited_seconds >= ISOLATE_MANY_SECONDS
         if owned.handover or owned.is_exhausted:
             stuck |= self._find_unfinished(MAX_ISOLATED_HASHES if is_long else FEW_HASHES)
+        if is_long and owned.has_many_gaps:
+            stuck |= find_gap_hashes(owned.ledger.overtaken.values())
         if stuck or is_long:
             self._isolated_at = now
         return stuck

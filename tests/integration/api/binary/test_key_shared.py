@@ -133,7 +133,11 @@ def test_stuck_key_blocks_only_itself_across_a_join_and_a_split(
     wait_for_backlog(admin, topic, 0)
 
 
-def test_skip_of_a_stuck_message_repeats_no_other_key(client: Any, admin: Admin, topic: TopicRecord) -> None:
+@pytest.mark.parametrize("exclusive", [False, True])
+def test_skip_of_a_stuck_message_repeats_no_other_key(
+    client: Any, admin: Admin, topic: TopicRecord, exclusive: bool
+) -> None:
+    admin.create_subscription(topic.name, "s", exclusive=exclusive)
     consumer = subscribe(client, topic)
     send(client, topic, range(KEYS), batch_messages=KEYS)
     _, *others = receive(consumer, KEYS)
@@ -143,6 +147,31 @@ def test_skip_of_a_stuck_message_repeats_no_other_key(client: Any, admin: Admin,
     for message in others:
         consumer.acknowledge(message)
     wait_for_backlog(admin, topic, 0)
+
+
+@pytest.mark.parametrize("offset", [0, 1])
+def test_skip_within_an_entry_lets_the_client_finish_the_rest(
+    client: Any, admin: Admin, topic: TopicRecord, offset: int
+) -> None:
+    consumer, sent = subscribe(client, topic), [0, KEYS, 2 * KEYS]
+    send(client, topic, [*sent, 1], batch_messages=4)
+    *_, other = receive(consumer, 4)
+    admin.skip(topic.name, "s", message={"segmentId": 0, "offset": offset})
+    del sent[offset]
+    assert process([consumer], 2) == sent
+    consumer.acknowledge(other)
+    wait_for_backlog(admin, topic, 0)
+
+
+def test_stuck_key_that_leaves_many_gaps_is_isolated(client: Any, admin: Admin, topic: TopicRecord) -> None:
+    def list_backlogs() -> list[int]:
+        return [each["msgBacklog"] for each in admin.get_subscription(topic.name, "s")["keyRanges"]]
+
+    consumer = subscribe(client, topic)
+    send(client, topic, [0, 1] * 300, batch_messages=100)
+    for message in receive(consumer, 600)[1::2]:
+        consumer.acknowledge(message)
+    wait_until(lambda: list_backlogs() == [0, 300, 0])
 
 
 def test_seek_moves_the_ranges_of_all_consumers(client: Any, admin: Admin, topic: TopicRecord) -> None:

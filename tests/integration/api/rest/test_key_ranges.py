@@ -8,10 +8,11 @@ import pytest
 from django.db import connection
 
 from scalable.domain.names import TopicName
-from scalable.domain.subscriptions.key_ranges import KeyRange, message_hash
+from scalable.domain.subscriptions.key_ranges import message_hash
 from scalable.metadata import topics
 from scalable.metadata.clock import database_now
 from scalable.models import AuditEvent, ConsumerRegistration, Node, TopicStats
+from scalable.services.controller.sessions import report_disconnected
 from scalable.services.decoding import MESSAGE_COUNT_FIELD
 from scalable.services.diagnosis import lag, runs
 from scalable.services.stats.collector import collect_stats
@@ -78,9 +79,7 @@ def test_ranges_show_owners_backlogs_and_blockers(rest: Rest) -> None:
         rest.call("POST", f"{ORDERS}/messages", [{"value": "v"}])
 
 
-def test_stuck_message_is_named_and_only_its_key_restarts(
-    rest: Rest, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_stuck_message_is_named_and_skipped(rest: Rest, monkeypatch: pytest.MonkeyPatch) -> None:
     group = start(rest)
     group.acknowledge(0, 3, ranges=[(4, 40)])
     assert diagnose(rest, at_seconds=0) is None
@@ -90,12 +89,10 @@ def test_stuck_message_is_named_and_only_its_key_restarts(
     monkeypatch.setattr(lag, "WORK_SECONDS", 0)
     assert diagnose(rest, at_seconds=20)["cause"] == "stuck_message"
 
-    generation, hash16 = group.generation(0), message_hash(KEYS[3], 3)
+    generations = group.units("a")
     assert rest.call("POST", f"{SKIP}&preview=true").json()["backlogAfter"] == 0
     assert rest.call("POST", SKIP).status_code == 204
-    assert [key for key, each in group.units("a").items() if each != generation] == [
-        KeyRange(0, (hash16, hash16))
-    ]
+    assert group.units("a") == generations
     assert AuditEvent.objects.get(action="subscription.skip").after == {"segmentId": 0, "offset": 3}
     assert diagnose(rest, at_seconds=30) is None
 
@@ -114,6 +111,17 @@ def test_message_is_not_stuck_while_its_consumer_reads_another_backlog(rest: Res
 def test_pause_in_a_moving_backlog_is_not_blamed_on_a_message(rest: Rest) -> None:
     diagnose_progress(rest, start(rest))
     assert diagnose(rest, at_seconds=100)["cause"] != "stuck_message"
+    assert diagnose(rest, at_seconds=400)["cause"] == "stuck_message"
+
+
+def test_disconnected_consumer_is_not_blamed_on_a_message(rest: Rest) -> None:
+    group = start(rest)
+    report_disconnected(leader=group.leader, consumers={group.subscription_id: ["a"]})
+    diagnose(rest, at_seconds=0)
+    found = diagnose(rest, at_seconds=300)
+    assert (found["cause"], found["consumer"], found.get("offset")) == ("disconnected_consumer", "a", None)
+    report_disconnected(leader=group.leader, consumers={group.subscription_id: []})
+    assert diagnose(rest, at_seconds=310)["cause"] not in {"disconnected_consumer", "stuck_message"}
     assert diagnose(rest, at_seconds=400)["cause"] == "stuck_message"
 
 

@@ -130,6 +130,29 @@ def check_nothing_skipped_or_repeated(segment: Segment, received: list[Message])
         assert offsets([each for each in received if key.has_hash(hash_of(each))]) == expected
 
 
+def test_stuck_keys_that_leave_many_gaps_are_isolated() -> None:
+    segment, stuck = Segment(), sorted(map(hash_at, range(0, 32, 2)))
+    for message in segment.read(8_000):
+        if hash_of(message) not in stuck:
+            segment.queue.acknowledge_individually(message)
+    segment.wait(0, 9)
+    assert not segment.queue.owned[WHOLE].stuck
+    segment.wait(10, 10)
+    assert segment.queue.owned[WHOLE].stuck == stuck
+    segment.assign(*(part.hashes[0] for part in WHOLE.isolate(stuck)))
+    segment.store_acks()
+    assert {acked for key, acked in segment.cursors.items() if key.size > 1} == {((0, 8_000),)}
+
+
+def test_skipped_message_does_not_hold_up_a_handover() -> None:
+    segment = Segment()
+    _, other = segment.read(2)
+    segment.queue.apply(assignment(replace(assigned(0), releasing=True, skipped=(0,))))
+    assert segment.release() == []
+    segment.queue.acknowledge_individually(other)
+    assert segment.release() == [WHOLE]
+
+
 def test_stuck_message_leaves_one_gap_per_cursor() -> None:
     segment = Segment()
     segment.assign(0x8000)

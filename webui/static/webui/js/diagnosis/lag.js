@@ -20,6 +20,8 @@ export function lagFixes(problem) {
   switch (details.cause) {
     case "stuck_message":
       return [message, consumer, change("Skip message…", () => openSkipMessage(problem))];
+    case "disconnected_consumer":
+      return [consumer];
     case "hot_key":
       return [message, consumer];
     case "no_consumers":
