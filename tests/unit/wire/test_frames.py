@@ -221,7 +221,7 @@ def sample(kind: inspect.Type, extra_in: Collection[type] = ()) -> Any:
             )
         case inspect.DictType():
             return {sample(kind.key_type): sample(kind.value_type, extra_in)}
-        case inspect.ListType():
+        case inspect.ListType() | inspect.VarTupleType():
             return [sample(each, extra_in) for each in getattr(kind.item_type, "types", [kind.item_type])]
         case inspect.TupleType():
             return [sample(each, extra_in) for each in kind.item_types]
