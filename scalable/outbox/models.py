@@ -6,6 +6,7 @@ from typing import ClassVar
 from uuid import uuid4
 
 from django.db import connections, models, router
+from django.db.models.expressions import RawSQL
 from django.utils import timezone
 
 from scalable.outbox import Backlog
@@ -89,13 +90,27 @@ def delete_messages(using: str, ids: list[int]) -> int:
         return int(cursor.rowcount)
 
 
+_WAITING_TOPICS = f"""
+    WITH RECURSIVE found(name) AS (
+        SELECT min(topic) FROM {Message._meta.db_table}
+        UNION ALL
+        SELECT (SELECT min(topic) FROM {Message._meta.db_table} WHERE topic > found.name)
+        FROM found WHERE name IS NOT NULL
+    )
+    SELECT name FROM found WHERE name IS NOT NULL
+"""
+
+
 def waiting_topics(using: str) -> list[str]:
     """Return the topics with messages. One index lookup per topic avoids reading a large backlog."""
-    names = Message.objects.using(using).order_by("topic").values_list("topic", flat=True)
-    found: list[str] = []
-    while name := names.filter(topic__gt=found[-1] if found else "").first():
-        found.append(name)
-    return found
+    with connections[using].cursor() as cursor:
+        cursor.execute(_WAITING_TOPICS)
+        return [name for (name,) in cursor.fetchall()]
+
+
+def waiting_topic_rows(using: str) -> models.QuerySet[Topic]:
+    """Return the rows of the topics with messages. A topic has none before its first turn."""
+    return Topic.objects.using(using).filter(name__in=RawSQL(_WAITING_TOPICS, []))
 
 
 def read_backlogs(using: str | None) -> list[Backlog]:

@@ -4,18 +4,19 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Generator, Sequence
+from concurrent.futures import Executor, Future, wait
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from itertools import accumulate
-from typing import TypedDict
+from typing import Any, TypedDict, TypeVar
 from uuid import uuid4
 
 from django import db
 from django.db.models import Q, QuerySet
 from django.db.models.functions import Now
 
-from scalable.client import Producer, Transaction, TransactionClient
+from scalable.client import MessageId, Producer, SendTimeout, Transaction, TransactionClient
 from scalable.client.connection import Urls
 from scalable.domain.errors import (
     BatchInvalid,
@@ -33,7 +34,9 @@ logger = logging.getLogger("scalable.outbox")
 
 FIRST_BATCH_MESSAGES, BATCH_MESSAGES = 8, 500
 """Batches grow gradually. Under a rate limit, a large one would time out and hold up the topic's readers."""
-BATCH_BYTES = 4 * 1024 * 1024
+BATCH_BYTES = 1024 * 1024
+PATIENCE_SECONDS = 0.1
+"""How long a turn keeps its thread while it waits for the server."""
 SLOW_BATCH_SECONDS = 2.0
 """A slower batch makes the next one smaller, because the topic's readers wait for an open transaction."""
 FIRST_PAUSE_SECONDS, MAX_PAUSE_SECONDS = 0.5, 10.0
@@ -42,6 +45,10 @@ OUTCOME_UNKNOWN = (
     "A relay stopped while it committed this message, and the server cannot tell whether it was published. "
     "Look for it in the topic. Then retry or discard it with `manage.py outbox_parked`."
 )
+
+T = TypeVar("T")
+Steps = Generator[Future[Any], None, T]
+"""Work that yields each future for which it must wait. Any thread may resume it when that is done."""
 
 
 class Commit(TypedDict):
@@ -63,6 +70,8 @@ class Publisher:
     Attributes:
         published: How many messages it has published.
         has_failed: Whether its last turn failed.
+        is_slow: Whether the server made it wait long in its last batch.
+        batch_bytes: The size of the batch that it is sending, if any.
         last_turn_monotonic: When its last turn ended.
     """
 
@@ -75,6 +84,7 @@ class Publisher:
         self._producer: Producer[bytes] | None = None
         self._batch_messages, self._pause_seconds = FIRST_BATCH_MESSAGES, FIRST_PAUSE_SECONDS
         self.published, self.has_failed, self.last_turn_monotonic = 0, False, time.monotonic()
+        self.is_slow, self.batch_bytes = False, 0
 
     @property
     def _row(self) -> QuerySet[Topic]:
@@ -87,21 +97,29 @@ class Publisher:
     def _messages(self, ids: Sequence[int]) -> QuerySet[Message]:
         return Message.objects.using(self._using).filter(id__in=ids)
 
-    def take_turn(self, should_continue: Callable[[], bool], *, skip_pause: bool = False) -> bool:
-        """Lease the topic and publish batches. Return False if the topic is leased or paused.
+    def take_lease(self, *, skip_pause: bool = False) -> bool:
+        """Lease the topic for a turn. Return False if it is leased or paused."""
+        self._lease = uuid4()
+        is_free = Q(available_at__lte=Now()) | (Q(lease=None) if skip_pause else Q(available_at=None))
+        until = Now() + self._lease_duration
+        return bool(self._row.filter(is_free).update(lease=self._lease, available_at=until))
+
+    def take_turn(
+        self, should_continue: Callable[[], bool], connector: Executor | None = None
+    ) -> Steps[None]:
+        """Publish batches and end the lease. If there is a `connector`, the producer connects there.
 
         A failure is stored in the topic's row and pauses the topic. Only a database error is raised.
         """
-        self._lease = uuid4()
-        is_free = Q(available_at__lte=Now()) | (Q(lease=None) if skip_pause else Q(available_at=None))
-        if not self._row.filter(is_free).update(lease=self._lease, available_at=Now() + self._lease_duration):
-            return False
         self.has_failed = False
         try:
             if commit := self._row.get().commit:
                 self._finish(commit)
-            while self._publish_batch() and should_continue():
-                pass
+            while messages := self._read_batch():
+                producer = yield from self._connect(connector)
+                yield from self._publish_batch(producer, messages)
+                if not should_continue():
+                    break
         except LeaseLost:
             logger.warning("Another relay has taken over %s", self._topic)
         except db.Error:
@@ -111,8 +129,7 @@ class Publisher:
         else:
             self._leased_row.update(lease=None, available_at=None, error="")
         finally:
-            self.last_turn_monotonic = time.monotonic()
-        return True
+            self.batch_bytes, self.last_turn_monotonic = 0, time.monotonic()
 
     def renew_lease(self) -> bool:
         """Extend the lease of a running turn, or return False if it is lost. Any thread may call this."""
@@ -131,36 +148,52 @@ class Publisher:
         producer, self._producer = self._producer, None
         if producer is not None:
             with suppress(Exception):  # `close` repeats the error that stopped the producer.
-                producer.close(timeout_seconds=1)
+                producer.close(timeout_seconds=0)
 
     # Sending
 
-    def _publish_batch(self) -> bool:
-        """Publish the oldest messages in one transaction. Return False if there are none."""
-        messages = self._read_batch()
-        if not messages:
-            return False
+    def _connect(self, connector: Executor | None) -> Steps[Producer[bytes]]:
+        """Return the producer. A new one waits while its namespace is at the limit of connections."""
         if self._producer is None or self._producer.stopped:
             self.close()
-            self._producer = Producer(self._url, self._topic)
+            if connector is None:
+                self._producer = Producer(self._url, self._topic)
+            else:
+                connecting = connector.submit(Producer[bytes], self._url, self._topic)
+                wait([connecting], PATIENCE_SECONDS)
+                yield from self._wait_for([connecting])
+                self._producer = connecting.result()
+        return self._producer
+
+    def _wait_for(self, futures: Sequence[Future[Any]]) -> Steps[None]:
+        started = time.monotonic()
+        try:
+            yield from (future for future in reversed(futures) if not future.done())
+        except Exception:
+            self.close()  # The abort would wait for the receipts.
+            raise
+        finally:
+            self.is_slow = time.monotonic() - started > SLOW_BATCH_SECONDS
+
+    def _publish_batch(self, producer: Producer[bytes], messages: list[Message]) -> Steps[None]:
+        """Publish the messages in one transaction."""
+        self.batch_bytes = sum(message.size_bytes for message in messages)
         previous_epoch = self._read_epoch() or self._create_label()
-        epoch, started = _next_epoch(previous_epoch), time.monotonic()
+        epoch = _next_epoch(previous_epoch)
         # Beginning also aborts the transaction of a killed relay, which would block the topic's readers.
         with self._client.transaction(label=self._label, epoch=epoch) as transaction:
             commit = Commit(
                 transaction_id=transaction.transaction_id,
                 previous_epoch=previous_epoch,
                 epoch=epoch,
-                message_ids=self._send(self._producer, messages, transaction),
+                message_ids=(yield from self._send(producer, messages, transaction)),
             )
             if not self._leased_row.update(commit=commit):
                 raise LeaseLost
         self._record(commit, is_published=True)
-        is_slow = time.monotonic() - started > SLOW_BATCH_SECONDS
-        wanted = len(messages) // 2 if is_slow else max(self._batch_messages, 2 * len(messages))
+        wanted = len(messages) // 2 if self.is_slow else max(self._batch_messages, 2 * len(messages))
         self._batch_messages = max(1, min(wanted, BATCH_MESSAGES))
         self._pause_seconds = FIRST_PAUSE_SECONDS
-        return True
 
     def _read_batch(self) -> list[Message]:
         sizes = dict(
@@ -171,20 +204,22 @@ class Publisher:
 
     def _send(
         self, producer: Producer[bytes], messages: list[Message], transaction: Transaction
-    ) -> list[int]:
+    ) -> Steps[list[int]]:
         """Store the messages in the transaction, except those that must be parked. Return their ids."""
-        sent: list[int] = []
+        receipts: dict[int, Future[MessageId]] = {}
         parked_keys: set[str] = set()
         for message in messages:
             if message.key not in parked_keys:
                 try:
-                    _submit(producer, message, transaction)
-                    sent.append(message.id)
+                    receipts[message.id] = _submit(producer, message, transaction)
                 except (MessageTooLarge, BatchInvalid) as error:
                     self._park([message.id], describe(error))
                     parked_keys.update([] if message.key is None else [message.key])
+        with suppress(SendTimeout):
+            producer.flush(PATIENCE_SECONDS)
+        yield from self._wait_for(list(receipts.values()))
         transaction.flush()
-        return sent
+        return list(receipts)
 
     def _park(self, ids: list[int], reason: str) -> None:
         self._messages(ids).update(parked_because=reason)
@@ -238,9 +273,9 @@ def _next_epoch(previous: int) -> int:
     return max(previous + 1, time.time_ns() // 1_000)
 
 
-def _submit(producer: Producer[bytes], message: Message, transaction: Transaction) -> None:
+def _submit(producer: Producer[bytes], message: Message, transaction: Transaction) -> Future[MessageId]:
     due_ms = message.deliver_at_ms
-    producer.submit(
+    return producer.submit(
         message.key,
         None if message.value is None else bytes(message.value),
         properties=message.properties or None,

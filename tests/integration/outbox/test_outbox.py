@@ -8,7 +8,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import ExitStack, contextmanager, suppress
 from datetime import timedelta
 from io import StringIO
 from typing import Any
@@ -81,6 +81,23 @@ def manage(name: str, *arguments: str) -> str:
     output = StringIO()
     call_command(load_command_class("scalable.outbox", name), *arguments, stdout=output)
     return output.getvalue()
+
+
+@contextmanager
+def running_relay() -> Iterator[None]:
+    def run() -> None:
+        try:
+            relay.run(poll_seconds=0.05)
+        finally:
+            connection.close()
+
+    with Relay() as relay, ThreadPoolExecutor() as pool:
+        running = pool.submit(run)
+        try:
+            yield
+        finally:
+            relay.stop()
+        running.result()
 
 
 def use_role(admin: Admin, monkeypatch: pytest.MonkeyPatch, role: str) -> None:
@@ -353,27 +370,55 @@ def test_restored_application_database_loses_no_new_message() -> None:
 
 
 def test_running_relay_recovers_when_a_topic_is_created_again(admin: Admin) -> None:
-    def run() -> None:
-        try:
-            relay.run(poll_seconds=0.05)
-        finally:
-            connection.close()
-
-    with Relay() as relay, ThreadPoolExecutor() as pool:
-        running = pool.submit(run)
-        try:
-            write("1")
-            wait_until(lambda: not outbox.status())
-            admin.delete_topic("orders", force=True)
-            write("2", "3")
-            wait_until(lambda: outbox.status()[0].error)
-            admin.create_topic("orders")
-            wait_until(lambda: not outbox.status())
-        finally:
-            relay.stop()
-        running.result()
+    with running_relay():
+        write("1")
+        wait_until(lambda: not outbox.status())
+        admin.delete_topic("orders", force=True)
+        write("2", "3")
+        wait_until(lambda: outbox.status()[0].error)
+        admin.create_topic("orders")
+        wait_until(lambda: not outbox.status())
 
     assert published() == ["2", "3"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("limit", "value_bytes"),
+    [("publishBytesPerSecond", 20_000), ("publishBytesPerSecond", 4_000_000), ("connections", 10)],
+    ids=["more topics than threads", "more bytes than the node buffers", "no connections"],
+)
+def test_limited_and_missing_topics_hold_up_no_other(admin: Admin, limit: Any, value_bytes: int) -> None:
+    """The healthy topic must not need a timeout of the others to get its turn."""
+    namespaces = [f"public/limited-{time.time_ns()}-{number}" for number in range(3)]
+    topics = [f"{namespace}/{name}" for namespace in namespaces for name in "ab"]
+    values = ["1".ljust(value_bytes), "2"]
+    for namespace in namespaces:
+        admin.create_namespace(namespace)
+        admin.set_limits(namespace, {limit: 1})
+    for topic in topics:
+        admin.create_topic(topic)
+        write(*values, topic=topic)
+    for number in range(8):
+        write("lost", topic=f"missing-{number}")
+
+    with ExitStack() as stack:
+        for topic in topics[::2]:
+            stack.enter_context(Producer(topic=topic)).send(None, bytes(1_000))  # This uses up the limit.
+        stack.enter_context(running_relay())
+        wait_until(lambda: Topic.objects.filter(name__in=topics).count() == len(topics), "their turns")
+        for value in "123":
+            write(value)
+            wait_until(lambda: not Message.objects.filter(topic="public/default/orders").exists())
+        limited = [each for each in outbox.status() if each.topic in topics]
+        for namespace in namespaces:
+            admin.set_limits(namespace, {limit: 10_000 if limit == "connections" else 2**30})
+        wait_until(lambda: not Message.objects.filter(topic__in=topics).exists(), "the limited topics")
+
+    assert [each.messages for each in limited] == [2] * len(topics)
+    assert [each.error for each in limited if each.error and "gave way" not in each.error] == []
+    assert published() == ["1", "2", "3"]
+    assert all([value for value in published(topic) if value[0] != "\0"] == values for topic in topics)
 
 
 def test_bare_names_use_the_configured_namespace(admin: Admin, monkeypatch: pytest.MonkeyPatch) -> None:
