@@ -11,7 +11,9 @@ import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import partial
-from typing import Any
+from math import inf
+from time import monotonic
+from typing import Any, cast
 from urllib.parse import quote, urlsplit, urlunsplit
 
 from msgspec.structs import replace
@@ -70,9 +72,10 @@ logger = logging.getLogger("scalable.client")
 
 OPEN_TIMEOUT_SECONDS = 10.0
 CLOSE_TIMEOUT_SECONDS = 2.0
-KEEP_ALIVE_SECONDS = 20.0
-SILENT_CHECKS = 4
-"""A socket is checked twice per ping interval, and aborted after this many checks without data."""
+PING_SECONDS = 3.0
+SILENCE_SECONDS = 10.0
+SILENT_CHECKS = 10
+"""Silence is counted in this many steps, so that a blocked event loop uses up only one."""
 MAX_RETRY_AFTER_SECONDS = 60.0
 SPARE_SECONDS = 1.0
 MAX_RECEIVED_BYTES = 64 * 1024 * 1024
@@ -141,7 +144,9 @@ class ServiceAddress:
         self.tls = tls or (
             environment_context(os.environ) if any("https:" in candidate for candidate in self.urls) else None
         )
-        self._current_index = 0
+        self._current_index = next(
+            (index for index, each in enumerate(self.urls) if each not in silent_nodes), 0
+        )
 
     def __repr__(self) -> str:
         return f"ServiceAddress({', '.join(self.urls)})"
@@ -180,7 +185,7 @@ class ServiceAddress:
         address = ServiceAddress(
             (first, *(known for known in self.urls if known != first)), self.token, tls=self.tls
         )
-        address.credentials = self.credentials
+        address.credentials, address._current_index = self.credentials, 0
         return address
 
     def advertised(self, url: str) -> ServiceAddress:
@@ -245,18 +250,46 @@ class FrameOverLimit(Exception):
         super().__init__(f"A frame exceeded the server's size limit (close code {CLOSE_TOO_BIG}).")
 
 
-class _WatchedSocket(ClientConnection):
-    """Aborts when nothing arrives for two ping intervals.
+class SilentNodes:
+    """The nodes that have recently gone silent, for all clients of the process.
 
-    Any data counts, because a pong waits behind a large frame. While a large frame of ours is on its way, the
-    node's pings arrive.
+    Redirects and other clients still lead to such a node. They must not each wait for the full timeout again.
     """
 
+    def __init__(self) -> None:
+        self._since: dict[str, float] = {}
+
+    def __contains__(self, url: str) -> bool:
+        return self.open_timeout_seconds(url) < OPEN_TIMEOUT_SECONDS
+
+    def add(self, url: str) -> None:
+        recent = {each: since for each, since in self._since.copy().items() if each in self}
+        self._since = {url: monotonic()} | recent
+
+    def discard(self, url: str) -> None:
+        self._since.pop(url, None)
+
+    def open_timeout_seconds(self, url: str) -> float:
+        """Start at one second and grow back, so that a node which is only slow can be reached again."""
+        return min(1 + (monotonic() - self._since.get(url, -inf)) / 4, OPEN_TIMEOUT_SECONDS)
+
+
+silent_nodes = SilentNodes()
+
+
+class _WatchedSocket(ClientConnection):
+    """Aborts when nothing arrives for SILENCE_SECONDS.
+
+    Any data counts, because a pong waits behind a large frame. While our pings wait behind one, or the node
+    is too busy to read them, it sends pongs unasked.
+    """
+
+    node_url = ""
     _silent_checks = 0
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
-        self._silence_timer = self.loop.call_later(KEEP_ALIVE_SECONDS / 2, self._check_silence)
+        self._silence_timer = self.loop.call_later(SILENCE_SECONDS / SILENT_CHECKS, self._check_silence)
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._silence_timer.cancel()
@@ -268,10 +301,12 @@ class _WatchedSocket(ClientConnection):
 
     def _check_silence(self) -> None:
         if self._silent_checks >= SILENT_CHECKS:
+            silent_nodes.add(self.node_url)
             self.transport.abort()
         else:
-            self._silent_checks += 1
-            self._silence_timer = self.loop.call_later(KEEP_ALIVE_SECONDS / 2, self._check_silence)
+            if self.transport.is_closing() or self.transport.is_reading():  # A full queue pauses reading.
+                self._silent_checks += 1
+            self._silence_timer = self.loop.call_later(SILENCE_SECONDS / SILENT_CHECKS, self._check_silence)
 
 
 class Connection:
@@ -447,23 +482,30 @@ async def authorization_headers(credentials: Credentials) -> dict[str, str]:
 
 
 async def _connect(address: ServiceAddress, url: str) -> ClientConnection:
+    node_url, headers = address.url, await authorization_headers(address.credentials)
     try:
-        return await connect(
+        socket = await connect(
             url,
             subprotocols=[Subprotocol(SUBPROTOCOL)],
-            additional_headers=await authorization_headers(address.credentials),
+            additional_headers=headers,
             ssl=address.tls if url.startswith("wss:") else None,
             compression=None,
             proxy=None if address.is_loopback else True,
             max_size=MAX_RECEIVED_BYTES,
-            open_timeout=OPEN_TIMEOUT_SECONDS,
+            open_timeout=silent_nodes.open_timeout_seconds(node_url),
             close_timeout=CLOSE_TIMEOUT_SECONDS,
-            ping_interval=KEEP_ALIVE_SECONDS,
+            ping_interval=PING_SECONDS,
             ping_timeout=None,
             create_connection=_WatchedSocket,
         )
     except InvalidStatus as rejection:
         raise _handshake_error(rejection) from rejection
+    except TimeoutError:
+        silent_nodes.add(node_url)
+        raise
+    silent_nodes.discard(node_url)
+    cast("_WatchedSocket", socket).node_url = node_url
+    return socket
 
 
 class SpareSocket:

@@ -64,6 +64,10 @@ class FairTransport:
         return self._is_held or self._is_scheduled
 
     @property
+    def has_unread(self) -> bool:
+        return bool(self._buffer)
+
+    @property
     def caller(self) -> Caller:
         return self._unread.caller
 

@@ -14,6 +14,7 @@ from uvicorn._types import ASGIReceiveEvent, ASGISendEvent
 from uvicorn.protocols.websockets.websockets_sansio_impl import WebSocketsSansIOProtocol
 from websockets.exceptions import InvalidState
 from websockets.frames import CloseCode, Frame
+from websockets.protocol import State
 
 from scalable.api.middleware.body_limits import body_limit_seconds
 from scalable.api.server.transport import FairTransport
@@ -28,6 +29,9 @@ FRAGMENTS_MAX = 4_096
 
 CONTROLS_PER_SECOND_MAX = 256
 """The rate limit for pings and pongs together."""
+
+HEARTBEAT_SECONDS = 2.0
+"""How often a client gets an unsolicited pong while its pings may be waiting behind its other input."""
 
 EXTENDED_LENGTH_BYTES = {126: 2, 127: 8}
 MASK_BYTES = 4
@@ -44,6 +48,7 @@ class BoundedSocket(WebSocketsSansIOProtocol):
     _fair: FairTransport
     _message_timer: asyncio.TimerHandle | None = None
     _stall_timer: asyncio.TimerHandle | None = None
+    _heartbeat_timer: asyncio.TimerHandle | None = None
     _arriving: Reservation | None = None
     """The memory of the incomplete message."""
     _is_refused = False
@@ -69,6 +74,8 @@ class BoundedSocket(WebSocketsSansIOProtocol):
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
         self._cancel_message_timer()
+        if self._heartbeat_timer is not None:
+            self._heartbeat_timer.cancel()
         self._fair.release()
         self._end_stall()
         self._discard_message()
@@ -93,8 +100,21 @@ class BoundedSocket(WebSocketsSansIOProtocol):
         self._has_received = True
         if self.handshake_initiated:
             self._fair.receive(data)
+            if self._heartbeat_timer is None and (self._message_timer is not None or self._fair.has_unread):
+                self._heartbeat_timer = self.loop.call_later(HEARTBEAT_SECONDS, self._send_heartbeat)
         else:
             self._parse_handshake(data)
+
+    def _send_heartbeat(self) -> None:
+        """Show that the node is alive (RFC 6455, section 5.5.3)."""
+        self._heartbeat_timer = None
+        if self.close_sent or self.transport.is_closing():
+            return
+        if self.conn.state is State.OPEN and self.writable.is_set():
+            self.conn.send_pong(b"")
+            self.transport.write(b"".join(self.conn.data_to_send()))
+        if self._fair.has_unread:
+            self._heartbeat_timer = self.loop.call_later(HEARTBEAT_SECONDS, self._send_heartbeat)
 
     def start_keepalive(self) -> None:
         """Start parsing frames. Uvicorn calls this in the task that has accepted the handshake."""

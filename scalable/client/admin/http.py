@@ -6,6 +6,7 @@ import re
 import ssl
 import time
 import uuid
+from contextlib import nullcontext
 from functools import cache, partial
 from types import TracebackType
 from typing import Any, Self, TypeVar
@@ -13,7 +14,8 @@ from urllib.parse import quote
 
 import httpx
 
-from scalable.client.connection import CLOSE_TOO_BIG, ConnectionLost, ServiceAddress, Urls
+from scalable.client.admin.liveness import NodeMonitor
+from scalable.client.connection import CLOSE_TOO_BIG, ConnectionLost, ServiceAddress, Urls, silent_nodes
 from scalable.client.credentials import Token
 from scalable.client.fork import PerProcess
 from scalable.client.names import resolve_topic
@@ -79,11 +81,12 @@ class RestClient:
         is_loopback = self._address.is_loopback
         create_pool = partial(
             httpx.Client,
-            timeout=timeout_seconds,
             trust_env=not is_loopback,
             verify=self._address.tls or (_public_ca_context() if is_loopback else True),
         )
-        self._http = PerProcess(create_pool)
+        http = self._http = PerProcess(create_pool)
+        urls = self._address.urls
+        self._monitors = PerProcess(lambda: {each: NodeMonitor(each, http.get()) for each in urls})
 
     def __enter__(self) -> Self:
         return self
@@ -160,9 +163,11 @@ class RestClient:
         while True:
             url = self._address.url
             try:
-                return self._send_authenticated(method, url + path, request)
+                return self._send_authenticated(method, url, path, request)
             except httpx.TransportError as error:
                 self._address.mark_failed(url)
+                if isinstance(error, httpx.ConnectTimeout):
+                    silent_nodes.add(url)
                 if isinstance(error, httpx.ConnectError | httpx.ConnectTimeout):
                     nodes_left -= 1
                 else:
@@ -170,27 +175,36 @@ class RestClient:
                 if nodes_left <= 0 or retries_left < 0:
                     raise ConnectionLost(1006, f"{method} {path}: {error}") from error
 
-    def _send_authenticated(self, method: str, url: str, request: Json) -> httpx.Response:
+    def _send_authenticated(self, method: str, url: str, path: str, request: Json) -> httpx.Response:
         """Reuse the last token. If the server rejects it, repeat the request once with a new one."""
         credentials = self._address.credentials
         if self._authorization is None:
             self._authorization = credentials.headers()
-        response = self._send_once(method, url, request, self._authorization)
+        response = self._send_once(method, url, path, request, self._authorization)
         if response.status_code == httpx.codes.UNAUTHORIZED and credentials.renewable:
             self._authorization = credentials.headers()
-            return self._send_once(method, url, request, self._authorization)
+            return self._send_once(method, url, path, request, self._authorization)
         return response
 
     def _send_once(
-        self, method: str, url: str, request: Json, authorization: dict[str, str]
+        self, method: str, url: str, path: str, request: Json, authorization: dict[str, str]
     ) -> httpx.Response:
         """Require a minimum rate and a maximum size. The timeout of httpx applies to each read separately."""
         deadline = time.monotonic() + self._timeout_seconds
         request = {**request, "headers": {**request["headers"], **authorization}}
-        body = bytearray()
-        with self._http.get().stream(method, url, **request) as response:
+        body, monitor = bytearray(), self._monitors.get()[url]
+        connect_seconds = min(self._timeout_seconds, silent_nodes.open_timeout_seconds(url))
+        request.setdefault("timeout", httpx.Timeout(self._timeout_seconds, connect=connect_seconds))
+        with (
+            monitor.probing() if len(self._address.urls) > 1 else nullcontext(),
+            self._http.get().stream(
+                method, url + path, extensions={"trace": monitor.trace}, **request
+            ) as response,
+        ):
+            silent_nodes.discard(url)
             for chunk in response.iter_bytes():
                 body += chunk
+                monitor.received_bytes += len(chunk)
                 if len(body) > MAX_RESPONSE_BYTES:
                     raise ConnectionLost(
                         CLOSE_TOO_BIG,

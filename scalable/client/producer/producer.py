@@ -60,7 +60,7 @@ from scalable.wire import frames
 DEFAULT_MAX_PENDING_BYTES = 32 * 1024 * 1024
 DEFAULT_MAX_PENDING_MESSAGES = 50_000
 DEFAULT_SEND_TIMEOUT_SECONDS = 60.0
-"""Longer than the 40 seconds in which a dead connection is detected, so that a send survives a failover."""
+"""Longer than it takes to replace a dead connection, so that a send survives a failover."""
 EXPIRY_INTERVAL_SECONDS = 1.0
 
 

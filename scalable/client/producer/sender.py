@@ -260,7 +260,7 @@ class NodeSession(Channel):
         self._sender.on_opened(self.node, welcome, opened)
 
     async def require_responses(self) -> None:
-        """Raise ConnectionLost once the node leaves batches unanswered, long before its socket times out.
+        """Raise ConnectionLost once the node leaves batches unanswered, even if it still answers pings.
 
         Counting checks instead of seconds does not blame the node for a blocked event loop.
         """

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import ctypes
 import socket
+import struct
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 from types import TracebackType
@@ -15,6 +17,7 @@ from scalable.client.consumer.base import BaseConsumer
 ConsumerT = TypeVar("ConsumerT", bound=BaseConsumer[Any])
 
 CHUNK_BYTES = 65_536
+SO_ATTACH_FILTER, BPF_RETURN = 26, 6
 
 
 class TcpProxy:
@@ -57,6 +60,13 @@ class TcpProxy:
     def silence(self) -> None:
         """Keep the open connections open, but never forward anything on them again. New ones work."""
         self._silenced |= self._writers
+
+    def drop_packets(self) -> None:
+        """Like `silence`, but the kernel does not acknowledge anything either. This needs Linux."""
+        reject_all = ctypes.create_string_buffer(struct.pack("HBBI", BPF_RETURN, 0, 0, 0))
+        program = struct.pack("HP", 1, ctypes.addressof(reject_all))
+        for writer in self._writers:
+            writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, SO_ATTACH_FILTER, program)
 
     def throttle(self, bytes_per_second: int) -> None:
         """Limit each direction of each connection. Like a slow link, the proxy then buffers little."""

@@ -111,7 +111,8 @@ async def test_slow_connections_are_kept_and_silent_ones_replaced(
     processes: ProcessFactory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each transfer takes longer than the deadlines of both ends."""
-    monkeypatch.setattr(connection, "KEEP_ALIVE_SECONDS", 2.0)
+    monkeypatch.setattr(connection, "PING_SECONDS", 1.0)
+    monkeypatch.setattr(connection, "SILENCE_SECONDS", 4.0)
     monkeypatch.setattr(replicator, "SILENCE_TIMEOUT_SECONDS", 3.0)
     await run_sync(create, NAME)
     value = os.urandom(4_000_000)

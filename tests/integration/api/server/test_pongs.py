@@ -3,6 +3,7 @@
 import pytest
 
 from scalable.api.server.websocket import CONTROLS_PER_SECOND_MAX
+from tests.support.waiting import eventually
 from tests.support.ws.raw_peer import CLOSE, PING, raw_frame
 from tests.support.ws.server import opened
 
@@ -43,4 +44,14 @@ async def test_pings_are_limited_per_second(monkeypatch: pytest.MonkeyPatch) -> 
         assert b"".join(network.written) == b"\x8a\x00" * 2 * CONTROLS_PER_SECOND_MAX
         socket.data_received(raw_frame(PING))
     assert b"".join(network.written).endswith(b"too many pings and pongs")
+    socket.connection_lost(None)
+
+
+async def test_node_that_does_not_read_sends_pongs_unasked(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("scalable.api.server.websocket.HEARTBEAT_SECONDS", 0.01)
+    socket, network = await opened()
+    socket.transport.pause_reading()
+    socket.data_received(raw_frame(PING, b"unread"))
+    await eventually(lambda: len(network.written) >= 3)
+    assert set(network.written) == {b"\x8a\x00"}
     socket.connection_lost(None)

@@ -50,7 +50,7 @@ class Traffic:
 async def test_batches_follow_a_node_that_joins_fails_and_dies(
     processes: ProcessFactory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(connection, "SILENT_CHECKS", 1_000)  # The producer must not depend on this check.
+    monkeypatch.setattr(connection, "SILENCE_SECONDS", 1_000)  # The producer must not depend on this check.
     home = processes.node(**SETTINGS)
     with Admin(home.url, home.admin_token) as admin:
         admin.create_topic(TOPIC, initial_segments=4)
