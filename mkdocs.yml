@@ -166,6 +166,7 @@ nav:
           - design/timelines.md
           - design/upgrades.md
           - design/deadlines.md
+          - design/gevent.md
           - design/health.md
           - design/diagnosis.md
           - design/webhooks.md

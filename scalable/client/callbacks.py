@@ -10,6 +10,7 @@ from typing import Any, TypeVar
 
 from scalable.client.connection import logger
 from scalable.client.fork import PerProcess
+from scalable.client.greenlets import new_queue
 
 T = TypeVar("T")
 
@@ -27,7 +28,7 @@ class CallbackThread:
     """
 
     def __init__(self) -> None:
-        self._calls: SimpleQueue[tuple[Callable[[Any], object], Any] | None] = SimpleQueue()
+        self._calls: SimpleQueue[tuple[Callable[[Any], object], Any] | None] = new_queue()
         self._added = self._finished = 0
         self._lock = threading.RLock()
         self._thread: threading.Thread | None = None

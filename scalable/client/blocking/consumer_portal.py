@@ -25,6 +25,7 @@ from scalable.client.blocking.portal import MAX_WAIT_SECONDS, Portal, require_ap
 from scalable.client.consumer.base import BaseConsumer, ConsumerControl
 from scalable.client.errors import DeserializationError
 from scalable.client.fork import require_process
+from scalable.client.greenlets import new_queue
 from scalable.client.serializers import Serializer, deserialize_batch
 from scalable.client.transactions.work import aborts, acting_for, current_caller
 
@@ -78,7 +79,7 @@ class _Request:
     batch_size: int
     deadline: float
     caller: object = field(default_factory=current_caller)
-    reply: SimpleQueue[bool | BaseException] = field(default_factory=SimpleQueue)
+    reply: SimpleQueue[bool | BaseException] = field(default_factory=new_queue)
     abandoned: bool = False
 
 

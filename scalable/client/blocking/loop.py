@@ -17,6 +17,7 @@ from typing import Any, ParamSpec, Protocol, TypeVar
 from scalable.client.callbacks import CallbackThread
 from scalable.client.connection import logger
 from scalable.client.fork import PerProcess
+from scalable.client.greenlets import loop_runner, new_event_loop
 from scalable.client.producer.shutdown import LOOP_THREAD_NAME
 
 P = ParamSpec("P")
@@ -91,7 +92,7 @@ class LoopThread(threading.Thread):
         self.users: set[object] = set()
         self.logs = CallbackThread()
         self._unused = asyncio.Event()
-        self.loop = asyncio.new_event_loop()
+        self.loop = new_event_loop()
         self.loop.set_default_executor(_Executor(MAX_SHARED_WORKERS))
         self.loop.set_task_factory(_create_task)
 
@@ -114,7 +115,7 @@ class LoopThread(threading.Thread):
                 self._unused.set()
 
     def run(self) -> None:
-        with asyncio.Runner(loop_factory=lambda: self.loop) as runner:
+        with loop_runner(self.loop) as runner:
             while not self._unused.is_set():
                 try:
                     runner.run(self._unused.wait())

@@ -20,6 +20,7 @@ from scalable.client.blocking.loop import LoopThread, Observer, client_workers, 
 from scalable.client.callbacks import CallbackThread
 from scalable.client.connection import ConnectionLost
 from scalable.client.fork import current_process, require_process
+from scalable.client.greenlets import new_queue
 
 
 class Client(Protocol):
@@ -41,7 +42,7 @@ class _Call:
     """A coroutine function to await in the event loop. Its outcome is a result and an error."""
 
     function: Callable[[], Awaitable[Any]]
-    outcome: SimpleQueue[tuple[Any, BaseException | None]] = field(default_factory=SimpleQueue)
+    outcome: SimpleQueue[tuple[Any, BaseException | None]] = field(default_factory=new_queue)
     task: asyncio.Task[Any] | None = None
     abandoned: bool = False
 

@@ -19,6 +19,7 @@ from scalable.client.callbacks import MAX_BACKLOG, CallbackThread
 from scalable.client.connection import ConnectionLost, Urls, logger
 from scalable.client.credentials import Token
 from scalable.client.fork import PerProcess, current_process
+from scalable.client.greenlets import new_queue
 from scalable.client.producer.batches import BatchLimits, MessageId
 from scalable.client.producer.buffer import BatchResults
 from scalable.client.producer.producer import (
@@ -202,7 +203,7 @@ class Producer(Generic[SentT]):
 
     def _wait(self, future: Future[T]) -> T:
         # An interrupt in a blocking `result()` could leave a lock held that the event loop needs.
-        finished: SimpleQueue[Future[T]] = SimpleQueue()
+        finished: SimpleQueue[Future[T]] = new_queue()
         Future.add_done_callback(future, finished.put)  # Not behind the application's callbacks.
         try:
             return finished.get().result()

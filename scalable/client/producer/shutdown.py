@@ -17,6 +17,7 @@ from typing import NamedTuple
 from scalable.client.callbacks import wait_for_callbacks
 from scalable.client.connection import logger
 from scalable.client.fork import PerProcess
+from scalable.client.greenlets import threads_are_greenlets
 
 FLUSH_SECONDS = 10.0
 """The time for flushing after an exception, a cancellation or a signal, and at exit."""
@@ -108,8 +109,11 @@ class ExitFlusher:
             signal.raise_signal(signal.SIGTERM)
         elif not self._terminating:
             self._terminating = True
-            if _in_event_loop():  # The loop may have to send the messages, so it must keep running.
-                threading.Thread(target=self._flush_and_exit, name="scalable-exit").start()
+            thread = threading.Thread(target=self._flush_and_exit, name="scalable-exit", daemon=False)
+            if threads_are_greenlets():  # The handler may be running in gevent's hub, which cannot wait.
+                sys.modules["gevent"].spawn(thread.start)
+            elif _in_event_loop():  # The loop may have to send the messages, so it must keep running.
+                thread.start()
             else:
                 self._flush_and_exit()
 

@@ -16,6 +16,7 @@ from scalable.client.connection import logger
 from scalable.client.consumer.base import BaseConsumer
 from scalable.client.consumer.message import BaseMessage
 from scalable.client.consumer.queue.consumer import validate_extension, validate_rejection
+from scalable.client.greenlets import new_queue
 
 _extend: ContextVar[Callable[[float], None]] = ContextVar("extend_deadline")
 
@@ -97,7 +98,7 @@ class Handler:
             raise ValueError(f"handler must be a function that takes a message, got {function!r}.")
         self._function, self._consumer = function, consumer
         self._is_async = inspect.iscoroutinefunction(function)
-        self._calls: SimpleQueue[tuple[Future[_Outcome], Context, BaseMessage] | None] = SimpleQueue()
+        self._calls: SimpleQueue[tuple[Future[_Outcome], Context, BaseMessage] | None] = new_queue()
         self._threads = 0
 
     def start(self, concurrency: int) -> None:

@@ -16,6 +16,7 @@ from scalable.client._utils import require_new
 from scalable.client.connection import logger, race
 from scalable.client.consumer.base import BaseConsumer, ConsumerControl, MessageT
 from scalable.client.errors import ShutdownTimeout
+from scalable.client.greenlets import loop_runner, new_event_loop
 from scalable.client.worker.dead_letters import DeadLetters
 from scalable.client.worker.dispatch import (
     QueueConsumers,
@@ -105,7 +106,8 @@ class Worker:
             ConnectionLost: No node could be reached within 30 seconds of the start.
             RuntimeError: The worker has already run.
         """
-        asyncio.run(self.run_async(handle_signals=threading.current_thread() is threading.main_thread()))
+        with loop_runner(new_event_loop()) as runner:
+            runner.run(self.run_async(handle_signals=threading.current_thread() is threading.main_thread()))
 
     async def run_async(self, *, handle_signals: bool = False) -> None:
         """Like `run`, in the current event loop. Cancelling the call also stops the worker gracefully.
