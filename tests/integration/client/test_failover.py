@@ -81,12 +81,15 @@ class ResponseLosingProxy(TcpProxy):
 
     def __init__(self, target_url: str, fault: str) -> None:
         super().__init__(target_url)
+        self.api_requests = 0
         if fault == "timeout":
             self.pause_responses()
 
     def on_data(self, data: bytes, *, from_node: bool) -> None:
         if from_node:
             self.cut()
+        else:
+            self.api_requests += data.count(b" /admin/v2/")
 
 
 LOST_RESPONSES = pytest.mark.parametrize("fault", ["cut", pytest.param("timeout", marks=pytest.mark.slow)])
@@ -99,7 +102,7 @@ async def test_retried_write_is_applied_once(nodes: list[LiveNode], fault: str) 
         with Admin([proxy.url, nodes[1].url], nodes[0].admin_token, timeout_seconds=5.0) as admin:
             await asyncio.to_thread(admin.create_topic, f"{TOPIC}-too", properties={"a": "b"})
             assert await asyncio.to_thread(admin.get_properties, f"{TOPIC}-too") == {"a": "b"}
-        assert proxy.connections == 1
+        assert proxy.api_requests == 1
 
 
 @LOST_RESPONSES
