@@ -28,6 +28,7 @@ from scalable.client.credentials import TokenFile
 from scalable.client.errors import (
     AcknowledgementOverdue,
     DeserializationError,
+    HandlerStuck,
     SendTimeout,
     SerializationError,
     ShutdownTimeout,
@@ -74,6 +75,7 @@ __all__ = [
     "ConsumerOptions",
     "DeserializationError",
     "FrameOverLimit",
+    "HandlerStuck",
     "Message",
     "MessageId",
     "MultiTopicMessage",

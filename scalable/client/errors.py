@@ -51,6 +51,12 @@ class ShutdownTimeout(TimeoutError):
     code = "shutdown_timeout"
 
 
+class HandlerStuck(RuntimeError):
+    """A worker cannot continue, because handlers still run after their time limit. Restart the process."""
+
+    code = "handler_stuck"
+
+
 class UsedAfterFork(RuntimeError):
     """A child process used a client whose session belongs to the parent process."""
 

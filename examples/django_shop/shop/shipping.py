@@ -1,5 +1,3 @@
-from django.db import close_old_connections
-
 from scalable.client import AsyncQueueConsumer, QueueMessage, Reject, Worker
 from shop.events import SERIALIZER, TOPIC, OrderPlaced
 from shop.models import Order
@@ -11,10 +9,7 @@ def ship(message: QueueMessage[OrderPlaced]) -> None:
     """Returning acknowledges the message. It can arrive again after a crash, so repeating must be safe."""
     if message.value.item in TOO_HEAVY:
         raise Reject(f"No carrier takes a {message.value.item}.", delay_seconds=1)
-    try:
-        Order.objects.filter(id=message.value.order_id).update(is_shipped=True)
-    finally:
-        close_old_connections()  # Django does this after each request.
+    Order.objects.filter(id=message.value.order_id).update(is_shipped=True)
 
 
 def make_worker() -> Worker:

@@ -17,10 +17,15 @@ from scalable.client import (
     TEXT,
     AsyncQueueConsumer,
     AsyncStreamConsumer,
+    HandlerStuck,
     ShutdownTimeout,
     Worker,
 )
-from scalable.client.worker.worker import DEFAULT_SHUTDOWN_TIMEOUT_SECONDS, MAX_CONCURRENCY
+from scalable.client.worker.worker import (
+    DEFAULT_SHUTDOWN_TIMEOUT_SECONDS,
+    DEFAULT_TIME_LIMIT_SECONDS,
+    MAX_CONCURRENCY,
+)
 from scalable.domain.names import TopicName
 
 CONSUMERS: dict[str, Any] = {"queue": AsyncQueueConsumer, "stream": AsyncStreamConsumer}
@@ -50,8 +55,14 @@ SERIALIZERS = {"bytes": None, "text": TEXT, "json": JSON}
     help="How to decode values.",
 )
 @click.option("--max-deliveries", type=click.IntRange(1), help="Attempts before the dead-letter topic.")
-@click.option("--prefetch", type=click.IntRange(1), help="Messages to buffer per segment.")
-@click.option("--deadline", type=DURATION, help="Time for one message, unless the handler extends it.")
+@click.option("--prefetch", type=click.IntRange(1), help="Most messages to buffer per segment.")
+@click.option(
+    "--time-limit",
+    type=DURATION,
+    default=f"{DEFAULT_TIME_LIMIT_SECONDS / 60:g}m",
+    show_default=True,
+    help="Time for one call of the handler.",
+)
 @click.option(
     "--shutdown-timeout",
     type=DURATION,
@@ -71,7 +82,7 @@ def worker(
     serializer: str,
     max_deliveries: int | None,
     prefetch: int | None,
-    deadline: float | None,
+    time_limit: float,
     shutdown_timeout: float,
 ) -> None:
     """Call a Python function for each message.
@@ -90,7 +101,6 @@ def worker(
         "max_deliveries": max_deliveries if kind == "queue" else None,
         "exclusive": exclusive or None,
         "prefetch_messages": prefetch,
-        "ack_timeout_seconds" if kind == "queue" else "max_poll_interval_seconds": deadline,
     }
     given = {name: value for name, value in options.items() if value is not None}
     try:
@@ -99,6 +109,7 @@ def worker(
             consumer,
             function,
             concurrency=concurrency,
+            time_limit_seconds=time_limit,
             max_deliveries=max_deliveries if kind == "stream" else None,
             shutdown_timeout_seconds=shutdown_timeout,
         )
@@ -106,7 +117,7 @@ def worker(
         raise click.UsageError(str(error)) from error
     try:
         runner.run()
-    except ShutdownTimeout as error:
+    except (HandlerStuck, ShutdownTimeout) as error:
         raise click.ClickException(str(error)) from error
 
 

@@ -18,6 +18,7 @@ from typing import ClassVar, Generic, Literal, Self, TypeVar
 
 from scalable.client._utils import Yielder, require_new, time_limit
 from scalable.client.connection import Backoff, ConnectionLost, ServiceAddress
+from scalable.client.consumer.demand import Demand
 from scalable.client.consumer.message import BaseMessage
 from scalable.client.consumer.options import (
     ConsumerOptions,
@@ -67,8 +68,6 @@ class PollTimer:
         self._reset_at = monotonic()
         self._was_reset = asyncio.Event()
         self._waiters = 0
-        self.handler_deadlines: dict[object, float] = {}
-        """The monotonic times by which a worker's running handlers must return. They replace the timer."""
 
     def __enter__(self) -> None:
         self._waiters += 1
@@ -94,8 +93,6 @@ class PollTimer:
     @property
     def remaining_seconds(self) -> float:
         """The time until the deadline. It is negative afterwards."""
-        if self.handler_deadlines:
-            return min(self.interval_seconds, min(self.handler_deadlines.values()) - monotonic())
         return self.interval_seconds - (0.0 if self._waiters else monotonic() - self._reset_at)
 
     @property
@@ -226,6 +223,10 @@ class BaseConsumer(ABC, Generic[MessageT]):
 
     def _exclude_topic(self, topic: TopicName) -> None:
         """Keep a multi-topic consumer from subscribing to a topic. Call this before the start."""
+        return
+
+    def _follow_demand(self, demand: Demand) -> None:
+        """Let a worker size a queue's prefetch and time its attempts. Call this before the start."""
         return
 
     def _is_recalled(self, message: MessageT) -> bool:
@@ -427,6 +428,7 @@ class ConsumerControl(Generic[MessageT]):
         self.take = consumer._take
         self.raise_before_waiting = consumer._raise_before_waiting
         self.wait_for_change = consumer._wait_for_change
+        self.follow_demand = consumer._follow_demand
         # Ownership
         self.exclude_topic = consumer._exclude_topic
         self.owns = consumer._owns

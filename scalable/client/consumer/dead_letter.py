@@ -45,6 +45,11 @@ def validate_max_deliveries(max_deliveries: int | None) -> None:
         raise ValueError("max_deliveries must be at least 1.")
 
 
+class _DeadLetterProducer(AsyncProducer):
+    def _flush_at_exit(self, loop: asyncio.AbstractEventLoop) -> None:
+        """An exit loses nothing: the original stays unacknowledged until its dead letter is stored."""
+
+
 class DeadLetterPublisher:
     """Publishes to a dead-letter topic, creating it on first use unless it was deleted.
 
@@ -199,7 +204,7 @@ class DeadLetterPublisher:
         return await self._start_producer()
 
     async def _start_producer(self) -> AsyncProducer:
-        producer = AsyncProducer(self._url, self.topic, self._token)
+        producer = _DeadLetterProducer(self._url, self.topic, self._token)
         await producer.start()
         return producer
 

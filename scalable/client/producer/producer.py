@@ -212,8 +212,11 @@ class AsyncProducer(Generic[SentT]):
                 self._starting = starting
             raise
         self._needs_start = False
+        self._flush_at_exit(self._loop)
+
+    def _flush_at_exit(self, loop: asyncio.AbstractEventLoop) -> None:
         self._exit_flusher.add(
-            self, OpenProducer(self._label, self._loop, self._send_now, self._buffer.count_pending)
+            self, OpenProducer(self._label, loop, self._send_now, self._buffer.count_pending)
         )
 
     def _detach_from_parent(self) -> None:

@@ -4,59 +4,93 @@ from __future__ import annotations
 
 import asyncio
 from abc import ABC, abstractmethod
-from collections.abc import Coroutine
+from collections.abc import Awaitable, Callable, Hashable
 from functools import partial
-from typing import Any, Generic, TypeVar
+from time import monotonic
+from typing import Any, Generic, TypeVar, TypeVarTuple
 
 from scalable.client.connection import logger
 from scalable.client.consumer.base import ConsumerControl
+from scalable.client.consumer.demand import PERIOD_SECONDS, Demand
 from scalable.client.consumer.multi_topic.queue import AsyncMultiTopicQueueConsumer
 from scalable.client.consumer.multi_topic.stream import AsyncMultiTopicStreamConsumer
 from scalable.client.consumer.queue.consumer import AsyncQueueConsumer
 from scalable.client.consumer.stream.consumer import AsyncStreamConsumer
-from scalable.client.errors import DeserializationError
-from scalable.client.worker.handler import Failure, Handler, describe, report_failure
+from scalable.client.errors import DeserializationError, HandlerStuck
+from scalable.client.worker.handler import Failure, Handler, describe, identify, report_failure
 from scalable.domain.errors import DeadLetterFailed, Forbidden, LastAttemptShared, StoredBatchLost
 
 QueueConsumers = AsyncQueueConsumer | AsyncMultiTopicQueueConsumer
 StreamConsumers = AsyncStreamConsumer | AsyncMultiTopicStreamConsumer
 ConsumerT = TypeVar("ConsumerT", bound=QueueConsumers | StreamConsumers)
+Arguments = TypeVarTuple("Arguments")
 
 
 class BaseDispatcher(ABC, Generic[ConsumerT]):
-    """Runs one task per attempt. It receives a message only when a handler is free.
+    """Runs one task per attempt. It receives a message only when a handler is free."""
 
-    Until then the message stays in the consumer's buffer, where its deadline has not begun.
-    """
-
-    def __init__(self, consumer: ConsumerT, handler: Handler) -> None:
+    def __init__(self, consumer: ConsumerT, handler: Handler, concurrency: int) -> None:
         self._consumer: ConsumerT = consumer
         self._control = ConsumerControl[Any](consumer)
-        self._handler = handler
+        self._handler, self._concurrency = handler, concurrency
+        self._changed = asyncio.Event()
+        self._error: Exception | None = None
+        """Ends `run`. The consumer stays usable, so that the worker can stop gracefully."""
         self.tasks: set[asyncio.Task[None]] = set()
+        """The work that a stopping worker waits for, which excludes stuck handlers."""
 
     @abstractmethod
     async def run(self) -> None:
         """Dispatch messages. Cancelling this leaves the `tasks` running."""
 
+    async def supervise(self) -> None:
+        """Enforce the time limit, which replaces the consumer's timeouts, until the worker has stopped."""
+        with self._control.poll_timer:
+            while True:
+                await asyncio.sleep(PERIOD_SECONDS)
+                self._check_handlers()
+
+    def _check_handlers(self) -> None:
+        self._handler.enforce_time_limit()
+        self.tasks.difference_update(self._handler.stuck.values())
+        if len(self._handler.stuck) >= self._concurrency:
+            self._require_restart("Every slot has a handler that exceeded the time limit")
+
+    def _require_restart(self, problem: str) -> None:
+        self._error = self._error or HandlerStuck(
+            f"{problem} and cannot be stopped. Restart the process. "
+            "If handlers need more time, raise the limit."
+        )
+        self._changed.set()
+
     async def close(self) -> None:
         """Release what the tasks have used."""
         return
 
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        task = asyncio.create_task(work, name=f"worker {self._consumer.name}")
-        self.tasks.add(task)
-        task.add_done_callback(self._on_done)
+    async def _wait_for_change(self) -> None:
+        await asyncio.sleep(0)  # A quick handler ends meanwhile, which saves an iteration of the event loop.
+        await self._changed.wait()
 
-    def _on_done(self, task: asyncio.Task[None]) -> None:
-        if task in self.tasks and task.cancelled():
-            self._control.fail(RuntimeError("A handler's task was cancelled, so the worker stops."))
-        elif not task.cancelled() and (error := task.exception()) is not None:
-            self._control.fail(error)
-        self.tasks.discard(task)
+    def _spawn(self, work: Callable[[*Arguments], Awaitable[None]], *arguments: *Arguments) -> None:
+        async def run() -> None:
+            try:
+                await work(*arguments)
+            except asyncio.CancelledError:
+                if task in self.tasks:
+                    self._control.fail(RuntimeError("A handler's task was cancelled, so the worker stops."))
+                raise
+            except BaseException as error:
+                self._control.fail(error)
+            finally:
+                self.tasks.discard(task)
+
+        task = asyncio.get_running_loop().create_task(run(), name=self._consumer.name)
+        self.tasks.add(task)
 
     def cancel(self) -> int:
         """Cancel the tasks and return their number."""
+        for task in self._handler.stuck.values():
+            task.cancel()
         tasks, self.tasks = self.tasks, set()
         return sum(task.cancel() for task in tasks)
 
@@ -71,38 +105,66 @@ class UnorderedDispatcher(BaseDispatcher[QueueConsumers]):
     """Handles messages in any order. The subscription redelivers those that fail."""
 
     def __init__(self, consumer: QueueConsumers, handler: Handler, concurrency: int) -> None:
-        super().__init__(consumer, handler)
-        self._slots = asyncio.Semaphore(concurrency)
+        super().__init__(consumer, handler, concurrency)
+        self._demand = Demand(concurrency)
+        self._control.follow_demand(self._demand)
+        self._running: dict[Hashable, Any] = {}
+        """The latest delivery of each message whose outcome is still open."""
 
     async def run(self) -> None:
-        while True:
-            async with self._slots:
-                pass
-            try:
-                message = await self._consumer.receive()
-            except DeserializationError as error:
-                self._reject(error.message, report_failure(error.message, error.__cause__ or error))
-            except (DeadLetterFailed, LastAttemptShared, StoredBatchLost) as error:
-                if self._control.failure is not None or needs_operator(error):
-                    raise
-                logger.error("Worker %s continues after an error: %s", self._consumer.name, error)
-            else:
-                self._spawn(self._handle(message))
-            await asyncio.sleep(0)  # Let the new task take its slot.
+        try:
+            while self._error is None:
+                if self._demand.free_slots:
+                    await self._receive()
+                else:
+                    self._changed.clear()
+                    await self._wait_for_change()
+            raise self._error
+        finally:
+            self._demand.stop()
 
-    async def _handle(self, message: Any) -> None:
-        async with self._slots:
-            failure = await self._handler.call(message, partial(self._extend, message))
-        if failure is None:
-            self._consumer.acknowledge(message)
+    def _check_handlers(self) -> None:
+        super()._check_handlers()
+        self._demand.end_period()
+
+    async def _receive(self) -> None:
+        try:
+            message = await self._consumer.receive()
+        except DeserializationError as error:
+            self._reject(error.message, report_failure(error.message, error.__cause__ or error))
+        except (DeadLetterFailed, LastAttemptShared, StoredBatchLost) as error:
+            if self._control.failure is not None or needs_operator(error):
+                raise
+            logger.error("Worker %s continues after an error: %s", self._consumer.name, error)
         else:
-            self._reject(message, failure)
+            self._start(message)
+
+    def _start(self, message: Any) -> None:
+        identity = identify(message)
+        if identity in self._handler.stuck:
+            logger.warning("The handler of %s is still stuck, so this attempt fails too", describe(message))
+            self._reject(message, self._handler.overdue)
+            return
+        if identity not in self._running:  # After a reconnect, the running call answers the new delivery.
+            self._demand.on_started()
+            self._spawn(self._handle, identity, message)
+        self._running[identity] = message
+
+    async def _handle(self, identity: Hashable, message: Any) -> None:
+        started_at = monotonic()
+        failure = await self._handler.call(message, partial(self._on_stuck, identity))
+        latest = self._running.pop(identity, None)
+        if failure is None:  # Even a late success saves the further attempts.
+            self._consumer.acknowledge(latest or message)
+        elif latest is not None:
+            self._reject(latest, failure)
+        self._demand.on_finished(monotonic() - started_at)
+        self._changed.set()
+
+    def _on_stuck(self, identity: Hashable) -> None:
+        self._reject(self._running.pop(identity), self._handler.overdue)
 
     def _reject(self, message: Any, failure: Failure) -> None:
         self._consumer.negative_acknowledge(
             message, delay_seconds=failure.delay_seconds, reason=failure.reason
         )
-
-    def _extend(self, message: Any, seconds: float) -> None:
-        if not self._consumer.extend_deadline(message, seconds):
-            logger.warning("It is too late to extend the deadline of %s", describe(message))

@@ -1,15 +1,18 @@
-"""Call the application's handler, and let it reject its message or ask for more time."""
+"""Call the handler within its time limit, and let it reject its message or ask for more time."""
 
 from __future__ import annotations
 
 import asyncio
 import inspect
+import sys
 import threading
 import traceback
-from collections.abc import Callable
-from concurrent.futures import Future
+from collections.abc import Callable, Hashable
+from contextlib import suppress
 from contextvars import Context, ContextVar, copy_context
+from dataclasses import dataclass
 from queue import SimpleQueue
+from time import monotonic
 from typing import Any, NamedTuple
 
 from scalable.client.connection import logger
@@ -17,8 +20,12 @@ from scalable.client.consumer.base import BaseConsumer
 from scalable.client.consumer.message import BaseMessage
 from scalable.client.consumer.queue.consumer import validate_extension, validate_rejection
 from scalable.client.greenlets import new_queue
+from scalable.client.worker.databases import Databases, find_databases
 
-_extend: ContextVar[Callable[[float], None]] = ContextVar("extend_deadline")
+CANCELLATION_SECONDS = 5.0
+"""How long a cancelled handler may take to clean up before it counts as stuck."""
+
+_current: ContextVar[_Call] = ContextVar("call")
 
 
 class Reject(Exception):
@@ -39,10 +46,7 @@ class Reject(Exception):
 
 
 def extend_deadline(seconds: float) -> None:
-    """Give the running handler at least `seconds` from now to return. A handler can call this repeatedly.
-
-    The first deadline is the consumer's `ack_timeout_seconds` on a queue, and its
-    `max_poll_interval_seconds` on a stream.
+    """Give the running handler at least `seconds` from now, even beyond the worker's time limit.
 
     Args:
         seconds: The time needed, at most 12 hours.
@@ -52,10 +56,10 @@ def extend_deadline(seconds: float) -> None:
         RuntimeError: The caller is not a worker's handler.
     """
     validate_extension(seconds)
-    extend = _extend.get(None)
-    if extend is None:
+    call = _current.get(None)
+    if call is None:
         raise RuntimeError("Call extend_deadline() in a worker's handler, or use the consumer's method.")
-    extend(seconds)
+    call.deadline = max(call.deadline, monotonic() + seconds)
 
 
 class Failure(NamedTuple):
@@ -78,6 +82,21 @@ def describe(message: BaseMessage) -> str:
     return f"message {message.message_id.segment_id}:{message.message_id.offset} of {message.topic}"
 
 
+def identify(message: BaseMessage) -> Hashable:
+    """A consumer's topics share a namespace. The time distinguishes the messages of a recreated topic."""
+    return message.topic.name, message.message_id, message.published_at_ms
+
+
+@dataclass(eq=False, slots=True)
+class _Call:
+    message: BaseMessage
+    deadline: float
+    on_stuck: Callable[[], None]
+    thread_id: int = 0
+    is_cancellable: bool = False
+    was_cancelled: bool = False
+
+
 class _Outcome(NamedTuple):
     """A future cannot carry every exception: it refuses StopIteration, for example."""
 
@@ -92,14 +111,22 @@ class Handler:
     would wait for those of a `ThreadPoolExecutor`.
     """
 
-    def __init__(self, function: Callable[[Any], object], consumer: BaseConsumer[Any]) -> None:
+    def __init__(
+        self, function: Callable[[Any], object], consumer: BaseConsumer[Any], time_limit_seconds: float
+    ) -> None:
         is_generator = inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
         if is_generator or not callable(function):
             raise ValueError(f"handler must be a function that takes a message, got {function!r}.")
         self._function, self._consumer = function, consumer
         self._is_async = inspect.iscoroutinefunction(function)
-        self._calls: SimpleQueue[tuple[Future[_Outcome], Context, BaseMessage] | None] = new_queue()
+        self._calls: SimpleQueue[tuple[asyncio.Future[_Outcome], Context, _Call] | None] = new_queue()
         self._threads = 0
+        self._databases: Databases | None = None
+        self._time_limit_seconds = time_limit_seconds
+        self._timed: dict[_Call, asyncio.Task[Any]] = {}
+        self.stuck: dict[Hashable, asyncio.Task[Any]] = {}
+        """The tasks of the stuck calls, by the identity of their message."""
+        self.overdue = Failure(f"The handler exceeded its time limit of {time_limit_seconds:g} s")
 
     def start(self, concurrency: int) -> None:
         for number in range(0 if self._is_async else concurrency):
@@ -111,42 +138,96 @@ class Handler:
         for _ in range(self._threads):
             self._calls.put(None)
 
-    async def call(self, message: BaseMessage, on_extend: Callable[[float], None]) -> Failure | None:
-        """Run the handler once. `on_extend` is called in the event loop, and only until this returns."""
-        loop, is_running = asyncio.get_running_loop(), True
+    async def call(self, message: BaseMessage, on_stuck: Callable[[], None]) -> Failure | None:
+        """Run the handler once, and return only when it has ended.
 
-        def extend(seconds: float) -> None:
-            if is_running:
-                loop.call_soon_threadsafe(lambda: on_extend(seconds) if is_running else None)
-
-        _extend.set(extend)
+        `on_stuck` is called if the handler is overdue and cannot be stopped.
+        """
+        if self.stuck and identify(message) in self.stuck:
+            return self.overdue
+        self._databases = self._databases or find_databases()  # The handler itself may set Django up.
+        task = asyncio.current_task()
+        assert task is not None
+        call = _Call(message, monotonic() + self._time_limit_seconds, on_stuck)
+        _current.set(call)
+        self._timed[call] = task
+        failure = None
         try:
             with self._consumer.trace(message):
-                result, error = await self._invoke(message)
-                if error is not None:
-                    raise error
-                if inspect.isawaitable(result):  # A plain function can return a coroutine too.
-                    await result
+                if self._is_async:
+                    await self._await(call, self._function(message))
+                else:
+                    result, error = await self._call_in_thread(call)
+                    if error is not None:
+                        raise error
+                    if inspect.isawaitable(result):  # A plain function can return a coroutine too.
+                        await self._await(call, result)
         except (Exception, SystemExit, asyncio.CancelledError) as error:
-            task = asyncio.current_task()
-            if isinstance(error, asyncio.CancelledError) and task is not None and task.cancelling():
+            if isinstance(error, asyncio.CancelledError) and task.cancelling() > call.was_cancelled:
                 raise
-            return report_failure(message, error)
+            failure = report_failure(message, error)
         finally:
-            is_running = False
-        return None
+            self._timed.pop(call, None)
+            if self.stuck:
+                self.stuck.pop(identify(message), None)
+        return self.overdue if call.was_cancelled else failure
 
-    async def _invoke(self, message: BaseMessage) -> _Outcome:
-        if self._is_async:
-            return _Outcome(self._function(message))
-        future: Future[_Outcome] = Future()
-        self._calls.put((future, copy_context(), message))
-        return await asyncio.wrap_future(future)
+    def find_overdue(self, now: float) -> BaseMessage | None:
+        """Return a message that `enforce_time_limit` has yet to deal with. Any thread may call this."""
+        return next((each.message for each in self._timed.copy() if each.deadline <= now), None)
+
+    def enforce_time_limit(self) -> None:
+        now = monotonic()
+        for call in [each for each in self._timed if each.deadline <= now]:
+            problem = f"{self.overdue.reason} for {describe(call.message)}"
+            if call.is_cancellable and not call.was_cancelled:
+                logger.error("%s, and is cancelled", problem)
+                call.was_cancelled, call.deadline = True, now + CANCELLATION_SECONDS
+                self._timed[call].cancel()
+            else:
+                logger.error("%s, and cannot be stopped%s", problem, _format_stack(call.thread_id))
+                self.stuck[identify(call.message)] = self._timed.pop(call)
+                call.on_stuck()
+
+    async def _await(self, call: _Call, result: Any) -> None:
+        call.is_cancellable, call.thread_id = True, 0
+        databases = self._databases
+        context = databases and databases.reserve_thread()
+        try:
+            await result
+        finally:
+            if databases and databases.has_thread(context):
+                await databases.release_thread(context)
+
+    async def _call_in_thread(self, call: _Call) -> _Outcome:
+        future: asyncio.Future[_Outcome] = asyncio.get_running_loop().create_future()
+        self._calls.put((future, copy_context(), call))
+        return await future
 
     def _serve(self) -> None:
-        for future, context, message in iter(self._calls.get, None):
-            if future.set_running_or_notify_cancel():
+        for future, context, call in iter(self._calls.get, None):
+            if not future.cancelled():
+                call.thread_id = threading.get_ident()
+                self._close_connections(only_stale=True)
                 try:
-                    future.set_result(_Outcome(context.run(self._function, message)))
+                    outcome = _Outcome(context.run(self._function, call.message))
                 except BaseException as error:
-                    future.set_result(_Outcome(error=error))
+                    outcome = _Outcome(error=error)
+                self._close_connections(only_stale=True)
+                with suppress(RuntimeError):  # The loop is closed, so the worker has stopped.
+                    future.get_loop().call_soon_threadsafe(_resolve, future, outcome)
+        self._close_connections(only_stale=False)
+
+    def _close_connections(self, *, only_stale: bool) -> None:
+        if self._databases is not None:
+            self._databases.close(only_stale=only_stale)
+
+
+def _resolve(future: asyncio.Future[_Outcome], outcome: _Outcome) -> None:
+    if not future.cancelled():
+        future.set_result(outcome)
+
+
+def _format_stack(thread_id: int) -> str:
+    frame = sys._current_frames().get(thread_id)  # noqa: SLF001 - documented, despite its name
+    return "" if frame is None else ". It is at:\n" + "".join(traceback.format_stack(frame)).rstrip()

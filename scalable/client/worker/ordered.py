@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable
 from dataclasses import dataclass
 from enum import Enum, auto
 from time import monotonic
@@ -17,7 +17,7 @@ from scalable.client.errors import DeserializationError
 from scalable.client.serializers import deserialize
 from scalable.client.worker.dead_letters import DeadLetters
 from scalable.client.worker.dispatch import BaseDispatcher, StreamConsumers, needs_operator
-from scalable.client.worker.handler import Failure, Handler, describe, report_failure
+from scalable.client.worker.handler import Failure, Handler, describe, identify, report_failure
 from scalable.client.worker.waiting import Budget, Entry, KeyQueue
 from scalable.domain.errors import DeadLetterFailed
 
@@ -63,8 +63,8 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
     def __init__(
         self, consumer: StreamConsumers, handler: Handler, concurrency: int, dead_letters: DeadLetters | None
     ) -> None:
-        super().__init__(consumer, handler)
-        self._concurrency, self._dead_letters = concurrency, dead_letters
+        super().__init__(consumer, handler, concurrency)
+        self._dead_letters = dead_letters
         self._budget = Budget(self._control)
         self._keys: dict[Hashable, _Key] = {}
         self._last_received: _Key | None = None
@@ -74,12 +74,9 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         self._retries_yield_until = 0.0
         self._given_back: OrderedDict[Hashable, _Retry] = OrderedDict()
         """A range can return to this worker, which must not reset its messages' attempts and delays."""
-        self._changed = asyncio.Event()
-        self._error: DeadLetterFailed | None = None
 
     async def run(self) -> None:
-        with self._control.poll_timer:  # Only a handler can stall the consumer, not a wait for a retry.
-            await race(self._dispatch(), self._follow_consumer(), self._review())
+        await race(self._dispatch(), self._follow_consumer(), self._review())
 
     async def close(self) -> None:
         for key in self._keys.values():
@@ -96,7 +93,7 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
                     self._start(key)
                 elif not has_received:
                     break
-            await self._changed.wait()
+            await self._wait_for_change()
         raise self._error
 
     async def _follow_consumer(self) -> None:
@@ -122,7 +119,7 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
             return False
         self._control.take(messages, 1)
         message = messages[0]
-        name = message.topic, message.message_id if message.key is None else message.key
+        name = message.topic.name, message.message_id if message.key is None else message.key
         if key := self._keys.get(name):
             key.queue.add(Entry.of(message))
         else:
@@ -155,7 +152,7 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         if key.state is _State.DEAD_LETTERING or not entries or self._may_start(entries[0].message):
             return False
         if key.state is _State.WAITING and key.retry and self._control.owns(entries[0].message):
-            self._given_back[_identify(entries[0].message)] = key.retry
+            self._given_back[identify(entries[0].message)] = key.retry
             if len(self._given_back) > MAX_REMEMBERED_RETRIES:
                 self._given_back.popitem(last=False)
         while entries and not self._may_start(entries[0].message):
@@ -177,7 +174,7 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
             del self._keys[key.name]
             return
         if self._given_back and key.retry is None:
-            key.retry = self._given_back.pop(_identify(key.queue.entries[0].message), None)
+            key.retry = self._given_back.pop(identify(key.queue.entries[0].message), None)
         if key.retry is None:
             self._ready[key] = None
         else:
@@ -207,44 +204,51 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
             key.state = _State.RUNNING
             self._running += 1
             self._running_retries += key.retry is not None
-            self._spawn(self._attempt(key, key.queue.pop()))
+            self._spawn(self._attempt, key, key.queue.pop())
 
     # Attempts
 
     async def _attempt(self, key: _Key, entry: Entry) -> None:
-        started_at = monotonic()
-        failure = await self._call(entry.message)
+        started_at, is_retry, was_stuck = monotonic(), key.retry is not None, False
+
+        def on_stuck() -> None:
+            nonlocal was_stuck
+            was_stuck = True
+            self._running_retries -= is_retry
+            self._on_stuck(key, entry)
+
+        failure = await self._call(entry.message, on_stuck)
         self._running -= 1
-        self._running_retries -= key.retry is not None
         self._changed.set()
+        if was_stuck:
+            return
+        self._running_retries -= is_retry
         if failure is None:
             self._finish(key, entry.message)
             return
-        if key.retry is not None:
+        if is_retry:
             self._retries_yield_until = max(self._retries_yield_until, 2 * monotonic() - started_at)
-        key.retry = _plan_retry(key.retry, failure)
-        key.queue.add(entry, first=True)
-        if not self._give_up_if_exhausted(key):
-            self._schedule(key)
+        self._retry(key, entry, _plan_retry(key.retry, failure))
 
-    async def _call(self, message: Message) -> Failure | None:
+    async def _call(self, message: Message, on_stuck: Callable[[], None]) -> Failure | None:
         try:
             decoded = deserialize(message, self._control.serializer)
         except DeserializationError as error:
             return report_failure(message, error.__cause__ or error)
-        timer, attempt = self._control.poll_timer, object()
-        deadlines = timer.handler_deadlines
+        return await self._handler.call(decoded, on_stuck)
 
-        def extend(seconds: float) -> None:
-            deadlines[attempt] = max(deadlines[attempt], monotonic() + seconds)
-            timer.reset()
+    def _on_stuck(self, key: _Key, entry: Entry) -> None:
+        """Only a new process could retry the message. It would count from zero, and so never give up."""
+        if (letters := self._dead_letters) is None:
+            self._require_restart(f"The handler of {describe(entry.message)} holds up its key")
+        else:
+            self._retry(key, entry, _Retry(letters.max_deliveries, self._handler.overdue.reason, monotonic()))
 
-        deadlines[attempt] = monotonic() + timer.interval_seconds
-        try:
-            return await self._handler.call(decoded, extend)
-        finally:
-            del deadlines[attempt]
-            timer.reset()
+    def _retry(self, key: _Key, entry: Entry, retry: _Retry) -> None:
+        key.retry = retry
+        key.queue.add(entry, first=True)
+        if not self._give_up_if_exhausted(key):
+            self._schedule(key)
 
     def _finish(self, key: _Key, message: Any) -> None:
         self._consumer.acknowledge_individually(message)
@@ -258,7 +262,7 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         if not self._control.owns(key.queue.entries[0].message):
             return False
         key.state = _State.DEAD_LETTERING
-        self._spawn(self._dead_letter(key, letters, retry))
+        self._spawn(self._dead_letter, key, letters, retry)
         return True
 
     async def _dead_letter(self, key: _Key, letters: DeadLetters, retry: _Retry) -> None:
@@ -284,8 +288,3 @@ def _plan_retry(previous: _Retry | None, failure: Failure) -> _Retry:
     if delay_seconds is None:
         delay_seconds = NegativeAckBackoff().delay_seconds(failures)
     return _Retry(failures, failure.reason, monotonic() + delay_seconds)
-
-
-def _identify(message: Message) -> Hashable:
-    """The time distinguishes the messages of a recreated topic."""
-    return message.topic, message.message_id, message.published_at_ms

@@ -3,19 +3,22 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import signal
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
-from contextlib import contextmanager, nullcontext, suppress
-from time import monotonic
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from time import monotonic, sleep
 from types import TracebackType
 from typing import Self
 
 from scalable.client._utils import require_new
 from scalable.client.connection import logger, race
 from scalable.client.consumer.base import BaseConsumer, ConsumerControl, MessageT
-from scalable.client.errors import ShutdownTimeout
+from scalable.client.consumer.demand import PERIOD_SECONDS
+from scalable.client.errors import HandlerStuck, ShutdownTimeout
 from scalable.client.greenlets import loop_runner, new_event_loop
 from scalable.client.worker.dead_letters import DeadLetters
 from scalable.client.worker.dispatch import (
@@ -23,11 +26,15 @@ from scalable.client.worker.dispatch import (
     StreamConsumers,
     UnorderedDispatcher,
 )
-from scalable.client.worker.handler import Handler
+from scalable.client.worker.handler import Handler, describe
 from scalable.client.worker.ordered import OrderedDispatcher
 from scalable.domain.names import TopicName
 
 MAX_CONCURRENCY = 1_000
+DEFAULT_TIME_LIMIT_SECONDS = 30 * 60.0
+CLOSE_SECONDS = 10.0
+EXIT_SECONDS = 15.0
+"""How long stuck handlers may keep a useless process alive."""
 DEFAULT_SHUTDOWN_TIMEOUT_SECONDS = 25.0
 """Shorter than the 30 seconds after which Kubernetes kills a pod."""
 
@@ -57,6 +64,9 @@ class Worker:
         handler: Takes a message. A blocking function runs in a thread, and an `async` one in the event loop.
             It can call `extend_deadline` and raise `Reject`.
         concurrency: How many handlers may run at once, at most 1,000.
+        time_limit_seconds: How long one call may take; 30 minutes by default. It replaces the consumer's
+            timeouts. At the limit the attempt fails, and an `async` handler is cancelled. A blocking one
+            keeps its slot until it returns.
         max_deliveries: On a stream, move a message to the dead-letter topic after this many failed attempts
             in this worker, and continue with its key. Unlimited by default. On a queue, set this option and
             the next on the consumer.
@@ -73,6 +83,7 @@ class Worker:
         handler: Callable[[MessageT], object],
         *,
         concurrency: int = 1,
+        time_limit_seconds: float = DEFAULT_TIME_LIMIT_SECONDS,
         max_deliveries: int | None = None,
         dead_letter_topic: TopicName | str | None = None,
         shutdown_timeout_seconds: float = DEFAULT_SHUTDOWN_TIMEOUT_SECONDS,
@@ -81,7 +92,9 @@ class Worker:
             raise ValueError(f"concurrency must be between 1 and {MAX_CONCURRENCY:,}, got {concurrency}.")
         if not shutdown_timeout_seconds >= 0:
             raise ValueError(f"shutdown_timeout_seconds must be at least 0, got {shutdown_timeout_seconds}.")
-        self._handler = Handler(handler, consumer)
+        if not time_limit_seconds > 0:
+            raise ValueError(f"time_limit_seconds must be positive, got {time_limit_seconds}.")
+        self._handler = Handler(handler, consumer, time_limit_seconds)
         self._dispatcher = _make_dispatcher(
             consumer, self._handler, concurrency, max_deliveries, dead_letter_topic
         )
@@ -99,15 +112,41 @@ class Worker:
         The worker then takes no more messages, waits for the running handlers and flushes the
         acknowledgements. A further SIGINT ends the wait.
 
+        An overdue handler can block the event loop, or keep Python from exiting. After 15 to 30 seconds of
+        that, a worker in the main thread ends the process with status 1.
+
         Raises:
+            HandlerStuck: Handlers that exceeded the time limit keep the worker from continuing.
             ShutdownTimeout: Some handlers were still running when the wait ended.
             DeadLetterFailed: The worker may not store its dead letters.
             ScalableError: The consumer could not start or has failed, for example with `TopicDeleted`.
             ConnectionLost: No node could be reached within 30 seconds of the start.
             RuntimeError: The worker has already run.
         """
-        with loop_runner(new_event_loop()) as runner:
-            runner.run(self.run_async(handle_signals=threading.current_thread() is threading.main_thread()))
+        with ExitStack() as after_loop, loop_runner(new_event_loop()) as runner:
+            if threading.current_thread() is not threading.main_thread():
+                runner.run(self.run_async())
+                return
+            ended = threading.Event()
+            after_loop.callback(ended.set)
+            threading.Thread(target=self._watch_loop, args=[ended], name="scalable-watchdog").start()
+            try:
+                runner.run(self.run_async(handle_signals=True))
+            except HandlerStuck:
+                _limit_exit_time()
+                raise
+            finally:
+                timer = threading.Timer(EXIT_SECONDS, _exit, [sys.exception()])
+                after_loop.callback(timer.cancel)
+                timer.start()
+
+    def _watch_loop(self, ended: threading.Event) -> None:
+        """The event loop cannot enforce the time limit while an `async` handler blocks it."""
+        checked_at = monotonic()
+        while not ended.wait(EXIT_SECONDS):
+            if message := self._handler.find_overdue(checked_at):
+                _exit(HandlerStuck(f"The event loop is blocked, and {describe(message)} is overdue."))
+            checked_at = monotonic()
 
     async def run_async(self, *, handle_signals: bool = False) -> None:
         """Like `run`, in the current event loop. Cancelling the call also stops the worker gracefully.
@@ -119,11 +158,12 @@ class Worker:
         self._loop = asyncio.get_running_loop()
         if self._stop_requested:
             return
+        supervisor = asyncio.create_task(self._dispatcher.supervise())
         with self._handling_signals() if handle_signals else nullcontext():
             try:
                 await race(self._serve(), _wait(self._stopping))
             finally:
-                abandoned = await self._shut_down()
+                abandoned = await self._shut_down(supervisor)
         if abandoned:
             raise ShutdownTimeout(
                 f"The worker stopped with unfinished messages ({abandoned}), which will be redelivered. "
@@ -149,25 +189,29 @@ class Worker:
     async def _raise_failure(self) -> None:
         raise await ConsumerControl(self._consumer).wait_for_failure()
 
-    async def _shut_down(self) -> int:
+    async def _shut_down(self, supervisor: asyncio.Task[None]) -> int:
         """Wait for the handlers and close the consumer. Return the number of unfinished messages."""
         try:
             if self._dispatcher.tasks:
                 logger.info("The worker is stopping, and waits for its handlers")
                 await race(self._wait_for_handlers(), _wait(self._impatient))
         finally:
+            supervisor.cancel()
+            # If a stuck message's failure is not stored, it takes down the next worker too.
+            extra_seconds = self._shutdown_timeout_seconds if self._handler.stuck else 0
             abandoned = self._dispatcher.cancel()
             self._handler.stop()
             try:
-                await self._consumer.close()
+                await self._consumer.close(CLOSE_SECONDS + extra_seconds)
             finally:
                 await self._dispatcher.close()
         return abandoned
 
     async def _wait_for_handlers(self) -> None:
         deadline = monotonic() + self._shutdown_timeout_seconds
-        while self._dispatcher.tasks and monotonic() < deadline:  # A last attempt adds a dead letter's task.
-            await asyncio.wait(self._dispatcher.tasks, timeout=deadline - monotonic())
+        # The tasks change meanwhile: a last attempt adds a dead letter, and a handler can become stuck.
+        while self._dispatcher.tasks and monotonic() < deadline:
+            await asyncio.wait(self._dispatcher.tasks, timeout=min(PERIOD_SECONDS, deadline - monotonic()))
 
     @contextmanager
     def _handling_signals(self) -> Iterator[None]:
@@ -235,6 +279,24 @@ def _make_dispatcher(
         "consumer must be an asyncio queue or stream consumer, such as AsyncQueueConsumer, "
         f"even for a blocking handler. Got {type(consumer).__name__}."
     )
+
+
+def _limit_exit_time() -> None:
+    """Python waits for any thread pool that a stuck handler uses, even before it runs the `atexit` hooks."""
+
+    def watch() -> None:
+        exiting.wait()
+        sleep(EXIT_SECONDS)
+        _exit(None)
+
+    exiting = threading.Event()
+    threading._register_atexit(exiting.set)  # type: ignore[attr-defined]  # noqa: SLF001
+    threading.Thread(target=watch, name="scalable-exit", daemon=True).start()
+
+
+def _exit(error: BaseException | None) -> None:
+    logger.critical("A handler does not end, so the worker ends the process", exc_info=error)
+    os._exit(1)
 
 
 async def _wait(event: asyncio.Event) -> None:

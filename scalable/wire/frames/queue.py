@@ -49,6 +49,15 @@ class QueueFlow(Frame, frozen=True, tag="flow"):
     permits: Number
 
 
+class QueueLimit(Frame, frozen=True, tag="limit"):
+    """Client request to limit the messages of all segments together, counted since the socket opened.
+
+    Unlike permits, the limit can fall. The first one must precede any `attach`.
+    """
+
+    messages: Number
+
+
 class QueueDetach(Frame, frozen=True, tag="detach"):
     """Client request to stop delivering a segment and release its claims. The response is `detached`."""
 
@@ -88,7 +97,7 @@ class Renew(Frame, frozen=True, tag="renew"):
     """True if the application is about to process the messages. A crash then counts as a failed delivery."""
 
 
-QueueRequest = QueueAttach | QueueDetach | QueueFlow | Window | QueueAck | NegativeAck | Renew
+QueueRequest = QueueAttach | QueueDetach | QueueFlow | QueueLimit | Window | QueueAck | NegativeAck | Renew
 
 
 class QueueBatch(Frame, frozen=True, tag="queue_batch"):

@@ -6,8 +6,7 @@ import asyncio
 import logging
 import sys
 from collections import Counter, defaultdict
-from collections.abc import AsyncIterator, Callable, Collection, Iterable
-from contextlib import asynccontextmanager
+from collections.abc import Collection
 from typing import Any
 
 import pytest
@@ -17,7 +16,6 @@ from scalable.client import (
     JSON,
     Admin,
     AsyncMultiTopicStreamConsumer,
-    AsyncProducer,
     AsyncStreamConsumer,
     DeadLetterFailed,
     Message,
@@ -26,6 +24,7 @@ from scalable.client import (
 )
 from scalable.client.worker import waiting
 from tests.support.client.streams import fill, member
+from tests.support.client.workers import publish, running
 from tests.support.processes import LiveNode
 from tests.support.waiting import eventually
 
@@ -49,23 +48,6 @@ class Journal:
 
 def filled(count: int, keys: int) -> dict[str, list[int]]:
     return {f"key-{key}": list(range(key, count, keys)) for key in range(keys)}
-
-
-@asynccontextmanager
-async def running(consumer: Any, handler: Callable[[Any], object], **options: Any) -> AsyncIterator[Worker]:
-    worker = Worker(consumer, handler, **options)
-    task = asyncio.create_task(worker.run_async())
-    try:
-        yield worker
-    finally:
-        worker.stop()
-        await task
-
-
-async def publish(node: LiveNode, topic: str, messages: Iterable[tuple[str | None, str]]) -> None:
-    async with AsyncProducer(node.url, topic, node.admin_token) as producer:
-        for key, value in messages:
-            await producer.submit(key, value)
 
 
 def backlog(admin: Admin, topic: str) -> int:

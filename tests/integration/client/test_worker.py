@@ -25,7 +25,6 @@ from scalable.client import (
     AsyncQueueConsumer,
     AsyncStreamConsumer,
     DeadLetterFailed,
-    Message,
     Producer,
     QueueConsumer,
     QueueMessage,
@@ -36,7 +35,7 @@ from scalable.client import (
     Worker,
     extend_deadline,
 )
-from tests.support.client import queues, streams
+from tests.support.client import queues
 from tests.support.client.queues import WAIT_SECONDS
 from tests.support.paths import ROOT
 from tests.support.processes import LiveNode
@@ -157,7 +156,7 @@ def test_rejection_chooses_the_delay_on_any_topic(live_node: LiveNode, admin: Ad
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["queue", "limited-queue", "stream"])
-def test_extended_handler_and_waiting_messages_do_not_time_out(
+def test_slow_handler_and_waiting_messages_do_not_time_out(
     live_node: LiveNode, admin: Admin, topic: str, kind: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     def outlasts_its_deadline(name: str) -> bool:
@@ -167,7 +166,6 @@ def test_extended_handler_and_waiting_messages_do_not_time_out(
 
         def handle(message: Any) -> None:
             if not handled:
-                extend_deadline(600)
                 time.sleep(4.5)
             handled.append((message.value, getattr(message, "deliveries", 1)))
 
@@ -201,25 +199,30 @@ def test_worker_that_may_not_store_dead_letters_stops(live_node: LiveNode, admin
     assert backlog(admin, topic) == 1
 
 
-def test_hung_stream_handler_gives_its_segment_to_another_worker(live_node: LiveNode, topic: str) -> None:
-    publish(live_node, topic, ("k", "job"))
-    hanging, release, taken_over = threading.Event(), threading.Event(), threading.Event()
-
-    def hang(_: Message) -> None:
-        hanging.set()
-        release.wait()
-
-    consumer = AsyncStreamConsumer(
-        live_node.url, topic, "group", live_node.admin_token, max_poll_interval_seconds=1
+@pytest.mark.slow
+def test_dead_letter_in_a_background_thread_does_not_warn_about_sigterm(
+    live_node: LiveNode, topic: str
+) -> None:
+    publish(live_node, topic, (None, "job"))
+    code = f"""
+import threading
+from scalable.client import AsyncQueueConsumer, Reject, Worker
+called = threading.Event()
+def handle(message):
+    called.set()
+    raise Reject("always")
+with Worker(AsyncQueueConsumer(topic={topic!r}, subscription="tasks", max_deliveries=1), handle):
+    called.wait()
+"""
+    settings = {"SCALABLE_URL": live_node.url, "SCALABLE_TOKEN": live_node.admin_token}
+    command = [sys.executable, "-c", code]
+    assert b"SIGTERM" not in subprocess.check_output(
+        command, env=os.environ | settings, stderr=subprocess.STDOUT
     )
-    with Worker(consumer, hang, concurrency=2):
-        wait_until(hanging.is_set)
-        with Worker(streams.member(live_node, topic, "b"), lambda _: taken_over.set()):
-            wait_until(taken_over.is_set)
-        release.set()
 
 
-def test_handler_that_outlasts_the_shutdown_is_redelivered(
+@pytest.mark.slow
+def test_handler_that_outlasts_the_shutdown_is_redelivered_without_losing_an_attempt(
     live_node: LiveNode, admin: Admin, topic: str
 ) -> None:
     publish(live_node, topic, ("k", "job"))
@@ -235,6 +238,8 @@ def test_handler_that_outlasts_the_shutdown_is_redelivered(
         runner.run()
     release.set()
     assert (backlog(admin, topic), signal.getsignal(signal.SIGTERM)) == (1, before)
+    with QueueConsumer(live_node.url, topic, "tasks", live_node.admin_token) as consumer:
+        assert consumer.receive(WAIT_SECONDS).deliveries == 1
 
 
 def test_worker_raises_what_stops_its_consumer(live_node: LiveNode, admin: Admin, topic: str) -> None:
@@ -254,6 +259,8 @@ def test_misuse_is_rejected() -> None:
         Worker(consumer, generator)  # Calling it would do nothing, and the message would be acknowledged.
     with pytest.raises(ValueError, match="concurrency"):
         Worker(consumer, print, concurrency=0)
+    with pytest.raises(ValueError, match="time_limit_seconds"):
+        Worker(consumer, print, time_limit_seconds=0)
     with pytest.raises(ValueError, match="AsyncQueueConsumer"):
         Worker(AsyncCheckpointConsumer(topic="t", group="g", token="token"), print)
     with pytest.raises(ValueError, match="to the consumer"):
@@ -280,7 +287,9 @@ def test_command_finishes_the_running_handler_on_sigterm(
 ) -> None:
     publish(live_node, topic, *[("k", f'{{"job": {number}}}') for number in range(3)])
     (tmp_path / "jobs.py").write_text(HANDLER)
-    arguments = f"worker {topic} jobs:handle -s tasks --serializer json --deadline 10m --shutdown-timeout 10m"
+    arguments = (
+        f"worker {topic} jobs:handle -s tasks --serializer json --time-limit 10m --shutdown-timeout 10m"
+    )
     settings = {"SCALABLE_URL": live_node.url, "SCALABLE_TOKEN": live_node.admin_token}
     with subprocess.Popen(
         [sys.executable, "-P", "-m", "scalable.cli", *arguments.split()],

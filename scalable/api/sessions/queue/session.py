@@ -45,6 +45,7 @@ from scalable.wire.frames import (
     QueueBatch,
     QueueDetach,
     QueueFlow,
+    QueueLimit,
     Renew,
     Renewed,
     SegmentDone,
@@ -78,6 +79,7 @@ class QueueSession(SubscriptionSession):
         self._waiting_ranges = 0
         self._session = uuid.uuid4().hex
         self._attachments = 0
+        self._limit_messages: int | None = None
         self.counts_on_release = True
         """Whether the claims that `release` returns count as deliveries. A node's shutdown must not."""
         self.priority = 0
@@ -130,6 +132,10 @@ class QueueSession(SubscriptionSession):
                 # The segment may have been detached while the frame was in flight.
                 if attachment := self._reader.attachments.get(frame.segment_id):
                     self._grant(attachment, frame.permits)
+            case QueueLimit():
+                delivered = (self._limit_messages or 0) - (self._reader.shared_permits or 0)
+                self._limit_messages = frame.messages
+                self.share_permits(frame.messages - delivered)
             case Window():
                 self._reader.window.set_limit(frame.limit_bytes)
                 self._dispatcher.wake()
@@ -177,8 +183,8 @@ class QueueSession(SubscriptionSession):
         timeout_ms = frame.ack_timeout_ms or default_ack_timeout_ms()
         attachment = Attachment(frame.segment_id, f"{self._session}-{self._attachments}", timeout_ms / 1_000)
         self._grant(attachment, frame.permits)
-        if self._reader.shared_permits is not None:
-            attachment.permits = MAX_BIGINT
+        if self._reader.shared_permits is not None and self._limit_messages is None:
+            attachment.permits = MAX_BIGINT  # Pulsar's clients grant no permits per segment.
         self._done.discard(frame.segment_id)
         self._dispatcher.attach(self._reader, attachment)
 

@@ -9,6 +9,8 @@ from typing import Unpack
 from msgspec.structs import astuple
 
 from scalable.client.connection import Urls
+from scalable.client.consumer.base import ConsumerControl
+from scalable.client.consumer.demand import Demand
 from scalable.client.consumer.hold_sender import report_conflict
 from scalable.client.consumer.multi_topic.base import BaseMultiTopicConsumer, TopicMember
 from scalable.client.consumer.options import QueueOptions, SubscriptionOptions
@@ -85,6 +87,7 @@ class AsyncMultiTopicQueueConsumer(BaseMultiTopicConsumer[MultiTopicQueueMessage
         **options: Unpack[QueueOptions],
     ) -> None:
         self._isolation = SuspectIsolation()
+        self._demand: Demand | None = None
         self._held_back: dict[int, None] = {}
         """The numbers of the consumers whose messages wait for an isolated one, possibly of another topic."""
         super().__init__(url, namespace, subscription, token, serializer, properties, options)
@@ -130,7 +133,12 @@ class AsyncMultiTopicQueueConsumer(BaseMultiTopicConsumer[MultiTopicQueueMessage
     def _make_consumer(self, topic: TopicName, options: SubscriptionOptions) -> QueueMember:
         consumer = QueueMember(self._url, topic, self.subscription, self._token, **options)
         consumer.share_isolation(self._isolation)  # A crash affects the messages of every topic.
+        if self._demand is not None:
+            ConsumerControl(consumer).follow_demand(self._demand)
         return consumer
+
+    def _follow_demand(self, demand: Demand) -> None:
+        self._demand = demand
 
     def _owns(self, message: MultiTopicQueueMessage) -> bool:
         return message.consumer in self._consumers

@@ -13,6 +13,7 @@ from scalable.client.admin.client import Admin
 from scalable.client.connection import ConnectionLost, ServiceAddress, Urls, logger, run_with_retries
 from scalable.client.consumer.base import DEFAULT_TIMEOUT_SECONDS, SingleTopicConsumer, State, to_unix_ms
 from scalable.client.consumer.dead_letter import DeadLetterPublisher, validate_max_deliveries
+from scalable.client.consumer.demand import Demand
 from scalable.client.consumer.hold_sender import HoldSender, PendingHold
 from scalable.client.consumer.options import QueueOptions
 from scalable.client.consumer.queue.fetcher import TICK_FRACTION, QueueFetcher
@@ -291,6 +292,9 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
 
     def _on_buffer_change(self, segment: QueueSegment) -> None:
         self._fetchers[segment.socket].on_buffer_change(segment)
+
+    def _follow_demand(self, demand: Demand) -> None:
+        self._receive_queue.demand = demand
 
     def _owns(self, message: QueueMessage) -> bool:
         return self._receive_queue.find_segment(message) is not None

@@ -18,6 +18,7 @@ from scalable.client.connection import (
     run_with_retries,
 )
 from scalable.client.consumer.base import FRAME_RANGES, Membership, Prefetch, ReceiveWindow
+from scalable.client.consumer.demand import MessageWindow
 from scalable.client.consumer.queue.receive_queue import PROCESSING_FRACTION, QueueReceiveQueue
 from scalable.client.consumer.queue.segment import QueueSegment
 from scalable.domain.errors import CursorReset, PositionInvalid, SegmentNotFound, StoredBatchLost
@@ -31,6 +32,7 @@ from scalable.wire.frames import (
     QueueBatch,
     QueueDeliveries,
     QueueFlow,
+    QueueLimit,
     QueueRequest,
     Renew,
     Renewed,
@@ -70,6 +72,7 @@ class QueueFetcher:
         self._ack_timeout_seconds, self._socket = ack_timeout_seconds, socket
         self._on_change, self._on_lost_batch = on_change, on_lost_batch
         self._wake = asyncio.Event()
+        self._message_window: MessageWindow | None = None
         self._backoff = Backoff()
         self._renew_at = self._next_ack_at = 0.0
         self._holds_acks = self._is_buffer_full = False
@@ -91,6 +94,8 @@ class QueueFetcher:
         """Wake the send loop if it must report an attempt, or if permits or the window may be free."""
         if segment.starting or self._is_buffer_full or segment.owed_permits * 2 >= segment.granted_permits:
             self._wake.set()
+        elif self._message_window is not None:
+            self._message_window.on_taken()
 
     def on_acknowledged(self) -> None:
         if not self._holds_acks or self._receive_queue.isolation.is_active:
@@ -128,12 +133,16 @@ class QueueFetcher:
             history=member.history,
             hello=member.hello(window_bytes=window.limit_bytes),
         )
+        if self._receive_queue.demand is not None:
+            self._message_window = MessageWindow(self._receive_queue.demand, self.wake)
         try:
             self._on_welcome(connection)
             await race(
                 self._send(connection, window), self._receive(connection, window), self._track_arrival_time()
             )
         finally:
+            if self._message_window is not None:
+                self._message_window.close()
             self.interruptions += 1
             self._receive_queue.on_connection_lost(self._socket)
             self._on_change()
@@ -178,8 +187,10 @@ class QueueFetcher:
 
     def _take_requests(self, window: ReceiveWindow, prefetch: int) -> list[QueueRequest]:
         queue, now = self._receive_queue, monotonic()
-        segments, buffered_bytes = queue.socket_segments(self._socket), queue.buffered_bytes
-        frames = self._take_outcomes(segments, now)
+        segments = queue.socket_segments(self._socket)
+        # The limit goes first, or the server could send returned messages straight back.
+        frames = self._take_limit(segments) + self._take_outcomes(segments, now)
+        buffered_bytes = queue.buffered_bytes
         self._is_buffer_full = buffered_bytes * 2 >= self._prefetch.bytes_per_topic
         if window.update(buffered_bytes):
             frames.append(Window(limit_bytes=window.limit_bytes))
@@ -197,6 +208,18 @@ class QueueFetcher:
         if any(segment.dead for segment in segments):  # A rejected message gets there without a frame.
             self._on_change()
         return frames
+
+    def _take_limit(self, segments: list[QueueSegment]) -> list[QueueRequest]:
+        if (window := self._message_window) is None:
+            return []
+        buffered = sum(len(segment.buffer) for segment in segments)
+        if window.must_return(buffered):
+            for segment in segments:
+                for offset in list(segment.buffer):
+                    segment.return_message(offset)
+            buffered = 0
+        limit = window.update(buffered)
+        return [] if limit is None else [QueueLimit(messages=limit)]
 
     def _take_renewals(self, segment: QueueSegment, now: float, *, is_due: bool) -> list[QueueRequest]:
         queue = self._receive_queue
@@ -246,6 +269,10 @@ class QueueFetcher:
             if isinstance(frame, QueueDeliveries):
                 for delivery in frame.deliveries:
                     window.on_delivery(delivery.batch)
+                    if self._message_window is not None:
+                        self._message_window.received += sum(
+                            each.end - each.first for each in delivery.ranges
+                        )
                     self._receive_queue.deliver(delivery, self._arrived_after)
             elif isinstance(frame, QueueAcked):
                 for ack in frame.acks:

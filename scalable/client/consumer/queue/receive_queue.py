@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from itertools import count
+from math import inf
 
 from scalable.client.consumer.base import (
     Membership,
@@ -12,8 +13,17 @@ from scalable.client.consumer.base import (
     locate_batch_errors,
     message_bytes,
 )
+from scalable.client.consumer.demand import Demand
 from scalable.client.consumer.queue.isolation import SuspectIsolation
-from scalable.client.consumer.queue.segment import UNSEEN, Claimed, QueueMessage, QueueSegment, Range, Renewal
+from scalable.client.consumer.queue.segment import (
+    INTERRUPTED,
+    UNSEEN,
+    Claimed,
+    QueueMessage,
+    QueueSegment,
+    Range,
+    Renewal,
+)
 from scalable.client.producer.batches import MessageId
 from scalable.wire.frames import (
     MAX_ATTACHED,
@@ -60,6 +70,8 @@ class QueueReceiveQueue:
         self._request_ids = count(1)
         self.lease_seconds = 0.0
         self.isolation = SuspectIsolation()
+        self.demand: Demand | None = None
+        """Set by a worker. It has its own time limit, so its messages stay claimed until it reports them."""
         self.segments: dict[int, QueueSegment] = {}
         self._segments_by_socket: list[dict[int, QueueSegment]] = [{}]
 
@@ -227,7 +239,7 @@ class QueueReceiveQueue:
         return claimed.message
 
     def take(self, messages: Sequence[QueueMessage], now: float) -> list[Claimed]:
-        """Remove peeked messages from the buffer, and return their claims if attempts are limited."""
+        """Remove peeked messages from the buffer, and return the claims that are now `running`."""
         started: list[Claimed] = []
         segments = {}
         for message in messages:
@@ -235,7 +247,7 @@ class QueueReceiveQueue:
             segment = segments[segment_id] = self.segments[segment_id]
             claimed = segment.buffer.remove(offset)
             segment.owed_permits += 1
-            if claimed is not None and self._max_deliveries is not None:
+            if claimed is not None and (self._max_deliveries is not None or self.demand is not None):
                 claimed.started_at, segment.running[offset] = now, claimed
                 started.append(claimed)
         for segment in segments.values():
@@ -324,6 +336,8 @@ class QueueReceiveQueue:
         )
 
     def _deadline(self, claimed: Claimed) -> float:
+        if self.demand is not None:
+            return inf
         return max(claimed.started_at + self.ack_timeout_seconds, claimed.extended_until)
 
     def take_extensions(self, segment: QueueSegment, now: float) -> list[Renew]:
@@ -350,6 +364,8 @@ class QueueReceiveQueue:
         the application saw the message. The report delays the redelivery until the deadline, so the
         handler can still finish in time.
         """
+        if self.demand is not None:
+            return False
         expired = []
         for segment in self.segments.values():
             for claimed in list(segment.running.values()):
@@ -371,7 +387,10 @@ class QueueReceiveQueue:
         self.isolation.mark_concurrent()
         for segment in self._segments_by_socket[socket].values():
             for claimed in list(segment.running.values()):
-                segment.fail_attempt(claimed.offset, suspect=claimed.may_be_blamed)
+                if self.demand is None:
+                    segment.fail_attempt(claimed.offset, suspect=claimed.may_be_blamed)
+                else:
+                    segment.returned.setdefault(INTERRUPTED, set()).add(claimed.offset)
 
     def return_buffered(self, socket: int) -> None:
         """Release the socket's prefetched messages without counting their delivery."""

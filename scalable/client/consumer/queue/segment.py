@@ -91,6 +91,8 @@ class Release(NamedTuple):
 
 
 UNSEEN = Release(count_delivery=False)
+INTERRUPTED = Release(delay_ms=2_000, count_delivery=False)
+"""For a message whose worker stops. The delay lets the process exit, which ends the handler's thread."""
 
 
 class MessageBuffer(OrderedDict[int, Claimed]):
@@ -143,7 +145,10 @@ class QueueSegment:
     starting: Claimed | None = None
     """A suspect whose attempt the fetcher must report."""
     running: dict[int, Claimed] = field(default_factory=dict)
-    """Messages that the application is processing. Without `max_deliveries`, only the extended ones."""
+    """Messages that the application is processing.
+
+    Without a worker or `max_deliveries`, only the extended ones.
+    """
     has_new_deadline: bool = False
     """Whether a running message may need its claim renewed at once."""
     acknowledged: set[tuple[int, int]] = field(default_factory=set)

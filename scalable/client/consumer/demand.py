@@ -1,0 +1,113 @@
+"""Fetch only the messages that a worker can start soon. See docs/design/queues.md#workers."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+PERIOD_SECONDS = 0.5
+"""A worker prefetches as many messages as it has recently finished in this time."""
+
+
+class Demand:
+    """How many messages a worker wants. All sockets of its consumer share one instance."""
+
+    def __init__(self, slots: int) -> None:
+        self.free_slots = slots
+        self.windows: set[MessageWindow] = set()
+        self.closed: set[MessageWindow] = set()
+        """The windows that have no messages and expect none, so that only the worker can wake them."""
+        self.passed_over: dict[MessageWindow, None] = {}
+        """The windows that had to return their messages, longest waiting first."""
+        self.favoured: MessageWindow | None = None
+        """The only window that may open. Otherwise the topic that answers first would get every slot."""
+        self._finished = self._finished_before = 0
+        self._is_stopped = False
+
+    @property
+    def messages(self) -> int:
+        return 0 if self._is_stopped else self.free_slots + max(self._finished, self._finished_before)
+
+    def on_started(self) -> None:
+        self.free_slots -= 1
+        if self.favoured is not None:
+            self._end_favour()
+
+    def on_finished(self, duration_seconds: float) -> None:
+        if self.passed_over and not self.messages:
+            self.favoured = next(iter(self.passed_over))
+            del self.passed_over[self.favoured]
+        self.free_slots += 1
+        self._finished += duration_seconds < PERIOD_SECONDS
+        self._wake_closed()
+
+    def end_period(self) -> None:
+        self._finished, self._finished_before = 0, self._finished
+        self._end_favour()
+        for window in self.windows:
+            window.review(is_busy=self._is_stopped or not self.free_slots)
+
+    def stop(self) -> None:
+        self._is_stopped = True
+        self.end_period()
+
+    def _end_favour(self) -> None:
+        self.favoured = None
+        if self.messages:
+            self._wake_closed()
+
+    def _wake_closed(self) -> None:
+        while self.closed:
+            self.closed.pop().wake()
+
+
+class MessageWindow:
+    """Keeps one socket's deliveries within the demand, as `ReceiveWindow` keeps them within the memory."""
+
+    def __init__(self, demand: Demand, wake: Callable[[], None]) -> None:
+        self._demand, self.wake = demand, wake
+        self.received = 0
+        self._limit: int | None = None
+        self._wanted = 0
+        self._held = 0
+        """The messages that are buffered, or that the server may still send."""
+        self._may_return = False
+        demand.windows.add(self)
+
+    def close(self) -> None:
+        self._demand.windows.discard(self)
+        self._demand.closed.discard(self)
+        self._demand.passed_over.pop(self, None)
+
+    def on_taken(self) -> None:
+        self._held -= 1
+        if self._held * 2 <= self._wanted:
+            self.wake()
+
+    def review(self, *, is_busy: bool) -> None:
+        if self._is_excess(self._held):
+            self._may_return = is_busy
+            self.wake()
+
+    def must_return(self, buffered: int) -> bool:
+        """Return whether the buffered messages should go to other workers. Call this before `update`."""
+        must_return, self._may_return = self._may_return and self._is_excess(buffered), False
+        if must_return:
+            self._demand.passed_over[self] = None
+        return must_return
+
+    def update(self, buffered: int) -> int | None:
+        """Return a new limit if the current one is off by a factor of two."""
+        before = self._limit
+        expected = max(0, (before or 0) - self.received)
+        self._wanted = self._demand.messages if self._demand.favoured in (None, self) else 0
+        held = buffered + expected
+        if before is None or held * 2 <= self._wanted or self._is_excess(held):
+            expected = max(0, self._wanted - buffered)
+            self._limit = self.received + expected
+        self._held = buffered + expected
+        if not self._held:
+            self._demand.closed.add(self)
+        return None if self._limit == before else self._limit
+
+    def _is_excess(self, messages: int) -> bool:
+        return messages > 2 * self._demand.messages

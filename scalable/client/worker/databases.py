@@ -1,0 +1,60 @@
+"""Treat Django's database connections around a handler's call as Django does around a request.
+
+The SDK does not depend on Django, so this module uses it only if the application has loaded it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from functools import cached_property
+
+from scalable.client.connection import logger
+
+
+class Databases:
+    """Django's connections, each of which belongs to one thread."""
+
+    def __init__(self) -> None:
+        self._db, self._sync = sys.modules["django.db"], sys.modules["asgiref.sync"]
+        self._executors = self._sync.SyncToAsync.context_to_thread_executor
+
+    def close(self, *, only_stale: bool = False) -> None:
+        """Close this thread's connections. A failure must not repeat a message that has succeeded."""
+        try:
+            (self._db.close_old_connections if only_stale else self._db.connections.close_all)()
+        except Exception:
+            logger.exception("Could not close Django's database connections")
+
+    def reserve_thread(self) -> object:
+        """Give this task its own thread for `sync_to_async` and the async ORM, as an ASGI request has.
+
+        By default, the whole process shares one such thread, so one hung query would stop every handler.
+        The thread starts on first use, so a handler that needs none does not pay for it.
+        """
+        context = self._sync.ThreadSensitiveContext()
+        self._sync.SyncToAsync.thread_sensitive_context.set(context)
+        return context
+
+    def has_thread(self, context: object) -> bool:
+        return self._shares_thread or context in self._executors
+
+    async def release_thread(self, context: object) -> None:
+        """Put off any cancellation, because the handler has not ended while its thread is busy."""
+        try:
+            await self._sync.sync_to_async(self.close)(only_stale=self._shares_thread)
+        except asyncio.CancelledError:
+            await self.release_thread(context)
+            raise
+        if executor := self._executors.pop(context, None):
+            executor.shutdown(wait=False)
+
+    @cached_property
+    def _shares_thread(self) -> bool:
+        """Under `async_to_sync`, every call goes to the thread that waits for the worker."""
+        return getattr(self._sync.AsyncToSync.executors, "current", None) is not None
+
+
+def find_databases() -> Databases | None:
+    is_imported = "django.db" in sys.modules and hasattr(sys.modules["django.db"], "close_old_connections")
+    return Databases() if is_imported and sys.modules["django.conf"].settings.configured else None

@@ -1,0 +1,263 @@
+"""A worker's time limit, prefetch and database connections."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import subprocess
+import sys
+import threading
+from collections import Counter
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from scalable.client import (
+    Admin,
+    AsyncMultiTopicQueueConsumer,
+    AsyncQueueConsumer,
+    AsyncStreamConsumer,
+    HandlerStuck,
+    Worker,
+    extend_deadline,
+)
+from tests.support.client import queues
+from tests.support.client.proxy import TcpProxy
+from tests.support.client.streams import fill
+from tests.support.client.workers import publish, running
+from tests.support.paths import ROOT
+from tests.support.processes import LiveNode
+from tests.support.waiting import eventually
+
+LIMIT_SECONDS = 2
+REASON = "The handler exceeded its time limit of 2 s"
+
+
+class Jobs:
+    """Handlers that record each start, and wait for `release` if the value is `hang`."""
+
+    def __init__(self) -> None:
+        self.starts: Counter[bytes] = Counter()
+        self.release = threading.Event()
+
+    def blocking(self, message: Any) -> None:
+        self.starts[message.value] += 1
+        if message.value == b"hang":
+            self.release.wait()
+
+    async def cancellable(self, message: Any) -> None:
+        self.starts[message.value] += 1
+        if message.value == b"hang":
+            await eventually(self.release.is_set)
+
+
+@pytest.fixture
+def jobs() -> Iterator[Jobs]:
+    yield (jobs := Jobs())
+    jobs.release.set()
+
+
+def limited(node: LiveNode, topic: str, kind: str, max_deliveries: int | None) -> dict[str, Any]:
+    """Return the arguments of a worker with a short time limit."""
+    times = {"time_limit_seconds": LIMIT_SECONDS, "shutdown_timeout_seconds": queues.WAIT_SECONDS}
+    if kind == "queue":
+        consumer = queues.member(node, topic, "a", max_deliveries=max_deliveries)
+        return {"consumer": consumer, **times}
+    stream = AsyncStreamConsumer(node.url, topic, "tasks", node.admin_token)
+    return {"consumer": stream, **times, "max_deliveries": max_deliveries}
+
+
+def backlog(admin: Admin, topic: str) -> int:
+    return admin.get_subscription(topic, "tasks")["msgBacklog"]
+
+
+def dead_letters(admin: Admin, topic: str) -> list[tuple[Any, str]]:
+    letters = admin.browse_messages(f"{topic}-tasks-DLQ")["messages"]
+    return [(each["value"], each["properties"]["failure-reason"]) for each in letters]
+
+
+# The time limit
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["queue", "stream"])
+@pytest.mark.parametrize(("handler", "starts"), [("blocking", 1), ("cancellable", 2)])
+async def test_hung_job_becomes_the_only_dead_letter(
+    live_node: LiveNode, admin: Admin, topic: str, jobs: Jobs, kind: str, handler: str, starts: int
+) -> None:
+    await publish(live_node, topic, [("k", "hang"), ("k", "next"), ("other", "other")])
+    async with running(handler=getattr(jobs, handler), concurrency=2, **limited(live_node, topic, kind, 2)):
+        await eventually(lambda: jobs.starts and backlog(admin, topic) == 0)
+    assert jobs.starts == {b"hang": starts, b"next": 1, b"other": 1}
+    assert dead_letters(admin, topic) == [("hang", REASON)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("kind", "max_deliveries"), [("queue", 1), ("stream", 5)])
+async def test_worker_without_a_free_thread_records_the_failure_and_stops(
+    live_node: LiveNode, admin: Admin, topic: str, jobs: Jobs, kind: str, max_deliveries: int
+) -> None:
+    await publish(live_node, topic, [("k", "hang"), ("k", "next")])
+    with pytest.raises(HandlerStuck, match="Every slot"):
+        await Worker(handler=jobs.blocking, **limited(live_node, topic, kind, max_deliveries)).run_async()
+    assert (dead_letters(admin, topic), backlog(admin, topic)) == ([("hang", REASON)], 1)
+
+
+@pytest.mark.slow
+async def test_ordered_worker_that_can_neither_retry_nor_give_up_stops(
+    live_node: LiveNode, admin: Admin, topic: str, jobs: Jobs, caplog: pytest.LogCaptureFixture
+) -> None:
+    await publish(live_node, topic, [("k", "hang"), ("k", "next"), ("other", "other")])
+    worker = Worker(handler=jobs.blocking, concurrency=2, **limited(live_node, topic, "stream", None))
+    with pytest.raises(HandlerStuck, match="message 0:0"):
+        await worker.run_async()
+    assert (b"next" in jobs.starts, "self.release.wait()" in caplog.text) == (False, True)
+    assert backlog(admin, topic) == 4 - len(jobs.starts)
+
+
+async def test_handler_can_extend_its_time_limit(live_node: LiveNode, topic: str) -> None:
+    await publish(live_node, topic, [(None, "extended"), (None, "ordinary")])
+    cancelled, finished = asyncio.Event(), []
+
+    async def handle(message: Any) -> None:
+        if message.value == b"extended":
+            extend_deadline(600)
+        try:
+            await cancelled.wait()
+            finished.append((message.value, message.deliveries))
+        finally:
+            cancelled.set()
+
+    async with running(queues.member(live_node, topic, "a"), handle, concurrency=2, time_limit_seconds=0.1):
+        await eventually(lambda: finished)
+    assert finished[0] == (b"extended", 1)
+
+
+async def test_running_job_is_not_started_again_after_a_reconnect(
+    live_node: LiveNode, admin: Admin, topic: str, jobs: Jobs
+) -> None:
+    await publish(live_node, topic, [(None, "hang")])
+    async with TcpProxy(live_node.url) as proxy:
+        consumer = AsyncQueueConsumer(proxy.url, topic, "tasks", live_node.admin_token)
+        async with running(consumer, jobs.cancellable, concurrency=3):
+            await eventually(lambda: jobs.starts)
+            proxy.block("/")
+            await eventually(lambda: not admin.get_subscription(topic, "tasks")["unackedMessages"])
+            await publish(live_node, topic, [(None, "later")])
+            proxy.unblock_except()
+            await eventually(lambda: b"later" in jobs.starts)
+            jobs.release.set()
+    assert (jobs.starts[b"hang"], backlog(admin, topic)) == (1, 0)
+
+
+# Prefetch
+
+
+async def test_jobs_behind_a_long_one_go_to_another_worker_without_losing_an_attempt(
+    live_node: LiveNode, admin: Admin, topic: str, jobs: Jobs
+) -> None:
+    await publish(live_node, topic, [(None, "hang" if each == 50 else str(each)) for each in range(100)])
+    async with running(queues.member(live_node, topic, "a", max_deliveries=1), jobs.cancellable):
+        await eventually(lambda: b"hang" in jobs.starts)
+        async with running(queues.member(live_node, topic, "b", max_deliveries=1), jobs.cancellable):
+            await eventually(lambda: len(jobs.starts) == 100)
+        jobs.release.set()
+    assert (jobs.starts.total(), backlog(admin, topic)) == (100, 0)
+
+
+@pytest.mark.slow
+async def test_slow_worker_serves_every_topic_and_segment(
+    live_node: LiveNode, admin: Admin, topic: str
+) -> None:
+    for name in f"{topic}-a", f"{topic}-b":
+        admin.create_topic(name, initial_segments=2, properties={"test": topic})
+        await fill(live_node, name, 0, 1_000, keys=100)
+    sources = set()
+
+    async def handle(message: Any) -> None:
+        sources.add((message.topic, message.message_id.segment_id))
+        await asyncio.sleep(0.7)
+
+    consumer = AsyncMultiTopicQueueConsumer(
+        live_node.url, "public/default", "tasks", live_node.admin_token, properties={"test": topic}
+    )
+    async with running(consumer, handle):
+        await eventually(lambda: len(sources) == 4)
+
+
+# Django
+
+APPLICATION = """
+import sys, threading, django
+from concurrent.futures import ThreadPoolExecutor
+from asgiref.sync import async_to_sync, sync_to_async
+from django.conf import settings
+from django.db import connection
+from scalable.client import AsyncQueueConsumer, Worker
+from scalable.client.worker import handler, worker
+
+settings.configure(DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "db"}})
+django.setup()
+consumer = AsyncQueueConsumer(topic=sys.argv[1], subscription="tasks")
+hang = threading.Event().wait
+
+def query(message):
+    if message.value == b"last":
+        runner.stop()
+    connection.cursor().execute("SELECT 1")
+    connection.connection.close()
+
+async def block_loop():
+    hang()
+
+async def query_async(message):
+    await sync_to_async(query)(message)
+"""
+
+
+def run_application(node: LiveNode, topic: str, directory: Path, code: str) -> tuple[int, str]:
+    asyncio.run(publish(node, topic, [(None, "first"), (None, "last")]))
+    settings = {"SCALABLE_URL": node.url, "SCALABLE_TOKEN": node.admin_token, "PYTHONPATH": str(ROOT)}
+    result = subprocess.run(
+        [sys.executable, "-c", APPLICATION + code, topic],
+        cwd=directory,
+        env=os.environ | settings,
+        capture_output=True,
+        text=True,
+        timeout=2 * queues.WAIT_SECONDS,
+        check=False,
+    )
+    return result.returncode, result.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("handler", "run"),
+    [
+        ("query", "runner.run"),
+        ("query_async", "runner.run"),
+        ("query_async", "async_to_sync(runner.run_async)"),
+    ],
+)
+def test_broken_database_connection_is_replaced(
+    live_node: LiveNode, admin: Admin, topic: str, tmp_path: Path, handler: str, run: str
+) -> None:
+    status, log = run_application(
+        live_node, topic, tmp_path, f"runner = Worker(consumer, {handler}); {run}()"
+    )
+    assert (status, backlog(admin, topic)) == (0, 0), log
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "call", ["block_loop()", "sync_to_async(hang)()", "ThreadPoolExecutor().submit(hang).result()"]
+)
+def test_process_exits_wherever_a_handler_hangs(
+    live_node: LiveNode, topic: str, tmp_path: Path, call: str
+) -> None:
+    code = "handler.CANCELLATION_SECONDS, worker.EXIT_SECONDS = 0.5, 1\n"
+    code += f"Worker(consumer, lambda _: {call}, time_limit_seconds=0.1).run()"
+    status, log = run_application(live_node, topic, tmp_path, code)
+    assert (status, "HandlerStuck" in log) == (1, True), log
