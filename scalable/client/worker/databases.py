@@ -19,10 +19,14 @@ class Databases:
         self._db, self._sync = sys.modules["django.db"], sys.modules["asgiref.sync"]
         self._executors = self._sync.SyncToAsync.context_to_thread_executor
 
-    def close(self, *, only_stale: bool = False) -> None:
+    def close(self, *, only_stale: bool = False, spare_transactions: bool = False) -> None:
         """Close this thread's connections. A failure must not repeat a message that has succeeded."""
         try:
-            (self._db.close_old_connections if only_stale else self._db.connections.close_all)()
+            for connection in self._db.connections.all(initialized_only=True):
+                if not only_stale:
+                    connection.close()
+                elif not (spare_transactions and connection.in_atomic_block):
+                    connection.close_if_unusable_or_obsolete()
         except Exception:
             logger.exception("Could not close Django's database connections")
 
@@ -41,8 +45,9 @@ class Databases:
 
     async def release_thread(self, context: object) -> None:
         """Put off any cancellation, because the handler has not ended while its thread is busy."""
+        is_shared = self._shares_thread  # The thread's owner, such as a `TestCase`, may be in a transaction.
         try:
-            await self._sync.sync_to_async(self.close)(only_stale=self._shares_thread)
+            await self._sync.sync_to_async(self.close)(only_stale=is_shared, spare_transactions=is_shared)
         except asyncio.CancelledError:
             await self.release_thread(context)
             raise

@@ -19,6 +19,7 @@ from scalable.client.connection import logger, race
 from scalable.client.consumer.base import BaseConsumer, ConsumerControl, MessageT
 from scalable.client.consumer.demand import PERIOD_SECONDS
 from scalable.client.errors import HandlerStuck, ShutdownTimeout
+from scalable.client.fork import current_process
 from scalable.client.greenlets import loop_runner, new_event_loop
 from scalable.client.worker.dead_letters import DeadLetters
 from scalable.client.worker.dispatch import (
@@ -215,7 +216,13 @@ class Worker:
 
     @contextmanager
     def _handling_signals(self) -> Iterator[None]:
+        process = current_process()
+
         def on_signal(number: int, _: object) -> None:
+            if number == signal.SIGTERM and current_process() != process:  # A handler has forked.
+                signal.signal(number, previous[signal.SIGTERM])
+                signal.raise_signal(number)
+                return
             # Only Ctrl-C ends the wait, because a wrapper script can repeat the SIGTERM of a supervisor.
             if self._stop_requested and number == signal.SIGINT:
                 self._set_soon(self._impatient)

@@ -261,3 +261,42 @@ def test_process_exits_wherever_a_handler_hangs(
     code += f"Worker(consumer, lambda _: {call}, time_limit_seconds=0.1).run()"
     status, log = run_application(live_node, topic, tmp_path, code)
     assert (status, "HandlerStuck" in log) == (1, True), log
+
+
+@pytest.mark.slow
+def test_worker_in_an_async_django_test_keeps_the_transaction_of_the_test(
+    live_node: LiveNode, topic: str, tmp_path: Path
+) -> None:
+    code = """
+async def stop(message):
+    runner.stop()
+
+runner = Worker(consumer, stop)
+with django.db.transaction.atomic():
+    async_to_sync(runner.run_async)()
+    connection.cursor().execute("SELECT 1")
+"""
+    status, log = run_application(live_node, topic, tmp_path, code)
+    assert status == 0, log
+
+
+@pytest.mark.slow
+def test_handler_can_terminate_a_process_that_it_has_forked(
+    live_node: LiveNode, topic: str, tmp_path: Path
+) -> None:
+    code = """
+import multiprocessing, signal
+context = multiprocessing.get_context("fork")
+child = context.Process(target=signal.raise_signal, args=[signal.SIGTERM])
+
+def fork(message):
+    child.start()
+    child.join()
+    runner.stop()
+
+runner = Worker(consumer, fork)
+runner.run()
+assert child.exitcode == -signal.SIGTERM
+"""
+    status, log = run_application(live_node, topic, tmp_path, code)
+    assert status == 0, log
