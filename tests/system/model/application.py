@@ -9,7 +9,6 @@ from functools import partial
 from typing import Any
 
 from scalable.client import (
-    AcknowledgementOverdue,
     Admin,
     CheckpointConsumer,
     CheckpointSuperseded,
@@ -182,7 +181,7 @@ class Application:
         is_expected = bool(ledger.due.difference(*(each.jobs for each in peers)))
         try:
             messages = worker.consumer.receive_batch(count, 0.2 / len(peers) if is_expected else 0.01)
-        except (TimeoutError, Interrupt, AcknowledgementOverdue, LastAttemptShared):
+        except (TimeoutError, Interrupt, LastAttemptShared):
             return False
         finally:
             worker.decodes_until_interrupt = 0
@@ -230,6 +229,8 @@ class Application:
     def process_all(self) -> None:
         for worker in self.workers:
             while self.receive(worker, 100) or not all(map(worker.ledger.is_stuck, worker.jobs)):
+                self.acknowledge(worker)
+            if worker.ledger.name == "checkpoint":  # It may have taken over positions that nobody committed.
                 self.acknowledge(worker)
 
     def start_worker(self, ledger: Ledger) -> None:
