@@ -50,6 +50,7 @@ class Connection(Protocol):
     """A controller socket. `session_id` is chosen by the client and may be empty."""
 
     session_id: str
+    is_saturated: bool
 
     def fail(self, error: BaseException) -> None:
         """Send the error and close."""
@@ -166,6 +167,15 @@ class SessionTracker:
                 if session.connection is not None:
                     connected.setdefault(subscription_id, []).append(consumer)
         return connected
+
+    def list_saturated(self) -> set[SessionKey]:
+        """Return the consumers whose handlers are all occupied by long jobs."""
+        return {
+            key
+            for led in self._led.values()
+            for key, session in led.sessions.items()
+            if session.connection is not None and session.connection.is_saturated
+        }
 
     def address(self, incarnation: int, key: SessionKey) -> str:
         """Return a consumer's IP address, which is empty unless it has connected to this leader."""

@@ -269,7 +269,8 @@ class Node:
 
     async def _balance_key_ranges(self, ranges: balancer.Balancer) -> None:
         if connected := self.leader.list_connected():
-            await self.call(ranges.run, connected, now_seconds=time.monotonic())
+            saturated = self.leader.list_saturated()
+            await self.call(ranges.run, connected, now_seconds=time.monotonic(), saturated=saturated)
         while ranges.rejoining:
             await asyncio.sleep(balancer.REJOIN_POLL_SECONDS)
             await self.call(ranges.run, connected, now_seconds=time.monotonic(), only_rejoining=True)

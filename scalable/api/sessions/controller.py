@@ -81,6 +81,7 @@ class ControllerSession(SubscriptionSession):
         self._handler: asyncio.Task[None] | None = None
         self._leaving = False
         self.session_id = ""
+        self.is_saturated = False
         self._progress_timeout_seconds: float | None = None
         self._progressed = asyncio.Event()
         self._known_incarnation: int | None = None
@@ -99,6 +100,7 @@ class ControllerSession(SubscriptionSession):
     async def receive(self, frame: Frame) -> None:
         if isinstance(frame, Heartbeat):  # It bypasses the queue, so that a slow commit cannot delay it.
             self._progress_timeout_seconds = frame.timeout_ms / 1_000
+            self.is_saturated = frame.saturated
             self._progressed.set()
             return
         queued = await self._enqueue(frame)

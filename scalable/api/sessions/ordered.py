@@ -228,6 +228,7 @@ class Member:
     ) -> None:
         self._topic, self._subscription, self._fail = topic, subscription, fail
         self.session_id = uuid.uuid4().hex
+        self.is_saturated = False
         self._peers = _members.setdefault(subscription.subscription_id, {})
         state = node.leader.state(subscription.incarnation, (subscription.subscription_id, name))
         is_taken = name in self._peers or state is SessionState.CONNECTED

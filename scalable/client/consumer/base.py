@@ -68,6 +68,9 @@ class PollTimer:
         self._reset_at = monotonic()
         self._was_reset = asyncio.Event()
         self._waiters = 0
+        self.is_saturated = False
+        """Whether long jobs occupy all handlers of a worker."""
+        self.saturation_changed = asyncio.Event()
 
     def __enter__(self) -> None:
         self._waiters += 1
@@ -80,6 +83,11 @@ class PollTimer:
     def reset(self) -> None:
         self._reset_at = monotonic()
         self._was_reset.set()
+
+    def set_saturated(self, is_saturated: bool) -> None:
+        if is_saturated != self.is_saturated:
+            self.saturation_changed.set()
+            self.is_saturated, self.saturation_changed = is_saturated, asyncio.Event()
 
     @property
     def idle_seconds(self) -> float:

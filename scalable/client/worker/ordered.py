@@ -26,6 +26,8 @@ REVIEW_SECONDS = 0.2
 REVIEWED_KEYS_PER_SECOND = 20_000
 SLOW_KEY_SECONDS = 1.0
 """A key whose messages start within this time is never paused. Waiting is cheaper than isolating it."""
+SATURATED_SECONDS = 5.0
+"""When every handler has run this long, idle workers take over the other keys."""
 MAX_REMEMBERED_RETRIES = 10_000
 
 
@@ -71,7 +73,7 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         self._ready: OrderedDict[_Key, None] = OrderedDict()
         self._due_retries: OrderedDict[_Key, None] = OrderedDict()
         self._running = self._running_retries = 0
-        self._retries_yield_until = 0.0
+        self._retries_yield_until = self._last_started_at = 0.0
         self._given_back: OrderedDict[Hashable, _Retry] = OrderedDict()
         """A range can return to this worker, which must not reset its messages' attempts and delays."""
 
@@ -107,6 +109,8 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
             for key in list(self._keys.values()):
                 self._drop_reassigned(key)
             self._budget.resume_segments()
+            is_long = monotonic() >= self._last_started_at + SATURATED_SECONDS
+            self._control.poll_timer.set_saturated(is_long and self._running >= self._concurrency)
             self._changed.set()
             if self._dead_letters is not None:
                 await self._dead_letters.close_idle()
@@ -201,7 +205,7 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
 
     def _start(self, key: _Key) -> None:
         if not (self._drop_reassigned(key) or self._give_up_if_exhausted(key)):
-            key.state = _State.RUNNING
+            key.state, self._last_started_at = _State.RUNNING, monotonic()
             self._running += 1
             self._running_retries += key.retry is not None
             self._spawn(self._attempt, key, key.queue.pop())

@@ -6,7 +6,7 @@ import heapq
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import groupby
+from itertools import cycle, groupby
 from math import inf
 from typing import NamedTuple
 
@@ -147,6 +147,15 @@ class AssignmentPlan:
                 for part in parts:
                     self.move(part, targets[part])
 
+    def give_away(self, keys: Iterable[KeyRange], consumers: Sequence[str]) -> None:
+        """Move ranges to the consumers in turn. A whole segment is halved, or `rebalance` would return it."""
+        targets = cycle(consumers)
+        for key in keys:
+            parts = key.divide([KEYSPACE_SIZE // 2]) if key.is_whole else [key]
+            if self.divide(key, parts):
+                for part in parts:
+                    self.move(part, next(targets))
+
     def bypass(self, slow: Collection[KeyRange]) -> None:
         """Divide the descendants of slow ranges, so that only the same hashes wait for them.
 
@@ -236,7 +245,9 @@ class AssignmentPlan:
         groups = self.group_by_target(readable)
         wide = {name: [key for key in keys if key.size > 1] for name, keys in groups.items()}
         widths = {name: self.measure_width(keys) for name, keys in wide.items()}
-        for name, helpers in match_helpers(widths, [name for name in groups if not groups[name]]).items():
+        owners = {self.owned[key].owner for key in readable}  # One that gives all away is still at work.
+        idle = [name for name in groups if not groups[name] and name not in owners]
+        for name, helpers in match_helpers(widths, idle).items():
             points = len(helpers) + 1
             work = {key: spread_evenly(key, self.measure_width([key]), points=points) for key in wide[name]}
             self.share(work, [name, *helpers])

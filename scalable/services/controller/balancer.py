@@ -70,7 +70,12 @@ class Balancer:
         return {key for key, each in self._tracked.items() if each.is_rejoining}
 
     def run(
-        self, connected: Mapping[int, Collection[str]], *, now_seconds: float, only_rejoining: bool = False
+        self,
+        connected: Mapping[int, Collection[str]],
+        *,
+        now_seconds: float,
+        saturated: Collection[tuple[int, str]] = (),
+        only_rejoining: bool = False,
     ) -> None:
         """Take a reading and act on it. `connected` has the consumers by subscription id."""
         due = self.rejoining if only_rejoining else connected.keys() | self._tracked.keys()
@@ -90,7 +95,7 @@ class Balancer:
         for key in [key for key in self._tracked if key in by_id]:
             self._tracked[key] = tracked = self._tracked.pop(key)  # It goes last in the next run.
             try:
-                tracked.act()
+                tracked.act({name for name in connected[key] if (key, name) in saturated})
             except (ScalableError, OperationalError) as error:
                 logger.info("Could not balance subscription %s: %s", by_id[key].name, error)
             if monotonic() >= deadline:
@@ -142,13 +147,13 @@ class _Subscription:
             if (target := stored.owned[key].target) in self._held:
                 self._held[target].append(key)
 
-    def act(self) -> None:
+    def act(self, saturated: Collection[str]) -> None:
         if self._joining or any(each.target == NOBODY for each in self._stored.owned.values()):
             self._finish_rejoin()
             return
         if self._record.shares_segments:
             self._bypass_slow_ranges()
-            self._share_backlog()
+            self._share_backlog(saturated)
         if self._now >= self._retry_at:
             self._start_rejoin()
 
@@ -191,12 +196,17 @@ class _Subscription:
 
     # Backlogs
 
-    def _share_backlog(self) -> None:
+    def _share_backlog(self, saturated: Collection[str]) -> None:
         busy = {name: list(filter(self._keeps_busy, keys)) for name, keys in self._held.items()}
         idle = sorted(
-            (name for name in busy if not busy[name]),
+            (name for name in busy if not busy[name] and name not in saturated),
             key=lambda name: sum(key.size for key in self._held[name]),
         )
+        if idle and (waiting := [key for name in saturated for key in self._list_waiting(name)]):
+            with self._change() as plan:
+                if self._is_unchanged(plan, waiting) and plan.consumers.issuperset(idle):
+                    plan.give_away(waiting, idle)
+            return
         behind = {name: keys for name, keys in busy.items() if idle and self._can_share(keys)}
         # Work may only seem to wait, because its owner acknowledges rarely. Moving it would go on for ever.
         if overloaded := {
@@ -224,6 +234,11 @@ class _Subscription:
             }
             for name, helpers in match_helpers(loads, filter(plan.consumers.__contains__, idle)).items():
                 plan.share(work[name], [name, *helpers])
+
+    def _list_waiting(self, consumer: str) -> list[KeyRange]:
+        return [
+            key for key in self._held[consumer] if self._paces[key].is_known and self._paces[key].is_behind
+        ]
 
     def _keeps_busy(self, key: KeyRange) -> bool:
         pace, cursor = self._paces[key], self._cursors[key]

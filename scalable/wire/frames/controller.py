@@ -99,9 +99,13 @@ class Committed(ServerSent, frozen=True, tag="committed"):
 
 
 class Heartbeat(Frame, frozen=True, tag="progress"):
-    """Client heartbeat. The server removes the consumer unless another arrives within `timeout_ms`."""
+    """Client heartbeat. The server removes the consumer unless another arrives within `timeout_ms`.
+
+    `saturated` means that long jobs occupy all handlers, so idle consumers should take over the other keys.
+    """
 
     timeout_ms: TimeMs
+    saturated: bool = False
 
 
 class Leave(Frame, frozen=True, tag="leave"):

@@ -117,6 +117,34 @@ async def test_stop_starts_nothing_and_repeats_nothing(
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("is_multi_topic", [False, True])
+async def test_idle_worker_takes_the_keys_behind_a_long_job(
+    live_node: LiveNode, admin: Admin, topic: str, worker: ManagedProcess, is_multi_topic: bool
+) -> None:
+    journal, release, started = Journal(), asyncio.Event(), []
+
+    async def handle(message: Message[bytes]) -> None:
+        if message.value == b"0":
+            started.append(message)
+            await release.wait()
+        await journal.handle(message)
+
+    first, second = (
+        multi_topic(live_node, admin, topic) if is_multi_topic else member(live_node, topic, name)
+        for name in "ab"
+    )
+    async with running(first, handle, concurrency=1), running(second, handle, concurrency=1):
+        await fill(live_node, topic, 0, 200, keys=200)
+        await eventually(lambda: journal.count == 199)
+        await asyncio.to_thread(admin.split, topic, 0)
+        await fill(live_node, topic, 200, 400, keys=200)
+        await eventually(lambda: journal.count == 398)
+        release.set()
+        await eventually(lambda: journal.count >= 400)
+    assert (journal.numbers, len(started)) == (filled(400, 200), 1)
+
+
+@pytest.mark.slow
 async def test_handover_leaves_only_the_running_keys_behind(live_node: LiveNode, topic: str) -> None:
     await fill(live_node, topic, 0, 400, keys=40)
     journal, release = Journal(filled(400, 40)), asyncio.Event()

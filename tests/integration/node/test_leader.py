@@ -48,6 +48,7 @@ class Connection:
 
     error: BaseException | None = None
     session_id = ""
+    is_saturated = False
 
     def fail(self, error: BaseException) -> None:
         self.error = error

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from abc import abstractmethod
+from contextlib import suppress
 from enum import Enum, auto
 from time import monotonic
 
@@ -384,8 +385,11 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
         while True:
             # The added pause covers progress that the application makes before the next report.
             timeout_seconds = max(0.0, self._poll_timer.remaining_seconds + pause_seconds)
-            await connection.send(Heartbeat(timeout_ms=round(timeout_seconds * 1_000)))
-            await asyncio.sleep(pause_seconds)
+            saturated, changed = self._poll_timer.is_saturated, self._poll_timer.saturation_changed
+            await connection.send(Heartbeat(timeout_ms=round(timeout_seconds * 1_000), saturated=saturated))
+            with suppress(TimeoutError):
+                async with time_limit(pause_seconds):
+                    await changed.wait()
 
     async def _leave_after_flush(self, connection: Connection) -> None:
         """Wait for the flush to finish, then leave without registering."""
