@@ -49,6 +49,8 @@ OUTCOME_UNKNOWN = (
 T = TypeVar("T")
 Steps = Generator[Future[Any], None, T]
 """Work that yields each future for which it must wait. Any thread may resume it when that is done."""
+Reserve = Callable[[list[int]], int]
+"""Takes the running totals of a batch's bytes, and returns how many of its messages may be sent."""
 
 
 class Commit(TypedDict):
@@ -71,7 +73,7 @@ class Publisher:
         published: How many messages it has published.
         has_failed: Whether its last turn failed.
         is_slow: Whether the server made it wait long in its last batch.
-        batch_bytes: The size of the batch that it is sending, if any.
+        is_sending: Whether it has a batch in progress.
         last_turn_monotonic: When its last turn ended.
     """
 
@@ -84,7 +86,7 @@ class Publisher:
         self._producer: Producer[bytes] | None = None
         self._batch_messages, self._pause_seconds = FIRST_BATCH_MESSAGES, FIRST_PAUSE_SECONDS
         self.published, self.has_failed, self.last_turn_monotonic = 0, False, time.monotonic()
-        self.is_slow, self.batch_bytes = False, 0
+        self.is_slow = self.is_sending = False
 
     @property
     def _row(self) -> QuerySet[Topic]:
@@ -105,9 +107,9 @@ class Publisher:
         return bool(self._row.filter(is_free).update(lease=self._lease, available_at=until))
 
     def take_turn(
-        self, should_continue: Callable[[], bool], connector: Executor | None = None
+        self, should_continue: Callable[[], bool], reserve: Reserve, connector: Executor
     ) -> Steps[None]:
-        """Publish batches and end the lease. If there is a `connector`, the producer connects there.
+        """Publish batches and end the lease. The producer connects in the `connector`.
 
         A failure is stored in the topic's row and pauses the topic. Only a database error is raised.
         """
@@ -115,8 +117,8 @@ class Publisher:
         try:
             if commit := self._row.get().commit:
                 self._finish(commit)
-            while messages := self._read_batch():
-                producer = yield from self._connect(connector)
+            producer = yield from self._connect(connector)
+            while messages := self._read_batch(reserve):
                 yield from self._publish_batch(producer, messages)
                 if not should_continue():
                     break
@@ -129,7 +131,7 @@ class Publisher:
         else:
             self._leased_row.update(lease=None, available_at=None, error="")
         finally:
-            self.batch_bytes, self.last_turn_monotonic = 0, time.monotonic()
+            self.is_sending, self.last_turn_monotonic = False, time.monotonic()
 
     def renew_lease(self) -> bool:
         """Extend the lease of a running turn, or return False if it is lost. Any thread may call this."""
@@ -152,17 +154,14 @@ class Publisher:
 
     # Sending
 
-    def _connect(self, connector: Executor | None) -> Steps[Producer[bytes]]:
+    def _connect(self, connector: Executor) -> Steps[Producer[bytes]]:
         """Return the producer. A new one waits while its namespace is at the limit of connections."""
         if self._producer is None or self._producer.stopped:
             self.close()
-            if connector is None:
-                self._producer = Producer(self._url, self._topic)
-            else:
-                connecting = connector.submit(Producer[bytes], self._url, self._topic)
-                wait([connecting], PATIENCE_SECONDS)
-                yield from self._wait_for([connecting])
-                self._producer = connecting.result()
+            connecting = connector.submit(Producer[bytes], self._url, self._topic)
+            wait([connecting], PATIENCE_SECONDS)
+            yield from self._wait_for([connecting])
+            self._producer = connecting.result()
         return self._producer
 
     def _wait_for(self, futures: Sequence[Future[Any]]) -> Steps[None]:
@@ -177,7 +176,7 @@ class Publisher:
 
     def _publish_batch(self, producer: Producer[bytes], messages: list[Message]) -> Steps[None]:
         """Publish the messages in one transaction."""
-        self.batch_bytes = sum(message.size_bytes for message in messages)
+        self.is_sending = True
         previous_epoch = self._read_epoch() or self._create_label()
         epoch = _next_epoch(previous_epoch)
         # Beginning also aborts the transaction of a killed relay, which would block the topic's readers.
@@ -195,11 +194,12 @@ class Publisher:
         self._batch_messages = max(1, min(wanted, BATCH_MESSAGES))
         self._pause_seconds = FIRST_PAUSE_SECONDS
 
-    def _read_batch(self) -> list[Message]:
+    def _read_batch(self, reserve: Reserve) -> list[Message]:
         sizes = dict(
             ready_messages(self._using, self._topic).values_list("id", "size_bytes")[: self._batch_messages]
         )
-        count = max(1, sum(total <= BATCH_BYTES for total in accumulate(sizes.values())))
+        totals = list(accumulate(sizes.values()))
+        count = reserve([total for total in totals if total <= BATCH_BYTES] or totals[:1])
         return list(self._messages(list(sizes)[:count]).order_by("id"))
 
     def _send(

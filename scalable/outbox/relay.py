@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import threading
 import time
 from collections import Counter
 from concurrent.futures import FIRST_COMPLETED, Executor, Future, ThreadPoolExecutor, wait
 from dataclasses import dataclass, field
 from datetime import timedelta
+from functools import partial
 from typing import Any, Self
 
 from django import db
@@ -43,13 +45,11 @@ class Turn:
     steps: Steps[None]
     is_healthy: bool
     was_slow: bool
-    first_message_bytes: int
+    size_bytes: int
+    """Its share of MAX_TURN_BYTES: the size of its first message, and then of each batch."""
     future: Future[Any] = field(init=False)
     waiting_since: float | None = None
-
-    @property
-    def size_bytes(self) -> int:
-        return self.publisher.batch_bytes or self.first_message_bytes
+    gave_way: bool = False
 
 
 class Relay:
@@ -62,6 +62,10 @@ class Relay:
         self._client = TransactionClient(url)
         self._publishers: dict[str, Publisher] = {}
         self._turns: dict[str, Turn] = {}
+        self._room_lock = threading.Lock()
+        self._pool: Executor | None = None
+        """Runs the steps of the turns. `drain` has none, because it must see its caller's transaction."""
+        self._published = 0
         self._renewed_monotonic = 0.0
         self._is_stopping = False
 
@@ -71,6 +75,8 @@ class Relay:
     def __exit__(self, *exc_info: object) -> None:
         for publisher in self._publishers.values():
             publisher.close()
+        for turn in self._turns.values():
+            turn.steps.close()
         self._client.close()
 
     def _publisher(self, topic: str) -> Publisher:
@@ -87,42 +93,33 @@ class Relay:
     def drain(self) -> int:
         """Publish in this thread until only blocked messages remain. See `scalable.outbox.drain`."""
         failed: set[str] = set()
-        while topics := self._ready_topics(excluded=failed):
-            for topic in topics:
-                publisher = self._publisher(topic)
-                if not publisher.take_lease(skip_pause=True):
-                    time.sleep(POLL_SECONDS)
-                    continue
-                for future in publisher.take_turn(lambda: False):
-                    wait([future])
-                if publisher.has_failed:
-                    failed.add(topic)
+        with ThreadPoolExecutor(MAX_TURNS, thread_name_prefix="outbox-connect") as connector:
+            while (topics := self._ready_topics(excluded=failed)) or self._turns:
+                self._maintain(set(topics))
+                self._start_turns(topics, connector, THREADS)
+                failed.update(self._advance_turns(POLL_SECONDS))
         if blocked := [each for each in read_backlogs(self._using) if each.parked or each.topic in failed]:
             raise OutboxBlocked(
                 "\n".join(f"Cannot publish to {each.topic}. {each.error}" for each in blocked)
             )
-        return sum(publisher.published for publisher in self._publishers.values())
+        return self._published + sum(publisher.published for publisher in self._publishers.values())
 
     def run(self, *, threads: int = THREADS, poll_seconds: float = POLL_SECONDS) -> None:
         """Publish until `stop` is called, then finish the current batches."""
         waiting_topics(self._using)  # At the start, a wrong or unmigrated database is an error.
         with (
             ThreadPoolExecutor(MAX_TURNS, thread_name_prefix="outbox-connect") as connector,
-            ThreadPoolExecutor(threads, thread_name_prefix="outbox") as pool,
+            ThreadPoolExecutor(threads, thread_name_prefix="outbox") as self._pool,
         ):
             while self._turns or not self._is_stopping:
                 try:
                     waiting = waiting_topics(self._using)
                     self._maintain(set(waiting))
                     if waiting and not self._is_stopping:
-                        self._start_turns(waiting, pool, connector, threads)
+                        self._start_turns(waiting, connector, threads)
                 except db.Error as error:
                     self._recover(error)
-                if futures := [turn.future for turn in self._turns.values()]:
-                    wait(futures, min(poll_seconds, self._renewal_seconds), FIRST_COMPLETED)
-                else:
-                    time.sleep(poll_seconds)
-                self._advance_turns(pool)
+                self._advance_turns(poll_seconds)
 
     def stop(self) -> None:
         """Make `run` return. A signal handler may call this."""
@@ -143,12 +140,13 @@ class Relay:
                 elif now - publisher.last_turn_monotonic > IDLE_SECONDS:
                     publisher.close()
                     if topic not in waiting:
-                        del self._publishers[topic]
+                        self._published += self._publishers.pop(topic).published
 
-    def _start_turns(self, waiting: list[str], pool: Executor, connector: Executor, threads: int) -> None:
+    def _start_turns(self, waiting: list[str], connector: Executor, threads: int) -> None:
         """Fill the free threads, and keep half of them for healthy topics. See docs/design/outbox.md."""
         rows = waiting_topic_rows(self._using).values_list("name", flat=True)
-        available = set(waiting).difference(self._turns, rows.filter(available_at__gt=Now()))
+        held = rows.filter(available_at__gt=Now())
+        available = set(waiting).difference(self._turns, held if self._pool else held.exclude(lease=None))
         slow = {topic for topic, publisher in self._publishers.items() if publisher.is_slow}
         healthy = set(rows.filter(error="")) - slow
         last_turns = {topic: publisher.last_turn_monotonic for topic, publisher in self._publishers.items()}
@@ -163,66 +161,93 @@ class Relay:
             has_thread = is_healthy or by_health[False] < threads / 2
             if not has_thread or by_namespace[_namespace(topic)] >= threads:
                 continue
-            if (size_bytes := self._find_room(topic, pool, is_slow=topic in slow)) is not None:
-                publisher = self._publisher(topic)
-                steps = self._take_turn(publisher, connector)
-                self._turns[topic] = Turn(publisher, steps, is_healthy, topic in slow, size_bytes)
-                self._resume(self._turns[topic], pool)
+            if self._start_turn(topic, connector, is_healthy=is_healthy, is_slow=topic in slow):
                 by_namespace[_namespace(topic)] += 1
                 by_health[is_healthy] += 1
 
-    def _find_room(self, topic: str, pool: Executor, *, is_slow: bool) -> int | None:
-        """Return the size of the topic's next message, if it has one and a turn for it fits now."""
-        turns = self._turns.values()
-        slow_bytes = [turn.size_bytes for turn in turns if turn.was_slow]
+    def _start_turn(self, topic: str, connector: Executor, *, is_healthy: bool, is_slow: bool) -> bool:
+        """Return False if the topic has no message, or there is no room for it now."""
+        slow_bytes = [turn.size_bytes for turn in self._turns.values() if turn.was_slow]
         if is_slow and (len(slow_bytes) >= MAX_TURNS / 2 or sum(slow_bytes) >= MAX_TURN_BYTES / 4):
-            return None
-        sizes = ready_messages(self._using, topic).values_list("size_bytes", flat=True)
-        size_bytes: int | None = sizes.first()
-        if size_bytes is None or not turns:
-            return size_bytes
-        if len(turns) < MAX_TURNS and sum(turn.size_bytes for turn in turns) + size_bytes <= MAX_TURN_BYTES:
-            return size_bytes
-        if not is_slow:
-            self._abort_overdue_turn(pool)
-        return None
+            return False
+        size_bytes = ready_messages(self._using, topic).values_list("size_bytes", flat=True).first()
+        if size_bytes is None:
+            return False
+        turn = Turn(
+            self._publisher(topic), self._take_turn(topic, connector), is_healthy, is_slow, size_bytes
+        )
+        with self._room_lock:
+            if fits := not self._turns or (len(self._turns) < MAX_TURNS and size_bytes <= self._free_bytes):
+                self._turns[topic] = turn
+        if fits:
+            self._resume(turn)
+        elif not is_slow:
+            self._abort_overdue_turn()
+        return fits
 
-    def _abort_overdue_turn(self, pool: Executor) -> None:
+    @property
+    def _free_bytes(self) -> int:
+        return max(0, MAX_TURN_BYTES - sum(turn.size_bytes for turn in self._turns.values()))
+
+    def _abort_overdue_turn(self) -> None:
         before = time.monotonic() - SLOW_BATCH_SECONDS
-        sending = (turn for turn in self._turns.values() if turn.publisher.batch_bytes)
+        sending = (turn for turn in self._turns.values() if turn.publisher.is_sending)
         if overdue := [turn for turn in sending if turn.waiting_since and turn.waiting_since < before]:
+            largest = max(overdue, key=lambda turn: turn.size_bytes)
+            largest.gave_way = True
             error = TimeoutError("The batch gave way to other topics. Check the topic's rate limits.")
-            self._resume(max(overdue, key=lambda turn: turn.size_bytes), pool, error)
+            self._resume(largest, error)
 
-    def _advance_turns(self, pool: Executor) -> None:
+    def _advance_turns(self, poll_seconds: float) -> list[str]:
+        """Wait until a turn can continue. Return the topics whose turns have ended with their own failure."""
+        if futures := [turn.future for turn in self._turns.values()]:
+            wait(futures, min(poll_seconds, self._renewal_seconds), FIRST_COMPLETED)
+        else:
+            time.sleep(poll_seconds)
+        failed = []
         for topic, turn in list(self._turns.items()):
             if not turn.future.done():
                 continue
             if turn.waiting_since is not None:
-                self._resume(turn, pool)
+                self._resume(turn)
             elif awaited := turn.future.result():
                 turn.future, turn.waiting_since = awaited, time.monotonic()
             else:
-                del self._turns[topic]
+                with self._room_lock:
+                    del self._turns[topic]
+                if turn.publisher.has_failed and not turn.gave_way:
+                    failed.append(topic)
+        return failed
 
-    def _resume(self, turn: Turn, pool: Executor, failure: Exception | None = None) -> None:
-        turn.future, turn.waiting_since = pool.submit(self._run_step, turn.steps, failure), None
+    def _resume(self, turn: Turn, failure: Exception | None = None) -> None:
+        turn.waiting_since = None
+        if self._pool is None:
+            turn.future = Future()
+            turn.future.set_result(_step(turn.steps, failure))
+        else:
+            turn.future = self._pool.submit(self._run_step, turn.steps, failure)
 
     # The pool's threads
 
-    def _take_turn(self, publisher: Publisher, connector: Executor) -> Steps[None]:
-        deadline = time.monotonic() + TURN_SECONDS
-        if publisher.take_lease():
-            yield from publisher.take_turn(
-                lambda: not self._is_stopping and time.monotonic() < deadline, connector
+    def _take_turn(self, topic: str, connector: Executor) -> Steps[None]:
+        turn, deadline = self._turns[topic], time.monotonic() + TURN_SECONDS
+        if turn.publisher.take_lease(skip_pause=self._pool is None):
+            yield from turn.publisher.take_turn(
+                lambda: not self._is_stopping and time.monotonic() < deadline,
+                partial(self._reserve, turn),
+                connector,
             )
 
+    def _reserve(self, turn: Turn, totals: list[int]) -> int:
+        with self._room_lock:
+            room_bytes = turn.size_bytes + self._free_bytes
+            fitting = [total for total in totals if total <= room_bytes]
+            turn.size_bytes = max(fitting, default=0)
+        return len(fitting)
+
     def _run_step(self, steps: Steps[None], failure: Exception | None) -> Future[Any] | None:
-        """Return what the turn waits for next, or None if it has ended."""
         try:
-            return next(steps) if failure is None else steps.throw(failure)
-        except StopIteration:
-            return None
+            return _step(steps, failure)
         except db.Error as error:
             self._recover(error)
             return None
@@ -233,6 +258,14 @@ class Relay:
         logger.warning("Cannot use the outbox's database. Trying again. %s", describe(error))
         db.connections[self._using].close()
         time.sleep(DATABASE_RETRY_SECONDS)
+
+
+def _step(steps: Steps[None], failure: Exception | None) -> Future[Any] | None:
+    """Return what the turn waits for next, or None if it has ended."""
+    try:
+        return next(steps) if failure is None else steps.throw(failure)
+    except StopIteration:
+        return None
 
 
 def _namespace(topic: str) -> str:

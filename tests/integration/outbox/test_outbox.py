@@ -421,6 +421,42 @@ def test_limited_and_missing_topics_hold_up_no_other(admin: Admin, limit: Any, v
     assert all([value for value in published(topic) if value[0] != "\0"] == values for topic in topics)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("once", [False, True], ids=["relay", "drain"])
+def test_large_messages_that_are_throttled_within_a_turn_hold_up_no_other_topic(
+    admin: Admin, monkeypatch: pytest.MonkeyPatch, once: bool
+) -> None:
+    def drain() -> int:
+        try:
+            return outbox.drain()
+        finally:
+            connection.close()
+
+    monkeypatch.setattr("scalable.outbox.relay.TURN_SECONDS", TIMEOUT_SECONDS)
+    namespaces = [f"public/limited-{time.time_ns()}-{number}" for number in range(6)]
+    for namespace in namespaces:
+        admin.create_namespace(namespace)
+        admin.set_limits(namespace, {"publishBytesPerSecond": 1})
+        admin.create_topic(f"{namespace}/files")
+        write(bytes(1_000), os.urandom(4_500_000), topic=f"{namespace}/files")  # The first uses up the limit.
+    small = Message.objects.filter(size_bytes__lt=10_000)
+
+    with ThreadPoolExecutor() as pool, ExitStack() as stack:
+        drained = pool.submit(drain) if once else stack.enter_context(running_relay())
+        try:
+            for value in "123":
+                write(value)
+                wait_until(lambda: not small.exists(), "the small messages")
+            limited = outbox.status()
+        finally:
+            for namespace in namespaces:
+                admin.set_limits(namespace, {"publishBytesPerSecond": 2**30})
+
+    assert [each.messages for each in limited] == [1] * 6
+    assert [each.error for each in limited if each.error and "gave way" not in each.error] == []
+    assert drained is None or drained.result() == 15
+
+
 def test_bare_names_use_the_configured_namespace(admin: Admin, monkeypatch: pytest.MonkeyPatch) -> None:
     admin.create_namespace("public/shop")
     monkeypatch.setenv("SCALABLE_NAMESPACE", "public/shop")
