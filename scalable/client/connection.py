@@ -66,7 +66,7 @@ from scalable.wire.frames import (
     decoder,
     encode,
 )
-from scalable.wire.transport import environment_context
+from scalable.wire.transport import SendMonitor, environment_context
 
 logger = logging.getLogger("scalable.client")
 
@@ -361,6 +361,10 @@ class Connection:
     async def send_data(self, data: str | bytes) -> None:
         """Send an encoded frame, waiting if the send buffer is full."""
         await self._send(data)
+
+    def monitor_sends(self) -> SendMonitor:
+        socket = self._socket.transport.get_extra_info("socket")
+        return SendMonitor(-1 if socket is None else socket.fileno())
 
     async def _send(self, data: str | bytes) -> None:
         try:

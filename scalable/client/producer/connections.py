@@ -56,6 +56,7 @@ from scalable.wire.frames import (
     encode_publish,
 )
 from scalable.wire.frames.data import MAX_PUBLISH_BATCHES, PUBLISH_OVERHEAD_BYTES
+from scalable.wire.transport import SendMonitor
 
 TARGET_FRAME_BYTES = 1024 * 1024
 
@@ -68,6 +69,8 @@ class Channel(ABC):
 
     If one of the abstract methods raises, only this channel fails.
     """
+
+    _send_monitor: SendMonitor
 
     def __init__(self, address: ServiceAddress) -> None:
         self._address, self._url = address, address.url
@@ -145,9 +148,10 @@ class Channel(ABC):
         finally:
             await connection.remove(self)
 
-    def accept(self, welcome: Welcome, opened: ProducerOpened) -> None:
+    def accept(self, connection: Connection, opened: ProducerOpened) -> None:
+        self._send_monitor = connection.monitor_sends()
         self._address.credentials.record_acceptance()
-        self.on_opened(welcome, opened)
+        self.on_opened(connection.welcome, opened)
         self.is_open = True
         self._answered.set()
         self.wake()
@@ -274,15 +278,15 @@ class SharedConnection:
             elif isinstance(frame, ErrorFrame):  # The socket closes next, and each producer reacts to that.
                 logger.info("Producers at %s: %s", connection.welcome.node, error_from_frame(frame))
             else:
-                self._dispatch(frame, connection.welcome)
+                self._dispatch(frame, connection)
 
-    def _dispatch(self, frame: object, welcome: Welcome) -> None:
+    def _dispatch(self, frame: object, connection: Connection) -> None:
         if isinstance(frame, Snapshot | Delta) and (channel := self._find_live(int(frame.session_id))):
             _call(channel, channel.on_layout, frame)
         elif isinstance(frame, SendError) and (channel := self._find_live(frame.producer_id)):
             _call(channel, channel.on_send_error, frame)
         elif isinstance(frame, ProducerOpened) and (channel := self._find_live(frame.producer_id)):
-            _call(channel, channel.accept, welcome, frame)
+            _call(channel, channel.accept, connection, frame)
         elif isinstance(frame, ProducerClosed) and (channel := self._channels.get(frame.producer_id)):
             channel.on_closed(_close_reason(frame))
 

@@ -265,7 +265,9 @@ class NodeSession(Channel):
         Counting checks instead of seconds does not blame the node for a blocked event loop.
         """
         while self._unanswered_checks < UNANSWERED_CHECKS:
-            self._unanswered_checks += bool(self._in_flight_bytes)
+            if self._in_flight_bytes:
+                is_uploading = self._send_monitor.has_advanced()
+                self._unanswered_checks = 0 if is_uploading else self._unanswered_checks + 1
             await asyncio.sleep(RESPONSE_CHECK_SECONDS)
         raise ConnectionLost(1006, "the node does not respond")
 

@@ -1,6 +1,7 @@
 """A producer with one URL sends each batch to the node that serves the segment."""
 
 import asyncio
+import os
 import signal
 
 import pytest
@@ -92,3 +93,26 @@ async def test_batches_follow_a_node_that_joins_fails_and_dies(
             other.process.send_signal(signal.SIGKILL)  # It stays advertised.
             await traffic.submit()
         assert values_by_key(stored_records(admin, TOPIC)) == dict.fromkeys(KEYS, traffic.values)
+
+
+@pytest.mark.slow
+async def test_slow_link_to_another_node_is_kept(processes: ProcessFactory) -> None:
+    home = processes.node(**SETTINGS)
+    with Admin(home.url, home.admin_token) as admin:
+        admin.create_topic(TOPIC, initial_segments=4)
+    async with PublishProxy(home.url) as proxy:
+        proxy.throttle(100_000)
+        other = await asyncio.to_thread(processes.node, **SETTINGS, SCALABLE_NODE_URL=proxy.url)
+        proxy.target_url = other.url
+        async with AsyncProducer(home.url, TOPIC, home.admin_token) as producer:
+            await Traffic(producer).send_until_routed(proxy)
+
+            async def is_routed(key: str, value: bytes) -> bool:
+                proxy.confirmed = False
+                await producer.send(key, value)
+                return proxy.confirmed
+
+            routed = [key for key in KEYS if await is_routed(key, b"")]
+            connections = proxy.connections
+            assert await is_routed(routed[-1], os.urandom(1_100_000))
+            assert proxy.connections == connections
