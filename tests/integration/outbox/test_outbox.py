@@ -84,10 +84,10 @@ def manage(name: str, *arguments: str) -> str:
 
 
 @contextmanager
-def running_relay() -> Iterator[None]:
+def running_relay(**options: Any) -> Iterator[None]:
     def run() -> None:
         try:
-            relay.run(poll_seconds=0.05)
+            relay.run(poll_seconds=0.05, **options)
         finally:
             connection.close()
 
@@ -442,7 +442,7 @@ def test_large_messages_that_are_throttled_within_a_turn_hold_up_no_other_topic(
     small = Message.objects.filter(size_bytes__lt=10_000)
 
     with ThreadPoolExecutor() as pool, ExitStack() as stack:
-        drained = pool.submit(drain) if once else stack.enter_context(running_relay())
+        drained = pool.submit(drain) if once else stack.enter_context(running_relay(threads=16))
         try:
             for value in "123":
                 write(value)
