@@ -245,14 +245,6 @@ class BaseConsumer(ABC, Generic[MessageT]):
         """Leave a message to the next owner. Its range is then released even if the handover is cancelled."""
         return
 
-    def _is_at_end(self, message: MessageT) -> bool:
-        """Return whether acknowledging the message could let its key continue in a child segment."""
-        return False
-
-    def _keep_ranges(self) -> None:
-        """Hand over no more key ranges. After `close`, they stay assigned for the grace period."""
-        return
-
     def _may_peek_ahead(self) -> bool:
         """Return False if each acknowledgement must be applied before the application receives more."""
         return True
@@ -453,8 +445,6 @@ class ConsumerControl(Generic[MessageT]):
         self.set_segment_paused = consumer._set_segment_paused
         self.is_recalled = consumer._is_recalled
         self.give_back = consumer._give_back
-        self.is_at_end = consumer._is_at_end
-        self.keep_ranges = consumer._keep_ranges
         # Failure
         self.abort = partial(consumer._advance, State.ABORTING)
         self.fail = consumer._fail

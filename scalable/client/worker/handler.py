@@ -143,6 +143,8 @@ class Handler:
 
         `on_stuck` is called if the handler is overdue and cannot be stopped.
         """
+        if self.stuck and identify(message) in self.stuck:
+            return self.overdue
         self._databases = self._databases or find_databases()  # The handler itself may set Django up.
         task = asyncio.current_task()
         assert task is not None

@@ -80,11 +80,6 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
     async def run(self) -> None:
         await race(self._dispatch(), self._follow_consumer(), self._review())
 
-    def cancel(self) -> int:
-        if self._running:  # A thread runs until the process ends.
-            self._control.keep_ranges()
-        return super().cancel()
-
     async def close(self) -> None:
         for key in self._keys.values():
             self._unschedule(key)
@@ -223,6 +218,7 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         def on_stuck() -> None:
             nonlocal was_stuck
             was_stuck = True
+            self._running_retries -= is_retry
             self._on_stuck(key, entry)
 
         failure = await self._call(entry.message, on_stuck)
@@ -246,15 +242,10 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         return await self._handler.call(decoded, on_stuck)
 
     def _on_stuck(self, key: _Key, entry: Entry) -> None:
-        """Stop, because the key may continue only after this process has ended.
-
-        The next process would count from zero and never give up, so this is the last attempt.
-        """
-        message = entry.message
-        self._control.keep_ranges()
-        self._require_restart(f"The handler of {describe(message)} holds up its key")
-        frees_key = message.key is not None and not key.queue.entries and self._control.is_at_end(message)
-        if (letters := self._dead_letters) and not frees_key:
+        """Only a new process could retry the message. It would count from zero, and so never give up."""
+        if (letters := self._dead_letters) is None:
+            self._require_restart(f"The handler of {describe(entry.message)} holds up its key")
+        else:
             self._retry(key, entry, _Retry(letters.max_deliveries, self._handler.overdue.reason, monotonic()))
 
     def _retry(self, key: _Key, entry: Entry, retry: _Retry) -> None:

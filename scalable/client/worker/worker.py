@@ -67,7 +67,7 @@ class Worker:
         concurrency: How many handlers may run at once, at most 1,000.
         time_limit_seconds: How long one call may take; 30 minutes by default. It replaces the consumer's
             timeouts. At the limit the attempt fails, and an `async` handler is cancelled. A blocking one
-            keeps its slot until it returns. On a stream, it stops the worker.
+            keeps its slot until it returns.
         max_deliveries: On a stream, move a message to the dead-letter topic after this many failed attempts
             in this worker, and continue with its key. Unlimited by default. On a queue, set this option and
             the next on the consumer.

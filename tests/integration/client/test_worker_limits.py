@@ -82,10 +82,8 @@ def dead_letters(admin: Admin, topic: str) -> list[tuple[Any, str]]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("kind", "handler", "starts"),
-    [("queue", "blocking", 1), ("queue", "cancellable", 2), ("stream", "cancellable", 2)],
-)
+@pytest.mark.parametrize("kind", ["queue", "stream"])
+@pytest.mark.parametrize(("handler", "starts"), [("blocking", 1), ("cancellable", 2)])
 async def test_hung_job_becomes_the_only_dead_letter(
     live_node: LiveNode, admin: Admin, topic: str, jobs: Jobs, kind: str, handler: str, starts: int
 ) -> None:
@@ -102,7 +100,7 @@ async def test_worker_without_a_free_thread_records_the_failure_and_stops(
     live_node: LiveNode, admin: Admin, topic: str, jobs: Jobs, kind: str, max_deliveries: int
 ) -> None:
     await publish(live_node, topic, [("k", "hang"), ("k", "next")])
-    with pytest.raises(HandlerStuck, match="Every slot" if kind == "queue" else "its key"):
+    with pytest.raises(HandlerStuck, match="Every slot"):
         await Worker(handler=jobs.blocking, **limited(live_node, topic, kind, max_deliveries)).run_async()
     assert (dead_letters(admin, topic), backlog(admin, topic)) == ([("hang", REASON)], 1)
 
@@ -117,33 +115,6 @@ async def test_ordered_worker_that_can_neither_retry_nor_give_up_stops(
         await worker.run_async()
     assert (b"next" in jobs.starts, "self.release.wait()" in caplog.text) == (False, True)
     assert backlog(admin, topic) == 4 - len(jobs.starts)
-
-
-@pytest.mark.slow
-@pytest.mark.usefixtures("worker")
-@pytest.mark.parametrize("is_split", [False, True], ids=["same segment", "child segment"])
-async def test_key_of_a_stuck_thread_continues_in_no_worker(
-    live_node: LiveNode, admin: Admin, topic: str, jobs: Jobs, is_split: bool
-) -> None:
-    admin.create_subscription(topic, "tasks")
-    await publish(live_node, topic, [("k", "hang")])
-    if is_split:
-        admin.split(topic, 0)
-    await publish(live_node, topic, [("k", "next")])
-    options = limited(live_node, topic, "stream", 5)
-    stuck = asyncio.create_task(Worker(handler=jobs.blocking, concurrency=2, **options).run_async())
-    await eventually(lambda: jobs.starts)
-    async with running(handler=jobs.blocking, **limited(live_node, topic, "stream", 5)):
-        with pytest.raises(HandlerStuck, match="message 0:0"):
-            await asyncio.wait_for(stuck, queues.WAIT_SECONDS)
-        await asyncio.sleep(2)  # Time for a wrong handover.
-        assert (jobs.starts, backlog(admin, topic)) == ({b"hang": 1}, 2 if is_split else 1)
-
-        jobs.release.set()
-        name = options["consumer"].name  # A restart with this name need not wait for the grace period.
-        restarted = AsyncStreamConsumer(live_node.url, topic, "tasks", live_node.admin_token, name=name)
-        async with running(restarted, jobs.blocking):
-            await eventually(lambda: b"next" in jobs.starts)
 
 
 async def test_handler_can_extend_its_time_limit(live_node: LiveNode, topic: str) -> None:

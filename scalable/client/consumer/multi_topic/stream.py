@@ -292,14 +292,6 @@ class AsyncMultiTopicStreamConsumer(BaseMultiTopicConsumer[MultiTopicMessage[Rec
         if consumer := self._consumers.get(message.consumer):
             consumer.control.give_back(message)
 
-    def _is_at_end(self, message: MultiTopicMessage) -> bool:
-        consumer = self._consumers.get(message.consumer)
-        return consumer is not None and consumer.control.is_at_end(message)
-
-    def _keep_ranges(self) -> None:
-        for consumer in self._consumers.values():
-            consumer.control.keep_ranges()
-
     def _may_peek_ahead(self) -> bool:
         return all(consumer.control.may_peek_ahead() for consumer in self._ready)
 

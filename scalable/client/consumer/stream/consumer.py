@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Unpack
 
@@ -86,7 +85,6 @@ class AsyncStreamConsumer(GroupMember[ReceivedT]):
         )
         self._overdue: list[OwnedRange] = []
         self._acknowledges_cumulatively = self._acknowledges_individually = False
-        self._keeps_ranges = False
 
     def acknowledge(self, message: Message, *, transaction: BaseTransaction | None = None) -> bool:
         """Acknowledge a message and those received before it from its segment.
@@ -160,13 +158,6 @@ class AsyncStreamConsumer(GroupMember[ReceivedT]):
         self._receive_queue.give_back(message)
         self._notify()
 
-    def _is_at_end(self, message: Message) -> bool:
-        owned = self._receive_queue.find(message)
-        return owned is not None and owned.is_exhausted
-
-    def _keep_ranges(self) -> None:
-        self._keeps_ranges = True
-
     def _set_paused(self, message: Message, paused: bool) -> None:
         self._receive_queue.set_paused(message, paused)
 
@@ -219,13 +210,7 @@ class AsyncStreamConsumer(GroupMember[ReceivedT]):
             if not queue.has(owned):  # If it was divided, its parts repeat the acknowledgements.
                 pending += (each for each in queue.segments.get(owned.segment_id, ()) if each.unconfirmed)
 
-    async def _leave(self, session: asyncio.Task[None], seconds: float) -> None:
-        if not self._keeps_ranges:
-            await super()._leave(session, seconds)
-
     async def _release_segments(self, connection: Connection) -> None:
-        if self._keeps_ranges:
-            return
         queue = self._receive_queue
         for frame in [queue.release(owned) for owned in queue.take_releasable()]:
             await connection.send(frame)
