@@ -15,7 +15,9 @@ from typing import Any
 from scalable.client.producer.accumulator import SendResult
 from scalable.client.producer.batches import Entry, MessageId, Run, Submitted
 from scalable.client.producer.validation import MessageLimits, SequenceValidator
+from scalable.domain.errors import DiskFull, QuotaExceeded
 
+_NO_SPACE = (QuotaExceeded, DiskFull)
 _ALREADY_DONE = (asyncio.InvalidStateError, InvalidStateError)
 """Raised for a future that has timed out or that its owner has cancelled."""
 
@@ -32,6 +34,7 @@ class BatchResults:
         self.remaining_bytes = sum([entry.size for entry in entries])
         self.added_at = 0.0
         self._ids: list[MessageId | None] = [None] * self.remaining
+        self._rejection: Exception | None = None
         if not entries:
             future.set_result([])
 
@@ -40,16 +43,20 @@ class BatchResults:
         messages = len(entry.keys) if isinstance(entry, Run) else 1
         self.remaining -= messages
         self.remaining_bytes -= entry.size
-        if not isinstance(result, MessageId):
+        if isinstance(result, _NO_SPACE):
+            # Wait for the other segments, or their rejections would fail the application's next call too.
+            self._rejection = result
+        elif not isinstance(result, MessageId):
             _fail_future(self.future, result)
-            return messages
-        if isinstance(entry, Entry):
+        elif isinstance(entry, Entry):
             self._ids[entry.result_index] = result
         else:
             ids = map(MessageId, repeat(result.segment_id), count(result.offset), count(result.index))
             for index, message_id in zip(entry.result_indexes, ids, strict=False):
                 self._ids[index] = message_id
-        if not self.remaining:
+        if not self.remaining and self._rejection is not None:
+            _fail_future(self.future, self._rejection)
+        elif not self.remaining:
             with suppress(*_ALREADY_DONE):
                 self.future.set_result(self._ids)
         return messages

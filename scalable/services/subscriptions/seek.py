@@ -295,7 +295,7 @@ def _plan_and_move(
         roles.require(subject, name, locked)
         backlog = read_backlog(locked, topic.layout)
         plan = planner(topic, locked, backlog)
-        progress.store_locked(locked, replay_ends=_replay_ends(locked, plan, backlog))
+        progress.store_locked(locked, replay_ends=_replay_ends(plan, backlog))
         quotas.add_skipped(locked.subscription_id, _count_skipped(topic, locked, plan, backlog))
         move_cursors(plan.moves)
         subscriptions.mark_active(locked.subscription_id)
@@ -332,18 +332,16 @@ def _count_skipped(
     return sum(counts.values())
 
 
-def _replay_ends(subscription: SubscriptionRecord, plan: _Plan, backlog: Backlog) -> dict[int, int]:
-    """Return the end of each segment that a seek does not move forward. No peer may cut its replay short."""
-    ends = {}
-    for cursor, move in plan.moves.items():
-        entry = backlog.segments[cursor.key.segment_id]
-        is_stream = subscription.type is SubscriptionType.STREAM  # Its other keys pass a stuck one.
-        is_back = move.position <= entry.position or (
-            is_stream and any(move.position < each.frontier for each in entry.cursors)
-        )
-        if is_back and not move.forward_only and not move.skip_count:
-            ends[cursor.key.segment_id] = entry.stable_offset
-    return ends
+def _replay_ends(plan: _Plan, backlog: Backlog) -> dict[int, int]:
+    """Return the end of each segment that a seek replays. No peer may cut that short.
+
+    The cursor cannot tell whether a seek goes back, because a peer may have acknowledged messages beyond it.
+    """
+    return {
+        cursor.key.segment_id: backlog.segments[cursor.key.segment_id].stable_offset
+        for cursor, move in plan.moves.items()
+        if not move.forward_only and not move.skip_count
+    }
 
 
 def _require_seekable(record: SubscriptionRecord | None, name: str) -> SubscriptionRecord:

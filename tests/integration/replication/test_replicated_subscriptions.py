@@ -338,6 +338,19 @@ def test_seek_between_the_key_ranges_replays_those_that_were_ahead(east: Site, l
     assert deliver(east) == Counter(sent[10:])
 
 
+def test_seek_after_a_failover_replays_what_only_the_peer_had_passed(
+    east: Site, west: Site, link: Link
+) -> None:
+    subscribe(east)
+    sent = east.produce(40)
+    run(link)
+    consume(east)
+    with west:
+        seek.seek(name=TOPIC, subscription="s", start=AtPositions({0: 10}))
+    run(link)
+    assert deliver(west) == Counter(sent[10:])
+
+
 def test_following_does_not_drain_a_key_range_that_has_an_owner(east: Site, west: Site, link: Link) -> None:
     subscribe(east)
     east.produce(20)

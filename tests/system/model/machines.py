@@ -296,8 +296,10 @@ class TopicMachine(RuleBasedStateMachine):
         self._move(
             ledger,
             skipped=[job for job, stored_ms in (before | after).items() if stored_ms < time_ms],
-            replayed=[job for job, stored_ms in after.items() if stored_ms >= time_ms],
+            replayed=[job for job, stored_ms in after.items() if stored_ms >= time_ms and job in before],
         )
+        # A peer's message can have arrived on either side of the seek.
+        ledger.repeatable |= after.keys() - before.keys() - ledger.owed
         if restart:
             self.application.restart_workers(ledger)
 
