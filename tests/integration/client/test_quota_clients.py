@@ -36,14 +36,16 @@ def test_rejected_producer_continues_in_order(live_node: LiveNode, admin: Admin,
     assert values == [b"%d" % number for number in range(MESSAGES)]
 
 
+@pytest.mark.slow
 def test_batch_that_several_segments_reject_raises_once(live_node: LiveNode, admin: Admin) -> None:
     admin.create_topic("wide", initial_segments=8)
     admin.set_quota("wide", storage_bytes=1)
     with Producer(live_node.url, "wide", live_node.admin_token) as producer:
         producer.send("key", "fills the quota")
-        with pytest.raises(QuotaExceeded):
-            producer.send_batch([(str(key), "rejected") for key in range(100)])
-        producer.flush()
+        for _ in range(10):  # The rejections must arrive at different times.
+            with pytest.raises(QuotaExceeded):
+                producer.send_batch([(str(key), "rejected") for key in range(100)] + [(None, "rejected")])
+            producer.flush()
 
 
 def test_consumers_prevent_expiry(live_node: LiveNode, admin: Admin, topic: str) -> None:
