@@ -72,7 +72,7 @@ class Cursor:
     @property
     def is_awaited(self) -> bool:
         """Whether a handover or the end of a sealed segment waits for an acknowledgement."""
-        return (self.is_at_end or self.state is State.RELEASING) and any(
+        return (self.holds_descendants or self.state is State.RELEASING) and any(
             entry.is_sent and entry.pending & ~entry.held for entry in self.entries.values()
         )
 
