@@ -1,4 +1,4 @@
-"""The published scaling rules of Pravega and YDB, used as baselines.
+"""The baselines: a fixed size, and the published scaling rules of Pravega and YDB.
 
 Pravega compares 2, 5, 10 and 20-minute mean rates with a target rate. YDB splits a partition that stays
 above 90% of its capacity and merges partitions that stay below 30%.
@@ -19,8 +19,9 @@ from numpy.lib.stride_tricks import sliding_window_view
 
 from scalable.domain.autoscale.decision import Action, Merge, Split
 from scalable.domain.autoscale.split import even_cuts
+from scalable.domain.keyspace import FULL_RANGE
 from scalable.replay.topic import History, SimulatedTopic
-from scalable.replay.traces import Series
+from scalable.replay.traces import MAX_PARTS, KeyDistribution, ReplayConfig, Series
 
 PRAVEGA_TARGET = 10_000.0
 PRAVEGA_SPLIT_AGE_SECONDS = 600
@@ -28,6 +29,22 @@ PRAVEGA_MERGE_AGE_SECONDS = 1_200
 YDB_SPLIT_SHARE, YDB_MERGE_SHARE, YDB_SECONDS = 0.9, 0.3, 300
 YDB_WINDOW_SECONDS = 60
 Mask = npt.NDArray[np.bool_]
+
+
+class FixedRules:
+    """Never change the layout."""
+
+    def actions(self, topic: SimulatedTopic, step: int, now_ms: int) -> list[Action]:
+        return []
+
+
+def size_for_peak(load: Series, keys: KeyDistribution, config: ReplayConfig) -> int:
+    """Return the fewest equally wide segments that carry the peak, or else the most that are allowed."""
+    peak, limit = float(load.max()), min(config.max_segments, MAX_PARTS)
+    for count in range(max(1, math.ceil(peak / config.capacity)), limit):
+        if peak * max(map(keys.share, FULL_RANGE.parts(count))) <= config.capacity:
+            return count
+    return limit
 
 
 class PravegaRules:

@@ -16,11 +16,13 @@ from scalable.domain.autoscale.policy import PROFILES, parse_override, validate
 from scalable.domain.errors import ScalableError
 from scalable.domain.strict_json import DuplicateKey, load_shallow_json, unique_keys
 from scalable.replay import plot, studies, synthetic, traces
+from scalable.replay.exports import DEFAULT_INTERVAL_SECONDS, ExportFormat
 from scalable.replay.profile import resolve_policy
-from scalable.replay.studies import RULES, load_named, replay
+from scalable.replay.studies import FIXED, RULES, replay
 from scalable.replay.traces import MAX_START_SECONDS, InvalidTrace, ReplayConfig
 
-NON_STUDY_OPTIONS = ("trace", "profile", "policy", "keys", "json", "picture")
+FORMAT_OPTIONS = tuple(field.name for field in fields(ExportFormat))
+NON_STUDY_OPTIONS = ("trace", "profile", "policy", "keys", "json", "picture", *FORMAT_OPTIONS)
 
 
 def parser() -> argparse.ArgumentParser:
@@ -31,13 +33,13 @@ def parser() -> argparse.ArgumentParser:
         "--trace",
         metavar="F",
         action="append",
-        help=f"CSV file (timestamp,value), bundled trace ({', '.join(traces.bundled())}) or synthetic load "
+        help=f"CSV file, list of numbers, bundled trace ({', '.join(traces.bundled())}) or synthetic load "
         f"({shapes}); repeatable; default: all bundled traces",
     )
     arguments.add_argument(
         "--profile",
         action="append",
-        choices=RULES,
+        choices=(*RULES, FIXED),
         help="profile or baseline to replay; repeatable; default: the profile in --policy, or all",
     )
     arguments.add_argument(
@@ -61,6 +63,15 @@ def parser() -> argparse.ArgumentParser:
     )
     arguments.add_argument(
         "--study", choices=studies.STUDIES, help="run a predefined study and print a Markdown table"
+    )
+    group = arguments.add_argument_group("trace files")
+    group.add_argument("--time-column", metavar="NAME", help="column of the timestamps; default: detected")
+    group.add_argument("--value-column", metavar="NAME", help="column of the load; default: detected")
+    group.add_argument(
+        "--interval-seconds",
+        type=float,
+        metavar="N",
+        help=f"time between values, in place of timestamps; default for a list: {DEFAULT_INTERVAL_SECONDS}",
     )
     group = arguments.add_argument_group("simulation parameters")
     for field in fields(ReplayConfig):
@@ -95,7 +106,11 @@ def main(argv: Sequence[str]) -> int:
 def _study(options: argparse.Namespace) -> Callable[[ReplayConfig], Iterator[str]]:
     """Return the selected study, or raise ValueError if options conflict with it."""
     defaults = parser().parse_args([])
-    extra = [f"--{name}" for name in NON_STUDY_OPTIONS if getattr(options, name) != getattr(defaults, name)]
+    extra = [
+        f"--{name.replace('_', '-')}"
+        for name in NON_STUDY_OPTIONS
+        if getattr(options, name) != getattr(defaults, name)
+    ]
     if extra:
         raise ValueError(f"--study cannot be combined with {', '.join(extra)}")
     return studies.STUDIES[options.study]
@@ -133,15 +148,18 @@ def _start_with(trace: traces.Trace, config: ReplayConfig) -> ReplayConfig:
 def _run_replays(options: argparse.Namespace, config: ReplayConfig, override: dict[str, Any]) -> int:
     spread = traces.parse_keys(options.keys)
     policy_profile = override.pop("profile", None)
-    rules = options.profile or ([policy_profile] if policy_profile else RULES)
+    rules = options.profile or ([policy_profile] if policy_profile else [*RULES, FIXED])
     for name in rules:
         if name in PROFILES:
             validate(resolve_policy(name, override, config.max_segments))
+    form = ExportFormat(**{name: getattr(options, name) for name in FORMAT_OPTIONS})
     results, replays = [], []
     for name in options.trace or traces.bundled():
-        load, timed = load_named(name, config), config
-        if name not in synthetic.SHAPES:
-            trace = traces.read(traces.find(name))
+        if name in synthetic.SHAPES:
+            load, timed = synthetic.SHAPES[name](config), config
+        else:
+            trace = traces.read(traces.find(name), form if Path(name).is_file() else None)
+            load = traces.resample(trace, config)
             timed = _start_with(trace, config) if options.start_seconds is None else config
             if Path(name).is_file():
                 _warn_if_truncated(trace, config)
@@ -153,6 +171,7 @@ def _run_replays(options: argparse.Namespace, config: ReplayConfig, override: di
                 print(json.dumps(result[0].to_json()), flush=True)
     if not options.json:
         studies.show_table(results, Console())
+        print(f"Assumes that each segment handles {config.capacity:,g} messages per second (--capacity).")
     if options.picture:
         plot.draw(replays, options.picture)
     return 0

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import groupby, islice
 from multiprocessing import get_context
@@ -16,7 +16,7 @@ from rich.table import Table
 
 from scalable.domain.autoscale.policy import COUNT_LIMITS, DEFAULTS, PROFILES, RECOMMENDED
 from scalable.replay import synthetic, traces
-from scalable.replay.baselines import PravegaRules, YdbRules
+from scalable.replay.baselines import FixedRules, PravegaRules, YdbRules, size_for_peak
 from scalable.replay.profile import ProfileRules, resolve_policy
 from scalable.replay.simulation import Outcome, ReplayMetrics, Rules, measure, simulate
 from scalable.replay.topic import History
@@ -27,6 +27,8 @@ from scalable.replay.windows import WINDOWS
 
 PUBLISHED: dict[str, type[PravegaRules | YdbRules]] = {"pravega": PravegaRules, "ydb": YdbRules}
 RULES = (*PROFILES, *PUBLISHED)
+FIXED = "fixed"
+"""The baseline without scaling. Its size is chosen with hindsight."""
 
 
 def load_named(name: str, config: ReplayConfig) -> Series:
@@ -38,6 +40,8 @@ def load_named(name: str, config: ReplayConfig) -> Series:
 
 def rules_named(name: str, history: History, override: Mapping[str, Any]) -> Rules:
     """Return a baseline's rules, or a profile's rules with `override` applied."""
+    if name == FIXED:
+        return FixedRules()
     if name in PUBLISHED:
         return PUBLISHED[name](history)
     return ProfileRules(history, resolve_policy(name, override, history.config.max_segments))
@@ -56,6 +60,8 @@ def replay(
     """Simulate a rule on a load series and return the summary metrics and the per-step outcome."""
     if config.noise:
         load = load * np.random.default_rng(0).normal(1, config.noise, len(load)).clip(0)
+    if rule == FIXED:
+        config = replace(config, initial_segments=size_for_peak(load, keys, config))
     history = History(load, config)
     outcome = simulate(load, rules_named(rule, history, override or {}), history, keys)
     return measure(outcome, profile=label or rule, trace=trace, keys=keys.name), outcome
@@ -70,6 +76,7 @@ COLUMNS: tuple[tuple[str, Callable[[ReplayMetrics], str]], ...] = (
     ("violation %", lambda row: f"{row.violation_percent:.2f}"),
     ("over capacity %", lambda row: f"{row.over_capacity_percent:.3f}"),
     ("segments over clairvoyant", lambda row: f"{row.segments_over_clairvoyant:.2f}"),
+    ("mean segments", lambda row: f"{row.mean_segments:.1f}"),
     ("actions", lambda row: str(row.actions)),
     ("splits", lambda row: str(row.splits)),
     ("merges", lambda row: str(row.merges)),
@@ -77,7 +84,7 @@ COLUMNS: tuple[tuple[str, Callable[[ReplayMetrics], str]], ...] = (
     ("converged after step", lambda row: _seconds(row.converged_after_step_seconds)),
 )
 
-MIN_WIDTH = 112
+MIN_WIDTH = 122
 """Wide enough that column headings are never truncated."""
 
 
@@ -180,7 +187,9 @@ def _run_trials(trials: Iterable[Trial], config: ReplayConfig) -> Iterator[Repla
 
 def comparison(config: ReplayConfig) -> Iterator[str]:
     """Compare all rules on the bundled traces."""
-    trials = [Trial(name, load_named(name, config), rule) for name in traces.bundled() for rule in RULES]
+    trials = [
+        Trial(name, load_named(name, config), rule) for name in traces.bundled() for rule in (*RULES, FIXED)
+    ]
     yield markdown_table(_run_trials(trials, config))
 
 

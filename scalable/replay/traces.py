@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import csv
 import math
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from dataclasses import dataclass, field, fields
-from datetime import UTC, datetime
 from pathlib import Path
 
 import numpy as np
@@ -14,6 +13,7 @@ import numpy.typing as npt
 
 from scalable.domain.keyspace import KEYSPACE_SIZE, HashRange, key_hash, segment_hash
 from scalable.domain.load import DEFAULT_CHANGE_THRESHOLD
+from scalable.replay.exports import ExportFormat, read_points
 
 # Simulation parameters
 
@@ -63,7 +63,7 @@ class ReplayConfig:
     warm_up_seconds: float = _number(
         1_800, "initial period excluded from the results, unless it covers the whole trace"
     )
-    capacity: float = _positive(12_500, "capacity of one segment in messages per second")
+    capacity: float = _positive(12_500, "assumed capacity of one segment in messages per second")
     initial_segments: int = _count(8, "initial number of segments", maximum=MAX_PARTS)
     max_segments: int = _count(64, "maximum number of segments")
     report_delay_seconds: float = _number(10, "time from the end of a sample until a split can take effect")
@@ -84,15 +84,13 @@ class ReplayConfig:
             raise ValueError(f"initial_segments is {self.initial_segments}: it must not be above {maximum}")
 
 
-# Read load traces from `timestamp,value` CSV files, then scale and resample them
+# Read load traces, then scale and resample them
 
 Series = npt.NDArray[np.float64]
 FOLDER = Path(__file__).parent / "traces"
 COARSE_SECONDS = 1_800
-MAX_POINTS = 1_000_000
 MAX_STEPS = 10_000_000
 """Limits a replay to a few minutes of run time."""
-COLUMNS = ["timestamp", "value"]
 
 
 class InvalidTrace(ValueError):
@@ -122,59 +120,15 @@ def find(name: str) -> Path:
     raise InvalidTrace(f"{name} is neither a file nor a bundled trace ({', '.join(bundled())})")
 
 
-def read(path: Path) -> Trace:
-    """Read a `timestamp,value` CSV file, or raise InvalidTrace.
-
-    Timestamps must be ascending, in ISO 8601 or seconds. Values must be finite and non-negative.
-    """
-    points: list[tuple[float, float]] = []
+def read(path: Path, form: ExportFormat | None = None) -> Trace:
+    """Read a CSV export or a list of numbers, or raise InvalidTrace."""
     try:
-        for line, row in _rows(path):
-            points.append(_point(path.name, line, row))
-            if len(points) > 1 and points[-1][0] <= points[-2][0]:
-                raise InvalidTrace(f"{path.name}, line {line}: timestamps must be ascending")
-            if len(points) > MAX_POINTS:
-                raise InvalidTrace(f"{path.name} has more than {MAX_POINTS} points")
+        seconds, values = np.array(read_points(path, form or ExportFormat()), dtype=np.float64).T
     except (UnicodeDecodeError, csv.Error) as error:
         raise InvalidTrace(f"{path.name} is not valid UTF-8 CSV: {error}") from None
-    if len(points) < 2:
-        raise InvalidTrace(f"{path.name} has fewer than two points")
-    columns = np.array(points, dtype=np.float64)
-    return Trace(path.stem, columns[:, 0] - columns[0, 0], columns[:, 1], points[0][0])
-
-
-def _rows(path: Path) -> Iterator[tuple[int, list[str]]]:
-    """Yield (line number, row) for each data row. A byte order mark, as spreadsheets write, is skipped."""
-    with path.open(newline="", encoding="utf-8-sig") as file:
-        rows = csv.reader(file)
-        if next(rows, None) != COLUMNS:
-            raise InvalidTrace(f"{path.name}: the first line must be {','.join(COLUMNS)}")
-        for row in rows:
-            if row:
-                yield rows.line_num, row
-
-
-def _point(name: str, line: int, row: list[str]) -> tuple[float, float]:
-    try:
-        timestamp, text = row  # A decimal comma adds a third column and fails here.
-        seconds, value = _seconds(timestamp), float(text)
-    except ValueError:
-        raise InvalidTrace(
-            f"{name}, line {line}: {','.join(row)[:80]!r} is not a timestamp,value pair"
-        ) from None
-    if not np.isfinite(seconds):
-        raise InvalidTrace(f"{name}, line {line}: the timestamp {timestamp[:40]} is not finite")
-    if not (np.isfinite(value) and value >= 0):
-        raise InvalidTrace(f"{name}, line {line}: the value {text[:40]} is negative or not finite")
-    return seconds, value
-
-
-def _seconds(text: str) -> float:
-    try:
-        return float(text)
-    except ValueError:
-        timestamp = datetime.fromisoformat(text)
-        return timestamp.replace(tzinfo=timestamp.tzinfo or UTC).timestamp()
+    except ValueError as error:
+        raise InvalidTrace(f"{path.name}: {error}") from None
+    return Trace(path.stem, seconds - seconds[0], values, float(seconds[0]))
 
 
 def point_limit(trace: Trace, config: ReplayConfig) -> tuple[int, str]:

@@ -224,11 +224,11 @@ def test_invalid_key_distribution_is_rejected(text: str) -> None:
 
 @pytest.mark.parametrize(
     "content",
-    ["", "time,value\n1,2\n2,3\n", "timestamp,value\n1,2\n", "timestamp,value\n1,2\n1,3\n",
+    ["", "time,a,b\n1,2,3\n2,3,4\n", "timestamp,value\n1,2\n", "timestamp,value\n1,2\n1,3\n",
      "timestamp,value\n1,2\n2,nan\n", "timestamp,value\n1,2\n2,-3\n", "timestamp,value\n1,2\nnow,3\n",
      "timestamp,value\n1,2,5\n2,3,5\n", "timestamp,value\n1,2\ninf,3\n", "timestamp,value\n1,2\n1e300,3\n",
      "timestamp,value\n1,2\n1e13,3\n", f"timestamp,value\n1,{'1' * 200_000}\n2,3\n",
-     "timestamp,value\n1,\"2\n2,3\n", "timestamp;value\n1;2\n2;3\n"],
+     "timestamp,value\n1,\"2\n2,3\n", "a,b\n1,2\n2,3\n", "[[1, 2], [2, 3]]"],
 )  # fmt: skip
 def test_invalid_trace_is_rejected(content: str, tmp_path: Path) -> None:
     file = tmp_path / "bad.csv"
@@ -256,6 +256,46 @@ def test_spreadsheet_csv_is_accepted(end: str, tmp_path: Path) -> None:
     file.write_bytes(end.join([*lines, "2,3"]).encode("utf-8-sig"))
     with pytest.raises(InvalidTrace, match=r"line 6"):
         traces.read(file)
+
+
+@pytest.mark.parametrize(
+    "content",
+    [
+        "Timestamp,Value,Errors\n0,5,0\n60,7,0\n120,6,1",
+        '"Time","rate{a=""x;y""}"\n1767225600000,5\n1767225630000,\n1767225660000,7\n1767225720000,6',
+        "host;requests;start\na;6;2026/01/01 00:02\na;7;2026/01/01 00:01\na;5;2026/01/01 00:00",
+        "0\t5\n60\t7\n120\t6",
+        "requests\n5\n7\n6",
+        "5\n7\n6\n",
+        "5 7 6",
+        "[\n  5,\n  7,\n  6\n]\n",
+        pytest.param(",".join(f"{value:.50000f}" for value in (5, 7, 6)), id="long line"),
+    ],
+)
+def test_exports_and_lists_are_read(content: str, tmp_path: Path) -> None:
+    (file := tmp_path / "export").write_text(content)
+    trace = traces.read(file)
+    assert (trace.seconds.tolist(), trace.values.tolist()) == ([0, 60, 120], [5, 7, 6])
+
+
+@pytest.mark.parametrize("times", ["--time-column=AT", "--interval-seconds=30"])
+def test_options_choose_among_columns(times: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    (file := tmp_path / "export.csv").write_text("at,errors,requests\n0,0,4\n30,0,4")
+    arguments = [f"--trace={file}", "--profile=fixed", times]
+    assert command.main(arguments) == 2
+    assert "at, errors, requests; choose the load with --value-column" in capsys.readouterr().err
+    assert command.main([*arguments, "--value-column=requests"]) == 0
+    assert "Assumes that each segment handles 12,500" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    ("keys", "segments", "violation_percent"),
+    [("uniform", 4, 0), ("dominant:0.2", 8, 0), ("dominant:0.6", 64, 50)],
+)
+def test_fixed_baseline_is_sized_for_the_peak(keys: str, segments: int, violation_percent: int) -> None:
+    load = np.array([100.0, 40_000.0])
+    result, _ = run_replay("peak", load, "fixed", config=SHORT, keys=traces.parse_keys(keys))
+    assert (result.mean_segments, result.violation_percent) == (segments, violation_percent)
 
 
 def test_trace_can_cross_a_clock_change(tmp_path: Path) -> None:
@@ -365,7 +405,7 @@ def test_peak_window_affects_merges_and_is_limited_to_one_hour(
     ("content", "arguments", "rules"),
     [('{"profile": "recommended", "maxSegments": 12}', [], ["recommended"]),
      ('{"profile": "recommended", "maxSegments": 12}', ["--profile", "ydb"], ["ydb"]),
-     ('{"maxSegments": 12}', [], list(RULES))],
+     ('{"maxSegments": 12}', [], [*RULES, "fixed"])],
 )  # fmt: skip
 def test_policy_file_selects_profile(
     content: str, arguments: list[str], rules: list[str], tmp_path: Path, capsys: pytest.CaptureFixture[str]

@@ -1,5 +1,6 @@
 """Simulation: the `recommended` autoscaling profile on three public traces and a load step.
 
+A segment's capacity of 12,500 messages per second is an assumption, not a measurement.
 Every policy sees the load with the service's delay. Sealed segments are pruned at once. Violations are the
 share of the time during which a segment is over capacity, compared with the better of PIP-483 and Pravega.
 """

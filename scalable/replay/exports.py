@@ -1,0 +1,157 @@
+"""Read a time series from a CSV export or a list of numbers."""
+
+from __future__ import annotations
+
+import csv
+import math
+import re
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from itertools import chain, islice
+from pathlib import Path
+from typing import NamedTuple
+
+MAX_FILE_BYTES = 2**28
+MAX_POINTS = 1_000_000
+MAX_UNIX_SECONDS = 1e11
+"""A larger timestamp is in milliseconds."""
+DEFAULT_INTERVAL_SECONDS = 60
+SAMPLED_ROWS = 100
+TIME_NAMES = ("timestamp", "time", "datetime", "date", "ts")
+SEPARATORS = re.compile(r"[\s,;]+")
+
+Row = tuple[int, list[str]]
+"""A line number and its cells."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ExportFormat:
+    """What a file may leave unclear. With `interval_seconds`, its timestamps are ignored."""
+
+    time_column: str | None = None
+    value_column: str | None = None
+    interval_seconds: float | None = None
+
+    def __post_init__(self) -> None:
+        if self.interval_seconds is not None and not 0 < self.interval_seconds <= MAX_UNIX_SECONDS:
+            raise ValueError(f"--interval-seconds must be above 0 and at most {MAX_UNIX_SECONDS:g}")
+        if self.interval_seconds and self.time_column:
+            raise ValueError("--interval-seconds cannot be combined with --time-column")
+
+
+class Point(NamedTuple):
+    seconds: float
+    value: float
+
+
+def read_points(path: Path, form: ExportFormat) -> list[Point]:
+    """Return at least two points, oldest first, or raise ValueError or csv.Error."""
+    if path.stat().st_size > MAX_FILE_BYTES:
+        raise ValueError(f"the file is larger than {MAX_FILE_BYTES >> 20} MiB")
+    points: list[Point] = []
+    # Spreadsheets write a byte order mark.
+    for line, point in _parse_rows(_split(path.read_text(encoding="utf-8-sig")), form):
+        points.append(point)
+        if len(points) > 1:
+            direction = points[1].seconds - points[0].seconds
+            if (point.seconds - points[-2].seconds) * direction <= 0:
+                raise ValueError(f"line {line}: timestamps must be distinct and in order")
+        if len(points) > MAX_POINTS:
+            raise ValueError(f"the file has more than {MAX_POINTS} points")
+    if len(points) < 2:
+        raise ValueError("the file has fewer than two points")
+    return sorted(points)
+
+
+def _split(text: str) -> Iterator[Row]:
+    """Yield the rows that are not blank. A JSON array or a single line counts as one column."""
+    first_line, _, rest = text.strip().partition("\n")
+    if not rest or (first_line.startswith("[") and rest.endswith("]") and "[" not in rest):
+        for line, cells in enumerate(text.splitlines(), 1):
+            yield from ((line, [cell]) for cell in SEPARATORS.split(cells.strip("[] ")) if cell)
+        return
+    unquoted = re.sub(r'"[^"]*"', "", first_line)
+    delimiter = next((each for each in "\t;" if each in unquoted), ",")
+    rows = csv.reader(text.splitlines(keepends=True), delimiter=delimiter, skipinitialspace=True)
+    yield from ((rows.line_num, [cell.strip() for cell in row]) for row in rows if any(row))
+
+
+def _parse_rows(rows: Iterator[Row], form: ExportFormat) -> Iterator[tuple[int, Point]]:
+    sample = list(islice(rows, SAMPLED_ROWS))
+    if not sample:
+        return
+    first = sample[0][1]
+    has_header = not _all_parse(first[:1], _parse_time) and not _all_parse(first[-1:], float)
+    names = sample.pop(0)[1] if has_header else [str(index + 1) for index in range(len(first))]
+    time_index, value_index = _choose_columns(names, [row for _, row in sample], form)
+    interval_seconds = form.interval_seconds or DEFAULT_INTERVAL_SECONDS
+    for count, (line, row) in enumerate(chain(sample, rows)):
+        if len(row) != len(names):  # A decimal comma fails here.
+            raise ValueError(f"line {line} has {len(row)} columns instead of {len(names)}")
+        if not row[value_index]:
+            continue
+        try:
+            seconds = count * interval_seconds if time_index is None else _parse_time(row[time_index])
+            yield line, Point(seconds, _parse_value(row[value_index]))
+        except ValueError as error:
+            raise ValueError(f"line {line}: {error}") from None
+
+
+def _choose_columns(
+    names: Sequence[str], sample: Sequence[Sequence[str]], form: ExportFormat
+) -> tuple[int | None, int]:
+    """Return the indexes of the times and the values. A usual name decides, or else the content."""
+
+    def named(*wanted: str) -> list[int]:
+        return [index for index, name in enumerate(names) if name.lower() in map(str.lower, wanted)]
+
+    def holding(parse: Callable[[str], object]) -> list[int]:
+        return [index for index, cells in enumerate(zip(*sample, strict=False)) if _all_parse(cells, parse)]
+
+    def choose(found: Sequence[int], advice: str) -> int:
+        if len(found) != 1:
+            raise ValueError(f"its columns are {', '.join(names)[:400]}; choose {advice}")
+        return found[0]
+
+    if len(names) == 1:
+        return None, 0
+    numbers = holding(float)
+    if form.time_column:
+        times = named(form.time_column)
+    else:
+        dates = [index for index in holding(_parse_time) if index not in numbers]
+        times = named(*TIME_NAMES) or dates or ([0] if names == ["1", "2"] else [])
+    advice = "the timestamps with --time-column, or pass --interval-seconds"
+    time_index = None if form.interval_seconds else choose(times, advice)
+    if form.value_column:
+        values = named(form.value_column)
+    else:
+        others = [index for index in range(len(names)) if index not in times]
+        values = named("value") or [index for index in others if index in numbers] or others
+    return time_index, choose(values, "the load with --value-column")
+
+
+def _all_parse(cells: Sequence[str], parse: Callable[[str], object]) -> bool:
+    try:
+        return bool([parse(cell) for cell in cells if cell])
+    except ValueError:
+        return False
+
+
+def _parse_value(text: str) -> float:
+    if not (_all_parse([text], float) and 0 <= float(text) < math.inf):
+        raise ValueError(f"{text[:40]!r} is not a finite number of at least 0")
+    return float(text)
+
+
+def _parse_time(text: str) -> float:
+    if _all_parse([text], float) and math.isfinite(number := float(text)):
+        return number / 1000 if number > MAX_UNIX_SECONDS else number
+    try:
+        timestamp = datetime.fromisoformat(text.replace("/", "-"))
+    except ValueError:
+        raise ValueError(
+            f"{text[:40]!r} is not an ISO 8601 or Unix time; to ignore the times, pass --interval-seconds"
+        ) from None
+    return timestamp.replace(tzinfo=timestamp.tzinfo or UTC).timestamp()
