@@ -1,4 +1,4 @@
-"""Run the commands of the backup guide against a private PostgreSQL server while clients stay open.
+"""Run the commands of the backup guide as the documented role, while clients stay open.
 
 The tests block their event loop on purpose. The asyncio clients therefore reconnect only after the topic has
 grown past their old positions.
@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 from uuid import uuid4
 
+import psycopg
 import pytest
 
 from launch.embedded import embedded_postgres, remove_postgres
@@ -33,15 +34,20 @@ from scalable.client import (
     StreamConsumer,
 )
 from tests.support.processes import LiveNode, ProcessFactory, Sandbox
-from tests.system.docs.pages import page, section
+from tests.system.docs.pages import page
 
-# While a dump is restored, the schema is incomplete.
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.expected_errors(DATABASE_OUTAGE, r"ProgrammingError: .* does not exist"),
-]
+pytestmark = [pytest.mark.slow, pytest.mark.expected_errors(DATABASE_OUTAGE)]
 
 WAIT_SECONDS = 60
+
+
+def read_block(heading: str, language: str, guide: str = "backup-and-restore") -> str:
+    text = page(f"how-to/{guide}").split(f"# {heading}\n")[1]
+    return text.split(f"```{language}\n")[1].split("```")[0]
+
+
+def migrate(environment: dict[str, str]) -> None:
+    subprocess.run([sys.executable, "-m", "django", "migrate"], env=os.environ | environment, check=True)
 
 
 class Database:
@@ -51,16 +57,21 @@ class Database:
         self._spec = service.spec
         self._data = Path(self._spec.argv[2])
         self._backup = self._data.with_name("backup") / "latest"
-        self.url = service.url.removesuffix("postgres") + "topics"
+        server = "postgresql://topics:password@" + service.url.partition("@")[2].removesuffix("/postgres")
+        self.url = f"{server}/topics"
         self._environment = {
             "PATH": f"{Path(self._spec.argv[0]).parent}:{os.defpath}",
             "DATABASE_URL": self.url,
-            "DATABASE_NAME": "topics",
-            "MAINTENANCE_URL": service.url,
+            "RESTORED_URL": f"{server}/topics_restored",
+            "MAINTENANCE_URL": f"{server}/postgres",
+            "REPLICA_ADMIN_URL": service.url,
             "BACKUP": str(self._backup),
         }
         self.process = sandbox.run(self._spec)
-        self._shell('createdb --maintenance-db="$MAINTENANCE_URL" topics')
+        self.administer(read_block("Choose the database", "sql", "deployment"))
+        self.administer(
+            "\\connect topics\nCREATE EXTENSION pg_freespacemap;"
+        )  # The role could not create it.
         self._backup.parent.mkdir()
         shutil.chown(self._backup.parent, self._data.stat().st_uid)
 
@@ -69,29 +80,35 @@ class Database:
         self.process = self._sandbox.run(self._spec)
 
     def back_up(self, method: str) -> None:
-        self._shell('rm -rf "$BACKUP"')
-        self._follow_guide("Take a dump" if method == "dump" else "Take a file-level backup")
+        self.run('rm -rf "$BACKUP"')
+        if method != "dump":
+            self.administer(read_block("Take a file-level backup", "sql"))
+        self.follow_guide("Take a dump" if method == "dump" else "Take a file-level backup")
 
     def restore(self, method: str) -> None:
         if method == "dump":
-            self._follow_guide("Restore a dump")
+            for step in ("Restore and check a copy", "Switch to the copy", "Delete the old database"):
+                self.follow_guide(step)
             return
         self.process.stop()
         shutil.rmtree(self._data)
         if method == "replica":
-            self._shell('touch "$BACKUP/standby.signal"')
+            self.run('touch "$BACKUP/standby.signal"')
         self._backup.rename(self._data)
         self.process = self._sandbox.run(self._spec)
         if method == "replica":
-            self._follow_guide("Fail over to a replica")
+            self.follow_guide("Fail over to a replica")
 
-    def _follow_guide(self, heading: str) -> None:
-        self._shell(section(page("how-to/backup-and-restore"), heading).split("```")[1].removeprefix("sh"))
+    def follow_guide(self, heading: str) -> None:
+        self.run(read_block(heading, "sh"))
 
-    def _shell(self, script: str) -> None:
+    def administer(self, statements: str) -> None:
+        self.run(f"psql --set=ON_ERROR_STOP=1 $REPLICA_ADMIN_URL <<'SQL'\n{statements}\nSQL")
+
+    def run(self, script: str, **variables: str) -> None:
         result = subprocess.run(
             ["/bin/sh", "-ec", script],
-            env=self._environment,
+            env=self._environment | variables,
             cwd="/",
             user=self._spec.user,
             group=self._spec.group,
@@ -113,7 +130,7 @@ def database(sandbox: Sandbox) -> Iterator[Database]:
 @pytest.fixture(scope="module")
 def node(sandbox: Sandbox, database: Database) -> Iterator[LiveNode]:
     environment = {**sandbox.environment(), "DATABASE_URL": database.url}
-    subprocess.run([sys.executable, "-m", "django", "migrate"], env=os.environ | environment, check=True)
+    migrate(environment)
     sandbox.clear_redis()
     processes = ProcessFactory(sandbox, environment)
     processes.worker()
@@ -219,6 +236,38 @@ async def test_clients_report_a_rollback(
             assert [replacement.receive(WAIT_SECONDS).value for _ in range(2)] == [b"new 1", b"new 2"]
         app.admin.create_topic(f"{app.topic}-2")
         await app.topics.wait_for(lambda names: len(names) == 2, WAIT_SECONDS)
+
+
+async def test_failed_restore_keeps_the_database_in_service(database: Database, node: LiveNode) -> None:
+    async with AsyncExitStack() as stack:
+        app = Application(node, stack)
+        await app.start()
+        database.back_up("dump")
+        await app.exchange(b"after the dump")
+        database.run('truncate --size=-2000 "$BACKUP"')
+        with pytest.raises(AssertionError, match="pg_restore: error"):
+            database.restore("dump")
+        database.run('dropdb --maintenance-db="$MAINTENANCE_URL" topics_restored')
+        with pytest.raises(AssertionError, match='"topics_restored" does not exist'):
+            database.follow_guide("Switch to the copy")
+        await app.exchange(b"still served")
+
+
+def test_schema_is_restored_beside_the_old_one(sandbox: Sandbox, database: Database) -> None:
+    database.administer(
+        "CREATE DATABASE shop; GRANT CREATE ON DATABASE shop TO topics;\n\\connect shop\n"
+        "CREATE EXTENSION btree_gist; CREATE EXTENSION pg_trgm; CREATE SCHEMA AUTHORIZATION topics;"
+    )
+    url = database.url.removesuffix("topics") + "shop?options=-c%20search_path%3Dtopics"
+    migrate({**sandbox.environment(), "DATABASE_URL": url})
+    database.run(
+        read_block("Take a dump", "sh").replace("--file", "--schema=topics --file"), DATABASE_URL=url
+    )
+    database.run(read_block("Restore a schema", "sh"), DATABASE_URL=url)
+    with psycopg.connect(url) as connection:
+        assert connection.execute(
+            "TABLE topics.scalable_tenant INTERSECT TABLE topics_replaced.scalable_tenant"
+        ).rowcount
 
 
 async def test_clients_continue_after_ordinary_restarts(database: Database, node: LiveNode) -> None:
