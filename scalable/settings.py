@@ -174,7 +174,7 @@ listen for them. Set it on all nodes or on none."""
 SCALABLE_BINARY_TLS_URL = env.str("SCALABLE_BINARY_TLS_URL", "", validate=listener_url("pulsar+ssl"))
 """The same with TLS, as `pulsar+ssl://host:6651`."""
 SCALABLE_BINARY_HOST = env.str("SCALABLE_BINARY_HOST", "127.0.0.1")
-"""The address to listen on. `serve` defaults it to its `--host`."""
+"""The address to listen on, or `*` for all. `serve` defaults it to its `--host`."""
 _binary_port = env.int("SCALABLE_BINARY_PORT", 0, validate=validate.Range(0, 65_535))
 """The port to listen on. 0 means that of the URL."""
 SCALABLE_BINARY_PORT = _binary_port or urlsplit(SCALABLE_BINARY_URL).port or 0

@@ -26,6 +26,15 @@ jobs:
           python-version: "3.11"
       - run: .ci/run ${{ matrix.part }}
 
+  image:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+      - run: docker build -f deploy/container/Containerfile -t scalable-topics .
+      - run: docker run --rm --read-only --tmpfs /tmp scalable-topics scalable-topics-server report_load --help
+      - run: docker run --rm scalable-topics python -c "import pulsar"
+
   audit:
     runs-on: ubuntu-24.04
     timeout-minutes: 15

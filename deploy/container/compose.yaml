@@ -1,6 +1,8 @@
 # Example deployment with one node at http://127.0.0.1:8080 and pulsar://127.0.0.1:6650. See docs/how-to/deployment.md.
 #   docker compose -f deploy/container/compose.yaml --env-file secrets.env up --build
 # In secrets.env, set DATABASE_PASSWORD, REDIS_PASSWORD, SECRET_KEY and TOKEN_SECRET to long alphanumeric values.
+name: scalable-topics
+
 x-servers: &servers
   DATABASE_URL: postgresql://topics:${DATABASE_PASSWORD:?}@database:5432/topics
   REDIS_URL: redis://:${REDIS_PASSWORD:?}@redis:6379/0
@@ -9,6 +11,8 @@ x-servers: &servers
 
 x-product: &product
   image: scalable-topics
+  pull_policy: never
+  init: true # Reaps the processes that Spark leaves behind.
   restart: unless-stopped
   volumes: [data:/srv/scalable-topics]
 
@@ -18,11 +22,15 @@ x-prepared: &prepared
 services:
   database:
     image: postgres:17
+    restart: unless-stopped
+    shm_size: 256mb
     environment: {POSTGRES_USER: topics, POSTGRES_DB: topics, POSTGRES_PASSWORD: "${DATABASE_PASSWORD:?}"}
     volumes: [database:/var/lib/postgresql/data]
-    healthcheck: {test: [CMD, pg_isready, -U, topics], interval: 2s, retries: 30}
+    # During its first start, a temporary server answers on the Unix socket.
+    healthcheck: {test: [CMD, pg_isready, -h, 127.0.0.1, -U, topics], interval: 2s, retries: 30}
   redis:
     image: valkey/valkey:8
+    restart: unless-stopped
     command: [valkey-server, --requirepass, "${REDIS_PASSWORD:?}", --save, ""]
   prepare:
     <<: *product
@@ -32,6 +40,7 @@ services:
     command: [scalable-topics-server, prepare]
     depends_on:
       database: {condition: service_healthy}
+      redis: {condition: service_started}
   node:
     <<: *product
     environment:
@@ -41,6 +50,10 @@ services:
       SCALABLE_ALLOWED_HOSTS: 127.0.0.1,localhost,node
     command: [scalable-topics-server, serve, --host, 0.0.0.0]
     ports: ["127.0.0.1:8080:8080", "127.0.0.1:6650:6650"]
+    healthcheck:
+      test: [CMD, python, -c, "from urllib.request import urlopen; urlopen('http://127.0.0.1:8080/readyz')"]
+      interval: 5s
+      start_period: 2m
     depends_on: *prepared
   worker:
     <<: *product
@@ -61,7 +74,8 @@ services:
   load-report:
     <<: *product
     command: [scalable-topics-server, report_load, --url, "http://node:8080"]
-    depends_on: [node]
+    depends_on:
+      node: {condition: service_healthy}
 
 volumes:
   data: {}

@@ -17,8 +17,11 @@ settings: {}
 # An existing kubernetes.io/tls Secret that also has ca.crt. With it, the nodes accept only TLS.
 tlsSecretName: ""
 
-# An existing ReadWriteMany claim. Batch jobs need it to read the load history and to share their results.
+# The console's load reports and other batch jobs need storage that the pods share. Scaling by load does not.
+# Either name an existing ReadWriteMany claim, or put `SCALABLE_SPARK_STORAGE: s3://bucket/prefix` in `settings`.
 dataClaimName: ""
+# An existing Secret with that bucket's AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
+s3SecretName: ""
 
 nodes:
   replicas: 2
@@ -44,9 +47,11 @@ beat:
   resources:
     requests: {cpu: 20m, memory: 192Mi}
 
-# Without the load reporter, topics scale by consumer count only.
+# Without the load reporter, topics do not scale by load.
 loadReporter:
-  enabled: false
+  enabled: true
+  # One is active, and the others stand by.
+  replicas: 1
   resources:
     requests: {cpu: 500m, memory: 1536Mi}
 
@@ -58,6 +63,10 @@ replicators:
     requests: {cpu: 100m, memory: 256Mi}
 
 migration:
+  annotations: {}
+  # These override those in `pods`, for example to keep a service mesh's sidecar out of the Job.
+  podLabels: {}
+  podAnnotations: {}
   resources:
     requests: {cpu: 100m, memory: 256Mi}
 
@@ -83,9 +92,12 @@ metrics:
 
 # These apply to all pods.
 pods:
+  labels: {}
   annotations: {}
   serviceAccountName: ""
   nodeSelector: {}
+  affinity: {}
+  priorityClassName: ""
   tolerations: []
   # For example, the certificate authority of the database.
   volumes: []

@@ -57,7 +57,7 @@ class Listener:
         timeout_seconds = settings.SCALABLE_SOCKET_HELLO_SECONDS if tls else None
         server = await asyncio.start_server(
             self._accept,
-            settings.SCALABLE_BINARY_HOST,
+            None if settings.SCALABLE_BINARY_HOST == "*" else settings.SCALABLE_BINARY_HOST,
             port,
             limit=READ_BUFFER_BYTES,
             backlog=BACKLOG,

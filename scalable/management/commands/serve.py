@@ -38,7 +38,7 @@ def uvicorn_arguments(application: str, *, host: str, port: int) -> tuple[str, .
     headers are handled in `scalable/asgi.py`.
     """
     return (
-        *(application, "--host", host, "--port", str(port)),
+        *(application, "--host", "" if host == "*" else host, "--port", str(port)),
         *("--lifespan", "on", "--timeout-graceful-shutdown", "3", "--log-level", "info"),
         *("--no-access-log", "--no-proxy-headers", "--ws-per-message-deflate", "false"),
     )
@@ -76,7 +76,7 @@ def _prepare_process() -> None:
 def find_default_url(*, host: str, port: int, options: Sequence[str]) -> str:
     """Return the URL of a single node without SCALABLE_NODE_URL."""
     scheme = "https" if any(option.startswith("--ssl-certfile") for option in options) else "http"
-    name = DEFAULT_HOST if host in {"0.0.0.0", "::"} else f"[{host}]" if ":" in host else host
+    name = DEFAULT_HOST if host in {"0.0.0.0", "::", "*"} else f"[{host}]" if ":" in host else host
     return f"{scheme}://{name}:{port}"
 
 
@@ -158,7 +158,7 @@ class Command(BaseCommand):
     def add_arguments(self, parser: CommandParser) -> None:
         add = parser.add_argument
         add("--processes", type=int, default=1, help="Number of nodes (default: 1).")
-        add("--host", default=DEFAULT_HOST, help="Address to listen on (default: 127.0.0.1).")
+        add("--host", default=DEFAULT_HOST, help="Address to listen on, or * for all (default: 127.0.0.1).")
         add("--port", type=int, help="Port of the first node (default: that of SCALABLE_NODE_URL, or 8080).")
         add("--url", action="append", default=[], help="Public URL of a node. Repeat it for each node.")
         add("uvicorn_options", nargs="*")

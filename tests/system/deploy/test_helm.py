@@ -44,7 +44,7 @@ ADDRESSES = {
 """Stands in for the cluster's DNS. Like pods, the nodes have the same ports on different addresses."""
 OPTIONAL = (
     *(
-        "--set=binary.enabled=true,loadReporter.enabled=true,replicators.enabled=true",
+        "--set=binary.enabled=true,replicators.enabled=true",
         "--set=tlsSecretName=tls",
     ),
     '--set-json=settings={"SCALABLE_MAX_GRANTS": 2000000, "SCALABLE_READ_ONLY": false}',
@@ -54,6 +54,9 @@ EVERYTHING = (
     "--set=ingress.enabled=true,ingress.host=topics.example,ingress.tlsSecretName=public",
     "--set=ingress.proxyAddresses={10.0.0.0/8},dataClaimName=shared,metrics.tokenSecretName=prometheus",
     f"--set-file=metrics.rules={RULES}",
+    "--set=enabled=true,pods.priorityClassName=high,migration.annotations.owner=shop",
+    "--set=pods.labels.mesh=on,pods.annotations.mesh=on",
+    "--set=migration.podLabels.mesh=off,migration.podAnnotations.mesh=off",
 )
 Manifests = dict[tuple[str, str], Any]
 
@@ -84,6 +87,7 @@ def test_chart_passes_lint(options: tuple[str, ...]) -> None:
         "beat.replicas=2",
         "nodes.replicas=0",
         "settings.DATABASE_URL=x",
+        "settings.AWS_SECRET_ACCESS_KEY=x",
         "ingress.enabled=true",
     ],
 )
@@ -104,6 +108,19 @@ def test_selectors_match_only_their_own_pods() -> None:
             matched = [pod for pod, own in pods.items() if labels.items() <= own.items()]
             assert matched == [name if kind == "Deployment" else f"{NAME}-node"]
     assert manifests["PrometheusRule", NAME]["spec"] == yaml.safe_load(RULES.read_text())
+
+
+def test_only_the_migration_opts_out_of_a_mesh() -> None:
+    for (kind, _), each in render(*EVERYTHING).items():
+        if pod := each["spec"].get("template"):
+            expected = "off" if kind == "Job" else "on"
+            assert pod["metadata"]["labels"]["mesh"] == pod["metadata"]["annotations"]["mesh"] == expected
+
+
+def test_only_users_of_the_bucket_get_its_keys() -> None:
+    manifests = render("--set=s3SecretName=bucket-keys")
+    holders = {name for (_, name), each in manifests.items() if "bucket-keys" in str(each)}
+    assert holders == {f"{NAME}-{each}" for each in ("node", "worker", "load-reporter")}
 
 
 def test_ingress_routes_each_node_url_to_its_pod() -> None:
@@ -157,7 +174,7 @@ class Kubelet:
         mounts = {
             each["mountPath"]: str(self.folder / pod / each["name"]) for each in container["volumeMounts"]
         }
-        local = {**mounts, **ADDRESSES, "0.0.0.0": address}
+        local = {**mounts, **ADDRESSES, "*": address}
         localize = partial(re.sub, "|".join(map(re.escape, local)), lambda found: local[found[0]])
         environment = {name: localize(value) for name, value in expand_environment(container, pod).items()}
         if "envFrom" in container:

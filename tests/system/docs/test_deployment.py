@@ -85,11 +85,12 @@ def test_image_sources_exist_and_are_not_ignored() -> None:
     assert included == set(copied)
 
 
-def test_guide_and_image_install_only_the_server_lock_with_hashes() -> None:
+def test_guide_and_image_install_only_locks_with_hashes() -> None:
     guide = pages.DEPLOYMENT.with_name("install.md").read_text()
-    for text in (guide, pages.COMPOSE.with_name("Containerfile").read_text()):
+    image = pages.COMPOSE.with_name("Containerfile").read_text()
+    for text, extra in ((guide, []), (image, ["locks/pulsar.txt"])):
         named = re.findall(r"--require-hashes .* -r (\S+)", text)
-        assert named == re.findall(r" -r (\S+)", text) == ["locks/build.txt", "locks/server.txt"]
+        assert named == re.findall(r" -r (\S+)", text) == ["locks/build.txt", "locks/server.txt", *extra]
 
 
 class Installation:

@@ -12,7 +12,7 @@
 {{ include "topics.scheme" . }}://{{ include "topics.name" . }}.{{ .Release.Namespace }}.svc:{{ .Values.nodes.port }}
 {{- end }}
 
-{{/* The next three take a list of the root context and a component. */}}
+{{/* The others take a list of the root context and a component. */}}
 {{- define "topics.selector" -}}
 {{- $root := first . -}}
 app.kubernetes.io/name: {{ $root.Chart.Name }}
@@ -27,12 +27,17 @@ app.kubernetes.io/version: {{ $root.Chart.AppVersion | quote }}
 app.kubernetes.io/managed-by: {{ $root.Release.Service }}
 {{- end }}
 
+{{- define "topics.usesSparkStorage" -}}
+{{- if has (last .) (list "node" "worker" "load-reporter") }}true{{ end -}}
+{{- end }}
+
 {{/* The start of a pod template. The caller adds the containers to its spec. */}}
 {{- define "topics.pod" -}}
 {{- $values := (first .).Values -}}
+{{- $own := eq (last .) "migration" | ternary $values.migration (dict "podLabels" dict "podAnnotations" dict) -}}
 metadata:
-  labels: {{- include "topics.labels" . | nindent 4 }}
-  annotations: {{ toJson $values.pods.annotations }}
+  labels: {{ merge (include "topics.labels" . | fromYaml) $own.podLabels $values.pods.labels | toJson }}
+  annotations: {{ merge dict $own.podAnnotations $values.pods.annotations | toJson }}
 spec:
   # The variables that describe Services could be mistaken for settings.
   enableServiceLinks: false
@@ -40,6 +45,8 @@ spec:
   serviceAccountName: {{ $values.pods.serviceAccountName | default "default" | quote }}
   imagePullSecrets: {{ toJson $values.image.pullSecrets }}
   nodeSelector: {{ toJson $values.pods.nodeSelector }}
+  affinity: {{ toJson $values.pods.affinity }}
+  priorityClassName: {{ quote $values.pods.priorityClassName }}
   tolerations: {{ toJson $values.pods.tolerations }}
   securityContext: {{ toJson $values.pods.securityContext }}
   topologySpreadConstraints:
@@ -50,7 +57,7 @@ spec:
         matchLabels: {{- include "topics.selector" . | nindent 10 }}
   volumes:
     - {name: tmp, emptyDir: {}}
-    {{- if and $values.dataClaimName (has (last .) (list "node" "worker" "load-reporter")) }}
+    {{- if and $values.dataClaimName (include "topics.usesSparkStorage" .) }}
     - {name: data, persistentVolumeClaim: {claimName: {{ quote $values.dataClaimName }}}}
     {{- else }}
     - {name: data, emptyDir: {}}
@@ -70,8 +77,9 @@ spec:
 
 {{/* The fields that all containers share. It ends with `env`, to which the caller may add. */}}
 {{- define "topics.container" -}}
-image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
-imagePullPolicy: {{ .Values.image.pullPolicy }}
+{{- $values := (first .).Values -}}
+image: "{{ $values.image.repository }}:{{ $values.image.tag | default (first .).Chart.AppVersion }}"
+imagePullPolicy: {{ $values.image.pullPolicy }}
 securityContext:
   allowPrivilegeEscalation: false
   readOnlyRootFilesystem: true
@@ -80,19 +88,30 @@ terminationMessagePolicy: FallbackToLogsOnError
 volumeMounts:
   - {name: tmp, mountPath: /tmp}
   - {name: data, mountPath: /srv/scalable-topics}
-  {{- if .Values.tlsSecretName }}
+  {{- if $values.tlsSecretName }}
   - {name: tls, mountPath: /etc/scalable-topics, readOnly: true}
   {{- end }}
-  {{- range .Values.pods.volumeMounts }}
+  {{- range $values.pods.volumeMounts }}
   - {{ toJson . }}
   {{- end }}
 env:
   - {name: HOME, value: /tmp}
   - {name: SCALABLE_DATA_DIR, value: /srv/scalable-topics}
-  {{- if .Values.tlsSecretName }}
+  {{- if $values.tlsSecretName }}
   - {name: SCALABLE_TLS_CA, value: /etc/scalable-topics/ca.crt}
   {{- end }}
-  {{- range $name, $value := .Values.settings }}
+  {{- if and $values.s3SecretName (include "topics.usesSparkStorage" .) }}
+  {{- range list "AWS_ACCESS_KEY_ID" "AWS_SECRET_ACCESS_KEY" }}
+  - name: {{ . }}
+    valueFrom:
+      secretKeyRef: {name: {{ quote $values.s3SecretName }}, key: {{ . }}}
+  {{- end }}
+  {{- end }}
+  {{- if $values.settings.SPARK_MASTER | default "local" | hasPrefix "local" | not }}
+  # Spark's executors connect to the driver, and cannot resolve a pod's name.
+  - {name: SPARK_LOCAL_HOSTNAME, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
+  {{- end }}
+  {{- range $name, $value := $values.settings }}
   {{- /* Helm would print a large number with an exponent. */}}
   - {name: {{ quote $name }}, value: {{ kindIs "string" $value | ternary $value (toJson $value) | quote }}}
   {{- end }}
@@ -101,6 +120,6 @@ env:
 {{/* The same, with the servers' URLs and the signing keys. */}}
 {{- define "topics.serverContainer" -}}
 envFrom:
-  - secretRef: {name: {{ quote .Values.secretName }}}
+  - secretRef: {name: {{ quote (first .).Values.secretName }}}
 {{ include "topics.container" . }}
 {{- end }}

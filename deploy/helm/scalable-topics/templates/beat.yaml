@@ -15,5 +15,5 @@ spec:
       containers:
         - name: beat
           command: [scalable-topics-server, beat]
-          {{- include "topics.serverContainer" . | nindent 10 }}
+          {{- include "topics.serverContainer" $component | nindent 10 }}
           resources: {{ toJson .Values.beat.resources }}

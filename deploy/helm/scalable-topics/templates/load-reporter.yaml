@@ -6,9 +6,7 @@ metadata:
   name: {{ include "topics.name" . }}-load-reporter
   labels: {{- include "topics.labels" $component | nindent 4 }}
 spec:
-  replicas: 1
-  # Its checkpoint allows one writer.
-  strategy: {type: Recreate}
+  replicas: {{ .Values.loadReporter.replicas }}
   selector:
     matchLabels: {{- include "topics.selector" $component | nindent 6 }}
   template:
@@ -17,11 +15,11 @@ spec:
       initContainers:
         - name: token
           command: [scalable-topics-server, mint_token, system, --file=/srv/scalable-topics/system-token]
-          {{- include "topics.serverContainer" . | nindent 10 }}
+          {{- include "topics.serverContainer" $component | nindent 10 }}
           resources: {{ toJson .Values.loadReporter.resources }}
       containers:
         - name: load-reporter
           command: [scalable-topics-server, report_load, "--url={{ include "topics.serviceUrl" . }}"]
-          {{- include "topics.container" . | nindent 10 }}
+          {{- include "topics.container" $component | nindent 10 }}
           resources: {{ toJson .Values.loadReporter.resources }}
 {{- end }}

@@ -8,6 +8,9 @@ metadata:
   annotations:
     helm.sh/hook: pre-install,pre-upgrade
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+    {{- with .Values.migration.annotations }}
+    {{- toYaml . | nindent 4 }}
+    {{- end }}
 spec:
   backoffLimit: 2
   template:
@@ -16,5 +19,5 @@ spec:
       containers:
         - name: migration
           command: [scalable-topics-server, migrate]
-          {{- include "topics.serverContainer" . | nindent 10 }}
+          {{- include "topics.serverContainer" $component | nindent 10 }}
           resources: {{ toJson .Values.migration.resources }}

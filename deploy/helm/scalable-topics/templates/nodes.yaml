@@ -28,14 +28,14 @@ spec:
           command:
             - scalable-topics-server
             - serve
-            - --host=0.0.0.0
+            - --host=*
             - --port={{ .Values.nodes.port }}
             {{- if .Values.tlsSecretName }}
             - --
             - --ssl-certfile=/etc/scalable-topics/tls.crt
             - --ssl-keyfile=/etc/scalable-topics/tls.key
             {{- end }}
-          {{- include "topics.serverContainer" . | nindent 10 }}
+          {{- include "topics.serverContainer" $node | nindent 10 }}
             - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
             - {name: SCALABLE_ALLOWED_HOSTS, value: {{ compact $hosts | join "," | quote }}}
             {{- if .Values.ingress.enabled }}
@@ -48,7 +48,7 @@ spec:
             - {name: SCALABLE_NODE_URL, value: "{{ $scheme }}://{{ $host }}:{{ .Values.nodes.port }}"}
             {{- end }}
             {{- if .Values.binary.enabled }}
-            - {name: SCALABLE_BINARY_HOST, value: 0.0.0.0}
+            - {name: SCALABLE_BINARY_HOST, value: "*"}
             {{- if .Values.tlsSecretName }}
             - {name: SCALABLE_BINARY_TLS_URL, value: "pulsar+ssl://{{ $host }}:{{ .Values.binary.port }}"}
             - {name: SCALABLE_BINARY_TLS_CERT, value: /etc/scalable-topics/tls.crt}

@@ -14,6 +14,6 @@ spec:
       containers:
         - name: replicator
           command: [scalable-topics-server, replicate]
-          {{- include "topics.serverContainer" . | nindent 10 }}
+          {{- include "topics.serverContainer" $component | nindent 10 }}
           resources: {{ toJson .Values.replicators.resources }}
 {{- end }}

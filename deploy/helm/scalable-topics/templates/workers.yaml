@@ -17,5 +17,5 @@ spec:
       containers:
         - name: worker
           command: [scalable-topics-server, worker, --concurrency={{ .Values.workers.concurrency }}]
-          {{- include "topics.serverContainer" . | nindent 10 }}
+          {{- include "topics.serverContainer" $component | nindent 10 }}
           resources: {{ toJson .Values.workers.resources }}
