@@ -61,6 +61,20 @@ class Recording:
         rates = (thresholds[metric] * (messages / total) for metric, total in self.totals.items() if total)
         return min(rates) if messages else thresholds["msgRateIn"]
 
+    def summarize(
+        self, segments: Series, busiest: Series, *, split_threshold: float, splits: int, merges: int
+    ) -> PolicyRun:
+        """Summarize the segment count and the busiest segment's rate at each step."""
+        return PolicyRun(
+            segments=self.to_points(segments).astype(int).tolist(),
+            busiest_msg_rate_in=self.to_points(busiest).round(2).tolist(),
+            split_threshold=split_threshold,
+            overloaded_ms=int(np.sum(busiest > split_threshold)) * STEP_MS,
+            mean_segments=round(float(segments.mean()), 3),
+            splits=splits,
+            merges=merges,
+        )
+
 
 @dataclass(frozen=True, slots=True)
 class PolicyRun:
@@ -134,13 +148,10 @@ def replay_policy(recording: Recording, policy: AutoScalePolicy, *, on_step: Cal
     outcome = simulate(
         recording.load, ProfileRules(history, policy), history, recording.keys, on_step=on_step
     )
-    threshold = policy.split_msg_rate_in_threshold
-    return PolicyRun(
-        segments=recording.to_points(outcome.segments).astype(int).tolist(),
-        busiest_msg_rate_in=recording.to_points(outcome.busiest).round(2).tolist(),
-        split_threshold=threshold,
-        overloaded_ms=int(np.sum(outcome.busiest > threshold)) * STEP_MS,
-        mean_segments=round(float(outcome.segments.mean()), 3),
+    return recording.summarize(
+        outcome.segments,
+        outcome.busiest,
+        split_threshold=policy.split_msg_rate_in_threshold,
         splits=len(outcome.splits),
         merges=len(outcome.merges),
     )

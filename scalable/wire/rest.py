@@ -238,11 +238,15 @@ class PolicyRun(TypedDict):
 
 
 class Simulation(TypedDict):
-    """Two policies on the recorded load. Each list has the maximum of every `stepMs` since `fromMs`."""
+    """Two policies on the recorded load. Each list has the maximum of every `stepMs` since `fromMs`.
+
+    `actual` is what really happened, measured against the current policy's threshold.
+    """
 
     fromMs: int
     stepMs: int
     msgRateIn: list[float]
+    actual: PolicyRun
     current: PolicyRun
     proposed: PolicyRun
 

@@ -117,6 +117,7 @@ def serialize_simulation(simulation: Simulation) -> rest.Simulation:
         "fromMs": simulation.recording.from_ms,
         "stepMs": simulation.recording.point_ms,
         "msgRateIn": simulation.recording.to_points(simulation.recording.load).round(2).tolist(),
+        "actual": _serialize_run(simulation.actual),
         "current": _serialize_run(simulation.current),
         "proposed": _serialize_run(simulation.proposed),
     }

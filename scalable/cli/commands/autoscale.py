@@ -320,7 +320,11 @@ def simulate(
     if invocation.output.as_json:
         invocation.output.document(result or {})
         return
-    runs = {"current": result["current"], "proposed": result["proposed"]} if result else {}
+    runs = (
+        {"actual": result["actual"], "current": result["current"], "proposed": result["proposed"]}
+        if result
+        else {}
+    )
     rows = [{**run, "policy": name, "peakSegments": max(run["segments"])} for name, run in runs.items()]
     columns = ("policy", "overloadedMs", "peakSegments", "splits", "merges")
     invocation.output.rows(rows, columns, empty="No load was recorded in this window.")

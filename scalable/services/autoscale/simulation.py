@@ -1,6 +1,7 @@
 """Compare a topic's policy with a proposed one on the topic's recorded load."""
 
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -25,7 +26,15 @@ from scalable.metadata.load import RollupRecord
 from scalable.metadata.segments import PrunedSegmentRecord
 from scalable.metadata.topics import TopicRecord
 from scalable.replay import traces
-from scalable.replay.recorded import Period, PolicyRun, Recording, estimate_peak, replay_policy, resample
+from scalable.replay.recorded import (
+    STEP_MS,
+    Period,
+    PolicyRun,
+    Recording,
+    estimate_peak,
+    replay_policy,
+    resample,
+)
 from scalable.replay.traces import Series
 from scalable.services.load import MAX_ROLLUPS_READ
 from scalable.services.policies import resolve_auto_scale_policy, resolve_retention
@@ -35,14 +44,17 @@ MAX_CONCURRENT = 3
 MAX_CONCURRENT_PER_TENANT = 2
 MAX_CPU_SECONDS = 10.0
 
+Segments = Mapping[int, Segment | PrunedSegmentRecord]
+
 _running = ConcurrencyLimit(per_tenant=MAX_CONCURRENT_PER_TENANT, total=MAX_CONCURRENT)
 
 
 @dataclass(frozen=True, slots=True)
 class Simulation:
-    """The recorded load and the result of each policy on it."""
+    """The recorded load, what actually happened, and the result of each policy."""
 
     recording: Recording
+    actual: PolicyRun
     current: PolicyRun
     proposed: PolicyRun
 
@@ -67,11 +79,15 @@ def simulate_policy(*, name: TopicName, override: object, window: TimeRange) -> 
         history = _read_rollups(topic.incarnation, window)
         if not history:
             return None
-        recording = _to_recording(topic, history, max(1, round(current.load_report_interval_seconds * 1000)))
+        segments = _read_segments(topic, since_ms=history[0].minute_ms)
+        interval_ms = max(1, round(current.load_report_interval_seconds * 1000))
+        recording = _to_recording(topic, history, segments, interval_ms)
         runs = {
             policy: replay_policy(recording, policy, on_step=check_budget) for policy in {current, proposed}
         }
-    return Simulation(recording, runs[current], runs[proposed])
+        busiest = _find_busiest(recording, history, segments, interval_ms)
+        actual = _summarize_actual(recording, segments, busiest, runs[current].split_threshold)
+    return Simulation(recording, actual, runs[current], runs[proposed])
 
 
 @contextmanager
@@ -108,19 +124,23 @@ def _read_rollups(incarnation: int, window: TimeRange) -> Sequence[RollupRecord]
     return [rollup for rollup in found if rollup.minute_ms > found[0].minute_ms]
 
 
-def _to_recording(topic: TopicRecord, history: Sequence[RollupRecord], interval_ms: int) -> Recording:
+def _read_segments(topic: TopicRecord, *, since_ms: int) -> Segments:
+    pruned = segment_metadata.sealed_since([topic.incarnation], to_datetime(since_ms))[topic.incarnation]
+    return {**topic.layout.segments, **{segment.segment_id: segment for segment in pruned}}
+
+
+def _to_recording(
+    topic: TopicRecord, history: Sequence[RollupRecord], segments: Segments, interval_ms: int
+) -> Recording:
     from_ms = history[0].minute_ms
-    pruned = segment_metadata.sealed_since([topic.incarnation], to_datetime(from_ms))[topic.incarnation]
-    segments: list[Segment | PrunedSegmentRecord] = [*topic.layout.segments.values(), *pruned]
-    by_id = {segment.segment_id: segment for segment in segments}
     histograms: dict[HashRange, Series] = {}
     for rollup in history:
-        if segment := by_id.get(rollup.segment_id):
+        if segment := segments.get(rollup.segment_id):
             weights = np.array(rollup.mean) * rollup.observed_ms
             histograms[segment.hash_range] = histograms.get(segment.hash_range, 0) + weights
     by_time = groupby(history, key=lambda rollup: rollup.minute_ms)
-    periods = [_to_period(list(group), by_id, from_ms, interval_ms) for _, group in by_time]
-    active_count = sum(_was_active(segment, from_ms) for segment in segments)
+    periods = [_to_period(list(group), segments, from_ms, interval_ms) for _, group in by_time]
+    active_count = sum(_was_active(segment, from_ms) for segment in segments.values())
     volumes = np.dot([rollup.observed_ms for rollup in history], [rollup.rates for rollup in history])
     retention = resolve_retention(incarnation=topic.incarnation).value
     return Recording(
@@ -136,7 +156,7 @@ def _to_recording(topic: TopicRecord, history: Sequence[RollupRecord], interval_
 
 def _to_period(
     group: Sequence[RollupRecord],
-    segments: Mapping[int, Segment | PrunedSegmentRecord],
+    segments: Segments,
     from_ms: int,
     interval_ms: int,
 ) -> Period:
@@ -151,6 +171,54 @@ def _to_period(
             changes.append((segment.sealed_epoch, -peak))
     mean = sum(sum(rollup.mean) * rollup.observed_ms for rollup in group) / span_ms
     return Period(start_ms, start_ms + span_ms, mean, max(accumulate(peak for _, peak in sorted(changes))))
+
+
+def _find_busiest(
+    recording: Recording, history: Sequence[RollupRecord], segments: Segments, interval_ms: int
+) -> Series:
+    """Return the recorded rate of the busiest segment at each step, with bursts as in the topic's load."""
+    periods = []
+    for (at_ms, minutes), group in groupby(history, key=lambda each: (each.minute_ms, each.span_minutes)):
+        means, peaks = np.zeros(minutes * MINUTE_MS // STEP_MS), []
+        for each in group:
+            segment = segments.get(each.segment_id)
+            steps = _active_steps(segment, at_ms) if segment else slice(None)
+            # The segment was idle for the part of its life that no sample covers.
+            active_ms = max(len(means[steps]) * STEP_MS, each.observed_ms, 1)
+            means[steps] = np.maximum(means[steps], sum(each.mean) * each.observed_ms / active_ms)
+            peaks.append(
+                estimate_peak(each.mean, each.peak, span_ms=each.observed_ms, interval_ms=interval_ms)
+            )
+        start_ms = at_ms - recording.from_ms
+        periods.append(Period(start_ms, start_ms + minutes * MINUTE_MS, float(means.mean()), max(peaks)))
+    return resample(periods)
+
+
+def _summarize_actual(
+    recording: Recording, segments: Segments, busiest: Series, threshold: float
+) -> PolicyRun:
+    counts = np.zeros(len(recording.load))
+    for segment in segments.values():
+        counts[_active_steps(segment, recording.from_ms)] += 1
+    to_ms = recording.from_ms + len(counts) * STEP_MS
+    parent_counts = Counter(
+        each.child_ids for each in segments.values() if recording.from_ms < each.sealed_at_ms <= to_ms
+    )
+    return recording.summarize(
+        counts,
+        busiest,
+        split_threshold=threshold,
+        splits=sum(len(children) > 1 for children in parent_counts),
+        merges=sum(len(children) == 1 and count > 1 for children, count in parent_counts.items()),
+    )
+
+
+def _active_steps(segment: Segment | PrunedSegmentRecord, from_ms: int) -> slice:
+    """Return the steps since `from_ms` at whose end the segment was active."""
+    start, end = (
+        max(0, at_ms - from_ms) // STEP_MS for at_ms in (segment.created_at_ms, segment.sealed_at_ms)
+    )
+    return slice(start if segment.created_epoch else 0, end if segment.sealed_at_ms > 0 else None)
 
 
 def _was_active(segment: Segment | PrunedSegmentRecord, at_ms: int) -> bool:

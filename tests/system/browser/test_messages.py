@@ -158,6 +158,7 @@ async def test_skip_a_corrupt_batch(console: Console) -> None:
     await run_sync(corrupt_batch, console.call("GET", TOPIC)["incarnation"], 2, "body")
     await console.open_topic("orders", "messages?segment=0")
     await expect(page.get_by_text("Some messages may be missing")).to_be_visible()
+    await click(page, "Repair")
     await click(page, "Skip a corrupt batch")
     await dialog.get_by_label("Offset").fill("2")
     await console.screenshot("skip-corrupt")

@@ -42,8 +42,10 @@ async def test_find_why_a_topic_did_not_split_then_simulate_and_save_a_fix(conso
     await expect(limit).to_have_accessible_description(re.compile(r"is below Minimum segments \(1\)"))
     await limit.fill("4")
     await expect(page.locator("#policy-preview b")).to_have_text("Split segment 0")
-    await expect(page.get_by_role("row", name="Most segments").locator(".numeric")).to_have_text(["1", "4"])
-    await expect(page.get_by_role("img", name="Your policy: 4. Current policy: 1")).to_be_visible()
+    await expect(page.get_by_role("row", name="Most segments").locator(".numeric")).to_have_text(
+        ["1", "1", "4"]
+    )
+    await expect(page.get_by_role("img", name="Your policy: 4. Current policy: 1. Actual: 1")).to_be_visible()
     await console.screenshot("autoscaling")
     await console.check_accessibility()
 

@@ -114,6 +114,7 @@ async def test_redrive_selected_edited_and_remaining_dead_letters(console: Conso
     await press(page, "Resend")
     await expect(page.get_by_text("Redrove the edited copy.")).to_be_visible()
 
+    await press(page, "Repair")
     await press(page, "Redrive dead letters")
     await expect(dialog).to_contain_text("orders-billing-DLQ and publishes to public/default/orders.")
     await press(dialog, "Redrive")

@@ -6,8 +6,10 @@ from functools import partial
 import pytest
 from django.db import transaction
 
+from scalable.metadata.clock import to_datetime
 from scalable.models import LoadRollup
 from scalable.services.autoscale import simulation
+from scalable.services.operations import executor
 from scalable.utils import prepared
 from tests.support.locks import wait_for_lock_waiters
 from tests.support.rest.client import NAMESPACE, Rest, complete_operation, snapshot_rows
@@ -40,6 +42,20 @@ def test_simulation_follows_recorded_load_and_keys(rest: Rest, busy_parts: int, 
     assert (current["segments"], current["overloadedMs"]) == ([1] * 24, 240_000)
     assert (proposed["splits"], proposed["busiestMsgRateIn"][-1]) == (splits, 8_000)
     assert snapshot_rows() == rows
+
+
+def test_simulation_shows_what_actually_happened(rest: Rest, monkeypatch: pytest.MonkeyPatch) -> None:
+    record_history("orders", [16_000] * 4, peak_factor=2)
+    before = rest.call("POST", SIMULATE, {}).json()
+    assert before["actual"] == before["current"]
+    rest.call("POST", f"{NAMESPACE}/orders/autoScalePolicy", {"enabled": False})
+    for after_ms, operation in ((65_000, "split/0"), (125_000, "merge/1/2"), (300_000, "split/3")):
+        monkeypatch.setattr(executor, "database_now", partial(to_datetime, before["fromMs"] + after_ms))
+        complete_operation(rest, f"{NAMESPACE}/orders/{operation}")
+    result = rest.call("POST", SIMULATE, {}).json()
+    actual = result["actual"]
+    assert (actual["segments"], actual["splits"], actual["merges"]) == ([1] * 6 + [2] * 6 + [1] * 12, 1, 1)
+    assert result["current"]["segments"] == [1] * 24
 
 
 def test_simulation_applies_byte_thresholds(rest: Rest) -> None:

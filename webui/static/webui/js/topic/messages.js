@@ -11,6 +11,7 @@ import {
   format,
   h,
   localTable,
+  menu,
   onAction,
   params,
   poll,
@@ -304,12 +305,13 @@ function start() {
       onclick: () => openDownload(filters, cliFilters(filters)),
     }),
     button("Upload file", { icon: "upload", permission: "produce", onclick: () => openUpload(showNewest) }),
-    button("Redrive dead letters", {
-      icon: "rotate-ccw",
-      permission: can("consume") ? "consume" : "produce",
-      onclick: redriveAll,
-    }),
-    button("Skip a corrupt batch", { permission: "admin", onclick: () => openSkipCorrupt(restart) }),
+    menu("Repair", [
+      button("Redrive dead letters", {
+        permission: can("consume") ? "consume" : "produce",
+        onclick: redriveAll,
+      }),
+      button("Skip a corrupt batch", { permission: "admin", onclick: () => openSkipCorrupt(restart) }),
+    ]),
   );
   polling?.stop();
   replacePage(null);

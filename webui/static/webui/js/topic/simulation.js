@@ -44,11 +44,12 @@ export function mountSimulation() {
     results.hidden = Boolean(content);
   }
 
-  function show({ fromMs, stepMs, current, proposed }) {
+  function show({ fromMs, stepMs, actual, current, proposed }) {
     const points = (values) => values.map((value, index) => [fromMs + index * stepMs, value]);
     const lines = (key) => [
       { label: "Your policy", points: points(proposed[key]), stepped: true },
       { label: "Current policy", points: points(current[key]), stepped: true, color: "load-high" },
+      { label: "Actual", points: points(actual[key]), stepped: true, color: "success" },
     ];
     // A distant threshold would flatten the other lines.
     const isNear = proposed.splitThreshold < 4 * Math.max(...proposed.busiestMsgRateIn);
@@ -67,7 +68,7 @@ export function mountSimulation() {
           "tr",
           {},
           h("td", {}, label),
-          [current, proposed].map((run) => h("td", { class: "numeric" }, measure(run))),
+          [actual, current, proposed].map((run) => h("td", { class: "numeric" }, measure(run))),
         ),
       ),
     );
