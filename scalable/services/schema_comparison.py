@@ -45,7 +45,7 @@ class SchemaComparer:
         if reader.type is not writer.type:
             yield f"the type {reader.type.name} is not {writer.type.name}"
         elif reader.type in DEFINED_IN_AVRO:
-            result = _Checker().get_compatibility(
+            result = _Checker().get_compatibility(  # type: ignore[no-untyped-call]
                 self._parse(reader.data.decode()), self._parse(writer.data.decode())
             )
             if kinds := {each.value.replace("_", " ") for each in result.incompatibilities}:

@@ -200,7 +200,7 @@ class SessionConsumer(Consumer, Generic[S]):
         """Like `select`, but raise TransactionConflict unless every id names a pending message."""
         if not all(self.select([each]) for each in ids):
             raise conflict_error(transaction, self.segment_id or 0, "superseded")
-        if len({(each.ledger_id, each.entry_id, *each.ack_set) for each in ids}) < len(ids):
+        if len({(each.ledger_id, each.entry_id, tuple(each.ack_set)) for each in ids}) < len(ids):
             raise conflict_error(transaction, self.segment_id or 0, "repeated")
         return self.select(ids)
 

@@ -1,6 +1,7 @@
 """Delivery times for Key_Shared consumers of Apache's classic client."""
 
 import time
+from collections.abc import Callable
 from typing import Any
 
 import pulsar
@@ -64,7 +65,7 @@ def test_delayed_messages_survive_joins_splits_and_merges_and_hold_up_nothing(
     client: Any, admin: Admin, topic: TopicRecord
 ) -> None:
     consumers, waiting = [subscribe(client, topic)], []
-    changes = [
+    changes: list[Callable[[], object]] = [
         lambda: consumers.append(subscribe(client, topic)),
         lambda: split(topic, 0),
         lambda: consumers.append(subscribe(client, topic)),

@@ -136,9 +136,9 @@ def test_refusal_is_logged_with_its_reason(live_node: LiveNode) -> None:
     role = uuid4().hex
     with RawClient(live_node.binary_url, role) as client:
         reason = client.request(producer_command(CLASSIC), commands.Error).message
-    line = wait_until(lambda: re.search(f"Refusing Producer .*{role}.*", live_node.process.log.tail(100)))
-    assert CLASSIC in line[0]
-    assert reason in line[0]
+    lines = wait_until(lambda: re.findall(f"Refusing Producer .*{role}.*", live_node.process.log.tail(100)))
+    assert CLASSIC in lines[0]
+    assert reason in lines[0]
 
 
 def test_dag_watch_follows_a_split_and_the_deletion(live_node: LiveNode) -> None:

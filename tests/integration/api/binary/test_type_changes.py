@@ -24,7 +24,8 @@ from scalable.wire.records.slices import record_bucket_hashes
 from tests.support.classic import EARLIEST, by_key, connect, name_of, numbers, receive, send
 from tests.support.processes import LiveNode
 from tests.support.services.aged_topics import split
-from tests.support.services.transactional_writes import OWNER, commit, send_open
+from tests.support.services.transactional_writes import commit, send_open
+from tests.support.services.transactions import OWNER
 from tests.support.topology import make_topic
 from tests.support.waiting import wait_until
 
