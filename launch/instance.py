@@ -31,9 +31,10 @@ from launch.supervisor import Report, Supervisor
 from launch.tls import Tls
 from scalable.client import Admin, ConnectionLost
 from scalable.domain.errors import ScalableError
+from scalable.locations import STORAGE_SETTING, storage_location
 from scalable.management.commands import prepare
 from scalable.management.commands.serve import listener_settings
-from spark.master import DEFAULT_MASTER, WITHHELD, UnusableMaster, check_master, is_local
+from spark.master import DEFAULT_MASTER, WITHHELD, check_master_and_storage, is_local
 
 DEFAULT_PORT = 8080
 BINARY_PORT, BINARY_TLS_PORT = 6650, 6651
@@ -209,7 +210,7 @@ class Instance:
         check_servers(self._configured)
         master = os.environ.get("SPARK_MASTER") or DEFAULT_MASTER
         if self._with_spark:
-            _check_spark(master)
+            _check_spark(master, self._directory.path)
         java = self._find_java() if self._with_spark else {}
         saved_ports = self._directory.ports()
         ports = self._web_ports(saved_ports)
@@ -401,10 +402,12 @@ def _numbered(name: str, count: int) -> list[str]:
     return [name if number == 1 else f"{name}-{number}" for number in range(1, count + 1)]
 
 
-def _check_spark(master: str) -> None:
+def _check_spark(master: str, data: Path) -> None:
     try:
-        check_master(master)
-    except UnusableMaster as error:
+        # The default storage needs no check, which would load PyArrow.
+        if master != DEFAULT_MASTER or os.environ.get(STORAGE_SETTING):
+            check_master_and_storage(master, storage_location({**os.environ, "SCALABLE_DATA_DIR": str(data)}))
+    except (ValueError, OSError) as error:
         raise LaunchError(str(error)) from None
 
 

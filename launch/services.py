@@ -97,7 +97,6 @@ def reporter_spec(
         argv=(
             *(*SERVER, "report_load", "--url", ",".join(urls)),
             *("--token-file", str(directory / "system-token")),
-            *("--directory", str(directory / "spark" / "load-report")),
             # A local instance is small, and its charts should fill quickly.
             *("--rollup-trigger-ms", "20000"),
         ),
@@ -105,6 +104,7 @@ def reporter_spec(
             "PYTHONUNBUFFERED": "1",
             **environment,
             **(tls.environment() if tls else {}),
+            "SCALABLE_DATA_DIR": str(directory),
         },
         excluded_env=tuple(WITHHELD),
         stop_timeout_seconds=5,  # A killed job resumes from its checkpoint.

@@ -28,11 +28,12 @@ from pyspark.sql import functions as sf
 
 from scalable.domain.jobs import MAX_UTC_OFFSET
 from scalable.domain.keyspace import KEYSPACE_SIZE
-from scalable.locations import resolve_location
+from scalable.locations import delete_tree, make_parent, resolve_location
 
 logger = logging.getLogger("spark.history")
 
 KEPT_DAYS = 30
+MAX_STAGED_FILES = 5_000
 DAY_MS = 86_400_000
 MAX_MEASUREMENT = 1e15
 """Larger rates and counts are treated as corrupt."""
@@ -80,21 +81,49 @@ class RecordedFiles:
 
 
 class History:
-    """Appends to the history at a path or URI, and deletes days older than `kept_days`."""
+    """Adds to the history at a path or URI, and deletes days older than `kept_days`.
 
-    def __init__(self, location: str, *, kept_days: int = KEPT_DAYS, zone: timezone = UTC) -> None:
+    Spark jobs that append to one directory delete each other's unfinished files. Each writer therefore needs
+    its own `staging` directory on the same file system, from which it moves whole files to the history.
+    """
+
+    def __init__(
+        self, location: str, *, staging: str | None = None, kept_days: int = KEPT_DAYS, zone: timezone = UTC
+    ) -> None:
         self._zone = zone
         self._location = location
+        self._staging = staging or f"{location}/_staging"
         self._kept_days = kept_days
         self._trimmed_on: date | None = None
 
-    def append(self, rows: DataFrame) -> None:
-        """Write rows of SCHEMA from the executors. Raises PySparkException, Py4JJavaError or OSError."""
-        self._trim(datetime.now(self._zone).date())  # Trim first, because the disk may be full.
+    def stage(self, rows: DataFrame) -> None:
+        """Write rows of SCHEMA from the executors. Raises PySparkException or Py4JJavaError."""
         day = sf.date_from_unix_date(sf.floor(local_minute_ms(self._zone) / DAY_MS).cast("int"))
         writer = rows.withColumn("day", day).write.partitionBy("day")
         writer.option("mapreduce.fileoutputcommitter.marksuccessfuljobs", "false")
-        writer.parquet(self._location, mode="append", compression="zstd")
+        writer.parquet(self._staging, mode="append", compression="zstd")
+
+    def publish(self) -> None:
+        """Move the staged files to the history. After a failure, which is only logged, they stay staged."""
+        try:
+            self._trim(datetime.now(self._zone).date())
+            self._move_staged()
+        except (OSError, pa.ArrowException) as error:
+            logger.warning("Could not write the load history. The next micro-batch tries again: %s", error)
+
+    def _move_staged(self) -> None:
+        files, staging = resolve_location(self._staging)
+        _, directory = resolve_location(self._location)
+        staged = [path for _, day in sorted(list_days(files, staging)) for path in parquet_files(files, day)]
+        for path in staged[:-MAX_STAGED_FILES]:
+            logger.warning("Too many files wait for the load history. Deleting %s", path)
+            files.delete_file(path)
+        for path in staged[-MAX_STAGED_FILES:]:
+            target = directory + path.removeprefix(staging)
+            make_parent(files, target)
+            files.move(path, target)
+        if staged:
+            delete_tree(self._staging)
 
     def _trim(self, today: date) -> None:
         if self._trimmed_on == today:

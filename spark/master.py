@@ -1,7 +1,10 @@
 """Check a Spark master URL and prepare a Spark process's environment, without starting a JVM."""
 
+import os
 import re
 import socket
+
+from scalable.locations import STORAGE_SETTING, check_storage
 
 # Check a Spark master URL without starting a JVM
 
@@ -45,6 +48,17 @@ def check_master(master: str) -> None:
         except (OSError, UnicodeError) as error:
             problems.append(f"{host}:{port} is unreachable ({error})")
     raise UnusableMaster(master, "; ".join(problems))
+
+
+def check_master_and_storage(master: str, storage: str) -> None:
+    """Raise UnusableMaster or OSError unless a job can start."""
+    check_master(master)
+    if not is_local(master) and not os.environ.get(STORAGE_SETTING):
+        raise OSError(
+            f"The executors of {master} need shared storage. Set {STORAGE_SETTING} to s3://BUCKET/PREFIX,"
+            " or to a folder that all machines mount at the same path."
+        )
+    check_storage(storage)
 
 
 # Environment variables to remove before starting a Spark process, which needs only the public API

@@ -6,7 +6,6 @@
     <dependency org="org.apache.spark" name="spark-hadoop-cloud_2.13" rev="${spark.version}" transitive="false"/>
     <!-- These replace the bundle of all AWS services, which has over 600 MB and would be sent to each executor. -->
     <dependency org="software.amazon.awssdk" name="s3-transfer-manager" rev="${aws.version}"/>
-    <dependency org="software.amazon.awssdk" name="kms" rev="${aws.version}"/>
     <dependency org="software.amazon.awssdk" name="sts" rev="${aws.version}"/>
     <exclude module="bundle"/>
     <!-- Spark has these. -->

@@ -6,6 +6,7 @@ import shutil
 import subprocess
 import sys
 import tempfile
+from collections.abc import Mapping
 from pathlib import Path
 
 import pyspark
@@ -20,12 +21,12 @@ DOWNLOAD_TIMEOUT_SECONDS = 600
 _CREDENTIAL_PROVIDERS = (
     "org.apache.hadoop.fs.s3a.TemporaryAWSCredentialsProvider",
     "org.apache.hadoop.fs.s3a.SimpleAWSCredentialsProvider",
-    "software.amazon.awssdk.auth.credentials.DefaultCredentialsProvider",  # Profiles and roles, as in PyArrow.
+    "software.amazon.awssdk.auth.credentials.DefaultCredentialsProvider",  # Profiles and roles
 )
 
 
-def s3_settings() -> dict[str, str]:
-    """Return the Spark settings for `s3a://` locations. Raises OSError if the libraries are unavailable.
+def add_s3_settings(chosen: Mapping[str, str]) -> dict[str, str]:
+    """Add the Spark settings for `s3a://` locations. Raises OSError if the libraries are unavailable.
 
     Settings appear on the JVM's command line, so they hold no credentials. Spark reads those and the
     endpoint from the driver's environment, and sends them to the executors with the tasks.
@@ -38,9 +39,10 @@ def s3_settings() -> dict[str, str]:
         "spark.hadoop.fs.s3a.input.stream.type": "classic",
         "spark.hadoop.fs.s3a.fast.upload.buffer": "array",
         "spark.hadoop.fs.s3a.multipart.size": "8M",
+        **chosen,
     }
-    if libraries := find_libraries():
-        settings["spark.jars"] = ",".join(library.as_uri() for library in libraries)
+    if jars := [library.as_uri() for library in find_libraries()]:
+        settings["spark.jars"] = ",".join(filter(None, [*jars, chosen.get("spark.jars")]))
     return settings
 
 
@@ -75,7 +77,7 @@ def _download(jars: Path, libraries: Path) -> None:
         argv = [
             *(str(java), "-XX:TieredStopAtLevel=1", f"-Divy.home={work}"),
             *(f"-D{name}.version={version}" for name, version in versions.items()),
-            *("-jar", str(next(jars.glob("ivy-*.jar"))), "-error"),
+            *("-jar", str(next(jars.glob("ivy-*.jar"))), "-warn"),
             *("-ivy", str(Path(__file__).with_name("s3-ivy.xml"))),
             *("-retrieve", "lib/[artifact]-[revision].[ext]"),
         ]

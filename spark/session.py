@@ -15,9 +15,11 @@ from py4j.protocol import Py4JJavaError
 from pyspark.errors import PySparkException
 from pyspark.sql import SparkSession
 
+from scalable.locations import is_s3
 from scalable.spark.source import ScalableTopicSource
 from spark.errors import summarize_error
 from spark.master import UnusableMaster, check_master, is_local
+from spark.s3 import add_s3_settings
 
 ROOT = Path(__file__).resolve().parent.parent
 LOOPBACK = "127.0.0.1"
@@ -41,14 +43,19 @@ _DEFAULTS = {
 
 
 def make_session(
-    *, name: str, master: str, directory: Path, configuration: Mapping[str, str] | None = None
+    *,
+    name: str,
+    master: str,
+    directory: Path,
+    storage: str = "",
+    configuration: Mapping[str, str] | None = None,
 ) -> SparkSession:
     """Start a Spark session and register the topic data source. `configuration` overrides the defaults.
 
     Executors must have this interpreter and source tree at the same paths as the driver. See
     docs/how-to/spark-jobs.md for clusters where they do not.
 
-    Raises UnusableMaster.
+    Raises UnusableMaster, or OSError if `storage` is on S3 and the libraries for that are unavailable.
     """
     check_master(master)
     _prepare_environment(master)
@@ -59,6 +66,8 @@ def make_session(
         "spark.driver.defaultJavaOptions": f"-Djava.io.tmpdir={_quoted(temporary)}",
         **(configuration or {}),
     }
+    if is_s3(storage):
+        settings = add_s3_settings(settings)
     builder = SparkSession.builder.appName(name).master(master)
     for setting, value in settings.items():
         builder = builder.config(setting, value)
@@ -125,7 +134,7 @@ def _quoted(path: Path) -> str:
 
 
 def _reset_directory(directory: Path) -> Path:
-    """Create an empty directory. Clearing it is safe because only one session per name runs at a time."""
+    """Create an empty directory. Clearing it is safe because only one session per name is active."""
     shutil.rmtree(directory, ignore_errors=True)
-    directory.mkdir(parents=True)
+    directory.mkdir(parents=True, exist_ok=True)
     return directory

@@ -1453,7 +1453,7 @@ class JobFileNotFound(NotFound):
     file: str
 
 
-class SparkStorageUnavailable(Unavailable):
+class SparkStorageUnavailable(TemporaryFailure):
     code = "spark_storage_unavailable"
     message_template = "The node cannot read the storage of the Spark jobs."
     hint_template = "Try again. If this persists, check the node's log and its SCALABLE_SPARK_STORAGE."

@@ -24,6 +24,7 @@ DEFAULT_CHANGE_THRESHOLD = 0.25
 IDLE_INTERVAL_SECONDS = 10
 """A node's reporting interval when no topic requires a shorter one."""
 WATERMARK_WINDOWS = 3
+REPORTER_LEASE_SECONDS = 15.0
 MIN_STALE_SECONDS = 60
 """The shortest time after which load counts as stale.
 

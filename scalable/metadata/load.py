@@ -19,12 +19,14 @@ from scalable.domain.keyspace import HashRange
 from scalable.domain.load import TEN_MINUTES, TIERS, Layer, LoadRecord, RollupTier, SegmentRates, Trend
 from scalable.domain.names import TOPIC_SCHEME, TopicName
 from scalable.domain.segments import SegmentState
+from scalable.metadata import leases
 from scalable.metadata.clock import milliseconds, optional_milliseconds, to_datetime
 from scalable.models import (
     LoadProgress,
     LoadRollup,
     LoadWatermark,
     PrunedSegment,
+    ReporterLease,
     Segment,
     SegmentLoad,
     Topic,
@@ -642,3 +644,29 @@ def read_queries(*, now_ms: int) -> list[QueryStatus]:
         )
         for row in LoadProgress.objects.order_by("-query")
     ]
+
+
+# The load reporter's lease
+
+_LEASE_ID = 1
+
+
+def claim_lease(holder: str, *, now: datetime, until: datetime) -> tuple[str, int]:
+    """Renew the holder's lease, or take an expired one. Return the resulting holder and token."""
+    row, created = ReporterLease.objects.select_for_update().get_or_create(
+        pk=_LEASE_ID, defaults={"expires_at": now}
+    )
+    if row.holder == holder:
+        leases.Lease(ReporterLease, _LEASE_ID, row.lease_token).update(expires_at=until)
+    elif created or row.expires_at <= now:
+        return holder, leases.take(ReporterLease, _LEASE_ID, holder=holder, expires_at=until).token
+    return row.holder, row.lease_token
+
+
+def release_lease(holder: str, *, now: datetime) -> None:
+    ReporterLease.objects.filter(holder=holder).update(expires_at=now)
+
+
+def check_lease(token: int) -> None:
+    """Raise LeaseLost unless the token is current. No lock is taken, so reports never delay a renewal."""
+    leases.Lease(ReporterLease, _LEASE_ID, token).read()

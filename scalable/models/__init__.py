@@ -13,7 +13,14 @@ from scalable.models.controller import ClientConnection, ControllerLease, Node
 from scalable.models.diagnosis import Problem
 from scalable.models.identity import ExternalProfile, MappedRole
 from scalable.models.jobs import SparkJob
-from scalable.models.load import LoadProgress, LoadRollup, LoadWatermark, PendingRollup, SegmentLoad
+from scalable.models.load import (
+    LoadProgress,
+    LoadRollup,
+    LoadWatermark,
+    PendingRollup,
+    ReporterLease,
+    SegmentLoad,
+)
 from scalable.models.migration import MigrationPage, TopicMigration
 from scalable.models.operations import Operation, OperationClaim
 from scalable.models.producers import ProducerLease
@@ -73,6 +80,7 @@ __all__ = [
     "ReplicationLink",
     "ReplicationRule",
     "ReplicationSource",
+    "ReporterLease",
     "RetiredCount",
     "Schedule",
     "Segment",

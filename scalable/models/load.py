@@ -43,6 +43,18 @@ class LoadWatermark(models.Model):
         return self.reporter
 
 
+class ReporterLease(models.Model):
+    """The active load reporter. The table has one row."""
+
+    id = models.SmallIntegerField(primary_key=True)
+    holder = models.CharField(max_length=255)
+    lease_token = models.BigIntegerField(default=0)
+    expires_at = models.DateTimeField()
+
+    def __str__(self) -> str:
+        return self.holder
+
+
 class LoadProgress(models.Model):
     """The last micro-batch of a query of the load pipeline, and its total counts of unusable input."""
 

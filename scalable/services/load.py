@@ -1,9 +1,10 @@
 """Store and query segment loads and their history."""
 
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
-from datetime import datetime
+from datetime import datetime, timedelta
 from math import ceil
 from typing import Any
 
@@ -19,6 +20,7 @@ from scalable.domain.load import (
     HEAT_MINUTES,
     MINUTE_MS,
     MINUTES,
+    REPORTER_LEASE_SECONDS,
     TEN_MINUTES,
     LoadRecord,
     MinuteLoad,
@@ -353,3 +355,31 @@ def advance_watermark(*, reporter: str, watermark_ms: int) -> None:
     """Declare the loads complete up to a time. The watermark never moves backward or into the future."""
     now = database_now()
     load_metadata.advance_watermark(reporter, watermark=min(to_datetime(watermark_ms), now), at=now)
+
+
+# The load reporter's lease
+
+
+@transaction.atomic
+def claim_reporter_lease(*, holder: str) -> rest.ReporterLease:
+    """Take or renew the lease, unless another reporter holds it."""
+    now = database_now()
+    until = now + timedelta(seconds=REPORTER_LEASE_SECONDS)
+    active, token = load_metadata.claim_lease(holder, now=now, until=until)
+    return {"holder": active, "token": token}
+
+
+def release_reporter_lease(*, holder: str) -> None:
+    load_metadata.release_lease(holder, now=database_now())
+
+
+@contextmanager
+def fenced(lease_token: int | None) -> Iterator[None]:
+    """Roll the block's report back and raise LeaseLost if it has a token that is not current.
+
+    The check follows the writes, whose row locks then order them before those of any successor.
+    """
+    with transaction.atomic():
+        yield
+        if lease_token is not None:
+            load_metadata.check_lease(lease_token)

@@ -144,6 +144,7 @@ class ReportedStatus(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw
 
     reporter: Name
     query: Literal["rates", "minutes"]
+    lease_token: Identifier | None = None
     query_id: Name = "unknown"
     batch_id: Identifier | None = None
     duration_ms: Count = 0

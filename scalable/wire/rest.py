@@ -613,6 +613,13 @@ class LoadHistory(TypedDict):
     rollups: list[LoadRollup]
 
 
+class ReporterLease(TypedDict):
+    """The active load reporter. `token` increases whenever another one takes over."""
+
+    holder: str
+    token: int
+
+
 class ReportOutcome(TypedDict):
     """The number of entries that were written, were unchanged, or named an unknown segment."""
 

@@ -32,7 +32,7 @@ from scalable.domain.jobs import FIRST_DAY, history_zone, parse_day
 from scalable.domain.names import TopicName
 from scalable.locations import HISTORY, list_names, storage_location
 from spark.errors import summarize_error
-from spark.master import DEFAULT_MASTER
+from spark.master import DEFAULT_MASTER, check_master_and_storage
 from spark.session import make_session
 
 logger = logging.getLogger("spark.batch.runner")
@@ -70,7 +70,7 @@ def job_parser(name: str, summary: str | None, environment: Mapping[str, str]) -
     add(
         "--history",
         default=f"{parser.get_default('storage')}/{HISTORY}",
-        help="path or URI of the load history",
+        help="the load history (default: in SCALABLE_SPARK_STORAGE)",
     )
     add(
         "--directory",
@@ -156,6 +156,7 @@ def _run(
 ) -> int:
     status_file = StatusFile(name, directory / f"{name}.json")
     try:
+        check_master_and_storage(options.master, options.storage)
         if not list_names(options.history):
             raise OSError(f"No load history found at {options.history}.")
         session = _start_session(
@@ -163,6 +164,7 @@ def _run(
                 name=f"scalable-topics {name}",
                 master=options.master,
                 directory=directory,
+                storage=options.storage,
                 configuration=dict(setting.split("=", 1) for setting in options.conf),
             )
         )

@@ -1,25 +1,33 @@
-"""The job's checkpoint directory.
+"""The job's checkpoint. Each holder of the lease copies the newest *generation*, and writes only to its copy.
 
-`manifest.json` names the current generation, a subdirectory with one Spark checkpoint per query. A new
-generation rebuilds its state from the retained samples.
+A generation is a directory with one Spark checkpoint per query. Its manifest is written last, and marks the
+copy as complete. An empty generation rebuilds its state from the retained samples.
 """
 
 import logging
 import re
+from collections.abc import Iterable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from typing import NamedTuple
 from uuid import uuid4
 
 import msgspec
 from pyarrow import fs
 
-from scalable.locations import resolve_location
+from scalable.locations import delete_tree, list_names, make_parent, read_bytes, resolve_location, write_bytes
+from spark.streaming.lease import ReporterLease
 from spark.streaming.shard import STATE_VERSION
 
 logger = logging.getLogger(__name__)
 
 MANIFEST = "manifest.json"
-_OWN_DIRECTORY = re.compile(r"generation-[0-9a-f]{32}|query|state")
-"""The job deletes only these directories. State version 2 used `query` and `state`."""
+COPY_ATTEMPTS = 5
+COPY_THREADS = 8
+_OWN_NAME = re.compile(r"generation-[0-9a-f-]+|query|state|manifest\.json")
+"""The job deletes only these names. Earlier versions used the last three."""
+_NOT_COPIED = re.compile(r"/(\.|_temporary/|manifest\.json)")
+"""Hidden files are unfinished, or hold Hadoop's optional checksums."""
 
 
 class Manifest(msgspec.Struct, frozen=True):
@@ -27,30 +35,81 @@ class Manifest(msgspec.Struct, frozen=True):
 
     version: int
     partitions: int
-    generation: str
+    query_id: str
 
 
-def open_checkpoint(location: str, *, partitions: int, reset: bool = False) -> str:
-    """Return the generation to use. Start a new one on `reset`, or if the stored one is incompatible.
+class Generation(NamedTuple):
+    location: str
+    query_id: str
 
-    Raises OSError.
+
+def open_checkpoint(
+    location: str, lease: ReporterLease, *, partitions: int, reset: bool = False
+) -> Generation:
+    """Create a generation and delete the others. It is empty on `reset`, or if the newest is incompatible.
+
+    Raises OSError or LeaseLost.
     """
-    files, directory = resolve_location(location)
-    files.create_dir(directory, recursive=True)
-    with (
-        suppress(FileNotFoundError, msgspec.DecodeError),
-        files.open_input_stream(f"{directory}/{MANIFEST}") as stream,
+    earlier = [f"{location}/{name}" for name in list_names(location) if _OWN_NAME.fullmatch(name)]
+    lease.renew()  # This proves that the list has no successor's generation, however long we pause now.
+    own = f"{location}/generation-{lease.server.lease_token:010}-{uuid4().hex[:8]}"
+    complete = {path: found for path in earlier if (found := _read_manifest(path))}
+    _delete(path for path in earlier if path not in complete)
+    manifest = Manifest(STATE_VERSION, partitions, uuid4().hex)
+    stored = complete[max(complete)] if complete and not reset else None
+    if (
+        stored
+        and (stored.version, stored.partitions) == (STATE_VERSION, partitions)
+        and _copy(max(complete), own)
     ):
-        stored = msgspec.json.decode(stream.read(), type=Manifest)
-        if not reset and (stored.version, stored.partitions) == (STATE_VERSION, partitions):
-            return stored.generation
-    manifest = Manifest(STATE_VERSION, partitions, f"generation-{uuid4().hex}")
-    with files.open_output_stream(f"{directory}/{MANIFEST}") as stream:
-        stream.write(msgspec.json.encode(manifest))
-    for entry in files.get_file_info(fs.FileSelector(directory)):
-        if entry.type == fs.FileType.Directory and _OWN_DIRECTORY.fullmatch(entry.base_name):
-            logger.warning(
-                "Cannot resume from %s. Deleting it and rereading the retained samples", entry.path
+        manifest = stored
+    elif earlier:
+        logger.warning("Cannot resume from %s. Rereading the retained samples", location)
+    lease.renew()
+    write_bytes(f"{own}/{MANIFEST}", msgspec.json.encode(manifest))
+    _delete(complete)
+    return Generation(own, manifest.query_id)
+
+
+def _read_manifest(generation: str) -> Manifest | None:
+    with suppress(FileNotFoundError, NotADirectoryError, msgspec.DecodeError):
+        return msgspec.json.decode(read_bytes(f"{generation}/{MANIFEST}"), type=Manifest)
+    return None
+
+
+def _copy(source: str, target: str) -> bool:
+    """Copy a generation as it was at one moment. Return False if its writer keeps changing it."""
+    files, source_path = resolve_location(source)
+    _, target_path = resolve_location(target)
+
+    def list_files() -> dict[str, tuple[int, int]]:
+        return {
+            name: (info.size, info.mtime_ns)
+            for info in files.get_file_info(
+                fs.FileSelector(source_path, recursive=True, allow_not_found=True)
             )
-            files.delete_dir(entry.path)
-    return manifest.generation
+            if info.is_file and not _NOT_COPIED.search(name := info.path.removeprefix(source_path))
+        }
+
+    def copy_file(name: str) -> None:
+        make_parent(files, target_path + name)
+        files.copy_file(source_path + name, target_path + name)
+
+    for _ in range(COPY_ATTEMPTS):
+        listed = list_files()
+        with ThreadPoolExecutor(COPY_THREADS) as pool:
+            copies = [pool.submit(copy_file, name) for name in listed]
+        if list_files() == listed:
+            for copy in copies:
+                copy.result()
+            return True
+        delete_tree(target)
+    return False
+
+
+def _delete(locations: Iterable[str]) -> None:
+    for location in locations:
+        try:
+            delete_tree(location)
+        except OSError as error:  # Its writer may still be adding files.
+            logger.warning("Could not delete %s. The next start tries again: %s", location, error)

@@ -1,34 +1,37 @@
 """Run the load reporter: `scalable-topics-server report_load`.
 
 The job exits with 0 on SIGTERM or SIGINT, and with 1 on failure. After a restart it resumes from its
-checkpoint and counts nothing twice.
+checkpoint and counts nothing twice. While another reporter holds the lease, the job stands by without a JVM.
 """
 
-import fcntl
 import logging
 import os
 import signal
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections import Counter
+from collections.abc import Callable
 from pathlib import Path
 from typing import NoReturn
 
-from py4j.protocol import Py4JError
+from py4j.protocol import Py4JError, Py4JJavaError
+from pyspark.errors import PySparkException
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql.streaming.query import StreamingQuery
 
 from scalable.client import TokenFile
 from scalable.domain.errors import DatabaseRolledBack, ScalableError
+from scalable.locations import is_s3
 from scalable.spark.options import DriverTokenFile
 from scalable.spark.topics import TopicChanged
 from spark.errors import summarize_error
 from spark.history import History
-from spark.master import UnusableMaster
+from spark.master import UnusableMaster, check_master_and_storage
+from spark.s3 import find_libraries
 from spark.session import make_session
 from spark.streaming.checkpoint import open_checkpoint
+from spark.streaming.lease import ReporterLease
 from spark.streaming.minutes import MinutesSink, minute_windows
 from spark.streaming.options import ReportOptions, parse_options
 from spark.streaming.rates import RatesSink, report_rates
@@ -45,7 +48,11 @@ HEAD_START_SECONDS = 60.0
 POLL_SECONDS = 0.5
 STOP_TIMEOUT_SECONDS = 3.0
 MAX_ERROR_CHARACTERS = 1_000
-_UNUSABLE_CHECKPOINT = (DatabaseRolledBack.__name__, TopicChanged.__name__, "CANNOT_LOAD_STATE_STORE")
+MAX_FAILURES = 5
+"""The job gives up after the rates query has failed this often in a row, so that a standby can try."""
+RESTART_DELAY_SECONDS = 5.0
+_UNREADABLE_STATE = "CANNOT_LOAD_STATE_STORE"
+_OUTDATED_CHECKPOINT = (DatabaseRolledBack.__name__, TopicChanged.__name__)
 """These errors come from other processes, so only their text is available."""
 _SLOW_WORKER = "Python worker failed to connect back"
 """Spark gives a query's source ten seconds to start. The limit is fixed, and a busy machine can exceed it."""
@@ -54,37 +61,69 @@ _SLOW_WORKER = "Python worker failed to connect back"
 class Pipeline:
     """The two queries on one checkpoint. The session must have `options.query_settings`."""
 
-    def __init__(self, session: SparkSession, options: ReportOptions, *, reset: bool = False) -> None:
+    def __init__(
+        self, session: SparkSession, options: ReportOptions, lease: ReporterLease, *, reset: bool = False
+    ) -> None:
         self.queries: dict[str, StreamingQuery] = {}
         self._session = session
         self._options = options
-        self._server = _server(options)
-        self._generation = open_checkpoint(options.checkpoint, partitions=options.partitions, reset=reset)
-        self._rates_sink = RatesSink(self._server, self._generation, options.directory / "status.json")
+        self._lease = lease
+        self._server = lease.server
+        self._checkpoint, self._query_id = open_checkpoint(
+            options.checkpoint, lease, partitions=options.partitions, reset=reset
+        )
+        self._rates_sink = RatesSink(self._server, self._query_id, options.directory / "status.json")
+        self._start_at: dict[str, float] = {}
+        self._failures = Counter[str]()
         session.dataSource.register(SampleSource)
 
     def run(self, stop: threading.Event) -> Exception | None:
-        """Start the queries and wait until `stop` is set or a query ends. Return that query's error."""
-        self.start_rates()
-        deadline = time.monotonic() + HEAD_START_SECONDS
-        while not stop.wait(POLL_SECONDS):
-            if error := self.supervise():
-                return error
-            is_due = self._rates_sink.has_reported.is_set() or time.monotonic() > deadline
-            if is_due and "minutes" not in self.queries:
-                self.start_minutes()
-        return None
+        """Run the queries until `stop` is set, or return the error that a restart cannot repair."""
+        self._start_at = {"rates": 0.0, "minutes": time.monotonic() + HEAD_START_SECONDS}
+        while (error := self.supervise()) is None and not stop.wait(POLL_SECONDS):
+            self._lease.mark_alive()
+            is_waiting = "minutes" in self._start_at and not self._failures["minutes"]
+            if is_waiting and self._rates_sink.has_reported.is_set():
+                self._start_at["minutes"] = 0.0
+        return error
 
     def supervise(self) -> Exception | None:
-        """Restart the queries whose source was too slow to start. Return any other query's error."""
+        """Start the queries that are due, and plan the restart of failed ones. Return a fatal error."""
         for name, start in (("rates", self.start_rates), ("minutes", self.start_minutes)):
-            if name in self.queries and not self.queries[name].isActive:
-                error = self.queries[name].exception() or RuntimeError(f"Spark stopped the {name} query.")
-                if _SLOW_WORKER not in str(error):
-                    return error
-                logger.warning("Python took too long to start for the %s query. Trying again", name)
-                start()
+            if (error := self._poll(name, start)) and not self._plan_restart(name, error):
+                return error
         return None
+
+    def _poll(self, name: str, start: Callable[[], None]) -> Exception | None:
+        if name in self._start_at:
+            if time.monotonic() >= self._start_at[name]:
+                del self._start_at[name]
+                try:
+                    start()
+                except (PySparkException, Py4JJavaError) as error:
+                    return error
+        elif (query := self.queries.get(name)) and not query.isActive:
+            if query.lastProgress is not None:
+                del self._failures[name]
+            return query.exception() or RuntimeError(f"Spark stopped the {name} query.")
+        return None
+
+    def _plan_restart(self, name: str, error: Exception) -> bool:
+        text = str(error)
+        if _SLOW_WORKER in text:
+            logger.warning("Python took too long to start for the %s query. Trying again", name)
+            self._start_at[name] = 0.0
+            return True
+        self._failures[name] += 1
+        # The minutes query must not stop the rates, unless only a new checkpoint can repair it.
+        gives_up = self._failures[name] >= MAX_FAILURES and (name == "rates" or _UNREADABLE_STATE in text)
+        if gives_up or any(reason in text for reason in _OUTDATED_CHECKPOINT):
+            return False
+        logger.warning("The %s query failed. Trying again: %s", name, summarize_error(error))
+        self._start_at[name] = time.monotonic() + RESTART_DELAY_SECONDS * min(
+            self._failures[name], MAX_FAILURES
+        )
+        return True
 
     def start_rates(self) -> None:
         summaries = report_rates(
@@ -97,13 +136,15 @@ class Pipeline:
         self._start("rates", summaries, self._rates_sink, trigger_ms=0)
 
     def start_minutes(self) -> None:
-        options = self._options
+        options, staging = self._options, f"{self._checkpoint}/staging"
         history = (
-            History(options.history, kept_days=options.history_days, zone=options.zone)
+            History(options.history, staging=staging, kept_days=options.history_days, zone=options.zone)
             if options.history_days > 0
             else None
         )
-        sink = MinutesSink(self._session, self._server, self._generation, history)
+        if history:
+            history.publish()  # This also trims the history, which may have filled the disk.
+        sink = MinutesSink(self._session, self._server, self._query_id, history)
         self._start("minutes", minute_windows(self._read("minutes")), sink, options.rollup_trigger_ms)
 
     def stop(self) -> None:
@@ -119,6 +160,7 @@ class Pipeline:
             maxMessagesPerSegment=self._options.max_messages,
             query=name,
             reporter=self._options.reporter,
+            leaseToken=self._server.lease_token,
             **options,
         )
         return parse_messages(records.load())
@@ -131,23 +173,25 @@ class Pipeline:
             .outputMode("update")
             .foreachBatch(sink)
             .trigger(processingTime=f"{trigger_ms} milliseconds")
-            .option("checkpointLocation", f"{self._options.checkpoint}/{self._generation}/{name}")
+            .option("checkpointLocation", f"{self._checkpoint}/{name}")
             .start()
         )
         logger.info("Started the %s query", name)
 
 
-def run_queries(session: SparkSession, options: ReportOptions, stop: threading.Event) -> int:
+def run_queries(
+    session: SparkSession, options: ReportOptions, lease: ReporterLease, stop: threading.Event
+) -> int:
     """Run until `stop` is set or a query fails, and return the exit status. The caller stops the queries.
 
     An unusable checkpoint is replaced once.
     """
-    pipeline = Pipeline(session, options)
+    pipeline = Pipeline(session, options, lease)
     error = pipeline.run(stop)
-    if error is not None and any(text in str(error) for text in _UNUSABLE_CHECKPOINT):
+    if error is not None and any(text in str(error) for text in (*_OUTDATED_CHECKPOINT, _UNREADABLE_STATE)):
         logger.warning("The checkpoint is unusable: %s", summarize_error(error))
         pipeline.stop()
-        error = Pipeline(session, options, reset=True).run(stop)
+        error = Pipeline(session, options, lease, reset=True).run(stop)
     if error is None or stop.is_set():
         return 0
     logger.error("The load reporter failed: %s", summarize_error(error))
@@ -160,26 +204,47 @@ def run(options: ReportOptions) -> int:
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: stop.set())
     options.directory.mkdir(parents=True, exist_ok=True)
-    with _locked(options.directory / "lock"):
-        _server(options).admin.get_positions(options.topic)  # Check the URL and token before starting a JVM.
-        failure_file = _track_failures(options)
-        session = make_session(
-            name="scalable-topics load report",
-            master=options.master,
-            directory=options.directory,
-            configuration=options.session_settings,
-        )
+    lease = ReporterLease(_server(options))
+    # A standby must find its mistakes now, and not when it is needed.
+    lease.server.admin.get_positions(options.topic)
+    check_master_and_storage(options.master, options.storage)
+    if is_s3(options.storage):
+        find_libraries()
+    if not lease.acquire(stop):
+        return 0
+    threading.Thread(target=lease.keep, args=(_exit_replaced,), daemon=True).start()
+    try:
+        return _run_active(options, lease, stop)
+    finally:
+        lease.release()
+
+
+def _run_active(options: ReportOptions, lease: ReporterLease, stop: threading.Event) -> int:
+    failure_file = _track_failures(options)
+    session = make_session(
+        name="scalable-topics load report",
+        master=options.master,
+        directory=options.directory,
+        storage=options.storage,
+        configuration=options.session_settings,
+    )
+    try:
         try:
-            try:
-                status = run_queries(session, options, stop)
-            finally:
-                if stop.is_set():
-                    failure_file.unlink(missing_ok=True)
-        except (Py4JError, ConnectionError) as error:
-            logger.error("The load reporter's JVM failed or was killed: %s", summarize_error(error))
-            _exit_now(1)
-        _shut_down(session, status)
-        return status
+            status = run_queries(session, options, lease, stop)
+        finally:
+            lease.release()  # The process may exit below without unwinding.
+            if stop.is_set():
+                failure_file.unlink(missing_ok=True)
+    except (Py4JError, ConnectionError) as error:
+        logger.error("The load reporter's JVM failed or was killed: %s", summarize_error(error))
+        _exit_now(1)
+    _shut_down(session, status)
+    return status
+
+
+def _exit_replaced() -> NoReturn:
+    logger.error("Another load reporter took over, because this one was paused or could not reach a node")
+    _exit_now(1)
 
 
 def _track_failures(options: ReportOptions) -> Path:
@@ -222,17 +287,6 @@ def _exit_now(status: int) -> NoReturn:
 def _server(options: ReportOptions) -> Server:
     file = TokenFile(options.token_file)
     return Server(options.url, DriverTokenFile(file, file()), options.reporter)
-
-
-@contextmanager
-def _locked(path: Path) -> Iterator[None]:
-    """Lock the directory, because two jobs would corrupt one checkpoint."""
-    with path.open("w") as file:
-        try:
-            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            raise OSError(f"Another load reporter uses {path.parent}. Stop it first.") from None
-        yield
 
 
 def main(arguments: list[str]) -> int:

@@ -1,36 +1,28 @@
 """The minutes query. Executors post each segment's one-minute rollups and write them to the history."""
 
-import logging
-import re
 import time
 from collections.abc import Iterable, Iterator
 from functools import partial
 
 import pyarrow as pa
 import pyarrow.compute as pc
-from py4j.protocol import Py4JJavaError
 from pyspark import AccumulatorParam, StorageLevel
 from pyspark.accumulators import Accumulator
-from pyspark.errors import PySparkException
 from pyspark.sql import Column, DataFrame, SparkSession
 from pyspark.sql import functions as sf
 from pyspark.sql.pandas.types import from_arrow_schema
 
 from scalable.domain.load import MINUTE_MS
-from spark.errors import summarize_error
 from spark.history import SCHEMA, History
 from spark.streaming.completeness import CLOCK_TOLERANCE_MS
 from spark.streaming.rollups import summarize, to_reports
 from spark.streaming.samples import COUNTS, MAX_INTERVAL_MS, is_valid_sample
 from spark.streaming.server import ROLLUPS_PER_REQUEST, Server
 
-logger = logging.getLogger(__name__)
-
 WATERMARK_DELAY = "7 minutes"
 """Allows five minutes of lateness. Event times are rounded down, and a sample can start a minute earlier."""
 MAX_BACKDATING_MS = 3 * MINUTE_MS
 """Limits how far an event time precedes its message, so that the start of a long sample is not late."""
-_CANCELLED = re.compile(r"cancelled|Interrupt|stopped SparkContext|SparkContext (was|has been) shut")
 
 
 def minute_windows(messages: DataFrame) -> DataFrame:
@@ -97,10 +89,11 @@ class MinutesSink:
     def __call__(self, windows: DataFrame, batch_id: int) -> None:
         started = time.monotonic()
         post = partial(_post_rollups, self._server, self._newest_ms)
-        # Posting is a separate job, because only a failure to write the history may be ignored.
+        # Posting is a separate job, so that a batch without closed minutes writes no files.
         closed = windows.mapInArrow(post, from_arrow_schema(SCHEMA)).persist(StorageLevel.DISK_ONLY)
         try:
-            self._write_history(closed, closed.count())
+            if closed.count() and self._history:
+                self._history.stage(closed)
         finally:
             closed.unpersist()
         progress = {
@@ -109,16 +102,8 @@ class MinutesSink:
             "watermarkMs": self._newest_ms.value or None,
         }
         self._server.post_progress("minutes", self._query_id, progress)
-
-    def _write_history(self, rows: DataFrame, count: int) -> None:
-        if self._history is None or not count:
-            return
-        try:
-            self._history.append(rows)
-        except (PySparkException, Py4JJavaError, OSError) as error:
-            if _CANCELLED.search(str(error)):  # The job is stopping, and must repeat this batch.
-                raise
-            logger.warning("Could not write %d rows to the load history: %s", count, summarize_error(error))
+        if self._history:
+            self._history.publish()
 
 
 def _post_rollups(
@@ -130,5 +115,5 @@ def _post_rollups(
         windows = batch.filter(batch["topic"].is_valid())
         for start in range(0, len(windows), ROLLUPS_PER_REQUEST):
             rollups = summarize(windows.slice(start, ROLLUPS_PER_REQUEST))
-            server.admin.report_load_history(to_reports(rollups))
+            server.admin.report_load_history(to_reports(rollups), lease_token=server.lease_token)
             yield rollups.filter(rollups["closed"]).drop_columns("closed")

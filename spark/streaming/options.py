@@ -9,6 +9,7 @@ from pathlib import Path
 from scalable.domain.autoscale.policy import CHANGE_THRESHOLD_SETTING, change_threshold
 from scalable.domain.jobs import history_zone
 from scalable.domain.names import SAMPLES_TOPIC
+from scalable.locations import CHECKPOINT, HISTORY, is_s3, storage_location
 from spark.history import KEPT_DAYS
 from spark.master import DEFAULT_MASTER, is_local
 
@@ -39,9 +40,15 @@ _QUERY_SETTINGS = {
 }
 _LOCAL_DISK_SETTINGS = {
     # The default manager starts subprocesses for every rename: 40 ms of CPU per file instead of 6.
-    # This one is safe only with a single writer, which the directory's lock ensures.
+    # This one is safe only with a single writer, as each generation of the checkpoint has.
     "spark.sql.streaming.checkpointFileManagerClass": (
         f"{_STREAMING}.checkpointing.FileSystemBasedCheckpointFileManager"
+    ),
+}
+_S3_SETTINGS = {
+    # S3 cannot rename. This manager uploads each file under its final name.
+    "spark.sql.streaming.checkpointFileManagerClass": (
+        "org.apache.spark.internal.io.cloud.AbortableStreamBasedCheckpointFileManager"
     ),
 }
 
@@ -54,26 +61,33 @@ class ReportOptions:
     token_file: Path
     master: str
     directory: Path
-    checkpoint: str
+    storage: str
     partitions: int
     topic: str
     reporter: str
     trigger_ms: int
     rollup_trigger_ms: int
     max_messages: int
-    history: str
     history_days: int
     zone: timezone
     change_threshold: float
     conf: Mapping[str, str]
 
     @property
+    def checkpoint(self) -> str:
+        return f"{self.storage}/{CHECKPOINT}"
+
+    @property
+    def history(self) -> str:
+        return f"{self.storage}/{HISTORY}"
+
+    @property
     def query_settings(self) -> dict[str, str]:
         """The SQL settings that the queries need."""
-        on_local_disk = is_local(self.master) and ":/" not in self.checkpoint
+        folder_settings = _LOCAL_DISK_SETTINGS if is_local(self.master) else {}
         return {
             **_QUERY_SETTINGS,
-            **(_LOCAL_DISK_SETTINGS if on_local_disk else {}),
+            **(_S3_SETTINGS if is_s3(self.storage) else folder_settings),
             "spark.sql.shuffle.partitions": str(self.partitions),
             "spark.sql.streaming.pollingDelay": f"{self.trigger_ms}ms",
         }
@@ -105,16 +119,14 @@ def parse_options(arguments: Sequence[str], environment: Mapping[str, str]) -> R
         "--directory",
         type=Path,
         default=data / "spark" / "load-report",
-        help="lock, status and scratch files",
+        help="local status and scratch files",
     )
-    add("--checkpoint", help="path or URI for offsets and state (default: DIRECTORY/checkpoint)")
     add("--partitions", type=_positive, help="state partitions per query; a change starts a new checkpoint")
     add("--topic", default=str(SAMPLES_TOPIC), help="samples topic")
     add("--reporter", default="spark", help="name under which the server stores the watermark")
     add("--trigger-ms", type=_positive, default=500, help="interval at which an idle query looks for samples")
     add("--rollup-trigger-ms", type=_positive, default=30_000, help="minimum interval between rollup updates")
     add("--max-messages", type=_positive, default=1_000, help="messages per micro-batch and segment")
-    add("--history", help="path or URI of the history (default: DIRECTORY/history)")
     add("--history-days", type=int, default=KEPT_DAYS, help="days to keep; 0 disables the history")
     add(
         "--change-threshold",
@@ -126,11 +138,10 @@ def parse_options(arguments: Sequence[str], environment: Mapping[str, str]) -> R
     chosen = parser.parse_args(arguments)
     try:
         chosen.zone = history_zone(environment)
+        chosen.storage = storage_location(environment)
     except ValueError as error:
         parser.error(str(error))
     chosen.directory = chosen.directory.resolve()
-    chosen.checkpoint = chosen.checkpoint or str(chosen.directory / "checkpoint")
-    chosen.history = chosen.history or str(chosen.directory / "history")
     chosen.partitions = chosen.partitions or (
         LOCAL_PARTITIONS if is_local(chosen.master) else CLUSTER_PARTITIONS
     )

@@ -24,28 +24,29 @@ class Server:
     url: str
     token: Token
     reporter: str
+    lease_token: int | None = None
 
     @property
     def admin(self) -> Admin:
         """This process's client."""
         return _connect(self.url, self.token)
 
+    @property
+    def _identity(self) -> dict[str, object]:
+        return {"reporter": self.reporter, "leaseToken": self.lease_token}
+
     def post_loads(self, loads: Sequence[Mapping[str, Any]], *, watermark_ms: int) -> None:
         for start in range(0, len(loads), LOADS_PER_REQUEST):
             chunk = loads[start : start + LOADS_PER_REQUEST]
-            self.admin.report_loads({"reporter": self.reporter, "watermarkMs": watermark_ms, "loads": chunk})
+            self.admin.report_loads({**self._identity, "watermarkMs": watermark_ms, "loads": chunk})
 
     def post_progress(self, query: str, query_id: str, progress: Mapping[str, Any]) -> None:
         """Report a finished micro-batch. For the rates query, this moves the autoscaler's watermark."""
-        self.admin.report_load_progress(
-            {"reporter": self.reporter, "query": query, "queryId": query_id, **progress}
-        )
+        self.admin.report_load_progress({**self._identity, "query": query, "queryId": query_id, **progress})
 
     def post_watermark(self, query: str, watermark_ms: int) -> None:
         """Report that a query is complete up to a later time, without another micro-batch."""
-        self.admin.report_load_progress(
-            {"reporter": self.reporter, "query": query, "watermarkMs": watermark_ms}
-        )
+        self.admin.report_load_progress({**self._identity, "query": query, "watermarkMs": watermark_ms})
 
 
 @lru_cache(maxsize=8)

@@ -41,7 +41,7 @@ class _Status(msgspec.Struct, rename="camel"):
 
 
 class SampleSource(ScalableTopicSource):
-    """Takes the topic source's options, `query` and `reporter`. The rates query adds its `statusFile`."""
+    """Takes the topic source's options, `query`, `reporter`, `leaseToken` and, for rates, `statusFile`."""
 
     @classmethod
     def name(cls) -> str:
@@ -50,11 +50,12 @@ class SampleSource(ScalableTopicSource):
     def streamReader(self, schema: StructType) -> "SampleReader":
         options = CaseInsensitiveDict(self.options)
         query, reporter = options.pop("query"), options.pop("reporter")
-        status_file = options.pop("statusFile", None)
+        lease_token, status_file = int(options.pop("leaseToken")), options.pop("statusFile", None)
         return SampleReader(
             source_options(options),
             query=query,
             reporter=reporter,
+            lease_token=lease_token,
             status_file=Path(status_file) if status_file else None,
         )
 
@@ -63,11 +64,17 @@ class SampleReader(TopicStreamReader):
     """Defers heartbeats. With a `status_file`, it does so only while that shows the rates to be settled."""
 
     def __init__(
-        self, options: SourceOptions, *, query: str, reporter: str, status_file: Path | None
+        self,
+        options: SourceOptions,
+        *,
+        query: str,
+        reporter: str,
+        lease_token: int | None,
+        status_file: Path | None,
     ) -> None:
         # The topic's quota drops samples. The queries count them as missing and go on.
         super().__init__(replace(options, fail_on_data_loss=False))
-        self._server = Server(options.url, options.token, reporter)
+        self._server = Server(options.url, options.token, reporter, lease_token)
         self._query = query
         self._status_file = status_file
         self._planned_at_ms = 0

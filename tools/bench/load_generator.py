@@ -69,7 +69,8 @@ class LoadGenerator:
             *(sys.executable, "-m", "spark.streaming.load_report", "--url", node.url, "--topic", str(name)),
             *("--token-file", str(directory / "token"), "--directory", str(self._status_file.parent)),
         )
-        self._job = processes.run(ProcessSpec(name="spark", argv=argv, environment=java_environment()))
+        environment = {**java_environment(), "SCALABLE_SPARK_STORAGE": str(directory)}
+        self._job = processes.run(ProcessSpec(name="spark", argv=argv, environment=environment))
         created = _insert_topics(max_segments // SEGMENTS_PER_TOPIC)
         self._variants = [list(_samples(created, seed)) for seed in range(VARIANTS)]
         self._sequences = [0] * NODES

@@ -8,14 +8,14 @@ from scalable.api.rest.common import MAX_TIME_MS, TOPIC, Identifier, TimeMs, Tim
 from scalable.api.rest.router import Router
 from scalable.api.rest.topics import serialize_range
 from scalable.domain.access import Permission
-from scalable.domain.errors import MalformedLoadReport, TopicNotFound
+from scalable.domain.errors import LeaseLost, MalformedLoadReport, TopicNotFound
 from scalable.domain.names import TopicName
 from scalable.metadata.load import RollupRecord
 from scalable.services import load as load_service
 from scalable.services.stats import segments as segment_stats
 from scalable.services.stats.segments import LoadMap
 from scalable.wire import rest
-from scalable.wire.load import ReportedStatus
+from scalable.wire.load import Name, ReportedStatus
 
 api = Router("Load")
 
@@ -67,16 +67,21 @@ class LoadReportBody(Body):
     reporter: str
     watermark_ms: TimeMs
     loads: list[dict[str, Any]]
+    lease_token: Identifier | None = None
 
 
 @api.post(
-    "admin/v2/scalable-load/reports", Permission.SYSTEM, errors=[MalformedLoadReport], from_pipeline=True
+    "admin/v2/scalable-load/reports",
+    Permission.SYSTEM,
+    errors=[LeaseLost, MalformedLoadReport],
+    from_pipeline=True,
 )
 def report_loads(body: LoadReportBody) -> rest.ReportOutcome:
     """Report segment rates (only material changes are stored)."""
-    outcome = load_service.report_loads(
-        reporter=body.reporter, watermark_ms=body.watermark_ms, loads=body.loads
-    )
+    with load_service.fenced(body.lease_token):
+        outcome = load_service.report_loads(
+            reporter=body.reporter, watermark_ms=body.watermark_ms, loads=body.loads
+        )
     return outcome.to_json()
 
 
@@ -84,21 +89,45 @@ class RollupReportBody(Body):
     """One-minute load rollups. Each replaces any stored rollup for the same segment and minute."""
 
     rollups: list[dict[str, Any]]
+    lease_token: Identifier | None = None
 
 
 @api.post(
-    "admin/v2/scalable-load/loadHistory", Permission.SYSTEM, errors=[MalformedLoadReport], from_pipeline=True
+    "admin/v2/scalable-load/loadHistory",
+    Permission.SYSTEM,
+    errors=[LeaseLost, MalformedLoadReport],
+    from_pipeline=True,
 )
 def report_load_history(body: RollupReportBody) -> rest.ReportOutcome:
     """Report one-minute load rollups."""
-    outcome = load_service.report_load_history(entries=body.rollups)
+    with load_service.fenced(body.lease_token):
+        outcome = load_service.report_load_history(entries=body.rollups)
     return outcome.to_json()
 
 
-@api.post("admin/v2/scalable-load/progress", Permission.SYSTEM, from_pipeline=True)
+@api.post("admin/v2/scalable-load/progress", Permission.SYSTEM, errors=[LeaseLost], from_pipeline=True)
 def report_load_progress(body: ReportedStatus) -> None:
     """Report a completed micro-batch and advance the watermark."""
-    load_service.report_pipeline_status(batch=body)
+    with load_service.fenced(body.lease_token):
+        load_service.report_pipeline_status(batch=body)
+
+
+class ReporterLeaseBody(Body):
+    """`holder` identifies one process of the load reporter."""
+
+    holder: Name
+
+
+@api.post("admin/v2/scalable-load/lease/claim", Permission.SYSTEM, from_pipeline=True)
+def claim_reporter_lease(body: ReporterLeaseBody) -> rest.ReporterLease:
+    """Take or renew the load reporter's lease, unless another reporter holds it."""
+    return load_service.claim_reporter_lease(holder=body.holder)
+
+
+@api.post("admin/v2/scalable-load/lease/release", Permission.SYSTEM, from_pipeline=True)
+def release_reporter_lease(body: ReporterLeaseBody) -> None:
+    """Let a standby load reporter take over."""
+    load_service.release_reporter_lease(holder=body.holder)
 
 
 class LoadMapQuery(TimeRangeQuery):

@@ -164,6 +164,8 @@ class AsyncAdmin:
     skip_corrupt_batch = _to_async(Admin.skip_corrupt_batch)
     read_batches = _to_async(Admin.read_batches)
     report_loads = _to_async(Admin.report_loads)
+    claim_reporter_lease = _to_async(Admin.claim_reporter_lease)
+    release_reporter_lease = _to_async(Admin.release_reporter_lease)
     report_load_progress = _to_async(Admin.report_load_progress)
     report_load_history = _to_async(Admin.report_load_history)
     create_subscription = _to_async(Admin.create_subscription)

@@ -610,17 +610,35 @@ class Admin(
         """
         self._call("POST", f"{LOAD_ROOT}/progress", json=dict(progress))
 
-    def report_load_history(self, rollups: Sequence[Mapping[str, Any]]) -> None:
+    def report_load_history(
+        self, rollups: Sequence[Mapping[str, Any]], *, lease_token: int | None = None
+    ) -> None:
         """Store or replace one-minute load rollups. Requires the system role.
 
         Args:
             rollups: The rollups, in their REST representation.
+            lease_token: The token of the reporter's lease. The server refuses an outdated one.
         """
         self._call(
             "POST",
             f"{LOAD_ROOT}/loadHistory",
-            **_bulk_body({"rollups": [dict(rollup) for rollup in rollups]}),
+            **_bulk_body({"rollups": [dict(rollup) for rollup in rollups], "leaseToken": lease_token}),
         )
+
+    def claim_reporter_lease(self, holder: str) -> rest.ReporterLease:
+        """Take or renew the load reporter's lease, unless another holds it. Requires the system role.
+
+        Args:
+            holder: A name that is unique to the calling process.
+
+        Returns:
+            The lease, whoever holds it.
+        """
+        return self._result(rest.ReporterLease, "POST", f"{LOAD_ROOT}/lease/claim", json={"holder": holder})
+
+    def release_reporter_lease(self, holder: str) -> None:
+        """Let the load reporter's lease expire now, if `holder` has it. Requires the system role."""
+        self._call("POST", f"{LOAD_ROOT}/lease/release", json={"holder": holder})
 
 
 def _bulk_body(body: Json) -> Json:

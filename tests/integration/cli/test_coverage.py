@@ -27,6 +27,8 @@ WITHOUT_COMMAND = {
     # Internal APIs for the system role.
     "report_loads",
     "report_restart",
+    "claim_reporter_lease",
+    "release_reporter_lease",
     "report_load_progress",
     "report_load_history",
     "ensure_segment",

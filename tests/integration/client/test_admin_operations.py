@@ -283,6 +283,8 @@ CALLS: dict[str, Call] = {
     "abortTransaction": lambda admin: admin.abort_transaction(NODE),
     "getMetrics": lambda admin: admin.get_metrics(),
     "reportLoads": lambda admin: admin.report_loads({}),
+    "claimReporterLease": lambda admin: admin.claim_reporter_lease("a"),
+    "releaseReporterLease": lambda admin: admin.release_reporter_lease("a"),
     "reportLoadProgress": lambda admin: admin.report_load_progress({}),
     "getSubscriptionReplication": lambda admin: admin.get_subscription_replication(TOPIC, SUBSCRIPTION),
     "enableSubscriptionReplication": lambda admin: admin.enable_subscription_replication(TOPIC, SUBSCRIPTION),

@@ -47,10 +47,11 @@ def busy_topic(
     token.write_text(console.node.system_token)
     spark = (
         *(sys.executable, "-m", "spark.streaming.load_report", "--url", console.node.url),
-        *("--token-file", str(token), "--directory", str(tmp_path / "spark"), "--history-days", "0"),
+        *("--token-file", str(token), "--history-days", "0"),
         *("--trigger-ms", "2000", "--rollup-trigger-ms", "15000", "--partitions", "1"),
     )
-    processes.run(ProcessSpec(name="spark", argv=spark, environment=java_environment()))
+    environment = {**java_environment(), "SCALABLE_DATA_DIR": str(tmp_path)}
+    processes.run(ProcessSpec(name="spark", argv=spark, environment=environment))
     processes.worker(SCALABLE_ATTACHED_POLL_SECONDS="1")
     processes.beat()
     return topic

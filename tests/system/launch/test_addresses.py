@@ -162,7 +162,7 @@ def test_only_missing_secrets_are_generated(
 def test_load_reporter_gets_minimal_environment() -> None:
     spec = reporter_spec(urls=PUBLIC, directory=Path("data"), environment={"JAVA_HOME": "java"})
     assert set(spec.excluded_env) == set(WITHHELD)
-    assert set(spec.environment) == {"PYTHONUNBUFFERED", "JAVA_HOME"}
+    assert set(spec.environment) == {"PYTHONUNBUFFERED", "JAVA_HOME", "SCALABLE_DATA_DIR"}
 
 
 @pytest.mark.parametrize(

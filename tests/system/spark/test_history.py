@@ -7,7 +7,7 @@ from pathlib import Path
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
-from pyspark.sql import SparkSession
+from pyspark.sql import DataFrame, SparkSession
 
 from scalable.domain.jobs import history_zone
 from spark.batch.compact import compact
@@ -17,11 +17,16 @@ from tests.system.spark.recorded import DAY, START_MS, minute, record
 TOPIC = "public/default/flights"
 
 
+def append(history: History, rows: DataFrame) -> None:
+    history.stage(rows)
+    history.publish()
+
+
 @pytest.mark.spark
 def test_days_are_utc_and_expire(session: SparkSession, tmp_path: Path) -> None:
     (tmp_path / f"day={DAY - timedelta(days=30)}").mkdir()
     rows = pa.Table.from_pylist([minute(TOPIC, 0, number, 1.0) for number in (-1, 0)], schema=SCHEMA)
-    History(str(tmp_path)).append(session.createDataFrame(rows))
+    append(History(str(tmp_path)), session.createDataFrame(rows))
     assert {path.name for path in tmp_path.iterdir()} == {f"day={DAY - timedelta(days=1)}", f"day={DAY}"}
     assert pq.read_table(tmp_path / f"day={DAY}")["minute_ms"].to_pylist() == [START_MS]
 
@@ -30,7 +35,7 @@ def test_days_are_utc_and_expire(session: SparkSession, tmp_path: Path) -> None:
 def test_days_follow_the_utc_offset(session: SparkSession, tmp_path: Path) -> None:
     rows = pa.Table.from_pylist([minute(TOPIC, 0, number, 1.0) for number in (-331, -330, 0)], schema=SCHEMA)
     zone = history_zone({"SCALABLE_UTC_OFFSET": "+05:30"})
-    History(str(tmp_path), zone=zone).append(session.createDataFrame(rows))
+    append(History(str(tmp_path), zone=zone), session.createDataFrame(rows))
     found = read_history(session, str(tmp_path), first=DAY, last=DAY).collect()
     assert sorted(row["minute_ms"] for row in found) == [START_MS - 330 * 60_000, START_MS]
 

@@ -87,8 +87,8 @@ def test_load_reporter_starts_again(
 ) -> None:
     reporter, stop = Reporter(live_node, processes, {}, tmp_path), threading.Event()
     reporter.publish_raw([b"lost 1", b"lost 2"])
-    with reporter.configured(session) as options, ThreadPoolExecutor(1) as pool:
-        job = pool.submit(run_queries, session, options, stop)
+    with reporter.configured(session) as (options, lease), ThreadPoolExecutor(1) as pool:
+        job = pool.submit(run_queries, session, options, lease, stop)
         try:
             wait_until(lambda: reporter.status().get("malformed") == 2, "the first two messages")
             restart_database(kept_messages=0)

@@ -198,6 +198,8 @@ EXPECTED_PERMISSIONS = {
     "removeRoleMapping": Permission.SUPERUSER,
     "mintToken": Permission.SUPERUSER,
     "reportLoads": Permission.SYSTEM,
+    "claimReporterLease": Permission.SYSTEM,
+    "releaseReporterLease": Permission.SYSTEM,
     "reportLoadProgress": Permission.SYSTEM,
     "reportLoadHistory": Permission.SYSTEM,
 }

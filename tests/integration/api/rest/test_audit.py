@@ -160,7 +160,13 @@ CHANGES = [
     for name, (method, path, endpoint) in ENDPOINTS.items()
     if endpoint.changes() and endpoint.permission is not Permission.AUTHENTICATED
 ]
-LOAD_REPORTS = {"reportLoads", "reportLoadProgress", "reportLoadHistory"}
+LOAD_REPORTS = {
+    "claimReporterLease",
+    "releaseReporterLease",
+    "reportLoads",
+    "reportLoadProgress",
+    "reportLoadHistory",
+}
 PREVIEWS = {
     "verifyCheckpoint",
     "alignCheckpoint",

@@ -2,8 +2,9 @@
 
 import json
 import sys
+import threading
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -16,14 +17,17 @@ from launch.processes.process import ManagedProcess, ProcessSpec
 from scalable.domain.access import SYSTEM_TENANT
 from scalable.domain.load import METRICS, SegmentRates
 from scalable.domain.names import TopicName
+from scalable.locations import STORAGE_SETTING
 from scalable.models import LoadProgress
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey
 from scalable.wire.records.batch import Record, encode_batch
+from spark.streaming.lease import ReporterLease
 from spark.streaming.load_report import Pipeline
 from spark.streaming.options import ReportOptions, parse_options
+from spark.streaming.server import Server
 from tests.support.processes import LiveNode, ProcessFactory
 from tests.support.storage import append_batches
 from tests.system.spark.streaming.oracle import Message, encoded
@@ -38,6 +42,12 @@ def append_values(topic: TopicRecord, segment_id: int, values: Sequence[bytes]) 
     append_batches(get_storage(), SegmentKey(topic.incarnation, segment_id), [batch], producer=None)
 
 
+def take_lease(node: LiveNode) -> ReporterLease:
+    lease = ReporterLease(Server(node.url, node.system_token, "spark"))
+    lease.acquire(threading.Event())
+    return lease
+
+
 class Reporter:
     """Runs the load report on a private samples topic, isolated from the node's real samples."""
 
@@ -47,7 +57,7 @@ class Reporter:
         self.node = node
         self.directory = directory / "load-report"
         self._processes = processes
-        self._java = java
+        self._environment = {**java, "SPARK_MASTER": "local[2]", STORAGE_SETTING: str(directory)}
         self._published = 0
         # The system role can only read topics of the system tenant.
         name = TopicName(SYSTEM_TENANT, "load", "samples-of-a-test")
@@ -73,7 +83,7 @@ class Reporter:
             ProcessSpec(
                 name="spark",
                 argv=(sys.executable, "-m", "spark.streaming.load_report", *self._arguments(), *arguments),
-                environment={**self._java, "SPARK_MASTER": "local[2]", **environment},
+                environment={**self._environment, **environment},
                 excluded_env=("DATABASE_URL", "REDIS_URL", "SCALABLE_SECRET_KEY", "SCALABLE_TOKEN_SECRET"),
                 stop_timeout_seconds=30,
             )
@@ -87,18 +97,22 @@ class Reporter:
         ]
 
     @contextmanager
-    def configured(self, session: SparkSession, *arguments: str) -> Iterator[ReportOptions]:
+    def configured(
+        self, session: SparkSession, *arguments: str
+    ) -> Iterator[tuple[ReportOptions, ReporterLease]]:
         """Apply the job's settings to a shared session. Afterwards, stop its queries and restore it."""
         self.directory.mkdir(exist_ok=True)
-        options = parse_options([*self._arguments(), *arguments], {})
+        options = parse_options([*self._arguments(), *arguments], self._environment)
+        lease = take_lease(self.node)
         before = {name: session.conf.get(name, None) for name in options.query_settings}
         for name, value in options.query_settings.items():
             session.conf.set(name, value)
         try:
-            yield options
+            yield options, lease
         finally:
             for query in session.streams.active:
                 query.stop()
+            lease.release()
             for name, previous in before.items():
                 session.conf.unset(name)
                 if previous is not None:
@@ -117,11 +131,17 @@ class Reporter:
     def read_messages(self, log: str) -> list[int]:
         """Return each query's message count up to the last batch in its `offsets` or `commits` log."""
         counts = []
-        for query in self.directory.glob("checkpoint/generation-*/*"):
-            if batches := [int(path.name) for path in query.glob(f"{log}/*") if path.name.isdecimal()]:
-                offset = json.loads((query / "offsets" / str(max(batches))).read_text().splitlines()[-1])
-                counts.append(sum(offset["positions"].values()))
+        with suppress(FileNotFoundError):  # A starting job deletes the previous generation.
+            manifests = sorted(self.directory.glob("checkpoint/generation-*/manifest.json"))
+            for query in manifests[-1].parent.glob("*/") if manifests else ():
+                if batches := [int(path.name) for path in query.glob(f"{log}/*") if path.name.isdecimal()]:
+                    offset = json.loads((query / "offsets" / str(max(batches))).read_text().splitlines()[-1])
+                    counts.append(sum(offset["positions"].values()))
         return counts
+
+    def read_query_id(self) -> str:
+        """Return the id that changes when the job discards its checkpoint."""
+        return LoadProgress.objects.get(query="rates").query_id
 
     def wait_until_committed(self, job: ManagedProcess | Pipeline) -> None:
         """Wait until the job's queries have committed all published messages."""

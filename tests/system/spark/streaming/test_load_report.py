@@ -1,10 +1,6 @@
 """End-to-end tests of the load report with Spark and a real node."""
 
-import json
-import os
 import signal
-import subprocess
-import sys
 import time
 from datetime import UTC, date, datetime
 from pathlib import Path
@@ -12,14 +8,12 @@ from random import Random
 from urllib.parse import urlsplit
 
 import numpy as np
-import psutil
 import pytest
 from django.db import connection, transaction
 from pyspark.sql import SparkSession
 
 from launch.processes.process import ManagedProcess
 from launch.services import web_spec
-from scalable.client import Admin
 from scalable.domain.autoscale.decision import GuardCode
 from scalable.domain.autoscale.policy import CHANGE_THRESHOLD_SETTING
 from scalable.domain.load import MIN_STALE_SECONDS
@@ -27,12 +21,9 @@ from scalable.models import LoadProgress
 from scalable.services.autoscale import evaluate as autoscaler
 from scalable.services.topics.lifecycle import TopicRecord
 from spark.history import read_history
-from spark.streaming.checkpoint import MANIFEST
 from spark.streaming.load_report import Pipeline
-from tests.support.processes import LiveNode, ProcessFactory
+from tests.support.processes import ProcessFactory
 from tests.support.topology import make_topic
-from tests.system.spark.cluster import Cluster
-from tests.system.spark.recorded import DAY, minute, record, slow_replay_rows
 from tests.system.spark.streaming.oracle import (
     MINUTE_MS,
     Message,
@@ -92,8 +83,8 @@ def check(reporter: Reporter, topic: TopicRecord, messages: list[Message], *, hi
 def test_samples_become_rates(session: SparkSession, reporter: Reporter, topic: TopicRecord) -> None:
     messages = recent_messages(topic, seed=0)
     reporter.publish(messages)
-    with reporter.configured(session) as options:
-        pipeline = Pipeline(session, options)
+    with reporter.configured(session) as (options, lease):
+        pipeline = Pipeline(session, options, lease)
         pipeline.start_rates()
         reporter.wait_until_committed(pipeline)
     check_rates(reporter, topic, messages)
@@ -111,8 +102,8 @@ def test_results_are_exact_despite_faulty_samples(
     expired = make_message(start_ms - 20 * MINUTE_MS, 6, own, node="faulty")
     reporter.publish([future, invalid, *with_repeats(Random(2), messages)])
     reporter.publish_raw([b"", b"no json", b'{"node": "n", "sequence": "x"}', b"[]", b"\xff\xfe"])
-    with reporter.configured(session) as options:
-        pipeline = Pipeline(session, options)
+    with reporter.configured(session) as (options, lease):
+        pipeline = Pipeline(session, options, lease)
         pipeline.start_rates()
         pipeline.start_minutes()
         # Spark drops late rows by the watermark of the batch before the previous one.
@@ -141,8 +132,8 @@ def test_idle_topic_goes_cold_and_then_needs_no_micro_batch(
 
     with transaction.atomic():
         reporter.publish([make_message(start_ms, 0, own), make_message(start_ms + 60_000, 1)])
-    with reporter.configured(session) as options:
-        pipeline = Pipeline(session, options)
+    with reporter.configured(session) as (options, lease):
+        pipeline = Pipeline(session, options, lease)
         pipeline.start_rates()
         pipeline.start_minutes()
         reporter.wait_until_committed(pipeline)
@@ -173,12 +164,16 @@ def test_backlog_is_reported_although_status_and_history_are_unwritable(
     messages = recent_messages(topic, seed=3)
     reporter.publish(messages)
     assert unknown_load(topic, window_seconds=10) == "no load pipeline has reported yet"
-    with reporter.configured(session, "--max-messages=100") as options:
-        pipeline = Pipeline(session, options)
+    with reporter.configured(session, "--max-messages=100") as (options, lease):
+        pipeline = Pipeline(session, options, lease)
         pipeline.start_rates()
         pipeline.start_minutes()
         reporter.wait_until_committed(pipeline)
-    check(reporter, topic, messages, history=False)
+        check(reporter, topic, messages, history=False)
+        pipeline.stop()
+        (reporter.directory / "history").unlink()
+        pipeline.start_minutes()
+    check(reporter, topic, messages)
     assert not any(reporter.faults().values())
     since = datetime.fromtimestamp(expected_watermark(messages) / 1000 + MIN_STALE_SECONDS, UTC)
     assert unknown_load(topic, window_seconds=10) == f"since {since.isoformat(timespec='seconds')}"
@@ -230,8 +225,6 @@ def test_job_killed_in_mid_batch_resumes_exactly(
     node = processes.run(web_spec(port=port, environment=service_environment | STORE_EVERY_CHANGE))
     reporter.wait_until_committed(job)
     check(reporter, topic, messages)
-    second = reporter.start()
-    assert second.wait(WAIT_SECONDS) == 1
     node.stop()
     job.send_signal(signal.SIGTERM)
     assert job.wait(WAIT_SECONDS) == 0
@@ -247,11 +240,14 @@ if sys.orig_argv[-1].endswith("source_runner") and not os.path.exists(__file__ +
 
 
 @pytest.mark.slow
-@pytest.mark.expected_errors("failed to connect back", "CANNOT_OPEN_SOCKET")
+@pytest.mark.expected_errors(r"^spark")
 def test_job_compacts_its_checkpoint_and_resumes_from_a_snapshot(
     session: SparkSession, reporter: Reporter, topic: TopicRecord, tmp_path: Path
 ) -> None:
-    """The job starts from changelogs alone, and its first Python worker is too slow."""
+    """The job starts from changelogs alone, and its first Python worker is too slow.
+
+    It is then paused, and wakes after a successor has taken over.
+    """
     messages = recent_messages(topic, seed=7)
 
     def publish_batches(job: ManagedProcess | Pipeline, first: int, end: int, size: int) -> None:
@@ -261,9 +257,9 @@ def test_job_compacts_its_checkpoint_and_resumes_from_a_snapshot(
             reporter.wait_until_committed(job)
 
     def run_in_session(first: int, end: int, size: int) -> None:
-        with reporter.configured(session) as options:
+        with reporter.configured(session) as (options, lease):
             reporter.publish(messages[first : first + 1])
-            pipeline = Pipeline(session, options)
+            pipeline = Pipeline(session, options, lease)
             pipeline.start_rates()
             pipeline.start_minutes()
             publish_batches(pipeline, first + 1, end, size)
@@ -272,7 +268,7 @@ def test_job_compacts_its_checkpoint_and_resumes_from_a_snapshot(
     assert reporter.state_versions(".zip") == [[], [], []]
     for checksum in reporter.directory.glob("checkpoint/**/.*.crc"):
         checksum.unlink()  # Earlier versions wrote none.
-    manifest = (reporter.directory / "checkpoint" / MANIFEST).read_text()
+    query_id = reporter.read_query_id()
 
     (tmp_path / "sitecustomize.py").write_text(MISS_DEADLINE_ONCE)
     job = reporter.start(
@@ -285,8 +281,7 @@ def test_job_compacts_its_checkpoint_and_resumes_from_a_snapshot(
         lambda: all(versions[0] > 4 for versions in reporter.state_versions(".changelog")),
         "Spark to delete the first changelogs",
     )
-    job.send_signal(signal.SIGTERM)
-    assert job.wait(WAIT_SECONDS) == 0
+    job.kill_group(signal.SIGSTOP)
     log = job.log.path.read_text()
     assert "Python took too long to start for the rates query" in log
     errors = [line for line in log.splitlines() if " ERROR " in line]
@@ -294,96 +289,7 @@ def test_job_compacts_its_checkpoint_and_resumes_from_a_snapshot(
     assert reporter.node.system_token not in log
 
     run_in_session(len(messages) - 4, len(messages), size=4)
-    assert (reporter.directory / "checkpoint" / MANIFEST).read_text() == manifest
-    check(reporter, topic, messages)
-
-
-@pytest.mark.expected_errors("The load reporter cannot start")
-def test_job_with_invalid_token_or_master_exits_with_one_error(reporter: Reporter, tmp_path: Path) -> None:
-    forged = tmp_path / "forged"
-    forged.write_text("forged")
-    assert reporter.start(f"--token-file={forged}").wait(WAIT_SECONDS) == 1
-    job = reporter.start(SPARK_MASTER="spark://127.0.0.1:1")
+    job.kill_group(signal.SIGCONT)
     assert job.wait(WAIT_SECONDS) == 1
-    wait_until(lambda: "Set SPARK_MASTER" in job.log.tail(), "the error")
-    assert "Traceback" not in job.log.tail()
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(1200)
-@pytest.mark.expected_errors(r"^spark")
-def test_cluster_shares_state_and_survives_loss_of_a_worker(
-    reporter: Reporter, cluster: Cluster, processes: ProcessFactory, java: dict[str, str], tmp_path: Path
-) -> None:
-    """Batch jobs are checked here too, because starting a cluster is slow."""
-    check_executor_loss(cluster, java, tmp_path / "executor-loss")
-    topics = [make_topic(f"flights-{number}", segments=SEGMENTS) for number in range(6)]
-    messages = recent_messages(*topics, seed=6)
-    # The final rates and the second minute both need state from before the kill.
-    withheld = [message for message in messages[200:] if message["node"] == messages[-1]["node"]]
-    reporter.publish([message for message in messages if message not in withheld])
-    wait = f"spark.scheduler.maxRegisteredResourcesWaitingTime={WAIT_SECONDS}s"
-    job = reporter.start(f"--conf={wait}", SPARK_MASTER=cluster.master)
-    reporter.wait_until_committed(job)
-    assert [worker["coresused"] for worker in cluster.status()["workers"]] == [1, 1]
-    for directory in cluster.workers:
-        assert any("StateStoreId" in path for path, _, _ in os.walk(directory))
-        assert not any("Finished task" in log.read_text() for log in Path(directory).glob("work/*/*/stderr"))
-    next(iter(cluster.workers.values())).kill_group()
-    with transaction.atomic():
-        reporter.publish(withheld)
-    reporter.wait_until_committed(job)
-    for topic in topics:
-        check(reporter, topic, messages)
-    job.send_signal(signal.SIGTERM)
-    assert job.wait(WAIT_SECONDS) == 0
-    wait_until(lambda: cluster.status().get("activeapps") == [], "the job to release the cluster")
-
-    history = record(tmp_path / "history", [minute("public/default/a", 0, n, 60.0) for n in range(5)])
-    options = [f"--day={DAY}", f"--history={history}", "--profile=pip-483"]
-    output = subprocess.check_output(
-        [sys.executable, "-m", "spark.batch.policy_replay", *options],
-        env={**os.environ, **java, "SPARK_MASTER": cluster.master, "SCALABLE_DATA_DIR": str(tmp_path)},
-        timeout=WAIT_SECONDS,
-    )
-    assert [policy["topics"] for policy in json.loads(output)["policies"]] == [1]
-    wait_until(lambda: cluster.status().get("activeapps") == [], "the replay to release the cluster")
-    check_cancellation(cluster, reporter.node, processes, java, tmp_path / "cancellation")
-
-
-def check_cancellation(
-    cluster: Cluster, node: LiveNode, processes: ProcessFactory, java: dict[str, str], data: Path
-) -> None:
-    """Assert that cancelling a worker's batch job stops its driver and frees the cluster."""
-    record(data / "spark" / "load-report" / "history", slow_replay_rows())
-    processes.worker(
-        SCALABLE_DATA_DIR=str(data),
-        SPARK_MASTER=cluster.master,
-        JAVA_HOME=java["JAVA_HOME"],
-        REAL_JAVA_HOME=java.get("REAL_JAVA_HOME", ""),
-    )
-    with Admin(node.url, node.admin_token) as admin:
-        job_id = admin.start_job("policy_replay", {"day": str(DAY)})["jobId"]
-        wait_until(lambda: admin.get_job(job_id)["tasks"]["total"] > 0, "the job to submit tasks")
-        assert len(cluster.status()["activeapps"]) == 1
-        pid = json.loads((data / "spark" / "jobs" / "policy_replay.json").read_text())["pid"]
-        admin.cancel_job(job_id)
-        wait_until(lambda: admin.get_job(job_id)["endedAtMs"] is not None, "the job to end")
-        job = admin.get_job(job_id)
-    assert (job["state"], job["cancelRequested"], job["result"]) == ("CANCELLED", True, None)
-    assert job["tasks"]["done"] < job["tasks"]["total"]
-    assert not psutil.pid_exists(pid)
-    wait_until(lambda: cluster.status().get("activeapps") == [], "the cancelled job to release the cluster")
-
-
-def check_executor_loss(cluster: Cluster, java: dict[str, str], directory: Path) -> None:
-    """Assert that progress counts a rerun task once, although Spark counts it twice."""
-    output = subprocess.check_output(
-        [sys.executable, "-m", "tests.system.spark.executor_loss", cluster.master, str(directory)],
-        env={**os.environ, **java},
-        timeout=2 * WAIT_SECONDS,
-    )
-    report = json.loads(output)
-    assert any(done > total for done, total in report["spark"]), report
-    for counts in report["counts"].values():
-        assert counts["done"] == counts["total"] > 0, report
+    assert reporter.read_query_id() == query_id
+    check(reporter, topic, messages)

@@ -143,8 +143,8 @@ def test_service_and_replay_see_the_same_load_and_scale_alike(
     reporter = Reporter(processes.node(), processes, {}, tmp_path)
     topic = make_topic("traced", segments=1)
     policies.set_auto_scale_policy(scope=topic.name, override=OVERRIDE)
-    with reporter.configured(session, "--change-threshold=0.25", "--history-days=0") as options:
-        pipeline = Pipeline(session, options)
+    with reporter.configured(session, "--change-threshold=0.25", "--history-days=0") as (options, lease):
+        pipeline = Pipeline(session, options, lease)
         pipeline.start_rates()
         pipeline.start_minutes()
         for step, samples in enumerate(sample_trace(topic, clock)):

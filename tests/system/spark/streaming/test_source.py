@@ -43,6 +43,7 @@ class Query:
             source_options({**options, "topic": str(reporter.samples.name)}),
             query="rates",
             reporter="spark",
+            lease_token=None,
             status_file=self.status_file,
         )
         self.offset = self.reader.initialOffset()
