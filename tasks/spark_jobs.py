@@ -19,6 +19,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
+import msgspec
 from celery.signals import worker_shutting_down
 from django.conf import settings
 from django.db import Error, InterfaceError, InternalError, OperationalError
@@ -27,7 +28,7 @@ from scalable.domain.errors import JobBusy, JobNotFound, LeaseLost
 from scalable.domain.jobs import Counts, JobKind, JobState
 from scalable.locations import list_names
 from scalable.metadata.jobs import JobRecord
-from scalable.services import jobs
+from scalable.services import jobs, reports
 from scalable.services.jobs import JobAction
 from spark.master import WITHHELD
 from tasks.monitoring import runner_name
@@ -46,7 +47,6 @@ OPTION_FLAGS: Mapping[str, str] = {
     "lastDay": "--last-day",
     "before": "--before",
     "namespace": "--namespace",
-    "segmentRate": "--segment-rate",
     "capacity": "--capacity",
     "maxSegments": "--max-segments",
     "warmUpSeconds": "--warm-up-seconds",
@@ -161,6 +161,8 @@ class _Attempt:
     def _save_outcome(self, state: JobState, result: Mapping[str, Any] | None, error: str) -> bool:
         """Save the outcome, or return False if the database is unavailable. Safe to repeat."""
         try:
+            if result and "report" in result:
+                jobs.import_report(job_id=self._job.job_id, runner=self._runner, result=result)
             jobs.end_job(
                 job_id=self._job.job_id, runner=self._runner, state=state, result=result, error=error
             )
@@ -169,17 +171,23 @@ class _Attempt:
                 "Could not save the outcome of job %s; retrying: %s", self._job.job_id, database_error
             )
             return False
+        except (OSError, msgspec.DecodeError) as unreadable:
+            self._end(JobState.FAILED, error=f"Could not read the report: {unreadable}")
         return True
 
 
 def build_arguments(job: JobRecord) -> list[str]:
-    """Build a job's command-line arguments and write its custom policies to files."""
+    """Build a job's command-line arguments and write the policies that it needs to files."""
     arguments = [f"{OPTION_FLAGS[name]}={job.options[name]}" for name in OPTION_FLAGS if name in job.options]
     if job.kind is JobKind.COMPACT:
         return arguments
     directory = settings.SCALABLE_DATA_DIR / "spark" / "jobs" / "policies"
     shutil.rmtree(directory, ignore_errors=True)
     directory.mkdir(parents=True, exist_ok=True)
+    if job.kind is JobKind.DAILY_REPORT:
+        path = directory / "thresholds.json"
+        path.write_bytes(msgspec.json.encode(reports.list_thresholds()))
+        arguments.append(f"--thresholds={path}")
     arguments += [f"--profile={name}" for name in job.options.get("profiles", ())]
     for name, fields in job.options.get("policies", {}).items():
         path = directory / f"{name}.json"

@@ -25,6 +25,7 @@ from scalable.cli.commands import (
     operations,
     produce,
     replication,
+    reports,
     schemas,
     segments,
     settings,
@@ -145,6 +146,7 @@ command.add_command(consume.consume)
 command.add_command(cluster.cluster)
 command.add_command(cluster.schedules)
 command.add_command(jobs.jobs)
+command.add_command(reports.reports)
 command.add_command(migration.migrations)
 command.add_command(transactions.transactions)
 command.add_command(messages.messages)

@@ -1459,6 +1459,13 @@ class SparkStorageUnavailable(TemporaryFailure):
     hint_template = "Try again. If this persists, check the node's log and its SCALABLE_SPARK_STORAGE."
 
 
+class ReportNotFound(NotFound):
+    code = "report_not_found"
+    message_template = "There is no daily report for {day}."
+    hint_template = "List the reports to see their days. A superuser can create one with a daily_report job."
+    day: str
+
+
 class ScheduleNotFound(NotFound):
     code = "schedule_not_found"
     message_template = "Periodic task {schedule} does not exist."

@@ -66,7 +66,7 @@ class Counts:
 
 
 OPTIONS: Mapping[JobKind, frozenset[str]] = {
-    JobKind.DAILY_REPORT: frozenset({"day", "namespace", "segmentRate"}),
+    JobKind.DAILY_REPORT: frozenset({"day"}),
     JobKind.COMPACT: frozenset({"before"}),
     JobKind.POLICY_REPLAY: frozenset(
         {
@@ -173,7 +173,6 @@ def check_policies(name: str, value: Mapping[str, Any]) -> dict[str, dict[str, A
 
 _CHECKS: Mapping[str, Callable[[str, Any], Any]] = {
     "namespace": _namespace,
-    "segmentRate": _number(MAX_RATE),
     "capacity": _number(MAX_RATE),
     "maxSegments": _count,
     "warmUpSeconds": _number(MAX_WARM_UP_SECONDS, lower_bound="0 or more"),

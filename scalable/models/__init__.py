@@ -34,6 +34,7 @@ from scalable.models.replication import (
     ReplicationSource,
     SubscriptionReplication,
 )
+from scalable.models.reports import DailyReport, TopicReport
 from scalable.models.schemas import TopicSchema
 from scalable.models.stats import SubscriptionDelta, SubscriptionStats, TopicDelta, TopicStats
 from scalable.models.subscriptions import Assignment, ConsumerRegistration, SegmentSuspects, Subscription
@@ -50,6 +51,7 @@ __all__ = [
     "ClientConnection",
     "ConsumerRegistration",
     "ControllerLease",
+    "DailyReport",
     "Decision",
     "Evaluation",
     "ExternalProfile",
@@ -97,6 +99,7 @@ __all__ = [
     "Topic",
     "TopicDelta",
     "TopicMigration",
+    "TopicReport",
     "TopicSchema",
     "TopicStats",
     "TopicTombstone",

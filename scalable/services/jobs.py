@@ -23,6 +23,7 @@ from scalable.domain.errors import (
     JobBusy,
     JobEnded,
     JobFileNotFound,
+    JobNotFound,
     LeaseLost,
     SparkStorageUnavailable,
     Unauthenticated,
@@ -30,9 +31,8 @@ from scalable.domain.errors import (
 from scalable.domain.jobs import Counts, JobKind, JobState, check_options
 from scalable.events import JobRequested
 from scalable.metadata import jobs as job_metadata
-from scalable.metadata.clock import database_now
 from scalable.metadata.jobs import JobRecord
-from scalable.services import audit
+from scalable.services import audit, reports
 from scalable.services.access import authorization
 
 logger = logging.getLogger(__name__)
@@ -62,8 +62,7 @@ def start_job(
 
     Raises JobBusy if a job of this kind is unfinished, and the errors of `check_options`.
     """
-    today = database_now().astimezone(settings.SCALABLE_HISTORY_ZONE).date()
-    checked = check_options(kind, options, today=today)
+    checked = check_options(kind, options, today=reports.today())
     job = job_metadata.insert(kind, checked, actor=actor, subject=subject)
     if job is None:
         busy = job_metadata.unfinished(kind)
@@ -126,6 +125,15 @@ def _cancel_if_revoked(job: JobRecord) -> bool:
         cancel_job(job_id=job.job_id, actor=job.actor)
         return True
     return False
+
+
+def import_report(*, job_id: str, runner: str, result: Mapping[str, Any]) -> None:
+    """Store a daily report if the worker still owns its job. Raises OSError or msgspec.DecodeError."""
+    topics = locations.read_bytes(result["report"])
+    with suppress(JobNotFound, LeaseLost), transaction.atomic():
+        # This locks the job, so its lease cannot expire during a long import.
+        job_metadata.heartbeat(job_id, runner=runner, counts=job_metadata.read(job_id).counts)
+        reports.store_report(result=result, topics=topics)
 
 
 @transaction.atomic

@@ -1,279 +1,224 @@
-"""Summarize one day of load history as HTML, Parquet and CSV.
+"""Summarize each topic's day: its load against its own capacity, its segments and its busiest keys.
 
-The report opens with a summary and recommendations. It then lists each topic's skew, trend and unused
-capacity, and the hot segments, keys and hash ranges.
+The output has one `scalable.domain.reports.TopicDay` per line. A worker stores it for the console.
 """
 
 from __future__ import annotations
 
 import argparse
+import math
 import os
 import sys
+import time
 from collections.abc import Mapping, Sequence
 from functools import partial
+from pathlib import Path
 
+import msgspec
+import pyarrow as pa
 from pyspark.sql import Column, DataFrame, SparkSession, Window
 from pyspark.sql import functions as sf
 
-from scalable.locations import write_bytes
-from spark.batch.report_page import draw_chart, render_page
-from spark.batch.report_summary import recommend, summarize
-from spark.batch.runner import (
-    Result,
-    add_into_option,
-    check_namespace,
-    day_argument,
-    days_ago,
-    job_parser,
-    run_job,
-    write_csv,
-)
+from scalable.domain.autoscale.policy import resolve
+from scalable.domain.load import MINUTE_MS
+from scalable.domain.reports import DECIMALS, TOPICS_FILE
+from spark.batch.runner import Result, add_into_option, day_argument, days_ago, job_parser, run_job
 from spark.history import (
+    MAX_MEASUREMENT,
+    RATE_COLUMNS,
     RecordedFiles,
     describe_last_day,
-    in_namespace,
-    local_minute_ms,
     read_recorded,
     recorded_files,
     skip_corrupt_files,
 )
 
-SEGMENT_RATE = 10_000.0
-TOP_ROWS = 100
+DEFAULT_THRESHOLDS = tuple(resolve().policy.split_thresholds.values())
 KEYS_PER_TOPIC = 10
-"""Without a limit, the chance samples of one large topic would fill the table of keys."""
-RECOMMENDATIONS = 10
-CHARTED_TOPICS = 6
-CHARTED_SHARE = 0.01
-"""A topic with less than this share of the busiest topic's messages gets no chart."""
-PARTS = 32
-MINUTES_PER_DAY = 1_440
+MAX_POINTS = 144
+"""A whole day has steps of ten minutes, and its first two hours have steps of one."""
+_LIMITS = tuple(f"{name}_threshold" for name in RATE_COLUMNS)
 _TOPIC = ("topic", "incarnation")
-_SEGMENT = (*_TOPIC, "segment_id")
 
 
-def topic_minutes(rows: DataFrame, segment_rate: float) -> DataFrame:
-    """Aggregate rates, skew and segment counts per topic and minute.
+def with_load(rows: DataFrame, thresholds: Mapping[int, Sequence[float]]) -> DataFrame:
+    """Add the segment's `load`, given each incarnation's split thresholds in the order of RATE_COLUMNS."""
+    table = pa.table(
+        {
+            "incarnation": pa.array(list(thresholds), pa.int64()),
+            "thresholds": pa.array(list(thresholds.values()), pa.list_(pa.float64())),
+        }
+    )
+    joined = rows.join(sf.broadcast(rows.sparkSession.createDataFrame(table)), "incarnation", "left")
+    limits = {name: _threshold(index) for index, name in enumerate(_LIMITS)}
+    return joined.withColumns(limits).drop("thresholds").withColumn("load", _highest_ratio())
 
-    `segments` counts the active segments, or those with samples if the layout is unknown. `hottest` is the
-    highest segment rate over the time that segment was observed. Skew averages over the full minute
-    instead. It is null if more segments have samples than were active, because then a parent and its
-    children each carried the same keys for a part of the minute.
+
+def _threshold(index: int) -> Column:
+    return sf.coalesce(sf.col("thresholds")[index], sf.lit(DEFAULT_THRESHOLDS[index]))
+
+
+def _highest_ratio() -> Column:
+    pairs = zip(RATE_COLUMNS, _LIMITS, strict=True)
+    return sf.greatest(*(sf.col(rate) / _clamp(limit) for rate, limit in pairs))
+
+
+def _clamp(threshold: str) -> Column:
+    """Keep one tenant's extreme policy from overflowing the numbers, which would fail the whole report."""
+    return sf.least(sf.greatest(threshold, sf.lit(1 / MAX_MEASUREMENT)), sf.lit(MAX_MEASUREMENT))
+
+
+def topic_minutes(rows: DataFrame) -> DataFrame:
+    """Aggregate the rows of `with_load` per topic and minute.
+
+    `demand` is the number of fully loaded segments that the traffic amounts to. `capacity` is the incoming
+    message rate that would fill all segments, at that minute's message size and fan-out.
+
+    If more segments have samples than were active, the layout `is_changing`. A parent and its children then
+    each carried the same keys for a part of the minute, so the skew is unknown.
     """
-    share = sf.col("observed_ms") / 60_000
-    summed = (sf.sum(sf.col(name) * share).alias(name) for name in ("msg_rate_in", "msg_rate_out"))
+    share = sf.col("observed_ms") / MINUTE_MS
+    rate, segments, demand = sf.col("msg_rate_in"), sf.col("segments"), _highest_ratio()
     minutes = rows.groupBy(*_TOPIC, "minute_ms").agg(
-        *summed,
-        sf.max("msg_rate_in").alias("hottest"),
-        sf.max(sf.col("msg_rate_in") * share).alias("largest"),
+        *(sf.sum(sf.col(name) * share).alias(name) for name in RATE_COLUMNS),
+        *(sf.max(name).alias(name) for name in ("load", *_LIMITS)),
+        sf.max(sf.when(sf.col("load") > 1, share).otherwise(0)).alias("overloaded"),
+        sf.max(rate * share).alias("largest"),
         sf.coalesce(sf.max("active_segments"), sf.count("*")).alias("segments"),
         sf.count("*").alias("sampled"),
     )
-    needed = sf.greatest(sf.lit(1), sf.ceil(sf.col("msg_rate_in") / segment_rate))
-    has_skew = (sf.col("msg_rate_in") > 0) & (sf.col("sampled") <= sf.col("segments"))
-    ratio = sf.col("largest") * sf.col("segments") / sf.col("msg_rate_in")
-    skew = sf.when(has_skew, sf.greatest(ratio, sf.lit(1.0)))  # Rounding can put an even load just below 1.
-    return minutes.withColumns({"needed": needed, "skew": skew})
+    is_changing = sf.col("sampled") > segments
+    skew = sf.greatest(sf.col("largest") * segments / rate, sf.lit(1.0))  # Rounding can give less.
+    segment_rate = sf.when((rate > 0) & (demand > 0), rate / demand).otherwise(_clamp(_LIMITS[0]))
+    return minutes.withColumns(
+        {
+            "demand": demand,
+            "capacity": segments * segment_rate,
+            "is_changing": is_changing,
+            "skew": sf.when((rate > 0) & ~is_changing, skew),
+        }
+    )
 
 
-def summarize_topics(minutes: DataFrame, segment_rate: float) -> DataFrame:
-    """Aggregate load, trend, skew and excess segment-hours per topic, largest excess first."""
-    hours = sf.col("minute_ms") / 3_600_000
-    topics = minutes.groupBy(*_TOPIC).agg(
+def summarize_topics(minutes: DataFrame) -> DataFrame:
+    """Aggregate the rows of `topic_minutes` per topic."""
+    segments = sf.col("segments")
+    spare = sf.max(segments).over(Window.partitionBy(*_TOPIC)) - segments
+    is_late = (sf.col("spare") > 0) | sf.col("is_changing")
+    needed = sf.greatest(sf.lit(1.0), sf.ceil("demand").cast("double"))
+    by_topic = minutes.withColumn("spare", spare).groupBy(*_TOPIC)
+    return by_topic.agg(
+        sf.array(*map(sf.max, _LIMITS)).alias("thresholds"),
         sf.count("*").alias("minutes"),
-        (sf.sum("msg_rate_in") * 60).alias("messages_in"),
-        sf.avg("msg_rate_in").alias("mean_rate"),
+        (sf.sum("msg_rate_in") * 60).alias("messages"),
         sf.max("msg_rate_in").alias("peak_rate"),
-        sf.regr_slope("msg_rate_in", hours).alias("trend_per_hour"),
+        sf.max("load").alias("peak_load"),
+        sf.max("demand").alias("peak_demand"),
         sf.avg("skew").alias("skew"),
-        sf.count_if(sf.col("hottest") > segment_rate).alias("minutes_over_capacity"),
-        (sf.sum("segments") / 60).alias("segment_hours"),
-        (sf.sum("needed") / 60).alias("needed_hours"),
-    )
-    waste = sf.col("segment_hours") - sf.col("needed_hours")
-    return topics.withColumn("waste_hours", waste).orderBy(sf.desc("waste_hours"), *_TOPIC)
-
-
-def add_up(topics: DataFrame) -> DataFrame:
-    """Aggregate the rows of `summarize_topics` into one."""
-    size = sf.struct("messages_in", *_TOPIC)
-    return topics.agg(
-        sf.count("*").alias("topics"),
-        sf.count_if(sf.col("minutes_over_capacity") > 0).alias("overloaded_topics"),
-        *(sf.sum(name).alias(name) for name in ("minutes", "messages_in", "segment_hours", "needed_hours")),
-        sf.max_by("topic", size).alias("busiest"),
-        sf.max_by("peak_rate", size).alias("busiest_peak"),
+        sf.min(segments).alias("fewest_segments"),
+        sf.max(segments).alias("most_segments"),
+        (sf.sum(segments) / 60).alias("segment_hours"),
+        (sf.sum(needed) / 60).alias("needed_hours"),
+        (sf.sum("spare") / 60).alias("saved_hours"),
+        sf.sum("overloaded").alias("overloaded_minutes"),
+        sf.sum(sf.when(is_late, sf.col("overloaded")).otherwise(0)).alias("late_minutes"),
     )
 
 
-def find_problems(rows: DataFrame, minutes: DataFrame, topics: DataFrame, segment_rate: float) -> DataFrame:
-    """Select the overloaded topics, then those that had at least twice the segments that they needed.
+def topic_points(minutes: DataFrame, *, from_ms: int, step_ms: int) -> DataFrame:
+    """Collect each topic's steps, as arrays in the order of `Point`. A step without samples has none."""
+    at_ms = sf.col("minute_ms") - (sf.col("minute_ms") - from_ms) % step_ms
+    values = (
+        sf.avg("msg_rate_in"),
+        sf.max("msg_rate_in"),
+        sf.avg("capacity"),
+        sf.avg("segments"),
+        sf.max("load"),
+    )
+    point = sf.array(sf.col("at_ms").cast("double"), *(sf.round(value, DECIMALS) for value in values))
+    steps = minutes.withColumn("at_ms", at_ms).groupBy(*_TOPIC, "at_ms").agg(point.alias("point"))
+    return steps.groupBy(*_TOPIC).agg(sf.sort_array(sf.collect_list("point")).alias("points"))
 
-    `short_minutes` counts the minutes with too few segments for even a uniform load. `key` is the key with
-    the highest rate in an overloaded segment, and `key_rate` is the lower bound of that rate.
+
+def busiest_keys(rows: DataFrame) -> DataFrame:
+    """Collect each topic's busiest keys, with bounds on their shares of its messages.
+
+    A key occurred between `count` and `count + keys_error` times in the sample. Nodes sample a smaller
+    fraction under high load, so each minute is scaled up to its message count. Minutes without sampled keys
+    are ignored.
     """
-    demand = minutes.groupBy(*_TOPIC).agg(
-        sf.max("needed").alias("most_needed"),
-        sf.count_if(sf.col("needed") > sf.col("segments")).alias("short_minutes"),
+    messages = sf.col("msg_rate_in") * sf.col("observed_ms") / 1000
+    sampled = rows.where((sf.col("keys_seen") > 0) & (messages > 0))
+    each = messages / sf.col("keys_seen")
+    topics = sampled.groupBy(*_TOPIC).agg(
+        sf.sum(sf.col("keys_error") * each).alias("unsure"), sf.sum(messages).alias("total")
     )
-    overloads = rows.where((sf.col("msg_rate_in") > segment_rate) & (sf.col("keys_seen") > 0))
-    key_rate = sf.col("hot.count") / sf.col("keys_seen") * sf.col("msg_rate_in")
-    keys = (
-        overloads.withColumn("hot", sf.explode("hot_keys"))
-        .groupBy(*_TOPIC)
-        .agg(sf.max_by("hot.key", key_rate).alias("key"), sf.max(key_rate).alias("key_rate"))
+    keys = _explode_keys(sampled).groupBy(*_TOPIC, "key").agg(sf.sum(sf.col("count") * each).alias("least"))
+    rank = sf.row_number().over(Window.partitionBy(*_TOPIC).orderBy(sf.desc("least"), "key"))
+    top = keys.withColumn("rank", rank).where(sf.col("rank") <= KEYS_PER_TOPIC).join(topics, list(_TOPIC))
+    least, total = sf.col("least"), sf.col("total")
+    most = sf.least(total, least + sf.col("unsure"))
+    key = sf.struct(
+        "rank", "key", (least / total).alias("share_at_least"), (most / total).alias("share_at_most")
     )
-    is_oversized = sf.col("waste_hours") >= sf.greatest("needed_hours", sf.lit(1))
-    problems = topics.where((sf.col("minutes_over_capacity") > 0) | is_oversized)
-    explained = problems.join(demand, list(_TOPIC)).join(keys, list(_TOPIC), "left")
-    worst_first = (sf.desc("minutes_over_capacity"), sf.desc("waste_hours"), *_TOPIC)
-    return explained.orderBy(*worst_first).limit(RECOMMENDATIONS)
-
-
-def hot_segments(rows: DataFrame) -> DataFrame:
-    """Rank segments by peak rate. Mean rates are weighted by observed time."""
-    messages = sf.sum(sf.col("msg_rate_in") * sf.col("observed_ms"))
-    segments = rows.groupBy(*_SEGMENT).agg(
-        sf.max("hash_start").alias("hash_start"),
-        sf.max("hash_end").alias("hash_end"),
-        sf.max("msg_rate_in").alias("peak_rate"),
-        sf.try_divide(messages, sf.sum("observed_ms")).alias("mean_rate"),
-        (sf.sum("observed_ms") / 3_600_000).alias("hours"),
-    )
-    return segments.orderBy(sf.desc("peak_rate"), *_SEGMENT).limit(TOP_ROWS)
-
-
-def hot_parts(rows: DataFrame) -> DataFrame:
-    """Rank parts by message count. A part is 1/32 of a segment's hash range."""
-    parts = rows.select(*_SEGMENT, "hash_start", "hash_end", "observed_ms", sf.posexplode("mean"))
-    messages = sf.sum(sf.col("col") * sf.col("observed_ms") / 1000)
-    summed = parts.groupBy(*_SEGMENT, sf.col("pos").alias("part")).agg(
-        messages.alias("messages"),
-        sf.max(_part_edge(sf.col("pos"))).alias("part_start"),
-        sf.max(_part_edge(sf.col("pos") + 1) - 1).alias("part_end"),
-    )
-    total = sf.sum("messages").over(Window.partitionBy(*_SEGMENT))
-    shared = summed.withColumn("share_of_segment", sf.try_divide("messages", total))
-    return shared.orderBy(sf.desc("messages"), *_SEGMENT, "part").limit(TOP_ROWS)
+    return top.groupBy(*_TOPIC).agg(sf.sort_array(sf.collect_list(key)).alias("keys"))
 
 
 def hot_keys(rows: DataFrame) -> DataFrame:
-    """Estimate bounds on the messages of each sampled key, and rank the keys by the middle of the two.
-
-    A key occurred between `count` and `count + error` times in the sample. Nodes sample a smaller fraction
-    under high load, so each minute is scaled up to its message count. Minutes without sampled keys are
-    ignored. The lower bound alone is no estimate: it is near zero if many keys are equally frequent.
-    """
-    messages = sf.col("msg_rate_in") * sf.col("observed_ms") / 1000
-    sampled = rows.where(sf.col("keys_seen") > 0).withColumn("each", messages / sf.col("keys_seen"))
-    topics = sampled.groupBy(*_TOPIC).agg(
-        sf.sum("keys_seen").alias("seen"),
-        sf.sum("keys_error").alias("error"),
-        sf.sum(sf.col("keys_error") * sf.col("each")).alias("unsure"),
-        sf.sum(sf.col("keys_seen") * sf.col("each")).alias("topic_messages"),
+    """Find the topics in which one key overloaded a segment by itself, and the key that did so most often."""
+    keys = _explode_keys(rows.where((sf.col("load") > 1) & (sf.col("keys_seen") > 0)))
+    hot = keys.where(sf.col("load") * sf.col("count") > sf.col("keys_seen"))
+    return hot.groupBy(*_TOPIC).agg(
+        sf.size(sf.collect_set("minute_ms")).alias("hot_key_minutes"), sf.mode("key").alias("hot_key")
     )
-    key_rows = sampled.select(*_TOPIC, "each", sf.explode("hot_keys").alias("hot"))
-    keys = key_rows.groupBy(*_TOPIC, sf.col("hot.key").alias("key")).agg(
-        sf.sum("hot.count").alias("count"),
-        sf.sum(sf.col("hot.count") * sf.col("each")).alias("messages_at_least"),
-    )
-    least, total = sf.col("messages_at_least"), sf.col("topic_messages")
-    most = sf.least(total, least + sf.col("unsure"))
-    rank = sf.row_number().over(Window.partitionBy(*_TOPIC).orderBy(least.desc(), "key"))
-    top = keys.withColumn("rank", rank).where(sf.col("rank") <= KEYS_PER_TOPIC)
-    bounds = top.join(topics.where(total > 0), list(_TOPIC)).select(
-        *_TOPIC,
-        "key",
-        least,
-        most.alias("messages_at_most"),
-        (least / total).alias("share_at_least"),
-        (most / total).alias("share_at_most"),
-        "count",
-        "error",
-        "seen",
-    )
-    return bounds.orderBy((least + sf.col("messages_at_most")).desc(), *_TOPIC, "key").limit(TOP_ROWS)
 
 
-def _part_edge(part: Column) -> Column:
-    """Return the first hash of a part. This inverts `part = (hash - start) * 32 // size`."""
-    size = sf.col("hash_end") - sf.col("hash_start") + 1
-    return sf.col("hash_start") + sf.ceil(part * size / PARTS)
-
-
-def hourly_coverage(minutes: DataFrame) -> DataFrame:
-    """Count the minutes and topics that have data in each hour of the day."""
-    hour = sf.floor(sf.col("minute_ms") / 3_600_000) % 24
-    coverage = minutes.groupBy(hour.alias("hour")).agg(
-        sf.count_distinct("minute_ms").alias("minutes_with_data"), sf.count_distinct(*_TOPIC).alias("topics")
-    )
-    hours = minutes.sparkSession.range(24).select(sf.col("id").alias("hour"))
-    return hours.join(coverage, "hour", "left").fillna(0).orderBy("hour")
-
-
-def busiest_quarters(minutes: DataFrame, topics: DataFrame) -> DataFrame:
-    """Average the load and segment count of the busiest topics over 15-minute intervals."""
-    large = topics.where(sf.col("messages_in") >= topics.agg(sf.max("messages_in")).scalar() * CHARTED_SHARE)
-    order = (sf.desc("messages_in"), *_TOPIC)
-    busiest = large.orderBy(*order).limit(CHARTED_TOPICS).select(*_TOPIC, "messages_in")
-    quarter = sf.floor(sf.col("minute_ms") / 900_000).alias("quarter")
-    averages = [sf.avg(name).alias(name) for name in ("msg_rate_in", "segments", "needed")]
-    grouped = minutes.join(busiest, list(_TOPIC)).groupBy(*_TOPIC, "messages_in", quarter)
-    return grouped.agg(*averages, sf.max("msg_rate_in").alias("highest")).orderBy(*order, "quarter")
+def _explode_keys(rows: DataFrame) -> DataFrame:
+    return rows.select("*", sf.inline("hot_keys")).where(sf.col("key").isNotNull())
 
 
 def report(session: SparkSession, options: argparse.Namespace) -> Result:
-    """Write the report for one day, replacing any existing report."""
+    """Write the report for one day, replacing any existing report. A day without load gets none."""
+    created_at_ms = time.time_ns() // 1_000_000
     recorded = recorded_files(options.history, first=options.day, last=options.day)
-    return skip_corrupt_files(options.history, recorded, partial(_report, session, options))
+    result = skip_corrupt_files(options.history, recorded, partial(_report, session, options))
+    return {"day": str(options.day), "createdAtMs": created_at_ms, **result}
 
 
 def _report(session: SparkSession, options: argparse.Namespace, recorded: RecordedFiles) -> Result:
-    rows = in_namespace(read_recorded(session, options.history, recorded), options.namespace).cache()
-    minutes = topic_minutes(rows, options.segment_rate).cache()
-    local_minutes = minutes.withColumn("minute_ms", local_minute_ms(options.zone))
-    tables = {
-        "topics": summarize_topics(minutes, options.segment_rate).cache(),
-        "segments": hot_segments(rows).cache(),
-        "keys": hot_keys(rows).cache(),
-        "parts": hot_parts(rows).cache(),
-        "hours": hourly_coverage(local_minutes).cache(),
+    history = read_recorded(session, options.history, recorded).drop("mean", "max")
+    rows = with_load(history, options.thresholds).cache()
+    minutes = topic_minutes(rows).cache()
+    ((topics, minute_count, messages, from_ms, to_ms),) = minutes.agg(
+        sf.count_distinct(*_TOPIC),
+        sf.count("*"),
+        sf.sum("msg_rate_in") * 60,
+        sf.min("minute_ms"),
+        sf.max("minute_ms") + MINUTE_MS,
+    ).collect()
+    result = {
+        "topics": topics,
+        "minutes": minute_count,
+        "messages": round(messages or 0),
+        "unreadable": list(recorded.unreadable),
     }
-    output = options.into or f"{options.output}/day={options.day}/{options.namespace}".rstrip("/")
-    for name, table in tables.items():
-        table.coalesce(1).write.mode("overwrite").parquet(f"{output}/{name}.parquet")
-        write_csv(table.coalesce(1), f"{output}/{name}.csv")
-    top_rows = {name: table.limit(TOP_ROWS).toArrow().to_pylist() for name, table in tables.items()}
-    chart = draw_chart(
-        busiest_quarters(local_minutes, tables["topics"]).toArrow().to_pylist(),
-        options.segment_rate,
-        options.zone,
-    )
-    (totals,) = add_up(tables["topics"]).toArrow().to_pylist()
-    problems = find_problems(rows, minutes, tables["topics"], options.segment_rate).toArrow().to_pylist()
-    where = options.namespace and f"in {options.namespace} "
-    notice = f"No load was recorded {where}on {options.day}. {describe_last_day(options.history)}"
-    unreadable = list(recorded.unreadable)
-    text = render_page(
-        f"Load of {options.namespace or 'all topics'} on {options.day}",
-        top_rows,
-        chart,
-        summary=summarize(totals, options.segment_rate) if totals["topics"] else [notice],
-        recommendations=[recommend(problem, options.segment_rate) for problem in problems],
-        segment_rate=options.segment_rate,
-        unreadable=unreadable,
-    )
-    write_bytes(f"{output}/report.html", text.encode())
-    return {
-        "report": f"{output}/report.html",
-        "files": ["report.html", *(f"{name}.csv" for name in tables)],
-        "topics": totals["topics"],
-        "minutes": totals["minutes"] or 0,
-        "minutesWithData": sum(row["minutes_with_data"] for row in top_rows["hours"]),
-        "minutesOfDay": MINUTES_PER_DAY,
-        "unreadable": unreadable,
-        **({} if totals["topics"] else {"notice": notice}),
-    }
+    if not topics:
+        notice = f"No load was recorded on {options.day}. {describe_last_day(options.history)}"
+        return {**result, "notice": notice}
+    step_ms = math.ceil((to_ms - from_ms) / MINUTE_MS / MAX_POINTS) * MINUTE_MS
+    table = summarize_topics(minutes)
+    for part in (topic_points(minutes, from_ms=from_ms, step_ms=step_ms), busiest_keys(rows), hot_keys(rows)):
+        table = table.join(part, list(_TOPIC), "left")
+    output = f"{options.into or f'{options.output}/day={options.day}'}/{TOPICS_FILE}"
+    table.write.json(output, mode="overwrite")
+    return {**result, "report": output, "fromMs": from_ms, "toMs": to_ms, "stepMs": step_ms}
+
+
+def _read_thresholds(path: str) -> dict[int, tuple[float, float, float, float]]:
+    try:
+        return msgspec.json.decode(Path(path).read_bytes(), type=dict[int, tuple[float, float, float, float]])
+    except (OSError, msgspec.DecodeError) as error:
+        raise argparse.ArgumentTypeError(str(error)) from None
 
 
 def parse_options(arguments: Sequence[str], environment: Mapping[str, str]) -> argparse.Namespace:
@@ -282,15 +227,17 @@ def parse_options(arguments: Sequence[str], environment: Mapping[str, str]) -> a
     add(
         "--day", type=day_argument, default=days_ago(parser, 1), help="date to report on (default: yesterday)"
     )
-    add("--namespace", default="", help="limit to one tenant/namespace")
     add("--output", default=f"{parser.get_default('storage')}/reports", help="base path or URI for reports")
-    add("--segment-rate", type=float, default=SEGMENT_RATE, help="capacity of one segment in messages/s")
+    add(
+        "--thresholds",
+        type=_read_thresholds,
+        default={},
+        metavar="FILE",
+        help="JSON object with each incarnation's split thresholds for messages in, bytes in, messages out "
+        "and bytes out (default: those of the default profile)",
+    )
     add_into_option(parser)
-    options = parser.parse_args(arguments)
-    if not options.segment_rate > 0:
-        parser.error("--segment-rate must be greater than 0")
-    check_namespace(parser, options.namespace)
-    return options
+    return parser.parse_args(arguments)
 
 
 def main() -> int:

@@ -496,7 +496,7 @@ class Endurance:
             "token_renewals": self._token_renewals,
             "day_changes": int(not await self._count_missing_days()),
             "compactions": sum(job["kind"] == JobKind.COMPACT for job in jobs),
-            "daily_reports": sum(bool((job["result"] or {}).get("minutesWithData")) for job in jobs),
+            "daily_reports": sum(bool((job["result"] or {}).get("report")) for job in jobs),
             "periodic_tasks": sum(task["runs"] > 0 for task in tasks),
         }
         grown, problems = judge(self._before, self._after)

@@ -35,6 +35,7 @@ PAGE_PERMISSIONS: Mapping[str, Permission] = {
     "transactions": Permission.AUTHENTICATED,
     "replication": Permission.AUTHENTICATED,
     "autoscaler": Permission.AUTHENTICATED,
+    "reports": Permission.AUTHENTICATED,
     "operations": Permission.AUTHENTICATED,
     "tenants": Permission.AUTHENTICATED,
     "docs": Permission.AUTHENTICATED,

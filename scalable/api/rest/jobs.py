@@ -3,8 +3,6 @@
 from typing import Annotated, Any, Literal
 
 import msgspec
-from csp.constants import NONE, UNSAFE_INLINE
-from csp.decorators import csp_replace
 from django.urls import reverse
 from msgspec import UNSET, Meta, UnsetType
 
@@ -30,17 +28,6 @@ from scalable.wire import rest
 api = Router("Jobs")
 
 JOB = "admin/v2/jobs/<str:job_id>"
-
-# The sandbox stops a report from using the console's origin and session.
-REPORT_CSP = {
-    "script-src": None,
-    "connect-src": None,
-    "font-src": None,
-    "style-src": [UNSAFE_INLINE],
-    "img-src": ["data:"],
-    "form-action": [NONE],
-    "sandbox": True,
-}
 
 Kind = Literal["daily_report", "compact", "policy_replay"]
 State = Literal["QUEUED", "RUNNING", "SUCCEEDED", "FAILED", "CANCELLED"]
@@ -97,7 +84,6 @@ class StartJobBody(Body):
     last_day: Day | UnsetType = UNSET
     before: Day | UnsetType = UNSET
     namespace: NamespaceText | UnsetType = UNSET
-    segment_rate: Rate | UnsetType = UNSET
     capacity: Rate | UnsetType = UNSET
     max_segments: Annotated[int, Meta(ge=1)] | UnsetType = UNSET
     warm_up_seconds: Rate | UnsetType = UNSET
@@ -141,12 +127,10 @@ def cancel_job(job_id: str) -> rest.Job:
     Permission.SUPERUSER,
     errors=[JobNotFound, JobFileNotFound, SparkStorageUnavailable],
 )
-@csp_replace(REPORT_CSP)  # type: ignore[arg-type]  # It only marks the response, so any function will do.
 def get_job_file(job_id: str, file: str) -> BinaryResponse:
-    """Download a result file (HTML, CSV or Parquet)."""
-    is_html = file.endswith(".html")
+    """Download a result file."""
     return BinaryResponse(
         jobs.read_file(job_id=job_id, file=file),
-        content_type="text/html; charset=utf-8" if is_html else BINARY_TYPE,
-        headers={"Content-Disposition": f'{"inline" if is_html else "attachment"}; filename="{file}"'},
+        content_type=BINARY_TYPE,
+        headers={"Content-Disposition": f'attachment; filename="{file}"'},
     )

@@ -40,12 +40,10 @@ def jobs() -> None:
 
 @jobs.command("daily-report")
 @click.option("--day", type=DAY, help="Date to report on. Defaults to yesterday.")
-@click.option("--namespace", type=NAMESPACE, help="Limit the report to one namespace.")
-@click.option("--segment-rate", type=float, help="Capacity of one segment in messages/s.")
 @wait_option
 @with_admin
 def daily_report(invocation: Invocation, admin: Admin, /, wait: bool, **options: Any) -> int:
-    """Report a day's hot spots, skew and unused capacity."""
+    """Create a day's load report, which the `reports` commands and the console show."""
     return _start(invocation, admin, JobKind.DAILY_REPORT, options, wait)
 
 
@@ -139,7 +137,7 @@ def cancel(invocation: Invocation, admin: Admin, /, job_id: str) -> None:
 def download(invocation: Invocation, admin: Admin, /, job_id: str, file: str, path: Path | None) -> None:
     """Download a result file.
 
-    FILE defaults to the job's main result, such as report.html.
+    FILE defaults to the job's main result, such as results.csv.
     """
     name = file or next(iter((admin.get_job(job_id)["result"] or {}).get("files", ())), "")
     if not name:

@@ -30,6 +30,7 @@ from scalable.client.admin.limits import LimitAdmin
 from scalable.client.admin.messages import MessageAdmin
 from scalable.client.admin.migration import MigrationAdmin
 from scalable.client.admin.replication import ReplicationAdmin
+from scalable.client.admin.reports import ReportAdmin
 from scalable.client.admin.schemas import SchemaAdmin
 from scalable.client.admin.segments import LayoutAdmin, SegmentAdmin, TopologyAdmin
 from scalable.client.admin.settings import SettingsAdmin
@@ -94,6 +95,7 @@ class Admin(
     SchemaAdmin,
     MigrationAdmin,
     JobAdmin,
+    ReportAdmin,
     TransactionAdmin,
     ClusterAdmin,
 ):

@@ -66,7 +66,7 @@ def expire_lease(job: JobRecord) -> None:
 
 
 def test_one_worker_runs_job_and_records_its_result() -> None:
-    job = start(REPORT, day=YESTERDAY, namespace="public/default")
+    job = start(REPORT, day=YESTERDAY)
     assert (job.state, job.actor, job.options["day"]) == (JobState.QUEUED, ACTOR, YESTERDAY)
     assert claim(job) is not None
     assert claim(job, "b") is None
@@ -216,9 +216,9 @@ def test_the_history_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     [
         (COMPACT, {"day": YESTERDAY}, InvalidParameter),
         (COMPACT, {"before": "2026-02-30"}, InvalidParameter),
-        (REPORT, {"namespace": "public"}, InvalidName),
-        (REPORT, {"segmentRate": 0.0}, InvalidParameter),
-        (REPORT, {"segmentRate": float("nan")}, InvalidParameter),
+        (REPLAY, {"namespace": "public"}, InvalidName),
+        (REPLAY, {"capacity": 0.0}, InvalidParameter),
+        (REPLAY, {"capacity": float("nan")}, InvalidParameter),
         (REPLAY, {"capacity": 0}, InvalidParameter),
         (REPLAY, {"warmUpSeconds": -1}, InvalidParameter),
         (REPLAY, {"lastDay": YESTERDAY}, InvalidParameter),

@@ -47,7 +47,8 @@ def test_daily_task_compacts_and_reports(data: Path) -> None:
     assert {report.state, compaction.state} == {JobState.SUCCEEDED}, (report, compaction)
     assert {report.actor, compaction.actor} == {"beat"}
     assert compaction.result == {"days": 1, "files": 2, "unreadable": []}
-    assert services.read_file(job_id=report.job_id, file="report.html").startswith(b"<!doctype html>")
+    assert report.result is not None
+    assert report.result["notice"].endswith(f"The latest day in the history is {DAY}.")
 
 
 def test_failed_job_records_error(data: Path) -> None:

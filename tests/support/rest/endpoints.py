@@ -31,7 +31,8 @@ PARTS = {
     "job_id": "00000000-0000-4000-8000-000000000003",
     "transaction_id": "00000000-0000-4000-8000-000000000004",
     "schedule": "autoscale-tick",
-    "file": "report.html",
+    "file": "results.csv",
+    "day": "2026-01-01",
     "token_id": "00000000-0000-4000-8000-000000000002",
 }
 

@@ -18,7 +18,6 @@ from scalable.client import AsyncStreamConsumer
 from scalable.domain.jobs import Counts, JobKind, JobState
 from scalable.domain.stats import Rates
 from scalable.domain.usage import DatabaseRates, NodeUsage
-from scalable.locations import write_bytes
 from scalable.models import Heartbeat, LoadWatermark, Node, Schedule
 from scalable.services import cluster, jobs
 from scalable.services.access import users
@@ -158,13 +157,13 @@ def finish_jobs() -> None:
         (JobKind.COMPACT, {"unknown": [None]}),
         (JobKind.COMPACT, {"days": 1, "files": 7, "unreadable": ["a.parquet"]}),
         (JobKind.POLICY_REPLAY, {"files": ["results.csv"], "policies": [policy]}),
-        (JobKind.DAILY_REPORT, {"files": ["report.html"], "notice": "No load was recorded on 2025-01-01."}),
+        (JobKind.DAILY_REPORT, {"notice": "No load was recorded on 2025-01-01."}),
+        (JobKind.DAILY_REPORT, {"day": "2025-01-02", "report": "topics.json"}),
     ]
     for kind, result in results:
         job_id = jobs.start_job(kind=kind, options={}, actor="beat").job_id
         run_halfway(job_id)
         jobs.end_job(job_id=job_id, runner=RUNNER, state=JobState.SUCCEEDED, result=result)
-    write_bytes(f"{jobs.result_location(job_id)}/report.html", b"<!doctype html><h1>Load</h1>")
 
 
 async def test_start_follow_and_cancel_job_and_read_results(console: Console) -> None:
@@ -196,8 +195,7 @@ async def test_start_follow_and_cancel_job_and_read_results(console: Console) ->
     await click(page, "Stop job")
     await expect(table).to_contain_text("Cancelling")
 
-    async with page.expect_popup() as popup:
-        await page.get_by_role("link", name="Open report").click()
-    await expect((await popup.value).locator("h1")).to_have_text("Load")
+    link = page.get_by_role("link", name="Open report")
+    await expect(link).to_have_attribute("href", f"{console.node.url}/reports?day=2025-01-02")
     await click(page, "Compare policies")
     await expect(page.locator("dialog td")).to_have_text(["Your policy", "0.50%", "–", "3"])

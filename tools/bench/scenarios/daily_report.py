@@ -13,7 +13,7 @@ import pyarrow.parquet as pq
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as sf
 
-from spark.batch.daily_report import SEGMENT_RATE, summarize_topics, topic_minutes
+from spark.batch.daily_report import DEFAULT_THRESHOLDS, summarize_topics, topic_minutes, with_load
 from tools.bench.harness import Bench
 from tools.bench.results import Comparison
 from tools.bench.spark_history import MINUTES, SEGMENTS, history, spark
@@ -23,20 +23,27 @@ ROWS_PER_FILE = 5_000_000
 TRIES = 4
 """Runs per stage of the report. The fastest counts, so the first runs act as warm-up."""
 _DUCKDB_QUERY = """
-WITH minutes AS (
-  SELECT topic, incarnation, minute_ms, sum(msg_rate_in * observed_ms / 60000) AS rate,
-         sum(msg_rate_out * observed_ms / 60000) AS rate_out, max(msg_rate_in) AS hottest,
-         coalesce(max(active_segments), count(*)) AS segments
-    FROM read_parquet('{files}') GROUP BY ALL),
+WITH loads AS (
+  SELECT *, observed_ms / 60000 AS share,
+         greatest(msg_rate_in / {limit_in}, msg_rate_out / {limit_out}) AS ratio
+    FROM read_parquet('{files}')),
+minutes AS (
+  SELECT topic, incarnation, minute_ms, sum(msg_rate_in * share) AS rate,
+         sum(msg_rate_out * share) AS rate_out, max(ratio) AS hottest,
+         max(if(ratio > 1, share, 0)) AS overloaded, max(msg_rate_in * share) AS largest,
+         coalesce(max(active_segments), count(*)) AS segments, count(*) AS sampled
+    FROM loads GROUP BY ALL),
 scored AS (
-  SELECT *, greatest(1, ceil(rate / {segment_rate})) AS needed,
-         CASE WHEN rate > 0 THEN hottest * segments / rate END AS skew FROM minutes)
-SELECT topic, incarnation, count(*) AS minutes, sum(rate) * 60 AS messages_in, avg(rate) AS mean_rate,
-       max(rate) AS peak_rate, regr_slope(rate, minute_ms / 3600000) AS trend_per_hour, avg(skew) AS skew,
-       count(*) FILTER (hottest > {segment_rate}) AS minutes_over_capacity,
-       sum(segments) / 60 AS segment_hours, sum(needed) / 60 AS needed_hours,
-       sum(segments) / 60 - sum(needed) / 60 AS waste_hours
-  FROM scored GROUP BY topic, incarnation ORDER BY waste_hours DESC, topic, incarnation
+  SELECT *, greatest(rate / {limit_in}, rate_out / {limit_out}) AS demand,
+         max(segments) OVER (PARTITION BY topic, incarnation) - segments AS spare,
+         CASE WHEN rate > 0 THEN largest * segments / rate END AS skew FROM minutes)
+SELECT topic, incarnation, count(*) AS minutes, sum(rate) * 60 AS messages, max(rate) AS peak_rate,
+       max(hottest) AS peak_load, max(demand) AS peak_demand, avg(skew) AS skew,
+       min(segments) AS fewest_segments, max(segments) AS most_segments, sum(segments) / 60 AS segment_hours,
+       sum(greatest(1, ceil(demand))) / 60 AS needed_hours, sum(spare) / 60 AS saved_hours,
+       sum(overloaded) AS overloaded_minutes,
+       sum(if(spare > 0 OR sampled > segments, overloaded, 0)) AS late_minutes
+  FROM scored GROUP BY topic, incarnation
 """
 
 
@@ -62,8 +69,10 @@ def compare_reports(
     bench: Bench, connection: Any, session: SparkSession, directory: Path, rows: int
 ) -> Comparison:
     """Time both engines and assert that their results match."""
-    query = _DUCKDB_QUERY.format(files=f"{directory}/*.parquet", segment_rate=SEGMENT_RATE)
+    limit_in, _, limit_out, _ = DEFAULT_THRESHOLDS
+    query = _DUCKDB_QUERY.format(files=f"{directory}/*.parquet", limit_in=limit_in, limit_out=limit_out)
     read = session.read.parquet(str(directory))
+    read = read.withColumns(dict.fromkeys(("bytes_rate_in", "bytes_rate_out"), sf.lit(0.0)))
     results: dict[str, pa.Table] = {}
 
     def baseline() -> float:
@@ -73,7 +82,7 @@ def compare_reports(
 
     def product() -> float:
         started = perf_counter()
-        results["product"] = summarize_topics(topic_minutes(read, SEGMENT_RATE), SEGMENT_RATE).toArrow()
+        results["product"] = summarize_topics(topic_minutes(with_load(read, {}))).toArrow()
         return perf_counter() - started
 
     label = f"{rows:,} rows"
@@ -90,14 +99,14 @@ def time_stages(read: DataFrame) -> dict[str, float]:
     parts: dict[str, Callable[[], DataFrame]] = {
         "numeric columns": lambda: summed(read),
         "topic names": lambda: read.agg(sf.sum(sf.length("topic"))),
-        "per-minute sums including both": lambda: summed(topic_minutes(read, SEGMENT_RATE)),
+        "per-minute sums including both": lambda: summed(topic_minutes(with_load(read, {}))),
     }
     return {name: min(time_query(part) for _ in range(TRIES)) for name, part in parts.items()}
 
 
 def summed(frame: DataFrame) -> DataFrame:
     """Sum every numeric column so that Spark cannot skip any."""
-    return frame.agg(*(sf.sum(name) for name, kind in frame.dtypes if kind != "string"))
+    return frame.agg(*(sf.sum(name) for name, kind in frame.dtypes if kind not in {"string", "boolean"}))
 
 
 def time_query(make: Callable[[], DataFrame]) -> float:

@@ -38,11 +38,7 @@ def test_responses_have_security_headers(db: None, path: str) -> None:
         assert b"<script>" not in response.content
 
 
-def test_views_override_the_csp(rest: Rest, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("scalable.services.jobs.read_file", lambda **_: b"")
-    report = rest.call("GET", "/admin/v2/jobs/1/files/report.html")["Content-Security-Policy"]
-    assert "sandbox" in report.split("; ")
-    assert "'self'" not in report
+def test_views_override_the_csp(rest: Rest) -> None:
     assert "connect-src 'self' ws://testserver" in Client().get("/login")["Content-Security-Policy"]
 
 

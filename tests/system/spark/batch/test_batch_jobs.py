@@ -1,23 +1,25 @@
 """The daily report, compaction and policy replay on synthetic history."""
 
-import csv
-from collections.abc import Sequence
+import json
+from collections.abc import Mapping, Sequence
 from datetime import timedelta
 from pathlib import Path
 
+import msgspec
 import numpy as np
 import pyarrow as pa
 import pyarrow.csv
 import pyarrow.parquet as pq
 import pytest
-from pyspark.sql import DataFrame, SparkSession
+from pyspark.sql import SparkSession
 
+from scalable.domain.reports import KeyShare, Point, TopicDay
+from scalable.locations import read_bytes
 from scalable.replay.studies import replay
 from scalable.replay.traces import ReplayConfig, uniform
 from spark.batch import compact, daily_report, policy_replay
-from spark.batch.report_summary import recommend
 from spark.history import SCHEMA, read_history
-from tests.system.spark.recorded import DAY, PARTS, Row, minute, record
+from tests.system.spark.recorded import DAY, START_MS, Row, minute, record
 
 pytestmark = pytest.mark.spark
 
@@ -34,180 +36,100 @@ def two_segments(topic: str, number: int, rates: Sequence[float], **fields: obje
     ]
 
 
-@pytest.mark.slow
-def test_daily_report_finds_hot_spots_and_excess_capacity(session: SparkSession, tmp_path: Path) -> None:
-    hot_part = [0.0] * (PARTS - 1) + [300.0]
-    rows = [
-        row for number in range(60) for row in two_segments("public/default/a", number, (100.0 + number, 0))
-    ]
-    sampled_keys = {
-        "hot_keys": [{"key": "DL", "count": 60}, {"key": "AA", "count": 10}],
-        "keys_seen": 100,
-        "keys_error": 5,
+SPECIAL_KEYS = ['{"a":1,"b":2}', " spaced ", "a\0b", "a line\nand another", 'back\\slash\\"', '"', "", "é"]
+SPECIAL_NAME = "we ird'\"é"
+
+
+def sampled(seen: int, error: int, counts: Mapping[str, int]) -> Row:
+    keys = [{"key": key, "count": count} for key, count in counts.items()]
+    return {"hot_keys": keys, "keys_seen": seen, "keys_error": error}
+
+
+def report_rows() -> dict[str, list[Row]]:
+    """Build the history of one topic for each case, still without its name."""
+    half: Row = {"observed_ms": 30_000, "active_segments": 2}
+    return {
+        "growing": [
+            *(minute("", 0, number, 150.0) for number in range(30)),
+            *(row for number in range(30, 60) for row in two_segments("", number, (75.0, 75.0))),
+            *(row for number in range(190, 200) for row in two_segments("", number, (120.0, 120.0))),
+        ],
+        "default": [minute("", 0, 0, 150.0)],
+        "extreme": [minute("", 0, 0, 150.0)],
+        "fanned-out": [minute("", 0, 0, 10.0, msg_rate_out=1_000.0)],
+        "hot-key": two_segments("", 0, (200.0, 0.0), **sampled(100, 5, {"DL": 60, "AA": 10})),
+        "warm-key": [minute("", 0, 0, 110.0, **sampled(100, 5, {"DL": 60}))],
+        "many-keys": [minute("", 0, 0, 1.0, **sampled(100, 9, {f"k{number}": 1 for number in range(12)}))],
+        # Nodes sample every message at night, a tenth by day, and none in some minutes.
+        "sampled": [
+            minute("", 0, 0, 1_000.0, **sampled(60_000, 0, {"X": 60_000})),
+            minute("", 0, 1, 100_000.0, **sampled(600_000, 30_000, {"Y": 500_000, "X": 40_000})),
+            minute("", 0, 2, 5_000.0, **sampled(0, 0, {})),
+        ],
+        "splitting": [
+            minute("", 0, 0, 100.0, active_segments=2),
+            minute("", 1, 0, 200.0, **half),
+            *(minute("", segment, 1, rate, **half) for segment, rate in enumerate((150.0, 5.0, 5.0))),
+        ],
+        SPECIAL_NAME: [minute("", 0, 0, 1.0, **sampled(600, 0, dict.fromkeys(SPECIAL_KEYS, 60)))],
     }
-    rows += [
-        minute("public/default/b", 0, number, 300.0, mean=hot_part, **sampled_keys) for number in range(30)
-    ]
-    rows += [minute("public/other/c", 0, 0, 9.0)]
-    history = record(tmp_path / "history", rows)
-    arguments = ["--day", str(DAY), "--namespace", "public/default", "--segment-rate", "200"]
-    options = daily_report.parse_options(
-        [*arguments, "--history", str(history), "--output", str(tmp_path / "reports")], {}
-    )
-    result = daily_report.report(session, options)
-    output = Path(result["report"]).parent
-    first, second = pq.read_table(output / "topics.parquet").to_pylist()
-    assert (first["topic"], first["minutes"]) == ("topic://public/default/a", 60)
-    assert first["messages_in"] == pytest.approx(60 * sum(range(100, 160)))
-    assert first["trend_per_hour"] == pytest.approx(60)
-    assert first["skew"] == pytest.approx(2)
-    assert (first["segment_hours"], first["needed_hours"], first["waste_hours"]) == pytest.approx((2, 1, 1))
-    assert (second["waste_hours"], second["minutes_over_capacity"]) == (pytest.approx(-0.5), 30)
-    segments = pq.read_table(output / "segments.parquet").to_pylist()
-    assert [segment["peak_rate"] for segment in segments] == [300, 159, 0]
-    part = pq.read_table(output / "parts.parquet").to_pylist()[0]
-    assert (part["part"], part["part_start"], part["part_end"]) == (31, 65_536 - 2_048, 65_535)
-    assert part["share_of_segment"] == pytest.approx(1)
-    hottest, other = pq.read_table(output / "keys.parquet").to_pylist()
-    assert (hottest["key"], other["key"], hottest["topic"]) == ("DL", "AA", "topic://public/default/b")
-    assert (hottest["count"], hottest["error"], hottest["seen"]) == (1_800, 150, 3_000)
-    assert (hottest["share_at_least"], hottest["share_at_most"]) == pytest.approx((0.6, 0.65))
-    bounds = hottest["messages_at_least"], hottest["messages_at_most"]
-    assert bounds == pytest.approx((0.6 * 540_000, 0.65 * 540_000))
-    (file,) = (output / "topics.csv").glob("*.csv")
-    assert pa.csv.read_csv(file)["topic"].to_pylist() == [first["topic"], second["topic"]]
-    assert (result["minutesWithData"], result["minutesOfDay"], result["unreadable"]) == (60, 1_440, [])
-    hours = pq.read_table(output / "hours.parquet").to_pylist()
-    coverage = [(hour["hour"], hour["minutes_with_data"], hour["topics"]) for hour in hours]
-    assert coverage == [(0, 60, 2), *((hour, 0, 0) for hour in range(1, 24))]
-    (file,) = (output / "hours.csv").glob("*.csv")
-    assert pa.csv.read_csv(file)["minutes_with_data"].to_pylist() == [60] + [0] * 23
-    page = (output / "report.html").read_text()
-    assert "60 of the day's 1,440 minutes have data." in page
-    opening = page.partition("<img")[0]
-    for text in (
-        "2 topics received 1,006,200 messages.",
-        "The busiest was topic://public/default/b, with a peak of 300 messages/s.",
-        "1 topic had a segment above the assumed capacity of 200 messages/s.",
-        "Its peak of 300 messages/s needed an estimated 2 segments.",
-        "It used 2.0 segment-hours, but needed an estimated 1.0.",
-    ):
-        assert text in opening
-    assert "<td>324,000 to 351,000</td><td>60.0% to 65.0%</td>" in page
-    assert "topic://public/other/c" not in page
-    assert "data:image/png;base64," in page
 
 
-SPECIAL_KEYS = ['{"a":1,"b":2}', " spaced ", "a,b", "a line\nand another", 'back\\slash\\"', '"', "", "é"]
-
-
-def test_report_preserves_special_characters_in_keys_and_unreadable_files(
+def test_daily_report_measures_each_topic_against_its_own_thresholds(
     session: SparkSession, tmp_path: Path
 ) -> None:
-    keys = [{"key": text, "count": 60 + number} for number, text in enumerate(SPECIAL_KEYS)]
-    row = minute("public/default/we ird'\"é", 0, 0, 100.0, hot_keys=keys, keys_seen=600, keys_error=0)
-    history = record(tmp_path / "history", [row])
-    (history / f"day={DAY}" / "<cut>.parquet").write_bytes(b"PAR1")
-    arguments = ["--day", str(DAY), "--history", str(history), "--output", str(tmp_path / "out")]
-    options = daily_report.parse_options(arguments, {})
-    result = daily_report.report(session.newSession(), options)
-    (file,) = (Path(result["report"]).parent / "keys.csv").glob("*.csv")
-    with file.open(newline="") as lines:
-        found = list(csv.DictReader(lines))
-    assert sorted(each["key"] for each in found) == sorted(SPECIAL_KEYS)
-    assert {each["topic"] for each in found} == {row["topic"]}
-    assert (result["topics"], result["unreadable"]) == (1, [f"day={DAY}/<cut>.parquet"])
-    note = f"Unreadable files skipped (1): day={DAY}/&lt;cut&gt;.parquet."
-    assert note in Path(result["report"]).read_text()
+    cases = report_rows()
+    ids = {name: number for number, name in enumerate(cases)}
+    rows = [{**row, "topic": name, "incarnation": ids[name]} for name in cases for row in cases[name]]
+    history = record(tmp_path / "history", rows)
+    (history / f"day={DAY}" / "cut.parquet").write_bytes(b"PAR1")
+    thresholds = {number: [100, 1e9, 500, 1e9] for name, number in ids.items() if name != "default"}
+    thresholds[ids["extreme"]] = [5e-324, 1e308, 0, -1]
+    (path := tmp_path / "thresholds.json").write_text(json.dumps(thresholds))
+    arguments = [f"--day={DAY}", f"--history={history}", f"--into={tmp_path}", f"--thresholds={path}"]
+    result = daily_report.report(session, daily_report.parse_options(arguments, {}))
+    days = {
+        day.topic: day for day in msgspec.json.Decoder(TopicDay).decode_lines(read_bytes(result["report"]))
+    }
+
+    assert days.keys() == cases.keys()
+    assert result["messages"] == sum(row["msg_rate_in"] * row["observed_ms"] / 1000 for row in rows)
+    assert (result["stepMs"], result["unreadable"]) == (120_000, [f"day={DAY}/cut.parquet"])
+    check_load(days)
+    check_keys(days)
 
 
-def read_day(session: SparkSession, directory: Path, rows: list[Row]) -> DataFrame:
-    """Write the rows and read them back as the report does."""
-    return read_history(session, str(record(directory, rows)), first=DAY, last=DAY)
+def check_load(days: Mapping[str, TopicDay]) -> None:
+    growing = days["growing"]
+    assert (growing.minutes, growing.messages, growing.peak_demand) == (70, 684_000, 2.4)
+    assert (growing.overloaded_minutes, growing.late_minutes, growing.peak_load) == (40, 30, 1.5)
+    hours = growing.segment_hours, growing.needed_hours, growing.saved_hours
+    assert hours == pytest.approx((110 / 60, 2.5, 0.5))
+    assert (len(growing.points), growing.fewest_segments, growing.most_segments) == (35, 1, 2)
+    assert growing.points[15] == Point(START_MS + 30 * 60_000, 150, 150, 200, 2, 0.75)
+    assert (days["default"].overloaded_minutes, days["default"].points[0].capacity) == (0, 11_500)
+    assert (days["fanned-out"].peak_load, days["fanned-out"].points[0].capacity) == (2, 5)
+    splitting = days["splitting"]
+    assert (splitting.skew, splitting.overloaded_minutes, splitting.late_minutes) == (1, 1, 0.5)
 
 
-def test_key_shares_are_weighted_by_sampling_rate(session: SparkSession, tmp_path: Path) -> None:
-    """Nodes sample every message at night, a tenth by day, and none in some minutes."""
-    night = {"hot_keys": [{"key": "X", "count": 60_000}], "keys_seen": 60_000, "keys_error": 0}
-    counts = [{"key": "Y", "count": 500_000}, {"key": "X", "count": 40_000}]
-    day = {"hot_keys": counts, "keys_seen": 600_000, "keys_error": 30_000}
-    unseen: dict[str, object] = {"hot_keys": [], "keys_seen": 0, "keys_error": 0}
-    rows = [minute("public/default/a", 0, number, 1_000.0, **night) for number in range(3)]
-    rows += [minute("public/default/a", 1, number, 100_000.0, **day) for number in range(3)]
-    rows += [minute("public/default/a", 2, 0, 5_000.0, **unseen), minute("public/default/a", 3, 0, 70.0)]
-    rows += [minute("public/default/b", 0, 0, 20.0, observed_ms=30_000, **night)]
-    y, x, b = daily_report.hot_keys(read_day(session, tmp_path, rows)).collect()
-    assert (y["key"], x["key"], b["key"], b["topic"]) == ("Y", "X", "X", "topic://public/default/b")
-    messages = 3 * 60 * 101_000
-    assert y["messages_at_least"] == pytest.approx(3 * 5_000_000)
-    assert x["messages_at_least"] == pytest.approx(3 * (60_000 + 400_000))
-    assert (b["messages_at_most"], b["share_at_least"], b["share_at_most"]) == pytest.approx((600, 1, 1))
-    for key in (x, y):
-        assert key["share_at_least"] == pytest.approx(key["messages_at_least"] / messages)
-        assert key["share_at_most"] == pytest.approx((key["messages_at_least"] + 3 * 300_000) / messages)
-    assert (y["count"], y["error"], y["seen"]) == (1_500_000, 90_000, 3 * 660_000)
-
-
-def test_keys_are_ranked_by_their_range(session: SparkSession, tmp_path: Path) -> None:
-    """With more equally frequent keys than a sample lists, the lower bounds are close to zero."""
-    even = [{"key": f"k{number:02}", "count": 1} for number in range(12)]
-    rows = [
-        minute("public/default/a", 0, 0, 1_000.0, hot_keys=even, keys_seen=12_000, keys_error=999),
-        minute("public/default/b", 0, 0, 1.0, hot_keys=even[:1], keys_seen=1, keys_error=0),
-    ]
-    keys = daily_report.hot_keys(read_day(session, tmp_path, rows)).collect()
-    bounds = [(round(key["messages_at_least"]), round(key["messages_at_most"])) for key in keys]
-    assert bounds == [(5, 5_000)] * daily_report.KEYS_PER_TOPIC + [(60, 60)]
-
-
-def test_each_problem_gets_its_own_recommendation(session: SparkSession, tmp_path: Path) -> None:
-    one_key = {"hot_keys": [{"key": "DL", "count": 90}], "keys_seen": 100, "keys_error": 0}
-    rows = [
-        *two_segments("public/default/key", 0, (200.0, 0.0), **one_key),
-        *two_segments("public/default/short", 0, (150.0, 150.0)),
-        *two_segments("public/default/uneven", 0, (110.0, 10.0), **one_key),
-        *two_segments("public/default/well", 0, (90.0, 90.0)),
-        minute("public/default/large", 0, 0, 1.0, active_segments=64),
-    ]
-    history = read_day(session, tmp_path, rows)
-    minutes = daily_report.topic_minutes(history, 100)
-    topics = daily_report.summarize_topics(minutes, 100)
-    problems = daily_report.find_problems(history, minutes, topics, 100).toArrow().to_pylist()
-    found = {each["topic"].rpartition("/")[2]: " ".join(recommend(each, 100)) for each in problems}
-    assert list(found) == ["key", "uneven", "short", "large"]
-    assert "The key 'DL' alone reached an estimated 180 messages/s" in found["key"]
-    assert "autoscale decisions public/default/uneven" in found["uneven"]
-    assert "maxSegments allows 3" in found["short"]
-    assert "merge segments" in found["large"]
-
-
-def test_split_in_mid_minute_causes_no_skew(session: SparkSession, tmp_path: Path) -> None:
-    half = {"observed_ms": 30_000, "active_segments": 2}
-    rows = [
-        minute("public/default/a", 0, 0, 1_000.0, active_segments=2),
-        minute("public/default/a", 1, 0, 2_000.0, **half),
-        minute("public/default/a", 1, 1, 1_000.0, active_segments=2),
-        minute("public/default/a", 0, 1, 1_000.0, active_segments=2),
-        # A parent and its two children.
-        *(minute("public/default/a", segment, 2, 1_000.0, **half) for segment in (2, 3, 4)),
-    ]
-    history = read_day(session, tmp_path, rows)
-    minutes = daily_report.topic_minutes(history, 1_500).orderBy("minute_ms").collect()
-    assert [each["skew"] for each in minutes] == pytest.approx([1, 1, None])
-    assert [each["hottest"] for each in minutes[:2]] == [2_000, 1_000]  # Rate while observed.
-    means = {each["segment_id"]: each["mean_rate"] for each in daily_report.hot_segments(history).collect()}
-    assert means == pytest.approx({0: 1_000, 1: (2_000 * 30 + 1_000 * 60) / 90, 2: 1_000, 3: 1_000, 4: 1_000})
+def check_keys(days: Mapping[str, TopicDay]) -> None:
+    hot = days["hot-key"]
+    assert (hot.hot_key, hot.hot_key_minutes, hot.skew) == ("DL", 1, 2)
+    assert hot.keys == (KeyShare("DL", 0.6, 0.65), KeyShare("AA", 0.1, 0.15))
+    assert days["warm-key"].hot_key is None
+    assert len(days["many-keys"].keys) == daily_report.KEYS_PER_TOPIC
+    assert days["sampled"].keys == (KeyShare("Y", 500 / 606, 530 / 606), KeyShare("X", 46 / 606, 76 / 606))
+    assert [each.key for each in days[SPECIAL_NAME].keys] == sorted(SPECIAL_KEYS)
 
 
 def test_jobs_say_that_the_day_has_no_history(session: SparkSession, tmp_path: Path) -> None:
     history = record(tmp_path / "history", [minute("public/default/a", 0, 0, 1.0)])
     arguments = ["--day", str(DAY - timedelta(days=1)), "--history", str(history), "--output", str(tmp_path)]
     result = daily_report.report(session, daily_report.parse_options(arguments, {}))
-    page = Path(result["report"]).read_text()
     reason = f"on {DAY - timedelta(days=1)}. The latest day in the history is {DAY}."
     assert result["notice"] == f"No load was recorded {reason}"
-    assert result["notice"] in page
-    assert "0 of the day's 1,440 minutes have data." in page
+    assert "report" not in result
     result = policy_replay.run(session, policy_replay.parse_options(arguments, {}))
     assert (result["policies"], result["notice"].endswith(f"recorded load {reason}")) == ([], True)
 

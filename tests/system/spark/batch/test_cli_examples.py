@@ -29,7 +29,6 @@ def test_documented_job_commands_work(
     )
     (folder := tmp_path / "here").mkdir()
     run_block(find_example("jobs"), node, folder=folder, token_file=tmp_path / "token")
-    assert "<!doctype html>" in (folder / "report.html").read_text().lower()
     with Admin(node.url, node.admin_token) as admin:
         compaction, report = admin.list_jobs()
         assert (compaction["kind"], compaction["cancelRequested"]) == ("compact", True)

@@ -64,7 +64,6 @@ def test_daily_report_skips_corrupt_file(session: SparkSession, history: Path, t
     arguments = ["--day", str(DAY), "--history", str(history), "--output", str(tmp_path)]
     result = daily_report.report(session, daily_report.parse_options(arguments, {}))
     assert (result["topics"], result["minutes"], result["unreadable"]) == (2, 2 * MINUTES, [DAMAGED])
-    assert f"skipped (1): {DAMAGED}." in Path(result["report"]).read_text()
 
 
 @pytest.mark.slow

@@ -20,6 +20,7 @@ from scalable.services import jobs
 from scalable.wire import rest
 from tests.support.cli import Command, offline_command
 from tests.support.processes import LiveNode, ProcessFactory
+from tests.support.reports import create_topic
 from tests.system.spark.recorded import DAY, Row, minute, record, slow_replay_rows
 from tests.system.spark.waiting import wait_until
 
@@ -80,9 +81,12 @@ def test_worker_runs_every_job_kind(
     monkeypatch: pytest.MonkeyPatch,
     tmp_path: Path,
 ) -> None:
-    rows = [minute("public/default/a", 0, number, 400.0 * number) for number in range(60)]
+    incarnation = create_topic("public/default/a", splitMsgRateInThreshold=20_000)
+    rows = [
+        minute("public/default/a", 0, number, 400.0 * number, incarnation=incarnation) for number in range(60)
+    ]
     write_history(tmp_path, rows[:30], rows[30:])
-    report = admin.start_job("daily_report", {"day": str(DAY), "namespace": "public/default"})
+    report = admin.start_job("daily_report", {"day": str(DAY)})
     compaction = admin.start_job("compact")
     with pytest.raises(JobBusy):
         admin.start_job("daily_report")
@@ -97,10 +101,13 @@ def test_worker_runs_every_job_kind(
     assert compaction["startedAtMs"] is not None
     assert report["startedAtMs"] <= report["endedAtMs"] <= compaction["startedAtMs"]
     assert compaction["result"] == {"days": 1, "files": 2, "unreadable": []}
-    page = admin.get_job_file(report["jobId"], "report.html").decode()
-    assert "topic://public/default/a" in page
-    (topic,) = csv.DictReader(io.StringIO(admin.get_job_file(report["jobId"], "topics.csv").decode()))
-    assert topic["minutes"] == "60"
+    (topic,) = admin.list_topic_reports(DAY)
+    assert (topic["topic"], topic["minutes"], topic["overloadedMinutes"]) == (
+        "topic://public/default/a",
+        60,
+        9,
+    )
+    assert admin.get_daily_report(DAY)["messages"] == 400 * 60 * sum(range(60))
     policy = tmp_path / "early.json"
     policy.write_text(json.dumps({"profile": "pip-483", "splitMsgRateInThreshold": 5_000}))
     monkeypatch.setenv("SCALABLE_URL", node.url)
@@ -113,6 +120,8 @@ def test_worker_runs_every_job_kind(
     policies = {each["policy"]: each for each in replay.body["result"]["policies"]}
     assert policies.keys() == {"pip-483", "early"}
     assert policies["early"]["actions"] > policies["pip-483"]["actions"] > 0
+    results = admin.get_job_file(replay.body["jobId"], "results.csv").decode()
+    assert {row["policy"] for row in csv.DictReader(io.StringIO(results))} == policies.keys()
 
 
 def test_job_is_retried_after_worker_crash_and_cancelled_in_mid_run(

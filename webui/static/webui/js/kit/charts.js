@@ -70,7 +70,7 @@ export function kpi({ label, value, note, trend = [], tone }) {
  * @property {[timeMs: number, value: ?number][]} points A null value leaves a gap.
  * @property {string} [color] A token name.
  * @property {boolean} [dashed]
- * @property {boolean} [stepped]
+ * @property {boolean|"middle"} [stepped] With "middle", a step lies between two points.
  */
 
 /**

@@ -11,6 +11,7 @@ import {
   localTable,
   meter,
   openDialog,
+  pageUrl,
   pill,
   remoteTable,
   timestamp,
@@ -84,9 +85,7 @@ function comparePolicies(policies, notice = "Replay a day on which the topics ha
 
 function fileLink(jobId, name) {
   const href = api.url(api.path("jobs", jobId, "files", name));
-  return name.endsWith(".html")
-    ? button("Open report", { icon: "external-link", href, target: "_blank" })
-    : button(name, { icon: "download", href });
+  return button(name, { icon: "download", href });
 }
 
 function outcome(job) {
@@ -97,11 +96,12 @@ function outcome(job) {
       icon: "circle-alert",
       onclick: () => openDialog({ title: "Job error", content: codeBlock(job.error, "error"), wide: true }),
     });
-  const { files = [], days, policies, notice, unreadable = [] } = job.result ?? {};
+  const { files = [], report, day, days, policies, notice, unreadable = [] } = job.result ?? {};
   return h(
     "div",
     { class: "row" },
     notice && h("span", { title: notice }, pill("No recorded load", "warning")),
+    report && day && button("Open report", { icon: "chart-column", href: pageUrl("reports", { day }) }),
     policies &&
       button("Compare policies", { icon: "table", onclick: () => comparePolicies(policies, notice) }),
     // A compaction counts its input files instead of listing output files.

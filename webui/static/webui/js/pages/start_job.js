@@ -15,13 +15,6 @@ const forKinds =
     kinds.includes(kind);
 const readsHistory = forKinds("daily_report", "policy_replay");
 const isReplay = forKinds("policy_replay");
-const capacity = {
-  label: "Segment capacity",
-  type: "number",
-  min: 0,
-  step: "any",
-  help: "Optional. The messages per second that one segment can carry.",
-};
 
 const FIELDS = [
   {
@@ -60,10 +53,17 @@ const FIELDS = [
     value: config.namespace,
     placeholder: "All namespaces",
     errorCodes: ["invalid_name"],
-    when: readsHistory,
+    when: isReplay,
   },
-  { name: "segmentRate", ...capacity, when: forKinds("daily_report") },
-  { name: "capacity", ...capacity, when: isReplay },
+  {
+    name: "capacity",
+    label: "Segment capacity",
+    type: "number",
+    min: 0,
+    step: "any",
+    help: "Optional. The messages per second that one segment can carry.",
+    when: isReplay,
+  },
   {
     name: "policies",
     label: "Your policy",

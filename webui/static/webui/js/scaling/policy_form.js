@@ -30,7 +30,7 @@ const REFRESH_INTERVAL_MS = 10_000;
  * Mount the form.
  * `onPreview` receives `{saved, override, ...preview}` after each validation, or null if that failed.
  * @param {Element} element @param {PolicyTarget} target
- * @returns {{focus: (name: string) => Promise<void>}}
+ * @returns {{focus: (name: string) => Promise<void>, propose: (changes: string[][]) => Promise<void>}}
  */
 export function mountPolicyForm(element, target, onPreview = () => {}) {
   const fields = new Map(
@@ -162,16 +162,27 @@ export function mountPolicyForm(element, target, onPreview = () => {}) {
     },
   });
 
-  return {
-    async focus(name) {
-      await loaded.promise;
-      const control = fields.get(name)?.control;
-      if (!control) return;
-      control.closest("details").open = true;
-      control.scrollIntoView({ block: "center" });
-      control.focus();
-    },
-  };
+  async function focus(name) {
+    await loaded.promise;
+    const control = fields.get(name)?.control;
+    if (!control) return;
+    control.closest("details").open = true;
+    control.scrollIntoView({ block: "center" });
+    control.focus();
+  }
+
+  /** Fill in pairs of a name and a value, as unsaved changes. */
+  async function propose(changes) {
+    await loaded.promise;
+    for (const [name, text = ""] of changes) {
+      if (!fields.has(name) || name === "schedules") continue;
+      fields.get(name).control.value = text;
+      focus(name);
+    }
+    validate();
+  }
+
+  return { focus, propose };
 }
 
 function policyField(name) {

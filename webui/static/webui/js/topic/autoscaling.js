@@ -51,6 +51,9 @@ function mount() {
     empty,
   });
   form.focus(params.get("field"));
+  const proposal = params.get("propose");
+  if (proposal) form.propose(proposal.split(",").map((pair) => pair.split("=")));
+  params.set({ propose: null }); // A reload must not bring back a discarded change.
   onAction("simulate", () => form.focus("maxSegments"));
 }
 

@@ -1,0 +1,147 @@
+"""The daily reports. A caller sees the topics that it may look up, and the keys of those that it may read."""
+
+from datetime import date
+from typing import Annotated
+
+from msgspec import Meta
+
+from scalable.api.core.parsing import Query
+from scalable.api.rest.common import NamespaceText, TopicSelectorQuery
+from scalable.api.rest.router import Router
+from scalable.domain.access import Permission, Subject
+from scalable.domain.autoscale.policy import AXES
+from scalable.domain.errors import InvalidParameter, ReportNotFound
+from scalable.domain.jobs import parse_day
+from scalable.domain.reports import DECIMALS, MAX_PAGE_SIZE, Order, TopicDay
+from scalable.metadata.access import TopicSelector
+from scalable.metadata.reports import Totals
+from scalable.services import reports
+from scalable.services.reports import Summary
+from scalable.wire import rest
+
+api = Router("Load")
+
+REPORTS = "admin/v2/scalable-reports"
+REPORT = f"{REPORTS}/<str:day>"
+
+
+class ReportQuery(Query):
+    """`topic` takes precedence over `namespace`."""
+
+    topic: Annotated[str, Meta(max_length=1024)] = ""
+    namespace: NamespaceText = ""
+
+    def to_selector(self) -> TopicSelector:
+        return TopicSelectorQuery(topic=self.topic, namespace=self.namespace).to_selector()
+
+
+@api.get(REPORTS, Permission.AUTHENTICATED)
+def list_daily_reports(query: ReportQuery, subject: Subject) -> rest.DailyReports:
+    """List the stored daily reports, with the totals of the caller's topics."""
+    found = reports.list_reports(subject=subject, selector=query.to_selector())
+    return {"today": str(reports.today()), "reports": [_serialize_summary(each) for each in found]}
+
+
+@api.get(REPORT, Permission.AUTHENTICATED, errors=[ReportNotFound])
+def get_daily_report(day: str, query: ReportQuery, subject: Subject) -> rest.DailyReport:
+    """Get a day's totals and recommendations for the caller's topics."""
+    selector = query.to_selector()
+    summary = reports.get_report(subject=subject, selector=selector, day=_parse_day(day))
+    advised = reports.list_recommendations(subject=subject, selector=selector, day=summary.report.day)
+    return {
+        **_serialize_summary(summary),
+        "recommendations": [
+            {
+                "topic": topic.topic,
+                "cause": each.cause,
+                "advice": each.advice,
+                "finding": each.finding,
+                "changes": dict(each.changes),
+                "key": topic.hot_key if each.cause == "hot_key" else None,
+            }
+            for topic, each in advised
+        ],
+    }
+
+
+class TopicReportsQuery(TopicSelectorQuery):
+    limit: Annotated[int, Meta(ge=1, le=MAX_PAGE_SIZE)] = MAX_PAGE_SIZE
+    sort: Order = "messages"
+    descending: bool = True
+
+
+@api.get(f"{REPORT}/topics", Permission.AUTHENTICATED, errors=[ReportNotFound])
+def list_topic_reports(day: str, query: TopicReportsQuery, subject: Subject) -> rest.TopicReportPage:
+    """List a day's load, capacity and busiest keys for each of the caller's topics."""
+    found = reports.list_topics(
+        subject=subject,
+        selector=query.to_selector(),
+        day=_parse_day(day),
+        sort=query.sort,
+        descending=query.descending,
+        limit=query.fetch_limit,
+        offset=query.offset,
+    )
+    return {"topics": query.page(found, _serialize_topic), "nextOffset": query.next_offset(found)}
+
+
+def _parse_day(text: str) -> date:
+    try:
+        return parse_day(text)
+    except ValueError:
+        raise InvalidParameter(parameter="day", value=text[:100], problem="it must be YYYY-MM-DD") from None
+
+
+def _serialize_summary(summary: Summary) -> rest.ReportSummary:
+    report, totals = summary
+    return {
+        "day": str(report.day),
+        "createdAtMs": report.created_at_ms,
+        "complete": summary.is_complete,
+        "fromMs": report.from_ms,
+        "toMs": report.to_ms,
+        "stepMs": report.step_ms,
+        "unreadableFiles": report.unreadable_files,
+        "topicCount": totals.topics,
+        "overloadedTopicCount": totals.overloaded_topics,
+        **_serialize_measures(totals),
+    }
+
+
+def _serialize_measures(measured: Totals | TopicDay) -> rest.ReportMeasures:
+    return {
+        "messages": round(measured.messages),
+        "peakLoad": round(measured.peak_load, DECIMALS),
+        "overloadedMinutes": round(measured.overloaded_minutes, DECIMALS),
+        "segmentHours": round(measured.segment_hours, DECIMALS),
+        "neededHours": round(measured.needed_hours, DECIMALS),
+        "savedHours": round(measured.saved_hours, DECIMALS),
+    }
+
+
+def _serialize_topic(day: TopicDay) -> rest.TopicReport:
+    return {
+        "topic": day.topic,
+        **_serialize_measures(day),
+        "minutes": day.minutes,
+        "peakRate": round(day.peak_rate, DECIMALS),
+        "skew": day.skew and round(day.skew, DECIMALS),
+        "fewestSegments": day.fewest_segments,
+        "mostSegments": day.most_segments,
+        "splitThresholds": dict(zip(AXES, day.thresholds, strict=True)),
+        "keys": [
+            {"key": each.key, "shareAtLeast": each.share_at_least, "shareAtMost": each.share_at_most}
+            for each in day.keys
+        ],
+        "points": [
+            {
+                "atMs": int(each.at_ms),
+                "meanRate": each.mean_rate,
+                "peakRate": each.peak_rate,
+                "capacity": each.capacity,
+                "segments": each.segments,
+                "peakLoad": each.peak_load,
+            }
+            for each in day.points
+        ],
+    }

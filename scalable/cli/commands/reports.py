@@ -1,0 +1,83 @@
+"""The `reports` commands."""
+
+from __future__ import annotations
+
+from datetime import date
+from typing import Any, get_args
+
+import click
+
+from scalable.cli.invocation import Invocation, fetch_all, with_admin
+from scalable.cli.params import DAY, TARGET, Target, limit_option
+from scalable.client import Admin
+from scalable.domain.names import TopicName
+from scalable.domain.reports import MAX_PAGE_SIZE, Order
+from scalable.wire import rest
+
+MEASURES = get_args(Order)
+
+optional_target = click.argument("target", type=TARGET, required=False)
+day_option = click.option("--day", type=DAY, help="Date of the report. Defaults to the latest.")
+
+
+@click.group()
+def reports() -> None:
+    """Read the daily load reports of a topic, a namespace or all topics."""
+
+
+@reports.command("list")
+@optional_target
+@with_admin
+def list_reports(invocation: Invocation, admin: Admin, target: Target | None) -> None:
+    """List the totals of each stored day."""
+    found = admin.list_daily_reports(**_select(target))["reports"]
+    empty = "No reports. Create one with `jobs daily-report`."
+    invocation.output.rows(found, ("day", "complete", "topicCount", *MEASURES), empty=empty)
+
+
+@reports.command()
+@optional_target
+@day_option
+@click.option("--sort", type=click.Choice(MEASURES), default="messages", help="Highest values first.")
+@limit_option
+@with_admin
+def topics(
+    invocation: Invocation,
+    admin: Admin,
+    /,
+    target: Target | None,
+    day: date | None,
+    sort: Order,
+    limit: int | None,
+) -> None:
+    """List each topic's load on a day.
+
+    JSON output adds the load over time and the busiest keys.
+    """
+    chosen = day or _latest_day(admin)
+
+    def fetch_page(size: int, offset: int) -> list[rest.TopicReport]:
+        return admin.list_topic_reports(chosen, sort=sort, limit=size, offset=offset, **_select(target))
+
+    found = fetch_all(fetch_page, limit, page_size=MAX_PAGE_SIZE)
+    invocation.output.rows(found, ("topic", *MEASURES), empty=f"No load was recorded on {chosen}.")
+
+
+@reports.command()
+@optional_target
+@day_option
+@with_admin
+def recommendations(invocation: Invocation, admin: Admin, target: Target | None, day: date | None) -> None:
+    """List what to change, judging by a day's load."""
+    found = admin.get_daily_report(day or _latest_day(admin), **_select(target))["recommendations"]
+    columns = ("topic", "advice", "finding", "changes", "key")
+    invocation.output.rows(found, columns, empty="No recommendations.")
+
+
+def _select(target: Target | None) -> dict[str, Any]:
+    return {"topic" if isinstance(target, TopicName) else "namespace": str(target or "")}
+
+
+def _latest_day(admin: Admin) -> str:
+    stored = admin.list_daily_reports()
+    return stored["reports"][-1]["day"] if stored["reports"] else stored["today"]

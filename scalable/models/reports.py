@@ -1,0 +1,40 @@
+"""The daily reports that Spark has computed."""
+
+from django.db import models
+
+from scalable.models.topics import Topic
+
+
+class DailyReport(models.Model):
+    """The latest report of a day. Its points lie `step_ms` apart, between `from_ms` and `to_ms`."""
+
+    day = models.DateField(primary_key=True)
+    created_at_ms = models.BigIntegerField()
+    from_ms = models.BigIntegerField()
+    to_ms = models.BigIntegerField()
+    step_ms = models.IntegerField()
+    unreadable_files = models.IntegerField()
+
+    def __str__(self) -> str:
+        return str(self.day)
+
+
+class TopicReport(models.Model):
+    """A topic's part of a report. The numbers are copies from `content`, for sorting and adding up.
+
+    `content` is JSON in a text column, because a key can contain NUL, which `jsonb` rejects. `topic` has no
+    constraint, so that storing a report locks no topics. Readers join it, and so never see an orphan.
+    """
+
+    report = models.ForeignKey(DailyReport, on_delete=models.CASCADE, related_name="topics")
+    topic = models.ForeignKey(Topic, on_delete=models.CASCADE, related_name="reports", db_constraint=False)
+    messages = models.FloatField()
+    peak_load = models.FloatField()
+    overloaded_minutes = models.FloatField()
+    segment_hours = models.FloatField()
+    needed_hours = models.FloatField()
+    saved_hours = models.FloatField()
+    content = models.TextField()
+
+    def __str__(self) -> str:
+        return f"{self.topic_id} on {self.report_id}"

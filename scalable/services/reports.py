@@ -1,0 +1,136 @@
+"""Store the daily reports that Spark computes, and show each caller the part that it may see."""
+
+from collections.abc import Mapping
+from datetime import date, datetime
+from io import BytesIO
+from math import isfinite
+from typing import Any, NamedTuple
+
+from django.conf import settings
+from django.db import transaction
+from msgspec import structs
+
+from scalable.domain.access import Permission, Scope, Subject
+from scalable.domain.autoscale.policy import AutoScalePolicy
+from scalable.domain.errors import ReportNotFound
+from scalable.domain.names import TopicName
+from scalable.domain.reports import Order, Recommendation, TopicDay, recommend
+from scalable.metadata import reports
+from scalable.metadata.access import TopicSelector
+from scalable.metadata.clock import database_now
+from scalable.metadata.reports import ReportRecord, Totals
+from scalable.services.access import authorization
+from scalable.services.policies import MALFORMED_POLICY_ERRORS, resolve_auto_scale_policy
+
+KEPT_REPORTS = 31
+MAX_CANDIDATES = 100
+MAX_RECOMMENDATIONS = 12
+
+
+class Summary(NamedTuple):
+    """A report, with the totals of the caller's topics."""
+
+    report: ReportRecord
+    totals: Totals
+
+    @property
+    def is_complete(self) -> bool:
+        created = datetime.fromtimestamp(self.report.created_at_ms / 1000, settings.SCALABLE_HISTORY_ZONE)
+        return created.date() > self.report.day
+
+
+def today() -> date:
+    """Return the current day of the load history."""
+    return database_now().astimezone(settings.SCALABLE_HISTORY_ZONE).date()
+
+
+def list_thresholds() -> dict[int, list[float]]:
+    """Return the split thresholds by incarnation. Spark needs them, and has no access to the database."""
+    return {
+        incarnation: list(policy.split_thresholds.values())
+        for incarnation, own, inherited in reports.list_policies()
+        if (policy := _resolve(own, inherited)) and all(map(isfinite, policy.split_thresholds.values()))
+    }
+
+
+@transaction.atomic
+def store_report(*, result: Mapping[str, Any], topics: bytes) -> None:
+    """Replace a day's report with a job's result and its `TOPICS_FILE`. Raises msgspec.DecodeError."""
+    report = ReportRecord(
+        day=date.fromisoformat(result["day"]),
+        created_at_ms=result["createdAtMs"],
+        from_ms=result["fromMs"],
+        to_ms=result["toMs"],
+        step_ms=result["stepMs"],
+        unreadable_files=len(result["unreadable"]),
+    )
+    reports.replace(report, BytesIO(topics))
+    reports.delete_old(keep=KEPT_REPORTS)
+
+
+def list_reports(*, subject: Subject, selector: TopicSelector) -> list[Summary]:
+    """Return the stored reports, oldest day first."""
+    return _summarize(reports.list_reports(), subject, selector)
+
+
+def get_report(*, subject: Subject, selector: TopicSelector, day: date) -> Summary:
+    """Raises ReportNotFound."""
+    return _summarize([_find(day)], subject, selector)[0]
+
+
+def list_recommendations(
+    *, subject: Subject, selector: TopicSelector, day: date
+) -> list[tuple[TopicDay, Recommendation]]:
+    """Compare a day with the present policies, so that advice disappears once it has been followed."""
+    topics = selector.select(authorization.visible_scopes(subject=subject))
+    found = [
+        (_hide_keys(topic, subject), recommendation)
+        for topic, own, inherited in reports.list_worst(topics, day, limit=MAX_CANDIDATES)
+        if (policy := _resolve(own, inherited)) and (recommendation := recommend(topic, policy))
+    ]
+    return found[:MAX_RECOMMENDATIONS]
+
+
+def list_topics(
+    *,
+    subject: Subject,
+    selector: TopicSelector,
+    day: date,
+    sort: Order,
+    descending: bool,
+    limit: int,
+    offset: int,
+) -> list[TopicDay]:
+    """Return a page of a report's topics. Raises ReportNotFound."""
+    _find(day)
+    topics = selector.select(authorization.visible_scopes(subject=subject))
+    found = reports.page(topics, day, sort=sort, descending=descending, limit=limit, offset=offset)
+    return [_hide_keys(topic, subject) for topic in found]
+
+
+def _find(day: date) -> ReportRecord:
+    for report in reports.list_reports():
+        if report.day == day:
+            return report
+    raise ReportNotFound(day=str(day))
+
+
+def _summarize(found: list[ReportRecord], subject: Subject, selector: TopicSelector) -> list[Summary]:
+    topics = selector.select(authorization.visible_scopes(subject=subject))
+    totals = reports.add_up(topics, (report.day for report in found))
+    return [Summary(report, totals.get(report.day, Totals())) for report in found]
+
+
+def _hide_keys(topic: TopicDay, subject: Subject) -> TopicDay:
+    name = TopicName.parse(topic.topic)
+    scope = Scope(name.tenant, name.namespace, name.name)
+    if authorization.has_permission(subject=subject, permission=Permission.READ, scope=scope):
+        return topic
+    return structs.replace(topic, keys=(), hot_key=None)
+
+
+def _resolve(own: Any, inherited: Any) -> AutoScalePolicy | None:
+    try:
+        return resolve_auto_scale_policy(own, inherited).policy
+    except MALFORMED_POLICY_ERRORS:  # The autoscaler reports it. The other topics still get their report.
+        return None

@@ -1,0 +1,92 @@
+"""Each caller reads its own part of the daily reports."""
+
+from datetime import date, timedelta
+from pathlib import Path
+
+import pytest
+
+from scalable.domain.jobs import JobKind
+from scalable.domain.reports import KeyShare
+from scalable.services import jobs, reports
+from tests.support.reports import AT_LIMIT, create_topic, job_result, store_report, topic_day
+from tests.support.rest.client import ROOT, Rest
+
+DAY = date(2025, 3, 5)
+REPORTS = "/admin/v2/scalable-reports"
+REPORT = f"{REPORTS}/{DAY}"
+ORDERS, CLICKS = "public/default/orders", "public/default/clicks"
+KEY = "secret\0key"
+
+
+@pytest.fixture(autouse=True)
+def report(rest: Rest) -> None:
+    keys = (KeyShare(KEY, 0.8, 0.9),)
+    store_report(
+        DAY,
+        topic_day(
+            ORDERS, create_topic(ORDERS), overloaded_minutes=30, hot_key_minutes=30, hot_key=KEY, keys=keys
+        ),
+        topic_day(CLICKS, create_topic(CLICKS, maxSegments=2), messages=5_000, **AT_LIMIT),
+    )
+
+
+def names(rest: Rest, query: str = "") -> list[str]:
+    found = rest.json(f"{REPORT}/topics?{query}")["topics"]
+    return [each["topic"].removeprefix("topic://") for each in found]
+
+
+def test_topics_are_added_up_sorted_and_paged(rest: Rest) -> None:
+    (day,) = rest.json(REPORTS)["reports"]
+    assert (day["messages"], day["overloadedMinutes"], day["peakLoad"]) == (6_000, 50, 1.5)
+    assert (day["topicCount"], day["overloadedTopicCount"], day["complete"]) == (2, 2, True)
+    assert names(rest) == [CLICKS, ORDERS]
+    assert names(rest, "sort=overloadedMinutes&limit=1") == names(rest, "offset=1") == [ORDERS]
+    assert rest.json(f"{REPORT}?topic={ORDERS}")["messages"] == 1_000
+    assert rest.json(f"{REPORT}?namespace=public/other")["topicCount"] == 0
+    assert rest.error("GET", f"{REPORTS}/2025-03-06/topics") == (404, "report_not_found")
+    assert rest.error("GET", f"{REPORTS}/2025-02-30") == (400, "invalid_parameter")
+
+
+@pytest.mark.parametrize(("permission", "key"), [("lookup", None), ("produce", None), ("read", KEY)])
+def test_role_sees_only_its_topics_and_needs_read_for_keys(
+    rest: Rest, permission: str, key: str | None
+) -> None:
+    shop = Rest("shop")
+    assert (names(shop), shop.json(REPORT)["recommendations"]) == ([], [])
+    assert rest.call("POST", f"{ROOT}/{ORDERS}/permissions/shop", [permission]).status_code == 204
+    assert shop.json(REPORTS)["reports"][0]["messages"] == shop.json(REPORT)["messages"] == 1_000
+    assert names(shop, f"topic={CLICKS}") == []
+    (topic,), (advice,) = shop.json(f"{REPORT}/topics")["topics"], shop.json(REPORT)["recommendations"]
+    assert (advice["cause"], advice["key"]) == ("hot_key", key)
+    assert ("secret" in str(topic)) == ("secret" in str(advice)) == bool(key)
+
+
+def test_new_topic_inherits_no_report(rest: Rest) -> None:
+    assert rest.call("DELETE", f"{ROOT}/{ORDERS}").status_code == 204
+    incarnation = create_topic(ORDERS)
+    assert names(rest) == [CLICKS]
+    store_report(DAY, topic_day("other/tenant/before-a-restore", incarnation), topic_day(ORDERS, 10**9))
+    assert names(rest) == []
+
+
+def test_thresholds_include_the_namespace_policy(rest: Rest) -> None:
+    rest.call(
+        "POST", "/admin/v2/namespaces/public/default/autoScalePolicy", {"splitMsgRateOutThreshold": 9_000}
+    )
+    incarnation = create_topic("public/default/own", splitMsgRateInThreshold=2_000)
+    assert reports.list_thresholds()[incarnation] == [2_000, 50e6, 9_000, 250e6]
+
+
+def test_oldest_reports_are_deleted(rest: Rest, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(reports, "KEPT_REPORTS", 1)
+    store_report(DAY + timedelta(days=1), createdAtMs=2**42)
+    assert [each["day"] for each in rest.json(REPORTS)["reports"]] == ["2025-03-06"]
+
+
+def test_only_the_jobs_owner_replaces_a_report(rest: Rest, tmp_path: Path) -> None:
+    (empty := tmp_path / "topics.json").touch()
+    job_id = jobs.start_job(kind=JobKind.DAILY_REPORT, options={}, actor="test").job_id
+    jobs.claim_job(job_id=job_id, runner="owner")
+    for runner, left in (("former owner", [CLICKS, ORDERS]), ("owner", [])):
+        jobs.import_report(job_id=job_id, runner=runner, result=job_result(DAY, report=str(empty)))
+        assert names(rest) == left
