@@ -71,6 +71,7 @@ nav:
       - Scale with load:
           - how-to/autoscaling.md
           - how-to/scale-consumers.md
+          - how-to/load-reports.md
           - how-to/spark-jobs.md
           - how-to/capacity.md
       - Run in production:

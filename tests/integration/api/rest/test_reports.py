@@ -71,7 +71,9 @@ def test_new_topic_inherits_no_report(rest: Rest) -> None:
 
 def test_thresholds_include_the_namespace_policy(rest: Rest) -> None:
     rest.call(
-        "POST", "/admin/v2/namespaces/public/default/autoScalePolicy", {"splitMsgRateOutThreshold": 9_000}
+        "POST",
+        "/admin/v2/namespaces/public/default/scalableTopicAutoScalePolicy",
+        {"splitMsgRateOutThreshold": 9_000},
     )
     incarnation = create_topic("public/default/own", splitMsgRateInThreshold=2_000)
     assert reports.list_thresholds()[incarnation] == [2_000, 50e6, 9_000, 250e6]

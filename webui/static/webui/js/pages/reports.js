@@ -1,6 +1,20 @@
 /** The daily load reports of a namespace, or of all topics that the user can see. */
 
-import { api, banner, byId, can, config, emptyState, format, h, params, pill, poll, remoteTable, render } from "../kit/index.js";
+import {
+  api,
+  banner,
+  byId,
+  can,
+  config,
+  emptyState,
+  format,
+  h,
+  params,
+  pill,
+  poll,
+  remoteTable,
+  render,
+} from "../kit/index.js";
 import { addDays, isDay, longDay } from "../reports/days.js";
 import { downloadMenu } from "../reports/download.js";
 import { mountJob } from "../reports/job.js";
@@ -9,7 +23,8 @@ import { mountTopic, TOPIC_COLUMNS } from "../reports/topics.js";
 import { totalTiles, trendCharts } from "../reports/trend.js";
 
 const INTERVAL_MS = 60_000;
-const get = (path, query) => api.get(api.path("scalable-reports", ...path), { namespace: config.namespace, ...query });
+const get = (path, query) =>
+  api.get(api.path("scalable-reports", ...path), { namespace: config.namespace, ...query });
 const selectDay = (day) => params.set({ day, range: null, offset: null });
 const createButton = mountJob(byId("job"));
 const showTopic = mountTopic();
@@ -35,7 +50,9 @@ async function loadTopics(page) {
 
 function missing({ day, today, report }) {
   if (report) return emptyState({ title: `These topics have no recorded load on ${longDay(day)}` });
-  const when = can("superuser") ? "It runs every night, or now if you ask." : "It runs every night, and a superuser can start it sooner.";
+  const when = can("superuser")
+    ? "It runs every night, or now if you ask."
+    : "It runs every night, and a superuser can start it sooner.";
   return emptyState({
     icon: "chart-column",
     title: day === today ? "No report for today yet" : `No report for ${longDay(day)}`,
@@ -51,10 +68,17 @@ function headline({ day, complete, fromMs, toMs, createdAtMs, unreadableFiles },
       { class: "row" },
       h("h2", {}, longDay(day)),
       !complete && pill(day === today ? "Today so far" : "Part of the day", "accent"),
-      h("span", { class: "muted" }, `${format.period(fromMs, toMs)} (${format.timeZone()}) · Created ${format.relative(createdAtMs)}`),
+      h(
+        "span",
+        { class: "muted" },
+        `${format.period(fromMs, toMs)} (${format.timeZone()}) · Created ${format.relative(createdAtMs)}`,
+      ),
     ),
     unreadableFiles > 0 &&
-      banner({ tone: "warning", text: `Spark could not read ${format.count(unreadableFiles, "history file")}, so the numbers may be too low.` }),
+      banner({
+        tone: "warning",
+        text: `Spark could not read ${format.count(unreadableFiles, "history file")}, so the numbers may be too low.`,
+      }),
   ];
 }
 
@@ -69,7 +93,11 @@ function show(latest) {
   byId("no-report").hidden = Boolean(topic);
   byId("trend-card").hidden = reports.length === 0;
   render(byId("trend"), trendCharts(latest, selectDay));
-  render(byId("report-actions"), topic && downloadMenu(day), report && createButton("Update", day, { icon: "refresh-cw" }));
+  render(
+    byId("report-actions"),
+    topic && downloadMenu(day),
+    report && createButton("Update", day, { icon: "refresh-cw" }),
+  );
   if (!topic) return render(byId("no-report"), missing(latest));
   render(byId("headline"), headline(report, today));
   render(byId("totals"), totalTiles(report, reports));
@@ -79,16 +107,17 @@ function show(latest) {
   else table = mountTable();
 }
 
-const mountTable = () => remoteTable(byId("topics"), {
-  label: "Topics",
-  key: (row) => row.topic,
-  columns: TOPIC_COLUMNS,
-  sort: "-messages",
-  pageSize: 10,
-  intervalMs: INTERVAL_MS,
-  load: loadTopics,
-  empty: () => emptyState({ title: "No topics" }),
-});
+const mountTable = () =>
+  remoteTable(byId("topics"), {
+    label: "Topics",
+    key: (row) => row.topic,
+    columns: TOPIC_COLUMNS,
+    sort: "-messages",
+    pageSize: 10,
+    intervalMs: INTERVAL_MS,
+    load: loadTopics,
+    empty: () => emptyState({ title: "No topics" }),
+  });
 
 byId("day").onchange = ({ target }) => target.validity.valid && selectDay(target.value);
 byId("previous-day").onclick = () => selectDay(addDays(shown.day, -1));

@@ -2,7 +2,19 @@
 
 import { api, button, config, download, menu, toast } from "../kit/index.js";
 
-const NUMBERS = ["messages", "minutes", "peakRate", "peakLoad", "skew", "overloadedMinutes", "fewestSegments", "mostSegments", "segmentHours", "neededHours", "savedHours"];
+const NUMBERS = [
+  "messages",
+  "minutes",
+  "peakRate",
+  "peakLoad",
+  "skew",
+  "overloadedMinutes",
+  "fewestSegments",
+  "mostSegments",
+  "segmentHours",
+  "neededHours",
+  "savedHours",
+];
 const FORMATS = {
   csv: {
     label: "Totals per topic (CSV)",
@@ -10,14 +22,22 @@ const FORMATS = {
     head: `\ufefftopic,${NUMBERS}\r\n`,
     line: (row) => `"${row.topic.replaceAll('"', '""')}",${NUMBERS.map((name) => row[name])}\r\n`,
   },
-  jsonl: { label: "All data (JSON Lines)", type: "application/jsonl", head: "", line: (row) => `${JSON.stringify(row)}\n` },
+  jsonl: {
+    label: "All data (JSON Lines)",
+    type: "application/jsonl",
+    head: "",
+    line: (row) => `${JSON.stringify(row)}\n`,
+  },
 };
 
 async function save(day, extension) {
   const { type, head, line } = FORMATS[extension];
   const parts = [head];
   for (let offset = 0; offset !== null; ) {
-    const page = await api.get(api.path("scalable-reports", day, "topics"), { namespace: config.namespace, offset });
+    const page = await api.get(api.path("scalable-reports", day, "topics"), {
+      namespace: config.namespace,
+      offset,
+    });
     parts.push(new Blob(page.topics.map(line)));
     offset = page.nextOffset;
   }
@@ -28,6 +48,9 @@ export const downloadMenu = (day) =>
   menu(
     "Download",
     Object.entries(FORMATS).map(([extension, { label }]) =>
-      button(label, { icon: "download", onclick: () => save(day, extension).catch((error) => toast(error.message, "danger")) }),
+      button(label, {
+        icon: "download",
+        onclick: () => save(day, extension).catch((error) => toast(error.message, "danger")),
+      }),
     ),
   );

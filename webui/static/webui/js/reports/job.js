@@ -7,11 +7,16 @@ const KIND = "daily_report";
 const INTERVAL_MS = 2000;
 
 function progress({ state, options, tasks }) {
-  const running = tasks.total ? `Spark has finished ${tasks.done} of ${tasks.total} tasks planned so far.` : "Starting Spark.";
+  const running = tasks.total
+    ? `Spark has finished ${tasks.done} of ${tasks.total} tasks planned so far.`
+    : "Starting Spark.";
   return banner({
     title: `Creating the report for ${options.day ? longDay(options.day) : "yesterday"}`,
     text: state === "QUEUED" ? "Waiting for a worker." : running,
-    actions: h("progress", { "aria-label": "Progress", value: tasks.total ? tasks.done / tasks.total : null }),
+    actions: h("progress", {
+      "aria-label": "Progress",
+      value: tasks.total ? tasks.done / tasks.total : null,
+    }),
   });
 }
 
@@ -35,7 +40,9 @@ export function mountJob(element) {
   }
 
   const start = (day) =>
-    api.send({ method: "POST", path: "jobs", body: { kind: KIND, day } }).then(show, (error) => toast(error.message, "danger"));
+    api
+      .send({ method: "POST", path: "jobs", body: { kind: KIND, day } })
+      .then(show, (error) => toast(error.message, "danger"));
 
   const load = async () => (await api.get("jobs", { kind: KIND, limit: 1 })).jobs[0];
   if (can("superuser")) poll({ load, show, intervalMs: INTERVAL_MS });

@@ -14,15 +14,23 @@ const BADGES = {
 
 function action({ topic, cause, changes, key }, range) {
   if (key) return button("Trace the key", { href: topicUrl(topic, "trace", { key }) });
-  if (cause === "hot_key") return button("Open the load map", { href: topicUrl(topic, "topology", { range }) });
+  if (cause === "hot_key")
+    return button("Open the load map", { href: topicUrl(topic, "topology", { range }) });
   const pairs = Object.entries(changes).map((pair) => pair.join("="));
   const href = topicUrl(topic, "autoscaling", { range, propose: pairs.join(",") });
-  return pairs.length > 0 ? button("Simulate and apply", { variant: "primary", href }) : button("Open the policy", { href });
+  return pairs.length > 0
+    ? button("Simulate and apply", { variant: "primary", href })
+    : button("Open the policy", { href });
 }
 
 export function recommendationCards({ recommendations, fromMs, toMs }) {
   if (recommendations.length === 0)
-    return h("p", { class: "row" }, badge("check", "success"), h("span", { class: "grow" }, "This report suggests no change."));
+    return h(
+      "p",
+      { class: "row" },
+      badge("check", "success"),
+      h("span", { class: "grow" }, "This report suggests no change."),
+    );
   return recommendations.map((each) =>
     h(
       "article",

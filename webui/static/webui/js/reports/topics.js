@@ -1,6 +1,21 @@
 /** The table of a report's topics, and the charts and keys of the chosen one. */
 
-import { button, byId, can, facts, format, h, meter, params, pill, render, svg, timeChart, timeRange, topicUrl } from "../kit/index.js";
+import {
+  button,
+  byId,
+  can,
+  facts,
+  format,
+  h,
+  meter,
+  params,
+  pill,
+  render,
+  svg,
+  timeChart,
+  timeRange,
+  topicUrl,
+} from "../kit/index.js";
 import { textPreview } from "../messages/values.js";
 import { loadTone, MAX_RATIO } from "../topic/dag/load.js";
 import { formatMinutes, shortName } from "./days.js";
@@ -44,11 +59,20 @@ function heatStrip({ points }, { fromMs, toMs, stepMs }) {
   );
 }
 
-const measure = (label, sort, formatValue) => ({ label, sort, numeric: true, cell: (row) => formatValue(row[sort]) });
+const measure = (label, sort, formatValue) => ({
+  label,
+  sort,
+  numeric: true,
+  cell: (row) => formatValue(row[sort]),
+});
 
 /** Each row also has its `report`, and whether it `isCharted`. */
 export const TOPIC_COLUMNS = [
-  { label: "Topic", fullText: (row) => shortName(row.topic), cell: (row) => topicLink(row.topic, { "aria-current": row.isCharted }) },
+  {
+    label: "Topic",
+    fullText: (row) => shortName(row.topic),
+    cell: (row) => topicLink(row.topic, { "aria-current": row.isCharted }),
+  },
   { label: "Busiest segment over time", cell: (row) => heatStrip(row, row.report) },
   measure("Messages", "messages", format.compact),
   measure("Peak load", "peakLoad", (load) => pill(format.percent(load), loadTone(load))),
@@ -62,20 +86,33 @@ const between = (low, high) => (low === high ? low : `${low} to ${high}`);
 function keyList({ topic, keys }) {
   const note = (text) => h("p", { class: "muted small" }, text);
   if (keys.length === 0)
-    return note(can("read", shortName(topic)) ? "No key stood out in the samples." : "Keys require the read permission on this topic.");
+    return note(
+      can("read", shortName(topic))
+        ? "No key stood out in the samples."
+        : "Keys require the read permission on this topic.",
+    );
   // Among many equally busy keys, the samples name some by chance.
   const busy = keys.filter(({ shareAtLeast }) => shareAtLeast >= MIN_KEY_SHARE).slice(0, MAX_KEYS);
   if (busy.length === 0)
-    return note(`No key stood out. None had more than about ${format.percent(Math.max(keys[0].shareAtMost, MIN_KEY_SHARE))} of the messages.`);
+    return note(
+      `No key stood out. None had more than about ${format.percent(Math.max(keys[0].shareAtMost, MIN_KEY_SHARE))} of the messages.`,
+    );
   const row = ({ key, shareAtLeast, shareAtMost }) =>
     h(
       "li",
       {},
-      h("a", { class: "truncate", href: topicUrl(topic, "trace", { key }), title: "Trace this key" }, textPreview(key)),
+      h(
+        "a",
+        { class: "truncate", href: topicUrl(topic, "trace", { key }), title: "Trace this key" },
+        textPreview(key),
+      ),
       meter(shareAtLeast, shareAtLeast >= 0.5 ? "warning" : ""),
       h("span", { class: "numeric" }, between(format.percent(shareAtLeast), format.percent(shareAtMost))),
     );
-  return [h("ul", { class: "hot-keys" }, busy.map(row)), note("Shares of the messages, estimated from samples.")];
+  return [
+    h("ul", { class: "hot-keys" }, busy.map(row)),
+    note("Shares of the messages, estimated from samples."),
+  ];
 }
 
 function topicFacts(topic) {
@@ -98,11 +135,23 @@ function topicFacts(topic) {
 
 /** Return a function that shows one topic of a report. */
 export function mountTopic() {
-  const load = timeChart(byId("load-chart"), { label: "Load against capacity", formatValue: format.rate, heightPx: 250 });
-  const busiest = timeChart(byId("segment-chart"), { label: "Load of the busiest segment", formatValue: format.percent, heightPx: 120, legend: false });
+  const load = timeChart(byId("load-chart"), {
+    label: "Load against capacity",
+    formatValue: format.rate,
+    heightPx: 250,
+  });
+  const busiest = timeChart(byId("segment-chart"), {
+    label: "Load of the busiest segment",
+    formatValue: format.percent,
+    heightPx: 120,
+    legend: false,
+  });
   return (topic, { fromMs, toMs, stepMs }) => {
     const byTime = new Map(topic.points.map((point) => [point.atMs, point]));
-    const times = Array.from({ length: Math.ceil((toMs - fromMs) / stepMs) }, (_, step) => fromMs + step * stepMs);
+    const times = Array.from(
+      { length: Math.ceil((toMs - fromMs) / stepMs) },
+      (_, step) => fromMs + step * stepMs,
+    );
     const line = (name) => times.map((atMs) => [atMs, byTime.get(atMs)?.[name] ?? null]);
     const zoom = timeRange();
     const range = zoom.isFixed ? zoom : { fromMs, toMs: Math.max(times.at(-1), fromMs + stepMs) };

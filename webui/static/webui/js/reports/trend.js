@@ -25,7 +25,13 @@ export function totalTiles(report, reports) {
   // A part of a day would look like a drop.
   const earlier = reports.filter(({ day, complete }) => complete && day <= report.day);
   return Object.entries(MEASURES).map(([name, { label, formatValue, tone }]) =>
-    kpi({ label, tone, value: formatValue(report[name]), note: notes[name], trend: earlier.map((each) => each[name]) }),
+    kpi({
+      label,
+      tone,
+      value: formatValue(report[name]),
+      note: notes[name],
+      trend: earlier.map((each) => each[name]),
+    }),
   );
 }
 
@@ -44,14 +50,25 @@ export function trendCharts({ reports, today, day: selected }, selectDay) {
       // The day picker serves the keyboard, with three stops instead of ninety.
       return h(
         "button",
-        { type: "button", title, tabindex: -1, "aria-pressed": day === selected, onclick: () => selectDay(day) },
+        {
+          type: "button",
+          title,
+          tabindex: -1,
+          "aria-pressed": day === selected,
+          onclick: () => selectDay(day),
+        },
         report && h("span", { style: { height: `${(report[name] / (highest || 1)) * 100}%` } }),
       );
     }
     return h(
       "div",
       { class: "stack" },
-      h("div", { class: "row" }, h("h3", { class: "grow" }, label), highest > 0 && h("span", { class: "muted small" }, `Highest: ${formatValue(highest)}`)),
+      h(
+        "div",
+        { class: "row" },
+        h("h3", { class: "grow" }, label),
+        highest > 0 && h("span", { class: "muted small" }, `Highest: ${formatValue(highest)}`),
+      ),
       h("div", { class: `day-bars ${tone}`, role: "group", "aria-label": `${label} by day` }, days.map(bar)),
       h("div", { class: "row muted small" }, h("span", { class: "grow" }, shortDay(days[0])), "Today"),
     );

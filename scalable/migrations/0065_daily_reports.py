@@ -4,7 +4,7 @@ from django.db import migrations, models
 
 
 class Migration(migrations.Migration):
-    dependencies = [("scalable", "0063_deferred_messages")]
+    dependencies = [("scalable", "0064_key_shared_connections")]
     operations = [
         migrations.CreateModel(
             name="DailyReport",

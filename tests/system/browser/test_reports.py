@@ -1,0 +1,93 @@
+"""Create a daily report, read it and apply its recommendation."""
+
+import csv
+import time
+from datetime import date
+
+import pytest
+from playwright.async_api import expect
+
+from scalable.domain.jobs import Counts, JobState
+from scalable.domain.reports import KeyShare, Point
+from scalable.services import jobs
+from tests.support.console import Console
+from tests.support.reports import AT_LIMIT, create_topic, store_report, topic_day
+from tests.support.scaling import record_history
+from tests.support.ws.peers import run_sync
+
+pytestmark = pytest.mark.slow
+
+ORDERS, CLICKS = "public/default/orders", "public/default/clicks"
+RATES = [34_500.0] * 20
+KEY = "<b>big-customer</b>"
+
+
+def record_day(day: date) -> None:
+    """Store the last minutes of a topic at its limit, and of one with a hot key."""
+    to_ms = int(time.time() // 60) * 60_000
+    from_ms = to_ms - len(RATES) * 60_000
+    points = tuple(Point(from_ms + n * 60_000, rate, rate, 23_000, 2, 1.5) for n, rate in enumerate(RATES))
+    load = {**AT_LIMIT, "points": points, "peak_rate": max(RATES)}
+    orders = topic_day(
+        ORDERS, create_topic(ORDERS, maxSegments=2, splitCooldownSeconds=30), messages=9_000, **load
+    )
+    clicks = topic_day(
+        CLICKS, create_topic(CLICKS), hot_key=KEY, hot_key_minutes=20, keys=(KeyShare(KEY, 0.7, 0.8),), **load
+    )
+    record_history("orders", RATES)
+    store_report(day, orders, clicks, fromMs=from_ms, toMs=to_ms)
+
+
+async def test_create_report_and_apply_its_recommendation(console: Console) -> None:
+    page = console.page
+    await console.open("/reports")
+    await page.get_by_role("button", name="Create report").click()
+    await expect(page.locator("#job")).to_contain_text("Waiting for a worker")
+    (job,) = console.call("GET", "jobs")["jobs"]
+    owned = {"job_id": job["jobId"], "runner": "test"}
+    await run_sync(lambda: jobs.claim_job(**owned))
+    await run_sync(lambda: jobs.report_job(**owned, counts=Counts(1, 2, 3, 8)))
+    await expect(page.locator("#job")).to_contain_text("3 of 8 tasks")
+    await run_sync(record_day, date.fromisoformat(job["options"]["day"]))
+    await run_sync(lambda: jobs.end_job(**owned, state=JobState.SUCCEEDED))
+
+    await expect(page.locator("#totals strong")).to_have_text(["10k", "40 min", "2", "0"])
+    await expect(page.get_by_role("img", name="Messages in: 34.5k/s. Capacity: 23k/s")).to_be_visible()
+    await page.locator("#topics").get_by_role("link", name=CLICKS).click()
+    await expect(page.locator("#topic-facts li")).to_have_text(f"{KEY}70% to 80%")
+    await console.check_accessibility()
+    await console.screenshot("reports")
+
+    await page.get_by_role("button", name="Download").click()
+    async with page.expect_download() as download:
+        await page.get_by_role("button", name="CSV").click()
+    rows = csv.DictReader((await (await download.value).path()).read_text("utf-8-sig").splitlines())
+    assert [row["messages"] for row in rows] == ["9000", "1000"]
+
+    await page.get_by_role("link", name="Simulate and apply").click()
+    await expect(page.get_by_label("Maximum segments")).to_have_value("4")
+    await expect(
+        page.locator("#simulation-rows tr", has_text="Most segments").locator("td").last
+    ).to_have_text("4")
+    assert console.topic("orders")["autoScalePolicy"]["maxSegments"] == 2
+    await page.get_by_role("button", name="Review and save").click()
+    await page.get_by_role("button", name="Save policy").click()
+    await expect(page.get_by_text("1 unsaved change")).to_be_hidden()
+    assert console.topic("orders")["autoScalePolicy"] == {"maxSegments": 4, "splitCooldownSeconds": 30}
+    await page.get_by_role("link", name="Load reports").click()
+    await expect(page.locator(".recommendation h3")).to_have_text(
+        ["Spread the busiest key over several keys"]
+    )
+
+
+async def test_tenant_sees_its_own_topic_without_keys(console: Console) -> None:
+    page = console.page
+    await run_sync(record_day, date(2025, 3, 5))
+    console.call("POST", f"scalable/{CLICKS}/permissions/user:ada", ["lookup"])
+    await console.log_in("ada")
+    await console.open_topic("clicks")  # Waits until the node knows the grant.
+    await page.get_by_role("link", name="Load reports").click()
+    await expect(page.locator("#topics tbody a")).to_have_text([CLICKS])
+    await expect(page.locator("#topic-facts")).to_contain_text("Keys require the read permission")
+    await page.get_by_role("button", name="Previous day").click()
+    await expect(page.locator("#no-report")).to_contain_text("No report for Tuesday, March 4")
