@@ -75,6 +75,7 @@ def report_rows() -> dict[str, list[Row]]:
     }
 
 
+@pytest.mark.slow
 def test_daily_report_measures_each_topic_against_its_own_thresholds(
     session: SparkSession, tmp_path: Path
 ) -> None:
