@@ -4,7 +4,7 @@ from django.db import migrations, models
 
 
 class Migration(migrations.Migration):
-    dependencies = [("scalable", "0064_key_shared_connections")]
+    dependencies = [("scalable", "0065_reporter_lease")]
     operations = [
         migrations.CreateModel(
             name="DailyReport",
