@@ -1,4 +1,4 @@
-"""Leases on rows that have a `lease_token`: attached clusters, migrations, replication links and webhooks.
+"""Leases on rows that have a `lease_token`, such as migrations, replication links and webhooks.
 
 Taking or revoking a lease increments the token, and each of the holder's writes has the token in its WHERE
 clause. Expiry only lets another process take the lease, so the holder can write until that happens.
