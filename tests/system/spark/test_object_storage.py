@@ -175,8 +175,6 @@ def test_cluster_survives_loss_of_a_worker_the_store_and_the_reporter(
             assert [worker["coresused"] for worker in cluster.status()["workers"]] == [1, 1]
             command_lines = read_command_lines()
             query_id = LoadProgress.objects.get(query="minutes").query_id
-            standby = processes.run(reporter_spec(node, tmp_path / "standby", *arguments, **settings))
-            wait_for(standby, lambda: "Standing by" in standby.log.tail(), "the standby")
 
             lost_worker.kill_group()
             store.gateway.stop()
@@ -185,6 +183,8 @@ def test_cluster_survives_loss_of_a_worker_the_store_and_the_reporter(
             store.gateway.start()
             wait_for_history(active)
 
+            standby = processes.run(reporter_spec(node, tmp_path / "standby", *arguments, **settings))
+            wait_for(standby, lambda: "Standing by" in standby.log.tail(), "the standby")
             send(300)
             active.kill_group()
             processes.worker(SCALABLE_DATA_DIR=str(tmp_path / "celery"), **settings)
