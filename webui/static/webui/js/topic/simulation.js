@@ -48,7 +48,13 @@ export function mountSimulation() {
     const points = (values) => values.map((value, index) => [fromMs + index * stepMs, value]);
     const lines = (key) => [
       { label: "Your policy", points: points(proposed[key]), stepped: true },
-      { label: "Current policy", points: points(current[key]), stepped: true, dashed: true, color: "load-high" },
+      {
+        label: "Current policy",
+        points: points(current[key]),
+        stepped: true,
+        dashed: true,
+        color: "load-high",
+      },
       { label: "Actual", points: points(actual[key]), stepped: true, color: "success" },
     ];
     // A distant threshold would flatten the other lines.
