@@ -5,7 +5,7 @@ from scalable.api.binary.handlers import handles
 from scalable.api.binary.names import CLASSIC_SCHEME, parse_topic
 from scalable.api.binary.topics import authorize, find_topic, topic_scope
 from scalable.domain.access import Permission, Scope
-from scalable.domain.errors import FeatureUnsupported
+from scalable.domain.errors import FeatureUnsupported, InvalidName
 from scalable.domain.names import NamespaceName
 from scalable.domain.partitions import COORDINATOR_PARTITION, COORDINATORS_TOPIC
 from scalable.node.listeners import choose_listener, find_listener, reject_listener_name
@@ -35,7 +35,7 @@ async def count_partitions(connection: Connection, command: commands.Partitioned
 @handles(commands.Lookup)
 async def look_up(connection: Connection, command: commands.Lookup) -> None:
     reject_listener_name(command.advertised_listener_name)
-    if command.topic == COORDINATOR_PARTITION:
+    if command.topic == COORDINATOR_PARTITION or _is_pattern(command.topic):
         urls = node.binary_urls
     else:
         target = parse_topic(command.topic)
@@ -54,6 +54,15 @@ async def look_up(connection: Connection, command: commands.Lookup) -> None:
     if urls.tls:
         response.broker_service_url_tls = urls.tls
     connection.send(response)
+
+
+def _is_pattern(text: str) -> bool:
+    """Java looks up a pattern as if it were a topic, before it watches it. Any node can serve the watch."""
+    try:
+        parse_topic(text)
+    except InvalidName:
+        return text.startswith(CLASSIC_SCHEME)
+    return False
 
 
 @handles(commands.GetTopicsOfNamespace)

@@ -1,7 +1,7 @@
 """Tell classic pattern consumers which topics were created or deleted (PIP-145).
 
 A client subscribes to every topic in an update, so the node must apply its pattern. RE2 does that in linear
-time, whatever the pattern is.
+time. As in Pulsar, a backtracking engine takes the patterns that RE2 rejects, such as lookaheads.
 """
 
 import asyncio
@@ -22,28 +22,56 @@ from scalable.domain.names import TOPIC_SCHEME, NamespaceName
 from scalable.domain.topics import hash_topic_list
 from scalable.node import fairness
 from scalable.node.connections import Credentials
+from scalable.node.runtime import node
 from scalable.node.watch.namespaces import NamespaceFeed, NumberedFrame, namespace_feeds
 from scalable.pulsar.protocol import commands
+from scalable.utils.java_patterns import select_matching
 from scalable.wire.frames.watch import TopicsDiff
 
 MAX_PATTERN_LENGTH = 1_024
 MAX_PATTERN_MEMORY_BYTES = 128 * 1024
 MAX_WAITING_UPDATES = 1_000
 NAMES_PER_STEP = 16
+NAMES_PER_CALL = 1_000
 _SCHEME = re.compile(r"\A(\\Q)?persistent://")
 """Java's `Pattern.quote` starts with \\Q."""
 
 
-def compile_pattern(pattern: str) -> Callable[[str], object]:
-    """Return a test for names of the form `tenant/namespace/topic`. Raises FeatureUnsupported."""
-    options = re2.Options()
-    options.max_mem, options.never_capture, options.log_errors = MAX_PATTERN_MEMORY_BYTES, True, False
-    if len(pattern) <= MAX_PATTERN_LENGTH:
+class TopicPattern:
+    """Matches names of the form `tenant/namespace/topic`. Its methods raise FeatureUnsupported."""
+
+    def __init__(self, pattern: str) -> None:
+        if len(pattern) > MAX_PATTERN_LENGTH:
+            raise _refusal()
+        options = re2.Options()
+        options.max_mem, options.never_capture, options.log_errors = MAX_PATTERN_MEMORY_BYTES, True, False
+        self._pattern = _SCHEME.sub(r"\1", pattern)
+        self._matches: Callable[[str], object] | None = None
         with suppress(re2.error):
-            matches: Callable[[str], object] = re2.compile(_SCHEME.sub(r"\1", pattern), options).fullmatch
-            return matches
-    raise FeatureUnsupported(
-        feature="watches of patterns that are very large or beyond RE2's syntax",
+            self._matches = re2.compile(self._pattern, options).fullmatch
+
+    async def select(self, names: Sequence[str]) -> list[str]:
+        if self._matches is None:
+            return await self._backtrack(names)
+        selected: list[str] = []
+        for start in range(0, len(names), NAMES_PER_STEP):
+            await fairness.current().wait_for_time_slice()
+            selected += filter(self._matches, names[start : start + NAMES_PER_STEP])
+        return selected
+
+    async def _backtrack(self, names: Sequence[str]) -> list[str]:
+        selected: list[str] = []
+        for start in range(0, len(names) or 1, NAMES_PER_CALL):  # Check the syntax even without names.
+            found = await node.call(select_matching, self._pattern, names[start : start + NAMES_PER_CALL])
+            if found is None:
+                raise _refusal()
+            selected += found
+        return selected
+
+
+def _refusal() -> FeatureUnsupported:
+    return FeatureUnsupported(
+        feature="watches of patterns that are very long, very slow or in an unknown syntax",
         remedy="The consumer polls for new topics instead, so start it at the earliest position.",
     )
 
@@ -56,7 +84,7 @@ class PatternWatch(Watch):
         name = NamespaceName.parse(self._request.namespace)
         scope = Scope(name.tenant, name.namespace)
         await self.load_and_admit(Credentials(self._connection.subject, Permission.LOOKUP, scope))
-        self._matches = compile_pattern(self._request.topics_pattern)
+        self._pattern = TopicPattern(self._request.topics_pattern)
         self._topics: set[str] = set()
         self._updates: asyncio.Queue[Sequence[NumberedFrame]] = asyncio.Queue()
         self._feed = namespace_feeds.join(self, name=name, filters={}, known_hash=None)
@@ -102,12 +130,8 @@ class PatternWatch(Watch):
             )
 
     async def _select(self, names: Sequence[str]) -> list[str]:
-        selected: list[str] = []
-        for start in range(0, len(names), NAMES_PER_STEP):
-            await fairness.current().wait_for_time_slice()
-            step = names[start : start + NAMES_PER_STEP]
-            selected += [name for name in step if self._matches(name.removeprefix(TOPIC_SCHEME))]
-        return selected
+        paths = await self._pattern.select([name.removeprefix(TOPIC_SCHEME) for name in names])
+        return [TOPIC_SCHEME + path for path in paths]
 
     async def closed(self) -> None:
         if self._feed is not None:

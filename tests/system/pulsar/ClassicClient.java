@@ -17,7 +17,7 @@ public class ClassicClient {
         try (var opened = PulsarClient.builder().serviceUrl(arguments[0])
                 .authentication(AuthenticationFactory.token(arguments[1])).build()) {
             client = opened;
-            var inspector = consumer("public/default/inspector").topicsPattern("persistent://public/default/.*-DLQ")
+            var inspector = consumer("public/default/inspector").topicsPattern("persistent://public/default/(?!other).*-DLQ")
                     .patternAutoDiscoveryPeriod(1, TimeUnit.DAYS)
                     .subscriptionInitialPosition(SubscriptionInitialPosition.Earliest).subscribe();
             fail("rejected", false);
