@@ -37,6 +37,7 @@ from scalable.domain.errors import (
     SubscriptionTypeMismatch,
     TenantProtected,
     TopicDeleted,
+    TopicLeased,
     TopicNotFound,
 )
 from scalable.domain.names import SettingScope, TopicName, validate_part
@@ -442,6 +443,7 @@ def open_replica(topic: TopicName, body: OpenReplicaBody, subject: Subject) -> R
         BatchInvalid,
         SegmentStoreMissing,
         QuotaExceeded,
+        TopicLeased,
         DiskFull,
     ],
     audit="replication.receive",

@@ -40,7 +40,7 @@ from scalable.metadata.replication.peers import get_installation
 from scalable.metadata.replication.sources import OriginStarts, SourceRecord
 from scalable.metadata.topics import TopicRecord
 from scalable.services import audit, limits, quotas
-from scalable.services.decoding import Scan
+from scalable.services.decoding import Scan, is_encrypted_batch
 from scalable.services.messages import appends
 from scalable.services.messages.publish import NewMessage
 from scalable.services.schemas import register_replicated_schema
@@ -131,6 +131,11 @@ def _rebind(incarnation: int, lineage_id: str, role: str) -> None:
 #
 # Sub-blocks follow the low 16 bits of the key hash and segments the high 16, so the records must be decoded.
 
+KEYS_HIDDEN = (
+    "It is an encrypted batch, whose keys cannot be routed to several segments. "
+    "Set maxSegments to 1 for the peer's topic, and merge its segments."
+)
+
 
 class BatchRouter:
     def __init__(self, layout: Layout) -> None:
@@ -140,7 +145,7 @@ class BatchRouter:
     def route(self, batch: SourceBatch, header: BatchHeader) -> list[Publish]:
         """Return a batch per local segment, with the source offsets as sequence ids.
 
-        Raises ReplicationRejected if the batch is corrupt or has an oversized message.
+        Raises ReplicationRejected if the batch is corrupt, has an oversized message or hides its keys.
         """
         try:
             return list(self._encode(batch, header, _decode_records(batch, header)))
@@ -155,6 +160,11 @@ class BatchRouter:
     def _encode(
         self, batch: SourceBatch, header: BatchHeader, records: Sequence[Record]
     ) -> Iterator[Publish]:
+        for record in records if self._boundaries else ():
+            if record.is_encrypted and is_encrypted_batch(record):
+                raise ReplicationRejected(
+                    segment_id=batch.segment_id, offset=record.sequence, count=1, problem=KEYS_HIDDEN
+                )
         keyless_hash = batch.keyless_hash if header.unrouted else header.hash_min
         hashes = [keyless_hash if each.key is None else segment_hash(key_hash(each.key)) for each in records]
         groups = defaultdict(list)
@@ -246,8 +256,8 @@ def open_replica(
 def receive(*, name: TopicName, shipment: Shipment, role: str) -> Received:
     """Store all of a shipment or none of it.
 
-    Raises ReplicationRejected, BatchInvalid, MessageTooLarge, ShipmentTooLarge, QuotaExceeded, DiskFull or
-    an error of `authorize`.
+    Raises ReplicationRejected, BatchInvalid, MessageTooLarge, ShipmentTooLarge, QuotaExceeded, DiskFull,
+    TopicLeased or an error of `authorize`.
     """
     topic, source = topics.read(name), shipment.source
     record = authorize_source(

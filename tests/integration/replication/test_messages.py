@@ -2,6 +2,7 @@
 
 import itertools
 import random
+from base64 import b64encode
 
 import httpx
 import msgspec
@@ -11,12 +12,14 @@ from django.test import override_settings
 
 from scalable.client import Admin
 from scalable.domain.errors import LeaseLost
+from scalable.domain.producers import AccessMode, Applicant
 from scalable.domain.replication import LinkPosition, Origin
 from scalable.domain.schemas import Schema, SchemaType
 from scalable.metadata.replication import sources
 from scalable.metadata.replication.peers import get_installation
 from scalable.models import AuditEvent
-from scalable.services import retention
+from scalable.pulsar.protocol.commands import Encryption
+from scalable.services import producers, retention
 from scalable.services.access.authorization import mint_token
 from scalable.services.messages.publish import NewMessage, publish
 from scalable.services.replication import inbound, outbound, rules
@@ -26,6 +29,7 @@ from scalable.services.segments import skip_corrupt_batch
 from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey
 from scalable.wire.frames import Publish
+from scalable.wire.records import reserved
 from scalable.wire.records.batch import BatchHeader, Codec, Record, decode_batch, decode_header, encode_batch
 from scalable.wire.records.header import BatchAttributes
 from scalable.wire.replication import MAX_POSITION_ENTRIES, Shipment, SourceBatch
@@ -367,3 +371,41 @@ def test_url_that_leads_to_another_installation_stops_the_link(
     west.handle = west.serve
     link.drain()
     assert (link.row.state, west.messages()) == ("replicating", by_key(sent))
+
+
+def test_link_waits_for_the_peers_exclusive_producer(east: Site, west: Site, link: Link) -> None:
+    sent = east.produce(1)
+    link.drain()
+    incarnation, applicant = (
+        west.topic.incarnation,
+        Applicant(AccessMode.EXCLUSIVE, None, "r", "p", "p", None),
+    )
+    with west, override_settings(SCALABLE_NODE_TIMEOUT_SECONDS=3_600):
+        ticket = producers.acquire(incarnation=incarnation, applicant=applicant)
+    later = east.produce(3)
+    link.drain()
+    assert (west.messages(), link.row.state) == (sent, "stopped")
+    assert "exclusive access" in link.row.reason
+
+    with west:
+        producers.release(incarnation=incarnation, segment_id=None, ticket=ticket)
+    link.drain()
+    assert west.messages() == by_key(sent + later)
+
+
+def test_encrypted_batch_waits_until_the_peer_has_one_segment(east: Site, west: Site) -> None:
+    east.create_topic(1)
+    west.create_topic(2)
+    link = east.replicate_to(west)
+    for count in (1, 2):
+        metadata = b64encode(Encryption(num_messages_in_batch=count).SerializeToString()).decode()
+        record = Record("k", b"%d" % count, properties={reserved.ENCRYPTION: metadata})
+        append(east, encode_batch([record], published_at_ms=1))
+    link.drain()
+    assert (west.messages(), link.row.state) == ([Message("k", b"1")], "stopped")
+    assert "encrypted batch" in link.row.reason
+
+    west.merge(0, 1)
+    link.take_over()
+    link.drain()
+    assert west.messages() == [Message("k", b"1"), Message("k", b"2")]

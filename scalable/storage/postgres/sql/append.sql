@@ -221,7 +221,7 @@ BEGIN
                 END IF;
             END IF;
         END IF;
-        IF batch.checks_leases AND verdict = 'new' AND batch.origin IS NULL THEN
+        IF batch.checks_leases AND verdict = 'new' THEN
             verdict := CASE WHEN segment_is_fenced(batch.log, batch.lease_id) THEN 'fenced' ELSE verdict END;
         END IF;
 

@@ -10,8 +10,19 @@ import pytest
 
 from scalable.api.binary.records import MAX_ORDERED_RUNS
 from scalable.client import Admin, Producer, StreamConsumer
-from tests.support.classic import EARLIEST, create_keys, name_of, numbers, receive
+from tests.support.classic import (
+    EARLIEST,
+    by_key,
+    create_keys,
+    name_of,
+    numbers,
+    process,
+    receive,
+    send,
+    subscribe,
+)
 from tests.support.processes import LiveNode
+from tests.support.services.aged_topics import split
 from tests.support.topology import make_topic
 from tests.support.waiting import TIMEOUT_SECONDS
 
@@ -74,3 +85,22 @@ def test_encrypted_batch_needs_a_topic_that_keeps_one_segment(
 
     admin.set_policy(topic.name, {"maxSegments": 1})
     assert send_batch(producer, 3) == {getattr(pulsar.Result, result)}
+
+
+@pytest.mark.slow
+def test_stored_encrypted_batches_stay_in_order_after_a_split(
+    client: Any, admin: Admin, tmp_path: Path
+) -> None:
+    topic, keys = make_topic(segments=1), create_keys(tmp_path)
+    options = {"encryption_key": "k", "crypto_key_reader": keys}
+    admin.set_policy(topic.name, {"maxSegments": 1})
+    producer = client.create_producer(name_of(topic), **options, **BATCHING)
+    assert send_batch(producer, 5) == {pulsar.Result.Ok}
+    send(client, topic, range(5, 40), batch_messages=5, **options)
+    admin.set_policy(topic.name, {"maxSegments": 2})
+    split(topic, 0)
+
+    assert send_batch(producer, 5) == {pulsar.Result.ChecksumError}
+    send(client, topic, range(40, 80), **options)
+    consumers = [subscribe(client, topic, crypto_key_reader=keys) for _ in range(2)]
+    assert by_key(process(consumers[::-1], 80)) == by_key(range(80))
