@@ -40,7 +40,7 @@ MAX_ANONYMOUS_FRAME_BYTES = 16 * 1024
 READ_AHEAD_BYTES = 256 * 1024
 """How much of a frame the event loop may have read before the connection asks for it."""
 MAX_CLIENT_VERSION_LENGTH = 100
-MAX_ORPHANED_CONSUMERS = 1_000
+MAX_KNOWN_CONSUMERS = 1_000
 MAX_REQUESTS = 64 * MAX_CONCURRENT_CALLS
 """A connection with this many unanswered requests is not read. Some requests wait for later commands."""
 NEVER_REFUSED = (commands.Ack, commands.AuthResponse, commands.CloseConsumer, commands.CloseProducer)
@@ -71,8 +71,8 @@ class Connection(Lifetime):
         host, port, *_ = stream.get_extra_info("peername") or ("", 0)
         self.address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
         self.client_version = ""
-        self.orphaned_consumer_ids: deque[int] = deque(maxlen=MAX_ORPHANED_CONSUMERS)
-        """The consumers that have found their topic missing. Their retries must not bring it back."""
+        self.known_consumer_ids: deque[int] = deque(maxlen=MAX_KNOWN_CONSUMERS)
+        """The consumers that have asked for their topic. Their retries must not bring a deleted one back."""
         self._host, self._tls = host, stream.get_extra_info("ssl_object")
         self._reader, self._writer = reader, FrameWriter(stream, self.fail)
         self._tables: dict[type, dict[int, Any]] = {}

@@ -13,7 +13,6 @@ from crc32c import crc32c
 
 from scalable.domain.entries import bit_ranges
 from scalable.domain.errors import MessageTooLarge
-from scalable.domain.subscriptions.key_ranges import message_hash
 from scalable.node import decoding
 from scalable.pulsar.protocol.commands import (
     KeyValue,
@@ -154,10 +153,10 @@ def join_entry(metadata: MessageMetadata, payload: bytes) -> bytes:
 
 def encode_singly(
     header: BatchHeader, batch: bytes, offsets: Sequence[int], first_offset: int
-) -> list[tuple[int, Entry, int | None]]:
-    """Convert each record from an offset on. Return its offset, its entry and its bucket hash, if known."""
+) -> list[tuple[int, Entry, str | None]]:
+    """Convert each record from an offset on. Return its offset, its entry and its key."""
     return [
-        (offset, entry, message_hash(record.key, offset) if entry.messages == 1 else None)
+        (offset, entry, record.key)
         for offset, record in zip(offsets, decode_batch(batch), strict=True)
         if offset >= first_offset
         for entry in encode_entries(header, [record])

@@ -48,24 +48,21 @@ async def open_topic(consumer: Consumer, permission: Permission) -> int:
     is_whole = consumer.segment_id is None
     create = is_whole and consumer.command.force_topic_creation
     find = partial(find_topic, consumer.connection, consumer.topic, permission, create=create)
+    known_ids, consumer_id = consumer.connection.known_consumer_ids, consumer.command.consumer_id
+    is_known = consumer_id in known_ids
     try:
         incarnation = await find()
-    except TopicNotFound:
-        if not (create and await _is_new(consumer)):
+    except TopicNotFound:  # Only a new consumer may bring it back. See docs/design/retention.md.
+        if is_known or not create or not await node.call(is_client_expected, name=consumer.topic):
             raise
         incarnation = await find(recreate=True)
+    finally:
+        if create and not is_known:
+            known_ids.append(consumer_id)
     await schemas.admit_consumer(consumer.connection, consumer.topic, consumer.command)
     if is_whole:
         await node.call(ordered.start_commit_timestamps, name=consumer.topic)
     return incarnation
-
-
-async def _is_new(consumer: Consumer) -> bool:
-    """Tell a new consumer from one of the deleted topic. See docs/design/retention.md."""
-    orphaned, consumer_id = consumer.connection.orphaned_consumer_ids, consumer.command.consumer_id
-    if consumer_id not in orphaned and not await node.call(is_client_expected, name=consumer.topic):
-        orphaned.append(consumer_id)
-    return consumer_id not in orphaned
 
 
 async def adopt_subscription(consumer: Consumer, kind: SubscriptionType) -> None:
@@ -100,6 +97,7 @@ class KeySharedConsumer(DeferringConsumer):
         super().__init__(connection, command, target)
         self._member: Member | None = None
         self._outcome_checks = 0
+        self._is_dividing = False
         self._draining: set[Cursor] = set()
         self._closing_gaps: set[Cursor] = set()
         self._has_acknowledged = False
@@ -212,16 +210,21 @@ class KeySharedConsumer(DeferringConsumer):
     async def _check_and_hold(self, transaction: UUID, command: commands.Ack) -> None:
         await self.outcomes.check()
         if self._must_divide(transaction):  # Overlapping transactions could postpone the division forever.
-            for key in self.cursors.keys() - self.owned.keys():
-                self.set_releasing(self.cursors[key], is_releasing=True)
+            self._is_dividing = True
+            self.follow_ownership()
+            self._is_dividing = False
         await self.reserve(transaction, self.select_all(transaction, command.message_ids))
 
     def _must_divide(self, transaction: UUID) -> bool:
         return transaction not in self.outcomes.held and not self.cursors.keys() <= self.owned.keys()
 
+    def can_divide(self, cursor: Cursor) -> bool:
+        return all(each.hash16 is not None for each in cursor.entries.values())
+
     def postpones_division(self, cursor: Cursor) -> bool:
         """The application may need more messages before it ends its transaction."""
-        return cursor.state is State.READING and any(each.held for each in cursor.entries.values())
+        may_wait = cursor.state is State.READING and not self._is_dividing
+        return may_wait and any(each.held for each in cursor.entries.values())
 
     def redeliver(self, ids: Sequence[Id]) -> None:
         super().redeliver(ids)
@@ -245,4 +248,15 @@ class KeySharedConsumer(DeferringConsumer):
         if aborted:
             super().redeliver([entry.id for entry, _ in aborted])
         if committed or aborted:
+            self._pass_foreign_holds([*committed, *aborted])
             self.follow_ownership()
+
+    def _pass_foreign_holds(self, ended: Selection) -> None:
+        for cursor in [each for each in self.cursors.values() if each.foreign_holds]:
+            offsets = cursor.foreign_holds.intersection(
+                entry.offsets[0] for entry, _ in ended if entry.key.segment_id == cursor.key.segment_id
+            )
+            cursor.foreign_holds -= offsets
+            self.store(cursor, [(offset, offset + 1) for offset in offsets])
+            self._check_release(cursor)
+            self._check_drained(cursor)

@@ -35,6 +35,8 @@ class Cursor:
             that has not been delivered again. The client would drop that entry without another ACK.
         parked: The entries that are kept back during a handover.
         skipped: The offsets that an operator has acknowledged.
+        foreign_holds: The offsets of other ranges that transactions held at a division. Every part inherits
+            such a hold, and would fail its commit by passing them.
         has_deferred: Whether there can be deferred messages. A cumulative acknowledgement would cover them.
         extra_permits: What the next read may add, because deferred messages do not reach the client.
     """
@@ -52,6 +54,7 @@ class Cursor:
     through: tuple[int, int] = (-1, 0)
     parked: list[DeliveredEntry] = field(default_factory=list)
     skipped: frozenset[int] = frozenset()
+    foreign_holds: frozenset[int] = frozenset()
     has_deferred: bool = False
     extra_permits: int = 0
     _deferred: list[Range] = field(default_factory=list)
@@ -62,7 +65,7 @@ class Cursor:
     def position(self) -> int:
         """The first unacknowledged offset. It passes the aborted offsets and those of other ranges."""
         first = next(iter(self.entries.values()), None)
-        return self.end if first is None else first.first_pending_offset
+        return min([self.end if first is None else first.first_pending_offset, *self.foreign_holds])
 
     @property
     def is_in_use(self) -> bool:
@@ -88,7 +91,10 @@ class Cursor:
     def has_only_deferred(self) -> bool:
         """Whether the range is sealed, and its descendants need not wait for its remaining messages."""
         return (
-            self.has_deferred and self.is_at_end and all(each.was_deferred for each in self.entries.values())
+            self.has_deferred
+            and self.is_at_end
+            and not self.foreign_holds
+            and all(each.was_deferred for each in self.entries.values())
         )
 
     @property
@@ -119,7 +125,7 @@ class Cursor:
 
     def pass_to(self, offset: int) -> Ranges:
         """Move on to the first entry at or after an offset. Return the finished offsets on the way."""
-        pending: list[Range] = []
+        pending = [(each, each + 1) for each in self.foreign_holds]
         while self._ahead and self._ahead[0].offsets[0] < offset:
             if (entry := self._ahead.popleft()).pending:
                 pending += entry.ranges(entry.pending)
@@ -144,5 +150,8 @@ class Cursor:
         for entry in self.entries.values():
             assert entry.hash16 is not None
             parts[bisect_right(starts, entry.hash16) - 1].add(entry)
+        held = self.foreign_holds | {at for at, each in self.entries.items() if each.held}
+        for part in parts:
+            part.foreign_holds = held.difference(part.entries)
         self.entries.clear()
         return parts

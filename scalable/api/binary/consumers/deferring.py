@@ -5,11 +5,13 @@ import time
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
+from weakref import WeakValueDictionary
 
 from scalable.api.binary.connection import Connection
 from scalable.api.binary.consumers.cursor import Cursor, State
 from scalable.api.binary.consumers.delivery import MAX_UNACKNOWLEDGED_ENTRIES, DeliveredEntry, Selection
 from scalable.api.binary.consumers.stream import RETRY_SECONDS, StreamConsumer
+from scalable.api.binary.consumers.turns import KeyTurns
 from scalable.api.binary.names import Target
 from scalable.domain.errors import ScalableError
 from scalable.domain.ranges import Ranges, clip_ranges, merge_ranges, subtract_ranges
@@ -26,18 +28,28 @@ from scalable.wire.records.header import decode_header
 PAGE_MESSAGES = 256
 MIN_WAIT_SECONDS = 0.05
 """Messages with close delivery times share a query."""
+MAX_WAITING_ENTRIES = 1_000
+MAX_WAITING_BYTES = 4 * 1024 * 1024
+"""A range pauses when so much of it waits for keys that are in other consumers."""
+
+_turns: WeakValueDictionary[int, KeyTurns] = WeakValueDictionary()
+"""By subscription id. All its classic consumers are on the topic's leader."""
 
 
 class DeferringConsumer(StreamConsumer):
     """Leaves a message that is not due in its cursor, and reads it again when it is."""
+
+    _turns: KeyTurns
 
     def __init__(self, connection: Connection, command: commands.Subscribe, target: Target) -> None:
         super().__init__(connection, command, target)
         self._stored_cursors: Sequence[CursorBacklog] = ()
         self._unstored: dict[Cursor, dict[int, int]] = {}
         self._must_check = asyncio.Event()
+        self._waiting: set[DeliveredEntry] = set()
 
     async def follow(self, subscription: SubscriptionRecord) -> None:
+        self._turns = _turns.setdefault(subscription.subscription_id, KeyTurns())
         await super().follow(subscription)
         self.session.spawn(self.session.run_unless_deleted(self._deliver_when_due()))
 
@@ -110,6 +122,42 @@ class DeferringConsumer(StreamConsumer):
         await self.flush()
         await node.call(reconcile_subscription, subscription_id=self.session.subscription.subscription_id)
 
+    # Turns
+    #
+    # A sealed range's due message can have a key whose newer messages go to another consumer.
+
+    def prepare(self, entry: DeliveredEntry) -> bool:
+        if self.cursors[entry.key].state is State.READING:
+            self._waiting.add(entry)
+            if not self._turns.admit(entry, self._resume):
+                return False
+            self._waiting.remove(entry)
+        return super().prepare(entry)
+
+    def _resume(self, entries: list[DeliveredEntry]) -> None:
+        self._waiting.difference_update(entries)
+        for entry in reversed(entries):
+            if (cursor := self.cursors[entry.key]).state is State.READING:
+                self.outbox.appendleft(entry)
+            else:
+                cursor.parked.append(entry)
+        self.granted()
+
+    def is_backed_up(self, cursor: Cursor) -> bool:
+        sizes_bytes = [len(each.data) for each in self._waiting if each.key == cursor.key]
+        return len(sizes_bytes) >= MAX_WAITING_ENTRIES or sum(sizes_bytes) >= MAX_WAITING_BYTES
+
+    def clear(self, entry: DeliveredEntry, bits: int) -> None:
+        super().clear(entry, bits)
+        if not entry.pending:
+            self._waiting.discard(entry)
+            self._turns.remove(entry, self._resume)
+
+    async def closed(self) -> None:
+        for entry in self.entries.values():
+            self._turns.remove(entry, self._resume)
+        await super().closed()
+
     # Due messages
 
     async def _deliver_when_due(self) -> None:
@@ -128,7 +176,9 @@ class DeferringConsumer(StreamConsumer):
         ]
         if not cursors:
             return None
-        if len(self.entries) >= MAX_UNACKNOWLEDGED_ENTRIES:
+        waits_seconds = [RETRY_SECONDS] if any(map(self.is_backed_up, cursors)) else []
+        cursors = [each for each in cursors if not self.is_backed_up(each)]
+        if not cursors or len(self.entries) >= MAX_UNACKNOWLEDGED_ENTRIES:
             return RETRY_SECONDS
         wanted = {each.key: each.list_forgotten() for each in cursors}
         await self.flush()  # Otherwise, the query would find messages that were just acknowledged.
@@ -137,7 +187,8 @@ class DeferringConsumer(StreamConsumer):
             if due := [each for each in found[cursor.key] if each.wait_seconds <= 0]:
                 await self._read_again(cursor, due)
                 await self._wait_until_sent()
-        return min((messages[0].wait_seconds for messages in found.values() if messages), default=None)
+        waits_seconds += [messages[0].wait_seconds for messages in found.values() if messages]
+        return min(waits_seconds, default=None)
 
     async def _read_again(self, cursor: Cursor, due: Sequence[DeferredMessage]) -> None:
         by_batch: dict[int, list[int]] = {}

@@ -44,7 +44,7 @@ class DeliveredEntry:
 
     Bit i of `pending` is set until message i is acknowledged, and bit i of `held` while a transaction holds
     it. `fence` is the generation of a stream's delivery, or the cursor incarnation of a queue's. `hash16` is
-    set if all messages are known to have that bucket hash.
+    set if all messages are known to have that bucket hash, and `hash32` if they have a key with that hash.
     """
 
     id: Id
@@ -59,6 +59,7 @@ class DeliveredEntry:
     is_sent: bool = False
     was_deferred: bool = False
     hash16: int | None = None
+    hash32: int | None = None
     sending: Sending | None = None
 
     @property

@@ -37,9 +37,10 @@ from scalable.domain.errors import (
     MessageTooLarge,
     SegmentNotOwned,
 )
+from scalable.domain.keyspace import key_hash
 from scalable.domain.ranges import Range, merge_ranges, subtract_ranges
 from scalable.domain.subscriptions.assignment import Owned
-from scalable.domain.subscriptions.key_ranges import Hashes, KeyRange, by_segment
+from scalable.domain.subscriptions.key_ranges import Hashes, KeyRange, by_segment, message_hash
 from scalable.metadata.subscriptions import SubscriptionRecord, read_layout
 from scalable.node.notifier import notifier, subscription_key
 from scalable.node.runtime import node
@@ -111,8 +112,15 @@ class StreamConsumer(SessionConsumer[StreamSession]):
     def can_read(self, key: KeyRange) -> bool:
         return True
 
+    def can_divide(self, cursor: Cursor) -> bool:
+        return self.is_key_shared and cursor.is_divisible
+
     def postpones_division(self, cursor: Cursor) -> bool:
-        """Return whether to keep reading a range whose entries cannot be divided yet."""
+        """Return whether to keep reading a divided range as a whole."""
+        return False
+
+    def is_backed_up(self, cursor: Cursor) -> bool:
+        """Return whether to pause reading a range. Call `granted` when that changes."""
         return False
 
     async def read_owners(self) -> Owned:
@@ -179,7 +187,8 @@ class StreamConsumer(SessionConsumer[StreamSession]):
     def _follow_division(self, cursor: Cursor) -> None:
         keys = sorted(filter(cursor.key.contains, self.owned))
         is_divided = sum(key.size for key in keys) == cursor.key.size
-        if is_divided and self.is_key_shared and cursor.state is not State.RELEASED and cursor.is_divisible:
+        is_ready = self.can_divide(cursor) and not self.postpones_division(cursor)
+        if is_divided and is_ready and cursor.state is not State.RELEASED:
             parts = cursor.divide(keys)
             self._unpark(cursor)
             self._detach(cursor)
@@ -241,7 +250,8 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         self.granted()
 
     def _check_release(self, cursor: Cursor) -> None:
-        if cursor.state is State.RELEASING and not cursor.is_in_use and not cursor.is_pinned:
+        is_kept = cursor.is_pinned or cursor.foreign_holds
+        if cursor.state is State.RELEASING and not is_kept and not cursor.is_in_use:
             cursor.state = State.RELEASED
             self._releasable.add(cursor)
             self._has_releasable.set()
@@ -340,7 +350,11 @@ class StreamConsumer(SessionConsumer[StreamSession]):
             permits = min(permits, self._allowance.limit // len(self._hungry) + 1)
         for cursor in list(self._hungry) if permits > 0 else ():
             reader = self.session.readers.get(cursor.key)
-            if reader is not None and reader.generation == cursor.generation:
+            if (
+                reader is not None
+                and reader.generation == cursor.generation
+                and not self.is_backed_up(cursor)
+            ):
                 self._hungry.remove(cursor)
                 if cursor.state is State.READING:
                     reader.grant(max(permits + cursor.extra_permits - reader.permits, 0))
@@ -396,9 +410,10 @@ class StreamConsumer(SessionConsumer[StreamSession]):
                 messages=messages,
                 data=data,
                 pending=(1 << messages) - 1,
-                hash16=hash16,
+                hash16=message_hash(key, offset) if messages == 1 else None,
+                hash32=key_hash(key) if messages == 1 and key is not None else None,
             )
-            for offset, (_, _, messages, data), hash16 in entries
+            for offset, (_, _, messages, data), key in entries
         ]
 
     def may_send(self) -> bool:

@@ -10,6 +10,7 @@ from django.db.transaction import atomic
 from scalable.api.binary.errors import ServerError
 from scalable.client import Admin
 from scalable.domain.entries import EntryId
+from scalable.domain.subscriptions.key_ranges import message_hash
 from scalable.metadata.subscriptions import ownerships
 from scalable.metadata.topics import TopicRecord
 from scalable.models import Subscription
@@ -221,6 +222,35 @@ def test_key_shared_consumer_fills_its_transaction_before_it_shares_the_segment(
         wait_until(lambda: count_owners(topic) == 2, "the handover")
         publish(topic, 20)
         assert offsets(other.take_entries(1))[0] > 20
+
+
+@pytest.mark.parametrize("aborts", [False, True])
+def test_overlapping_transactions_get_more_messages_during_a_division(
+    live_node: LiveNode, client: Client, topic: TopicRecord, admin: Admin, aborts: bool
+) -> None:
+    def send_to(*keys: str) -> None:
+        admin.publish_messages(topic.name, [{"key": key, "value": ""} for key in keys])
+
+    kept, *_, moved = sorted(map(str, range(50)), key=partial(message_hash, offset=0))
+    client.consume(SubType.KEY_SHARED)
+    send_to(kept, moved)
+    first = client.hold(*client.take_entries(2))
+    with Client(live_node.binary_url, topic, role="worker") as other:
+        other.consume(SubType.KEY_SHARED)
+        later = []
+        for _ in range(3):
+            send_to(kept)
+            later.append(client.hold(*client.take_entries(1)))
+        client.end(first, abort=aborts)
+        for transaction in later:
+            client.end(transaction)
+        if not aborts:
+            send_to(kept, moved)
+        for consumer, offset in zip((client, other), (0, 1) if aborts else (5, 6), strict=True):
+            entries = consumer.take_entries(1)
+            assert offsets(entries) == [offset]
+            consumer.end(consumer.hold(*entries))
+        wait_until(lambda: backlog(admin, topic) == 0, "an empty backlog")
 
 
 def test_seek_fails_the_commit(client: Client, topic: TopicRecord, admin: Admin) -> None:

@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 import pulsar
@@ -108,6 +109,47 @@ def test_messages_that_become_due_during_joins_and_a_split_arrive_once(
     admin.set_retention(topic.name, 0)
     retention.sweep_topic(incarnation=topic.incarnation)
     assert sorted(subscriptions.read_layout(topic.incarnation).segments) == [1, 2]
+
+
+def test_due_message_waits_while_another_consumer_has_its_key(
+    client: Any, admin: Admin, topic: TopicRecord
+) -> None:
+    consumers = [subscribe(client, topic)]
+    _, delayed = send_mixed(topic, range(KEYS))
+    process(consumers, KEYS - len(delayed))
+    split(topic, 0)
+    send(client, topic, range(KEYS, 2 * KEYS))
+    process(consumers, KEYS)
+    consumers.append(subscribe(client, topic))
+    wait_until(lambda: count_child_owners(topic) == 2, "the handover")
+    held: list[list[Any]] = [[], []]
+
+    def collect() -> int:
+        for consumer, messages in zip(consumers, held, strict=True):
+            with suppress(pulsar.Timeout):
+                while True:
+                    messages.append(consumer.receive(100))
+        return sum(map(len, held))
+
+    send(client, topic, range(2 * KEYS, 3 * KEYS))
+    wait_until(lambda: collect() == KEYS, "a newer message of each key")
+    pass_an_hour(topic)
+    send_mixed(topic, range(41, 45))  # Deferring these makes the consumers look for due messages.
+    send_mixed(topic, range(46, 50))
+    wait_until(lambda: collect() > KEYS, "due messages")
+    assert by_key(numbers(held[0])).keys().isdisjoint(by_key(numbers(held[1])))
+
+    for consumer, messages in zip(consumers, held, strict=True):
+        for message in messages:
+            consumer.acknowledge(message)
+    early = [each for each in numbers(held[0] + held[1]) if each < KEYS]
+    assert sorted(early + process(consumers, len(delayed) - len(early))) == delayed
+
+
+def count_child_owners(topic: TopicRecord) -> int:
+    (subscription,) = subscriptions.list_for_topic(topic.incarnation)
+    owned = subscriptions.ownerships(subscription.subscription_id).owned
+    return len({each.owner for key, each in owned.items() if key.segment_id and each.owner})
 
 
 def test_delayed_messages_are_not_lag(client: Any, admin: Admin, topic: TopicRecord) -> None:

@@ -88,6 +88,7 @@ def test_only_a_new_client_creates_a_deleted_topic(live_node: LiveNode, admin: A
         old.send(commands.Flow(consumer_id=1, message_permits=1))
         admin.delete_topic("orders", force=True)
         old.expect(commands.CloseConsumer)
+        old.request(poll, commands.PartitionedMetadataResponse)
         for _ in range(2):
             for retry in (subscribe, producer_command(CLASSIC, epoch=1)):
                 assert old.request(retry, commands.Error).error == ServerError.TOPIC_NOT_FOUND
@@ -104,11 +105,21 @@ def watch_pattern(pattern: str) -> commands.WatchTopicList:
     return commands.WatchTopicList(request_id=1, watcher_id=7, namespace=NAMESPACE, topics_pattern=pattern)
 
 
-@pytest.mark.parametrize("pattern", [f"{CLASSIC}(-+)*(eu)?", rf"\Q{CLASSIC}\E(-eu)?"])
+@pytest.mark.parametrize(
+    "pattern",
+    [
+        f"{CLASSIC}(-+)*(eu)?",
+        rf"\Q{CLASSIC}\E(-eu)?",
+        rf"\Q{CLASSIC}\E(?!--|-eur)(?<rest>[^/]*)\z",
+        f"{CLASSIC}(-eu|{'x' * 300})?",
+    ],
+)
 def test_pattern_watch_reports_only_matching_topics(live_node: LiveNode, admin: Admin, pattern: str) -> None:
     for name in ("orders", f"orders{'-' * 200}backtracking"):
         admin.create_topic(name)
     with RawClient(live_node.binary_url) as client:
+        lookup = commands.Lookup(topic=pattern.removeprefix(r"\Q"), request_id=3)
+        assert client.request(lookup, commands.LookupResponse).broker_service_url == live_node.binary_url
         assert list(client.request(watch_pattern(pattern), commands.WatchTopicListSuccess).topics) == [
             CLASSIC
         ]
@@ -121,12 +132,18 @@ def test_pattern_watch_reports_only_matching_topics(live_node: LiveNode, admin: 
         client.request(commands.WatchTopicListClose(request_id=2, watcher_id=7), commands.Success)
 
 
+@pytest.mark.parametrize("pattern", ["(?!a)(.*)*!", "(", "a" * 1_025], ids=["slow", "invalid", "long"])
+def test_unusable_pattern_is_refused(live_node: LiveNode, admin: Admin, pattern: str) -> None:
+    admin.create_topic("a" * 100)
+    with RawClient(live_node.binary_url) as client:
+        assert client.request(watch_pattern(pattern), commands.Error).error == ServerError.NOT_ALLOWED
+
+
 def test_pattern_watch_needs_access_to_the_namespace(live_node: LiveNode, admin: Admin) -> None:
     admin.grant_on_namespace(NAMESPACE, "reader", ["consume"])
     with RawClient(live_node.binary_url, "stranger") as client:
         assert client.request(watch_pattern(".*"), commands.Error).error == ServerError.AUTHORIZATION
     with RawClient(live_node.binary_url, "reader") as client:
-        assert "RE2" in client.request(watch_pattern("(?!a).*"), commands.Error).message
         client.request(watch_pattern(".*"), commands.WatchTopicListSuccess)
         admin.revoke_on_namespace(NAMESPACE, "reader")
         assert not client.read_to_end()
