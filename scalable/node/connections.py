@@ -206,7 +206,8 @@ async def identify(*, call: Call, token: str | None = None, certificate: bytes |
 async def refresh_provider_keys() -> None:
     """Wait for the next download of the identity provider's keys, without holding a thread."""
     with suppress(TimeoutError):  # The download logs its failure, and the old keys stay in use.
-        await asyncio.wait_for(asyncio.wrap_future(provider.refresh()), WAIT_SECONDS)
+        async with asyncio.timeout(WAIT_SECONDS):
+            await asyncio.wrap_future(provider.refresh())
 
 
 async def load_rules(credentials: Credentials, call: Call) -> None:

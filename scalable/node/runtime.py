@@ -240,7 +240,8 @@ class Node:
             await executor.call(cluster.record_stop, "node", self.url)
             if self._sample_publisher is not None:
                 await sampler.finish(self._sample_publisher, executor.call)
-                await asyncio.wait_for(sampler.traffic.report(executor.call), FINISH_SECONDS)
+                async with asyncio.timeout(FINISH_SECONDS):
+                    await sampler.traffic.report(executor.call)
             await executor.call(session_service.remove_node, node_id=self.id)
         except Exception:
             logger.warning("Could not deregister the node. Its leases will expire", exc_info=True)

@@ -306,7 +306,8 @@ class StreamMember(Member):
             self.connection.report(error)
             self.changed.clear()
             with suppress(TimeoutError):
-                await asyncio.wait_for(self.changed.wait(), settings.SCALABLE_BINARY_OVERDUE_SECONDS)
+                async with asyncio.timeout(settings.SCALABLE_BINARY_OVERDUE_SECONDS):
+                    await self.changed.wait()
             self._is_stalled = bool(await self._list_open_segments(subscription))
 
     async def _list_open_segments(self, subscription: SubscriptionRecord) -> dict[int, bool]:

@@ -11,6 +11,12 @@ def test_clients_do_not_call_asyncio_timeout_directly() -> None:
     assert [path.name for path in sources if "asyncio.timeout(" in path.read_text()] == ["_utils.py"]
 
 
+def test_no_wait_can_swallow_a_cancellation() -> None:
+    """In Python 3.11, `asyncio.wait_for` can. A closed consumer would then keep its keys forever."""
+    sources = (ROOT / "scalable").rglob("*.py")
+    assert [path for path in sources if "asyncio.wait_for(" in path.read_text()] == []
+
+
 def test_links_in_top_level_documents_resolve() -> None:
     """MkDocs checks the links inside `docs/`."""
     broken = [

@@ -166,7 +166,8 @@ class DeferringConsumer(StreamConsumer):
             wait_seconds = await self._deliver_due()
             if wait_seconds is None or wait_seconds > 0:
                 with suppress(TimeoutError):
-                    await asyncio.wait_for(self._must_check.wait(), wait_seconds)
+                    async with asyncio.timeout(wait_seconds):
+                        await self._must_check.wait()
                 await asyncio.sleep(MIN_WAIT_SECONDS)
 
     async def _deliver_due(self) -> float | None:
