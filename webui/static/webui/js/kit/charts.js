@@ -70,6 +70,7 @@ export function kpi({ label, value, note, trend = [], tone }) {
  * @property {[timeMs: number, value: ?number][]} points A null value leaves a gap.
  * @property {string} [color] A token name.
  * @property {boolean} [dashed]
+ * @property {boolean} [isLimit] Shades the room above the first series, and in red any excess.
  * @property {boolean|"middle"} [stepped] With "middle", a step lies between two points.
  */
 
@@ -170,7 +171,7 @@ function loadLibrary() {
 }
 
 /** @param {Series} series @param {number} index */
-function toDataset({ label, points, color: token, dashed = false, stepped = false }, index) {
+function toDataset({ label, points, color: token, dashed = false, stepped = false, isLimit = false }, index) {
   token ??= dashed ? "muted" : SERIES_COLORS[index % SERIES_COLORS.length];
   const hasValue = (position) => Number.isFinite(points[position]?.[1]);
   return {
@@ -181,7 +182,9 @@ function toDataset({ label, points, color: token, dashed = false, stepped = fals
     backgroundColor: color(token, 0.1),
     borderWidth: dashed ? 1 : 2,
     borderDash: dashed ? [4, 4] : [],
-    fill: index === 0 && !dashed,
+    fill: isLimit
+      ? { target: 0, above: color("success", 0.07), below: color("danger", 0.35) }
+      : index === 0 && !dashed,
     pointRadius: points.map((_, position) => (hasValue(position - 1) || hasValue(position + 1) ? 0 : 2)),
   };
 }

@@ -161,13 +161,25 @@ export function mountTopic() {
     const lines = [
       { label: "Messages in", points: line("meanRate") },
       stepMs > 60_000 && { label: "Busiest minute", points: line("peakRate"), color: "accent", dashed: true },
-      isNear && { label: "Capacity", points: line("capacity"), color: "success", stepped: "middle" },
+      isNear && {
+        label: "Capacity",
+        points: line("capacity"),
+        color: "success",
+        stepped: "middle",
+        isLimit: true,
+      },
     ];
     load.update(lines.filter(Boolean), range);
     busiest.update(
       [
         { label: "Busiest segment", points: line("peakLoad"), color: "load-high" },
-        { label: "Split threshold", points: times.map((atMs) => [atMs, 1]), color: "danger", dashed: true },
+        {
+          label: "Split threshold",
+          points: times.map((atMs) => [atMs, 1]),
+          color: "danger",
+          dashed: true,
+          isLimit: true,
+        },
       ],
       range,
     );
