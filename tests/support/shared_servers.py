@@ -17,7 +17,7 @@ INSTALLATION_MODELS = (
     *("auth.User", "sessions.Session", "scalable.Grant", "scalable.MappedRole", "scalable.ServiceToken"),
     *("scalable.TokenCutoff", "scalable.TopicTombstone", "scalable.Peer", "scalable.Webhook"),
     *("scalable.Problem", "scalable.SparkJob", "scalable.Schedule", "scalable.IdempotentRequest"),
-    *("scalable.LoadProgress", "scalable.LoadWatermark", "scalable.ReporterLease"),
+    *("scalable.LoadProgress", "scalable.LoadWatermark", "scalable.ReporterLease", "scalable.DailyReport"),
 )
 """What a test can create outside of namespaces."""
 MAX_DELETED_TOPICS = 30
