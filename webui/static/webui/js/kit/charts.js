@@ -71,7 +71,7 @@ export function kpi({ label, value, note, trend = [], tone }) {
  * @property {string} [color] A token name.
  * @property {boolean} [dashed]
  * @property {boolean} [isLimit] Shades the room above the first series, and in red any excess.
- * @property {boolean|"middle"} [stepped] With "middle", a step lies between two points.
+ * @property {boolean} [stepped]
  */
 
 /**

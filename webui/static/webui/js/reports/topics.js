@@ -165,7 +165,6 @@ export function mountTopic() {
         label: "Capacity",
         points: line("capacity"),
         color: "success",
-        stepped: "middle",
         isLimit: true,
       },
     ];

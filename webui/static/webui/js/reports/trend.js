@@ -18,7 +18,7 @@ export function totalTiles(report, reports) {
     messages: `Into ${format.count(topicCount, "topic")}`,
     overloadedMinutes: overloadedTopicCount
       ? `Added up over ${format.count(overloadedTopicCount, "topic")}`
-      : "No segment passed a split threshold",
+      : "Judged by one-minute averages",
     segmentHours: `A perfect fit would take ${format.number(neededHours)}`,
     savedHours: `${format.percent(savedHours / (segmentHours + savedHours))} less than staying at peak size`,
   };
