@@ -147,7 +147,11 @@ def test_cluster_survives_loss_of_a_worker_the_store_and_the_reporter(
     """Every process has its own folder. The cluster starts first, and so has no credentials of its own."""
     now = datetime.now(UTC)
     # At this offset, it is about noon, so all traffic falls on one day.
-    settings = {"SPARK_MASTER": cluster.master, "SCALABLE_UTC_OFFSET": f"{12 - now.hour:+03}:00"}
+    settings = {
+        "SPARK_MASTER": cluster.master,
+        "SPARK_LOCAL_IP": HOST,
+        "SCALABLE_UTC_OFFSET": f"{12 - now.hour:+03}:00",
+    }
     node = processes.node(**settings)
     arguments = ("--partitions=2", "--trigger-ms=1000", "--rollup-trigger-ms=5000")
     # Hadoop's own retries would hide a short outage of the store.
