@@ -4,6 +4,7 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from datetime import date
 from typing import Any
 
 import pytest
@@ -46,6 +47,7 @@ from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey
 from scalable.wire.records.batch import Record, encode_batch
+from tests.support.reports import store_report, topic_day
 from tests.support.scaling import evaluate_topic
 from tests.support.services.aged_topics import acknowledge, subscribe
 from tests.support.services.consumer_group import Group, elect_leader, new_node
@@ -58,6 +60,7 @@ KEPT = {
     "scalable_installation",
     "scalable_release",
     "scalable_peer",
+    "scalable_dailyreport",
     "scalable_quotastamp",
     "scalable_problem",  # The next diagnosis ends a deleted topic's problems.
     "scalable_timelineend",
@@ -118,6 +121,10 @@ def populate(topic: TopicRecord, node_id: Any) -> None:
     change_layout(topic)
     record_gap(add_link(topic), GapCause.DROPPED, detail="")
     report(topic)
+    # A day has one report, so each topic gets its own day.
+    store_report(
+        date.fromordinal(730_000 + topic.incarnation % 1_000), topic_day(name.path, topic.incarnation)
+    )
     stats.store_measurements(
         measure(stats_schedule.schedule_measurement([topic.incarnation]), now_ms=1), at_ms=1
     )
@@ -201,7 +208,7 @@ def test_populate_covers_every_topic_table() -> None:
     unrelated_tables = {"scalable_servicetoken", "scalable_idempotentrequest", "scalable_sparkjob"}
     unrelated_tables |= {"scalable_heartbeat", "scalable_process", "scalable_schedule", "scalable_loginlink"}
     unrelated_tables |= {"scalable_loadprogress", "scalable_mappedrole", "scalable_externalprofile"}
-    unrelated_tables |= {"scalable_tokencutoff"}
+    unrelated_tables |= {"scalable_tokencutoff", "scalable_reporterlease"}
     unrelated_tables |= {"scalable_webhook", "scalable_announcedproblem", "scalable_webhookdelivery"}
     unrelated_tables |= {"scalable_topicmigration", "scalable_migrationpage"}  # They precede their topic.
     unrelated_tables |= {"scalable_attachedcluster", "scalable_attachedtopic"}  # The poller deletes these.
