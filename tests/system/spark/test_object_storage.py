@@ -191,7 +191,7 @@ def test_cluster_survives_loss_of_a_worker_the_store_and_the_reporter(
             wait_for(standby, lambda: "Standing by" in standby.log.tail(), "the standby")
             send(300)
             active.kill_group()
-            processes.worker(SCALABLE_DATA_DIR=str(tmp_path / "celery"), **settings)
+            processes.worker(concurrency=4, SCALABLE_DATA_DIR=str(tmp_path / "celery"), **settings)
             beat = processes.beat()
             assert admin.get_topic(TOPIC)["epoch"] == 0
             wait_for(standby, send_until_split, "a split by load")

@@ -33,6 +33,8 @@ def run(bench: Bench) -> Iterator[Comparison]:
         )
         return bench.processes.run(ProcessSpec(name="spark", argv=argv, environment=environment))
 
+    active = start_reporter()
+
     def send_until(condition: Callable[[], bool]) -> None:
         deadline = time.monotonic() + TIMEOUT_SECONDS
         while not condition():
@@ -58,7 +60,6 @@ def run(bench: Bench) -> Iterator[Comparison]:
     with Admin(node.url, node.admin_token) as admin:
         admin.create_topic(TOPIC)
         with Producer(node.url, TOPIC, node.admin_token) as producer:
-            active = start_reporter()
             time_next_report()
             (rounds,) = bench.interleave("takeover", time_takeover, warm_up_rounds=0)
     yield Comparison(label="Time until the standby reports", unit="s", product=rounds, required="<= 60")
