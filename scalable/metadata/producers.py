@@ -20,12 +20,16 @@ def is_leased(incarnation: int) -> bool:
     return _live().filter(topic_id=incarnation).exists()
 
 
-def has_shared_producers(incarnation: int) -> bool:
-    """A producer that connected before the end of a lease either held it or was locked out by it."""
+def find_last_expiry_ms(incarnation: int) -> int:
+    """Return when the topic's last lease ended or will end, or 0 if it has had none."""
     leases = ProducerLease.objects.filter(topic_id=incarnation).exclude(epoch=None)
-    end_ms = optional_milliseconds(leases.aggregate(end=Max("expires_at"))["end"])
+    return optional_milliseconds(leases.aggregate(end=Max("expires_at"))["end"]) or 0
+
+
+def find_last_connection_ms(incarnation: int, *, ignored: Iterable[str] = ()) -> int:
+    """Return when the newest producer connected, or 0 if there is none but the `ignored` names."""
     connected = presence.live_connections().filter(incarnation=incarnation, subscription_id=None)
-    return connected.filter(connected_at_ms__gt=end_ms or 0).exists()
+    return connected.exclude(name__in=list(ignored)).aggregate(last=Max("connected_at_ms"))["last"] or 0
 
 
 def lock_overlapping(incarnation: int, hashes: HashRange) -> list[LeaseRecord]:

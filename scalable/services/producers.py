@@ -1,5 +1,6 @@
 """Give a producer exclusive access to a topic or a segment. See docs/design/binary-protocol.md."""
 
+from collections.abc import Sequence
 from dataclasses import replace
 from itertools import takewhile
 from typing import NamedTuple
@@ -21,6 +22,7 @@ class Ticket(NamedTuple):
 
     lease_id: int
     epoch: int | None
+    queued_at_ms: int | None = None
 
 
 @transaction.atomic
@@ -40,13 +42,13 @@ def acquire(*, incarnation: int, applicant: Applicant, place: Ticket | None = No
     leases = [each for each in records if each.epoch is not None]
     queue = [each for each in records if each.epoch is None]
     ahead = takewhile(lambda each: place is None or each.lease_id != place.lease_id, queue)
-    has_rivals = any(each.is_live for each in ahead) or producers.has_shared_producers(incarnation)
+    has_rivals = any(each.is_live for each in ahead) or _has_shared_producers(incarnation, leases, place)
     if applicant.mode is AccessMode.EXCLUSIVE_WITH_FENCING and leases and _is_new_child(topic, applicant):
         # A V5 producer asks for each new segment even after it was fenced, and would take the keys back.
         applicant = replace(applicant, mode=AccessMode.EXCLUSIVE)
     epoch = choose_epoch(applicant, leases, active_ids=active_ids, has_rivals=has_rivals)
     if epoch is None:
-        return place or Ticket(producers.insert(incarnation, hashes, applicant, None), None)
+        return place or Ticket(producers.insert(incarnation, hashes, applicant, None), None, milliseconds(database_now()))
 
     if place is not None:
         producers.delete([place.lease_id])
@@ -60,6 +62,18 @@ def acquire(*, incarnation: int, applicant: Applicant, place: Ticket | None = No
     if any(each.is_live for each in records):
         events.publish(events.ProducerLeaseEnded(incarnation))
     return Ticket(producers.insert(incarnation, hashes, applicant, epoch), epoch)
+
+
+def _has_shared_producers(incarnation: int, leases: Sequence[LeaseRecord], place: Ticket | None) -> bool:
+    """The producers that a lease has locked out stay connected. They count again once sends have resumed."""
+    end_ms = producers.find_last_expiry_ms(incarnation)
+    if producers.find_last_connection_ms(incarnation) > end_ms:
+        return True
+    if place and place.queued_at_ms and place.queued_at_ms <= end_ms:
+        return False  # A standby goes before them, however soon they retry.
+    if not producers.find_last_connection_ms(incarnation, ignored=(each.name for each in leases)):
+        return False
+    return get_storage().has_appends_since(incarnation=incarnation, time_ms=end_ms)
 
 
 def _find_hashes(topic: topics.TopicRecord, segment_id: int | None) -> HashRange:

@@ -45,7 +45,7 @@ class ExclusiveAccess:
         with self._watch as watch:
             while not is_abandoned():
                 place = self._ticket
-                lease_id, epoch = self._ticket = await node.call(
+                lease_id, epoch, _ = self._ticket = await node.call(
                     producers.acquire, incarnation=self._incarnation, applicant=self._applicant, place=place
                 )
                 if epoch is not None:

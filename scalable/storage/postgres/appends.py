@@ -50,6 +50,13 @@ APPEND = """
 SELECT errors, base_offsets, duplicates, stamps FROM segment_append(
     %(logs)s::jsonb, %(transactions)s::jsonb, %(batches)s::jsonb, %(payloads)b::bytea, %(wait)s::text)
 """
+_HAS_APPENDS = """
+SELECT EXISTS (
+    SELECT FROM segment_log log WHERE log.incarnation = %(incarnation)s AND (
+        SELECT b.appended_at FROM segment_batch b
+        WHERE b.log_id = log.log_id ORDER BY b.base_offset DESC LIMIT 1
+    ) >= to_timestamp(%(time_ms)s / 1000.0))
+"""
 _CHECK_LEASES = "SELECT segment_check_leases(%(incarnation)s::bigint)"
 _LOG = """
 SELECT log_id, hash_start, hash_end, end_offset IS NOT NULL
@@ -216,6 +223,11 @@ class Appends(PostgresBase):
     def check_leases(self, *, incarnation: int) -> None:
         """Wait for the running appends, and make later ones check the leases. The topic must be locked."""
         prepared.run(_CHECK_LEASES, {"incarnation": incarnation}, prepare=False)
+
+    def has_appends_since(self, *, incarnation: int, time_ms: int) -> bool:
+        parameters = {"incarnation": incarnation, "time_ms": time_ms}
+        ((found,),) = prepared.run(_HAS_APPENDS, parameters, prepare=False).fetchall()
+        return bool(found)
 
     def producer_sequences(
         self, key: SegmentKey, *, producer: str, role: str = NO_ROLE

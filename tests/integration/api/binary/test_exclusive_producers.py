@@ -1,6 +1,7 @@
 """An exclusive producer is the only writer of its keys."""
 
 from collections.abc import Iterator
+from functools import partial
 from typing import Any
 
 import pytest
@@ -78,8 +79,30 @@ def test_others_are_locked_out_across_a_split_until_it_closes(
         send(first, single_entry(b"own"))
         close(first)
         sdk.send("k", "after")
+        assert refusal(second, EXCLUSIVE) == ServerError.PRODUCER_FENCED
 
     assert sorted(read_all(topic)) == ["after", "before", "own"]
+
+
+def test_resumed_producer_yields_only_to_an_earlier_standby(topic: TopicRecord, first: RawClient, settings: Any) -> None:
+    def acquire(mode: AccessMode, place: producers.Ticket | None = None) -> producers.Ticket:
+        applicant = Applicant(mode, None, "role", "p", "p", None)
+        return producers.acquire(incarnation=topic.incarnation, applicant=applicant, place=place)
+
+    settings.SCALABLE_NODE_TIMEOUT_SECONDS = 3_600
+    release = partial(producers.release, incarnation=topic.incarnation, segment_id=None)
+    enter(first, SHARED)
+    release(ticket=acquire(FENCING))
+    holder, standby = acquire(EXCLUSIVE), acquire(WAITING)
+    release(ticket=holder)
+    send(first, single_entry(b"a"))
+    assert (holder := acquire(WAITING, standby)).epoch is not None
+
+    release(ticket=holder)
+    send(first, single_entry(b"b", 1), 1)
+    with pytest.raises(ProducerFenced):
+        acquire(EXCLUSIVE)
+    assert acquire(WAITING, acquire(WAITING)).epoch is None
 
 
 def test_remembered_offsets_do_not_bypass_a_lease(topic: TopicRecord, first: RawClient, admin: Admin) -> None:
