@@ -16,7 +16,7 @@ from scalable.api.rest import access, stats, subscriptions, topics
 from scalable.api.rest.common import MAX_BIGINT, NAMESPACE
 from scalable.api.rest.router import Router
 from scalable.api.rest.settings import PulsarRetentionBody, parse_retention_seconds, serialize_retention
-from scalable.api.rest.topics import MAX_PROPERTIES, Properties
+from scalable.api.rest.topics import Properties, merge_properties
 from scalable.domain.access import Level, Permission, Subject
 from scalable.domain.errors import (
     FeatureUnsupported,
@@ -150,7 +150,7 @@ def create_partitioned_topic(
 def _create(topic: TopicName, partitions: int, properties: Properties | None, subject: Subject) -> None:
     reject_partition(topic.name)
     query = topics.CreateTopicQuery(num_initial_segments=partitions or 1)
-    topics.create_topic(topic, query, _merge(properties or {}, declare_partitions(partitions)), subject)
+    topics.create_topic(topic, query, merge_properties(properties or {}, declare_partitions(partitions)), subject)
 
 
 class PartitionsQuery(Query):
@@ -220,7 +220,7 @@ def get_classic_properties(topic: TopicName) -> Properties:
 @api.like(topics.set_properties, "PUT", f"{TOPIC}/properties")
 def update_classic_properties(topic: TopicName, body: Properties) -> None:
     """Set some of a topic's properties, and keep the others."""
-    lifecycle.change_properties(name=topic, change=lambda stored: _merge(stored, body))
+    lifecycle.change_properties(name=topic, change=lambda stored: merge_properties(stored, body))
 
 
 class PropertyQuery(Query):
@@ -233,14 +233,6 @@ class PropertyQuery(Query):
 def remove_classic_property(topic: TopicName, query: PropertyQuery) -> None:
     """Remove one of a topic's properties."""
     lifecycle.change_properties(name=topic, change=lambda stored: _omit(stored, query.key))
-
-
-def _merge(properties: Mapping[str, str], added: Mapping[str, str]) -> Properties:
-    merged = {**properties, **added}
-    if len(merged) > MAX_PROPERTIES:
-        problem = f"a topic can have at most {MAX_PROPERTIES}"
-        raise InvalidParameter(parameter="properties", value=len(merged), problem=problem)
-    return merged
 
 
 def _omit(properties: Mapping[str, str], omitted: str) -> Properties:

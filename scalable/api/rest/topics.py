@@ -1,6 +1,6 @@
 """Create, list and delete topics, and inspect their properties and layouts."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import asdict
 from functools import partial
 from typing import Annotated, Literal, cast
@@ -47,6 +47,8 @@ from scalable.domain.errors import (
 )
 from scalable.domain.keyspace import HashRange, bucket_hash, key_hash, segment_hash
 from scalable.domain.names import NamespaceName, TopicName
+from scalable.domain.partitions import PARTITIONS_PROPERTY
+from scalable.domain.subscriptions import dead_letters
 from scalable.metadata.segments import PrunedSegmentRecord
 from scalable.metadata.topics import ListedStats
 from scalable.services.access import grants
@@ -61,6 +63,8 @@ api = Router("Topics")
 MAX_KEY_CHARACTERS = 4_096
 MAX_HASH = 0xFFFF_FFFF
 MAX_PROPERTIES = 100
+KEPT_PROPERTIES = (PARTITIONS_PROPERTY, dead_letters.TOPIC_PROPERTY)
+"""The server and the workers set these, so a user who replaces the properties may not know of them."""
 
 PropertyKey = Annotated[str, Meta(min_length=1, max_length=255, pattern=r"^[^\x00]*$")]
 PropertyValue = Annotated[str, Meta(max_length=4096, pattern=r"^[^\x00]*$")]
@@ -290,8 +294,20 @@ def get_properties(topic: TopicName) -> Properties:
     audit="topic.properties",
 )
 def set_properties(topic: TopicName, query: EpochQuery, body: Properties) -> None:
-    """Replace all properties of a topic."""
-    topics.set_properties(name=topic, properties=body, expected_epoch=query.epoch)
+    """Replace a topic's properties. `pulsar.partitions` and `dead-letter-topic` stay unless they are set."""
+
+    def change(stored: Mapping[str, str]) -> Properties:
+        return merge_properties({key: stored[key] for key in KEPT_PROPERTIES if key in stored}, body)
+
+    topics.change_properties(name=topic, change=change, expected_epoch=query.epoch)
+
+
+def merge_properties(properties: Mapping[str, str], added: Mapping[str, str]) -> Properties:
+    merged = {**properties, **added}
+    if len(merged) > MAX_PROPERTIES:
+        problem = f"a topic can have at most {MAX_PROPERTIES}"
+        raise InvalidParameter(parameter="properties", value=len(merged), problem=problem)
+    return merged
 
 
 class LocateQuery(Query):

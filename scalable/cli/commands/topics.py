@@ -247,7 +247,10 @@ def set_properties(
     clear: bool,
     expected_epoch: int | None,
 ) -> None:
-    """Replace all properties of a topic."""
+    """Replace a topic's properties.
+
+    pulsar.partitions and dead-letter-topic stay unless you set them.
+    """
     if bool(pairs) == clear:
         raise click.UsageError("Pass either KEY=VALUE pairs or --clear.")
     values = pairs_to_dict(pairs)

@@ -177,7 +177,7 @@ class Admin(
     def set_properties(
         self, topic: TopicName | str, properties: Mapping[str, str], *, expected_epoch: int | None = None
     ) -> None:
-        """Replace all properties of a topic.
+        """Replace a topic's properties. `pulsar.partitions` and `dead-letter-topic` stay unless they are set.
 
         Args:
             topic: The topic name.

@@ -59,6 +59,16 @@ def test_properties_change_singly_and_keep_the_partition_count(rest: Rest) -> No
     assert rest.json(f"{CLASSIC}/partitions") == {"partitions": 2}
 
 
+def test_replacing_the_properties_keeps_those_that_the_server_reads(rest: Rest) -> None:
+    kept, path = {"pulsar.partitions": "2", "dead-letter-topic": "true"}, f"{SCALABLE}/properties"
+    change(rest, "PUT", SCALABLE, kept | {"a": "1"})
+    change(rest, "PUT", path, {"b": "2"})
+    assert rest.json(path) == kept | {"b": "2"}
+    assert rest.error("PUT", path, {str(number): "" for number in range(99)}) == (400, "invalid_parameter")
+    change(rest, "PUT", path, {"pulsar.partitions": "0"})
+    assert rest.json(f"{CLASSIC}/partitions") == {"partitions": 0}
+
+
 def test_retention_and_permissions_take_effect(rest: Rest) -> None:
     retention = {"retentionTimeInMinutes": 2, "retentionSizeInMB": -1}
     change(rest, "PUT", CLASSIC)
