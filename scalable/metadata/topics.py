@@ -7,7 +7,7 @@ from datetime import datetime, timedelta
 from typing import Any, NamedTuple
 
 from django.db import IntegrityError, connection, transaction
-from django.db.models import CASCADE, Exists, F, ManyToOneRel, Model, OuterRef, QuerySet
+from django.db.models import CASCADE, Exists, F, ManyToOneRel, Model, OuterRef, Q, QuerySet
 
 from scalable.domain.diagnosis import Thresholds
 from scalable.domain.errors import (
@@ -26,7 +26,7 @@ from scalable.metadata.autoscale import DecisionRecord
 from scalable.metadata.clock import ClockTimestamp, milliseconds, optional_milliseconds, to_datetime
 from scalable.metadata.retention import write_history
 from scalable.metadata.segments import LAYOUT_SEGMENTS, insert_segments, parse_segments, update_segment
-from scalable.models import Namespace, Operation, Topic, TopicStats, TopicTombstone
+from scalable.models import KnownConsumer, Namespace, Operation, Topic, TopicStats, TopicTombstone
 from scalable.models import Segment as SegmentRow
 from scalable.models import Topic as TopicRow
 from scalable.utils import prepared
@@ -516,6 +516,7 @@ def _to_stats(row: TopicStats | None) -> ListedStats | None:
 # Tombstones
 
 MAX_TOMBSTONES = 1_000_000
+MAX_KNOWN_CONSUMERS = 1_000_000
 
 
 def insert_tombstone(name: TopicName) -> None:
@@ -544,6 +545,16 @@ def delete_tombstone(name: TopicName) -> bool:
     """Remove the record of a deletion, and return whether there was one."""
     deleted, _ = TopicTombstone.objects.filter(topic=str(name)).delete()
     return deleted > 0
+
+
+def write_last_request(digest: str, request_id: int) -> None:
+    """Replace a consumer's record, and drop those that precede the last `MAX_KNOWN_CONSUMERS` requests."""
+    key = KnownConsumer.objects.create(digest=digest, request_id=request_id).pk
+    KnownConsumer.objects.filter(Q(digest=digest, pk__lt=key) | Q(pk__lte=key - MAX_KNOWN_CONSUMERS)).delete()
+
+
+def find_last_request(digest: str) -> int | None:
+    return KnownConsumer.objects.filter(digest=digest).values_list("request_id", flat=True).last()
 
 
 # Cascading deletes

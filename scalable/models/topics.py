@@ -202,3 +202,16 @@ class TopicTombstone(models.Model):
 
     def __str__(self) -> str:
         return self.topic
+
+
+class KnownConsumer(models.Model):
+    """The last SUBSCRIBE of a classic consumer. `digest` covers its topic and what a reconnect repeats."""
+
+    digest = models.CharField(max_length=64)
+    request_id = models.BigIntegerField()
+
+    class Meta:
+        indexes = [HashIndex(fields=["digest"], name="known_consumer_digest")]
+
+    def __str__(self) -> str:
+        return self.digest

@@ -2,7 +2,6 @@
 
 import asyncio
 import time
-from collections import deque
 from collections.abc import Coroutine, Sequence
 from dataclasses import replace
 from typing import Any, Protocol, TypeVar
@@ -40,7 +39,6 @@ MAX_ANONYMOUS_FRAME_BYTES = 16 * 1024
 READ_AHEAD_BYTES = 256 * 1024
 """How much of a frame the event loop may have read before the connection asks for it."""
 MAX_CLIENT_VERSION_LENGTH = 100
-MAX_KNOWN_CONSUMERS = 1_000
 MAX_REQUESTS = 64 * MAX_CONCURRENT_CALLS
 """A connection with this many unanswered requests is not read. Some requests wait for later commands."""
 NEVER_REFUSED = (commands.Ack, commands.AuthResponse, commands.CloseConsumer, commands.CloseProducer)
@@ -71,9 +69,7 @@ class Connection(Lifetime):
         host, port, *_ = stream.get_extra_info("peername") or ("", 0)
         self.address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
         self.client_version = ""
-        self.known_consumer_ids: deque[int] = deque(maxlen=MAX_KNOWN_CONSUMERS)
-        """The consumers that have asked for their topic. Their retries must not bring a deleted one back."""
-        self._host, self._tls = host, stream.get_extra_info("ssl_object")
+        self.host, self._tls = host, stream.get_extra_info("ssl_object")
         self._reader, self._writer = reader, FrameWriter(stream, self.fail)
         self._tables: dict[type, dict[int, Any]] = {}
         self._requests: set[asyncio.Task[None]] = set()
@@ -127,7 +123,7 @@ class Connection(Lifetime):
 
     def log(self, event: str, error: ScalableError) -> None:
         """Log a refusal, or that the node closes something."""
-        caller = self.subject.role if self._is_authenticated else address_key(self._host)
+        caller = self.subject.role if self._is_authenticated else address_key(self.host)
         refusal_log.add(event, error, caller=caller, address=self.address)
 
     def record_refusal(self, request: str, error: ScalableError) -> None:
@@ -169,7 +165,7 @@ class Connection(Lifetime):
         """Serve the client until it disconnects, then release its resources."""
         seconds = settings.SCALABLE_SOCKET_HELLO_SECONDS
         self.call_later("alive", seconds, lambda: self.fail(HelloMissing(limit_seconds=seconds)))
-        with log_context.bind(address=self._host):
+        with log_context.bind(address=self.host):
             self.spawn(self._read_commands())
         try:
             await self._ended.wait()
@@ -198,7 +194,7 @@ class Connection(Lifetime):
     # Commands
 
     async def _read_commands(self) -> None:
-        fairness.bind(callers.anonymous(address_key(self._host)))
+        fairness.bind(callers.anonymous(address_key(self.host)))
         try:
             if (frame := await self._read_frame(MAX_ANONYMOUS_FRAME_BYTES)) is None:
                 return

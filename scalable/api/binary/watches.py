@@ -98,7 +98,7 @@ class DagWatch(Watch):
         self._changed = asyncio.Event()
         await self.load_and_admit(Credentials(connection.subject, Permission.LOOKUP, topic_scope(topic)))
         create = self._request.create_if_missing
-        # A client that was told of a deletion does not watch again, so this counts as a new one.
+        # A client that reconnects sends the same command as a new one.
         incarnation = await find_topic(connection, topic, Permission.LOOKUP, create=create, recreate=True)
         # A new consumer does not follow a redirect, so all clients must learn of the same leader first.
         if not settings.SCALABLE_READ_ONLY:

@@ -7,6 +7,7 @@ list of topics followed by changes to it.
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from hashlib import sha256
 
 from django.conf import settings
 from django.utils import timezone
@@ -31,6 +32,8 @@ __all__ = ["Change", "Changes", "Position", "TopicList", "changes_since", "topic
 LOOKUP_ACTOR = "lookup"
 ARRIVAL_SECONDS = 30
 """How long a new classic consumer may take from its question for the partitions to its subscription."""
+MAX_REQUEST_GAP = 2**40
+"""Request ids that are further apart belong to different clients. Java's start at a random number."""
 RECENT_OPERATIONS = 20
 CHILDREN_SHOWN = 64
 
@@ -88,10 +91,24 @@ def expect_client(*, name: TopicName) -> None:
         find_incarnation(name=name)
 
 
-def is_client_expected(*, name: TopicName) -> bool:
-    """Return whether `expect_client` has just marked a deleted topic, or the topic exists again."""
-    is_requested = topics.is_tombstone_requested(name, seconds=ARRIVAL_SECONDS)
-    return is_requested or watch_metadata.find_incarnation(name) is not None
+def find_for_consumer(*, name: TopicName, identity: tuple[str | int, ...], request_id: int) -> int:
+    """Like `find_incarnation`, for a classic consumer, which does not say whether it is new.
+
+    A reconnect has the same `identity` and a later request id. See docs/design/retention.md.
+    """
+    if not _may_create(name):
+        return find_incarnation(name=name)
+    digest = sha256(repr((str(name), identity)).encode()).hexdigest()
+    last = topics.find_last_request(digest)
+    is_known = last is not None and 0 < request_id - last < MAX_REQUEST_GAP
+    is_new = not is_known and topics.is_tombstone_requested(name, seconds=ARRIVAL_SECONDS)
+    try:
+        incarnation = find_incarnation(name=name, recreate=is_new)
+    except TopicNotFound:  # After any other error, a new consumer is still new when it retries.
+        topics.write_last_request(digest, request_id)
+        raise
+    topics.write_last_request(digest, request_id)
+    return incarnation
 
 
 def _may_create(name: TopicName) -> bool:

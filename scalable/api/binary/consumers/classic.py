@@ -3,7 +3,6 @@
 import asyncio
 import time
 from collections.abc import Sequence
-from functools import partial
 from uuid import UUID
 
 from scalable.api.binary import schemas
@@ -14,10 +13,10 @@ from scalable.api.binary.consumers.deferring import DeferringConsumer
 from scalable.api.binary.consumers.delivery import Selection
 from scalable.api.binary.consumers.queue import QueueConsumer
 from scalable.api.binary.names import Target
-from scalable.api.binary.topics import find_topic
+from scalable.api.binary.topics import authorize, find_topic, topic_scope
 from scalable.api.sessions.ordered import Member
 from scalable.domain.access import Permission
-from scalable.domain.errors import FeatureUnsupported, TopicNotFound
+from scalable.domain.errors import FeatureUnsupported
 from scalable.domain.names import validate_part
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.key_ranges import find_gap_hashes
@@ -29,7 +28,7 @@ from scalable.services.controller import sessions
 from scalable.services.messages import ordered
 from scalable.services.subscriptions.key_ranges import Pin, pin
 from scalable.services.subscriptions.type_changes import change_type
-from scalable.services.topics.watch import is_client_expected
+from scalable.services.topics.watch import find_for_consumer
 from scalable.wire.frames import Isolate
 from scalable.wire.frames.consume import MAX_ISOLATED_HASHES
 
@@ -46,22 +45,19 @@ SILENT_SECONDS = 4.0
 async def open_topic(consumer: Consumer, permission: Permission) -> int:
     """Return the topic's incarnation. For a consumer of all segments, start its commit timestamps."""
     is_whole = consumer.segment_id is None
-    create = is_whole and consumer.command.force_topic_creation
-    find = partial(find_topic, consumer.connection, consumer.topic, permission, create=create)
-    known_ids, consumer_id = consumer.connection.known_consumer_ids, consumer.command.consumer_id
-    is_known = consumer_id in known_ids
-    try:
-        incarnation = await find()
-    except TopicNotFound:  # Only a new consumer may bring it back. See docs/design/retention.md.
-        if is_known or not create or not await node.call(is_client_expected, name=consumer.topic):
-            raise
-        incarnation = await find(recreate=True)
-    finally:
-        if create and not is_known:
-            known_ids.append(consumer_id)
-    await schemas.admit_consumer(consumer.connection, consumer.topic, consumer.command)
+    connection, command, topic = consumer.connection, consumer.command, consumer.topic
+    if is_whole and command.force_topic_creation:
+        await authorize(connection, permission, topic_scope(topic))
+        client = consumer.subject.role, connection.host, connection.client_version
+        identity = *client, command.subscription, command.consumer_name, command.consumer_id
+        incarnation = await node.call(
+            find_for_consumer, name=topic, identity=identity, request_id=command.request_id
+        )
+    else:
+        incarnation = await find_topic(connection, topic, permission, create=False)
+    await schemas.admit_consumer(connection, topic, command)
     if is_whole:
-        await node.call(ordered.start_commit_timestamps, name=consumer.topic)
+        await node.call(ordered.start_commit_timestamps, name=topic)
     return incarnation
 
 

@@ -90,6 +90,7 @@ def test_only_a_new_client_creates_a_deleted_topic(live_node: LiveNode, admin: A
         old.expect(commands.CloseConsumer)
         old.request(poll, commands.PartitionedMetadataResponse)
         for _ in range(2):
+            subscribe.request_id += 2
             for retry in (subscribe, producer_command(CLASSIC, epoch=1)):
                 assert old.request(retry, commands.Error).error == ServerError.TOPIC_NOT_FOUND
             assert not old.request(poll, commands.PartitionedMetadataResponse).failed
@@ -99,6 +100,26 @@ def test_only_a_new_client_creates_a_deleted_topic(live_node: LiveNode, admin: A
         admin.delete_topic("orders")
     with RawClient(live_node.binary_url) as v5:
         assert v5.request(WATCH, commands.ScalableTopicUpdate).dag.segments
+
+
+@pytest.mark.parametrize(("name", "request_id"), [("other", 9), ("fixed", 1), ("fixed", 2**61)])
+def test_reconnected_consumer_is_told_from_a_restarted_one(
+    live_node: LiveNode, admin: Admin, name: str, request_id: int
+) -> None:
+    def subscribe(name: str, request_id: int, reply: type[Any]) -> Any:
+        poll = commands.PartitionedMetadata(topic=CLASSIC, request_id=0)
+        command = commands.Subscribe(
+            topic=CLASSIC, subscription="s", sub_type=1, consumer_id=0, consumer_name=name, request_id=request_id
+        )
+        with RawClient(live_node.binary_url) as client:
+            client.request(poll, commands.PartitionedMetadataResponse)
+            return client.request(command, reply)
+
+    admin.set_auto_creation(NAMESPACE, True)
+    subscribe("fixed", 1, commands.Success)
+    admin.delete_topic("orders", force=True)
+    assert subscribe("fixed", 5, commands.Error).error == ServerError.TOPIC_NOT_FOUND
+    subscribe(name, request_id, commands.Success)
 
 
 def watch_pattern(pattern: str) -> commands.WatchTopicList:

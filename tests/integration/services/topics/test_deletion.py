@@ -68,6 +68,7 @@ KEPT = {
     "scalable_topicchange",
     "scalable_retiredcount",
     "scalable_topictombstone",
+    "scalable_knownconsumer",
 }
 """Tables that outlive a topic, such as the audit log, tombstones and peers."""
 
