@@ -897,7 +897,7 @@ class AssignmentIgnored(Conflict):
     code = "assignment_ignored"
     message_template = (
         "Consumer {consumer} was removed from subscription {subscription} of {topic}, "
-        "because it did not open its segments."
+        "because it did not read its segments."
     )
     hint_template = "Close the consumer and create a new one."
     topic: str

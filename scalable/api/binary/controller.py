@@ -2,6 +2,7 @@
 
 import asyncio
 import time
+from collections import deque
 from collections.abc import Sequence
 from contextlib import suppress
 
@@ -60,7 +61,8 @@ CLOSE_SECONDS = 10.0
 LEAVE_SECONDS = 5.0
 """How long a member that is leaving can outlive its connection."""
 MAX_MISSED_CHECKS = 5
-"""A member is removed if this many checks in a row find that it has not opened a segment."""
+"""A member is removed if this many checks in a row find that it does not read a segment."""
+MAX_WITHDRAWN = 1_024
 
 _by_name: dict[tuple[int, str, str], "Member"] = {}
 """This node's members by topic incarnation, group and name."""
@@ -249,7 +251,10 @@ class StreamMember(Member):
         self._error: ScalableError | None = None
         self._releases: list[Released] = []
         self._missed_checks: dict[tuple[int, bool], int] = {}
-        """The assigned segments that have not been seen open yet, each with whether it is shared."""
+        """The assigned segments that have not been seen in use yet, each with whether it is shared."""
+        self._assigned: set[tuple[int, bool]] = set()
+        self._withdrawn: deque[tuple[int, bool]] = deque(maxlen=MAX_WITHDRAWN)
+        """What the client was told to close. If that is assigned again, being open proves nothing."""
 
     def credentials(self) -> Credentials:
         scope = topic_scope(self.topic)
@@ -289,11 +294,13 @@ class StreamMember(Member):
     async def _check_segments(self, subscription: SubscriptionRecord) -> None:
         while not self._is_stalled:
             await asyncio.sleep(settings.SCALABLE_BINARY_OVERDUE_SECONDS)
-            if self._missed_checks:
-                opened = (await self._list_open_segments(subscription)).items()
-                self._missed_checks = {
-                    key: count + 1 for key, count in self._missed_checks.items() if key not in opened
-                }
+            if self._missed_checks or not self._assigned.isdisjoint(self._withdrawn):
+                found = await self._list_open_segments(subscription)
+                opened = {(key, each.is_key_shared) for key, each in found.items()}
+                silent = {(key, each.is_key_shared) for key, each in found.items() if each.is_silent}
+                missed = self._missed_checks.keys() - opened
+                missed |= silent.intersection(self._assigned, self._withdrawn)
+                self._missed_checks = {key: self._missed_checks.get(key, 0) + 1 for key in missed}
                 self._is_stalled = MAX_MISSED_CHECKS in self._missed_checks.values()
         CONSUMER_STALLS.inc()
         self.changed.set()
@@ -310,7 +317,7 @@ class StreamMember(Member):
                     await self.changed.wait()
             self._is_stalled = bool(await self._list_open_segments(subscription))
 
-    async def _list_open_segments(self, subscription: SubscriptionRecord) -> dict[int, bool]:
+    async def _list_open_segments(self, subscription: SubscriptionRecord) -> dict[int, presence.OpenSegment]:
         return await node.call(
             presence.list_open_segments,
             subscription.incarnation,
@@ -403,6 +410,8 @@ class StreamMember(Member):
             self._sent.segments if self._sent else (),
         )
         segments |= {each.segment_id: each for each in sent if each.segment_id in releasing}
+        before, self._assigned = self._assigned, _list_modes(list(segments.values()))
+        self._withdrawn.extend(before - self._assigned)
         self.send_assignment(frame.epoch, [segments[key] for key in sorted(segments)])
         self.changed.set()
 

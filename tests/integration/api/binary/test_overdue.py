@@ -6,6 +6,7 @@ from typing import Any
 import pulsar
 import pytest
 
+from scalable.api.binary.controller import MAX_MISSED_CHECKS
 from scalable.client import Admin
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.metadata.topics import TopicRecord
@@ -91,6 +92,35 @@ def test_v5_consumer_that_holds_up_a_handover_and_then_hangs_loses_its_keys(node
             assert count_members() == 1
             first.close_consumer()
             wait_until(lambda: count_members() == 2, "the return of the first consumer")
+
+
+@pytest.mark.parametrize("is_hung", [True, False])
+def test_v5_consumer_keeps_a_returned_segment_only_if_it_reads_it(node: LiveNode, is_hung: bool) -> None:
+    topic = make_stream(1)
+    split(topic, 0)
+    publish(topic, 1, 1, segment_id=1)
+    with V5Client(node.binary_url, topic) as client, Admin(node.url, node.admin_token) as admin:
+        client.acknowledge(start(client), cumulative=True)
+        client.wait_for_segments(2)
+        client.close_consumer()
+        for segment_id in (1, 2):
+            client.subscribe(segment_id)
+            client.take(commands.Deliver)
+
+        admin.seek(topic.name, SUBSCRIPTION, 0)
+        client.wait_for_segments(1)
+        client.subscribe(client.take(commands.CloseConsumer).consumer_id)  # Even a hung client does this.
+        client.subscribe()
+        client.acknowledge(client.take(commands.Deliver), cumulative=True)
+        entry = client.take(commands.Deliver)
+
+        if is_hung:
+            while "was removed" not in client.take(commands.Error).message:
+                pass
+        else:
+            client.acknowledge(entry, cumulative=True)
+            time.sleep((MAX_MISSED_CHECKS + 2) * OVERDUE_SECONDS)  # It is slow with the second message.
+        assert len(admin.get_assignments(topic.name, SUBSCRIPTION)["consumers"]) == (0 if is_hung else 1)
 
 
 def test_classic_consumers_that_wait_for_each_other_at_a_merge_log_the_remedy(
