@@ -87,6 +87,22 @@ def test_cumulative_acknowledgements_hide_no_later_message(
     wait_until_drained(admin, topic)
 
 
+@pytest.mark.parametrize("kind", [Type.Exclusive, Type.Failover, Type.Shared], ids=str)
+def test_acknowledging_by_count_passes_a_split_and_a_merge(
+    client: Any, admin: Admin, topic: TopicRecord, kind: Any
+) -> None:
+    consumer = subscribe(client, topic, kind)
+    send_through_changes(client, topic)
+    for _ in range(2):
+        messages = receive(consumer, 150)
+        if kind == Type.Shared:
+            for message in messages:
+                consumer.acknowledge(message)
+        else:
+            consumer.acknowledge_cumulative(messages[-1])
+    wait_until_drained(admin, topic)
+
+
 @pytest.mark.essential
 def test_consumer_reads_past_unacknowledged_parents_and_resumes_with_the_rest(
     client: Any, admin: Admin, topic: TopicRecord
