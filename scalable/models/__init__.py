@@ -38,7 +38,15 @@ from scalable.models.reports import DailyReport, TopicReport
 from scalable.models.schemas import TopicSchema
 from scalable.models.stats import SubscriptionDelta, SubscriptionStats, TopicDelta, TopicStats
 from scalable.models.subscriptions import Assignment, ConsumerRegistration, SegmentSuspects, Subscription
-from scalable.models.topics import KnownConsumer, Namespace, PrunedSegment, QuotaStamp, Segment, Topic, TopicTombstone
+from scalable.models.topics import (
+    KnownConsumer,
+    Namespace,
+    PrunedSegment,
+    QuotaStamp,
+    Segment,
+    Topic,
+    TopicTombstone,
+)
 from scalable.models.webhooks import AnnouncedProblem, Webhook, WebhookDelivery
 
 __all__ = [

@@ -48,7 +48,9 @@ def acquire(*, incarnation: int, applicant: Applicant, place: Ticket | None = No
         applicant = replace(applicant, mode=AccessMode.EXCLUSIVE)
     epoch = choose_epoch(applicant, leases, active_ids=active_ids, has_rivals=has_rivals)
     if epoch is None:
-        return place or Ticket(producers.insert(incarnation, hashes, applicant, None), None, milliseconds(database_now()))
+        return place or Ticket(
+            producers.insert(incarnation, hashes, applicant, None), None, milliseconds(database_now())
+        )
 
     if place is not None:
         producers.delete([place.lease_id])

@@ -20,7 +20,6 @@ from scalable.api.rest.topics import Properties, merge_properties
 from scalable.domain.access import Level, Permission, Subject
 from scalable.domain.errors import (
     FeatureUnsupported,
-    InvalidParameter,
     NamespaceNotFound,
     NoLeader,
     TopicNotFound,
@@ -150,7 +149,9 @@ def create_partitioned_topic(
 def _create(topic: TopicName, partitions: int, properties: Properties | None, subject: Subject) -> None:
     reject_partition(topic.name)
     query = topics.CreateTopicQuery(num_initial_segments=partitions or 1)
-    topics.create_topic(topic, query, merge_properties(properties or {}, declare_partitions(partitions)), subject)
+    topics.create_topic(
+        topic, query, merge_properties(properties or {}, declare_partitions(partitions)), subject
+    )
 
 
 class PartitionsQuery(Query):

@@ -247,7 +247,12 @@ def set_properties(
 
 
 @transaction.atomic
-def change_properties(*, name: TopicName, change: Callable[[Mapping[str, str]], Mapping[str, str]], expected_epoch: int | None = None) -> None:
+def change_properties(
+    *,
+    name: TopicName,
+    change: Callable[[Mapping[str, str]], Mapping[str, str]],
+    expected_epoch: int | None = None,
+) -> None:
     """Compute a topic's properties from the stored ones. Raises an error of `set_properties`."""
     set_properties(name=name, properties=change(topics.lock(name).properties), expected_epoch=expected_epoch)
 

@@ -84,7 +84,9 @@ def test_others_are_locked_out_across_a_split_until_it_closes(
     assert sorted(read_all(topic)) == ["after", "before", "own"]
 
 
-def test_resumed_producer_yields_only_to_an_earlier_standby(topic: TopicRecord, first: RawClient, settings: Any) -> None:
+def test_resumed_producer_yields_only_to_an_earlier_standby(
+    topic: TopicRecord, first: RawClient, settings: Any
+) -> None:
     def acquire(mode: AccessMode, place: producers.Ticket | None = None) -> producers.Ticket:
         applicant = Applicant(mode, None, "role", "p", "p", None)
         return producers.acquire(incarnation=topic.incarnation, applicant=applicant, place=place)
@@ -96,7 +98,8 @@ def test_resumed_producer_yields_only_to_an_earlier_standby(topic: TopicRecord, 
     holder, standby = acquire(EXCLUSIVE), acquire(WAITING)
     release(ticket=holder)
     send(first, single_entry(b"a"))
-    assert (holder := acquire(WAITING, standby)).epoch is not None
+    holder = acquire(WAITING, standby)
+    assert holder.epoch is not None
 
     release(ticket=holder)
     send(first, single_entry(b"b", 1), 1)

@@ -109,7 +109,12 @@ def test_reconnected_consumer_is_told_from_a_restarted_one(
     def subscribe(name: str, request_id: int, reply: type[Any]) -> Any:
         poll = commands.PartitionedMetadata(topic=CLASSIC, request_id=0)
         command = commands.Subscribe(
-            topic=CLASSIC, subscription="s", sub_type=1, consumer_id=0, consumer_name=name, request_id=request_id
+            topic=CLASSIC,
+            subscription="s",
+            sub_type=1,
+            consumer_id=0,
+            consumer_name=name,
+            request_id=request_id,
         )
         with RawClient(live_node.binary_url) as client:
             client.request(poll, commands.PartitionedMetadataResponse)

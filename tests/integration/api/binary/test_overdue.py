@@ -105,6 +105,7 @@ def test_v5_consumer_keeps_a_returned_segment_only_if_it_reads_it(node: LiveNode
         client.close_consumer()
         for segment_id in (1, 2):
             client.subscribe(segment_id)
+        for _ in range(2):
             client.take(commands.Deliver)
 
         admin.seek(topic.name, SUBSCRIPTION, 0)
