@@ -242,8 +242,8 @@ def _summary(results: Mapping[str, Result]) -> list[str]:
     return [
         "The next table compares one node with a peer on the same machine. Both sync to disk, and each serves"
         " one Python process.\nUnless a row says otherwise, each has its own client, and Pulsar is a"
-        " standalone with its default journal wait of 1 ms.\nMedian latency is about level with that"
-        f" Pulsar's: a difference below {LEVEL_RATIO - 1:.0%} can reverse on another machine.",
+        " standalone with its default journal wait of 1 ms.\nTake median latency as about level with"
+        " that Pulsar's, because the difference has reversed on another machine.",
         _table(
             ("Measure", "Peer", "Peer's result", "Scalable Topics", "Difference"),
             ((title, row.sides[0], *_values(row), _peer_difference(row)) for title, row in shown),
