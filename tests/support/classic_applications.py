@@ -219,6 +219,18 @@ def negative_acknowledgements(app: Application) -> None:
         app.server.halfway()
 
 
+def negative_acknowledgement_in_a_batch(app: Application) -> None:
+    """The client can only name the entry, so all its messages return."""
+    for numbers in (range(6), range(6, 12)):
+        with app.subscribe() as consumer:
+            app.send(numbers, batched=True, partition_key="ada")
+            consumer.negative_acknowledge(app.take(consumer, numbers, keep=numbers)[numbers[2]])
+            app.take(consumer, numbers)
+            app.finish(consumer)
+        app.wait_until_drained()
+        app.server.halfway()
+
+
 def dead_letters(app: Application) -> None:
     policy = pulsar.ConsumerDeadLetterPolicy(max_redeliver_count=1)
     for numbers in (range(6), range(6, 12)):
@@ -277,5 +289,6 @@ CASES: list[tuple[Scenario, str]] = [
         for scenario in (schemas, restarts, delays, negative_acknowledgements, seeks)
         for kind in ("Exclusive", "Failover", *SHARING)
     ),
+    (negative_acknowledgement_in_a_batch, "Shared"),
     *((dead_letters, kind) for kind in SHARING),  # The clients have no dead letters for the other types.
 ]
