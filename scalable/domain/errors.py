@@ -334,6 +334,16 @@ class SubscriptionInUse(Conflict):
     clients: str
 
 
+class SkipBlocked(Conflict):
+    code = "skip_blocked"
+    message_template = (
+        "Subscription {subscription} has Pulsar consumers, "
+        "which would receive their unacknowledged messages again after a skip by count."
+    )
+    hint_template = "Close them first, skip one message by its id, or clear the backlog."
+    subscription: str
+
+
 class NamespaceNotFound(NotFound):
     code = "namespace_not_found"
     message_template = "Namespace {namespace} does not exist."
@@ -861,6 +871,14 @@ class ConsumerBusy(Conflict):
     message_template = "Subscription {subscription} already has an exclusive consumer."
     hint_template = "Close it, or use a Failover, Key_Shared or Shared subscription."
     subscription: str
+
+
+class ConsumersIncompatible(ConsumerBusy):
+    code = "consumers_incompatible"
+    message_template = (
+        "Classic Key_Shared consumers cannot share subscription {subscription} with SDK or V5 consumers."
+    )
+    hint_template = "Close all consumers of the other kind first, or use another subscription."
 
 
 class ConsumerClosed(Conflict):

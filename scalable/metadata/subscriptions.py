@@ -76,6 +76,9 @@ _SESSIONS_OF_MANY = """
 SELECT subscription_id, name, session_id FROM scalable_consumerregistration
  WHERE subscription_id = ANY(%s::bigint[])
 """
+_ANY_SESSION = (
+    "SELECT session_id, is_sole FROM scalable_consumerregistration WHERE subscription_id = %s LIMIT 1"
+)
 _SOLE_CONSUMER = "SELECT name FROM scalable_consumerregistration WHERE subscription_id = %s AND is_sole"
 _WRITE_DISCONNECTED = """
 UPDATE scalable_consumerregistration SET is_disconnected = NOT is_disconnected
@@ -357,8 +360,8 @@ def was_shared(subscription_id: int) -> bool:
     return Subscription.objects.filter(pk=subscription_id, was_shared=True).exists()
 
 
-def mark_deferred(subscription_id: int) -> None:
-    Subscription.objects.filter(pk=subscription_id).update(has_deferred=True)
+def set_deferred(subscription_id: int, *, has_deferred: bool) -> None:
+    Subscription.objects.filter(pk=subscription_id).update(has_deferred=has_deferred)
 
 
 def mark_multi_topic(subscription_id: int) -> None:
@@ -421,12 +424,13 @@ def session_ids(subscription_id: int, names: Collection[str]) -> dict[str, str]:
     return dict(prepared.execute(_SESSION_IDS, [subscription_id, list(names)]))
 
 
-def read_sessions(subscription_id: int, names: Collection[str]) -> tuple[dict[str, str], bool]:
-    """Return the `session_ids`, and whether there is a `sole_consumer`."""
-    sessions, sole = prepared.execute_together(
-        (_SESSION_IDS, [subscription_id, list(names)]), (_SOLE_CONSUMER, [subscription_id])
+def read_sessions(subscription_id: int, names: Collection[str]) -> tuple[dict[str, str], str | None, bool]:
+    """Return the `session_ids`, that of any one consumer, and whether that is a `sole_consumer`."""
+    sessions, sample = prepared.execute_together(
+        (_SESSION_IDS, [subscription_id, list(names)]), (_ANY_SESSION, [subscription_id])
     )
-    return dict(sessions), bool(sole)
+    session_id, is_sole = sample[0] if sample else (None, False)
+    return dict(sessions), session_id, is_sole
 
 
 def sole_consumer(subscription_id: int) -> str | None:

@@ -19,7 +19,7 @@ class Subscription(models.Model):
     subscription. Its database default keeps subscriptions from before that column open to every consumer.
     An `exclusive` STREAM subscription assigns only whole segments. `was_shared` is set by a rejoin of ranges,
     a Key_Shared consumer and a change of type, which can all leave many batches partly acknowledged.
-    `has_deferred` is set once such a consumer has deferred a message.
+    `has_deferred` is set once such a consumer has deferred a message, and until an SDK or V5 consumer joins.
     """
 
     topic = models.ForeignKey(Topic, on_delete=models.CASCADE, related_name="subscriptions")

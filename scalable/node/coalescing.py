@@ -7,7 +7,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
 from typing import Generic, TypeVar
 
-from scalable.domain.errors import SessionSuperseded
+from scalable.domain.errors import ScalableError
 from scalable.domain.subscriptions.assignment import Owned
 from scalable.metadata.subscriptions import AssignmentVersion, SubscriptionRecord
 from scalable.node import fairness
@@ -160,7 +160,7 @@ class CoalescedServices:
         )
 
     async def register(self, leader: Leader, subscription_id: int, session: ConsumerSession) -> None:
-        """Register a consumer. Raises SessionSuperseded, TermSuperseded or SubscriptionNotFound."""
+        """Raises ConsumerBusy, SessionSuperseded, TermSuperseded or SubscriptionNotFound."""
         if error := await self._registrations.write((leader, subscription_id), session):
             raise error
 
@@ -173,7 +173,7 @@ class CoalescedServices:
 
     async def _register_all(
         self, key: tuple[Leader, int], sessions: Sequence[ConsumerSession]
-    ) -> Sequence[SessionSuperseded | None]:
+    ) -> Sequence[ScalableError | None]:
         leader, subscription_id = key
         return await self._call(
             session_service.register_consumers,

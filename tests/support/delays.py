@@ -4,6 +4,7 @@ import time
 
 from django.db import connection
 
+from scalable.metadata import subscriptions
 from scalable.services.messages.publish import NewMessage, publish
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.registry import get_storage
@@ -45,3 +46,9 @@ def pass_an_hour(topic: TopicRecord) -> None:
             WHERE p.cursor_id = c.cursor_id AND l.incarnation = %s""",
             [topic.incarnation],
         )
+
+
+def count_child_owners(topic: TopicRecord) -> int:
+    (subscription,) = subscriptions.list_for_topic(topic.incarnation)
+    owned = subscriptions.ownerships(subscription.subscription_id).owned
+    return len({each.owner for key, each in owned.items() if key.segment_id and each.owner})

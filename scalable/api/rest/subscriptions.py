@@ -45,6 +45,7 @@ from scalable.domain.errors import (
     SegmentNotFound,
     SegmentStoreMissing,
     SegmentTerminated,
+    SkipBlocked,
     StoredBatchLost,
     SubscriptionForbidden,
     SubscriptionInUse,
@@ -539,6 +540,7 @@ class SkipQuery(Query):
     Permission.CONSUME,
     errors=[
         *SEEK_ERRORS,
+        SkipBlocked,
         SegmentNotFound,
         SegmentStoreMissing,
         PositionInvalid,

@@ -24,7 +24,12 @@ from scalable.node.delivery import DeliveryStages, Prepared
 from scalable.node.leader import LedTopic, SessionState
 from scalable.node.notifier import Watch, notifier, segment_key, subscription_key, topic_key
 from scalable.node.runtime import node
-from scalable.services.controller.sessions import ConsumerSession, Leader, register_sole_consumer
+from scalable.services.controller.sessions import (
+    CLASSIC_PREFIX,
+    ConsumerSession,
+    Leader,
+    register_sole_consumer,
+)
 from scalable.services.messages import ordered
 from scalable.storage.types import OrderedBatch, OrderedLog, OrderedPage, Ranges, StoredBatch
 from scalable.wire.records.header import peek_is_unbatched
@@ -240,12 +245,12 @@ class Member:
         fail: Callable[[BaseException], None],
     ) -> None:
         self._topic, self._subscription, self._fail = topic, subscription, fail
-        self.session_id = uuid.uuid4().hex
+        self.session_id = CLASSIC_PREFIX + uuid.uuid4().hex
         self.is_saturated = False
         self._peers = _members.setdefault(subscription.subscription_id, {})
         state = node.leader.state(subscription.incarnation, (subscription.subscription_id, name))
         is_taken = name in self._peers or state is SessionState.CONNECTED
-        self.name = f"{name}-{self.session_id[:8]}" if is_taken else name
+        self.name = f"{name}-{self.session_id[-8:]}" if is_taken else name
         self._peers[self.name] = self
         self._key = subscription.subscription_id, self.name
         self._led: LedTopic | None = None

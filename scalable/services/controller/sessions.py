@@ -15,8 +15,10 @@ from scalable import events
 from scalable.domain.access import Subject
 from scalable.domain.errors import (
     ConsumerBusy,
+    ConsumersIncompatible,
     NodeNotFound,
     NoLeader,
+    ScalableError,
     SessionSuperseded,
     SubscriptionNotExclusive,
 )
@@ -28,7 +30,7 @@ from scalable.metadata import autoscale, controller, subscriptions
 from scalable.metadata.controller import NO_LISTENER, BinaryUrls, LedTopic, NodeRecord
 from scalable.metadata.subscriptions import Registration, SubscriptionRecord
 from scalable.services import limits
-from scalable.services.subscriptions import key_ranges, roles
+from scalable.services.subscriptions import deferrals, key_ranges, roles
 from scalable.services.subscriptions.attempts import mark_suspects
 from scalable.services.subscriptions.cursors import Start
 from scalable.services.subscriptions.lifecycle import create_subscription, find_subscription
@@ -38,6 +40,8 @@ DEAD_NODE_HEARTBEATS = 10
 """The number of timeout periods for which a dead node stays listed."""
 DEAD_NODES_LIMIT = 100
 ORPHANED_LIMIT = 100
+CLASSIC_PREFIX = "pulsar-classic:"
+"""Starts the session id of a classic Pulsar consumer."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -191,29 +195,36 @@ def register_consumer(*, leader: Leader, subscription_id: int, consumer: str, se
 
 def register_consumers(
     *, leader: Leader, subscription_id: int, sessions: Sequence[ConsumerSession]
-) -> list[SessionSuperseded | None]:
+) -> list[ScalableError | None]:
     """Register consumers with a single rebalance. Return an error, or None on success, for each.
 
     If another session is using the consumer's name, a new session replaces it, whereas a reconnecting
-    session gets SessionSuperseded.
+    session gets SessionSuperseded. Only classic consumers honour delivery times, so they and the other kinds
+    exclude each other with ConsumersIncompatible.
 
     Raises ConsumerBusy, TermSuperseded or SubscriptionNotFound.
     """
     names = [session.consumer for session in sessions]
     if all(session.reconnecting for session in sessions):
         # They are usually still registered. Only the leader could remove them, so this needs no lock.
-        known, has_sole = subscriptions.read_sessions(subscription_id, names)
+        known, _, has_sole = subscriptions.read_sessions(subscription_id, names)
         if not has_sole and all(known.get(each.consumer) == each.session_id for each in sessions):
             return [None] * len(sessions)
     with transaction.atomic():
         require_leader(leader)
         locked = _lock_to_join(subscription_id)
-        known, has_sole = subscriptions.read_sessions(subscription_id, names)
+        known, present_id, has_sole = subscriptions.read_sessions(subscription_id, names)
         if has_sole:
             raise ConsumerBusy(subscription=locked.name)
+        is_classic = (sessions[0].session_id if present_id is None else present_id).startswith(CLASSIC_PREFIX)
+        if locked.has_deferred and not is_classic:
+            locked = deferrals.restore_order(locked)
         changed: dict[str, str] = {}
-        errors: list[SessionSuperseded | None] = []
+        errors: list[ScalableError | None] = []
         for session in sessions:
+            if session.session_id.startswith(CLASSIC_PREFIX) != is_classic:
+                errors.append(ConsumersIncompatible(subscription=locked.name))
+                continue
             holder = known.get(session.consumer)
             rejected = session.reconnecting and holder not in (None, session.session_id)
             errors.append(SessionSuperseded(consumer=session.consumer) if rejected else None)

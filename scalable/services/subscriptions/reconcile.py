@@ -179,7 +179,8 @@ class _TopicState:
 
         def find_finished(key: KeyRange) -> CursorBacklog | None:
             cursors = self._finished.get((subscription.name, key.segment_id), ())
-            return next((each for each in cursors if each.key_range.contains(key)), None)
+            finished = (each for each in cursors if subscription.has_deferred or not each.deferral)
+            return next((each for each in finished if each.key_range.contains(key)), None)
 
         while finished := [key for key in plan.list_readable() if plan.is_sealed(key) and find_finished(key)]:
             plan.drained.update(finished)

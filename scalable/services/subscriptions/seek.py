@@ -15,6 +15,7 @@ from scalable.domain.access import Subject
 from scalable.domain.errors import (
     InvalidParameter,
     SegmentStoreMissing,
+    SkipBlocked,
     SubscriptionNotFound,
     SubscriptionTypeMismatch,
 )
@@ -25,7 +26,7 @@ from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.backlog import next_messages, position_after
 from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.domain.topics import Layout
-from scalable.metadata import quotas, subscriptions, topics
+from scalable.metadata import presence, quotas, subscriptions, topics
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.stats_schedule import schedule_measurement_on_commit
 from scalable.metadata.subscriptions import SubscriptionRecord
@@ -141,10 +142,14 @@ def skip(
 ) -> SeekResult:
     """Skip up to `count` messages, ancestors first and evenly across readable segments.
 
-    A divided segment skips its oldest messages, whatever their keys. Raises the same errors as `seek`.
+    A divided segment skips its oldest messages, whatever their keys.
+
+    Raises SkipBlocked or an error of `seek`.
     """
 
     def plan(topic: TopicRecord, record: SubscriptionRecord, backlog: Backlog) -> _Plan:
+        if presence.has_pulsar_consumers(topic.incarnation, subscription_id=record.subscription_id):
+            raise SkipBlocked(subscription=subscription)
         return _plan_skip(record, backlog, topic.layout, count)
 
     return _move(name, subscription, plan, verb="skip", preview=preview, subject=subject)

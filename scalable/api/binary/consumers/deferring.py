@@ -143,6 +143,10 @@ class DeferringConsumer(StreamConsumer):
                 cursor.parked.append(entry)
         self.granted()
 
+    def find_awaited_entries(self) -> set[DeliveredEntry]:
+        awaited = filter(self._turns.is_awaited, self.entries.values())
+        return {each for each in awaited if each.is_sent and each.pending & ~each.held}
+
     def is_backed_up(self, cursor: Cursor) -> bool:
         sizes_bytes = [len(each.data) for each in self._waiting if each.key == cursor.key]
         return len(sizes_bytes) >= MAX_WAITING_ENTRIES or sum(sizes_bytes) >= MAX_WAITING_BYTES

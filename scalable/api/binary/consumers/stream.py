@@ -123,6 +123,10 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         """Return whether to pause reading a range. Call `granted` when that changes."""
         return False
 
+    def find_awaited_entries(self) -> set[DeliveredEntry]:
+        """Return the sent entries that hold up their key, even if nothing waits for their range."""
+        return set()
+
     async def read_owners(self) -> Owned:
         return await node.coalesced.owned(self.session.subscription)
 
@@ -280,9 +284,15 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         """Tell a client that waits for messages which wait for it. It keeps its keys: it may just be slow."""
         while True:
             since, awaited = time.monotonic(), [each for each in self.cursors.values() if each.is_awaited]
+            entries = self.find_awaited_entries()
             await asyncio.sleep(settings.SCALABLE_BINARY_OVERDUE_SECONDS)
+            key = min((each.key for each in entries & self.find_awaited_entries()), default=None)
             awaited = [each for each in awaited if each.is_awaited]
-            if awaited and self._is_silent(since) and (key := await self._find_blocking(awaited)):
+            if (
+                (key or awaited)
+                and self._is_silent(since)
+                and (key := key or await self._find_blocking(awaited))
+            ):
                 self.connection.report(
                     AcknowledgementAwaited(
                         topic=str(self.topic),

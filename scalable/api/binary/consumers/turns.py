@@ -41,6 +41,11 @@ class KeyTurns:
         self._pass_on(entry.hash32, turn)
         return False
 
+    def is_awaited(self, entry: DeliveredEntry) -> bool:
+        """Return whether another consumer waits for the entry's key."""
+        turn = None if entry.hash32 is None else self._turns.get(entry.hash32)
+        return turn is not None and entry in turn.admitted and bool(turn.waiting)
+
     def remove(self, entry: DeliveredEntry, consumer: Resume) -> None:
         if entry.hash32 is None or (turn := self._turns.get(entry.hash32)) is None:
             return

@@ -9,7 +9,7 @@ import pulsar
 import pytest
 
 from scalable.client import Admin, StreamConsumer
-from scalable.domain.errors import ConsumerBusy
+from scalable.domain.errors import ConsumerBusy, ConsumersIncompatible, SkipBlocked
 from scalable.domain.operations import OperationKind
 from scalable.services.messages import streams
 from scalable.services.operations.requests import request_merge
@@ -22,6 +22,7 @@ from tests.support.processes import QUICK_FAILOVER, LiveNode, ProcessFactory
 from tests.support.services import transactional_writes
 from tests.support.services.aged_topics import split
 from tests.support.topology import ACTOR, drive, make_topic, request
+from tests.support.v5_consumers import V5Client
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.slow
@@ -350,3 +351,34 @@ def test_consumers_continue_on_the_next_leader(processes: ProcessFactory) -> Non
         assert [number for number in first_deliveries if number >= 20] == list(range(20, 100))
         for consumer in consumers[1:]:
             take_from_all([consumer], 100)
+
+
+@pytest.mark.parametrize("kind", [Type.Exclusive, Type.Shared, Type.KeyShared], ids=str)
+def test_skip_repeats_no_unacknowledged_message(client: Any, admin: Admin, kind: Any) -> None:
+    topic = make_topic(segments=1)
+    consumer = subscribe(client, topic, kind)
+    send(client, topic, [0] * 3, batch_messages=3)
+    receive(consumer, 3)
+    with pytest.raises(SkipBlocked):
+        admin.skip(topic.name, "s", 1)
+    admin.skip(topic.name, "s", message={"segmentId": 0, "offset": 0})
+    send(client, topic, [1])
+    assert numbers(receive(consumer, 1)) == [1]
+
+    consumer.close()
+    admin.skip(topic.name, "s", 1)
+    assert admin.get_subscription(topic.name, "s")["msgBacklog"] == 2
+
+
+def test_key_shared_and_stream_consumers_exclude_each_other(client: Any, live_node: LiveNode) -> None:
+    topic = make_topic(segments=1)
+    sdk = partial(StreamConsumer, live_node.url, topic.name, "s", live_node.admin_token)
+    with sdk(), pytest.raises(pulsar.ConsumerBusy):
+        subscribe(client, topic, Type.KeyShared)
+    consumer = subscribe(client, topic, Type.KeyShared)
+    with pytest.raises(ConsumersIncompatible), sdk():
+        pass
+    with V5Client(live_node.binary_url, topic) as v5:
+        assert "cannot share" in v5.join().message
+    send(client, topic, range(20))
+    assert numbers(receive(consumer, 20)) == list(range(20))

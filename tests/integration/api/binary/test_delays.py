@@ -8,7 +8,7 @@ from typing import Any
 import pulsar
 import pytest
 
-from scalable.client import Admin
+from scalable.client import Admin, StreamConsumer
 from scalable.metadata import subscriptions
 from scalable.services import retention
 from scalable.services.messages.publish import NewMessage, publish
@@ -30,7 +30,7 @@ from tests.support.classic import (
     wait_for_backlog,
     wait_until_shared,
 )
-from tests.support.delays import HOUR_MS, pass_an_hour, send_mixed, wait_until_deferred
+from tests.support.delays import HOUR_MS, count_child_owners, pass_an_hour, send_mixed, wait_until_deferred
 from tests.support.processes import QUICK_FAILOVER, LiveNode, ProcessFactory
 from tests.support.services.aged_topics import split
 from tests.support.topology import make_topic
@@ -146,10 +146,26 @@ def test_due_message_waits_while_another_consumer_has_its_key(
     assert sorted(early + process(consumers, len(delayed) - len(early))) == delayed
 
 
-def count_child_owners(topic: TopicRecord) -> int:
-    (subscription,) = subscriptions.list_for_topic(topic.incarnation)
-    owned = subscriptions.ownerships(subscription.subscription_id).owned
-    return len({each.owner for key, each in owned.items() if key.segment_id and each.owner})
+def test_sdk_consumer_that_takes_over_gets_delayed_messages_before_their_descendants(
+    client: Any, live_node: LiveNode, topic: TopicRecord
+) -> None:
+    consumer = subscribe(client, topic)
+    prompt, delayed = send_mixed(topic, range(10))
+    split(topic, 0)
+    assert process([consumer], len(prompt)) == prompt
+    for acknowledges in (False, True):  # In between, a Key_Shared consumer defers them again.
+        send(client, topic, [KEYS])
+        assert process([consumer], 1) == [KEYS]
+        wait_until_deferred(topic, len(delayed))
+        consumer.close()
+        with StreamConsumer(live_node.url, topic.name, "s", live_node.admin_token) as sdk:
+            messages = [sdk.receive(60) for _ in delayed]
+            assert [each.value for each in messages] == [b"%d" % each for each in delayed]
+            assert count_child_owners(topic) == 0
+            if acknowledges:
+                sdk.acknowledge(messages[-1])
+                wait_until(lambda: count_child_owners(topic) == 1, "the children")
+        consumer = subscribe(client, topic)
 
 
 def test_delayed_messages_are_not_lag(client: Any, admin: Admin, topic: TopicRecord) -> None:

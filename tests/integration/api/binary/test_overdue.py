@@ -12,7 +12,8 @@ from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.metadata.topics import TopicRecord
 from scalable.pulsar.protocol import commands
 from scalable.services.subscriptions.lifecycle import create_subscription
-from tests.support.classic import EARLIEST, connect, name_of, receive
+from tests.support.classic import EARLIEST, KEYS, connect, name_of, process, receive, send, subscribe
+from tests.support.delays import count_child_owners, pass_an_hour, send_mixed
 from tests.support.processes import LiveNode, ProcessFactory
 from tests.support.services.aged_topics import split
 from tests.support.topology import make_topic
@@ -155,3 +156,21 @@ def test_classic_consumers_that_wait_for_each_other_at_a_merge_log_the_remedy(
         capfd.readouterr()
         time.sleep(2 * OVERDUE_SECONDS)
         assert REMEDY not in capfd.readouterr().out
+
+
+def test_classic_consumer_that_holds_the_key_of_a_due_message_is_reported(node: LiveNode) -> None:
+    topic = make_topic(segments=1)
+    with connect(node) as client:
+        consumers = [subscribe(client, topic)]
+        prompt, _ = send_mixed(topic, range(KEYS))
+        split(topic, 0)
+        send(client, topic, range(KEYS))
+        process(consumers, len(prompt) + KEYS)
+        consumers.append(subscribe(client, topic))
+        wait_until(lambda: count_child_owners(topic) == 2, "the handover")
+        send(client, topic, range(KEYS))
+        for consumer in consumers:
+            receive(consumer, 1)
+        pass_an_hour(topic)
+        send_mixed(topic, range(41, 50))  # Deferring these makes the consumers look for due messages.
+        wait_until(lambda: REMEDY in node.process.log.tail(100), "the node's log")
