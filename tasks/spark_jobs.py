@@ -26,7 +26,7 @@ from django.db import Error, InterfaceError, InternalError, OperationalError
 
 from scalable.domain.errors import JobBusy, JobNotFound, LeaseLost
 from scalable.domain.jobs import Counts, JobKind, JobState
-from scalable.locations import list_names
+from scalable.locations import STORAGE_SETTING, list_names
 from scalable.metadata.jobs import JobRecord
 from scalable.services import jobs, reports
 from scalable.services.jobs import JobAction
@@ -181,7 +181,7 @@ def build_arguments(job: JobRecord) -> list[str]:
     arguments = [f"{OPTION_FLAGS[name]}={job.options[name]}" for name in OPTION_FLAGS if name in job.options]
     if job.kind is JobKind.COMPACT:
         return arguments
-    directory = settings.SCALABLE_DATA_DIR / "spark" / "jobs" / "policies"
+    directory = settings.SCALABLE_DATA_DIR.resolve() / "spark" / "jobs" / "policies"
     shutil.rmtree(directory, ignore_errors=True)
     directory.mkdir(parents=True, exist_ok=True)
     if job.kind is JobKind.DAILY_REPORT:
@@ -215,12 +215,16 @@ def start(job: str, *arguments: str) -> Process:
     directory = settings.SCALABLE_DATA_DIR / "spark" / "jobs"
     directory.mkdir(parents=True, exist_ok=True)
     environment = {name: value for name, value in os.environ.items() if name not in WITHHELD}
+    # The job has another working directory, so it needs absolute paths.
+    environment["SCALABLE_DATA_DIR"] = str(settings.SCALABLE_DATA_DIR.resolve())
+    if environment.get(STORAGE_SETTING):
+        environment[STORAGE_SETTING] = settings.SCALABLE_SPARK_STORAGE
     log = directory / f"{job}.log"
     with log.open("wb") as out:
         process = Process(
             [sys.executable, "-m", f"spark.batch.{job}", "--with-parent", *arguments],
             cwd=settings.BASE_DIR,
-            env={**environment, "SCALABLE_DATA_DIR": str(settings.SCALABLE_DATA_DIR)},
+            env=environment,
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL,
             stderr=out,

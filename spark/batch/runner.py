@@ -30,7 +30,7 @@ from pyspark.sql import DataFrame, SparkSession
 from scalable.domain.errors import ScalableError
 from scalable.domain.jobs import FIRST_DAY, history_zone, parse_day
 from scalable.domain.names import TopicName
-from scalable.locations import HISTORY, list_names, storage_location
+from scalable.locations import HISTORY, STORAGE_SETTING, list_names, storage_location
 from spark.errors import summarize_error
 from spark.master import DEFAULT_MASTER, check_master_and_storage
 from spark.session import make_session
@@ -158,7 +158,11 @@ def _run(
     try:
         check_master_and_storage(options.master, options.storage)
         if not list_names(options.history):
-            raise OSError(f"No load history found at {options.history}.")
+            raise OSError(
+                f"There is no load history at {options.history}. The load reporter writes it about two"
+                " minutes after the first traffic. If the reporter runs on another machine or pod, set"
+                f" {STORAGE_SETTING} to storage that it shares with the workers."
+            )
         session = _start_session(
             lambda: make_session(
                 name=f"scalable-topics {name}",

@@ -51,12 +51,15 @@ def test_daily_task_compacts_and_reports(data: Path) -> None:
     assert report.result["notice"].endswith(f"The latest day in the history is {DAY}.")
 
 
-def test_failed_job_records_error(data: Path) -> None:
+def test_failed_job_records_error(data: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(data)
+    monkeypatch.setenv("SCALABLE_SPARK_STORAGE", "spark")  # The job must find the same folder as its worker.
     job = services.start_job(kind=JobKind.DAILY_REPORT, options={}, actor="test")
     jobs.run_spark_job(job.job_id)
     ended = services.get_job(job_id=job.job_id)
     assert ended.state is JobState.FAILED
     assert services.history_location() in ended.error
+    assert "set SCALABLE_SPARK_STORAGE" in ended.error
     assert services.start_job(kind=JobKind.DAILY_REPORT, options={}, actor="test").state is JobState.QUEUED
 
 
@@ -90,6 +93,7 @@ def test_saving_outcome_is_retried_after_disconnect(data: Path, flaky_database: 
     ended = services.get_job(job_id=job.job_id)
     assert (ended.state, ended.attempts) == (JobState.FAILED, 1)
     assert services.history_location() in ended.error
+    assert "set SCALABLE_SPARK_STORAGE" in ended.error
     with connection.cursor() as cursor:
         cursor.execute("SELECT last_value FROM ends_written")
         assert cursor.fetchone() == (DISCONNECTS + 1,)
