@@ -56,6 +56,10 @@ class Cancelled(BaseException):
     """Raised in the main thread on SIGTERM or SIGINT."""
 
 
+class MissingHistory(OSError):
+    """The history has no files, which is normal in an installation's first minutes."""
+
+
 def job_parser(name: str, summary: str | None, environment: Mapping[str, str]) -> argparse.ArgumentParser:
     """Create a parser with the options common to all jobs."""
     data = Path(environment.get("SCALABLE_DATA_DIR") or ".data")
@@ -158,7 +162,7 @@ def _run(
     try:
         check_master_and_storage(options.master, options.storage)
         if not list_names(options.history):
-            raise OSError(
+            raise MissingHistory(
                 f"There is no load history at {options.history}. The load reporter writes it about two"
                 " minutes after the first traffic. If the reporter runs on another machine or pod, set"
                 f" {STORAGE_SETTING} to storage that it shares with the workers."
@@ -181,7 +185,8 @@ def _run(
             status_file.end("CANCELLED")
             return CANCELLED
         reason = summarize_error(error)
-        logger.error("%s failed: %s", name, reason)
+        level = logging.WARNING if isinstance(error, MissingHistory) else logging.ERROR
+        logger.log(level, "%s failed: %s", name, reason)
         status_file.end("FAILED", error=reason[:2000])
         return 1
     _set_signal_handler(signal.SIG_IGN)  # Too late to cancel.

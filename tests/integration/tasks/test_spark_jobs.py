@@ -60,6 +60,7 @@ def test_failed_job_records_error(data: Path, monkeypatch: pytest.MonkeyPatch) -
     assert ended.state is JobState.FAILED
     assert services.history_location() in ended.error
     assert "set SCALABLE_SPARK_STORAGE" in ended.error
+    assert "ERROR" not in (data / "spark/jobs/daily_report.log").read_text()  # That would fail the demo.
     assert services.start_job(kind=JobKind.DAILY_REPORT, options={}, actor="test").state is JobState.QUEUED
 
 
@@ -94,6 +95,7 @@ def test_saving_outcome_is_retried_after_disconnect(data: Path, flaky_database: 
     assert (ended.state, ended.attempts) == (JobState.FAILED, 1)
     assert services.history_location() in ended.error
     assert "set SCALABLE_SPARK_STORAGE" in ended.error
+    assert "ERROR" not in (data / "spark/jobs/daily_report.log").read_text()  # That would fail the demo.
     with connection.cursor() as cursor:
         cursor.execute("SELECT last_value FROM ends_written")
         assert cursor.fetchone() == (DISCONNECTS + 1,)
