@@ -100,11 +100,11 @@ def recommend(day: TopicDay, policy: AutoScalePolicy) -> Recommendation | None:
 
 def _relieve(day: TopicDay, policy: AutoScalePolicy) -> Recommendation | None:
     if day.hot_key_minutes * 2 >= day.overloaded_minutes:
+        minutes = min(day.hot_key_minutes, day.overloaded_minutes)  # The first counts partial minutes fully.
         return Recommendation(
             "hot_key",
             "Spread the busiest key over several keys",
-            f"One key overloaded its segment for {_count(day.hot_key_minutes, 'minute')}. "
-            "A split cannot divide a key.",
+            f"One key overloaded its segment for {_count(minutes, 'minute')}. A split cannot divide a key.",
         )
     full_minutes = day.overloaded_minutes - day.late_minutes
     if day.most_segments >= policy.max_segments and _is_long(full_minutes, day):

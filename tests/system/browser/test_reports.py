@@ -26,7 +26,8 @@ def record_day(day: date) -> None:
     """Store the last minutes of a topic at its limit, and of one with a hot key."""
     to_ms = int(time.time() // 60) * 60_000
     from_ms = to_ms - len(RATES) * 60_000
-    points = tuple(Point(from_ms + n * 60_000, rate, rate, 23_000, 2, 1.5) for n, rate in enumerate(RATES))
+    rates = [*RATES[:-1], 100.0]  # The history does not have all of the last minute yet.
+    points = tuple(Point(from_ms + n * 60_000, rate, rate, 23_000, 2, 1.5) for n, rate in enumerate(rates))
     load = {**AT_LIMIT, "points": points, "peak_rate": max(RATES)}
     orders = topic_day(
         ORDERS, create_topic(ORDERS, maxSegments=2, splitCooldownSeconds=30), messages=9_000, **load
@@ -35,7 +36,7 @@ def record_day(day: date) -> None:
         CLICKS, create_topic(CLICKS), hot_key=KEY, hot_key_minutes=20, keys=(KeyShare(KEY, 0.7, 0.8),), **load
     )
     record_history("orders", RATES)
-    store_report(day, orders, clicks, fromMs=from_ms, toMs=to_ms)
+    store_report(day, orders, clicks, fromMs=from_ms, toMs=to_ms, createdAtMs=to_ms)
 
 
 async def test_create_report_and_apply_its_recommendation(console: Console) -> None:

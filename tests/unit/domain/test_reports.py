@@ -55,3 +55,9 @@ def test_hot_key_and_total_order_get_no_policy_change(day: Fields, limit: int, c
     advice = recommend(topic_day(**AT_LIMIT | day), resolve({"maxSegments": limit}).policy)
     assert advice is not None
     assert (advice.cause, advice.changes) == (cause, {})
+
+
+def test_hot_key_is_not_blamed_for_more_than_the_overload() -> None:
+    advice = recommend(topic_day(hot_key_minutes=5, overloaded_minutes=3.2), resolve().policy)
+    assert advice is not None
+    assert "for 3 minutes" in advice.finding

@@ -24,6 +24,7 @@ const HOTTEST_SHADE = 5;
 const MIN_KEY_SHARE = 0.01;
 const MAX_KEYS = 6;
 const MAX_HEADROOM = 20;
+const HISTORY_DELAY_MS = 60_000;
 
 /** A link that charts a topic. */
 export function topicLink(topic, attributes) {
@@ -146,12 +147,14 @@ export function mountTopic() {
     heightPx: 120,
     legend: false,
   });
-  return (topic, { fromMs, toMs, stepMs }) => {
+  return (topic, { fromMs, toMs, stepMs, createdAtMs }) => {
     const byTime = new Map(topic.points.map((point) => [point.atMs, point]));
     const times = Array.from(
       { length: Math.ceil((toMs - fromMs) / stepMs) },
       (_, step) => fromMs + step * stepMs,
     );
+    // A sealed segment's minute reaches the history before the others', which would look like a drop.
+    if (times.length > 2 && createdAtMs - toMs < HISTORY_DELAY_MS) times.pop();
     const line = (name) => times.map((atMs) => [atMs, byTime.get(atMs)?.[name] ?? null]);
     const zoom = timeRange();
     const range = zoom.isFixed ? zoom : { fromMs, toMs: Math.max(times.at(-1), fromMs + stepMs) };
