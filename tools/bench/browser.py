@@ -6,11 +6,13 @@ from contextlib import contextmanager
 
 from playwright.sync_api import BrowserContext, sync_playwright
 
+PROGRAMS = ("chromium-headless-shell", "chromium", "chromium-browser", "google-chrome")
+
 
 @contextmanager
 def open_console(url: str, username: str, password: str) -> Iterator[BrowserContext]:
     """Yield a browser context that is logged in and has no open page."""
-    chromium = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), None)
+    chromium = next(filter(None, map(shutil.which, PROGRAMS)), None)
     with (
         sync_playwright() as playwright,
         playwright.chromium.launch(executable_path=chromium, args=["--no-sandbox"]) as browser,

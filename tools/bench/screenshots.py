@@ -1,4 +1,4 @@
-"""Take the README screenshots of a sample topic in the light and dark themes.
+"""Take screenshots of a sample topic in the light and dark themes, and one of its load report.
 
 Start `./run` and wait for the sample traffic that follows the demo. Then run:
 
@@ -7,7 +7,10 @@ Start `./run` and wait for the sample traffic that follows the demo. Then run:
 
 import argparse
 import json
+import re
 from pathlib import Path
+
+from playwright.sync_api import Page
 
 from tools.bench.browser import open_console
 
@@ -19,7 +22,7 @@ READY = """() => document.querySelectorAll('.dag-node:is(.leaf, .group) .fill:no
   && document.querySelector('.sparkline')
   && document.querySelector('.hot-keys')
   && document.querySelector('#live').dataset.status === 'live'"""
-BELOW_LOAD_MAP = "() => Math.round(document.querySelector('#map-card').getBoundingClientRect().bottom) + 12"
+BELOW = "selector => Math.round(document.querySelector(selector).getBoundingClientRect().bottom) + 12"
 DRAWN = "() => new Promise(done => requestAnimationFrame(() => requestAnimationFrame(done)))"
 
 
@@ -33,9 +36,24 @@ def capture(data_directory: Path, topic: str, directory: Path) -> None:
         for scheme in ("light", "dark"):
             page.emulate_media(color_scheme=scheme, reduced_motion="reduce")
             page.wait_for_function(READY, timeout=TIMEOUT_MS, polling=500)
-            page.set_viewport_size({"width": 1440, "height": page.evaluate(BELOW_LOAD_MAP)})
+            page.set_viewport_size({"width": 1440, "height": page.evaluate(BELOW, "#map-card")})
             page.evaluate(DRAWN)
             page.screenshot(path=directory / f"console-{scheme}.png")
+        capture_report(page, f"{url}/reports?topic={topic}", directory)
+
+
+def capture_report(page: Page, url: str, directory: Path) -> None:
+    """Bring the latest load report up to date, or create the first, and capture it."""
+    page.emulate_media(color_scheme="light")
+    page.goto(url)
+    page.get_by_role("button", name=re.compile("Create report|Update")).click()
+    page.wait_for_selector("#job progress")
+    page.wait_for_selector("#job progress", state="detached", timeout=TIMEOUT_MS)
+    page.reload()
+    page.wait_for_selector(".heat-strip")
+    page.set_viewport_size({"width": 1440, "height": page.evaluate(BELOW, ".card:has(#topics)")})
+    page.evaluate(DRAWN)
+    page.screenshot(path=directory / "load-report.png")
 
 
 def main() -> None:
