@@ -337,11 +337,12 @@ class SubscriptionInUse(Conflict):
 class SkipBlocked(Conflict):
     code = "skip_blocked"
     message_template = (
-        "Subscription {subscription} has Pulsar consumers, "
-        "which would receive their unacknowledged messages again after a skip by count."
+        "Subscription {subscription} is in use by {clients}. "
+        "A skip by count would repeat the messages that are being processed."
     )
-    hint_template = "Close them first, skip one message by its id, or clear the backlog."
+    hint_template = "Close the consumers first, skip one message by its id, or clear the backlog."
     subscription: str
+    clients: str
 
 
 class NamespaceNotFound(NotFound):

@@ -138,10 +138,6 @@ def list_consumers(
     )
 
 
-def has_pulsar_consumers(incarnation: int, *, subscription_id: int) -> bool:
-    return _select(incarnation, subscription_id).exclude(client_version="").exists()
-
-
 def list_open_segments(incarnation: int, *, subscription_id: int, name: str) -> dict[int, OpenSegment]:
     """Return the segments that a V5 consumer has open on any node."""
     rows = _select(incarnation, subscription_id).filter(name=name)

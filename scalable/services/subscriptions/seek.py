@@ -26,7 +26,7 @@ from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.backlog import next_messages, position_after
 from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.domain.topics import Layout
-from scalable.metadata import presence, quotas, subscriptions, topics
+from scalable.metadata import quotas, subscriptions, topics
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.stats_schedule import schedule_measurement_on_commit
 from scalable.metadata.subscriptions import SubscriptionRecord
@@ -53,6 +53,7 @@ from scalable.services.subscriptions.cursors import (
     move_cursors,
     resolve_start,
 )
+from scalable.services.subscriptions.lifecycle import describe_clients
 from scalable.services.subscriptions.reconcile import change_assignment, reconcile_after_seek
 from scalable.storage.pulsar import payloads
 from scalable.storage.registry import get_storage
@@ -148,8 +149,8 @@ def skip(
     """
 
     def plan(topic: TopicRecord, record: SubscriptionRecord, backlog: Backlog) -> _Plan:
-        if presence.has_pulsar_consumers(topic.incarnation, subscription_id=record.subscription_id):
-            raise SkipBlocked(subscription=subscription)
+        if clients := describe_clients(topic.incarnation, subscription_id=record.subscription_id):
+            raise SkipBlocked(subscription=subscription, clients=clients)
         return _plan_skip(record, backlog, topic.layout, count)
 
     return _move(name, subscription, plan, verb="skip", preview=preview, subject=subject)

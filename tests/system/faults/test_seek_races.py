@@ -21,7 +21,6 @@ def seek_repeatedly(topic: TopicRecord) -> None:
         seek.clear_backlog(name=topic.name, subscription="s")
         seek.seek(name=topic.name, subscription="s", start="earliest", preview=True)
         seek.seek(name=topic.name, subscription="s", start="earliest")
-        seek.skip(name=topic.name, subscription="s", count=3)
 
 
 def drain_repeatedly(group: Group) -> None:

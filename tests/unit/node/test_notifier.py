@@ -137,6 +137,7 @@ EVENTS: list[events.Event] = [
     events.StableOffsetsAdvanced(1, (2, 3)),
     events.AssignmentChanged(3, 1),
     events.QueueChanged(3, 2),
+    events.ProducerLeaseEnded(1),
     events.AccessChanged(),
     events.NodeStopped(),
 ]

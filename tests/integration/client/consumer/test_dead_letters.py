@@ -17,6 +17,7 @@ from scalable.client import (
     AsyncTransactionClient,
     DeadLetterFailed,
     LastAttemptShared,
+    SkipBlocked,
     TransactionConflict,
 )
 from scalable.client.consumer.dead_letter import DeadLetterPublisher
@@ -133,20 +134,22 @@ async def test_consumer_crashes_count_towards_max_deliveries(
             assert numbers(await take(dlq_consumer, 1)) == [0]
 
 
-async def test_skip_does_not_count_as_delivery(live_node: LiveNode, admin: Admin, topic: str) -> None:
+async def test_seek_does_not_count_as_delivery(live_node: LiveNode, admin: Admin, topic: str) -> None:
     await fill(live_node, topic, 0, 10)
     async with member(live_node, topic, "a", max_deliveries=1) as consumer:
         (first,) = await take(consumer, 1)
         consumer.acknowledge(first)
         await consumer.flush()
         await wait_for_claims(admin, topic, 9)
-        for _ in range(2):
+        with pytest.raises(SkipBlocked):
             admin.skip(topic, "tasks", 1)
+        for _ in range(2):
+            admin.seek(topic, "tasks", 0)
         left: list[QueueMessage] = []
-        while len(left) < 7:  # ignore messages prefetched before the skips
+        while len(left) < 10:  # ignore messages prefetched before the seeks
             (message,) = await take(consumer, 1)
             left += [message] if message.incarnation == first.incarnation + 2 else []
-    assert numbers(left) == list(range(3, 10))
+    assert numbers(left) == list(range(10))
     assert {message.deliveries for message in left} == {1}
 
 

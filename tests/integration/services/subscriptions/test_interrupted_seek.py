@@ -23,7 +23,6 @@ MOVES: dict[str, Callable[[TopicRecord], object]] = {
     "earliest": lambda topic: seek(topic, "earliest"),
     "positions": lambda topic: seek(topic, AtPositions({0: 1, 1: 0, 2: 1})),
     "clear": lambda topic: seeking.clear_backlog(name=topic.name, subscription="s"),
-    "skip": lambda topic: seeking.skip(name=topic.name, subscription="s", count=3),
 }
 
 

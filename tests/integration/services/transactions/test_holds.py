@@ -130,7 +130,7 @@ def test_one_of_many_racing_transactions_commits(source: Input) -> None:
 INTERFERENCES: dict[str, Callable[[Input], object]] = {
     "acknowledge": Input.acknowledge_first,
     "seek": lambda source: seek.seek(name=source.topic.name, subscription="s", start="earliest"),
-    "skip": lambda source: seek.skip(name=source.topic.name, subscription="s", count=1),
+    "clear": lambda source: seek.clear_backlog(name=source.topic.name, subscription="s"),
     "expire": lambda source: get_storage().trim(source.keys[0], before_offset=1, max_batches=1),
     "delete": Input.recreate,
 }
