@@ -85,12 +85,14 @@ def test_lag_and_suggested_consumers_are_exported(
 ) -> None:
     """One consumer of the exclusive subscription is idle, so more would not help."""
     key = fill(rest, "orders", 100, query)
+    consumers = Subscription.objects.get().consumers
+    registered = [consumers.create(name=name, created_at=database_now()) for name in "ab"]
     record_traffic(traffic={key: Traffic(75)}, at_ms=advance(0))
     collect_stats()
     advance(20)
+    consumers.all().delete()  # A skip is refused while there are any.
     rest.call("POST", f"{ORDERS}/subscriptions/billing/skip?count=40")
-    for name in "ab":
-        Subscription.objects.get().consumers.create(name=name, created_at=database_now())
+    consumers.bulk_create(registered)
     collect_stats()  # Each consumer handles one message per second, and 2.5 arrive.
     (billing,) = rest.json("/admin/v2/scalable-subscriptions")["subscriptions"]
     assert (billing["suggestedConsumers"], billing["lagSeconds"]) == (suggested, billing["lagMs"] / 1000)
