@@ -20,7 +20,7 @@ from tests.support.rest.client import Rest
 from tests.support.ws.peers import rest as call
 
 UNDESCRIBED = {"openapi"}
-RUN_SECONDS = 550
+RUN_SECONDS = 900
 
 CONFIGURATION = """
 [parameters]

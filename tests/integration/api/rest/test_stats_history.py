@@ -15,6 +15,7 @@ from scalable.models import Subscription, SubscriptionDelta, Topic, TopicDelta
 from scalable.node import cluster_metrics
 from scalable.services.stats import collector
 from scalable.services.stats.collector import collect_stats, record_traffic
+from scalable.services.subscriptions import seek
 from tests.support.rest.client import NAMESPACE, Rest, complete_operation
 
 ORDERS = f"{NAMESPACE}/orders"
@@ -25,8 +26,7 @@ Advance = Callable[[int], int]
 def advance(rest: Rest, monkeypatch: pytest.MonkeyPatch) -> Advance:
     """Stop the stats clock at a future hour. The result advances it by seconds and returns Unix ms."""
     times = [database_now().replace(minute=0, second=0, microsecond=0) + timedelta(hours=2)]
-    for module in (collector, collector):
-        monkeypatch.setattr(module, "database_now", lambda: times[-1])
+    monkeypatch.setattr(collector, "database_now", lambda: times[-1])
 
     def move(seconds: int) -> int:
         times.append(times[-1] + timedelta(seconds=seconds))
@@ -81,18 +81,18 @@ def test_history_follows_traffic_backlog_and_layout(rest: Rest, advance: Advance
     ("query", "suggested"), [("type=QUEUE", 4), ("type=STREAM", 4), ("exclusive=true", 2)]
 )
 def test_lag_and_suggested_consumers_are_exported(
-    rest: Rest, advance: Advance, query: str, suggested: int
+    rest: Rest, advance: Advance, monkeypatch: pytest.MonkeyPatch, query: str, suggested: int
 ) -> None:
     """One consumer of the exclusive subscription is idle, so more would not help."""
+    # The skip stands in for acknowledgements, so it must be allowed beside consumers.
+    monkeypatch.setattr(seek, "describe_clients", lambda *args, **kwargs: "")
     key = fill(rest, "orders", 100, query)
-    consumers = Subscription.objects.get().consumers
-    registered = [consumers.create(name=name, created_at=database_now()) for name in "ab"]
+    for name in "ab":
+        Subscription.objects.get().consumers.create(name=name, created_at=database_now())
     record_traffic(traffic={key: Traffic(75)}, at_ms=advance(0))
     collect_stats()
     advance(20)
-    consumers.all().delete()  # A skip is refused while there are any.
     rest.call("POST", f"{ORDERS}/subscriptions/billing/skip?count=40")
-    consumers.bulk_create(registered)
     collect_stats()  # Each consumer handles one message per second, and 2.5 arrive.
     (billing,) = rest.json("/admin/v2/scalable-subscriptions")["subscriptions"]
     assert (billing["suggestedConsumers"], billing["lagSeconds"]) == (suggested, billing["lagMs"] / 1000)

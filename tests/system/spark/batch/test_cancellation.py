@@ -35,7 +35,8 @@ def work(session):
 runner.EXIT_TIMEOUT_SECONDS = 1
 history, directory = sys.argv[1:]
 sys.exit(runner.run_job("stuck", argparse.Namespace(
-    history=history, directory=Path(directory), master="local[1]", conf=[], with_parent=False), work))
+    history=history, directory=Path(directory), storage=directory,
+    master="local[1]", conf=[], with_parent=False), work))
 """
 Start = Callable[..., subprocess.Popen[str]]
 
