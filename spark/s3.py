@@ -39,8 +39,8 @@ def add_s3_settings(chosen: Mapping[str, str]) -> dict[str, str]:
         "spark.hadoop.fs.s3a.input.stream.type": "classic",
         "spark.hadoop.fs.s3a.fast.upload.buffer": "array",
         "spark.hadoop.fs.s3a.multipart.size": "8M",
-        # On SeaweedFS, Spark's default committer cannot start where a killed job left an unfinished upload.
-        "spark.hadoop.fs.s3a.committer.name": "file",
+        # On SeaweedFS, a write cannot start where a killed job left an unfinished upload.
+        "spark.hadoop.fs.s3a.directory.operations.purge.uploads": "true",
         **chosen,
     }
     if jars := [library.as_uri() for library in find_libraries()]:

@@ -136,9 +136,11 @@ def test_archive_has_each_message_once_after_a_kill(
         assert has_written(), job.log.tail()
         producer.send_batch([(value.decode(), value) for value in values[100:]])
     files, path = resolve_location(location)
-    with files.open_output_stream(f"{path}/batch=0/_unfinished"):  # The kill leaves such an upload at times.
-        job = processes.run(spec)
-        assert job.wait(WAIT_SECONDS) == 0, job.log.tail()
+    upload = files.open_output_stream(f"{path}/batch=0/_unfinished")  # The kill leaves one only at times.
+    job = processes.run(spec)
+    assert job.wait(WAIT_SECONDS) == 0, job.log.path.read_text()
+    with suppress(OSError):  # Repeating the batch aborts it.
+        upload.close()
     assert sorted(open_dataset(location).to_table()["value"].to_pylist()) == values
 
 
