@@ -17,6 +17,7 @@ from functools import reduce
 from itertools import compress
 from operator import and_
 from typing import TypeVar
+from uuid import uuid4
 
 import pyarrow as pa
 import pyarrow.parquet as pq
@@ -80,6 +81,14 @@ class RecordedFiles:
     unreadable: tuple[str, ...]
 
 
+def _move_files(paths: list[str], source: str, destination: str) -> None:
+    (files, old), (_, new) = resolve_location(source), resolve_location(destination)
+    for path in paths:
+        target = new + path.removeprefix(old)
+        make_parent(files, target)
+        files.move(path, target)
+
+
 class History:
     """Adds to the history at a path or URI, and deletes days older than `kept_days`.
 
@@ -97,11 +106,17 @@ class History:
         self._trimmed_on: date | None = None
 
     def stage(self, rows: DataFrame) -> None:
-        """Write rows of SCHEMA from the executors. Raises PySparkException or Py4JJavaError."""
+        """Write rows of SCHEMA from the executors. Raises PySparkException, Py4JJavaError or OSError."""
         day = sf.date_from_unix_date(sf.floor(local_minute_ms(self._zone) / DAY_MS).cast("int"))
         writer = rows.withColumn("day", day).write.partitionBy("day")
         writer.option("mapreduce.fileoutputcommitter.marksuccessfuljobs", "false")
-        writer.parquet(self._staging, mode="append", compression="zstd")
+        # Each attempt has a new folder, because an earlier one's unfinished upload can block a write.
+        attempt = f"{self._staging}/_{uuid4().hex}"
+        writer.parquet(attempt, compression="zstd")
+        files, directory = resolve_location(attempt)
+        for _, written in list_days(files, directory):
+            _move_files(parquet_files(files, written), attempt, self._staging)
+        delete_tree(attempt)
 
     def publish(self) -> None:
         """Move the staged files to the history. After a failure, which is only logged, they stay staged."""
@@ -113,15 +128,11 @@ class History:
 
     def _move_staged(self) -> None:
         files, staging = resolve_location(self._staging)
-        _, directory = resolve_location(self._location)
         staged = [path for _, day in sorted(list_days(files, staging)) for path in parquet_files(files, day)]
         for path in staged[:-MAX_STAGED_FILES]:
             logger.warning("Too many files wait for the load history. Deleting %s", path)
             files.delete_file(path)
-        for path in staged[-MAX_STAGED_FILES:]:
-            target = directory + path.removeprefix(staging)
-            make_parent(files, target)
-            files.move(path, target)
+        _move_files(staged[-MAX_STAGED_FILES:], self._staging, self._location)
         if staged:
             delete_tree(self._staging)
 
