@@ -24,6 +24,7 @@ from scalable.api.core.handler import HttpHandler  # noqa: E402
 from scalable.api.middleware.admission import AdmissionMiddleware, MeteringMiddleware  # noqa: E402
 from scalable.api.middleware.body_limits import BodyLimitMiddleware, IgnoreDisconnectMiddleware  # noqa: E402
 from scalable.api.middleware.paths import RoutingPathMiddleware  # noqa: E402
+from scalable.api.ws.core.consumer import wait_for_releases  # noqa: E402
 from scalable.api.ws.routing import websocket_urlpatterns  # noqa: E402
 from scalable.node.runtime import node  # noqa: E402
 
@@ -54,6 +55,7 @@ async def lifespan(scope: Scope, receive: Receive, send: Send) -> None:
     await send({"type": "lifespan.startup.complete"})
     await receive()
     await listener.stop()
+    await wait_for_releases()
     await node.stop()
     await send({"type": "lifespan.shutdown.complete"})
 

@@ -10,7 +10,7 @@ from scalable.api.sessions.controller import ControllerSession
 from scalable.api.sessions.queue.session import QueueSession, default_ack_timeout_ms
 from scalable.api.sessions.stream.session import StreamSession
 from scalable.api.sessions.transactions import HoldsSession, TransactionSession
-from scalable.api.ws.core.consumer import DataSocket
+from scalable.api.ws.core.consumer import SERVICE_RESTART, DataSocket
 from scalable.api.ws.core.send_queue import HEADROOM_FRAMES, ExpiringFrame, SendQueue
 from scalable.domain.access import Permission
 from scalable.domain.errors import ScalableError
@@ -29,7 +29,7 @@ from scalable.wire.frames import (
     encode_queue_delivery,
 )
 
-GOING_AWAY, SERVICE_RESTART = 1001, 1012
+GOING_AWAY = 1001
 MAX_ADDRESS_LENGTH = 255
 
 
@@ -161,3 +161,4 @@ class QueueSocket(ConsumeSocket):
         if isinstance(self.session, QueueSession):
             self.session.counts_on_release = code not in {GOING_AWAY, SERVICE_RESTART}
         self.end()  # Take no more turns.
+        await super().disconnect(code)

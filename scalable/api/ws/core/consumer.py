@@ -5,6 +5,7 @@ long work with `spawn`. Send frames with `push` or `push_when_ready`.
 """
 
 import asyncio
+import logging
 import time
 from collections.abc import Callable
 from contextlib import nullcontext, suppress
@@ -50,9 +51,13 @@ from scalable.wire.frames import (
     encode,
 )
 
+logger = logging.getLogger(__name__)
+
 Message = dict[str, Any]
 
 NORMAL = 1000
+SERVICE_RESTART = 1012
+RELEASE_TIMEOUT_SECONDS = 5.0
 EVICTION_TIMEOUT_SECONDS = 2.0
 DISCONNECT_ERRORS = (OSError, RuntimeError)
 """Raised by ASGI servers on a send to a closed connection. A disconnect message follows."""
@@ -65,6 +70,18 @@ PROTOCOL_ERRORS = (
     ProtocolUnsupported,
 )
 """Errors that close the connection. Other errors only produce an error frame."""
+
+_releases: set[asyncio.Task[None]] = set()
+"""The clean-ups of the sockets that a stopping node has closed."""
+
+
+async def wait_for_releases() -> None:
+    """Wait until the closed sockets have released their resources, or until none makes progress."""
+    while _releases:
+        done, pending = await asyncio.wait(_releases, timeout=RELEASE_TIMEOUT_SECONDS)
+        if not done:
+            logger.warning("Stopping before %s sockets are released. Their claims will expire", len(pending))
+            return
 
 
 class Socket(Lifetime, AsyncWebsocketConsumer):
@@ -89,7 +106,7 @@ class Socket(Lifetime, AsyncWebsocketConsumer):
         self.send_queue = self.make_send_queue()
         self._main: asyncio.Task[Any] | None = None
         self._sending_since: float | None = None
-        self._dropped = self._evicted = False
+        self._dropped = self._evicted = self._is_restarting = False
 
     def make_send_queue(self) -> SendQueue:
         return SendQueue()
@@ -174,10 +191,17 @@ class Socket(Lifetime, AsyncWebsocketConsumer):
                 raise
         finally:
             self.send_queue.end(CloseRequest(NORMAL, ""), drop=True)
-            await self.release()
+            if self._is_restarting:  # Thousands of clean-ups take longer than uvicorn waits for requests.
+                _releases.add(task := self.spawn_detached(self.release()))
+                task.add_done_callback(_releases.discard)
+            else:
+                await self.release()
 
     async def _serve(self, scope: Any, receive: Any, send: Any) -> None:
         await super().__call__(scope, receive, send)
+
+    async def disconnect(self, code: int) -> None:
+        self._is_restarting = code == SERVICE_RESTART
 
     async def connect(self) -> None:
         """Authenticate and authorize the client, then accept or reject the handshake."""
