@@ -45,12 +45,6 @@ class ConnectionRecord:
     reader_group: str = ""
     segment_ids: Sequence[int] = ()
     is_key_shared: bool = False
-    is_silent: bool = False
-
-
-class OpenSegment(NamedTuple):
-    is_key_shared: bool
-    is_silent: bool
 
 
 class ConnectedClient(NamedTuple):
@@ -74,10 +68,6 @@ def insert(node_id: uuid.UUID, connections: Collection[ConnectionRecord]) -> Non
         ClientConnection.objects.bulk_create(rows, ignore_conflicts=True, batch_size=1_000)
     for subscription_id in {each.subscription_id for each in connections if each.subscription_id}:
         subscriptions.mark_active(subscription_id)
-
-
-def set_silent(connection_id: uuid.UUID, is_silent: bool) -> None:
-    ClientConnection.objects.filter(pk=connection_id).update(is_silent=is_silent)
 
 
 def delete(connection_ids: Collection[uuid.UUID]) -> None:
@@ -138,10 +128,10 @@ def list_consumers(
     )
 
 
-def list_open_segments(incarnation: int, *, subscription_id: int, name: str) -> dict[int, OpenSegment]:
-    """Return the segments that a V5 consumer has open on any node."""
-    rows = _select(incarnation, subscription_id).filter(name=name)
-    return {key: OpenSegment(row.is_key_shared, row.is_silent) for row in rows for key in row.segment_ids}
+def list_open_segments(incarnation: int, *, subscription_id: int, name: str) -> dict[int, bool]:
+    """Return the segments that a V5 consumer has open on any node, and whether each is Key_Shared."""
+    rows = _select(incarnation, subscription_id).filter(name=name).values_list("segment_ids", "is_key_shared")
+    return {segment_id: is_key_shared for segment_ids, is_key_shared in rows for segment_id in segment_ids}
 
 
 def _select(incarnation: int, subscription_id: int | None = None) -> QuerySet[ClientConnection]:

@@ -553,6 +553,13 @@ def write_last_request(digest: str, request_id: int) -> None:
     KnownConsumer.objects.filter(Q(digest=digest, pk__lt=key) | Q(pk__lte=key - MAX_KNOWN_CONSUMERS)).delete()
 
 
+def write_known_member(digest: str, consumer_id: int, *, is_known: bool) -> None:
+    """Add or remove one of several records with the same digest."""
+    KnownConsumer.objects.filter(digest=digest, request_id=consumer_id).delete()
+    if is_known:
+        KnownConsumer.objects.create(digest=digest, request_id=consumer_id)
+
+
 def find_last_request(digest: str) -> int | None:
     return KnownConsumer.objects.filter(digest=digest).values_list("request_id", flat=True).last()
 

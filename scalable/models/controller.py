@@ -50,7 +50,6 @@ class ClientConnection(models.Model):
     `subscription_id` is null for a producer, and 0 for a reader, which has a `reader_group` instead.
     The topic and the subscription are not foreign keys, so that connecting never waits for their locks.
     Deleting either closes the connection, which removes the row.
-    A V5 segment consumer `is_silent` if it has messages, and has acknowledged none since it owned nothing.
     """
 
     id = models.UUIDField(primary_key=True)
@@ -64,7 +63,6 @@ class ClientConnection(models.Model):
     segment_ids = ArrayField(models.BigIntegerField(), db_default=[], blank=True)
     reader_group = models.CharField(max_length=255, db_default="", blank=True)
     is_key_shared = models.BooleanField(db_default=False)
-    is_silent = models.BooleanField(db_default=False)
 
     def __str__(self) -> str:
         return self.name

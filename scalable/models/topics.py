@@ -205,7 +205,10 @@ class TopicTombstone(models.Model):
 
 
 class KnownConsumer(models.Model):
-    """The last SUBSCRIBE of a classic consumer. `digest` covers its topic and what a reconnect repeats."""
+    """A Pulsar client that uses a topic. `digest` covers the topic and what a reconnect repeats.
+
+    `request_id` is that of a classic consumer's last SUBSCRIBE, or the id of a V5 watch or consumer.
+    """
 
     digest = models.CharField(max_length=64)
     request_id = models.BigIntegerField()

@@ -6,7 +6,7 @@ import time
 import uuid
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import astuple, dataclass, replace
+from dataclasses import astuple, dataclass
 from typing import Protocol
 
 from django.conf import settings
@@ -285,19 +285,6 @@ class PresenceTracker:
             await self._call(presence.insert, self._node_id, [record])
         except (Error, ScalableError) as error:
             logger.info("Could not record the connection of %s yet: %s", name, error)
-
-    async def set_silent(self, socket: object, is_silent: bool) -> None:
-        """Record a change. The next call repeats a failed write."""
-        record = self._connections.get(socket)
-        if record is None or record.is_silent == is_silent:
-            return
-        try:
-            await self._call(presence.set_silent, record.id, is_silent)
-        except (Error, ScalableError) as error:
-            logger.info("Could not record the state of %s yet: %s", record.name, error)
-        else:
-            if socket in self._connections:
-                self._connections[socket] = replace(record, is_silent=is_silent)
 
     async def remove(self, socket: object) -> None:
         """Delete the socket's record, if it has one."""

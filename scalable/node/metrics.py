@@ -120,7 +120,7 @@ BINARY_DISCONNECTS = Counter(
     "scalable_binary_disconnects", "Pulsar clients that the node disconnected.", ["error"], registry=REGISTRY
 )
 BINARY_REFUSALS = Counter(
-    "scalable_binary_refusals", "Failed requests and sends of Pulsar clients.", ["error"], registry=REGISTRY
+    "scalable_binary_refusals", "The errors that were sent to Pulsar clients.", ["error"], registry=REGISTRY
 )
 Gauge(
     "scalable_identity_provider_failing",

@@ -4,6 +4,8 @@ from itertools import count
 from typing import Any, TypeVar
 
 from scalable.api.binary.consumers.base import encode_ack_set
+from scalable.api.binary.controller import PROBE_IDS
+from scalable.domain.keyspace import HashRange
 from scalable.domain.names import SegmentName
 from scalable.metadata.topics import TopicRecord
 from scalable.pulsar.protocol import commands
@@ -72,11 +74,17 @@ class V5Client(RawClient):
             consumer_type=consumer_type,
         )
 
+    def take_assignment(self) -> list[int]:
+        """Return the segment ids of the next update, including any probe."""
+        return [
+            each.segment_id for each in self.take(commands.ScalableTopicAssignmentUpdate).assignment.segments
+        ]
+
     def wait_for_segments(self, count: int) -> list[int]:
-        """Wait for an update that assigns this many segments, and return their ids."""
-        while len(segments := self.take(commands.ScalableTopicAssignmentUpdate).assignment.segments) != count:
+        """Wait for an update that assigns this many of the topic's segments, and return their ids."""
+        while len(segment_ids := [each for each in self.take_assignment() if each not in PROBE_IDS]) != count:
             pass
-        return [each.segment_id for each in segments]
+        return segment_ids
 
     def subscribe(
         self,
@@ -87,7 +95,8 @@ class V5Client(RawClient):
         initial_position: int = commands.InitialPosition.EARLIEST,
         reply: type[Message] = commands.Success,
     ) -> Any:
-        hash_range = read_layout(self.topic).get(segment_id).hash_range
+        is_probe = segment_id in PROBE_IDS
+        hash_range = HashRange(0, 0) if is_probe else read_layout(self.topic).get(segment_id).hash_range
         response = self.call(
             commands.Subscribe,
             reply,

@@ -141,6 +141,7 @@ class Connection(Lifetime):
 
     def report(self, error: ScalableError) -> None:
         """Put an error into the node's log and the client's. No command can make a `receive` call fail."""
+        metrics.BINARY_REFUSALS.labels(error.code).inc()
         self.log("Reporting a stalled consumer", error)
         self.send(
             commands.Error(request_id=commands.NO_REQUEST, error=server_error(error), message=describe(error))

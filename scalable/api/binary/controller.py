@@ -1,8 +1,8 @@
 """The V5 client's sessions with a topic's leader, which assigns segments to the members of a group."""
 
 import asyncio
+import secrets
 import time
-from collections import deque
 from collections.abc import Sequence
 from contextlib import suppress
 
@@ -12,7 +12,7 @@ from scalable.api.binary.connection import Connection
 from scalable.api.binary.consumers.base import Pending
 from scalable.api.binary.handlers import handles
 from scalable.api.binary.names import parse_topic
-from scalable.api.binary.topics import topic_scope
+from scalable.api.binary.topics import identify_client, topic_scope
 from scalable.api.sessions.controller import ControllerSession
 from scalable.api.sessions.joins import take_turn
 from scalable.api.sessions.lifetime import Lifetime, known_error
@@ -41,6 +41,7 @@ from scalable.node.runtime import node
 from scalable.pulsar.protocol import commands
 from scalable.services.controller.sessions import Leader, session_graces
 from scalable.services.subscriptions.lifecycle import find_subscription
+from scalable.services.topics.watch import write_membership
 from scalable.wire.frames import (
     PROTOCOL_VERSION,
     Assignment,
@@ -61,8 +62,9 @@ CLOSE_SECONDS = 10.0
 LEAVE_SECONDS = 5.0
 """How long a member that is leaving can outlive its connection."""
 MAX_MISSED_CHECKS = 5
-"""A member is removed if this many checks in a row find that it does not read a segment."""
-MAX_WITHDRAWN = 1_024
+"""A member is removed if this many checks in a row find that it has not opened a segment."""
+PROBE_IDS = range(10**17, 10**18)
+"""No layout has these segment ids."""
 
 _by_name: dict[tuple[int, str, str], "Member"] = {}
 """This node's members by topic incarnation, group and name."""
@@ -79,7 +81,7 @@ class Member(Lifetime):
         self.connection, self.command, self.subject = connection, command, connection.subject
         self.topic: TopicName = parse_topic(command.topic).topic
         self.name = validate_part(command.consumer_name, "consumer")
-        self.is_leaving = False
+        self.is_leaving = self._has_lost_topic = False
         self.changed = asyncio.Event()
         self._sent: commands.ConsumerAssignment | None = None
         self._answer: asyncio.Future[ScalableError | None] = asyncio.get_running_loop().create_future()
@@ -114,8 +116,17 @@ class Member(Lifetime):
         if previous is not None and not previous.is_leaving and not previous.connection.is_closed:
             raise ConsumerBusy(subscription=self.command.subscription)
         _by_name[self._key] = self
+        await self.record(is_member=True)
         await self.serve(led.leader)
         self._start_closing()
+
+    async def record(self, *, is_member: bool) -> None:
+        """Keep the client from creating the topic again after a deletion, or stop that."""
+        if client := identify_client(self.connection, self.command.request_id):
+            consumer_id = self.command.consumer_id
+            await node.call(
+                write_membership, name=self.topic, client=client, consumer_id=consumer_id, is_member=is_member
+            )
 
     def send_assignment(self, epoch: int, segments: Sequence[commands.AssignedSegment]) -> None:
         assignment = commands.ConsumerAssignment(layout_epoch=epoch, segments=segments)
@@ -169,13 +180,18 @@ class Member(Lifetime):
     def leave(self) -> None:
         self.is_leaving = True
         self.changed.set()
+        if self._has_lost_topic:
+            del self.connection.table(Member)[self.command.consumer_id]
 
     def fail(self, error: BaseException) -> None:
         known = known_error(error)
         if not self._answer.done():
             self._answer.set_result(known)
-        # After a deletion, a reconnect could create the topic again.
-        elif not (self.is_leaving or self._closing or isinstance(known, TopicDeleted | TopicNotFound)):
+        elif self.is_leaving or self._closing:
+            pass
+        elif isinstance(known, TopicDeleted | TopicNotFound):  # The connection's other topics go on.
+            self._has_lost_topic = True
+        else:
             self.connection.fail(known)
         self._start_closing()
 
@@ -194,7 +210,8 @@ class Member(Lifetime):
             self._answer.set_result(ConsumerClosed(consumer_id=self.command.consumer_id))
         if self._key and _by_name.get(self._key) is self:
             del _by_name[self._key]
-        self.connection.table(Member).pop(self.command.consumer_id, None)
+        if not self._has_lost_topic:  # Otherwise, the client is still to leave.
+            self.connection.table(Member).pop(self.command.consumer_id, None)
 
 
 class GroupMember(Member):
@@ -251,10 +268,9 @@ class StreamMember(Member):
         self._error: ScalableError | None = None
         self._releases: list[Released] = []
         self._missed_checks: dict[tuple[int, bool], int] = {}
-        """The assigned segments that have not been seen in use yet, each with whether it is shared."""
-        self._assigned: set[tuple[int, bool]] = set()
-        self._withdrawn: deque[tuple[int, bool]] = deque(maxlen=MAX_WITHDRAWN)
-        """What the client was told to close. If that is assigned again, being open proves nothing."""
+        """The assigned segments that have not been seen open yet, each with whether it is shared."""
+        self._probes: list[commands.AssignedSegment] = []
+        self._needs_probe = False
 
     def credentials(self) -> Credentials:
         scope = topic_scope(self.topic)
@@ -290,23 +306,35 @@ class StreamMember(Member):
                 await self._wait_until_closed(subscription)
 
     # Apache's client applies no assignment while it drains a segment. In 5.0.1, a long drain never ends.
+    # That segment stays open, also across reconnects, so it proves nothing if it is assigned again. Each new
+    # segment is therefore followed by a probe: a segment that does not exist, and that no client has open.
 
     async def _check_segments(self, subscription: SubscriptionRecord) -> None:
         while not self._is_stalled:
             await asyncio.sleep(settings.SCALABLE_BINARY_OVERDUE_SECONDS)
-            if self._missed_checks or not self._assigned.isdisjoint(self._withdrawn):
-                found = await self._list_open_segments(subscription)
-                opened = {(key, each.is_key_shared) for key, each in found.items()}
-                silent = {(key, each.is_key_shared) for key, each in found.items() if each.is_silent}
-                missed = self._missed_checks.keys() - opened
-                missed |= silent.intersection(self._assigned, self._withdrawn)
-                self._missed_checks = {key: self._missed_checks.get(key, 0) + 1 for key in missed}
+            if self._missed_checks:
+                opened = (await self._list_open_segments(subscription)).items()
+                self._missed_checks = {
+                    key: count + 1 for key, count in self._missed_checks.items() if key not in opened
+                }
                 self._is_stalled = MAX_MISSED_CHECKS in self._missed_checks.values()
+            if self._missed_checks.keys().isdisjoint(_list_modes(self._probes)):
+                self._replace_probe()
         CONSUMER_STALLS.inc()
         self.changed.set()
 
+    def _replace_probe(self) -> None:
+        if self._sent is not None:
+            self._probes = (
+                [self.describe_segment(secrets.choice(PROBE_IDS), 0, 0)] if self._needs_probe else []
+            )
+            self._needs_probe = False
+            segments = [each for each in self._sent.segments if each.segment_id not in PROBE_IDS]
+            self.send_assignment(self._sent.layout_epoch, segments)
+
     async def _wait_until_closed(self, subscription: SubscriptionRecord) -> None:
         """Keep a stalled member out of the group until it follows an assignment again."""
+        self._probes = []
         self.send_assignment(self._sent.layout_epoch if self._sent else 0, [])
         error = AssignmentIgnored(topic=str(self.topic), subscription=subscription.name, consumer=self.name)
         while self._is_stalled and not self.is_leaving:
@@ -317,7 +345,7 @@ class StreamMember(Member):
                     await self.changed.wait()
             self._is_stalled = bool(await self._list_open_segments(subscription))
 
-    async def _list_open_segments(self, subscription: SubscriptionRecord) -> dict[int, presence.OpenSegment]:
+    async def _list_open_segments(self, subscription: SubscriptionRecord) -> dict[int, bool]:
         return await node.call(
             presence.list_open_segments,
             subscription.incarnation,
@@ -326,7 +354,9 @@ class StreamMember(Member):
         )
 
     def send_assignment(self, epoch: int, segments: Sequence[commands.AssignedSegment]) -> None:
-        opened = _list_modes(self._sent.segments if self._sent else ()) - self._missed_checks.keys()
+        sent = _list_modes(self._sent.segments if self._sent else ())
+        self._needs_probe |= not _list_modes(segments) <= sent
+        segments, opened = [*segments, *self._probes], sent - self._missed_checks.keys()
         self._missed_checks = {key: self._missed_checks.get(key, 0) for key in _list_modes(segments) - opened}
         super().send_assignment(epoch, segments)
 
@@ -410,8 +440,6 @@ class StreamMember(Member):
             self._sent.segments if self._sent else (),
         )
         segments |= {each.segment_id: each for each in sent if each.segment_id in releasing}
-        before, self._assigned = self._assigned, _list_modes(list(segments.values()))
-        self._withdrawn.extend(before - self._assigned)
         self.send_assignment(frame.epoch, [segments[key] for key in sorted(segments)])
         self.changed.set()
 
@@ -437,7 +465,15 @@ def join(connection: Connection, command: commands.ScalableTopicSubscribe) -> Pe
 
 
 @handles(commands.ScalableTopicUnsubscribe)
-def leave(connection: Connection, command: commands.ScalableTopicUnsubscribe) -> None:
+def leave(connection: Connection, command: commands.ScalableTopicUnsubscribe) -> Pending:
     if member := connection.table(Member).get(command.consumer_id):
         member.leave()
+    return _confirm_leave(connection, command, member)
+
+
+async def _confirm_leave(
+    connection: Connection, command: commands.ScalableTopicUnsubscribe, member: Member | None
+) -> None:
+    if member is not None:
+        await member.record(is_member=False)
     connection.send(commands.Success(request_id=command.request_id))

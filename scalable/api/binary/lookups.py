@@ -3,7 +3,7 @@
 from scalable.api.binary.connection import Connection
 from scalable.api.binary.handlers import handles
 from scalable.api.binary.names import CLASSIC_SCHEME, parse_topic
-from scalable.api.binary.topics import authorize, find_topic, topic_scope
+from scalable.api.binary.topics import authorize, find_topic, remember_lookup, topic_scope
 from scalable.domain.access import Permission, Scope
 from scalable.domain.errors import FeatureUnsupported, InvalidName
 from scalable.domain.names import NamespaceName
@@ -43,6 +43,8 @@ async def look_up(connection: Connection, command: commands.Lookup) -> None:
         await authorize(connection, Permission.LOOKUP, Scope(name.tenant, name.namespace, name.name))
         has_one_node = target.is_classic or target.segment_id is not None
         found = await node.call(find_listener, name, target.segment_id) if has_one_node else None
+        if not has_one_node:
+            remember_lookup(connection, name, command.request_id)
         urls = choose_listener(found, needs_tls=connection.is_encrypted)
     response = commands.LookupResponse(
         request_id=command.request_id,

@@ -1,5 +1,7 @@
 """Find the topic of a command."""
 
+from collections import OrderedDict
+
 from django.conf import settings
 
 from scalable.api.binary.connection import Connection
@@ -11,7 +13,12 @@ from scalable.metadata.subscriptions import get_incarnation
 from scalable.node.connections import Credentials, load_rules
 from scalable.node.runtime import node
 from scalable.services.access import authorization
-from scalable.services.topics.watch import find_incarnation
+from scalable.services.topics.watch import MAX_REQUEST_GAP, Identity, find_for_watch, find_incarnation
+
+MAX_LOOKUPS = 10_000
+
+_lookups: OrderedDict[tuple[str, str, TopicName], int] = OrderedDict()
+"""The request id of the last LOOKUP by host, role and topic."""
 
 
 async def authorize(connection: Connection, permission: Permission, scope: Scope) -> None:
@@ -39,3 +46,31 @@ async def find_topic(
     if create:
         return await node.call(find_incarnation, name=name, recreate=recreate)
     return await node.call(get_incarnation, name)
+
+
+# V5 clients do not say whether they are new. See docs/design/retention.md.
+
+
+def identify_client(connection: Connection, request_id: int) -> Identity | None:
+    """Return what all requests of one client share, unless its ids do not start at a random number."""
+    return (connection.subject.role, number) if (number := request_id // MAX_REQUEST_GAP) else None
+
+
+def remember_lookup(connection: Connection, name: TopicName, request_id: int) -> None:
+    """A watch has no request id, but follows a LOOKUP on the same node."""
+    key = connection.host, connection.subject.role, name
+    _lookups[key] = request_id
+    _lookups.move_to_end(key)
+    if len(_lookups) > MAX_LOOKUPS:
+        _lookups.popitem(last=False)
+
+
+async def find_watched_topic(
+    connection: Connection, name: TopicName, *, session_id: int, create: bool
+) -> int:
+    """Like `find_topic`. Only a new producer or consumer can create a deleted topic."""
+    client = identify_client(connection, _lookups.get((connection.host, connection.subject.role, name), 0))
+    if client is None or not create:
+        return await find_topic(connection, name, Permission.LOOKUP, create=create, recreate=True)
+    await authorize(connection, Permission.LOOKUP, topic_scope(name))
+    return await node.call(find_for_watch, name=name, client=client, session_id=session_id)

@@ -11,7 +11,7 @@ from django.conf import settings
 from scalable.api.binary.connection import Connection
 from scalable.api.binary.handlers import handles
 from scalable.api.binary.names import parse_topic
-from scalable.api.binary.topics import find_topic, topic_scope
+from scalable.api.binary.topics import find_watched_topic, topic_scope
 from scalable.api.sessions.lifetime import Lifetime, known_error
 from scalable.domain.access import Permission, Scope
 from scalable.domain.errors import FrameInvalid, NoLeader, NotFound, TopicDeleted
@@ -98,8 +98,7 @@ class DagWatch(Watch):
         self._changed = asyncio.Event()
         await self.load_and_admit(Credentials(connection.subject, Permission.LOOKUP, topic_scope(topic)))
         create = self._request.create_if_missing
-        # A client that reconnects sends the same command as a new one.
-        incarnation = await find_topic(connection, topic, Permission.LOOKUP, create=create, recreate=True)
+        incarnation = await find_watched_topic(connection, topic, session_id=self._id, create=create)
         # A new consumer does not follow a redirect, so all clients must learn of the same leader first.
         if not settings.SCALABLE_READ_ONLY:
             with suppress(NoLeader):

@@ -37,6 +37,9 @@ MAX_REQUEST_GAP = 2**40
 RECENT_OPERATIONS = 20
 CHILDREN_SHOWN = 64
 
+Identity = tuple[str | int, ...]
+"""What a client of Pulsar's protocol repeats when it reconnects."""
+
 
 @dataclass(frozen=True, slots=True)
 class Topology:
@@ -91,14 +94,14 @@ def expect_client(*, name: TopicName) -> None:
         find_incarnation(name=name)
 
 
-def find_for_consumer(*, name: TopicName, identity: tuple[str | int, ...], request_id: int) -> int:
+def find_for_consumer(*, name: TopicName, identity: Identity, request_id: int) -> int:
     """Like `find_incarnation`, for a classic consumer, which does not say whether it is new.
 
     A reconnect has the same `identity` and a later request id. See docs/design/retention.md.
     """
     if not _may_create(name):
         return find_incarnation(name=name)
-    digest = sha256(repr((str(name), identity)).encode()).hexdigest()
+    digest = _digest(name, identity)
     last = topics.find_last_request(digest)
     is_known = last is not None and 0 < request_id - last < MAX_REQUEST_GAP
     is_new = not is_known and topics.is_tombstone_requested(name, seconds=ARRIVAL_SECONDS)
@@ -109,6 +112,30 @@ def find_for_consumer(*, name: TopicName, identity: tuple[str | int, ...], reque
         raise
     topics.write_last_request(digest, request_id)
     return incarnation
+
+
+def find_for_watch(*, name: TopicName, client: Identity, session_id: int) -> int:
+    """Like `find_incarnation`, for the watch of a V5 producer or consumer.
+
+    Most repeat their `session_id` when they reconnect. A group's member does not, so it is recorded with
+    `write_membership`.
+    """
+    if not _may_create(name):
+        return find_incarnation(name=name)
+    watch, members = _digest(name, (*client, session_id)), _digest(name, client)
+    is_new = all(topics.find_last_request(each) is None for each in (watch, members))
+    incarnation = find_incarnation(name=name, recreate=is_new)
+    topics.write_last_request(watch, session_id)
+    return incarnation
+
+
+def write_membership(*, name: TopicName, client: Identity, consumer_id: int, is_member: bool) -> None:
+    """Record that a V5 consumer has joined a group of the topic, or that its application has closed it."""
+    topics.write_known_member(_digest(name, client), consumer_id, is_known=is_member and _may_create(name))
+
+
+def _digest(name: TopicName, identity: Identity) -> str:
+    return sha256(repr((str(name), identity)).encode()).hexdigest()
 
 
 def _may_create(name: TopicName) -> bool:

@@ -1,11 +1,8 @@
 """A V5 stream consumer's reader of one segment."""
 
-import asyncio
 import time
 from itertools import takewhile
 from uuid import UUID
-
-from django.conf import settings
 
 from scalable.api.binary import schemas
 from scalable.api.binary.connection import Connection
@@ -53,7 +50,6 @@ class SegmentConsumer(StreamConsumer):
         self._last_cumulative: tuple[int, int, int] | None = None
         self._repeated_generation: int | None = None
         self._is_transactional = False
-        self._idle_at = 0.0
 
     async def open(self) -> None:
         if self.name == self.member_name or self.command.sub_type == commands.SubType.FAILOVER:
@@ -79,19 +75,6 @@ class SegmentConsumer(StreamConsumer):
             await previous.close()  # It stores its last acknowledgements.
         _by_name[self._key] = self
         await self.follow(subscription)
-        self.spawn(self._publish_silence())
-
-    def follow_ownership(self) -> None:
-        super().follow_ownership()
-        if not any(map(self.can_read, self.cursors)):
-            self._idle_at = time.monotonic()
-
-    async def _publish_silence(self) -> None:
-        """A client that hangs while it gives up a segment keeps this consumer open, but never reads it."""
-        while True:
-            await asyncio.sleep(settings.SCALABLE_BINARY_OVERDUE_SECONDS)
-            is_in_use = any(each.is_in_use for each in self.cursors.values())
-            await node.presence.set_silent(self, is_in_use and self._idle_at > self.acknowledged_at)
 
     async def finish(self) -> None:
         await super().finish()

@@ -127,6 +127,56 @@ def test_reconnected_consumer_is_told_from_a_restarted_one(
     subscribe(name, request_id, commands.Success)
 
 
+OLD_V5, NEW_V5 = 2**61, 2**60
+"""The first request ids of two clients."""
+
+
+def watch_as(client: RawClient, request_id: int, session_id: int) -> bool:
+    """Start a watch as Apache's V5 client does. Return whether the topic exists."""
+    client.request(commands.Lookup(topic=WATCH.topic, request_id=request_id), commands.LookupResponse)
+    watch = commands.ScalableTopicLookup(session_id=session_id, topic=WATCH.topic)
+    return bool(client.request(watch, commands.ScalableTopicUpdate).dag.segments)
+
+
+@pytest.mark.parametrize(("request_id", "session_id"), [(OLD_V5 + 9, 2), (NEW_V5, 1)])
+def test_reconnected_v5_watch_does_not_create_a_deleted_topic(
+    live_node: LiveNode, admin: Admin, request_id: int, session_id: int
+) -> None:
+    admin.set_auto_creation(NAMESPACE, True)
+    with RawClient(live_node.binary_url) as client:
+        assert watch_as(client, OLD_V5, 1)
+    admin.delete_topic("orders", force=True)
+    with RawClient(live_node.binary_url) as client:
+        assert not watch_as(client, OLD_V5 + 1, 1)
+        assert watch_as(client, request_id, session_id)
+
+
+@pytest.mark.parametrize("is_closed", [False, True])
+def test_v5_client_creates_a_deleted_topic_only_after_closing_its_consumer(
+    live_node: LiveNode, admin: Admin, is_closed: bool
+) -> None:
+    admin.set_auto_creation(NAMESPACE, True)
+    admin.create_topic("orders")
+    admin.create_subscription("orders", "s")
+    join = commands.ScalableTopicSubscribe(
+        request_id=OLD_V5,
+        topic=WATCH.topic,
+        subscription="s",
+        consumer_name="a",
+        consumer_id=7,
+        consumer_type=commands.ConsumerType.STREAM,
+    )
+    with RawClient(live_node.binary_url) as member, RawClient(live_node.binary_url) as client:
+        member.request(join, commands.ScalableTopicSubscribeResponse)
+        admin.delete_topic("orders", force=True)
+        assert not watch_as(client, OLD_V5 + 1, 2)
+        if is_closed:
+            leave = commands.ScalableTopicUnsubscribe(request_id=OLD_V5 + 2, consumer_id=7)
+            member.request(leave, commands.Success)
+        assert watch_as(client, OLD_V5 + 3, 3) == is_closed
+        assert watch_as(client, NEW_V5, 1)
+
+
 def watch_pattern(pattern: str) -> commands.WatchTopicList:
     return commands.WatchTopicList(request_id=1, watcher_id=7, namespace=NAMESPACE, topics_pattern=pattern)
 

@@ -1,24 +1,27 @@
 """Pulsar consumers that hold up their subscription."""
 
 import time
+from contextlib import ExitStack
 from typing import Any
 
 import pulsar
 import pytest
 
-from scalable.api.binary.controller import MAX_MISSED_CHECKS
-from scalable.client import Admin
+from scalable.api.binary.controller import MAX_MISSED_CHECKS, PROBE_IDS
+from scalable.client import Admin, StreamConsumer
+from scalable.domain.errors import AcknowledgementAwaited
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.metadata.topics import TopicRecord
 from scalable.pulsar.protocol import commands
 from scalable.services.subscriptions.lifecycle import create_subscription
 from tests.support.classic import EARLIEST, KEYS, connect, name_of, process, receive, send, subscribe
 from tests.support.delays import count_child_owners, pass_an_hour, send_mixed
+from tests.support.metrics import read_metric
 from tests.support.processes import LiveNode, ProcessFactory
 from tests.support.services.aged_topics import split
 from tests.support.topology import make_topic
 from tests.support.v5_consumers import SUBSCRIPTION, V5Client, publish
-from tests.support.waiting import wait_until
+from tests.support.waiting import TIMEOUT_SECONDS, wait_until
 from tests.support.ws.topic_watcher import merge
 
 pytestmark = pytest.mark.slow
@@ -70,70 +73,78 @@ def test_v5_consumer_at_a_split_gets_an_error_only_when_it_stops_acknowledging(n
 
 def test_v5_consumer_that_holds_up_a_handover_and_then_hangs_loses_its_keys(node: LiveNode) -> None:
     topic = make_stream(1)
-    with V5Client(node.binary_url, topic) as first, V5Client(node.binary_url, topic, "b") as second:
+    with V5Client(node.binary_url, topic) as first, ExitStack() as stack:
         entry = start(first)
-        second.join()
-        second.subscribe(0, commands.SubType.KEY_SHARED)
+        second = stack.enter_context(StreamConsumer(node.url, topic.name, SUBSCRIPTION, node.admin_token))
         assert REMEDY in first.take(commands.Error).message
-        assert not first.list_received(commands.ScalableTopicAssignmentUpdate)
+        updates = first.list_received(commands.ScalableTopicAssignmentUpdate)
+        assert not any(each.bucket_ranges for update in updates for each in update.assignment.segments)
 
         first.acknowledge(entry, cumulative=True)
-        first.wait_for_segments(1)  # It should now subscribe as Key_Shared.
+        while not first.take(commands.ScalableTopicAssignmentUpdate).assignment.segments[0].bucket_ranges:
+            pass  # It should now subscribe as Key_Shared.
         publish(topic, 20)
         while "was removed" not in first.take(commands.Error).message:
             pass
-        assert len({second.take(commands.Deliver).message_id.entry_id for _ in range(20)}) == 20
+        assert len({second.receive(TIMEOUT_SECONDS).message_id for _ in range(20)}) == 20
 
-        with Admin(node.url, node.admin_token) as admin:
-
-            def count_members() -> int:
-                return len(admin.get_assignments(topic.name, SUBSCRIPTION)["consumers"])
-
-            assert "was removed" in first.take(commands.Error).message
-            assert count_members() == 1
-            first.close_consumer()
-            wait_until(lambda: count_members() == 2, "the return of the first consumer")
+        assert "was removed" in first.take(commands.Error).message
+        assert len(list_members(node, topic)) == 1
+        first.close_consumer()
+        wait_until(lambda: len(list_members(node, topic)) == 2, "the return of the first consumer")
 
 
-@pytest.mark.parametrize("is_hung", [True, False])
-def test_v5_consumer_keeps_a_returned_segment_only_if_it_reads_it(node: LiveNode, is_hung: bool) -> None:
+def follow_probes(client: V5Client, seconds: float) -> int:
+    """Open and close the segments that are not in the layout, as a healthy client does. Count them."""
+    opened: set[int] = set()
+    count, deadline = 0, time.monotonic() + seconds
+    while time.monotonic() < deadline:
+        for _ in client.list_received(commands.ScalableTopicAssignmentUpdate):
+            probes = {each for each in client.take_assignment() if each in PROBE_IDS}
+            for segment_id in opened - probes:
+                client.close_consumer(segment_id)
+            for segment_id in probes - opened:
+                client.subscribe(segment_id)
+                count += 1
+            opened = probes
+        time.sleep(0.05)
+    assert not opened
+    return count
+
+
+def list_members(node: LiveNode, topic: TopicRecord) -> list[Any]:
+    with Admin(node.url, node.admin_token) as admin:
+        return list(admin.get_assignments(topic.name, SUBSCRIPTION)["consumers"])
+
+
+def test_slow_v5_consumer_keeps_its_keys_while_it_follows_assignments(node: LiveNode) -> None:
     topic = make_stream(1)
-    split(topic, 0)
-    publish(topic, 1, 1, segment_id=1)
-    with V5Client(node.binary_url, topic) as client, Admin(node.url, node.admin_token) as admin:
-        client.acknowledge(start(client), cumulative=True)
-        client.wait_for_segments(2)
-        client.close_consumer()
-        for segment_id in (1, 2):
-            client.subscribe(segment_id)
-        for _ in range(2):
-            client.take(commands.Deliver)
-
-        admin.seek(topic.name, SUBSCRIPTION, 0)
-        client.wait_for_segments(1)
-        client.subscribe(client.take(commands.CloseConsumer).consumer_id)  # Even a hung client does this.
-        client.subscribe()
-        client.acknowledge(client.take(commands.Deliver), cumulative=True)
-        entry = client.take(commands.Deliver)
-
-        if is_hung:
-            while "was removed" not in client.take(commands.Error).message:
-                pass
-        else:
-            client.acknowledge(entry, cumulative=True)
-            time.sleep((MAX_MISSED_CHECKS + 2) * OVERDUE_SECONDS)  # It is slow with the second message.
-        assert len(admin.get_assignments(topic.name, SUBSCRIPTION)["consumers"]) == (0 if is_hung else 1)
+    with V5Client(node.binary_url, topic) as client:
+        start(client)
+        assert follow_probes(client, (MAX_MISSED_CHECKS + 3) * OVERDUE_SECONDS) == 1
+        assert len(list_members(node, topic)) == 1
+        assert not client.list_received(commands.Deliver)
 
 
-def test_classic_consumers_that_wait_for_each_other_at_a_merge_log_the_remedy(
-    node: LiveNode, capfd: pytest.CaptureFixture[str]
-) -> None:
+def test_hung_v5_consumer_loses_a_segment_that_it_has_kept_open(node: LiveNode) -> None:
+    topic = make_stream(1)
+    with V5Client(node.binary_url, topic) as client:
+        start(client)
+        probe = client.take_assignment()[-1]
+    with V5Client(node.binary_url, topic) as client:  # Even a hung client reconnects whatever it has open.
+        start(client)
+        client.subscribe(probe)
+        while "was removed" not in client.take(commands.Error).message:
+            pass
+        assert not list_members(node, topic)
+
+
+def test_classic_consumers_that_wait_for_each_other_at_a_merge_get_errors(node: LiveNode) -> None:
+    def count_errors() -> float:
+        return read_metric(node, f'scalable_binary_refusals_total{{error="{AcknowledgementAwaited.code}"}}')
+
     topic = make_topic(segments=2)
     with connect(node) as client, Admin(node.url, node.admin_token) as admin:
-
-        def list_members() -> Any:
-            return admin.get_assignments(topic.name, SUBSCRIPTION)["consumers"]
-
         admin.create_subscription(topic.name, SUBSCRIPTION, exclusive=True)
         first, second = (
             client.subscribe(
@@ -141,21 +152,22 @@ def test_classic_consumers_that_wait_for_each_other_at_a_merge_log_the_remedy(
             )
             for _ in range(2)
         )
-        wait_until(lambda: all(each["units"] for each in list_members()), "a segment for each consumer")
+        wait_until(
+            lambda: all(each["units"] for each in list_members(node, topic)), "a segment for each consumer"
+        )
         for segment_id in (0, 1):
             publish(topic, 1, segment_id=segment_id)
         (held,), _ = receive(first, 1), receive(second, 1)
         merge(topic.name, 0, 1)
         publish(topic, 5, segment_id=2)
-        for _ in range(4):  # The last reports come after the ranges are pinned.
-            wait_until(lambda: REMEDY in capfd.readouterr().out, "the client's log")
+        wait_until(lambda: count_errors() >= 6, "errors after the ranges are pinned")
 
         first.acknowledge(held)
         receive(second, 5)
         time.sleep(OVERDUE_SECONDS)  # It still holds a message of the parent, but nothing waits for that.
-        capfd.readouterr()
+        before = count_errors()
         time.sleep(2 * OVERDUE_SECONDS)
-        assert REMEDY not in capfd.readouterr().out
+        assert count_errors() == before
 
 
 def test_classic_consumer_that_holds_the_key_of_a_due_message_is_reported(node: LiveNode) -> None:
