@@ -334,17 +334,6 @@ class SubscriptionInUse(Conflict):
     clients: str
 
 
-class SkipBlocked(Conflict):
-    code = "skip_blocked"
-    message_template = (
-        "Subscription {subscription} is in use by {clients}. "
-        "A skip by count would repeat the messages that are being processed."
-    )
-    hint_template = "Close the consumers first, skip one message by its id, or clear the backlog."
-    subscription: str
-    clients: str
-
-
 class NamespaceNotFound(NotFound):
     code = "namespace_not_found"
     message_template = "Namespace {namespace} does not exist."
@@ -916,7 +905,7 @@ class AssignmentIgnored(Conflict):
     code = "assignment_ignored"
     message_template = (
         "Consumer {consumer} was removed from subscription {subscription} of {topic}, "
-        "because it did not read its segments."
+        "because it did not open its segments."
     )
     hint_template = "Close the consumer and create a new one."
     topic: str

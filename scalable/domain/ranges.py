@@ -30,6 +30,10 @@ def clip_ranges(ranges: Ranges, first: int, end: int) -> Ranges:
     return tuple(parts)
 
 
+def has_offset(ranges: Ranges, offset: int) -> bool:
+    return bool(ranges and clip_ranges(ranges, offset, offset + 1))
+
+
 def subtract_ranges(ranges: Iterable[Range], removed: Ranges) -> Ranges:
     parts: list[Range] = []
     for first, end in ranges:

@@ -12,6 +12,7 @@ from django.db.models import Exists, F, OuterRef
 from scalable.domain.errors import SubscriptionNotFound, SubscriptionTypeMismatch, TopicNotFound
 from scalable.domain.keyspace import MAX_HASH, HashRange
 from scalable.domain.names import TopicName
+from scalable.domain.ranges import Ranges
 from scalable.domain.replication import is_reserved
 from scalable.domain.segments import Segment as SegmentValue
 from scalable.domain.segments import SegmentState
@@ -518,10 +519,19 @@ def _to_ownerships(rows: list[prepared.Row]) -> Ownerships:
     owned, drained = {}, []
     for _, segment_id, first, last, is_drained, owner, next_owner, generation, skipped, is_pinned in rows:
         key = KeyRange(segment_id, (first, last))
-        owned[key] = Ownership(owner, next_owner, generation, tuple(skipped), is_pinned)
+        owned[key] = Ownership(owner, next_owner, generation, _to_ranges(skipped), is_pinned)
         if is_drained:
             drained.append(key)
     return Ownerships(owned, frozenset(drained))
+
+
+def _to_ranges(pairs: list[list[int]]) -> Ranges:
+    return tuple((first, end) for first, end in pairs)
+
+
+def _to_array(ranges: Ranges) -> str:
+    """Return a literal, because `unnest` would flatten nested arrays."""
+    return "{" + ",".join(f"{{{first},{end}}}" for first, end in ranges) + "}"
 
 
 def write_ownerships(changes: Mapping[int, Ownerships]) -> None:
@@ -535,7 +545,7 @@ def write_ownerships(changes: Mapping[int, Ownerships]) -> None:
             each.next_owner,
             each.generation,
             key in changed.drained_ranges,
-            "{" + ",".join(map(str, each.skipped)) + "}",  # `unnest` would flatten nested arrays.
+            _to_array(each.skipped),
             each.is_pinned,
         )
         for subscription_id, changed in sorted(changes.items())
@@ -687,7 +697,7 @@ class AssignedUnit:
     generation: int
     hash_range: HashRange
     state: SegmentState
-    skipped: tuple[int, ...]
+    skipped: Ranges
     has_suspects: bool
 
 
@@ -739,7 +749,7 @@ def _unit(row: tuple[Any, ...]) -> AssignedUnit:
         generation=generation,
         hash_range=HashRange(start, end),
         state=SegmentState(state),
-        skipped=tuple(skipped),
+        skipped=_to_ranges(skipped),
         has_suspects=has_suspects,
     )
 

@@ -99,7 +99,7 @@ class Assignment(models.Model):
     owner = models.CharField(max_length=255, null=True)
     next_owner = models.CharField(max_length=255, null=True)
     generation = models.BigIntegerField(default=0)
-    skipped = ArrayField(models.BigIntegerField(), db_default=[], blank=True)
+    skipped = ArrayField(ArrayField(models.BigIntegerField(), size=2), db_default=[], blank=True)
     is_pinned = models.BooleanField(db_default=False)
     drained = models.BooleanField(default=False)
     position = models.BigIntegerField(null=True)

@@ -45,7 +45,6 @@ from scalable.domain.errors import (
     SegmentNotFound,
     SegmentStoreMissing,
     SegmentTerminated,
-    SkipBlocked,
     StoredBatchLost,
     SubscriptionForbidden,
     SubscriptionInUse,
@@ -540,7 +539,6 @@ class SkipQuery(Query):
     Permission.CONSUME,
     errors=[
         *SEEK_ERRORS,
-        SkipBlocked,
         SegmentNotFound,
         SegmentStoreMissing,
         PositionInvalid,

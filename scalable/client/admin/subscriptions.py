@@ -287,7 +287,6 @@ class SubscriptionAdmin(RestClient):
             SubscriptionNotFound: The subscription does not exist.
             SubscriptionTypeMismatch: The existing subscription has an incompatible type.
             InvalidParameter: `message` is not in the backlog, or an open transaction has acknowledged it.
-            SkipBlocked: The subscription has consumers, and no `message` is given.
         """
         params: Json = {"count": count}
         if message is not None:

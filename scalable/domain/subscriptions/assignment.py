@@ -9,6 +9,7 @@ from enum import StrEnum
 from typing import NamedTuple, TypeVar
 
 from scalable.domain.errors import GenerationSuperseded, SegmentNotOwned
+from scalable.domain.ranges import Range, Ranges
 from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.domain.topics import Layout
 
@@ -168,14 +169,14 @@ NOBODY = ""
 class Ownership:
     """The owner of a key range. `next_owner` is set during a handover.
 
-    `skipped` has the offsets of the latest messages that an operator has acknowledged in this generation.
+    `skipped` has the latest runs of offsets that an operator has acknowledged in this generation.
     A range `is_pinned` if its owner has received all of it and may continue in its descendants.
     """
 
     owner: str | None = None
     next_owner: str | None = None
     generation: int = 0
-    skipped: tuple[int, ...] = ()
+    skipped: Ranges = ()
     is_pinned: bool = False
 
     @property
@@ -206,9 +207,9 @@ class Ownership:
         """Start a new generation, so that messages delivered before the seek cannot be acknowledged."""
         return replace(self, generation=self.generation + 1, skipped=(), is_pinned=False)
 
-    def after_skip(self, offset: int) -> Ownership:
-        """Tell the owner to forget a message, which it may have received."""
-        return replace(self, skipped=(*self.skipped, offset)[-MAX_SKIPPED:]) if self.owner else self
+    def after_skip(self, offsets: Range) -> Ownership:
+        """Tell the owner to forget messages, which it may have received."""
+        return replace(self, skipped=(*self.skipped, offsets)[-MAX_SKIPPED:]) if self.owner else self
 
     def restarted(self) -> Ownership:
         """Start a new generation when the owner has nothing left to finish. A pending handover completes."""

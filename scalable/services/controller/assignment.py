@@ -16,6 +16,7 @@ from scalable.domain.errors import (
     TermSuperseded,
 )
 from scalable.domain.names import SegmentName
+from scalable.domain.ranges import Ranges
 from scalable.domain.segments import SegmentState, place_segments
 from scalable.domain.subscriptions.assignment import (
     SubscriptionType,
@@ -55,7 +56,7 @@ class OwnedSegment:
     position: int
     hashes: Hashes
     releasing: bool
-    skipped: tuple[int, ...]
+    skipped: Ranges
     suspects: Suspects
 
 

@@ -36,13 +36,11 @@ class Cursor(NamedTuple):
 class Move(NamedTuple):
     """A cursor move. By default it seeks to `position`, in either direction.
 
-    `skip_count` skips that many messages instead. `forward_only` skips everything below `position`.
-    Neither moves the cursor backward or discards later acknowledgements.
+    `forward_only` never moves the cursor backward, and keeps later acknowledgements.
     """
 
     position: int
     forward_only: bool = False
-    skip_count: int = 0
 
 
 def lock_cursors(subscription: SubscriptionRecord, layout: Layout) -> None:
@@ -81,9 +79,7 @@ def move_cursors(moves: Mapping[Cursor, Move]) -> None:
     """
     storage = get_storage()
     for cursor, move in sorted(moves.items()):
-        if move.skip_count:
-            storage.skip(cursor.key, subscription=cursor.name, hashes=cursor.hashes, count=move.skip_count)
-        elif move.forward_only:
+        if move.forward_only:
             storage.skip_to(
                 cursor.key, subscription=cursor.name, hashes=cursor.hashes, position=move.position
             )

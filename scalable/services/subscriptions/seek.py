@@ -1,7 +1,7 @@
 """Seek, skip or clear a subscription's backlog atomically across all segments.
 
-The lock order is topic, subscription, then cursors. Owners get a new generation, so messages
-delivered before the change can no longer be acknowledged. Only `skip_message` interrupts nobody.
+The lock order is topic, subscription, then cursors. A seek restarts the delivery, so earlier messages can no
+longer be acknowledged. A skip only acknowledges messages for their consumers, and therefore repeats nothing.
 """
 
 from collections.abc import Callable, Mapping
@@ -15,12 +15,11 @@ from scalable.domain.access import Subject
 from scalable.domain.errors import (
     InvalidParameter,
     SegmentStoreMissing,
-    SkipBlocked,
     SubscriptionNotFound,
     SubscriptionTypeMismatch,
 )
 from scalable.domain.names import TopicName, validate_part
-from scalable.domain.ranges import clip_ranges, count_offsets, merge_ranges, subtract_ranges
+from scalable.domain.ranges import Range, clip_ranges, count_offsets, merge_ranges, subtract_ranges
 from scalable.domain.segments import SegmentState
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.backlog import next_messages, position_after
@@ -53,7 +52,6 @@ from scalable.services.subscriptions.cursors import (
     move_cursors,
     resolve_start,
 )
-from scalable.services.subscriptions.lifecycle import describe_clients
 from scalable.services.subscriptions.reconcile import change_assignment, reconcile_after_seek
 from scalable.storage.pulsar import payloads
 from scalable.storage.registry import get_storage
@@ -145,12 +143,10 @@ def skip(
 
     A divided segment skips its oldest messages, whatever their keys.
 
-    Raises SkipBlocked or an error of `seek`.
+    Raises the same errors as `seek`.
     """
 
     def plan(topic: TopicRecord, record: SubscriptionRecord, backlog: Backlog) -> _Plan:
-        if clients := describe_clients(topic.incarnation, subscription_id=record.subscription_id):
-            raise SkipBlocked(subscription=subscription, clients=clients)
         return _plan_skip(record, backlog, topic.layout, count)
 
     return _move(name, subscription, plan, verb="skip", preview=preview, subject=subject)
@@ -181,7 +177,9 @@ def skip_message(
         lock_cursors(locked, subscriptions.read_layout(topic.incarnation))
         _require_waiting(store, subscription, offset, hash16)
         if not preview:
-            _acknowledge_for_owner(locked, store, offset, hash16)
+            cursors = get_storage().cursors(store, subscription=subscription, max_ranges=0)
+            hashes = max(each.hashes for each in cursors if each.hashes[0] <= hash16)
+            _acknowledge_for_owners(locked, {Cursor(store, subscription, hashes): (offset, offset + 1)})
             quotas.add_skipped(locked.subscription_id, 1)
             subscriptions.mark_active(locked.subscription_id)
             audit.record(
@@ -210,21 +208,38 @@ def _require_waiting(store: SegmentKey, subscription: str, offset: int, hash16: 
         raise InvalidParameter(parameter="offset", value=offset, problem=problem)
 
 
-def _acknowledge_for_owner(locked: SubscriptionRecord, store: SegmentKey, offset: int, hash16: int) -> None:
-    storage = get_storage()
-    cursors = storage.cursors(store, subscription=locked.name, max_ranges=0)
-    key = KeyRange(store.segment_id, max(each.hashes for each in cursors if each.hashes[0] <= hash16))
-    storage.acknowledge_ranges(
-        store,
-        subscription=locked.name,
-        hashes=key.hashes,
-        generation=None,
-        ranges=[(offset, offset + 1)],
-        max_ahead=MAX_PENDING_RANGES,
-    )
+def _acknowledge_for_owners(locked: SubscriptionRecord, skipped: Mapping[Cursor, Range]) -> None:
+    for cursor, offsets in skipped.items():
+        get_storage().acknowledge_ranges(
+            cursor.key,
+            subscription=cursor.name,
+            hashes=cursor.hashes,
+            generation=None,
+            ranges=[offsets],
+            max_ahead=MAX_PENDING_RANGES,
+        )
     if locked.type is SubscriptionType.STREAM:
         with change_assignment(locked) as plan:
-            plan.owned[key] = plan.owned[key].after_skip(offset)
+            for cursor, offsets in skipped.items():
+                key = KeyRange(cursor.key.segment_id, cursor.hashes)
+                plan.owned[key] = plan.owned[key].after_skip(offsets)
+    else:
+        _wake_queue(locked)
+
+
+def _restart_at(locked: SubscriptionRecord, moves: Mapping[Cursor, Move]) -> None:
+    move_cursors(moves)
+    if locked.type is SubscriptionType.STREAM:
+        moved = {cursor.key.segment_id for cursor in moves}
+        attempts.reset(locked, moved)
+        reconcile_after_seek(locked, segment_ids=moved)
+    else:
+        _wake_queue(locked)
+
+
+def _wake_queue(locked: SubscriptionRecord) -> None:
+    subscriptions.increment_generations([locked.subscription_id])
+    events.publish(events.AssignmentChanged(locked.subscription_id, locked.incarnation))
 
 
 def move_segment(*, name: TopicName, subscription: str, segment_id: int, start: Start) -> SeekResult:
@@ -303,15 +318,12 @@ def _plan_and_move(
         plan = planner(topic, locked, backlog)
         progress.store_locked(locked, replay_ends=_replay_ends(plan, backlog))
         quotas.add_skipped(locked.subscription_id, _count_skipped(topic, locked, plan, backlog))
-        move_cursors(plan.moves)
-        subscriptions.mark_active(locked.subscription_id)
-        if locked.type is SubscriptionType.STREAM:
-            moved = {cursor.key.segment_id for cursor in plan.moves}
-            attempts.reset(locked, moved)
-            reconcile_after_seek(locked, segment_ids=moved)
+        if verb == "seek":
+            _restart_at(locked, plan.moves)
         else:
-            subscriptions.increment_generations([locked.subscription_id])
-            events.publish(events.AssignmentChanged(locked.subscription_id, locked.incarnation))
+            ends = {cursor: move.position for cursor, move in plan.moves.items()}
+            _acknowledge_for_owners(locked, {cursor: (0, end) for cursor, end in ends.items() if end})
+        subscriptions.mark_active(locked.subscription_id)
         audit.record(
             f"subscription.{verb}",
             f"{name}/subscriptions/{subscription}",
@@ -330,11 +342,10 @@ def _count_skipped(
     ends = {}
     for cursor, move in sorted(plan.moves.items()):
         key = cursor.key.segment_id
-        ends[key] = backlog.segments[key].stable_offset if move.skip_count else move.position
-        count = get_storage().count_unacknowledged(
+        ends[key] = move.position
+        counts[key] = get_storage().count_unacknowledged(
             cursor.key, subscription=cursor.name, hashes=cursor.hashes, before=ends[key]
         )
-        counts[key] = min(count, move.skip_count or count)
     if any(len(entry.cursors) > 1 for entry in backlog.segments.values()):
         divided = count_divided(topic.incarnation, ends, subscription=subscription.name)
         counts |= {key: plan.skipped.get(key, count) for (key, _), count in divided.items()}
@@ -349,7 +360,7 @@ def _replay_ends(plan: _Plan, backlog: Backlog) -> dict[int, int]:
     return {
         cursor.key.segment_id: backlog.segments[cursor.key.segment_id].stable_offset
         for cursor, move in plan.moves.items()
-        if not move.forward_only and not move.skip_count
+        if not move.forward_only
     }
 
 
@@ -408,17 +419,18 @@ def _plan_skip(subscription: SubscriptionRecord, backlog: Backlog, layout: Layou
             end, skipped[key] = oldest[key].take(count)
             moves |= _skip_below(cursors, entry, end)
         else:
-            moves[cursors[0]] = Move(_position_after_skip(cursors[0], entry, count), skip_count=count)
+            moves[cursors[0]] = Move(_position_after_skip(cursors[0], entry, count), forward_only=True)
     remaining = {key: max(0, each - skipped.get(key, 0)) for key, each in (backlog.pending | known).items()}
     return _Plan(moves, remaining, skipped)
 
 
 def _position_after_skip(cursor: Cursor, entry: SegmentBacklog, count: int) -> int:
-    state = (
-        get_storage().cursor(cursor.key, subscription=cursor.name) if entry.cursors[0].acknowledged else None
-    )
-    acknowledged = () if state is None else state.acknowledged
-    return position_after(entry.position, [*acknowledged, *_aborted_ahead(cursor.key, entry)], count)
+    passed = list(_aborted_ahead(cursor.key, entry))
+    if entry.cursors[0].acknowledged:  # Each range follows at least one unacknowledged message.
+        limit = min(count, MAX_PENDING_RANGES)
+        for state in get_storage().cursors(cursor.key, subscription=cursor.name, max_ranges=limit):
+            passed += [(0, state.position), *state.acknowledged]
+    return min(position_after(entry.position, passed, count), entry.stable_offset)
 
 
 def _aborted_ahead(key: SegmentKey, entry: SegmentBacklog) -> Ranges:

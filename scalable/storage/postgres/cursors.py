@@ -93,11 +93,6 @@ SELECT rejected, cursor_incarnation, cursor_generation FROM segment_seek(
     %(incarnation)s::bigint, %(segment_id)s::bigint, %(subscription)s::text, %(hashes)s::integer[],
     %(position)s::bigint)
 """
-_SKIP = """
-SELECT rejected, cursor_position, cursor_incarnation, cursor_generation FROM segment_skip(
-    %(incarnation)s::bigint, %(segment_id)s::bigint, %(subscription)s::text, %(hashes)s::integer[],
-    %(count)s::bigint)
-"""
 _SKIP_TO = """
 SELECT rejected, cursor_position, cursor_incarnation, cursor_generation FROM segment_skip_to(
     %(incarnation)s::bigint, %(segment_id)s::bigint, %(subscription)s::text, %(hashes)s::integer[],
@@ -311,29 +306,16 @@ class CursorStore(PostgresBase):
             ) or _concurrent_change_error(key, subscription)
         return CursorState(subscription, position, cursor_incarnation, cursor_generation, hashes=hashes)
 
-    def skip(
-        self, key: SegmentKey, *, subscription: str, count: int, hashes: Hashes = ALL_HASHES
-    ) -> CursorState:
-        """Acknowledge up to `count` of the oldest unacknowledged messages.
-
-        This increments the cursor's incarnation and revokes all claims. An unexpired claim does not count
-        as a delivery. Raises ValueError if `count` is negative.
-        """
-        if count < 0:
-            raise ValueError(f"cannot skip {count} messages")
-        return self._skip(_SKIP, key, subscription, hashes, count=count)
-
     def skip_to(
         self, key: SegmentKey, *, subscription: str, position: int, hashes: Hashes = ALL_HASHES
     ) -> CursorState:
-        """Like `skip`, but acknowledge all messages below `position`. The cursor never moves back."""
-        return self._skip(_SKIP_TO, key, subscription, hashes, position=position)
+        """Acknowledge all messages below `position`. The cursor never moves back.
 
-    def _skip(
-        self, statement: str, key: SegmentKey, subscription: str, hashes: Hashes, **target: int
-    ) -> CursorState:
+        This increments the cursor's incarnation and revokes all claims. An unexpired claim does not count
+        as a delivery.
+        """
         rejected, position, cursor_incarnation, cursor_generation = self._call(
-            statement, key, subscription=subscription, hashes=list(hashes), **target
+            _SKIP_TO, key, subscription=subscription, hashes=list(hashes), position=position
         )
         if rejected:
             self._raise_missing(key, subscription)

@@ -137,7 +137,8 @@ class AssignedSegment(msgspec.Struct, frozen=True, kw_only=True):
 
     `start` and `end` are the segment's hash range, and `hashes` the range's bucket hashes. If `releasing` is
     set, the client acknowledges what the application has received and then sends `released`. An operator has
-    acknowledged the offsets in `skipped`. A message before `suspect_end` may have crashed an earlier owner.
+    acknowledged the offsets [first, end) in `skipped`. A message before `suspect_end` may have crashed an
+    earlier owner.
     """
 
     segment_id: int
@@ -150,7 +151,7 @@ class AssignedSegment(msgspec.Struct, frozen=True, kw_only=True):
     url: str
     hashes: Hashes = ALL_HASHES
     releasing: bool = False
-    skipped: tuple[int, ...] = ()
+    skipped: tuple[tuple[int, int], ...] = ()
     suspect_end: int = 0
     attempts: tuple[Attempt, ...] = ()
 

@@ -3,7 +3,6 @@
 Leases last either an hour or zero seconds, so the results do not depend on timing.
 """
 
-from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from hypothesis import strategies as st
@@ -127,18 +126,10 @@ class ClaimModel:
         for message in held:
             message.until = lease
 
-    def skip(self, count: int) -> None:
-        skipped = self.unacknowledged[:count]
-        self.storage.skip(self.key, subscription="s", count=count)
-        self._skipped(skipped)
-
     def skip_to(self, position: int) -> None:
         self.storage.skip_to(self.key, subscription="s", position=position)
-        self._skipped(range(position))
-
-    def _skipped(self, offsets: Iterable[int]) -> None:
         self._raise_incarnation()
-        for offset in offsets:
+        for offset in range(position):
             self.messages[offset].acknowledged = True
         for message in self.messages:
             if message.session is not None:
@@ -214,7 +205,7 @@ def _step(model: ClaimModel, data: st.DataObject) -> None:
         st.sampled_from(
             [
                 *("append", "claim", "claim", "acknowledge", "return", "renew"),
-                *("acknowledge claims", "acknowledge claims", "up to", "skip", "skip to", "seek"),
+                *("acknowledge claims", "acknowledge claims", "up to", "skip", "seek"),
             ]
         )
     )
@@ -235,8 +226,6 @@ def _step(model: ClaimModel, data: st.DataObject) -> None:
         ranges = data.draw(st.sampled_from([None, [_range(data, end)]]))
         model.renew(data.draw(SESSIONS), ranges, data.draw(LEASES))
     elif kind == "skip":
-        model.skip(data.draw(st.integers(0, end)))
-    elif kind == "skip to":
         model.skip_to(data.draw(st.integers(0, end)))
     else:
         model.seek(data.draw(st.integers(0, end)))

@@ -197,14 +197,11 @@ def test_missing_cursor_or_store_raises(storage: SegmentStorage) -> None:
             lambda key=key: claim(storage, key),
             lambda key=key: storage.renew(key, subscription="s", session="x", lease_seconds=1),
             lambda key=key: storage.return_claims(key, subscription="s", session="x", ranges=None),
-            lambda key=key: storage.skip(key, subscription="s", count=1),
             lambda key=key: storage.skip_to(key, subscription="s", position=1),
         ):
             with pytest.raises(expected):
                 call()
     assert storage.offsets_at(incarnation=fresh_key().incarnation, time_ms=0) == {}
-    with pytest.raises(ValueError, match="cannot skip"):
-        storage.skip(filled_store(storage), subscription="s", count=-1)
 
 
 def test_ack_far_past_the_frontier_is_rejected(storage: SegmentStorage) -> None:

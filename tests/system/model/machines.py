@@ -290,6 +290,8 @@ class TopicMachine(RuleBasedStateMachine):
             time_ms = 0
             start = Checkpoint.earliest(self.site.admin.get_positions(self.topic)["incarnation"])
             self.application.workers_of(ledger)[0].consumer.restore(start)
+        elif time_ms == times_ms[-1] and not (restart or self.model.is_replicated):
+            self.site.admin.clear_backlog(self.topic, ledger.name)
         else:
             self.site.admin.seek(self.topic, ledger.name, time_ms)
         after = self._readable(ledger)

@@ -53,7 +53,7 @@ class Cursor:
     stored: int = 0
     through: tuple[int, int] = (-1, 0)
     parked: list[DeliveredEntry] = field(default_factory=list)
-    skipped: frozenset[int] = frozenset()
+    skipped: Ranges = ()
     foreign_holds: frozenset[int] = frozenset()
     has_deferred: bool = False
     extra_permits: int = 0

@@ -3,7 +3,7 @@
 import asyncio
 import time
 from collections import deque
-from collections.abc import Awaitable, Callable, Container, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Generic, TypeVar
 from uuid import UUID
@@ -17,7 +17,7 @@ from scalable.api.sessions.stream.session import StreamSession
 from scalable.api.sessions.transactions import HoldsSession
 from scalable.domain.entries import EntryId, bit_ranges
 from scalable.domain.errors import FeatureUnsupported, ReaderTooSlow, ScalableError, SubscriptionInUse
-from scalable.domain.ranges import Range, merge_ranges
+from scalable.domain.ranges import Range, Ranges, has_offset, merge_ranges
 from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.domain.transactions import conflict_error, partial_entry_error
 from scalable.node import memory
@@ -66,9 +66,9 @@ class DeliveredEntry:
     def first_pending_offset(self) -> int:
         return self.offsets[min((self.pending & -self.pending).bit_length(), len(self.offsets)) - 1]
 
-    def find_bits(self, offsets: Container[int]) -> int:
+    def find_bits(self, offsets: Ranges) -> int:
         """Return the bits of the pending messages at these offsets."""
-        bits = sum(1 << index for index, offset in enumerate(self.offsets) if offset in offsets)
+        bits = sum(1 << index for index, offset in enumerate(self.offsets) if has_offset(offsets, offset))
         return self.pending if bits and len(self.offsets) != self.messages else bits & self.pending
 
     def ranges(self, bits: int) -> list[Range]:

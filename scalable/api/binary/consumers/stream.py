@@ -179,14 +179,16 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         marked = {key: each for key, each in self.owned.items() if each.skipped}
         for cursor in list(self.cursors.values()) if marked else ():
             parts = [each for key, each in marked.items() if cursor.key.contains(key)]
-            if (skipped := frozenset(offset for each in parts for offset in each.skipped)) != cursor.skipped:
+            if (skipped := merge_ranges(run for each in parts for run in each.skipped)) != cursor.skipped:
                 cursor.skipped = skipped
                 self._drop_skipped(cursor, list(cursor.entries.values()))
 
     def _drop_skipped(self, cursor: Cursor, entries: Sequence[DeliveredEntry]) -> None:
         for entry in entries if cursor.skipped else ():
-            if not cursor.skipped.isdisjoint(entry.offsets):
-                self.settle([(entry, entry.find_bits(cursor.skipped))])
+            if entry.offsets[0] < cursor.skipped[-1][1] and (
+                bits := entry.find_bits(cursor.skipped) & ~entry.held
+            ):
+                self.settle([(entry, bits)])
 
     def _follow_division(self, cursor: Cursor) -> None:
         keys = sorted(filter(cursor.key.contains, self.owned))

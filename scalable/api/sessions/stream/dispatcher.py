@@ -60,6 +60,8 @@ class SegmentReader:
         self.permits = 0
         self.known_until = maxsize
         """The offset up to which the reader knows which messages are acknowledged."""
+        self.skipped_end = 0
+        """An operator has acknowledged all messages below this offset."""
         self._acknowledged: Ranges = ()
         self._is_whole = self.key.is_whole
         self.offset = self.end_offset = 0
@@ -442,6 +444,9 @@ class Dispatcher:
 
     def _take(self, reader: SegmentReader, batches: Iterable[StoredBatch], current: _Round) -> int:
         """Add batches to the round while it has room and the reader has permits. Return their number."""
+        if reader.offset < reader.skipped_end:
+            reader.offset, reader.aborted, reader.stale = reader.skipped_end, 0, True
+            return 0
         before = current.scanned_batches
         for batch in batches:
             end, selection = batch.base_offset + batch.count, None

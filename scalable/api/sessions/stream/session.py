@@ -17,6 +17,7 @@ from scalable.domain.errors import (
     TopicDeleted,
 )
 from scalable.domain.names import validate_part
+from scalable.domain.subscriptions.assignment import Owned
 from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.node.notifier import notifier, subscription_key
@@ -150,13 +151,14 @@ class StreamSession(SubscriptionSession):
         with notifier.watch(subscription_key(self.subscription.subscription_id)) as watch:
             while True:
                 await watch.wait()
-                await self._drop_lost_segments()
+                await self._follow_assignment()
                 self.dispatcher.retry_held()
 
-    async def _drop_lost_segments(self) -> None:
-        """Detach the segments that were reassigned. Raises SubscriptionNotFound or SessionSuperseded."""
+    async def _follow_assignment(self) -> None:
+        """Follow skips, and detach the lost ranges. Raises SubscriptionNotFound or SessionSuperseded."""
         readers = dict(self.dispatcher.readers)
         owned = await node.coalesced.owned(self.subscription)
+        _follow_skips(readers, owned)
         generations = {key: reader.generation for key, reader in readers.items()}
         lost = subscriptions.lost_segments(owned, self._ownership.consumer, generations)
         if lost:
@@ -183,6 +185,16 @@ class StreamSession(SubscriptionSession):
         self.sink.push(_range_error(error, key, generation))
         if isinstance(error, SessionSuperseded):
             self.sink.end(error)
+
+
+def _follow_skips(readers: Mapping[KeyRange, SegmentReader], owned: Owned) -> None:
+    """A skip from the start of a segment covers all its key ranges."""
+    starts = (
+        (key.segment_id, end) for key, each in owned.items() for first, end in each.skipped if not first
+    )
+    ends = dict(sorted(starts))
+    for key, reader in readers.items():
+        reader.skipped_end = ends.get(key.segment_id, 0)
 
 
 def _range_error(error: ScalableError, key: KeyRange, generation: int) -> ErrorFrame:

@@ -23,6 +23,7 @@ from scalable.client.errors import AcknowledgementOverdue
 from scalable.client.serializers import ReceivedT, Serializer
 from scalable.client.transactions.work import BaseTransaction, work_of
 from scalable.domain.names import TopicName
+from scalable.domain.ranges import has_offset
 from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.wire.frames import AttemptsRecorded, Frame, RecordAttempt, Register
 
@@ -154,7 +155,7 @@ class AsyncStreamConsumer(GroupMember[ReceivedT]):
     def _is_recalled(self, message: Message) -> bool:
         owned = self._receive_queue.find(message)
         return owned is not None and (
-            owned.handover is not None or message.message_id.offset in owned.skipped
+            owned.handover is not None or has_offset(owned.skipped, message.message_id.offset)
         )
 
     def _give_back(self, message: Message) -> None:

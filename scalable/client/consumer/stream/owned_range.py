@@ -18,6 +18,7 @@ from scalable.client.consumer.message import Message
 from scalable.client.consumer.stream.ledger import BATCH_WEIGHT, Entry, Hasher, Ledger
 from scalable.client.producer.batches import MessageId
 from scalable.domain.names import TopicName
+from scalable.domain.ranges import merge_ranges
 from scalable.domain.subscriptions.key_ranges import MANY_GAPS, KeyRange, message_hash
 from scalable.wire.frames import Ack, Acked, AssignedSegment, Delivery
 from scalable.wire.frames.consume import MAX_ACK_RANGES
@@ -79,7 +80,7 @@ class OwnedRange:
         self.is_segment_paused = False
         self.stuck: list[int] = []
         """The hashes that the sender should ask the server to isolate."""
-        self.skipped = frozenset(assigned.skipped)
+        self.skipped = merge_ranges(assigned.skipped)
         """The offsets that an operator has acknowledged."""
         self.attempts = {
             each.offset: LastAttempt(each.state, each.failures, monotonic() + each.delay_ms / 1_000)

@@ -14,6 +14,7 @@ from scalable.client.consumer.stream.owned_range import Handover, OwnedRange, fi
 from scalable.client.consumer.stream.waits import Wait
 from scalable.domain.keyspace import KEYSPACE_SIZE
 from scalable.domain.names import TopicName
+from scalable.domain.ranges import Ranges, merge_ranges, subtract_ranges
 from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.wire.frames import AssignedSegment, Assignment, Delivery, Released
 
@@ -117,20 +118,23 @@ class StreamReceiveQueue:
             owned.on_connection_lost()
         owned.assigned, owned.suspended = parts[0], False
         owned.parts = () if parts[0].hashes == owned.key.hashes else parts
-        self._drop_skipped(owned, frozenset(offset for each in parts for offset in each.skipped))
+        self._drop_skipped(owned, merge_ranges(run for each in parts for run in each.skipped))
         has_lost_part = sum(_key_of(each).size for each in parts) < owned.key.size
         if has_lost_part and not owned.is_divisible:
             self.rewind(owned)
         else:
             self.review(owned)
 
-    def _drop_skipped(self, owned: OwnedRange, offsets: frozenset[int]) -> None:
-        for offset in sorted(offsets - owned.skipped):
-            if offset < owned.consumed:
-                owned.acknowledge_one(offset)
-            else:  # The server leaves it out when the range is attached again.
+    def _drop_skipped(self, owned: OwnedRange, skipped: Ranges) -> None:
+        for first, end in subtract_ranges(skipped, owned.skipped):
+            if first <= owned.acknowledged:
+                owned.acknowledge(end)
+            else:
+                for offset in list(owned.unfinished_offsets(first, end)):
+                    owned.acknowledge_one(offset)
+            if end > owned.consumed:  # The server leaves them out when the range is attached again.
                 self._clear_buffer(owned)
-        owned.skipped = offsets
+        owned.skipped = skipped
 
     def _replace(self, segment_id: int, old: OwnedRange | None, new: Sequence[OwnedRange]) -> None:
         others = [each for each in self.segments.get(segment_id, ()) if each is not old]

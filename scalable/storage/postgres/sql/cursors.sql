@@ -531,70 +531,8 @@ BEGIN
 END
 $$;
 
--- Acknowledge everything below `target` and revoke the remaining claims. An unexpired claim does not count as
--- a delivery, because its consumer did not fail.
-CREATE FUNCTION segment_skip_below(
-    before segment_position, INOUT state segment_position, log segment_log, target bigint, new_incarnation bigint
-) LANGUAGE plpgsql
-SET enable_seqscan = off SET enable_bitmapscan = off AS $$
-DECLARE
-    revoked_at timestamptz := clock_timestamp();
-BEGIN
-    target := greatest(target, state.position);
-    state := segment_remove_pending(state, log.log_id, state.position, target);
-    state.frontier := greatest(state.frontier, target);
-    state.incarnation := new_incarnation;
-    UPDATE segment_pending p
-    SET session = NULL, consumer = NULL, deliveries = p.deliveries - (p.due_at > revoked_at)::integer,
-        reported = p.reported OR p.due_at > revoked_at,
-        due_at = greatest(clock_timestamp(), state.due_floor)
-    WHERE p.cursor_id = state.cursor_id AND p.session IS NOT NULL AND p.first_offset >= target;
-    state := segment_save_position(before, state);
-END
-$$;
-
--- Skip the next p_count unacknowledged messages and increment the cursor's incarnation.
-CREATE FUNCTION segment_skip(
-    p_incarnation bigint, p_segment_id bigint, p_subscription text, p_hashes integer[],
-    p_count bigint,
-    OUT rejected boolean, OUT cursor_position bigint, OUT cursor_incarnation bigint, OUT cursor_generation bigint
-) LANGUAGE plpgsql
-SET enable_seqscan = off SET enable_bitmapscan = off AS $$
-DECLARE
-    log    segment_log;
-    before segment_position;
-    state  segment_position;
-    target bigint;
-BEGIN
-    SELECT * INTO log FROM segment_log WHERE incarnation = p_incarnation AND segment_id = p_segment_id;
-    UPDATE segment_cursor c SET incarnation = c.incarnation + 1
-    WHERE c.log_id = log.log_id AND c.subscription = p_subscription
-      AND (c.hash_start, c.hash_end) = (p_hashes[1], p_hashes[2])
-    RETURNING c.cursor_id, c.incarnation, c.generation INTO before.cursor_id, cursor_incarnation, cursor_generation;
-    rejected := NOT FOUND;
-    IF rejected THEN
-        RETURN;
-    END IF;
-    before := segment_current_position(before.cursor_id);
-    state := before;
-    IF p_count <= state.pending THEN
-        SELECT p.first_offset + p_count - p.earlier INTO target FROM (
-            SELECT first_offset, end_offset, coalesce(sum(end_offset - first_offset) OVER (
-                ORDER BY first_offset ROWS BETWEEN UNBOUNDED PRECEDING AND 1 PRECEDING), 0) AS earlier
-            FROM segment_pending WHERE cursor_id = state.cursor_id AND first_offset >= state.position
-        ) AS p
-        WHERE p.earlier + p.end_offset - p.first_offset >= p_count ORDER BY p.first_offset LIMIT 1;
-    ELSE
-        target := least(
-            segment_pass_aborted(log.log_id, state.frontier, p_count - state.pending), segment_stable_offset(log));
-    END IF;
-    state := segment_skip_below(before, state, log, coalesce(target, state.position), cursor_incarnation);
-    cursor_position := state.position;
-END
-$$;
-
--- Skip to an offset and increment the cursor's incarnation. Unlike a seek, this never undoes
--- acknowledgements.
+-- Skip to an offset, revoke the remaining claims and increment the cursor's incarnation. Unlike a seek, this never
+-- undoes acknowledgements. An unexpired claim does not count as a delivery, because its consumer did not fail.
 CREATE FUNCTION segment_skip_to(
     p_incarnation bigint, p_segment_id bigint, p_subscription text, p_hashes integer[],
     new_position bigint,
@@ -602,9 +540,11 @@ CREATE FUNCTION segment_skip_to(
 ) LANGUAGE plpgsql
 SET enable_seqscan = off SET enable_bitmapscan = off AS $$
 DECLARE
-    log    segment_log;
-    before segment_position;
-    state  segment_position;
+    log        segment_log;
+    before     segment_position;
+    state      segment_position;
+    target     bigint;
+    revoked_at timestamptz;
 BEGIN
     SELECT * INTO log FROM segment_log WHERE incarnation = p_incarnation AND segment_id = p_segment_id;
     UPDATE segment_cursor c SET incarnation = c.incarnation + 1
@@ -616,8 +556,17 @@ BEGIN
         RETURN;
     END IF;
     before := segment_current_position(before.cursor_id);
-    state := segment_skip_below(before, before, log, least(new_position, segment_stable_offset(log)), cursor_incarnation);
-    cursor_position := state.position;
+    target := greatest(least(new_position, segment_stable_offset(log)), before.position);
+    state := segment_remove_pending(before, log.log_id, before.position, target);
+    state.frontier := greatest(state.frontier, target);
+    state.incarnation := cursor_incarnation;
+    revoked_at := clock_timestamp();
+    UPDATE segment_pending p
+    SET session = NULL, consumer = NULL, deliveries = p.deliveries - (p.due_at > revoked_at)::integer,
+        reported = p.reported OR p.due_at > revoked_at,
+        due_at = greatest(clock_timestamp(), state.due_floor)
+    WHERE p.cursor_id = state.cursor_id AND p.session IS NOT NULL AND p.first_offset >= target;
+    cursor_position := (segment_save_position(before, state)).position;
 END
 $$;
 

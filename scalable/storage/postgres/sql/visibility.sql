@@ -61,13 +61,13 @@ BEGIN
 END
 $$;
 
--- Move an offset past p_count messages that are not aborted, and past all aborted ones before the next message.
-CREATE FUNCTION segment_pass_aborted(p_log_id bigint, p_offset bigint, p_count bigint DEFAULT 0) RETURNS bigint
+-- Move an offset past all aborted ones before the next message.
+CREATE FUNCTION segment_pass_aborted(p_log_id bigint, p_offset bigint) RETURNS bigint
 LANGUAGE plpgsql STABLE
 SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off AS $$
 DECLARE
     aborted segment_aborted;
-    target  bigint := p_offset + p_count;
+    target  bigint := p_offset;
 BEGIN
     FOR aborted IN
         SELECT * FROM segment_aborted a WHERE a.log_id = p_log_id AND a.end_offset > p_offset ORDER BY a.end_offset

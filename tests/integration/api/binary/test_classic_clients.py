@@ -1,18 +1,22 @@
 """Apache's classic client sees one topic, whatever happens to its segments."""
 
 import re
+import time
 from contextlib import suppress
 from functools import partial
 from typing import Any
+from unittest.mock import patch
 
 import pulsar
 import pytest
 
 from scalable.client import Admin, StreamConsumer
-from scalable.domain.errors import ConsumerBusy, ConsumersIncompatible, SkipBlocked
+from scalable.domain.errors import ConsumerBusy, ConsumersIncompatible
 from scalable.domain.operations import OperationKind
 from scalable.services.messages import streams
 from scalable.services.operations.requests import request_merge
+from scalable.services.subscriptions import seek
+from scalable.services.subscriptions.backlog import Backlog, read_backlog
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey
@@ -357,17 +361,48 @@ def test_consumers_continue_on_the_next_leader(processes: ProcessFactory) -> Non
 def test_skip_repeats_no_unacknowledged_message(client: Any, admin: Admin, kind: Any) -> None:
     topic = make_topic(segments=1)
     consumer = subscribe(client, topic, kind)
-    send(client, topic, [0] * 3, batch_messages=3)
-    receive(consumer, 3)
-    with pytest.raises(SkipBlocked):
-        admin.skip(topic.name, "s", 1)
-    admin.skip(topic.name, "s", message={"segmentId": 0, "offset": 0})
-    send(client, topic, [1])
-    assert numbers(receive(consumer, 1)) == [1]
-
-    consumer.close()
+    send(client, topic, [0] * 4, batch_messages=4)
+    received = receive(consumer, 4)
     admin.skip(topic.name, "s", 1)
+    admin.skip(topic.name, "s", message={"segmentId": 0, "offset": 2})
     assert admin.get_subscription(topic.name, "s")["msgBacklog"] == 2
+    send(client, topic, [1])
+    received += receive(consumer, 1)
+    assert numbers(received) == [0, 0, 0, 0, 1]
+    for message in received:
+        consumer.acknowledge(message)
+    wait_until(lambda: admin.get_subscription(topic.name, "s")["msgBacklog"] == 0)
+
+
+@pytest.mark.parametrize("kind", [Type.Exclusive, Type.Shared, Type.KeyShared], ids=str)
+def test_clearing_the_backlog_repeats_no_later_message(client: Any, admin: Admin, kind: Any) -> None:
+    def read_before_a_delivery(*args: Any) -> Backlog:
+        backlog = read_backlog(*args)
+        send(client, topic, [1])
+        assert numbers(receive(consumer, 1)) == [1]
+        return backlog
+
+    topic = make_topic(segments=1)
+    consumer = subscribe(client, topic, kind)
+    send(client, topic, [0])
+    receive(consumer, 1)
+    with patch.object(seek, "read_backlog", read_before_a_delivery):
+        seek.clear_backlog(name=topic.name, subscription="s")
+    time.sleep(0.5)  # A restarted delivery would now be under way.
+    send(client, topic, [2])
+    assert numbers(receive(consumer, 1)) == [2]
+    assert admin.get_subscription(topic.name, "s")["msgBacklog"] == 2
+
+
+@pytest.mark.parametrize("kind", [Type.Exclusive, Type.Shared, Type.KeyShared], ids=str)
+def test_cleared_backlog_is_not_delivered_beyond_the_prefetch(client: Any, admin: Admin, kind: Any) -> None:
+    topic = make_topic(segments=1)
+    consumer = client.subscribe(name_of(topic), "s", kind, receiver_queue_size=10)
+    send(client, topic, range(1_000), batch_messages=10)
+    receive(consumer, 1)
+    admin.clear_backlog(topic.name, "s")
+    send(client, topic, [1_000])
+    assert len(receive_through(consumer, 1_000)) < 200
 
 
 def test_key_shared_and_stream_consumers_exclude_each_other(client: Any, live_node: LiveNode) -> None:

@@ -15,7 +15,6 @@ from scalable.models import Subscription, SubscriptionDelta, Topic, TopicDelta
 from scalable.node import cluster_metrics
 from scalable.services.stats import collector
 from scalable.services.stats.collector import collect_stats, record_traffic
-from scalable.services.subscriptions import seek
 from tests.support.rest.client import NAMESPACE, Rest, complete_operation
 
 ORDERS = f"{NAMESPACE}/orders"
@@ -84,8 +83,6 @@ def test_lag_and_suggested_consumers_are_exported(
     rest: Rest, advance: Advance, monkeypatch: pytest.MonkeyPatch, query: str, suggested: int
 ) -> None:
     """One consumer of the exclusive subscription is idle, so more would not help."""
-    # The skip stands in for acknowledgements, so it must be allowed beside consumers.
-    monkeypatch.setattr(seek, "describe_clients", lambda *args, **kwargs: "")
     key = fill(rest, "orders", 100, query)
     for name in "ab":
         Subscription.objects.get().consumers.create(name=name, created_at=database_now())

@@ -17,7 +17,6 @@ from scalable.client import (
     AsyncTransactionClient,
     DeadLetterFailed,
     LastAttemptShared,
-    SkipBlocked,
     TransactionConflict,
 )
 from scalable.client.consumer.dead_letter import DeadLetterPublisher
@@ -141,8 +140,6 @@ async def test_seek_does_not_count_as_delivery(live_node: LiveNode, admin: Admin
         consumer.acknowledge(first)
         await consumer.flush()
         await wait_for_claims(admin, topic, 9)
-        with pytest.raises(SkipBlocked):
-            admin.skip(topic, "tasks", 1)
         for _ in range(2):
             admin.seek(topic, "tasks", 0)
         left: list[QueueMessage] = []

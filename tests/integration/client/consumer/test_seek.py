@@ -6,6 +6,7 @@ import asyncio
 import copy
 import pickle
 from collections import Counter
+from contextlib import AsyncExitStack
 
 import pytest
 
@@ -15,6 +16,7 @@ from scalable.domain.errors import SubscriptionNotFound
 from tests.support.client.queues import member as queue_member
 from tests.support.client.streams import fill, member, read
 from tests.support.processes import LiveNode
+from tests.support.waiting import eventually
 
 LIMIT_SECONDS = 60
 
@@ -82,6 +84,34 @@ async def test_seek_forward_skips_unread_messages(live_node: LiveNode, topic: st
                 message = await consumer.receive(timeout_seconds=20)
                 seen += int(message.value) >= 10
                 consumer.acknowledge(message)
+        await until_backlog(admin, topic, 0)
+
+
+@pytest.mark.parametrize("names", ["a", "ab"])
+async def test_skip_repeats_no_unfinished_message(
+    live_node: LiveNode, topic: str, admin: Admin, names: str
+) -> None:
+    async with AsyncExitStack() as stack:
+        consumers = [await stack.enter_async_context(member(live_node, topic, name)) for name in names]
+        await eventually(lambda: all(each.owned_ranges for each in consumers))
+        await fill(live_node, topic, 0, 20, keys=20)
+        received: list[int] = []
+
+        async def receive_until(count: int) -> None:
+            async with asyncio.timeout(LIMIT_SECONDS):
+                while len(received) < count:
+                    for each in consumers:
+                        received.extend(int(got.value) for got in await each.receive_batch(100, 0.05))
+
+        await receive_until(20)
+        await asyncio.to_thread(admin.skip, topic, "group", 5)
+        await until_backlog(admin, topic, 15)
+        await asyncio.sleep(0.5)  # A restarted delivery would now be under way.
+        await fill(live_node, topic, 20, 40, keys=20)
+        await receive_until(40)
+        assert sorted(received) == list(range(40))
+        for each in consumers:
+            each.acknowledge_all()
         await until_backlog(admin, topic, 0)
 
 

@@ -2,7 +2,6 @@
 
 import pytest
 
-from scalable.domain.errors import SkipBlocked
 from scalable.domain.names import SegmentName
 from scalable.domain.subscriptions.key_ranges import KeyRange, message_hash
 from scalable.services import retention, segments
@@ -75,7 +74,6 @@ def test_key_a_million_offsets_back_is_estimated_but_skipped_exactly() -> None:
     (summary,) = collector.topic_summary(name=group.topic.name).subscriptions
     assert summary.backlog in range(1_900, 2_100)
     assert not summary.backlog_exact
-    group.leave("a")
     seek.skip(name=group.topic.name, subscription="s", count=10)
     (message,) = peek(name=group.topic.name, subscription="s", count=1).messages
     assert (message.offset, group.subscription.skipped_messages) == (5_007, 10)
@@ -96,13 +94,9 @@ def test_only_the_stuck_key_waits_for_the_parent(rest: Rest) -> None:
 
 def test_skip_finishes_the_parent_before_it_takes_from_the_children() -> None:
     split_and_bypass(group := stuck_group())
-    with pytest.raises(SkipBlocked, match="consumer a"):
-        seek.skip(name=group.topic.name, subscription="s", count=2)
-    group.leave("a")
     seek.skip(name=group.topic.name, subscription="s", count=2)
     assert (read(group).pending[0], read(group).messages) == (1, 21)
     seek.skip(name=group.topic.name, subscription="s", count=5)
-    group.join("a")
     assert (read(group).messages, list(group.owners()), group.subscription.skipped_messages) == (
         16,
         [1, 2],

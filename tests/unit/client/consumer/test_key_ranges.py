@@ -147,7 +147,7 @@ def test_stuck_keys_that_leave_many_gaps_are_isolated() -> None:
 def test_skipped_message_does_not_hold_up_a_handover() -> None:
     segment = Segment()
     _, other = segment.read(2)
-    segment.queue.apply(assignment(replace(assigned(0), releasing=True, skipped=(0,))))
+    segment.queue.apply(assignment(replace(assigned(0), releasing=True, skipped=((0, 1),))))
     assert segment.release() == []
     segment.queue.acknowledge_individually(other)
     assert segment.release() == [WHOLE]

@@ -35,7 +35,7 @@ async def test_mass_reassignment_does_not_overflow_send_queue(monkeypatch: pytes
     )
     for hash16 in range(MANY):
         dispatcher.attach(Attach(segment_id=0, hashes=(hash16, hash16), generation=1, permits=0))
-    dropping = session.spawn(session._drop_lost_segments())
+    dropping = session.spawn(session._follow_assignment())
     frames: list[Any] = [await socket.send_queue.take() for _ in range(2 * MANY)]
     await dropping
     assert (len(frames), socket.send_queue.close_request, dispatcher.readers) == (2 * MANY, None, {})
