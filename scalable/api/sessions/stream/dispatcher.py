@@ -301,18 +301,22 @@ class Dispatcher:
                 await self.stages.wait_for_room()
                 await self._sink.wait_until_ready()
                 await self.window.wait_until_open()
-                with self._round_memory:  # The sink counts the deliveries afterwards.
-                    await self._round_memory.acquire(ROUND_BYTES)
-                    readers = list(islice(self._ready, ROUND_READERS))
-                    misses = [reader for reader in readers if reader.stale or not self._get_cached(reader)]
-                    current = self._deliver_round(readers, await self._read(misses) if misses else {})
-                    if current.oversized:
-                        await self._deliver_oversized(*current.oversized)
+                await self._run_round()
                 if self._needs_whole_segments:
                     await self._make_exclusive()
                 if self._ready:
                     await asyncio.sleep(0)  # Rounds from the cache never suspend.
             self._has_ready.clear()
+
+    async def _run_round(self) -> None:
+        """As variables of `deliver`, the batches would stay in memory while it waits."""
+        with self._round_memory:  # The sink counts the deliveries afterwards.
+            await self._round_memory.acquire(ROUND_BYTES)
+            readers = list(islice(self._ready, ROUND_READERS))
+            misses = [reader for reader in readers if reader.stale or not self._get_cached(reader)]
+            current = self._deliver_round(readers, await self._read(misses) if misses else {})
+            if current.oversized:
+                await self._deliver_oversized(*current.oversized)
 
     async def report_skipped(self) -> None:
         """Report the offsets that readers have passed without a delivery, until cancelled."""

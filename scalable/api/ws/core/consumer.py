@@ -289,6 +289,7 @@ class Socket(Lifetime, AsyncWebsocketConsumer):
                 self._sending_since = None
             if isinstance(frame, CloseRequest):
                 return
+            del entry, frame  # An idle socket would keep its last delivery.
 
     def _check_send_timeout(self, has_sent: Callable[[], bool] | None = None) -> None:
         """Drop the client if a send makes no progress. Sends share one timer to keep fan-out cheap."""
