@@ -14,7 +14,7 @@ from scalable.api.binary.consumers.stream import RETRY_SECONDS, StreamConsumer
 from scalable.api.binary.consumers.turns import KeyTurns
 from scalable.api.binary.names import Target
 from scalable.domain.errors import ScalableError
-from scalable.domain.ranges import Ranges, clip_ranges, merge_ranges, subtract_ranges
+from scalable.domain.ranges import Ranges, clip_ranges, has_offset, merge_ranges, subtract_ranges
 from scalable.domain.subscriptions.assignment import Owned
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.node.runtime import node
@@ -232,7 +232,7 @@ class DeferringConsumer(StreamConsumer):
         entries = await super().build_entries(cursor, delivery)
         for entry in entries if self.is_current(cursor) else ():
             (offset,) = entry.offsets
-            if clip_ranges(offsets, offset, offset + 1) and offset not in cursor.skipped:
+            if has_offset(offsets, offset) and not has_offset(cursor.skipped, offset):
                 entry.was_deferred = True
                 cursor.add(entry)
                 self.add(entry)

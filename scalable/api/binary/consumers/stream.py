@@ -185,9 +185,9 @@ class StreamConsumer(SessionConsumer[StreamSession]):
 
     def _drop_skipped(self, cursor: Cursor, entries: Sequence[DeliveredEntry]) -> None:
         for entry in entries if cursor.skipped else ():
-            if entry.offsets[0] < cursor.skipped[-1][1] and (
-                bits := entry.find_bits(cursor.skipped) & ~entry.held
-            ):
+            if entry.offsets[0] >= cursor.skipped[-1][1]:
+                continue
+            if bits := entry.find_bits(cursor.skipped) & ~entry.held:
                 self.settle([(entry, bits)])
 
     def _follow_division(self, cursor: Cursor) -> None:

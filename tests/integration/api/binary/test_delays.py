@@ -229,3 +229,21 @@ def test_delayed_messages_survive_a_killed_node(processes: ProcessFactory) -> No
     pass_an_hour(topic)
     with connect(processes.node(**QUICK_FAILOVER)) as client:
         assert process([subscribe(client, topic, consumer_name="c")], len(delayed)) == delayed
+
+
+def test_clearing_the_backlog_drops_only_the_earlier_delayed_messages(
+    client: Any, admin: Admin, topic: TopicRecord
+) -> None:
+    consumer = subscribe(client, topic)
+    prompt, cleared = send_mixed(topic, range(20))
+    process([consumer], len(prompt))
+    wait_until_deferred(topic, len(cleared))
+    admin.clear_backlog(topic.name, "s")
+
+    prompt, delayed = send_mixed(topic, range(20, 40))
+    assert sorted(process([consumer], len(prompt))) == prompt
+    wait_until_deferred(topic, len(delayed))
+    pass_an_hour(topic)
+    _, later = send_mixed(topic, range(41, 43))  # Deferring these makes the consumer look for due messages.
+    assert sorted(process([consumer], len(delayed))) == delayed
+    wait_for_backlog(admin, topic, len(later))
