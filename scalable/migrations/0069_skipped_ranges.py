@@ -2,7 +2,9 @@ from django.contrib.postgres.fields import ArrayField
 from django.db import migrations, models
 
 # The cursors have these acknowledgements. The column only tells the connected consumers.
-FORGET_SKIPS = "UPDATE scalable_assignment SET skipped = '{}' WHERE skipped <> '{}'; SET CONSTRAINTS ALL IMMEDIATE"
+FORGET_SKIPS = (
+    "UPDATE scalable_assignment SET skipped = '{}' WHERE skipped <> '{}'; SET CONSTRAINTS ALL IMMEDIATE"
+)
 
 
 class Migration(migrations.Migration):

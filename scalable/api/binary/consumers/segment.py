@@ -1,5 +1,6 @@
 """A V5 stream consumer's reader of one segment."""
 
+import asyncio
 import time
 from itertools import takewhile
 from uuid import UUID
@@ -28,6 +29,9 @@ from scalable.wire.frames import Ack, Delivery, HeldMessages, QueueDelivery
 
 FIRST_SHARED_ENTRY_ID = 1 << 62
 """Above the entry ids that consist of a segment and an offset."""
+RESUME_SECONDS = 60.0
+"""A first delivery that comes later has only new messages."""
+DROPPED_SECONDS = 5.0
 
 _by_name: dict[tuple[TopicName, str, str], "SegmentConsumer"] = {}
 """This node's consumers by topic, subscription and name."""
@@ -50,6 +54,7 @@ class SegmentConsumer(StreamConsumer):
         self._last_cumulative: tuple[int, int, int] | None = None
         self._repeated_generation: int | None = None
         self._is_transactional = False
+        self._opened_at = 0.0
 
     async def open(self) -> None:
         if self.name == self.member_name or self.command.sub_type == commands.SubType.FAILOVER:
@@ -74,6 +79,7 @@ class SegmentConsumer(StreamConsumer):
                 raise ConsumerBusy(subscription=subscription.name)
             await previous.close()  # It stores its last acknowledgements.
         _by_name[self._key] = self
+        self._opened_at = time.monotonic()
         await self.follow(subscription)
 
     async def finish(self) -> None:
@@ -164,6 +170,21 @@ class SegmentConsumer(StreamConsumer):
         if await node.call(is_transactional, *key):
             await self._start_new_generation({cursor.key: cursor.generation})
             raise ConsumerClosed(consumer_id=self.command.consumer_id)
+        if time.monotonic() - self._opened_at < RESUME_SECONDS:
+            self.spawn(self._restart_if_dropped(cursor))
+
+    async def _restart_if_dropped(self, cursor: Cursor) -> None:
+        """If an ACK was lost, the client drops its messages as duplicates, and never sends it again.
+
+        A later ACK covers them, but none follows at the end of a segment or during a handover.
+        """
+        was_awaited = False
+        while self.is_current(cursor) and self._last_cumulative is None:
+            if was_awaited and cursor.is_awaited:
+                await self._start_new_generation({cursor.key: cursor.generation})
+                return
+            was_awaited = cursor.is_awaited
+            await asyncio.sleep(DROPPED_SECONDS)
 
     async def before_hold(self, transaction: UUID, cursors: list[HeldMessages]) -> None:
         """Raise TransactionConflict if the segment's first transaction comes after a repeated delivery."""

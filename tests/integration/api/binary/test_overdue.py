@@ -94,6 +94,22 @@ def test_v5_consumer_that_holds_up_a_handover_and_then_hangs_loses_its_keys(node
         wait_until(lambda: len(list_members(node, topic)) == 2, "the return of the first consumer")
 
 
+def test_v5_consumer_whose_last_acknowledgement_was_lost_gets_higher_ids(processes: ProcessFactory) -> None:
+    node, topic = processes.node(), make_stream(1)
+    split(topic, 0)
+    with V5Client(node.binary_url, topic) as client:
+        first = start(client).message_id
+        client.close_consumer()
+        client.subscribe()
+        assert client.take(commands.Deliver).message_id == first  # Apache's client would drop this.
+
+        client.subscribe(client.take(commands.CloseConsumer).consumer_id)
+        entry = client.take(commands.Deliver)
+        assert entry.message_id.ledger_id > first.ledger_id
+        client.acknowledge(entry, cumulative=True)
+        assert client.wait_for_segments(2) == [1, 2]
+
+
 def follow_probes(client: V5Client, seconds: float) -> int:
     """Open and close the segments that are not in the layout, as a healthy client does. Count them."""
     opened: set[int] = set()
