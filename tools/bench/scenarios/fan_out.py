@@ -26,7 +26,7 @@ def run(bench: Bench) -> Iterator[Comparison]:
             fleet.join(AsyncStreamConsumer(node.url, topic, f"s{n}", node.admin_token) for n in range(count))
             deliver(meter, producer, fleet)  # Even a quick run must not count the work that follows a join.
             (rounds,) = bench.interleave(size, partial(deliver, meter, producer, fleet), warm_up_rounds=0)
-        targets = {"statements": ("<= 150", "<= 30")} if count == 100 else {}
+        targets = {"statements": ("<= 150", "<= 30"), "node_ms": ("<= 175", "")} if count == 100 else {}
         yield from cost_rows("second", size, rounds, **targets)
 
 
