@@ -894,7 +894,9 @@ class AcknowledgementAwaited(Conflict):
         "Later messages of {topic} wait until consumer {consumer} of subscription {subscription} "
         "acknowledges what it has received from segment {segment_id}."
     )
-    hint_template = "Do not wait for a fixed number of messages. Acknowledge also when receive times out."
+    hint_template = (
+        "Acknowledge also when receive times out. Otherwise, the messages will be delivered again."
+    )
     topic: str
     subscription: str
     consumer: str

@@ -565,6 +565,12 @@ def mark_delivered(subscription_id: int, segment_id: int, *, generation: int) ->
     return bool(rows.filter(delivered_generation__lt=generation).update(delivered_generation=generation))
 
 
+def list_delivered(subscription_id: int) -> set[tuple[int, int]]:
+    """Return the segment ids and generations that were last passed to `mark_delivered`."""
+    rows = Assignment.objects.filter(subscription_id=subscription_id, delivered_generation__gte=0)
+    return set(rows.values_list("segment_id", "delivered_generation"))
+
+
 def mark_transactional(subscription_id: int, segment_id: int) -> None:
     rows = Assignment.objects.filter(subscription_id=subscription_id, segment_id=segment_id)
     rows.filter(is_transactional=False).update(is_transactional=True)

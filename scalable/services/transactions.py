@@ -290,12 +290,15 @@ def add_holds(
 
 def _follow_divisions(subscription: SubscriptionRecord, requests: Sequence[HoldRequest]) -> list[HoldRequest]:
     """Repeat each request for the current parts of its key range."""
-    keys = by_segment(subscriptions.ownerships(subscription.subscription_id).owned)
+    stored = subscriptions.ownerships(subscription.subscription_id)
+    keys = by_segment(stored.owned)
     followed = []
     for each in requests:
         key = KeyRange(each.segment_id, each.hashes)
         parts = list(filter(key.contains, keys.get(key.segment_id, ())))
         is_divided = parts and sum(part.size for part in parts) == key.size
+        if any(stored.owned[part].is_pinned for part in parts):  # A pin drains the parts without messages.
+            parts = [part for part in parts if part not in stored.drained_ranges]
         followed += [each._replace(hashes=part.hashes) for part in parts] if is_divided else [each]
     return followed
 

@@ -4,6 +4,7 @@ from itertools import count
 from typing import Any, TypeVar
 
 from scalable.api.binary.consumers.base import encode_ack_set
+from scalable.api.binary.consumers.segment import FLUSH_ID, FLUSH_MESSAGES
 from scalable.api.binary.controller import PROBE_IDS
 from scalable.domain.keyspace import HashRange
 from scalable.domain.names import SegmentName
@@ -40,6 +41,21 @@ class V5Client(RawClient):
         self.topic, self.name = topic, name
         self._ids = count(1)
         self._skipped: list[Message] = []
+        self.flushes = 0
+
+    def receive(self) -> tuple[Message, bytes]:
+        """Skip placeholders and return their permits. Those of real messages are up to the test."""
+        while True:
+            command, entry = super().receive()
+            if not isinstance(command, commands.Deliver):
+                return command, entry
+            if (command.message_id.ledger_id, command.message_id.entry_id) != FLUSH_ID:
+                return command, entry
+            self.flushes += 1
+            self.grant(FLUSH_MESSAGES, command.consumer_id)
+
+    def grant(self, permits: int, segment_id: int = 0) -> None:
+        self.send(commands.Flow(consumer_id=segment_id, message_permits=permits))
 
     def take(self, kind: type[M]) -> M:
         """Return the next command of a kind. Keep the others for later."""
@@ -107,7 +123,7 @@ class V5Client(RawClient):
             consumer_name=f"{self.name}-seg-{segment_id}",
             initial_position=initial_position,
         )
-        self.send(commands.Flow(consumer_id=segment_id, message_permits=permits))
+        self.grant(permits, segment_id)
         return response
 
     def close_consumer(self, segment_id: int = 0) -> None:

@@ -12,6 +12,7 @@ from scalable.api.binary.connection import Connection
 from scalable.api.binary.consumers.base import Pending
 from scalable.api.binary.handlers import handles
 from scalable.api.binary.names import parse_topic
+from scalable.api.binary.open_segments import OpenSegments
 from scalable.api.binary.topics import identify_client, topic_scope
 from scalable.api.sessions.controller import ControllerSession
 from scalable.api.sessions.joins import take_turn
@@ -40,6 +41,7 @@ from scalable.node.notifier import creation_key, notifier
 from scalable.node.runtime import node
 from scalable.pulsar.protocol import commands
 from scalable.services.controller.sessions import Leader, session_graces
+from scalable.services.subscriptions import pins
 from scalable.services.subscriptions.lifecycle import find_subscription
 from scalable.services.topics.watch import write_membership
 from scalable.wire.frames import (
@@ -144,7 +146,7 @@ class Member(Lifetime):
         self._sent = assignment
 
     def describe_segment(
-        self, segment_id: int, start: int, end: int, *, is_shared: bool = False
+        self, segment_id: int, start: int, end: int, is_shared: bool = False
     ) -> commands.AssignedSegment:
         # The client does not filter by bucket, but subscribes again whenever the list changes.
         buckets = [ALL_HASHES] if is_shared else []
@@ -266,6 +268,7 @@ class StreamMember(Member):
         super().__init__(connection, command)
         self.is_ended = self._is_stalled = False
         self._error: ScalableError | None = None
+        self._open = OpenSegments()
         self._releases: list[Released] = []
         self._missed_checks: dict[tuple[int, bool], int] = {}
         """The assigned segments that have not been seen open yet, each with whether it is shared."""
@@ -292,6 +295,7 @@ class StreamMember(Member):
                         subscription_id=subscription.subscription_id,
                     )
                 )
+                self._open = OpenSegments(await node.call(pins.resume, subscription, self.name))
                 await session.receive(Register())
                 await self.announce(subscription.incarnation, subscription.subscription_id)
                 await self._hand_over(session, subscription)
@@ -388,11 +392,12 @@ class StreamMember(Member):
         return None
 
     async def _hand_over(self, session: ControllerSession, subscription: SubscriptionRecord) -> None:
-        """Release the segments that the client has closed, and leave when it has closed all of them.
+        """Release the segments that the client does not have open, and leave when it has closed all of them.
 
-        The client asks to leave before it sends its last acknowledgements.
+        An assigned segment is probably reconnecting, so it gets time for that. The client asks to leave
+        before it sends its last acknowledgements.
         """
-        delay_seconds, leave_by = FIRST_POLL_SECONDS, None
+        delay_seconds, leave_by, absent_since = FIRST_POLL_SECONDS, None, dict[int, float]()
         while not self.is_ended:
             self.changed.clear()
             if self._is_stalled:
@@ -400,16 +405,19 @@ class StreamMember(Member):
                 return
             if not self._releases and not self.is_leaving:
                 await self.changed.wait()
-                delay_seconds = FIRST_POLL_SECONDS
+                delay_seconds, absent_since = FIRST_POLL_SECONDS, {}
                 continue
             releases = self._releases
-            in_use = await self._list_open_segments(subscription)
+            in_use, now = set(await self._list_open_segments(subscription)), time.monotonic()
             if self.is_leaving:
-                leave_by = leave_by or time.monotonic() + CLOSE_SECONDS
-                if not in_use or time.monotonic() >= leave_by:
+                leave_by = leave_by or now + CLOSE_SECONDS
+                if not in_use or now >= leave_by:
                     await session.receive(Leave())
                     return
             elif releases is self._releases:
+                absent_since = {key: absent_since.get(key, now) for key in self._open.by_id.keys() - in_use}
+                limit_seconds = settings.SCALABLE_BINARY_OVERDUE_SECONDS
+                in_use.update(key for key, since in absent_since.items() if now < since + limit_seconds)
                 self._releases = [each for each in releases if each.segment_id in in_use]
                 for release in releases:
                     if release.segment_id not in in_use:
@@ -422,25 +430,10 @@ class StreamMember(Member):
     def push(self, frame: Frame) -> None:
         if not isinstance(frame, Assignment):
             return
-        self._releases = [
-            Released(segment_id=each.segment_id, generation=each.generation, hashes=each.hashes)
-            for each in frame.segments
-            if each.releasing
-        ]
-        segments = {
-            each.segment_id: self.describe_segment(
-                each.segment_id, each.start, each.end, is_shared=each.hashes != ALL_HASHES
-            )
-            for each in frame.segments
-            if not each.releasing
-        }
-        # The client learns of a handover only afterwards, so that it has nothing to drain.
-        releasing, sent = (
-            {each.segment_id for each in self._releases},
-            self._sent.segments if self._sent else (),
+        self._releases = self._open.update(frame.segments)
+        self.send_assignment(
+            frame.epoch, [self.describe_segment(*each) for each in sorted(self._open.by_id.values())]
         )
-        segments |= {each.segment_id: each for each in sent if each.segment_id in releasing}
-        self.send_assignment(frame.epoch, [segments[key] for key in sorted(segments)])
         self.changed.set()
 
     def end(self, error: ScalableError | None = None) -> None:

@@ -236,8 +236,10 @@ def find_owned_parts(owned: Owned, key: KeyRange, *, consumer: str, generation: 
         raise GenerationSuperseded(
             segment_id=key.segment_id, generation=generation, current_generation=lowest
         )
-    parts = [part for part in parts if owned[part].generation == generation]
-    if lowest < generation or not all(key.contains(part) and owned[part].owner == consumer for part in parts):
+    # A part that has drained before the others keeps its generation, but has no owner.
+    parts = [part for part in parts if owned[part].generation == generation and owned[part].owner]
+    owners = {owned[part].owner for part in parts}
+    if lowest < generation or owners != {consumer} or not all(map(key.contains, parts)):
         raise SegmentNotOwned(consumer=consumer, segment_id=key.segment_id)
     return parts
 

@@ -8,13 +8,19 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field, replace
 from itertools import cycle, groupby
-from math import inf
+from math import ceil, inf
 from typing import NamedTuple
 
 from scalable.domain.keyspace import KEYSPACE_SIZE
 from scalable.domain.ranges import clip_ranges, merge_ranges, subtract_ranges
 from scalable.domain.subscriptions.assignment import NOBODY, Ownership, assign, parent_owners
-from scalable.domain.subscriptions.key_ranges import KeyRange, by_segment, find_blocked_hashes, find_readable
+from scalable.domain.subscriptions.key_ranges import (
+    KeyRange,
+    by_segment,
+    find_blocked_hashes,
+    find_overlapping,
+    find_readable,
+)
 from scalable.domain.topics import Layout
 
 # Shares of work
@@ -80,7 +86,7 @@ def match_helpers(loads: Mapping[str, float], idle: Iterable[str]) -> dict[str, 
 
 # Changes to an assignment
 
-MAX_FREED_GAPS = 16
+FREED_GAPS_PER_SEGMENT = 16
 
 
 @dataclass(kw_only=True)
@@ -190,19 +196,42 @@ class AssignmentPlan:
     def pin(self, key: KeyRange, held: Collection[int]) -> None:
         """Keep a sealed range with its owner, who has not acknowledged the `held` hashes.
 
-        After a merge, two such owners would wait for each other. The widest gaps between the held hashes
-        therefore become ranges of their own, which drain, so that the other owner can continue there.
+        Descendants that also wait for other consumers are cut at its bounds, so that each can go on. After a
+        merge, two such owners would wait for each other. The widest gaps between the held hashes therefore
+        become ranges of their own, which drain, so that the other owner can continue there.
         """
-        self.owned[key] = replace(self.owned[key], next_owner=None, is_pinned=True)
-        later = self.layout.descendants(key.segment_id)
-        if any(self.layout.segments[each].parent_ids[1:] for each in later):
-            gaps = subtract_ranges([key.span], merge_ranges((hash16, hash16 + 1) for hash16 in held))
-            widest = heapq.nlargest(MAX_FREED_GAPS, gaps, key=lambda gap: gap[1] - gap[0])
-            edges = {edge for gap in (key.span, *widest) for edge in gap}
-            for each in [key, *(each for each in self.owned if each.segment_id in later)]:
-                # The owner of a descendant may be unable to follow a division.
-                if each == key or self.owned[each].owner is None:
-                    self.divide(each, each.divide(edges))
+        self.owned[key] = pinned = replace(self.owned[key], next_owner=None, is_pinned=True)
+        if key.size == 1:  # There can be too many of these, so `bypass` chooses among them.
+            return
+        later = {each: self.layout.ancestors(each) for each in self.layout.descendants(key.segment_id)}
+        others = [other for other, each in self.owned.items() if each.owner not in {None, pinned.owner}]
+        other_ids = {each.segment_id for each in others}
+        contested = {each for each, ancestors in later.items() if ancestors & other_ids}
+        lineage = self.layout.ancestors(key.segment_id).union(later)
+        spans, merging = [key.span], {other for each in contested for other in later[each] - lineage}
+        if any(each.segment_id in merging and clip_ranges(spans, *each.span) for each in others):
+            gaps = subtract_ranges(spans, merge_ranges((hash16, hash16 + 1) for hash16 in held))
+            count = ceil(FREED_GAPS_PER_SEGMENT * key.size / KEYSPACE_SIZE)
+            spans += heapq.nlargest(count, gaps, key=lambda gap: gap[1] - gap[0])
+        for part in [key, *(each for each in self.owned if each.segment_id in contested)]:
+            # The owner of a descendant may be unable to follow a division.
+            if part == key or self.owned[part].owner is None:
+                self.divide(part, part.divide(edge for span in spans for edge in span))
+
+    def find_deadlocks(self, consumer: str, unread: Iterable[KeyRange]) -> dict[KeyRange, str]:
+        """Find the `unread` ranges that wait only for the pins of a consumer and of others.
+
+        Returns the consumer's ranges that they wait for, each with the name of one of the others.
+        """
+        owners = {key: each.owner for key, each in self.owned.items() if each.owner}
+        undrained, found = sorted(owners.keys() - self.drained), dict[KeyRange, str]()
+        for key in sorted((self.owned.keys() - owners.keys()).intersection(unread)):
+            earlier = (KeyRange(each, key.hashes) for each in self.layout.ancestors(key.segment_id))
+            holders = [holder for each in earlier for holder in find_overlapping(undrained, each)]
+            others = {owners[each] for each in holders} - {consumer}
+            if others and all(self.owned[each].is_pinned for each in holders):
+                found |= {each: min(others) for each in holders if owners[each] == consumer}
+        return found
 
     def rebalance(self) -> None:
         """Give every readable range an owner, and every consumer a range if possible. Idempotent."""
@@ -260,8 +289,10 @@ class AssignmentPlan:
         if self.multi_topic:  # A handover that changes nothing here may serve the balance across topics.
             current |= {key: name for key, name in pending.items() if name in self.consumers}
         preferred = parent_owners(self.layout, readable, owners) | pending
+        # Separating a sealed segment from its owner's pinned ones could leave their child without a reader.
+        pinning = self.consumers.intersection(each.owner for each in self.owned.values() if each.is_pinned)
         for key, target in assign(readable, self.consumers, current, preferred).items():
-            self.move(key, target)
+            self.move(key, owners[key] if owners.get(key) in pinning and self.is_sealed(key) else target)
 
     def _assign_unowned(self, readable: Sequence[KeyRange]) -> None:
         unowned = []

@@ -1,4 +1,4 @@
-"""Isolate, pin, sample and rejoin a subscription's key ranges. See docs/design/key-ranges.md."""
+"""Isolate, sample and rejoin a subscription's key ranges. See docs/design/key-ranges.md."""
 
 from bisect import bisect_right
 from collections import Counter
@@ -12,10 +12,10 @@ from typing import NamedTuple
 from django.db import transaction
 
 from scalable.domain.access import Subject
-from scalable.domain.errors import BatchInvalid, GenerationSuperseded, KeyRangesApart, SegmentNotOwned
+from scalable.domain.errors import BatchInvalid, KeyRangesApart
 from scalable.domain.names import TopicName
 from scalable.domain.ranges import Range, Ranges, clip_ranges, merge_ranges, subtract_ranges
-from scalable.domain.subscriptions.assignment import Ownership, SubscriptionType, find_owned_parts
+from scalable.domain.subscriptions.assignment import Ownership, SubscriptionType
 from scalable.domain.subscriptions.key_ranges import KeyRange, find_runs
 from scalable.metadata import autoscale, subscriptions
 from scalable.metadata.subscriptions import Ownerships, SubscriptionRecord
@@ -55,27 +55,6 @@ def isolate(
                 plan.divide(key, key.isolate(hashes))
 
 
-class Pin(NamedTuple):
-    """A sealed range that its owner has received in full. `held` has its unacknowledged hashes, if known."""
-
-    key: KeyRange
-    generation: int
-    held: Collection[int]
-
-
-@transaction.atomic
-def pin(*, subscription_id: int, consumer: str, pins: Sequence[Pin]) -> None:
-    """Let a consumer continue in the descendants of the ranges that it still owns.
-
-    Raises SubscriptionNotFound.
-    """
-    with change_assignment(subscriptions.lock(subscription_id)) as plan:
-        for key, generation, held in pins:
-            with suppress(GenerationSuperseded, SegmentNotOwned):
-                for part in find_owned_parts(plan.owned, key, consumer=consumer, generation=generation):
-                    plan.pin(part, held)
-
-
 # Sampling
 
 
@@ -106,6 +85,19 @@ def sample_hashes(subscription: SubscriptionRecord, key: KeyRange, scan: Scan) -
         if len(found) >= SAMPLE_MESSAGES:
             break
     return Sample(Counter(hash16 for hash16, _ in found), dict(reversed(found)), offsets)
+
+
+def find_hashes(subscription: SubscriptionRecord, segment_id: int, offsets: Ranges) -> set[int]:
+    """Return the bucket hashes at these offsets, or none if they cannot all be read. Hold no lock."""
+    runs = _read_hashes(SegmentKey(subscription.incarnation, segment_id), offsets, _start_long_scan())
+    found = [hash16 for _, hashes in runs for hash16 in hashes]
+    return set(found) if len(found) == sum(end - first for first, end in offsets) else set()
+
+
+def _start_long_scan() -> Scan:
+    return Scan(
+        size_bytes=JOIN_BYTES, records=JOIN_RECORDS, batches=JOIN_RECORDS, cpu_seconds=JOIN_CPU_SECONDS
+    )
 
 
 def _read_deferred(subscription: SubscriptionRecord, within: KeyRange, *, with_due: bool = True) -> Ranges:
@@ -149,9 +141,7 @@ class Join(NamedTuple):
 
 def plan_joins(subscription: SubscriptionRecord, keys: Collection[KeyRange]) -> list[Join]:
     """Plan to replace the ranges within each of `keys` by one. Hold no lock. Raises KeyRangesApart."""
-    scan = Scan(
-        size_bytes=JOIN_BYTES, records=JOIN_RECORDS, batches=JOIN_RECORDS, cpu_seconds=JOIN_CPU_SECONDS
-    )
+    scan = _start_long_scan()
     return [_plan_join(subscription, key, scan) for key in keys]
 
 

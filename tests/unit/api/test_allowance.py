@@ -55,3 +55,12 @@ def test_application_stays_busy_when_its_acknowledgements_become_late(delay_seco
     application = Application()
     application.run(5, rate=200)
     assert application.run(60, rate=200, delay_seconds=delay_seconds) > 0.9
+
+
+def test_expected_silence_follows_the_handler_but_not_an_idle_topic() -> None:
+    allowance = Allowance()
+    allowance.on_acknowledged(allowance.on_sent(1, 1_000), 1_100)
+    assert allowance.silence_seconds > 100
+    for now in range(5_000, 50_000, 100):
+        allowance.on_acknowledged(allowance.on_sent(1, now), now + 1)
+    assert allowance.silence_seconds < 5

@@ -26,3 +26,20 @@ def test_busy_or_failing_key_lets_a_due_message_in_and_keeps_its_order() -> None
     assert turns.admit(due, second.extend)
     turns.remove(due, second.extend)
     assert first == [failing, newer]
+
+
+def test_holder_that_needs_more_messages_gets_them_in_order() -> None:
+    turns, first, second = KeyTurns(), list[DeliveredEntry](), list[DeliveredEntry]()
+    due, held, older, newer = map(make_entry, range(4))
+    assert turns.admit(held, first.extend)
+    assert not turns.admit(due, second.extend, extends=True)
+    assert not turns.admit(older, first.extend)
+    assert not turns.admit(newer, first.extend, extends=True)
+
+    turns.recall(first.extend)
+    assert first == [older, newer]
+    assert all(turns.admit(each, first.extend, extends=True) for each in first)
+    for each in (held, older, newer):
+        assert not second
+        turns.remove(each, first.extend)
+    assert second == [due]

@@ -10,6 +10,8 @@ QUEUE_SECONDS = 1.0
 MIN_SILENCE_SECONDS = 0.25
 """Clients collect their acknowledgements for 0.1 seconds."""
 MAX_SILENCE_SECONDS = 2.0
+MAX_INTERVAL_SECONDS = 30.0
+MAX_HANDLER_SECONDS = 1_800.0
 
 
 class Sending(NamedTuple):
@@ -32,7 +34,11 @@ class Allowance:
 
     def __init__(self) -> None:
         self.limit = FIRST_MESSAGES
-        self._sent = self._taken = 0
+        self.sent = self.taken = 0
+        self.silence_seconds = 0.0
+        """How long the client may well go without an acknowledgement, judging by its recent ones."""
+        self.busy_since = 0.0
+        """The time of the last acknowledgement, or of the next delivery if it left nothing."""
         self._latency_seconds = 0.0
         """How long the client takes to acknowledge a message that did not wait in its queue."""
         self._changed_at = 0.0
@@ -49,19 +55,27 @@ class Allowance:
 
     @property
     def _is_spent(self) -> bool:
-        return self._sent - self._taken >= self.limit
+        return self.sent - self.taken >= self.limit
 
     def on_sent(self, messages: int, now_seconds: float) -> Sending:
-        self._sent, self._changed_at = self._sent + messages, now_seconds
-        return Sending(now_seconds, self._sent, self._sent - self._taken)
+        if self.sent == self.taken:
+            self.busy_since = now_seconds
+        self.sent, self._changed_at = self.sent + messages, now_seconds
+        return Sending(now_seconds, self.sent, self.sent - self.taken)
 
     def on_acknowledged(self, sending: Sending, now_seconds: float) -> None:
-        if sending.sent <= self._taken:
+        if sending.sent <= self.taken:
             return
         seconds = max(now_seconds - sending.at_seconds, 0.001)
+        interval_seconds, self.busy_since = now_seconds - self.busy_since, now_seconds
+        self.silence_seconds = max(
+            self.silence_seconds - interval_seconds,
+            min(interval_seconds, MAX_INTERVAL_SECONDS),  # It may acknowledge on a timer.
+            2 * min(interval_seconds, seconds, MAX_HANDLER_SECONDS),
+        )
         known_seconds = max(self._latency_seconds, now_seconds - self._silent_since)
         self._latency_seconds = seconds if sending.queued <= MIN_MESSAGES else min(seconds, known_seconds)
-        self._taken, self._changed_at, self._silent_since = sending.sent, now_seconds, inf
+        self.taken, self._changed_at, self._silent_since = sending.sent, now_seconds, inf
         target_seconds = QUEUE_SECONDS + 2 * self._latency_seconds
         fitting = min(round(sending.queued * target_seconds / seconds), MAX_MESSAGES)
         self.limit = max(fitting, MIN_MESSAGES if seconds > target_seconds else self.limit)

@@ -26,7 +26,6 @@ from scalable.node.tail_cache import tail_cache
 from scalable.pulsar.protocol import commands
 from scalable.services.controller import sessions
 from scalable.services.messages import ordered
-from scalable.services.subscriptions.key_ranges import Pin, pin
 from scalable.services.subscriptions.type_changes import change_type
 from scalable.services.topics.watch import find_for_consumer
 from scalable.wire.frames import Isolate
@@ -38,8 +37,6 @@ DRAIN_SECONDS = 2.0
 """How long a few hashes may hold up their range. A healthy client empties its queue sooner."""
 STALLED_SECONDS = 10.0
 """How long more hashes may do so without an acknowledgement."""
-SILENT_SECONDS = 4.0
-"""A client that acknowledges nothing of a range for this long may need more messages first, or never will."""
 
 
 async def open_topic(consumer: Consumer, permission: Permission) -> int:
@@ -96,8 +93,6 @@ class KeySharedConsumer(DeferringConsumer):
         self._is_dividing = False
         self._draining: set[Cursor] = set()
         self._closing_gaps: set[Cursor] = set()
-        self._has_acknowledged = False
-        self._pinning: asyncio.Task[None] | None = None
 
     @property
     def member_name(self) -> str:
@@ -125,10 +120,6 @@ class KeySharedConsumer(DeferringConsumer):
         await node.call(mark_shared, subscription.subscription_id)
         await self.follow(subscription)
 
-    def settle(self, chosen: Selection) -> None:
-        super().settle(chosen)
-        self._has_acknowledged = True
-
     def on_many_gaps(self, cursor: Cursor) -> None:
         if cursor not in self._closing_gaps:
             self._closing_gaps.add(cursor)
@@ -149,29 +140,6 @@ class KeySharedConsumer(DeferringConsumer):
         if cursor.entries and cursor.key.size > 1 and cursor not in self._draining:
             self._draining.add(cursor)
             self.spawn(self._isolate_stuck_keys(cursor))
-        if cursor.is_at_end and (self._pinning is None or self._pinning.done()):
-            self._pinning = self.spawn(self._pin_stalled_ends())
-
-    def _list_unpinned_ends(self) -> list[Cursor]:
-        return [each for each in self.cursors.values() if each.holds_descendants and not each.is_pinned]
-
-    async def _pin_stalled_ends(self) -> None:
-        while counts := {each: len(each.entries) for each in self._list_unpinned_ends()}:
-            self._has_acknowledged = False
-            await asyncio.sleep(SILENT_SECONDS)
-            if self.permits <= 0:
-                continue
-            pins = []
-            for cursor in self._list_unpinned_ends():
-                is_sent = all(entry.is_sent for entry in cursor.entries.values())
-                is_stalled = not self._has_acknowledged or counts.get(cursor) == len(cursor.entries)
-                if is_sent and is_stalled and cursor.state is not State.RELEASED:
-                    cursor.is_pinned = True
-                    held = cursor.find_held_hashes() if cursor.is_divisible else set()
-                    pins.append(Pin(cursor.key, cursor.generation, held))
-            if pins:
-                subscription_id = self.session.subscription.subscription_id
-                await node.call(pin, subscription_id=subscription_id, consumer=self.member_name, pins=pins)
 
     async def _isolate_stuck_keys(self, cursor: Cursor) -> None:
         count, stalled_at = len(cursor.entries), time.monotonic() + STALLED_SECONDS

@@ -34,6 +34,7 @@ class Cursor:
         through: The entry id and ack set of the last cumulative ACK. After a reconnect, it can name an entry
             that has not been delivered again. The client would drop that entry without another ACK.
         parked: The entries that are kept back during a handover.
+        feed_limit: Nothing is kept back until the consumer has sent this many messages in all.
         skipped: The offsets that an operator has acknowledged.
         foreign_holds: The offsets of other ranges that transactions held at a division. Every part inherits
             such a hold, and would fail its commit by passing them.
@@ -53,6 +54,7 @@ class Cursor:
     stored: int = 0
     through: tuple[int, int] = (-1, 0)
     parked: list[DeliveredEntry] = field(default_factory=list)
+    feed_limit: float = 0
     skipped: Ranges = ()
     foreign_holds: frozenset[int] = frozenset()
     has_deferred: bool = False
@@ -73,11 +75,13 @@ class Cursor:
         return any(entry.is_sent for entry in self.entries.values())
 
     @property
+    def is_sent(self) -> bool:
+        return all(entry.is_sent and not entry.pending & entry.remainder for entry in self.entries.values())
+
+    @property
     def is_awaited(self) -> bool:
-        """Whether a handover or the end of a sealed segment waits for an acknowledgement."""
-        return (self.holds_descendants or self.state is State.RELEASING) and any(
-            entry.is_sent and entry.pending & ~entry.held for entry in self.entries.values()
-        )
+        """Whether the client has messages that it has not even acknowledged in a transaction."""
+        return any(entry.is_sent and entry.outstanding for entry in self.entries.values())
 
     @property
     def is_divisible(self) -> bool:
@@ -100,6 +104,9 @@ class Cursor:
     @property
     def holds_descendants(self) -> bool:
         return self.is_at_end and not self.has_only_deferred
+
+    def count_pending(self) -> int:
+        return sum(entry.pending.bit_count() for entry in self.entries.values())
 
     def list_forgotten(self) -> Ranges:
         """Return the offsets below `end` that have no entry."""

@@ -2,28 +2,38 @@
 
 import asyncio
 import time
+from collections.abc import Collection
 from itertools import takewhile
 from uuid import UUID
 
 from scalable.api.binary import schemas
 from scalable.api.binary.connection import Connection
+from scalable.api.binary.consumers.allowance import MAX_INTERVAL_SECONDS
 from scalable.api.binary.consumers.base import Id, Pending, decode_ack_set
-from scalable.api.binary.consumers.cursor import Cursor
+from scalable.api.binary.consumers.cursor import Cursor, State
 from scalable.api.binary.consumers.delivery import DeliveredEntry, Selection
-from scalable.api.binary.consumers.stream import StreamConsumer
-from scalable.api.binary.entries import batch_entries
+from scalable.api.binary.consumers.waits import CHECK_SECONDS, PIN_SECONDS, UnblockingConsumer
+from scalable.api.binary.entries import batch_entries, encode_placeholders, encode_prefix
 from scalable.api.binary.names import Target
 from scalable.domain.entries import EntryId
 from scalable.domain.errors import ConsumerBusy, ConsumerClosed, FeatureUnsupported
 from scalable.domain.names import TopicName
-from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.domain.ranges import merge_ranges
+from scalable.domain.subscriptions.assignment import Owned, SubscriptionType
 from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.domain.transactions import conflict_error
-from scalable.metadata.subscriptions import is_transactional, mark_delivered, mark_transactional
+from scalable.metadata.subscriptions import (
+    SubscriptionRecord,
+    is_transactional,
+    list_delivered,
+    mark_delivered,
+    mark_transactional,
+)
 from scalable.node.notifier import creation_key, notifier
 from scalable.node.runtime import node
 from scalable.pulsar.protocol import commands
 from scalable.services import transactions
+from scalable.services.subscriptions import key_ranges, pins
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.wire.frames import Ack, Delivery, HeldMessages, QueueDelivery
 
@@ -31,13 +41,17 @@ FIRST_SHARED_ENTRY_ID = 1 << 62
 """Above the entry ids that consist of a segment and an offset."""
 RESUME_SECONDS = 60.0
 """A first delivery that comes later has only new messages."""
-DROPPED_SECONDS = 5.0
+REOPENING_SECONDS = 2.0
+RESUBSCRIBE_SECONDS = 1.0
+FLUSH_ID = (0, FIRST_SHARED_ENTRY_ID)
+FLUSH_MESSAGES = 500
+"""The client returns its permits once it has collected this many."""
 
 _by_name: dict[tuple[TopicName, str, str], "SegmentConsumer"] = {}
 """This node's consumers by topic, subscription and name."""
 
 
-class SegmentConsumer(StreamConsumer):
+class SegmentConsumer(UnblockingConsumer):
     """Delivers the segment while the controller assigns it to the consumer, and is idle otherwise.
 
     The client subscribes as Exclusive to a whole segment, and as Key_Shared to a divided one. It acknowledges
@@ -55,6 +69,10 @@ class SegmentConsumer(StreamConsumer):
         self._repeated_generation: int | None = None
         self._is_transactional = False
         self._opened_at = 0.0
+        self._reopened: set[Cursor] = set()
+        self._resumed_generation: int | None = None
+        self._queue_messages = 0
+        self._held_hashes: dict[Cursor, set[int]] = {}
 
     async def open(self) -> None:
         if self.name == self.member_name or self.command.sub_type == commands.SubType.FAILOVER:
@@ -80,7 +98,9 @@ class SegmentConsumer(StreamConsumer):
             await previous.close()  # It stores its last acknowledgements.
         _by_name[self._key] = self
         self._opened_at = time.monotonic()
+        self._resumed_generation = await self._find_interrupted_division(subscription)
         await self.follow(subscription)
+        self.spawn(self._end_reopening())
 
     async def finish(self) -> None:
         await super().finish()
@@ -97,6 +117,27 @@ class SegmentConsumer(StreamConsumer):
 
     def can_read(self, key: KeyRange) -> bool:
         return key.is_whole != self.is_key_shared
+
+    def follow_ownership(self) -> None:
+        if (generation := self._resumed_generation) is not None:
+            self._resumed_generation = None
+            self.acquire(KeyRange(self.segment_id or 0), generation)
+        super().follow_ownership()
+        self._drain_gaps()
+        if self._list_unreadable():
+            self.call_later("unreadable", RESUBSCRIBE_SECONDS, self._release_unreadable)
+
+    def _list_unreadable(self) -> list[Cursor]:
+        return [
+            Cursor(key, each.generation)
+            for key, each in self.owned.items()
+            if each.owner == self.member_name and not self.is_key_shared and not self.cursors
+        ]
+
+    def _release_unreadable(self) -> None:
+        """The client learns of a division only after a release, even if it has received nothing."""
+        for cursor in self._list_unreadable():
+            self.release_range(cursor)
 
     async def build_entries(self, cursor: Cursor, delivery: Delivery) -> list[DeliveredEntry]:
         if self.is_key_shared:
@@ -126,14 +167,122 @@ class SegmentConsumer(StreamConsumer):
         return EntryId.of(fence, delivery.segment_id, offset)
 
     def prepare(self, entry: DeliveredEntry) -> bool:
+        cursor = self.cursors[entry.key]
+        if cursor.state is State.RELEASING and entry.messages == len(entry.offsets):
+            spare = cursor.feed_limit - self.allowance.sent
+            if 0 < spare < entry.unsent.bit_count():
+                self._send_prefix(entry, int(spare))
         if not super().prepare(entry):
             return False
         if self.is_key_shared:
-            self._last_sent_us = max(self._last_sent_us + 1, time.time_ns() // 1_000)
-            del self.entries[entry.id]
-            entry.id = self._ledger_id, FIRST_SHARED_ENTRY_ID + self._last_sent_us
-            self.entries[entry.id] = entry
+            self._assign_next_id(entry)
         return True
+
+    def _assign_next_id(self, entry: DeliveredEntry) -> None:
+        self._last_sent_us = max(self._last_sent_us + 1, time.time_ns() // 1_000)
+        del self.entries[entry.id]
+        entry.id = self._ledger_id, FIRST_SHARED_ENTRY_ID + self._last_sent_us
+        self.entries[entry.id] = entry
+
+    def _send_prefix(self, entry: DeliveredEntry, messages: int) -> None:
+        """Send the start of a batch. An ack set cannot hide the rest: the client would acknowledge it too."""
+        unsent = entry.unsent
+        end = [index for index in range(entry.messages) if unsent >> index & 1][messages]
+        self.send_entry(entry.id, encode_prefix(entry.data, end), messages=entry.messages, pending=unsent)
+        entry.is_sent, entry.remainder = True, unsent >> end << end
+        entry.sending = self.allowance.on_sent(messages, time.monotonic())
+
+    # Handovers across a reconnect
+    #
+    # The application's queue survives, so the client can still have messages of a range that it must release.
+    # They are sent again first. Their acknowledgement then shows that the earlier copies are finished too.
+
+    async def _find_interrupted_division(self, subscription: SubscriptionRecord) -> int | None:
+        """Return the generation in which the client was reading the whole segment when it was divided."""
+        owned = {} if self.is_key_shared else await node.coalesced.owned(subscription)
+        parts = [
+            each for key, each in owned.items() if key.segment_id == self.segment_id and not key.is_whole
+        ]
+        if len({each.generation for each in parts}) != 1:
+            return None
+        delivered = await node.call(list_delivered, subscription.subscription_id)
+        return parts[0].generation if (self.segment_id, parts[0].generation) in delivered else None
+
+    def set_releasing(self, cursor: Cursor, is_releasing: bool) -> None:
+        is_early = cursor in self._reopened and cursor.start is None
+        super().set_releasing(cursor, is_releasing and not is_early)
+
+    def on_acquired(self, cursor: Cursor) -> None:
+        if not self.is_active and self.can_read(cursor.key):
+            self._reopened.add(cursor)
+
+    async def _end_reopening(self) -> None:
+        await asyncio.sleep(REOPENING_SECONDS)
+        self._reopened.clear()
+        self.follow_ownership()
+
+    # Pins
+    #
+    # The client moves messages from a queue per segment to the application's queue, and returns a permit for
+    # each. Once it has returned all, no message of a child can overtake those of its parent.
+
+    def grant(self, permits: int) -> None:
+        self._queue_messages = self._queue_messages or permits
+        super().grant(permits)
+
+    async def prepare_pins(self) -> bool:
+        # A pin serves no stuck key here, so it can wait for an application that is just slow.
+        usual_seconds = min(self.allowance.silence_seconds, MAX_INTERVAL_SECONDS)
+        if time.monotonic() < self.allowance.busy_since + PIN_SECONDS + usual_seconds:
+            return False
+        if self.keeps_data and (cursor := self._cursor) and cursor.entries:
+            await self._repeat_last_entry(cursor)
+            return False
+        if self.permits < self._queue_messages:
+            self.send_entry(FLUSH_ID, encode_placeholders(FLUSH_MESSAGES), messages=FLUSH_MESSAGES)
+            await asyncio.sleep(CHECK_SECONDS)
+        return self.permits >= self._queue_messages
+
+    async def find_held_hashes(self, cursor: Cursor) -> Collection[int]:
+        entries = cursor.entries.values()
+        if self.is_key_shared or any(
+            each.held & each.pending or each.messages != len(each.offsets) for each in entries
+        ):
+            return await super().find_held_hashes(cursor)
+        offsets = merge_ranges(run for each in entries for run in each.ranges(each.pending))
+        held = await node.call(
+            key_ranges.find_hashes, self.session.subscription, cursor.key.segment_id, offsets
+        )
+        self._held_hashes = {cursor: held} if held else {}
+        return held
+
+    def _drain_gaps(self) -> None:
+        """Acknowledge the parts of a pinned segment in which the client holds nothing."""
+        for cursor, held in self._held_hashes.items():
+            for key in self.find_own_parts(cursor):
+                if not any(map(key.has_hash, held)):
+                    self.request(
+                        Ack(
+                            segment_id=key.segment_id,
+                            hashes=key.hashes,
+                            generation=cursor.generation,
+                            position=cursor.end,
+                        )
+                    )
+
+    async def read_owners(self) -> Owned:
+        """Remove the pins of an earlier connection. Their messages are about to be sent again."""
+        owned = await super().read_owners()
+        pinned = [key for key, each in self.cursors.items() if each.is_pinned]
+        if any(
+            each.is_pinned
+            and (key.segment_id, each.owner) == (self.segment_id, self.member_name)
+            and not any(map(key.overlaps, pinned))
+            for key, each in owned.items()
+        ):
+            await node.call(pins.unpin, self.session.subscription, self.member_name)
+            return await super().read_owners()
+        return owned
 
     # Cumulative acknowledgements
 
@@ -142,8 +291,13 @@ class SegmentConsumer(StreamConsumer):
             return super().acknowledge(command)
         for each in command.message_ids:
             cursor, named = self._cursor, EntryId(each.ledger_id, each.entry_id)
-            if cursor and (cursor.generation, cursor.key.segment_id) == (each.ledger_id, named.segment_id):
-                kept = decode_ack_set(each.ack_set)
+            if cursor is None or cursor.generation != each.ledger_id:
+                continue
+            if each.entry_id >= FIRST_SHARED_ENTRY_ID:  # The last entry was repeated.
+                if (each.ledger_id, each.entry_id) in self.entries:
+                    self.settle(_select_through(cursor, each))
+            elif cursor.key.segment_id == named.segment_id:
+                kept, self.keeps_data = decode_ack_set(each.ack_set), False
                 self._last_cumulative = each.ledger_id, each.entry_id, kept
                 if each.entry_id >= cursor.through[0]:
                     cursor.through = each.entry_id, kept
@@ -170,21 +324,20 @@ class SegmentConsumer(StreamConsumer):
         if await node.call(is_transactional, *key):
             await self._start_new_generation({cursor.key: cursor.generation})
             raise ConsumerClosed(consumer_id=self.command.consumer_id)
-        if time.monotonic() - self._opened_at < RESUME_SECONDS:
-            self.spawn(self._restart_if_dropped(cursor))
+        is_resuming = time.monotonic() - self._opened_at < RESUME_SECONDS
+        self.keeps_data = is_resuming and self._last_cumulative is None
 
-    async def _restart_if_dropped(self, cursor: Cursor) -> None:
+    async def _repeat_last_entry(self, cursor: Cursor) -> None:
         """If an ACK was lost, the client drops its messages as duplicates, and never sends it again.
 
-        A later ACK covers them, but none follows at the end of a segment or during a handover.
+        A later ACK covers them, but none follows at the end of a segment, unless an entry has a higher id.
         """
-        was_awaited = False
-        while self.is_current(cursor) and self._last_cumulative is None:
-            if was_awaited and cursor.is_awaited:
-                await self._start_new_generation({cursor.key: cursor.generation})
-                return
-            was_awaited = cursor.is_awaited
-            await asyncio.sleep(DROPPED_SECONDS)
+        self.keeps_data, entry = False, next(reversed(cursor.entries.values()))
+        if entry.data:
+            self._assign_next_id(entry)
+            self.send_entry(entry.id, entry.data, messages=entry.messages, pending=entry.pending)
+        else:
+            await self._start_new_generation({cursor.key: cursor.generation})
 
     async def before_hold(self, transaction: UUID, cursors: list[HeldMessages]) -> None:
         """Raise TransactionConflict if the segment's first transaction comes after a repeated delivery."""

@@ -7,6 +7,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Coroutine, Iterable, Sequence
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 from uuid import UUID
@@ -15,7 +16,7 @@ from django.conf import settings
 
 from scalable.api.binary.connection import Connection
 from scalable.api.binary.consumers.allowance import Allowance
-from scalable.api.binary.consumers.base import Consumer, Id, Pending
+from scalable.api.binary.consumers.base import Id, Pending
 from scalable.api.binary.consumers.cursor import Cursor, State
 from scalable.api.binary.consumers.delivery import (
     DeliveredEntry,
@@ -23,6 +24,7 @@ from scalable.api.binary.consumers.delivery import (
     SessionConsumer,
     build_holds,
     group_ranges,
+    require_whole_records,
 )
 from scalable.api.binary.consumers.outcomes import OutcomeWatcher
 from scalable.api.binary.entries import encode_singly, transcode, transcoding_cost
@@ -30,7 +32,6 @@ from scalable.api.binary.names import Target
 from scalable.api.sessions.base import error_from_frame
 from scalable.api.sessions.stream.session import StreamSession
 from scalable.domain.errors import (
-    AcknowledgementAwaited,
     BatchInvalid,
     ConsumerClosed,
     GenerationSuperseded,
@@ -38,10 +39,11 @@ from scalable.domain.errors import (
     SegmentNotOwned,
 )
 from scalable.domain.keyspace import key_hash
-from scalable.domain.ranges import Range, merge_ranges, subtract_ranges
+from scalable.domain.ranges import Range, merge_ranges
 from scalable.domain.subscriptions.assignment import Owned
-from scalable.domain.subscriptions.key_ranges import Hashes, KeyRange, by_segment, message_hash
-from scalable.metadata.subscriptions import SubscriptionRecord, read_layout
+from scalable.domain.subscriptions.key_ranges import Hashes, KeyRange, message_hash
+from scalable.metadata.subscriptions import SubscriptionRecord
+from scalable.node.fairness import Metered
 from scalable.node.notifier import notifier, subscription_key
 from scalable.node.runtime import node
 from scalable.pulsar.protocol import commands
@@ -66,6 +68,13 @@ RETRY_SECONDS = 2.0
 """The pause after a failed read. A closed consumer subscribes again at once."""
 
 
+@dataclass(slots=True)
+class _Hold:
+    transaction: UUID
+    chosen: Selection = field(default_factory=list)
+    storing: asyncio.Task[None] | None = None
+
+
 class StreamConsumer(SessionConsumer[StreamSession]):
     """Reads what its name owns. A subclass calls `follow` once it has the subscription.
 
@@ -88,8 +97,9 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         """The owners of all ranges of the consumer's segments."""
         self.outcomes = OutcomeWatcher(self, self.on_outcomes)
         self.acknowledged_at = 0.0
-        self._allowance = Allowance()
-        self._releasing = asyncio.Lock()
+        self.allowance = Allowance()
+        self._releasing, self._storing_hold = asyncio.Lock(), asyncio.Lock()
+        self._next_hold: _Hold | None = None
         self._hungry: set[Cursor] = set()
         self._releasable: set[Cursor] = set()
         self._has_releasable = asyncio.Event()
@@ -100,7 +110,6 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         await self._read_ownership()
         self.session.spawn(self.session.run_unless_deleted(self._watch_ownership()))
         self.session.spawn(self.session.run_unless_deleted(self._release_finished()))
-        self.session.spawn(self.session.run_unless_deleted(self._report_overdue()))
 
     async def finish(self) -> None:
         await self.outcomes.check()
@@ -122,10 +131,6 @@ class StreamConsumer(SessionConsumer[StreamSession]):
     def is_backed_up(self, cursor: Cursor) -> bool:
         """Return whether to pause reading a range. Call `granted` when that changes."""
         return False
-
-    def find_awaited_entries(self) -> set[DeliveredEntry]:
-        """Return the sent entries that hold up their key, even if nothing waits for their range."""
-        return set()
 
     async def read_owners(self) -> Owned:
         return await node.coalesced.owned(self.session.subscription)
@@ -170,10 +175,13 @@ class StreamConsumer(SessionConsumer[StreamSession]):
             is_new = each.owner == self.member_name and key not in self.cursors
             # Nobody else releases a range while this consumer is open, even if it cannot read it.
             if is_new and (self.can_read(key) or each.in_hand_over) and not any(map(key.overlaps, undivided)):
-                self.on_acquired(cursor := Cursor(key, each.generation))
-                self._attach(cursor)
-                self.set_releasing(cursor, each.in_hand_over)
+                self.acquire(key, each.generation)
         self._follow_skips()
+
+    def acquire(self, key: KeyRange, generation: int) -> None:
+        self.on_acquired(cursor := Cursor(key, generation))
+        self._attach(cursor)
+        self._follow_owner(cursor)
 
     def _follow_skips(self) -> None:
         marked = {key: each for key, each in self.owned.items() if each.skipped}
@@ -203,16 +211,26 @@ class StreamConsumer(SessionConsumer[StreamSession]):
                 if self.owned[part.key].generation == part.generation:
                     self.store(part, passed=part.end)
 
+    def _find_parts(self, key: KeyRange) -> Owned:
+        keys = [key] if key in self.owned else filter(key.overlaps, self.owned)
+        return {each: self.owned[each] for each in keys}
+
+    def find_own_parts(self, cursor: Cursor) -> Owned:
+        """Return what the consumer still owns of a range, which may have been divided."""
+        own, parts = (self.member_name, cursor.generation), self._find_parts(cursor.key)
+        return {key: each for key, each in parts.items() if (each.owner, each.generation) == own}
+
     def _follow_owner(self, cursor: Cursor) -> None:
         key, generation = cursor.key, cursor.generation
-        keys = [key] if key in self.owned else filter(key.overlaps, self.owned)
-        parts = [self.owned[each] for each in keys]
-        newest = max((each.generation for each in parts), default=generation)
+        parts, own = list(self._find_parts(key).values()), self.find_own_parts(cursor)
+        # Parts of a pinned range can drain early, and get a new generation when they are joined.
+        relevant = [each for each in parts if each.owner] if cursor.is_pinned and own else parts
+        newest = max((each.generation for each in relevant), default=generation)
         if newest > generation and cursor.is_in_use:
             raise GenerationSuperseded(
                 segment_id=key.segment_id, generation=generation, current_generation=newest
             )
-        if any((each.owner, each.generation) == (self.member_name, generation) for each in parts):
+        if own:
             # A cursor that could not follow a division releases all parts, and gets its own ones back.
             is_releasing = not self.postpones_division(cursor) if len(parts) > 1 else parts[0].in_hand_over
             self.set_releasing(cursor, is_releasing)
@@ -247,8 +265,17 @@ class StreamConsumer(SessionConsumer[StreamSession]):
             self.on_draining(cursor)
         elif not is_releasing and cursor.state is State.RELEASING:  # The handover was cancelled.
             cursor.state = State.READING
-            self._hungry.add(cursor)
-            self._unpark(cursor)
+            self.resume(cursor)
+
+    def is_fed(self, cursor: Cursor) -> bool:
+        return self.allowance.sent < cursor.feed_limit and cursor.state is not State.RELEASED
+
+    def may_deliver(self, cursor: Cursor) -> bool:
+        return cursor.state is State.READING or self.is_fed(cursor)
+
+    def resume(self, cursor: Cursor) -> None:
+        self._hungry.add(cursor)
+        self._unpark(cursor)
 
     def _unpark(self, cursor: Cursor) -> None:
         self.outbox.extendleft(sorted(cursor.parked, key=lambda entry: -entry.offsets[0]))
@@ -258,9 +285,12 @@ class StreamConsumer(SessionConsumer[StreamSession]):
     def _check_release(self, cursor: Cursor) -> None:
         is_kept = cursor.is_pinned or cursor.foreign_holds
         if cursor.state is State.RELEASING and not is_kept and not cursor.is_in_use:
-            cursor.state = State.RELEASED
-            self._releasable.add(cursor)
-            self._has_releasable.set()
+            self.release_range(cursor)
+
+    def release_range(self, cursor: Cursor) -> None:
+        cursor.state = State.RELEASED
+        self._releasable.add(cursor)
+        self._has_releasable.set()
 
     async def _release_finished(self) -> None:
         while True:
@@ -279,52 +309,6 @@ class StreamConsumer(SessionConsumer[StreamSession]):
     def find_cursor(self, segment_id: int, hashes: Hashes, generation: int | None) -> Cursor | None:
         cursor = self.cursors.get(KeyRange(segment_id, hashes))
         return cursor if cursor is not None and cursor.generation == generation else None
-
-    # Overdue acknowledgements
-
-    async def _report_overdue(self) -> None:
-        """Tell a client that waits for messages which wait for it. It keeps its keys: it may just be slow."""
-        while True:
-            since, awaited = time.monotonic(), [each for each in self.cursors.values() if each.is_awaited]
-            entries = self.find_awaited_entries()
-            await asyncio.sleep(settings.SCALABLE_BINARY_OVERDUE_SECONDS)
-            key = min((each.key for each in entries & self.find_awaited_entries()), default=None)
-            awaited = [each for each in awaited if each.is_awaited]
-            if (
-                (key or awaited)
-                and self._is_silent(since)
-                and (key := key or await self._find_blocking(awaited))
-            ):
-                self.connection.report(
-                    AcknowledgementAwaited(
-                        topic=str(self.topic),
-                        subscription=self.command.subscription,
-                        consumer=self.member_name,
-                        segment_id=key.segment_id,
-                    )
-                )
-
-    def _is_silent(self, since: float) -> bool:
-        """The application may be busy with its other segments or topics."""
-        return all(
-            each.acknowledged_at < since
-            for each in self.connection.table(Consumer).values()
-            if isinstance(each, StreamConsumer)
-            and (each.command.subscription, each.member_name) == (self.command.subscription, self.member_name)
-        )
-
-    async def _find_blocking(self, awaited: Sequence[Cursor]) -> KeyRange | None:
-        """Return a range that holds up later messages. A pinned one does not if its descendants are read."""
-        if unpinned := [each.key for each in awaited if not each.is_pinned]:
-            return unpinned[0]
-        layout = await node.call(read_layout, self.session.subscription.incarnation)
-        active = {each.segment_id for each in layout.active}
-        read = by_segment(key for key, each in self.owned.items() if each.owner)
-        for key in (each.key for each in awaited if each.key.segment_id in layout.segments):
-            for later in active.intersection(layout.descendants(key.segment_id)):
-                if subtract_ranges([key.span], merge_ranges(each.span for each in read.get(later, ()))):
-                    return key
-        return None
 
     # The session's output
 
@@ -359,7 +343,7 @@ class StreamConsumer(SessionConsumer[StreamSession]):
     def refill(self) -> None:
         permits = min(self.permits, settings.SCALABLE_CONSUME_MAX_PERMITS)
         if self.is_key_shared and self._hungry:  # Busy ranges take short turns.
-            permits = min(permits, self._allowance.limit // len(self._hungry) + 1)
+            permits = min(permits, self.allowance.limit // len(self._hungry) + 1)
         for cursor in list(self._hungry) if permits > 0 else ():
             reader = self.session.readers.get(cursor.key)
             if (
@@ -368,7 +352,7 @@ class StreamConsumer(SessionConsumer[StreamSession]):
                 and not self.is_backed_up(cursor)
             ):
                 self._hungry.remove(cursor)
-                if cursor.state is State.READING:
+                if self.may_deliver(cursor):
                     reader.grant(max(permits + cursor.extra_permits - reader.permits, 0))
                     cursor.extra_permits = 0
 
@@ -431,16 +415,16 @@ class StreamConsumer(SessionConsumer[StreamSession]):
     def may_send(self) -> bool:
         if not super().may_send():
             return False
-        if seconds := self._allowance.wait_seconds(time.monotonic()):
+        if seconds := self.allowance.wait_seconds(time.monotonic()):
             self.call_later("allowance", seconds, self.granted)
         return not seconds
 
     def prepare(self, entry: DeliveredEntry) -> bool:
         cursor = self.cursors[entry.key]
-        if cursor.state is not State.READING:
+        if not self.may_deliver(cursor):
             cursor.parked.append(entry)
             return False
-        entry.sending = self._allowance.on_sent(entry.pending.bit_count(), time.monotonic())
+        entry.sending = self.allowance.on_sent(entry.unsent.bit_count(), time.monotonic())
         return True
 
     # Acknowledgements
@@ -465,13 +449,11 @@ class StreamConsumer(SessionConsumer[StreamSession]):
 
     def _record_progress(self, chosen: Selection) -> None:
         sendings = (
-            entry.sending.without((entry.pending & ~entry.held).bit_count())
-            for entry, _ in chosen
-            if entry.sending
+            entry.sending.without(entry.outstanding.bit_count()) for entry, _ in chosen if entry.sending
         )
         if last := max(sendings, default=None):
             self.acknowledged_at = time.monotonic()
-            self._allowance.on_acknowledged(last, self.acknowledged_at)
+            self.allowance.on_acknowledged(last, self.acknowledged_at)
             self.granted()
 
     def store(
@@ -507,7 +489,7 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         wanted = set(ids)
         again = [each for each in self.entries.values() if each.is_sent and (not ids or each.id in wanted)]
         again = [each for each in again if each.pending & ~each.held]
-        if not all(entry.data for entry in again):
+        if not all(entry.data and not entry.remainder for entry in again):
             self.fail(ConsumerClosed(consumer_id=self.command.consumer_id))
             return
         for entry in again:
@@ -523,23 +505,37 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         return self.reserve(transaction, self.select_all(transaction, command.message_ids))
 
     def reserve(self, transaction: UUID, chosen: Selection) -> Coroutine[Any, Any, None]:
-        """Mark messages as held, and return the work that stores the hold."""
-        cursors = build_holds(chosen, cumulative=not self.is_key_shared)
+        """Mark messages as held, and return the work that stores the hold.
+
+        A client can send a command for each message. Those that arrive during a write share the next one.
+        """
+        require_whole_records(chosen)
         for entry, bits in chosen:
             entry.held |= bits
         self.outcomes.add(transaction, ())
         self._record_progress(chosen)
-        return self._hold(transaction, chosen, cursors)
+        if self._next_hold is None or self._next_hold.transaction != transaction:
+            self._next_hold = _Hold(transaction)
+        self._next_hold.chosen += chosen
+        return self._wait_for_hold(self._next_hold)
 
-    async def _hold(self, transaction: UUID, chosen: Selection, cursors: list[HeldMessages]) -> None:
-        try:
-            await self.flush()  # An abort must not undo the ordinary acknowledgements.
-            await self.before_hold(transaction, cursors)
-            await self.store_hold(transaction, cursors)
-        except Exception as error:
-            self.fail(error)  # Start again at the cursor, or a later ACK would skip these messages.
-            raise
-        self.outcomes.add(transaction, chosen)
+    async def _wait_for_hold(self, hold: _Hold) -> None:
+        hold.storing = hold.storing or asyncio.create_task(Metered(self._hold(hold)))
+        await hold.storing
+
+    async def _hold(self, hold: _Hold) -> None:
+        async with self._storing_hold:
+            if self._next_hold is hold:
+                self._next_hold = None
+            try:
+                cursors = build_holds(hold.chosen, cumulative=not self.is_key_shared)
+                await self.flush()  # An abort must not undo the ordinary acknowledgements.
+                await self.before_hold(hold.transaction, cursors)
+                await self.store_hold(hold.transaction, cursors)
+            except Exception as error:
+                self.fail(error)  # Start again at the cursor, or a later ACK would skip these messages.
+                raise
+            self.outcomes.add(hold.transaction, hold.chosen)
 
     def on_outcomes(self, committed: Selection, aborted: Selection) -> None:
         """Forget the committed messages. An abort starts a new generation instead."""

@@ -1,6 +1,6 @@
 """Keep a key in one consumer at a time, although two own ranges with its messages. Performs no I/O."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 
 from scalable.api.binary.consumers.delivery import DeliveredEntry
@@ -24,22 +24,29 @@ class KeyTurns:
     def __init__(self) -> None:
         self._turns: dict[int, _Turn] = {}
 
-    def admit(self, entry: DeliveredEntry, consumer: Resume) -> bool:
+    def admit(self, entry: DeliveredEntry, consumer: Resume, *, extends: bool = False) -> bool:
         """Return whether an entry may be sent now.
 
         While others wait, the holder gets neither new nor repeated messages, or its turn might never end.
+        `extends` lifts that for a holder that needs more messages before it acknowledges.
         """
         if entry.hash32 is None:
             return True
         if (turn := self._turns.get(entry.hash32)) is None:
             turn = self._turns[entry.hash32] = _Turn(consumer)
-        if (turn.holder == consumer and not turn.waiting) or turn.admitted.get(entry) == entry.redeliveries:
+        is_open = turn.holder == consumer and (consumer not in turn.waiting if extends else not turn.waiting)
+        if is_open or turn.admitted.get(entry) == entry.redeliveries:
             turn.admitted[entry] = entry.redeliveries
             return True
         turn.admitted.pop(entry, None)
         turn.waiting.setdefault(consumer, set()).add(entry)
         self._pass_on(entry.hash32, turn)
         return False
+
+    def recall(self, consumer: Resume) -> None:
+        """Give a consumer back the entries that wait for the end of its own turns, to ask for them again."""
+        own = (turn for turn in self._turns.values() if turn.holder == consumer)
+        consumer(_in_order(entry for turn in own for entry in turn.waiting.pop(consumer, ())))
 
     def is_awaited(self, entry: DeliveredEntry) -> bool:
         """Return whether another consumer waits for the entry's key."""
@@ -63,6 +70,10 @@ class KeyTurns:
             del self._turns[hash32]
             return
         turn.holder = next(iter(turn.waiting))
-        entries = sorted(turn.waiting.pop(turn.holder), key=lambda each: (each.key, each.offsets[0]))
+        entries = _in_order(turn.waiting.pop(turn.holder))
         turn.admitted = {each: each.redeliveries for each in entries}
         turn.holder(entries)
+
+
+def _in_order(entries: Iterable[DeliveredEntry]) -> list[DeliveredEntry]:
+    return sorted(entries, key=lambda each: (each.key, each.offsets[0]))

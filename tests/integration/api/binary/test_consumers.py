@@ -229,8 +229,8 @@ def test_stream_transaction_cannot_take_a_message_that_was_delivered_twice(
 
 
 def read_share(client: V5Client) -> None:
-    """Close the segment, wait until the member has a part of it, and subscribe to that."""
-    client.close_consumer()
+    """Drop what was received, wait until the member has a part of the segment, and subscribe to that."""
+    client.subscribe(permits=0)
     update = partial(client.take, commands.ScalableTopicAssignmentUpdate)
     while not any(each.bucket_ranges for each in update().assignment.segments):
         pass
@@ -275,6 +275,7 @@ def test_segment_is_shared_and_rejoined_without_repeats_and_with_ascending_ids(
     assert backlog(admin, topic) == 0
 
 
+@pytest.mark.slow
 def test_division_does_not_repeat_the_messages_of_an_open_transaction(
     live_node: LiveNode, client: V5Client, topic: TopicRecord, admin: Admin
 ) -> None:
@@ -389,8 +390,9 @@ def test_handover_waits_for_a_segment_consumer_on_another_node(processes: Proces
             ranges = admin.get_subscription(topic.name, SUBSCRIPTION)["keyRanges"]
         (kept,) = (each["segmentId"] for each in ranges if not each["nextOwner"])
         a_segments.acknowledge(firsts[1 - kept], cumulative=True)
-        a_segments.close_consumer(1 - kept)
+        a_segments.subscribe(1 - kept, permits=0)
         assert b.wait_for_segments(1) == [1 - kept]
+        a_segments.close_consumer(1 - kept)
 
         a.call(commands.ScalableTopicUnsubscribe, commands.Success, consumer_id=MEMBER_ID)
         assert not a_segments.acknowledge(firsts[kept], cumulative=True).HasField("error")

@@ -28,6 +28,7 @@ from tests.support.classic import (
 from tests.support.processes import LiveNode
 from tests.support.services.aged_topics import split
 from tests.support.topology import make_topic
+from tests.support.v5_consumers import publish
 from tests.support.waiting import wait_until
 from tests.support.ws.topic_watcher import merge
 
@@ -140,6 +141,34 @@ def test_consumer_that_acknowledges_by_count_passes_splits(
     consumer.close()  # The next owner must start at the parent again.
     assert by_key(process([subscribe(client, topic)], 90)) == by_key(range(90))
     wait_for_backlog(admin, topic, 0)
+
+
+def test_consumer_that_acknowledges_by_count_hands_over_its_only_busy_segment(
+    client: Any, admin: Admin
+) -> None:
+    topic, count = make_topic(segments=2), 100
+    admin.create_subscription(topic.name, "s", exclusive=True)
+    first = subscribe(client, topic, consumer_name="a")
+    publish(topic, 30, segment_id=1)
+    held = receive(first, 30)
+    second = subscribe(client, topic, consumer_name="b")
+    seen = {each.message_id().entry_id() for each in held}
+
+    def poll() -> Any:
+        publish(topic, count, segment_id=1)
+        with suppress(pulsar.Timeout):
+            while message := first.receive(20):
+                assert message.message_id().entry_id() not in seen
+                seen.add(message.message_id().entry_id())
+                held.append(message)
+                if len(held) == count:
+                    while held:
+                        first.acknowledge(held.pop(0))
+        with suppress(pulsar.Timeout):
+            return second.receive(20)
+
+    assert wait_until(poll, "the handover").message_id().entry_id() not in seen
+    assert not held
 
 
 def test_consumers_that_acknowledge_by_count_pass_a_merge(client: Any, admin: Admin) -> None:

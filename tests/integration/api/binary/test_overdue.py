@@ -1,12 +1,13 @@
 """Pulsar consumers that hold up their subscription."""
 
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from typing import Any
 
 import pulsar
 import pytest
 
+from scalable.api.binary.consumers.waits import MAX_WARNINGS, PIN_SECONDS
 from scalable.api.binary.controller import MAX_MISSED_CHECKS, PROBE_IDS
 from scalable.client import Admin, StreamConsumer
 from scalable.domain.errors import AcknowledgementAwaited
@@ -14,7 +15,18 @@ from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.metadata.topics import TopicRecord
 from scalable.pulsar.protocol import commands
 from scalable.services.subscriptions.lifecycle import create_subscription
-from tests.support.classic import EARLIEST, KEYS, connect, name_of, process, receive, send, subscribe
+from tests.support.classic import (
+    EARLIEST,
+    KEYS,
+    connect,
+    name_of,
+    process,
+    receive,
+    send,
+    subscribe,
+    wait_for_backlog,
+    wait_until_shared,
+)
 from tests.support.delays import count_child_owners, pass_an_hour, send_mixed
 from tests.support.metrics import read_metric
 from tests.support.processes import LiveNode, ProcessFactory
@@ -50,25 +62,84 @@ def start(client: V5Client) -> commands.Deliver:
     return client.take(commands.Deliver)
 
 
-def test_v5_consumer_at_a_split_gets_an_error_only_when_it_stops_acknowledging(node: LiveNode) -> None:
-    topic = make_stream(60)
+def test_v5_consumer_gets_the_children_once_they_cannot_overtake_the_parent(live_node: LiveNode) -> None:
+    topic = make_stream(3)
     split(topic, 0)
-    with V5Client(node.binary_url, topic) as client:
-        entry = start(client)
-        for count in range(1, 51):  # Without receipts, so that a slow commit causes no silence.
-            named = commands.MessageId(
-                ledger_id=entry.message_id.ledger_id,
-                entry_id=entry.message_id.entry_id,
-                ack_set=[-1 << count],
-            )
-            client.send(commands.Ack(consumer_id=0, cumulative=True, message_ids=[named]))
-            time.sleep(OVERDUE_SECONDS / 20)
-        assert not client.list_received(commands.Error)
+    publish(topic, 1, segment_id=1)
+    with V5Client(live_node.binary_url, topic) as client:
+        start(client)
+        client.grant(2)  # The third message is still in the parent's own queue.
+        wait_until(
+            lambda: client.list_received(commands.Deliver) or client.flushes > 1, "two attempts to pin"
+        )
+        assert list_owned(live_node, topic) == [0]
+        client.grant(1)
+        assert client.wait_for_segments(3) == [0, 1, 2]
+        client.subscribe(1)
+        client.take(commands.Deliver)
 
-        assert REMEDY in client.take(commands.Error).message
-        wait_until(lambda: REMEDY in node.process.log.tail(100), "the node's log")
-        client.acknowledge(entry, cumulative=True)
-        assert client.wait_for_segments(2) == [1, 2]
+    with V5Client(live_node.binary_url, topic) as client:  # It may be a new process, or have all three open.
+        assert [each.segment_id for each in client.join().assignment.segments] == [0, 1, 2]
+        assert list_owned(live_node, topic) == [0]
+        client.subscribe(1)
+        client.subscribe(0)
+        client.acknowledge(parent := client.take(commands.Deliver), cumulative=True)
+        assert (parent.consumer_id, client.take(commands.Deliver).consumer_id) == (0, 1)
+
+
+def test_v5_segment_that_reconnects_alone_comes_before_its_children_again(live_node: LiveNode) -> None:
+    topic = make_stream(1)
+    split(topic, 0)
+    with V5Client(live_node.binary_url, topic) as client:
+        start(client)
+        client.grant(1)
+        client.wait_for_segments(3)
+        client.subscribe()
+        assert list_owned(live_node, topic) == [0]
+
+
+def test_v5_consumer_that_reconnects_during_a_division_keeps_its_keys(live_node: LiveNode) -> None:
+    topic = make_stream(20)
+    with V5Client(live_node.binary_url, topic, "b") as other:
+        with V5Client(live_node.binary_url, topic) as client:
+            first = start(client)
+            other.join()
+        with V5Client(live_node.binary_url, topic) as client:
+            (assigned,) = client.join().assignment.segments
+            assert not assigned.bucket_ranges
+            client.subscribe()
+            assert client.take(commands.Deliver).message_id == first.message_id
+            assert not other.list_received(commands.ScalableTopicAssignmentUpdate)
+            client.acknowledge(first, cumulative=True)
+            assert other.wait_for_segments(1) == [0]
+
+
+def test_v5_transaction_commits_a_parent_that_was_divided_for_a_merge(
+    live_node: LiveNode, admin: Admin
+) -> None:
+    topic = make_topic(segments=2)
+    admin.create_subscription(topic.name, SUBSCRIPTION)
+    with V5Client(live_node.binary_url, topic) as first, V5Client(live_node.binary_url, topic, "b") as second:
+        first.join()
+        for segment_id in (0, 1):
+            first.subscribe(segment_id)
+        second.join()
+        wait_until_shared(admin, topic)
+        assert first.wait_for_segments(1) == [0]
+        second.subscribe(1)
+        for segment_id in (0, 1):
+            publish(topic, 5, segment_id=segment_id)
+        held = {client: client.take(commands.Deliver) for client in (first, second)}
+        merge(topic.name, 0, 1)
+        for client, entry in held.items():
+            client.grant(5, entry.consumer_id)
+        for client in held:
+            assert client.wait_for_segments(2)[-1] == 2
+        for client, entry in held.items():
+            transaction = client.begin()
+            assert not client.acknowledge(entry, cumulative=True, transaction=transaction).HasField("error")
+            client.end(transaction)
+    wait_for_backlog(admin, topic, 0)
 
 
 def test_v5_consumer_that_holds_up_a_handover_and_then_hangs_loses_its_keys(node: LiveNode) -> None:
@@ -76,7 +147,7 @@ def test_v5_consumer_that_holds_up_a_handover_and_then_hangs_loses_its_keys(node
     with V5Client(node.binary_url, topic) as first, ExitStack() as stack:
         entry = start(first)
         second = stack.enter_context(StreamConsumer(node.url, topic.name, SUBSCRIPTION, node.admin_token))
-        assert REMEDY in first.take(commands.Error).message
+        wait_until(lambda: list_owned(node, topic) == [0, 0], "the division")
         updates = first.list_received(commands.ScalableTopicAssignmentUpdate)
         assert not any(each.bucket_ranges for update in updates for each in update.assignment.segments)
 
@@ -94,20 +165,21 @@ def test_v5_consumer_that_holds_up_a_handover_and_then_hangs_loses_its_keys(node
         wait_until(lambda: len(list_members(node, topic)) == 2, "the return of the first consumer")
 
 
-def test_v5_consumer_whose_last_acknowledgement_was_lost_gets_higher_ids(processes: ProcessFactory) -> None:
-    node, topic = processes.node(), make_stream(1)
+def test_v5_consumer_whose_last_acknowledgement_was_lost_gets_one_entry_again(live_node: LiveNode) -> None:
+    topic = make_stream(1)
+    publish(topic, 1)
     split(topic, 0)
-    with V5Client(node.binary_url, topic) as client:
-        first = start(client).message_id
-        client.close_consumer()
+    with V5Client(live_node.binary_url, topic) as client:
+        ids = [start(client).message_id, client.take(commands.Deliver).message_id]
         client.subscribe()
-        assert client.take(commands.Deliver).message_id == first  # Apache's client would drop this.
+        assert [client.take(commands.Deliver).message_id for _ in ids] == ids  # Apache's client drops these.
 
-        client.subscribe(client.take(commands.CloseConsumer).consumer_id)
         entry = client.take(commands.Deliver)
-        assert entry.message_id.ledger_id > first.ledger_id
+        assert entry.message_id.ledger_id == ids[-1].ledger_id  # A new generation would end a handover.
+        assert entry.message_id.entry_id > ids[-1].entry_id
         client.acknowledge(entry, cumulative=True)
         assert client.wait_for_segments(2) == [1, 2]
+        assert not client.list_received(commands.Deliver)
 
 
 def follow_probes(client: V5Client, seconds: float) -> int:
@@ -133,6 +205,12 @@ def list_members(node: LiveNode, topic: TopicRecord) -> list[Any]:
         return list(admin.get_assignments(topic.name, SUBSCRIPTION)["consumers"])
 
 
+def list_owned(node: LiveNode, topic: TopicRecord) -> list[int]:
+    with Admin(node.url, node.admin_token) as admin:
+        ranges = admin.get_subscription(topic.name, SUBSCRIPTION)["keyRanges"]
+    return sorted(each["segmentId"] for each in ranges if each["owner"])
+
+
 def test_slow_v5_consumer_keeps_its_keys_while_it_follows_assignments(node: LiveNode) -> None:
     topic = make_stream(1)
     with V5Client(node.binary_url, topic) as client:
@@ -155,7 +233,9 @@ def test_hung_v5_consumer_loses_a_segment_that_it_has_kept_open(node: LiveNode) 
         assert not list_members(node, topic)
 
 
-def test_classic_consumers_that_wait_for_each_other_at_a_merge_get_errors(node: LiveNode) -> None:
+def test_classic_consumers_that_wait_for_each_other_at_a_merge_get_errors_and_one_continues(
+    node: LiveNode,
+) -> None:
     def count_errors() -> float:
         return read_metric(node, f'scalable_binary_refusals_total{{error="{AcknowledgementAwaited.code}"}}')
 
@@ -173,20 +253,23 @@ def test_classic_consumers_that_wait_for_each_other_at_a_merge_get_errors(node: 
         )
         for segment_id in (0, 1):
             publish(topic, 1, segment_id=segment_id)
-        (held,), _ = receive(first, 1), receive(second, 1)
+        held = {each: receive(each, 1) for each in (first, second)}
         merge(topic.name, 0, 1)
+        time.sleep(PIN_SECONDS + 2 * OVERDUE_SECONDS)
+        assert not count_errors()  # Nothing waits for them yet.
         publish(topic, 5, segment_id=2)
-        wait_until(lambda: count_errors() >= 6, "errors after the ranges are pinned")
 
-        first.acknowledge(held)
-        receive(second, 5)
-        time.sleep(OVERDUE_SECONDS)  # It still holds a message of the parent, but nothing waits for that.
-        before = count_errors()
-        time.sleep(2 * OVERDUE_SECONDS)
-        assert count_errors() == before
+        def poll() -> bool:
+            for consumer, messages in held.items():
+                with suppress(pulsar.Timeout):
+                    messages.append(consumer.receive(20))
+            return sorted(map(len, held.values())) == [1, 7]
+
+        wait_until(poll, "both parents and the child in one consumer")
+        assert count_errors() > MAX_WARNINGS
 
 
-def test_classic_consumer_that_holds_the_key_of_a_due_message_is_reported(node: LiveNode) -> None:
+def test_classic_consumer_that_holds_the_key_of_a_due_message_is_closed_in_the_end(node: LiveNode) -> None:
     topic = make_topic(segments=1)
     with connect(node) as client:
         consumers = [subscribe(client, topic)]
@@ -201,4 +284,5 @@ def test_classic_consumer_that_holds_the_key_of_a_due_message_is_reported(node: 
             receive(consumer, 1)
         pass_an_hour(topic)
         send_mixed(topic, range(41, 50))  # Deferring these makes the consumers look for due messages.
-        wait_until(lambda: REMEDY in node.process.log.tail(100), "the node's log")
+        wait_until(lambda: REMEDY in node.process.log.tail(100), "a warning")
+        wait_until(lambda: "Closing the consumer" in node.process.log.tail(100), "the end of the wait")

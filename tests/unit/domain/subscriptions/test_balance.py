@@ -88,3 +88,37 @@ def test_range_gets_ahead_only_of_its_own_consumers_pinned_ranges(seed: int) -> 
             plan.drained.add(key)
         else:
             plan.pin(key, [random.randint(*key.hashes)])
+
+
+def test_owners_of_a_shared_parent_each_continue_in_their_part_of_its_children() -> None:
+    halves = dict(zip(KeyRange(0).divide([0x8000]), "ab", strict=True))
+    plan = AssignmentPlan(
+        layout=split(Layout.initial(1, now_ms=NOW_MS), 0),
+        consumers=frozenset("ab"),
+        owned={key: Ownership(halves.get(key)) for key in (*halves, KeyRange(1), KeyRange(2))},
+        drained=set(),
+        shares_segments=True,
+        multi_topic=False,
+        spare_divisions=30,
+    )
+    for key in halves:
+        plan.pin(key, range(*key.span, 10))
+        plan.rebalance()
+    assert {key: each.owner for key, each in plan.owned.items()} == {
+        KeyRange(segment_id, key.hashes): name for segment_id in range(3) for key, name in halves.items()
+    }
+
+
+def test_pin_divides_only_the_descendants_that_also_wait_for_another_consumer() -> None:
+    layout, owners = merge(split(Layout.initial(2, now_ms=NOW_MS), 0), 3, 1), {0: "a", 1: "b"}
+    plan = AssignmentPlan(
+        layout=layout,
+        consumers=frozenset("ab"),
+        owned={KeyRange(key): Ownership(owners.get(key)) for key in layout.segments},
+        drained=set(),
+        shares_segments=True,
+        multi_topic=False,
+        spare_divisions=30,
+    )
+    plan.pin(KeyRange(0), [7])
+    assert {key.segment_id for key in plan.owned if not key.is_whole} == {0, 4}
