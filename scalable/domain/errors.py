@@ -907,9 +907,9 @@ class AssignmentIgnored(Conflict):
     code = "assignment_ignored"
     message_template = (
         "Consumer {consumer} was removed from subscription {subscription} of {topic}, "
-        "because it did not open its segments."
+        "because it did not follow its assignment."
     )
-    hint_template = "Close the consumer and create a new one."
+    hint_template = "Close the consumer and create a new one. Acknowledge also when receive times out."
     topic: str
     subscription: str
     consumer: str

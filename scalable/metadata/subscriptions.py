@@ -4,10 +4,12 @@ import uuid
 from collections import defaultdict
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
+from datetime import timedelta
 from typing import Any, NamedTuple
 
 from django.db import connection
 from django.db.models import Exists, F, OuterRef
+from django.db.models.functions import Greatest, Now
 
 from scalable.domain.errors import SubscriptionNotFound, SubscriptionTypeMismatch, TopicNotFound
 from scalable.domain.keyspace import MAX_HASH, HashRange
@@ -559,10 +561,22 @@ def delete_ownerships(subscription_id: int, within: KeyRange) -> None:
     rows.filter(hash_start__range=within.hashes).delete()
 
 
-def mark_delivered(subscription_id: int, segment_id: int, *, generation: int) -> bool:
-    """Note that a segment is being delivered in a generation. Return False if that has happened before."""
-    rows = Assignment.objects.filter(subscription_id=subscription_id, segment_id=segment_id)
-    return bool(rows.filter(delivered_generation__lt=generation).update(delivered_generation=generation))
+class LastDelivery(NamedTuple):
+    """The last delivery of a whole segment to a V5 client. `reader` identifies its consumer object."""
+
+    generation: int = -1
+    reader: str = ""
+    is_transactional: bool = False
+
+
+def mark_delivered(subscription_id: int, segment_id: int, *, generation: int, reader: str) -> LastDelivery:
+    """Note that a segment is being delivered in a generation, and return the previous note."""
+    rows = Assignment.objects.filter(subscription_id=subscription_id, segment_id=segment_id, hash_start=0)
+    last = rows.values_list("delivered_generation", "delivered_to", "is_transactional").first()
+    rows.filter(delivered_generation__lte=generation).update(
+        delivered_generation=generation, delivered_to=reader
+    )
+    return LastDelivery(*last) if last else LastDelivery()
 
 
 def list_delivered(subscription_id: int) -> set[tuple[int, int]]:
@@ -576,9 +590,16 @@ def mark_transactional(subscription_id: int, segment_id: int) -> None:
     rows.filter(is_transactional=False).update(is_transactional=True)
 
 
-def is_transactional(subscription_id: int, segment_id: int) -> bool:
-    rows = Assignment.objects.filter(subscription_id=subscription_id, segment_id=segment_id)
-    return rows.filter(is_transactional=True).exists()
+def read_reset_wait(subscription_id: int, consumer: str) -> timedelta | None:
+    """Return the time until a consumer's reset, which is negative once it is due."""
+    rows = ConsumerRegistration.objects.filter(subscription_id=subscription_id, name=consumer)
+    return rows.values_list(F("reset_at") - Now(), flat=True).first()
+
+
+def write_reset(subscription_id: int, consumer: str, wait: timedelta | None) -> None:
+    """Plan a reset no sooner than after `wait`, or cancel it."""
+    rows = ConsumerRegistration.objects.filter(subscription_id=subscription_id, name=consumer)
+    rows.update(reset_at=None if wait is None else Greatest("reset_at", Now() + wait))
 
 
 def with_undrained_segments(*, above: int, limit: int) -> list[int]:

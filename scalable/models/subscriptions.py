@@ -66,13 +66,15 @@ class ConsumerRegistration(models.Model):
 
     `session_id` identifies the consumer instance that holds the name. A consumer with `is_sole` reads all
     segments in commit order, so nobody else can join its subscription. `is_disconnected` is the leader's
-    last report, which only the diagnosis uses.
+    last report, which only the diagnosis uses. `reset_at` is when a V5 consumer with outdated messages is
+    due to close its segments. See docs/design/pulsar-consumers.md.
     """
 
     subscription = models.ForeignKey(Subscription, on_delete=models.CASCADE, related_name="consumers")
     name = models.CharField(max_length=255)
     session_id = models.CharField(max_length=255, db_default="", default="")
     is_disconnected = models.BooleanField(db_default=False)
+    reset_at = models.DateTimeField(null=True)
     is_sole = models.BooleanField(db_default=False, default=False)
     created_at = models.DateTimeField()
 
@@ -87,8 +89,8 @@ class Assignment(models.Model):
     """The consumer that owns a key range. A segment without rows is one range that was never assigned.
 
     `next_owner` is empty before a rejoin. `position` is the offset at which the last owner
-    in a CHECKPOINT group stopped. `delivered_generation` and `is_transactional` let a V5 stream consumer
-    recognize a repeated delivery. See docs/design/pulsar-consumers.md.
+    in a CHECKPOINT group stopped. `delivered_generation`, `delivered_to` and `is_transactional` let a V5
+    stream consumer recognize a repeated delivery. See docs/design/pulsar-consumers.md.
     """
 
     pk = models.CompositePrimaryKey("subscription_id", "segment_id", "hash_start")
@@ -104,6 +106,7 @@ class Assignment(models.Model):
     drained = models.BooleanField(default=False)
     position = models.BigIntegerField(null=True)
     delivered_generation = models.BigIntegerField(db_default=-1)
+    delivered_to = models.TextField(db_default="", blank=True)
     is_transactional = models.BooleanField(db_default=False)
 
     def __str__(self) -> str:

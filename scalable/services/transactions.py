@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import datetime, timedelta
 from uuid import UUID, uuid4
 
 from django.conf import settings
@@ -45,6 +45,7 @@ from scalable.services.access import authorization
 from scalable.services.access.authorization import rules, visible_scopes
 from scalable.services.subscriptions import roles
 from scalable.services.subscriptions.reconcile import (
+    change_assignment,
     reconcile_after_abort,
     reconcile_subscription,
 )
@@ -354,6 +355,22 @@ def redeliver_owned(
                 keys += find_owned_parts(owned, key, consumer=consumer, generation=generation)
         if keys:
             reconcile_after_abort(locked, keys=keys)
+
+
+@transaction.atomic
+def plan_reset(subscription: SubscriptionRecord, consumer: str, wait: timedelta | None) -> None:
+    """Plan or postpone the reset of a V5 consumer, or end it with None. Raises SubscriptionNotFound.
+
+    Its start and its end fence all deliveries so far.
+    """
+    locked = subscriptions.lock(subscription.subscription_id)
+    before = subscriptions.read_reset_wait(locked.subscription_id, consumer)
+    subscriptions.write_reset(locked.subscription_id, consumer, wait)
+    if (before is None) != (wait is None):
+        with change_assignment(locked) as plan:
+            plan.owned |= {
+                key: each.after_seek() for key, each in plan.owned.items() if each.owner == consumer
+            }
 
 
 def redeliver(subscription: SubscriptionRecord, released: Sequence[ResolvedHold]) -> None:

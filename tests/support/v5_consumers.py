@@ -34,7 +34,7 @@ def publish(topic: TopicRecord, *sizes: int, segment_id: int = 0) -> None:
 
 
 class V5Client(RawClient):
-    """One consumer of the subscription. A segment's id is also the id of its Pulsar consumer."""
+    """One consumer of the subscription. By default, a segment's id is also the id of its Pulsar consumer."""
 
     def __init__(self, url: str, topic: TopicRecord, name: str = "a", role: str = "admin") -> None:
         super().__init__(url, role)
@@ -108,10 +108,11 @@ class V5Client(RawClient):
         sub_type: int = commands.SubType.EXCLUSIVE,
         *,
         permits: int = 1_000,
+        consumer_id: int | None = None,
         initial_position: int = commands.InitialPosition.EARLIEST,
         reply: type[Message] = commands.Success,
     ) -> Any:
-        is_probe = segment_id in PROBE_IDS
+        is_probe, consumer_id = segment_id in PROBE_IDS, segment_id if consumer_id is None else consumer_id
         hash_range = HashRange(0, 0) if is_probe else read_layout(self.topic).get(segment_id).hash_range
         response = self.call(
             commands.Subscribe,
@@ -119,15 +120,22 @@ class V5Client(RawClient):
             topic=str(SegmentName(self.topic.name, hash_range, segment_id)),
             subscription=SUBSCRIPTION,
             sub_type=sub_type,
-            consumer_id=segment_id,
+            consumer_id=consumer_id,
             consumer_name=f"{self.name}-seg-{segment_id}",
             initial_position=initial_position,
         )
-        self.grant(permits, segment_id)
+        self.grant(permits, consumer_id)
         return response
 
     def close_consumer(self, segment_id: int = 0) -> None:
         self.call(commands.CloseConsumer, commands.Success, consumer_id=segment_id)
+
+    def follow_reset(self, consumer_id: int) -> None:
+        """Wait for an empty assignment, close the only segment's consumer, and open the next one."""
+        self.wait_for_segments(0)
+        self.close_consumer(consumer_id)
+        (segment_id,) = self.wait_for_segments(1)
+        self.subscribe(segment_id, consumer_id=consumer_id + 1)
 
     def acknowledge(
         self,

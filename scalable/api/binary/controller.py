@@ -34,7 +34,7 @@ from scalable.domain.names import SegmentName, TopicName, validate_part
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.key_ranges import ALL_HASHES
 from scalable.metadata import presence
-from scalable.metadata.subscriptions import SubscriptionRecord, read_layout
+from scalable.metadata.subscriptions import SubscriptionRecord, read_layout, read_reset_wait
 from scalable.node.connections import Credentials
 from scalable.node.metrics import CONSUMER_STALLS
 from scalable.node.notifier import creation_key, notifier
@@ -44,6 +44,7 @@ from scalable.services.controller.sessions import Leader, session_graces
 from scalable.services.subscriptions import pins
 from scalable.services.subscriptions.lifecycle import find_subscription
 from scalable.services.topics.watch import write_membership
+from scalable.services.transactions import plan_reset
 from scalable.wire.frames import (
     PROTOCOL_VERSION,
     Assignment,
@@ -59,6 +60,7 @@ SESSION_ID = "pulsar"
 """The client has no session id. With a constant one, a reconnect does not start a new generation."""
 FIRST_POLL_SECONDS = 0.02
 MAX_POLL_SECONDS = 1.0
+RESET_POLL_SECONDS = 0.25
 CLOSE_SECONDS = 10.0
 """How long a member that is leaving waits for the client to close its segments."""
 LEAVE_SECONDS = 5.0
@@ -266,9 +268,10 @@ class StreamMember(Member):
 
     def __init__(self, connection: Connection, command: commands.ScalableTopicSubscribe) -> None:
         super().__init__(connection, command)
-        self.is_ended = self._is_stalled = False
+        self.is_ended = self._is_stalled = self._is_resetting = False
+        self._was_assigned = asyncio.Event()
         self._error: ScalableError | None = None
-        self._open = OpenSegments()
+        self._open, self._epoch = OpenSegments(), 0
         self._releases: list[Released] = []
         self._missed_checks: dict[tuple[int, bool], int] = {}
         """The assigned segments that have not been seen open yet, each with whether it is shared."""
@@ -285,6 +288,7 @@ class StreamMember(Member):
             session = ControllerSession(self, self.subject, self.topic, subscription.name)
             session.is_follow_up = True
             checking = self.spawn(self._check_segments(subscription))
+            resetting = self.spawn(self._reset_when_needed(subscription))
             try:
                 await session.open(
                     Hello(
@@ -301,6 +305,8 @@ class StreamMember(Member):
                 await self._hand_over(session, subscription)
             finally:
                 checking.cancel()
+                resetting.cancel()
+                self._is_resetting = False
                 await session.release()
             # As in Pulsar, the consumers of a deleted subscription create it again.
             error, self._error = self._error, None
@@ -308,6 +314,33 @@ class StreamMember(Member):
                 raise error
             if self._is_stalled:
                 await self._wait_until_closed(subscription)
+
+    async def _reset_when_needed(self, subscription: SubscriptionRecord) -> None:
+        while await self._was_assigned.wait():
+            self._was_assigned.clear()
+            while (
+                wait := await node.call(read_reset_wait, subscription.subscription_id, self.name)
+            ) is not None:
+                if wait.total_seconds() > 0:
+                    await asyncio.sleep(wait.total_seconds())
+                else:
+                    await self._reset(subscription)
+
+    async def _reset(self, subscription: SubscriptionRecord) -> None:
+        """Assign nothing until the client has closed its segments, which proves that its queue is empty."""
+        self._is_resetting, self._probes = True, []
+        self._send_segments()
+        deadline, empty_polls = time.monotonic() + settings.SCALABLE_BINARY_OVERDUE_SECONDS, 0
+        while empty_polls < 2:  # A segment that is reconnecting is absent for a moment.
+            self._is_stalled |= time.monotonic() >= deadline
+            await asyncio.sleep(RESET_POLL_SECONDS)
+            open_ids = await self._list_open_segments(subscription)
+            empty_polls = 0 if any(each not in PROBE_IDS for each in open_ids) else empty_polls + 1
+        self._open = OpenSegments()
+        with suppress(SubscriptionNotFound):
+            await node.call(plan_reset, subscription, self.name, None)
+        self._is_resetting = False
+        self._send_segments()
 
     # Apache's client applies no assignment while it drains a segment. In 5.0.1, a long drain never ends.
     # That segment stays open, also across reconnects, so it proves nothing if it is assigned again. Each new
@@ -321,7 +354,7 @@ class StreamMember(Member):
                 self._missed_checks = {
                     key: count + 1 for key, count in self._missed_checks.items() if key not in opened
                 }
-                self._is_stalled = MAX_MISSED_CHECKS in self._missed_checks.values()
+                self._is_stalled |= MAX_MISSED_CHECKS in self._missed_checks.values()
             if self._missed_checks.keys().isdisjoint(_list_modes(self._probes)):
                 self._replace_probe()
         CONSUMER_STALLS.inc()
@@ -431,10 +464,14 @@ class StreamMember(Member):
         if not isinstance(frame, Assignment):
             return
         self._releases = self._open.update(frame.segments)
-        self.send_assignment(
-            frame.epoch, [self.describe_segment(*each) for each in sorted(self._open.by_id.values())]
-        )
+        self._epoch = frame.epoch
+        self._send_segments()
+        self._was_assigned.set()
         self.changed.set()
+
+    def _send_segments(self) -> None:
+        segments = () if self._is_resetting else sorted(self._open.by_id.values())
+        self.send_assignment(self._epoch, [self.describe_segment(*each) for each in segments])
 
     def end(self, error: ScalableError | None = None) -> None:
         if not self.is_ended:

@@ -47,20 +47,14 @@ class OpenSegments:
                 releases.append(Released(segment_id=key, generation=generation, hashes=each.hashes))
             else:
                 wanted[key] = segment
-        kept = {each.segment_id for each in releases} | self._find_waiting(before)
+        kept = {each.segment_id for each in releases} | self._find_waiting()
         self.by_id = wanted | {key: self.by_id[key] for key in self.by_id.keys() & kept}
         return releases
 
-    def _find_waiting(self, before: dict[tuple[int, int], OpenSegment]) -> set[int]:
-        """Return the open segments that wait for an owned one again, after a reconnect, an abort or a seek.
-
-        They are given up if that one restarts once more, because their old ids make every transaction fail.
-        """
-        unchanged = [each for key, each in self._owned.items() if key in before]
-        just_owned, waiting = {segment_id for segment_id, _ in before}, list[OpenSegment]()
-        lost = self.by_id.keys() - {segment_id for segment_id, _ in self._owned}
+    def _find_waiting(self) -> set[int]:
+        """Return the open segments that wait for an owned one again, as after a reconnect or a seek."""
+        lost, waiting = self.by_id.keys() - {key for key, _ in self._owned}, list[OpenSegment]()
         for each in sorted(self.by_id[key] for key in lost):
-            parents = self._owned.values() if each.segment_id in just_owned else unchanged
-            if any(map(each.follows, [*parents, *waiting])):
+            if any(map(each.follows, [*self._owned.values(), *waiting])):
                 waiting.append(each)
         return {each.segment_id for each in waiting}

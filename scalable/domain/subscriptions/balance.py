@@ -209,7 +209,7 @@ class AssignmentPlan:
         contested = {each for each, ancestors in later.items() if ancestors & other_ids}
         lineage = self.layout.ancestors(key.segment_id).union(later)
         spans, merging = [key.span], {other for each in contested for other in later[each] - lineage}
-        if any(each.segment_id in merging and clip_ranges(spans, *each.span) for each in others):
+        if any(each.segment_id in merging and clip_ranges((key.span,), *each.span) for each in others):
             gaps = subtract_ranges(spans, merge_ranges((hash16, hash16 + 1) for hash16 in held))
             count = ceil(FREED_GAPS_PER_SEGMENT * key.size / KEYSPACE_SIZE)
             spans += heapq.nlargest(count, gaps, key=lambda gap: gap[1] - gap[0])

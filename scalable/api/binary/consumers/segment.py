@@ -3,6 +3,8 @@
 import asyncio
 import time
 from collections.abc import Collection
+from datetime import timedelta
+from functools import partial
 from itertools import takewhile
 from uuid import UUID
 
@@ -15,6 +17,7 @@ from scalable.api.binary.consumers.delivery import DeliveredEntry, Selection
 from scalable.api.binary.consumers.waits import CHECK_SECONDS, PIN_SECONDS, UnblockingConsumer
 from scalable.api.binary.entries import batch_entries, encode_placeholders, encode_prefix
 from scalable.api.binary.names import Target
+from scalable.api.binary.topics import identify_client
 from scalable.domain.entries import EntryId
 from scalable.domain.errors import ConsumerBusy, ConsumerClosed, FeatureUnsupported
 from scalable.domain.names import TopicName
@@ -24,10 +27,10 @@ from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.domain.transactions import conflict_error
 from scalable.metadata.subscriptions import (
     SubscriptionRecord,
-    is_transactional,
     list_delivered,
     mark_delivered,
     mark_transactional,
+    read_reset_wait,
 )
 from scalable.node.notifier import creation_key, notifier
 from scalable.node.runtime import node
@@ -43,6 +46,8 @@ RESUME_SECONDS = 60.0
 """A first delivery that comes later has only new messages."""
 REOPENING_SECONDS = 2.0
 RESUBSCRIBE_SECONDS = 1.0
+QUIET_SECONDS = 0.5
+RESET_SECONDS = 30.0
 FLUSH_ID = (0, FIRST_SHARED_ENTRY_ID)
 FLUSH_MESSAGES = 500
 """The client returns its permits once it has collected this many."""
@@ -68,7 +73,7 @@ class SegmentConsumer(UnblockingConsumer):
         self._last_cumulative: tuple[int, int, int] | None = None
         self._repeated_generation: int | None = None
         self._is_transactional = False
-        self._opened_at = 0.0
+        self._opened_at = self._refused_at = self._reset_at = 0.0
         self._reopened: set[Cursor] = set()
         self._resumed_generation: int | None = None
         self._queue_messages = 0
@@ -107,6 +112,10 @@ class SegmentConsumer(UnblockingConsumer):
         # In a new generation, the next consumer waits for the transactions instead of repeating messages.
         if held := {entry.key: entry.fence for chosen in self.outcomes.held.values() for entry, _ in chosen}:
             await self._start_new_generation(held)
+        if self.error and self._is_transactional and any(each.is_awaited for each in self.cursors.values()):
+            await self._request_reset(
+                QUIET_SECONDS + min(self.allowance.silence_seconds, MAX_INTERVAL_SECONDS)
+            )
 
     async def closed(self) -> None:
         try:
@@ -312,20 +321,51 @@ class SegmentConsumer(UnblockingConsumer):
 
     # Repeated deliveries
     #
-    # After a reconnect, the client can have two copies of a message. In one generation, they have the same
-    # id, so two transactions could each take one.
+    # After a reconnect or an abort, the client can have two copies of a message. A cumulative ACK does not
+    # show whether a transaction took one or both, so the member must first reset the client.
 
     async def before_first_delivery(self, cursor: Cursor) -> None:
-        self._ledger_id = max(each.generation for each in self.owned.values())
-        key = self.session.subscription.subscription_id, cursor.key.segment_id
-        if self.is_key_shared or await node.call(mark_delivered, *key, generation=cursor.generation):
+        is_first, self._ledger_id = not self._ledger_id, max(each.generation for each in self.owned.values())
+        subscription_id = self.session.subscription.subscription_id
+        if is_first and await node.call(read_reset_wait, subscription_id, self.member_name) is not None:
+            await self._request_reset()
+        if self.is_key_shared:
+            return
+        client = identify_client(self.connection, self.command.request_id)
+        reader = repr((client, self.name, self.command.consumer_id))
+        key = subscription_id, cursor.key.segment_id
+        last = await node.call(mark_delivered, *key, generation=cursor.generation, reader=reader)
+        is_repeated = last.generation >= cursor.generation
+        if last.is_transactional and (is_repeated or (is_first and last.reader == reader)):
+            await self._request_reset()
+        if not is_repeated:
             return
         self._repeated_generation = cursor.generation
-        if await node.call(is_transactional, *key):
-            await self._start_new_generation({cursor.key: cursor.generation})
-            raise ConsumerClosed(consumer_id=self.command.consumer_id)
         is_resuming = time.monotonic() - self._opened_at < RESUME_SECONDS
         self.keeps_data = is_resuming and self._last_cumulative is None
+
+    async def _request_reset(self, quiet_seconds: float = 0.0) -> None:
+        """Send nothing more, and have the member reset the client, no sooner than after `quiet_seconds`."""
+        if (now := time.monotonic()) + quiet_seconds <= self._reset_at:
+            return
+        wait = timedelta(seconds=2 * quiet_seconds)  # The margin saves most writes.
+        self._reset_at = now + wait.total_seconds()
+        # If the client misses the reset, its next consumer asks again.
+        error = ConsumerClosed(consumer_id=self.command.consumer_id)
+        self.call_later("reset", wait.total_seconds() + RESET_SECONDS, partial(self.fail, error))
+        await node.call(transactions.plan_reset, self.session.subscription, self.member_name, wait)
+
+    def may_send(self) -> bool:
+        return not self._reset_at and super().may_send()
+
+    async def _refuse_outdated(self, transaction: UUID) -> None:
+        """Let the application work off such messages before the reset, during which a slow one would hang."""
+        last_at, self._refused_at = (
+            max(self._refused_at, self.acknowledged_at, self._opened_at),
+            time.monotonic(),
+        )
+        await self._request_reset(QUIET_SECONDS + min(self._refused_at - last_at, MAX_INTERVAL_SECONDS))
+        raise conflict_error(transaction, self.segment_id or 0, "superseded")
 
     async def _repeat_last_entry(self, cursor: Cursor) -> None:
         """If an ACK was lost, the client drops its messages as duplicates, and never sends it again.
@@ -342,14 +382,14 @@ class SegmentConsumer(UnblockingConsumer):
     async def before_hold(self, transaction: UUID, cursors: list[HeldMessages]) -> None:
         """Raise TransactionConflict if the segment's first transaction comes after a repeated delivery."""
         if self.is_key_shared:
+            self._is_transactional = True
             return
         held = cursors[0]
         if not self._is_transactional:
             await node.call(mark_transactional, self.session.subscription.subscription_id, held.segment_id)
             self._is_transactional = True
         if held.fence == self._repeated_generation:
-            await self._start_new_generation({KeyRange(held.segment_id): held.fence})
-            raise conflict_error(transaction, held.segment_id, "superseded")
+            await self._refuse_outdated(transaction)
 
     async def _start_new_generation(self, generations: dict[KeyRange, int]) -> None:
         await node.call(
@@ -363,7 +403,8 @@ class SegmentConsumer(UnblockingConsumer):
 
     def hold(self, transaction: UUID, command: commands.Ack) -> Pending:
         if self.is_key_shared:
-            return super().hold(transaction, command)
+            is_current = all(self.select([each]) for each in command.message_ids)
+            return super().hold(transaction, command) if is_current else self._refuse_outdated(transaction)
         if not command.cumulative or len(command.message_ids) != 1:
             remedy = "Acknowledge cumulatively."
             raise FeatureUnsupported(feature="individual acknowledgements of a stream", remedy=remedy)
@@ -386,7 +427,7 @@ class SegmentConsumer(UnblockingConsumer):
             await self.flush()
         start = -1 if cursor is None else cursor.stored if cursor.start is None else cursor.start
         if last.entry_id >= FIRST_SHARED_ENTRY_ID or _acknowledged_end(last) > start:
-            raise conflict_error(transaction, self.segment_id or 0, "superseded")
+            await self._refuse_outdated(transaction)
 
 
 def _select_through(cursor: Cursor, last: commands.MessageId) -> Selection:

@@ -170,6 +170,7 @@ def test_seek_restarts_the_consumer_and_fences_earlier_ids(
     assert backlog(admin, topic) == 3
 
 
+@pytest.mark.slow
 def test_stream_transaction_cannot_take_a_delivery_from_before_an_abort(
     client: V5Client, topic: TopicRecord, admin: Admin
 ) -> None:
@@ -183,9 +184,11 @@ def test_stream_transaction_cannot_take_a_delivery_from_before_an_abort(
     client.take(commands.CloseConsumer)
 
     client.subscribe()
-    last = [client.take(commands.Deliver) for _ in range(2)][-1]
     refused = client.acknowledge(stale, cumulative=True, transaction=client.begin())
     assert refused.error == ServerError.TRANSACTION_CONFLICT
+    client.follow_reset(0)
+    repeated, last = (client.take(commands.Deliver) for _ in range(2))
+    assert repeated.consumer_id == 1  # The outdated consumer got nothing new.
     for _ in range(2):  # The client repeats the last id of an idle segment.
         transaction = client.begin()
         assert not client.acknowledge(last, cumulative=True, transaction=transaction).HasField("error")
@@ -193,11 +196,11 @@ def test_stream_transaction_cannot_take_a_delivery_from_before_an_abort(
     assert backlog(admin, topic) == 0
 
 
+@pytest.mark.slow
 def test_stream_transaction_cannot_take_a_message_that_was_delivered_twice(
     client: V5Client, topic: TopicRecord, admin: Admin
 ) -> None:
     def receive_all() -> list[commands.Deliver]:
-        client.subscribe()
         return [client.take(commands.Deliver) for _ in range(backlog(admin, topic))]
 
     def commit(entry: commands.Deliver) -> bool:
@@ -210,20 +213,22 @@ def test_stream_transaction_cannot_take_a_message_that_was_delivered_twice(
     create_stream(topic)
     publish(topic, 1, 1)
     client.join()
+    client.subscribe()
     stale = receive_all()
     client.close_consumer()  # Like a crash, this stores nothing about the deliveries.
+    client.subscribe()
     receive_all()
     assert not commit(stale[0])
-    client.take(commands.CloseConsumer)
+    client.follow_reset(0)
     stale = receive_all()
     assert commit(stale[0])
 
-    # From now on, a reconnect starts a new generation before it repeats anything.
-    client.close_consumer()
-    client.subscribe()
-    client.take(commands.CloseConsumer)
+    # From now on, a reconnect resets the client before it repeats anything.
+    client.close_consumer(1)
+    client.subscribe(consumer_id=1)
+    client.follow_reset(1)
     (fresh,) = receive_all()
-    assert not commit(stale[1])
+    assert fresh.consumer_id == 2
     assert commit(fresh)
     assert backlog(admin, topic) == 0
 

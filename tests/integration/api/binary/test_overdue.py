@@ -220,6 +220,18 @@ def test_slow_v5_consumer_keeps_its_keys_while_it_follows_assignments(node: Live
         assert not client.list_received(commands.Deliver)
 
 
+def test_v5_consumer_that_keeps_its_outdated_messages_after_an_abort_is_removed(node: LiveNode) -> None:
+    topic = make_stream(2)
+    with V5Client(node.binary_url, topic) as client:
+        entry, transaction = start(client), client.begin()
+        client.acknowledge(entry, kept=0b10, cumulative=True, transaction=transaction)
+        client.end(transaction, abort=True)
+        client.subscribe(client.take(commands.CloseConsumer).consumer_id)
+        assert REMEDY in client.take(commands.Error).message
+        assert not client.list_received(commands.Deliver)
+        assert not list_members(node, topic)
+
+
 def test_hung_v5_consumer_loses_a_segment_that_it_has_kept_open(node: LiveNode) -> None:
     topic = make_stream(1)
     with V5Client(node.binary_url, topic) as client:
