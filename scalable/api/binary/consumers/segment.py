@@ -45,9 +45,13 @@ FIRST_SHARED_ENTRY_ID = 1 << 62
 RESUME_SECONDS = 60.0
 """A first delivery that comes later has only new messages."""
 REOPENING_SECONDS = 2.0
+"""How long a new consumer postpones a release to find messages that the client may still have."""
 RESUBSCRIBE_SECONDS = 1.0
+"""How long the client gets to subscribe as Key_Shared before its consumer releases the parts."""
 QUIET_SECONDS = 0.5
+"""The shortest time without a conflict before a reset."""
 RESET_SECONDS = 30.0
+"""How long a consumer waits for a reset that is due."""
 FLUSH_ID = (0, FIRST_SHARED_ENTRY_ID)
 FLUSH_MESSAGES = 500
 """The client returns its permits once it has collected this many."""
