@@ -52,6 +52,8 @@ QUIET_SECONDS = 0.5
 """The shortest time without a conflict before a reset."""
 RESET_SECONDS = 30.0
 """How long a consumer waits for a reset that is due."""
+START_SECONDS = 7.0
+"""The assumed time until an application's first acknowledgement."""
 FLUSH_ID = (0, FIRST_SHARED_ENTRY_ID)
 FLUSH_MESSAGES = 500
 """The client returns its permits once it has collected this many."""
@@ -245,7 +247,7 @@ class SegmentConsumer(UnblockingConsumer):
 
     async def prepare_pins(self) -> bool:
         # A pin serves no stuck key here, so it can wait for an application that is just slow.
-        usual_seconds = min(self.allowance.silence_seconds, MAX_INTERVAL_SECONDS)
+        usual_seconds = min(self.allowance.silence_seconds or START_SECONDS, MAX_INTERVAL_SECONDS)
         if time.monotonic() < self.allowance.busy_since + PIN_SECONDS + usual_seconds:
             return False
         if self.keeps_data and (cursor := self._cursor) and cursor.entries:
