@@ -95,17 +95,22 @@ class ConnectionRegistry:
         sockets.
         """
         _check(credentials, rules.latest)
+        self._count(connection, credentials, is_follow_up=is_follow_up, reader=reader)
+        self._connections[connection] = credentials
+
+    def require_room(self, credentials: Credentials) -> None:
+        """Raise TooManyRequests if `admit` would do so for a new client."""
+        self._count(self, credentials, is_follow_up=False, reader=None)
+        self.counts.remove(self)
+
+    def _count(
+        self, key: object, credentials: Credentials, *, is_follow_up: bool, reader: SegmentConnection | None
+    ) -> None:
         subject = credentials.subject
         granted = None if subject.superuser or subject.system else rules.latest.grants_of(subject)
         self.counts.add(
-            connection,
-            subject.role,
-            credentials.scope,
-            granted=granted,
-            is_follow_up=is_follow_up,
-            reader=reader,
+            key, subject.role, credentials.scope, granted=granted, is_follow_up=is_follow_up, reader=reader
         )
-        self._connections[connection] = credentials
 
     def remove(self, connection: Connection) -> None:
         self.counts.remove(connection)

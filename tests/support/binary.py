@@ -2,6 +2,7 @@
 
 import socket
 import ssl
+import time
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Self, TypeVar
@@ -50,10 +51,12 @@ class RawClient:
 
     def receive(self) -> tuple[Message, bytes]:
         """Return the next command and its entry. Answer pings. Raises ConnectionError at the end."""
+        deadline = time.monotonic() + TIMEOUT_SECONDS
         while head := self._file.read(frames.SIZE.size):
             command, entry = frames.decode_frame(self._file.read(int.from_bytes(head)))
             if not isinstance(command, commands.Ping):
                 return command, entry
+            assert time.monotonic() < deadline, "The node sends only pings."
             self.send(commands.Pong())
         raise ConnectionResetError("The node has closed the connection.")
 

@@ -93,6 +93,11 @@ def server_error(error: ScalableError) -> ServerError:
     return next((_CODES[kind] for kind in type(error).__mro__ if kind in _CODES), ServerError.NOT_ALLOWED)
 
 
+def is_temporary(error: ScalableError) -> bool:
+    """Return whether the same request may succeed later."""
+    return server_error(error) in {*_TEMPORARY, ServerError.UNKNOWN}
+
+
 def describe(error: ScalableError) -> str:
     return f"{error.reason} {error.hint}".strip()
 

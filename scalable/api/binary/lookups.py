@@ -8,6 +8,7 @@ from scalable.domain.access import Permission, Scope
 from scalable.domain.errors import FeatureUnsupported, InvalidName
 from scalable.domain.names import NamespaceName
 from scalable.domain.partitions import COORDINATOR_PARTITION, COORDINATORS_TOPIC
+from scalable.node.connections import Credentials, connection_registry
 from scalable.node.listeners import choose_listener, find_listener, reject_listener_name
 from scalable.node.runtime import node
 from scalable.pulsar.protocol import commands
@@ -40,10 +41,13 @@ async def look_up(connection: Connection, command: commands.Lookup) -> None:
     else:
         target = parse_topic(command.topic)
         name = target.topic
-        await authorize(connection, Permission.LOOKUP, Scope(name.tenant, name.namespace, name.name))
+        await authorize(connection, Permission.LOOKUP, topic_scope(name))
         has_one_node = target.is_classic or target.segment_id is not None
         found = await node.call(find_listener, name, target.segment_id) if has_one_node else None
-        if not has_one_node:
+        if not has_one_node:  # A watch follows, which can be refused only by dropping the connection.
+            connection_registry.require_room(
+                Credentials(connection.subject, Permission.LOOKUP, topic_scope(name))
+            )
             remember_lookup(connection, name, command.request_id)
         urls = choose_listener(found, needs_tls=connection.is_encrypted)
     response = commands.LookupResponse(

@@ -9,12 +9,13 @@ from typing import Any
 from django.conf import settings
 
 from scalable.api.binary.connection import Connection
+from scalable.api.binary.errors import is_temporary
 from scalable.api.binary.handlers import handles
 from scalable.api.binary.names import parse_topic
 from scalable.api.binary.topics import find_watched_topic, topic_scope
 from scalable.api.sessions.lifetime import Lifetime, known_error
 from scalable.domain.access import Permission, Scope
-from scalable.domain.errors import FrameInvalid, NoLeader, NotFound, TopicDeleted
+from scalable.domain.errors import FrameInvalid, NoLeader, NotFound, ScalableError, TopicDeleted
 from scalable.domain.names import NamespaceName
 from scalable.metadata.controller import BinaryUrls
 from scalable.node.connections import Credentials
@@ -69,11 +70,14 @@ class Watch(Lifetime):
         known = known_error(error)
         if self._ended.is_set():
             return
-        if self._is_answered and not isinstance(known, NotFound):
+        if self.needs_reconnect(known):
             self._connection.fail(known)  # A client ignores a late error, and would keep an outdated state.
         else:
             self._connection.refuse(self._request, known)
         self.end()
+
+    def needs_reconnect(self, error: ScalableError) -> bool:
+        return self._is_answered and not isinstance(error, NotFound)
 
     def _send(self, update: Message) -> None:
         if not self._ended.is_set():
@@ -105,6 +109,10 @@ class DagWatch(Watch):
                 self._elected = await node.call(acquire_leadership, name=topic, node_id=node.id)
         self._feed = feeds.join_incarnation(self, incarnation)
         self.spawn(self._send_changes())
+
+    def needs_reconnect(self, error: ScalableError) -> bool:
+        """The request does not show whether the client has a layout from an earlier connection."""
+        return is_temporary(error) or super().needs_reconnect(error)
 
     async def _send_changes(self) -> None:
         while True:

@@ -97,6 +97,11 @@ def test_v5_consumer_that_takes_the_last_connection_can_read(
             first.subscribe(segment.segment_id)
         first.take(commands.Deliver)
         assert late.join().error == ServerError.TOO_MANY_REQUESTS
+        # A client repeats a refused lookup, but never the watch that follows it.
+        lookup = commands.Lookup(topic=str(record.name), request_id=99)
+        assert late.request(lookup, commands.LookupResponse).error == ServerError.TOO_MANY_REQUESTS
+        late.send(commands.ScalableTopicLookup(session_id=1, topic=str(record.name)))
+        assert late.read_to_end() == []
 
 
 def test_consumer_cannot_create_a_subscription_beyond_the_limit(

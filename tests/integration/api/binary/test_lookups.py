@@ -1,15 +1,18 @@
 """Lookups and watches of Pulsar's protocol."""
 
 import re
+from concurrent.futures import ThreadPoolExecutor, wait
 from typing import Any
 from uuid import uuid4
 
 import pulsar
 import pytest
+from django.db import connection, transaction
 
 from scalable.api.binary.errors import ServerError
 from scalable.client import Admin
 from scalable.domain.operations import OperationKind
+from scalable.models import Topic
 from scalable.pulsar.protocol import commands
 from tests.support import plain_http
 from tests.support.binary import RawClient
@@ -250,6 +253,21 @@ def test_dag_watch_follows_a_split_and_the_deletion(live_node: LiveNode) -> None
     assert {each.segment_id: each.broker_url for each in dag.segment_brokers} == dict.fromkeys(
         (1, 2), live_node.binary_url
     )
+
+
+def test_dag_watch_that_cannot_reach_the_database_makes_its_client_reconnect(live_node: LiveNode) -> None:
+    make_topic("orders")
+    with RawClient(live_node.binary_url) as client, transaction.atomic(), connection.cursor() as cursor:
+        cursor.execute(f"LOCK TABLE {Topic._meta.db_table}")
+        client.send(WATCH)
+        with ThreadPoolExecutor(1) as pool:
+            reply = pool.submit(client.receive)
+            while not wait([reply], timeout=0.05).done:
+                cursor.execute(
+                    "SELECT pg_terminate_backend(pid) FROM pg_locks"
+                    " WHERE NOT granted AND pg_backend_pid() = ANY(pg_blocking_pids(pid))"
+                )
+        assert isinstance(reply.exception(), ConnectionError), reply.result()
 
 
 def test_namespace_watch_reports_matching_topics(live_node: LiveNode) -> None:
