@@ -569,14 +569,20 @@ class LastDelivery(NamedTuple):
     is_transactional: bool = False
 
 
+def read_last_delivery(subscription_id: int, segment_id: int) -> LastDelivery:
+    rows = Assignment.objects.filter(subscription_id=subscription_id, segment_id=segment_id, hash_start=0)
+    last = rows.values_list("delivered_generation", "delivered_to", "is_transactional").first()
+    return LastDelivery(*last) if last else LastDelivery()
+
+
 def mark_delivered(subscription_id: int, segment_id: int, *, generation: int, reader: str) -> LastDelivery:
     """Note that a segment is being delivered in a generation, and return the previous note."""
     rows = Assignment.objects.filter(subscription_id=subscription_id, segment_id=segment_id, hash_start=0)
-    last = rows.values_list("delivered_generation", "delivered_to", "is_transactional").first()
+    last = read_last_delivery(subscription_id, segment_id)
     rows.filter(delivered_generation__lte=generation).update(
         delivered_generation=generation, delivered_to=reader
     )
-    return LastDelivery(*last) if last else LastDelivery()
+    return last
 
 
 def list_delivered(subscription_id: int) -> set[tuple[int, int]]:

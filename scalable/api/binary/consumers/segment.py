@@ -26,10 +26,11 @@ from scalable.domain.subscriptions.assignment import Owned, SubscriptionType
 from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.domain.transactions import conflict_error
 from scalable.metadata.subscriptions import (
+    LastDelivery,
     SubscriptionRecord,
-    list_delivered,
     mark_delivered,
     mark_transactional,
+    read_last_delivery,
     read_reset_wait,
 )
 from scalable.node.notifier import creation_key, notifier
@@ -75,6 +76,8 @@ class SegmentConsumer(UnblockingConsumer):
         super().__init__(connection, command, target)
         self.is_key_shared = command.sub_type == commands.SubType.KEY_SHARED
         self._key = self.topic, command.subscription, self.name
+        self._reader = repr((identify_client(connection, command.request_id), self.name, command.consumer_id))
+        self._earlier_delivery = LastDelivery()
         self._ledger_id = self._last_sent_us = 0
         self._last_cumulative: tuple[int, int, int] | None = None
         self._repeated_generation: int | None = None
@@ -109,7 +112,11 @@ class SegmentConsumer(UnblockingConsumer):
             await previous.close()  # It stores its last acknowledgements.
         _by_name[self._key] = self
         self._opened_at = time.monotonic()
-        self._resumed_generation = await self._find_interrupted_division(subscription)
+        if not self.is_key_shared:
+            self._earlier_delivery = await node.call(
+                read_last_delivery, subscription.subscription_id, self.segment_id or 0
+            )
+            self._resumed_generation = await self._find_interrupted_division(subscription)
         await self.follow(subscription)
         self.spawn(self._end_reopening())
 
@@ -214,21 +221,20 @@ class SegmentConsumer(UnblockingConsumer):
 
     async def _find_interrupted_division(self, subscription: SubscriptionRecord) -> int | None:
         """Return the generation in which the client was reading the whole segment when it was divided."""
-        owned = {} if self.is_key_shared else await node.coalesced.owned(subscription)
+        owned, generation = await node.coalesced.owned(subscription), self._earlier_delivery.generation
         parts = [
             each for key, each in owned.items() if key.segment_id == self.segment_id and not key.is_whole
         ]
-        if len({each.generation for each in parts}) != 1:
-            return None
-        delivered = await node.call(list_delivered, subscription.subscription_id)
-        return parts[0].generation if (self.segment_id, parts[0].generation) in delivered else None
+        return generation if {each.generation for each in parts} == {generation} else None
 
     def set_releasing(self, cursor: Cursor, is_releasing: bool) -> None:
         is_early = cursor in self._reopened and cursor.start is None
         super().set_releasing(cursor, is_releasing and not is_early)
 
     def on_acquired(self, cursor: Cursor) -> None:
-        if not self.is_active and self.can_read(cursor.key):
+        earlier = self._earlier_delivery  # Only deliveries of whole segments are recorded.
+        was_delivered = earlier.generation == cursor.generation or earlier.reader == self._reader
+        if not self.is_active and self.can_read(cursor.key) and (self.is_key_shared or was_delivered):
             self._reopened.add(cursor)
 
     async def _end_reopening(self) -> None:
@@ -337,12 +343,10 @@ class SegmentConsumer(UnblockingConsumer):
             await self._request_reset()
         if self.is_key_shared:
             return
-        client = identify_client(self.connection, self.command.request_id)
-        reader = repr((client, self.name, self.command.consumer_id))
         key = subscription_id, cursor.key.segment_id
-        last = await node.call(mark_delivered, *key, generation=cursor.generation, reader=reader)
+        last = await node.call(mark_delivered, *key, generation=cursor.generation, reader=self._reader)
         is_repeated = last.generation >= cursor.generation
-        if last.is_transactional and (is_repeated or (is_first and last.reader == reader)):
+        if last.is_transactional and (is_repeated or (is_first and last.reader == self._reader)):
             await self._request_reset()
         if not is_repeated:
             return

@@ -114,6 +114,28 @@ def test_v5_consumer_that_reconnects_during_a_division_keeps_its_keys(live_node:
             assert other.wait_for_segments(1) == [0]
 
 
+@pytest.mark.parametrize("has_received", [False, True])
+def test_v5_consumer_that_opens_a_moving_segment_gets_only_what_it_had_received(
+    live_node: LiveNode, admin: Admin, has_received: bool
+) -> None:
+    topic = make_topic(segments=2)
+    admin.create_subscription(topic.name, SUBSCRIPTION)
+    for segment_id in (0, 1):
+        publish(topic, 1, segment_id=segment_id)
+    with V5Client(live_node.binary_url, topic) as first, V5Client(live_node.binary_url, topic, "b") as second:
+        first.join()
+        if has_received:
+            first.subscribe(1)
+            first.take(commands.Deliver)
+            first.close_consumer(1)
+        second.join()
+        first.subscribe(1)
+        if has_received:
+            first.acknowledge(first.take(commands.Deliver), cumulative=True)
+        assert second.wait_for_segments(1) == [1]
+        assert not first.list_received(commands.Deliver)
+
+
 def test_v5_transaction_commits_a_parent_that_was_divided_for_a_merge(
     live_node: LiveNode, admin: Admin
 ) -> None:
