@@ -25,6 +25,16 @@ MOUNT = """async () => {
   const points = trend.map((value, index) => [range.fromMs + (index * range.durationMs) / 3, value]);
   await kit.timeChart(chart, { label: "Rate" }).update([{ label: "In", points }], range);
 }"""
+CLOSE_DIALOG = """async () => {
+  const kit = await import(new URL("../kit/index.js", document.querySelector("script[type=module]").src));
+  const dialog = kit.openDialog({ title: "Progress", content: "Done." });
+  const closeEvent = new Promise((resolve) => dialog.addEventListener("close", resolve));
+  dialog.close();
+  await Promise.resolve();
+  const { isConnected } = dialog;
+  await closeEvent;
+  return isConnected;
+}"""
 
 
 async def test_components_are_accessible_and_actions_are_guarded(console: Console) -> None:
@@ -51,3 +61,11 @@ async def test_components_are_accessible_and_actions_are_guarded(console: Consol
     await dialog.get_by_label("to confirm").fill("orders")
     await submit.click()
     await expect(page.get_by_text("This topic was deleted.")).to_be_visible()
+
+
+async def test_closed_dialog_leaves_the_page_at_once_and_returns_the_focus(console: Console) -> None:
+    await console.open("/")
+    link = console.page.get_by_role("navigation").get_by_role("link").first
+    await link.focus()
+    assert await console.page.evaluate(CLOSE_DIALOG) is False
+    await expect(link).to_be_focused()

@@ -209,12 +209,14 @@ export function openDialog({ title, content, wide = false }) {
   });
   const dialog = h(
     "dialog",
-    { class: wide && "wide", "aria-labelledby": id, onclose: () => dialog.remove() },
+    { class: wide && "wide", "aria-labelledby": id },
     h("div", { class: "card-header" }, h("h2", { id, class: "grow" }, title), close),
     content,
   );
   document.body.append(dialog);
   dialog.showModal();
+  // The close event comes up to a frame later. Until then, the page would keep the closed dialog's content.
+  new MutationObserver(() => dialog.remove()).observe(dialog, { attributeFilter: ["open"] });
   dialog.querySelector("input, select, textarea")?.focus();
   return dialog;
 }
