@@ -1,11 +1,12 @@
 """Generate the OpenAPI schema from the endpoint declarations."""
 
 from collections.abc import Iterable
-from functools import cache
+from threading import Condition
 from typing import Any, cast
 
 import msgspec
 import uritemplate
+from cachetools import cached
 from drf_spectacular.generators import SchemaGenerator
 from drf_spectacular.openapi import AutoSchema
 from drf_spectacular.plumbing import ResolvedComponent
@@ -55,9 +56,9 @@ PATH_PARAMETERS = {
 _Schema = dict[str, Any]
 
 
-@cache
+@cached({}, condition=Condition())
 def openapi_schema() -> dict[str, Any]:
-    """Generate the OpenAPI schema once per process."""
+    """Generate the OpenAPI schema once per process. Other callers wait: the generator is not thread-safe."""
     generator = SchemaGenerator()  # type: ignore[no-untyped-call]
     schema: dict[str, Any] = generator.get_schema(request=None, public=True)  # type: ignore[no-untyped-call]
     return schema

@@ -4,6 +4,7 @@ import re
 import subprocess
 import sys
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from itertools import combinations
 from pathlib import Path
 from typing import is_typeddict
@@ -167,3 +168,11 @@ def test_every_list_with_a_limit_takes_an_offset() -> None:
     for path, methods in openapi_schema()["paths"].items():
         parameters = {item["name"] for item in methods.get("get", {}).get("parameters", [])}
         assert "offset" in parameters or "limit" not in parameters, path
+
+
+def test_concurrent_first_requests_get_the_same_schema() -> None:
+    expected = openapi_schema()
+    openapi_schema.cache_clear()
+    with ThreadPoolExecutor(4) as pool:
+        schemas = [pool.submit(openapi_schema) for _ in range(4)]
+    assert all(each.result() == expected for each in schemas)
