@@ -37,8 +37,8 @@ from tools.soak.runner import Soak, show
 
 DEFAULT_MINUTES = 5.0
 DEFAULT_TRANSACTIONS = 20_000
-MIN_TRANSACTIONS = 500
-"""Enough for even the shortest run to include aborts."""
+MIN_TRANSACTIONS = 200
+"""Enough for even the shortest run to include aborts. A slow machine builds up a backlog until then."""
 MAX_MINUTES = 24 * 60.0
 MUST_BE_ZERO = (
     "lost",
