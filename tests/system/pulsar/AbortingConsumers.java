@@ -5,6 +5,7 @@ import org.apache.pulsar.client.api.v5.MessageId;
 import org.apache.pulsar.client.api.v5.PulsarClient;
 import org.apache.pulsar.client.api.v5.PulsarClientException;
 import org.apache.pulsar.client.api.v5.auth.AuthenticationFactory;
+import org.apache.pulsar.client.api.v5.config.ConnectionPolicy;
 import org.apache.pulsar.client.api.v5.config.TransactionPolicy;
 import org.apache.pulsar.client.api.v5.schema.Schema;
 
@@ -18,6 +19,8 @@ public class AbortingConsumers {
 
     public static void main(String[] arguments) throws Exception {
         var client = PulsarClient.builder().serviceUrl(arguments[0])
+            // With more I/O threads, client 5.0.1 can acknowledge a message before it is received.
+            .connectionPolicy(ConnectionPolicy.builder().ioThreads(1).build())
             .authentication(AuthenticationFactory.token(arguments[1]))
             .transactionPolicy(TransactionPolicy.builder().timeout(Duration.ofMinutes(5)).build()).build();
         var remaining = new CountDownLatch(Integer.parseInt(arguments[4]));

@@ -1,6 +1,7 @@
 import java.util.Scanner;
 import org.apache.pulsar.client.api.v5.PulsarClient;
 import org.apache.pulsar.client.api.v5.auth.AuthenticationFactory;
+import org.apache.pulsar.client.api.v5.config.ConnectionPolicy;
 import org.apache.pulsar.client.api.v5.schema.Schema;
 
 /**
@@ -11,6 +12,8 @@ import org.apache.pulsar.client.api.v5.schema.Schema;
 public class CountingConsumers {
     public static void main(String[] arguments) throws Exception {
         var client = PulsarClient.builder().serviceUrl(arguments[0])
+            // With more I/O threads, client 5.0.1 can acknowledge a message before it is received.
+            .connectionPolicy(ConnectionPolicy.builder().ioThreads(1).build())
             .authentication(AuthenticationFactory.token(arguments[1])).build();
         for (var input = new Scanner(System.in); input.hasNextLine(); ) {
             String name = input.nextLine();

@@ -17,13 +17,16 @@ export const pulsarSnippets = (topic) => ({
     "Produce and consume": `\
 import org.apache.pulsar.client.api.v5.PulsarClient;
 import org.apache.pulsar.client.api.v5.auth.AuthenticationFactory;
+import org.apache.pulsar.client.api.v5.config.ConnectionPolicy;
 import org.apache.pulsar.client.api.v5.schema.Schema;
 
 public class Hello {
     public static void main(String[] args) throws Exception {
         var topic = ${quote(`topic://${topic}`)};
         var token = AuthenticationFactory.token(System.getenv("SCALABLE_TOKEN"));
-        try (var client = PulsarClient.builder().serviceUrl(${quote(binaryUrl)}).authentication(token).build();
+        // With more I/O threads, client 5.0.1 can acknowledge a message before it is received.
+        var policy = ConnectionPolicy.builder().ioThreads(1).build();
+        try (var client = PulsarClient.builder().serviceUrl(${quote(binaryUrl)}).authentication(token).connectionPolicy(policy).build();
              var consumer = client.newStreamConsumer(Schema.string()).topic(topic).subscriptionName("java").subscribe();
              var producer = client.newProducer(Schema.string()).topic(topic).create()) {
             producer.newMessage().key("customer-1").value("Hello from Java").send();
