@@ -15,7 +15,7 @@ import django
 from django.core.management import call_command
 from django.db import connection
 
-from scalable.domain.versions import VERSION
+from scalable.domain.versions import OLDEST_COMPATIBLE_VERSION, VERSION, is_older
 from tools.sandbox import Sandbox
 
 RECORD = Path(__file__).parents[1] / "scalable/migrations/last_release.json"
@@ -158,6 +158,8 @@ def _record() -> int:
 
 def _check(sandbox: Sandbox) -> int:
     released, (migration, functions) = json.loads(RECORD.read_text()), _describe_code()
+    if is_older(released["version"], OLDEST_COMPATIBLE_VERSION):
+        return 0  # The upgrade needs a full stop, so that release never runs on this schema.
     problems = dict(compare_functions(released["functions"], functions))
     if migration != released["migration"]:
         sandbox.start()

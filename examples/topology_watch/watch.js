@@ -14,7 +14,7 @@ export function watchTopology({ url, topic, token, onChange, onError }) {
   function connect() {
     // A browser cannot set headers on a WebSocket, so the token travels as a subprotocol.
     socket = new WebSocket(address, ["scalable.v1", `bearer.${token.trim()}`]);
-    socket.onopen = () => socket.send(JSON.stringify({ type: "hello", protocol: 2 }));
+    socket.onopen = () => socket.send(JSON.stringify({ type: "hello", protocol: 3 }));
     socket.onmessage = ({ data }) => apply(JSON.parse(data));
     socket.onclose = ({ code, reason }) => {
       // The browser hides the reason for a rejected handshake.

@@ -2,9 +2,9 @@
 
 import re
 
-VERSION = "0.2.0"
-OLDEST_COMPATIBLE_VERSION = "0.2.0"
-"""Usually the first release of the previous minor version. Version 0.1 cannot read key ranges."""
+VERSION = "0.3.0"
+OLDEST_COMPATIBLE_VERSION = "0.3.0"
+"""Usually the first release of the previous minor version. Version 0.2 cannot read pending messages."""
 
 
 def is_older(version: str, other: str) -> bool:

@@ -30,7 +30,7 @@ def provider(
 async def watch(provider: IdentityProvider, token: str) -> ClientConnection:
     url = f"{provider.node.socket_url}/ws/v2/scalable/lookup/public/default/orders"
     socket = await connect(url, additional_headers={"Authorization": f"Bearer {token}"}, open_timeout=60)
-    await socket.send('{"type": "hello", "protocol": 2}')
+    await socket.send('{"type": "hello", "protocol": 3}')
     assert "welcome" in str(await socket.recv())
     return socket
 

@@ -89,7 +89,7 @@ class Attacker:
             proxy=None,
         )
         try:
-            await exchange(socket, type="hello", protocol=2, **hello)
+            await exchange(socket, type="hello", protocol=3, **hello)
             yield socket
         finally:
             socket.transport.abort()

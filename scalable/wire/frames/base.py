@@ -56,7 +56,7 @@ def decode(frame_decoder: "msgspec.json.Decoder[Frame]", text: str | bytes) -> F
 
 # Handshake and errors
 
-PROTOCOL_VERSION = 2
+PROTOCOL_VERSION = 3
 MAX_OBSERVED_COUNTERS = 4_096
 SUBPROTOCOL = "scalable.v1"
 TOKEN_SUBPROTOCOL_PREFIX = "bearer."

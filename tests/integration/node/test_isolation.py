@@ -117,10 +117,10 @@ async def test_heartbeat_revocation_and_probes_need_no_free_thread(processes: Pr
         raw_socket(node, "lookup/noisy/ns/t", token=noisy) as watcher,
         connect(node, noisy) as client,
     ):
-        await doomed.send(Hello(protocol=2))
+        await doomed.send(Hello(protocol=3))
         await doomed.expect(Welcome)
         with locked("LOCK TABLE scalable_topic"):
-            await watcher.send(Hello(protocol=2))
+            await watcher.send(Hello(protocol=3))
             request = asyncio.create_task(client.get("/admin/v2/scalable/noisy/ns/t"))
             await run_sync(wait_for_lock_waiters, count=3)  # The third is the sweep of the sessions.
             before = await run_sync(read_heartbeat)
@@ -197,7 +197,7 @@ async def test_abrupt_disconnects_leave_no_task(processes: ProcessFactory) -> No
     for path in ("consume/noisy/ns/t/STREAM", "queue/noisy/ns/t/QUEUE", "controller/noisy/ns/t/STREAM"):
         for number in range(12):
             async with raw_socket(node, path, token=token) as peer:
-                await peer.send(Hello(protocol=2, consumer=f"c{number}"))
+                await peer.send(Hello(protocol=3, consumer=f"c{number}"))
                 if number % 2:
                     await peer.expect(Welcome)
                 peer.connection.transport.abort()

@@ -122,7 +122,7 @@ async def test_user_logs_in_and_gets_the_permissions_of_the_groups(
     async with connect(
         url, origin=Origin(console.node.url), additional_headers={"Cookie": cookie}, open_timeout=60
     ) as socket:
-        await socket.send('{"type": "hello", "protocol": 2}')
+        await socket.send('{"type": "hello", "protocol": 3}')
         console.call("POST", "users/oidc:u-1", {"active": False})
         await socket.wait_closed()
     assert socket.close_code == 4401

@@ -206,7 +206,7 @@ async def test_client_certificate_has_the_role_that_its_subject_is_mapped_to(
         with pytest.raises(InvalidStatus, match="401"):
             await connect(watch, ssl=context, proxy=None, origin=Origin("https://evil.example"))
         async with connect(watch, ssl=context, proxy=None) as socket:
-            await socket.send('{"type": "hello", "protocol": 2}')
+            await socket.send('{"type": "hello", "protocol": 3}')
             admin.remove_role_mapping("certificate", "CN=orders")
             await socket.wait_closed()
         assert socket.close_code == 4401

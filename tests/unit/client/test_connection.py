@@ -183,12 +183,12 @@ async def test_unknown_error_is_classified_by_close_code(
     async def end(socket: ServerConnection) -> None:
         await socket.recv()
         if welcomed:
-            await socket.send(encode(Welcome(protocol=2, node="", max_frame_bytes=1, max_message_bytes=1)))
+            await socket.send(encode(Welcome(protocol=3, node="", max_frame_bytes=1, max_message_bytes=1)))
         await socket.send(encode(ErrorFrame(code="future_error", reason="unknown error")))
         await socket.close(close_code, "future_error")
 
     async def connect() -> None:
-        connection = await open_connection(address, "lookup", TopicName.parse(TOPIC), hello=Hello(protocol=2))
+        connection = await open_connection(address, "lookup", TopicName.parse(TOPIC), hello=Hello(protocol=3))
         while True:
             await connection.receive()
 
@@ -212,7 +212,7 @@ async def test_unknown_handshake_error_is_classified_by_status(status: int, fina
     async with serve(nothing, "127.0.0.1", 0, process_request=reject) as server:
         address = ServiceAddress(f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}", "token")
         with pytest.raises(UnrecognisedError if final else ConnectionLost):
-            await open_connection(address, "lookup", TopicName.parse(TOPIC), hello=Hello(protocol=2))
+            await open_connection(address, "lookup", TopicName.parse(TOPIC), hello=Hello(protocol=3))
 
 
 async def test_unreachable_node_raises_connection_lost() -> None:
@@ -228,13 +228,13 @@ async def test_unreachable_node_raises_connection_lost() -> None:
 async def test_client_refuses_a_server_that_is_too_old() -> None:
     async def welcome(socket: ServerConnection) -> None:
         await socket.recv()
-        frame = Welcome(protocol=2, node="", max_frame_bytes=1, max_message_bytes=1, version="0.0.9")
+        frame = Welcome(protocol=3, node="", max_frame_bytes=1, max_message_bytes=1, version="0.0.9")
         await socket.send(encode(frame))
 
     async with serve(welcome, "127.0.0.1", 0, subprotocols=[Subprotocol(SUBPROTOCOL)]) as server:
         address = ServiceAddress(f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}", "token")
         with pytest.raises(ServerTooOld, match=r"version 0\.0\.9"):
-            await open_connection(address, "lookup", TopicName.parse(TOPIC), hello=Hello(protocol=2))
+            await open_connection(address, "lookup", TopicName.parse(TOPIC), hello=Hello(protocol=3))
 
 
 def test_lost_connection_can_be_reported_by_a_process_pool() -> None:

@@ -87,7 +87,7 @@ def test_random_bytes_raise_only_frame_errors(data: bytes) -> None:
 @pytest.mark.parametrize(
     "frame",
     [
-        Hello(protocol=2, consumer="c"),
+        Hello(protocol=3, consumer="c"),
         Register(initial_position="latest"),
         Released(segment_id=3, generation=4),
         Close(),
@@ -171,7 +171,7 @@ def test_publish_with_out_of_range_segment_id_is_rejected() -> None:
 
 def test_session_id_length_is_limited() -> None:
     with pytest.raises(FrameInvalid):
-        decode(decoder(Hello), encode(Hello(protocol=2, session_id="x" * 256)))
+        decode(decoder(Hello), encode(Hello(protocol=3, session_id="x" * 256)))
 
 
 @given(st.data())

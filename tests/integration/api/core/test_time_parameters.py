@@ -94,7 +94,7 @@ async def test_server_validates_subscription_start_time(live_node: LiveNode) -> 
     for kind in ("STREAM", "CHECKPOINT"):
         for number, value in enumerate((0, 1, MAX_TIME_MS, *BEYOND)):
             async with raw_socket(live_node, f"{CONTROL}-{kind}-{number}") as peer:
-                await peer.send(frames.Hello(protocol=2, consumer="a"))
+                await peer.send(frames.Hello(protocol=3, consumer="a"))
                 await peer.expect(Welcome)
                 text = msgspec.json.encode({"type": "register", "kind": kind, "start_time_ms": value})
                 await peer.send_raw(text.decode())

@@ -47,7 +47,7 @@ async def test_exceeding_filter_limit_closes_socket(
     monkeypatch.setattr(module, "FILTER_BYTES_MAX", 1)
     session = open_session()
     await session.send(type="websocket.connect")
-    for frame in (Hello(protocol=2), WatchTopics(filters={"team": "red"})):
+    for frame in (Hello(protocol=3), WatchTopics(filters={"team": "red"})):
         await session.send(type="websocket.receive", text=encode(frame))
     while (sent := await session.receive(LIMIT_SECONDS))["type"] != "websocket.close":
         pass

@@ -221,7 +221,7 @@ async def test_total_list_size_is_limited(no_polling: None, monkeypatch: pytest.
 
 async def greet(session: Session) -> None:
     await session.send(type="websocket.connect")
-    await session.send(type="websocket.receive", text=encode(Hello(protocol=2)))
+    await session.send(type="websocket.receive", text=encode(Hello(protocol=3)))
     await session.send(type="websocket.receive", text=encode(WatchTopics()))
 
 

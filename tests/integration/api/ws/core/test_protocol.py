@@ -83,7 +83,7 @@ async def test_invalid_first_frame_closes(live_node: LiveNode, topic: TopicRecor
         ("[]", "frame_invalid", 4400),
         ('{"type": "no such frame"}', "frame_unknown_type", 4400),
         ('{"no": "type"}', "frame_invalid", 4400),
-        ('{"type": "hello", "protocol": 2, "colour": "red"}', "frame_invalid", 4400),
+        ('{"type": "hello", "protocol": 3, "colour": "red"}', "frame_invalid", 4400),
         ('{"type": "hello", "protocol": "1"}', "frame_invalid", 4400),
         ('{"type": "hello", "protocol": 99}', "protocol_unsupported", 4426),
         (b"\x01binary before hello", "hello_missing", 4425),

@@ -27,7 +27,7 @@ const socket = new WebSocket(
   ${quote(pageUrl(`ws/v2/scalable/lookup/${encodeName(topic)}`).replace(/^http/, "ws"))},
   ["scalable.v1", \`bearer.\${process.env.SCALABLE_TOKEN}\`],
 );
-socket.onopen = () => socket.send(JSON.stringify({ type: "hello", protocol: 2 }));
+socket.onopen = () => socket.send(JSON.stringify({ type: "hello", protocol: 3 }));
 socket.onmessage = ({ data }) => {
   // A snapshot has all segments. A delta has those that changed.
   const frame = JSON.parse(data);

@@ -67,7 +67,7 @@ export function watchTopic(name, { onStatus, onState, onFrame }) {
       "scalable.v1",
     ]);
     socket.onopen = () =>
-      socket.send(JSON.stringify({ type: "hello", protocol: 2, client: "console", detail: "full" }));
+      socket.send(JSON.stringify({ type: "hello", protocol: 3, client: "console", detail: "full" }));
     socket.onmessage = ({ data }) => receive(JSON.parse(data));
     socket.onclose = ({ code }) => (FINAL_CLOSE_CODES.has(code) ? end(lastError) : reconnect());
     timer = setTimeout(reconnect, SNAPSHOT_TIMEOUT_MS);
