@@ -38,18 +38,16 @@ UPDATE scalable_subscription SET assignment_generation = assignment_generation +
 _WRITE_OWNERSHIPS = f"""
 WITH versions AS ({_INCREMENT_GENERATIONS})
 INSERT INTO scalable_assignment (
-    subscription_id, segment_id, hash_start, hash_end, owner, next_owner, generation, drained, skipped,
-    is_pinned
+    subscription_id, segment_id, hash_start, hash_end, owner, next_owner, generation, drained, skipped
 )
-SELECT id, segment, low, high, owner, next_owner, generation, drained, skipped::bigint[], is_pinned
+SELECT id, segment, low, high, owner, next_owner, generation, drained, skipped::bigint[]
 FROM unnest(
     %s::bigint[], %s::bigint[], %s::integer[], %s::integer[], %s::text[], %s::text[], %s::bigint[],
-    %s::boolean[], %s::text[], %s::boolean[]
-) AS changed (id, segment, low, high, owner, next_owner, generation, drained, skipped, is_pinned)
+    %s::boolean[], %s::text[]
+) AS changed (id, segment, low, high, owner, next_owner, generation, drained, skipped)
 ON CONFLICT (subscription_id, segment_id, hash_start) DO UPDATE SET
     owner = excluded.owner, next_owner = excluded.next_owner, generation = excluded.generation,
-    hash_end = excluded.hash_end, drained = excluded.drained, skipped = excluded.skipped,
-    is_pinned = excluded.is_pinned
+    hash_end = excluded.hash_end, drained = excluded.drained, skipped = excluded.skipped
 """
 
 _SUBSCRIPTIONS = """
@@ -58,8 +56,7 @@ SELECT id, topic_id, name, type, assignment_generation, created_at, exclusive, h
   FROM scalable_subscription
 """
 _OWNERSHIPS = """
-SELECT subscription_id, segment_id, hash_start, hash_end, drained, owner, next_owner, generation, skipped,
-       is_pinned
+SELECT subscription_id, segment_id, hash_start, hash_end, drained, owner, next_owner, generation, skipped
   FROM scalable_assignment WHERE subscription_id = ANY(%s::bigint[])
 """
 _SEGMENT_OWNERSHIPS = f"{_OWNERSHIPS} AND segment_id = ANY(%s::bigint[])"
@@ -519,9 +516,9 @@ def _by_subscription(keys: Collection[int], rows: list[prepared.Row]) -> dict[in
 
 def _to_ownerships(rows: list[prepared.Row]) -> Ownerships:
     owned, drained = {}, []
-    for _, segment_id, first, last, is_drained, owner, next_owner, generation, skipped, is_pinned in rows:
+    for _, segment_id, first, last, is_drained, owner, next_owner, generation, skipped in rows:
         key = KeyRange(segment_id, (first, last))
-        owned[key] = Ownership(owner, next_owner, generation, _to_ranges(skipped), is_pinned)
+        owned[key] = Ownership(owner, next_owner, generation, _to_ranges(skipped))
         if is_drained:
             drained.append(key)
     return Ownerships(owned, frozenset(drained))
@@ -548,7 +545,6 @@ def write_ownerships(changes: Mapping[int, Ownerships]) -> None:
             each.generation,
             key in changed.drained_ranges,
             _to_array(each.skipped),
-            each.is_pinned,
         )
         for subscription_id, changed in sorted(changes.items())
         for key, each in sorted(changed.owned.items())

@@ -298,8 +298,6 @@ def _follow_divisions(subscription: SubscriptionRecord, requests: Sequence[HoldR
         key = KeyRange(each.segment_id, each.hashes)
         parts = list(filter(key.contains, keys.get(key.segment_id, ())))
         is_divided = parts and sum(part.size for part in parts) == key.size
-        if any(stored.owned[part].is_pinned for part in parts):  # A pin drains the parts without messages.
-            parts = [part for part in parts if part not in stored.drained_ranges]
         followed += [each._replace(hashes=part.hashes) for part in parts] if is_divided else [each]
     return followed
 

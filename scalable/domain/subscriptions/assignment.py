@@ -170,14 +170,12 @@ class Ownership:
     """The owner of a key range. `next_owner` is set during a handover.
 
     `skipped` has the latest runs of offsets that an operator has acknowledged in this generation.
-    A range `is_pinned` if its owner has received all of it and may continue in its descendants.
     """
 
     owner: str | None = None
     next_owner: str | None = None
     generation: int = 0
     skipped: Ranges = ()
-    is_pinned: bool = False
 
     @property
     def in_hand_over(self) -> bool:
@@ -205,7 +203,7 @@ class Ownership:
 
     def after_seek(self) -> Ownership:
         """Start a new generation, so that messages delivered before the seek cannot be acknowledged."""
-        return replace(self, generation=self.generation + 1, skipped=(), is_pinned=False)
+        return replace(self, generation=self.generation + 1, skipped=())
 
     def after_skip(self, offsets: Range) -> Ownership:
         """Tell the owner to forget messages, which it may have received."""
@@ -218,7 +216,7 @@ class Ownership:
     def reassigned_to(self, target: str, consumers: Collection[str]) -> Ownership:
         """Start a handover to `target`, or assign the range immediately if it has no live owner."""
         if self.owner in consumers:
-            return replace(self, next_owner=None if target == self.owner or self.is_pinned else target)
+            return replace(self, next_owner=None if target == self.owner else target)
         return self if self.owner is None and self.next_owner == target else self.granted(target)
 
 

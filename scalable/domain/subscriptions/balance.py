@@ -4,21 +4,17 @@ from __future__ import annotations
 
 import heapq
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from collections.abc import Set as AbstractSet
-from dataclasses import dataclass, field, replace
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from itertools import cycle, groupby
-from math import ceil, inf
+from math import inf
 from typing import NamedTuple
 
 from scalable.domain.keyspace import KEYSPACE_SIZE
-from scalable.domain.ranges import clip_ranges, merge_ranges, subtract_ranges
 from scalable.domain.subscriptions.assignment import NOBODY, Ownership, assign, parent_owners
 from scalable.domain.subscriptions.key_ranges import (
     KeyRange,
     by_segment,
-    find_blocked_hashes,
-    find_overlapping,
     find_readable,
 )
 from scalable.domain.topics import Layout
@@ -86,16 +82,13 @@ def match_helpers(loads: Mapping[str, float], idle: Iterable[str]) -> dict[str, 
 
 # Changes to an assignment
 
-FREED_GAPS_PER_SEGMENT = 16
-
 
 @dataclass(kw_only=True)
 class AssignmentPlan:
     """A subscription's key ranges and their owners, which the methods change in place.
 
     `spare_divisions` is the number of ranges that may still be added. `count_free_cursors` returns a second
-    limit for that. It is expensive, so it is called only before the first division. `deferring` has the
-    drained ranges that need an owner for their deferred messages.
+    limit for that. It is expensive, so it is called only before the first division.
     """
 
     layout: Layout
@@ -106,7 +99,6 @@ class AssignmentPlan:
     multi_topic: bool
     spare_divisions: int
     count_free_cursors: Callable[[], int] | None = None
-    deferring: set[KeyRange] = field(default_factory=set)
 
     def list_readable(self) -> list[KeyRange]:
         return find_readable(self.layout, self.owned.keys() - self.drained)
@@ -131,15 +123,12 @@ class AssignmentPlan:
         """Replace an unfinished range by its parts. Return False if that is not allowed."""
         if (
             not self.shares_segments
-            or (key in self.drained and self.owned[key].owner is None)
+            or key in self.drained
             or (parts[1:] and len(parts) - 1 > self._count_spare())
         ):
             return False
         self.spare_divisions -= len(parts) - 1
         self.owned |= dict.fromkeys(parts, self.owned.pop(key))
-        if key in self.drained:
-            self.drained.remove(key)
-            self.drained.update(parts)
         return True
 
     def _count_spare(self) -> int:
@@ -170,97 +159,24 @@ class AssignmentPlan:
                 for part in parts:
                     self.move(part, next(targets))
 
-    def bypass(self, slow: Collection[KeyRange]) -> None:
-        """Divide the descendants of slow ranges, so that only the same hashes wait for them.
-
-        A descendant is left alone while it waits for other ranges too, because most delays end before that.
-        If the limit does not allow all divisions, free the widest gaps between the hashes.
-        """
-        blocked = find_blocked_hashes(self.layout, self.owned.keys() - self.drained)
-        gaps = [
-            KeyRange(segment_id, (first, end - 1))
-            for segment_id, spans in find_blocked_hashes(self.layout, slow).items()
-            for first, end in subtract_ranges([(0, KEYSPACE_SIZE)], spans)
-            if subtract_ranges([(first, end)], blocked[segment_id])
-        ]
-        edges = {(key.segment_id, edge) for key in self.owned for edge in key.span}
-        cuts, count = dict[int, list[int]](), 0
-        for gap in sorted(gaps, key=lambda gap: -gap.size):
-            missing = [edge for edge in gap.span if (gap.segment_id, edge) not in edges]
-            if missing and count + len(missing) <= self._count_spare():
-                cuts.setdefault(gap.segment_id, []).extend(missing)
-                count += len(missing)
-        for key in [key for key in self.owned if key.segment_id in cuts]:
-            self.divide(key, key.divide(cuts[key.segment_id]))
-
-    def pin(self, key: KeyRange, held: Collection[int]) -> None:
-        """Keep a sealed range with its owner, who has not acknowledged the `held` hashes.
-
-        Descendants that also wait for other consumers are cut at its bounds, so that each can go on. After a
-        merge, two such owners would wait for each other. The widest gaps between the held hashes therefore
-        become ranges of their own, which drain, so that the other owner can continue there.
-        """
-        self.owned[key] = pinned = replace(self.owned[key], next_owner=None, is_pinned=True)
-        if key.size == 1:  # There can be too many of these, so `bypass` chooses among them.
-            return
-        later = {each: self.layout.ancestors(each) for each in self.layout.descendants(key.segment_id)}
-        others = [other for other, each in self.owned.items() if each.owner not in {None, pinned.owner}]
-        other_ids = {each.segment_id for each in others}
-        contested = {each for each, ancestors in later.items() if ancestors & other_ids}
-        lineage = self.layout.ancestors(key.segment_id).union(later)
-        spans, merging = [key.span], {other for each in contested for other in later[each] - lineage}
-        if any(each.segment_id in merging and clip_ranges((key.span,), *each.span) for each in others):
-            gaps = subtract_ranges(spans, merge_ranges((hash16, hash16 + 1) for hash16 in held))
-            count = ceil(FREED_GAPS_PER_SEGMENT * key.size / KEYSPACE_SIZE)
-            spans += heapq.nlargest(count, gaps, key=lambda gap: gap[1] - gap[0])
-        for part in [key, *(each for each in self.owned if each.segment_id in contested)]:
-            # The owner of a descendant may be unable to follow a division.
-            if part == key or self.owned[part].owner is None:
-                self.divide(part, part.divide(edge for span in spans for edge in span))
-
-    def find_deadlocks(self, consumer: str, unread: Iterable[KeyRange]) -> dict[KeyRange, str]:
-        """Find the `unread` ranges that wait only for the pins of a consumer and of others.
-
-        Returns the consumer's ranges that they wait for, each with the name of one of the others.
-        """
-        owners = {key: each.owner for key, each in self.owned.items() if each.owner}
-        undrained, found = sorted(owners.keys() - self.drained), dict[KeyRange, str]()
-        for key in sorted((self.owned.keys() - owners.keys()).intersection(unread)):
-            earlier = (KeyRange(each, key.hashes) for each in self.layout.ancestors(key.segment_id))
-            holders = [holder for each in earlier for holder in find_overlapping(undrained, each)]
-            others = {owners[each] for each in holders} - {consumer}
-            if others and all(self.owned[each].is_pinned for each in holders):
-                found |= {each: min(others) for each in holders if owners[each] == consumer}
-        return found
-
     def rebalance(self) -> None:
         """Give every readable range an owner, and every consumer a range if possible. Idempotent."""
         readable = self.list_readable() if self.consumers else []
         owners = {key: each.owner for key, each in self.owned.items() if each.owner is not None}
         known = by_segment(key for key, name in owners.items() if name in self.consumers)
         blocked = self.owned.keys() - self.drained - set(readable or self.list_readable())
-        continued = self._find_continued(blocked)
-        deferring = sorted(self.deferring) if self.consumers else []
-        self._assign_unowned(deferring)
-        for key in self.owned.keys() - {*readable, *deferring}:
-            each = self.owned[key]
-            if name := continued.get(key):
-                self.owned[key] = replace(each, next_owner=None) if each.owner == name else each.granted(name)
-            else:
-                self.owned[key] = each.withdrawn() if key in blocked else each.vacated()
+        for key in self.owned.keys() - set(readable):
+            self.owned[key] = self.owned[key].withdrawn() if key in blocked else self.owned[key].vacated()
         # A sharing subscription may have uneven counts on purpose, because its segments differ in load.
         is_settled = (
-            owners.keys() - continued.keys() - self.deferring == set(readable)
-            and {self.owned[key].target for key in readable} == self.consumers
+            owners.keys() == set(readable) and {self.owned[key].target for key in readable} == self.consumers
         )
         if all(key.is_whole for key in readable) and not (is_settled and self.shares_segments):
             self._balance_counts(readable, owners)
         else:
             self._assign_unowned(readable)
         # A multi-topic consumer probably has other topics, and a sealed segment may be about to drain.
-        is_changing = any(
-            self.owned[key].target == NOBODY or (self.is_sealed(key) and key.size > 1) for key in readable
-        )
+        is_changing = any(self.owned[key].target == NOBODY or self.is_sealed(key) for key in readable)
         if self.shares_segments and not self.multi_topic and not is_changing:
             self._employ_idle(readable)
         for key, each in self.owned.items():
@@ -268,31 +184,14 @@ class AssignmentPlan:
             if each.next_owner and not any(old.contains(key) for old in known.get(key.segment_id, ())):
                 self.owned[key] = each.restarted()
 
-    def _find_continued(self, blocked: AbstractSet[KeyRange]) -> dict[KeyRange, str]:
-        """Return the blocked ranges that wait only for pinned ranges of one consumer, with its name."""
-        undrained, continued = self.owned.keys() - self.drained, dict[KeyRange, str]()
-        pins = {key: self.owned[key].owner for key in undrained if self.owned[key].is_pinned}
-        for name in self.consumers.intersection(pins.values()):
-            own = {key for key, owner in pins.items() if owner == name}
-            while True:
-                spans = find_blocked_hashes(self.layout, undrained - own)
-                waiting = {key for key in blocked if clip_ranges(spans[key.segment_id], *key.span)}
-                if own.isdisjoint(waiting):
-                    break
-                own -= waiting  # These lose their owner, and with it their pin.
-            continued |= dict.fromkeys(blocked - waiting, name)
-        return continued
-
     def _balance_counts(self, readable: Sequence[KeyRange], owners: Mapping[KeyRange, str]) -> None:
         pending = {key: name for key in readable if (name := self.owned[key].next_owner)}
         current = dict(owners)
         if self.multi_topic:  # A handover that changes nothing here may serve the balance across topics.
             current |= {key: name for key, name in pending.items() if name in self.consumers}
         preferred = parent_owners(self.layout, readable, owners) | pending
-        # Separating a sealed segment from its owner's pinned ones could leave their child without a reader.
-        pinning = self.consumers.intersection(each.owner for each in self.owned.values() if each.is_pinned)
         for key, target in assign(readable, self.consumers, current, preferred).items():
-            self.move(key, owners[key] if owners.get(key) in pinning and self.is_sealed(key) else target)
+            self.move(key, target)
 
     def _assign_unowned(self, readable: Sequence[KeyRange]) -> None:
         unowned = []
@@ -303,22 +202,12 @@ class AssignmentPlan:
                 unowned.append(key)
             else:
                 self.move(key, target)
-        self._spread([key for key in unowned if key.size > 1], readable, self.measure_width)
-        # A single hash has next to no width, but it was isolated because it has work.
-        self._spread([key for key in unowned if key.size == 1], readable, _count_isolated)
-
-    def _spread(
-        self,
-        unowned: Collection[KeyRange],
-        readable: Sequence[KeyRange],
-        weigh: Callable[[Iterable[KeyRange]], float],
-    ) -> None:
         groups = self.group_by_target(readable) if unowned else {}
-        loads = sorted((weigh(keys), self.measure_width(keys), name) for name, keys in groups.items())
-        for key in sorted(unowned, key=lambda key: -weigh([key])):
-            load, width, name = loads[0]
+        loads = sorted((self.measure_width(keys), name) for name, keys in groups.items())
+        for key in sorted(unowned, key=lambda key: -self.measure_width([key])):
+            load, name = loads[0]
             self.move(key, name)
-            heapq.heapreplace(loads, (load + weigh([key]), width, name))
+            heapq.heapreplace(loads, (load + self.measure_width([key]), name))
 
     def _employ_idle(self, readable: Sequence[KeyRange]) -> None:
         groups = self.group_by_target(readable)
@@ -330,10 +219,6 @@ class AssignmentPlan:
             points = len(helpers) + 1
             work = {key: spread_evenly(key, self.measure_width([key]), points=points) for key in wide[name]}
             self.share(work, [name, *helpers])
-
-
-def _count_isolated(keys: Iterable[KeyRange]) -> int:
-    return sum(key.size == 1 for key in keys)
 
 
 # The pace of a range

@@ -23,12 +23,12 @@ from scalable.domain.subscriptions.balance import (
     match_helpers,
     spread_evenly,
 )
-from scalable.domain.subscriptions.key_ranges import KeyRange, by_segment, find_runs
+from scalable.domain.subscriptions.key_ranges import KeyRange, find_runs
 from scalable.metadata import subscriptions
 from scalable.metadata.subscriptions import Ownerships, SubscriptionRecord
 from scalable.services.decoding import Scan
 from scalable.services.subscriptions.key_ranges import apply_joins, plan_joins, sample_hashes
-from scalable.services.subscriptions.reconcile import build_plan, change_assignment
+from scalable.services.subscriptions.reconcile import change_assignment
 from scalable.storage.pulsar import payloads
 from scalable.storage.registry import get_storage
 from scalable.storage.types import CursorBacklog, SegmentKey
@@ -184,7 +184,6 @@ class _Subscription:
             self._finish_rejoin()
             return
         if self._record.shares_segments:
-            self._bypass_slow_ranges()
             self._share_backlog(saturated)
         if self._now >= self._retry_at:
             self._start_rejoin()
@@ -217,32 +216,6 @@ class _Subscription:
     def _is_unchanged(self, plan: AssignmentPlan, keys: Collection[KeyRange]) -> bool:
         return all(plan.owned.get(key) == self._stored.owned[key] for key in keys)
 
-    # Parents that hold up their children
-
-    def _bypass_slow_ranges(self) -> None:
-        draining = (
-            key
-            for key, cursor in self._cursors.items()
-            if cursor.terminated and self._stored.owned[key].owner and key not in self._stored.drained_ranges
-        )
-        slow = [
-            key for keys in by_segment(draining).values() if all(map(self._is_slow, keys)) for key in keys
-        ]
-        if not slow:
-            return
-        # A key can be stuck for days, so find out without a lock whether anything is left to do.
-        trial = build_plan(
-            self._record, subscriptions.read_layout(self._record.incarnation), self._stored, ()
-        )
-        count = len(trial.owned)
-        trial.bypass(slow)
-        if len(trial.owned) > count:
-            with self._change() as plan:
-                plan.bypass(slow)
-
-    def _is_slow(self, key: KeyRange) -> bool:
-        return key.size == 1 or (self._paces[key].is_stalled and not key.is_whole)
-
     # Backlogs
 
     def _share_backlog(self, saturated: Collection[str]) -> None:
@@ -263,7 +236,7 @@ class _Subscription:
         }:
             behind = overloaded
         else:
-            idle = [name for name in idle if all(key.size == 1 for key in self._held[name])]
+            idle = [name for name in idle if not self._held[name]]
         sealed = {
             name: keys for name, keys in behind.items() if any(self._cursors[key].terminated for key in keys)
         }
@@ -290,10 +263,7 @@ class _Subscription:
         ]
 
     def _keeps_busy(self, key: KeyRange) -> bool:
-        pace, cursor = self._paces[key], self._cursors[key]
-        has_only_stuck_keys = key.size == 1 or cursor.frontier >= cursor.stable_offset
-        if pace.is_stalled and (has_only_stuck_keys or self._stored.owned[key].in_hand_over):
-            return False
+        pace = self._paces[key]
         return pace.is_behind or not pace.is_known
 
     def _can_share(self, keys: Sequence[KeyRange]) -> bool:
@@ -322,17 +292,16 @@ class _Subscription:
         if self._record.exclusive:
             plan_joins(self._record, runs)  # Interrupt nobody while it cannot succeed.
         with self._change() as plan:
-            joinable = plan.drained.union(plan.list_readable())  # Not those that follow a pinned range.
             self._joining = [
                 key
                 for key, parts in runs.items()
-                if self._record.exclusive or (self._is_unchanged(plan, parts) and joinable.issuperset(parts))
+                if self._record.exclusive or self._is_unchanged(plan, parts)
             ]
             self._requested_at = self._now
             self._request_releases(plan)
 
     def _request_releases(self, plan: AssignmentPlan) -> None:
-        for key in [*plan.list_readable(), *(key for key in plan.drained if plan.owned[key].owner)]:
+        for key in plan.list_readable():
             if not key.is_whole and any(joined.contains(key) for joined in self._joining):
                 plan.move(key, NOBODY)
 

@@ -184,10 +184,6 @@ class _TopicState:
 
         while finished := [key for key in plan.list_readable() if plan.is_sealed(key) and find_finished(key)]:
             plan.drained.update(finished)
-        if subscription.has_deferred:
-            plan.deferring = {
-                key for key in plan.drained if (cursor := find_finished(key)) and cursor.deferral
-            }
 
     @cached_property
     def _finished(self) -> Mapping[tuple[str, int], list[CursorBacklog]]:

@@ -18,12 +18,11 @@ from scalable.metadata import subscriptions
 from scalable.services.controller import sessions
 from scalable.services.controller.balancer import Balancer
 from scalable.services.messages import streams
-from scalable.services.operations.requests import request_merge
 from scalable.services.subscriptions import key_ranges
 from scalable.storage.registry import get_storage
 from scalable.wire.records.batch import Record, encode_batch
 from tests.support.services.consumer_group import Group
-from tests.support.topology import ACTOR, drive, make_topic, read_layout, request
+from tests.support.topology import drive, make_topic, read_layout, request
 
 pytestmark = pytest.mark.django_db
 
@@ -89,16 +88,6 @@ class Application(Group):
             passed = subtract_ranges([(0, end)], tuple((at, at + 1) for at in offsets))
             self.acknowledge(key.segment_id, 0, hashes=key.hashes, ranges=passed)
 
-    def isolate_stuck(self) -> None:
-        hashes = [message_hash("stuck", 0)]
-        key_ranges.isolate(
-            subscription_id=self.subscription_id,
-            consumer="a",
-            segment_id=0,
-            generation=self.generation(0),
-            hashes=hashes,
-        )
-
     def _list_waiting(self, key: KeyRange) -> list[int]:
         (cursor,) = get_storage().cursors(self.key(key.segment_id), subscription="s", within=key.hashes)
         log = self.logs.get(key.segment_id, [])
@@ -152,29 +141,6 @@ def test_hot_key_is_isolated_once_and_delays_no_other() -> None:
     group.run(15)
     assert KeyRange(0, (message_hash("hot", 0),) * 2) in group.ranges
     assert len(group.ranges) <= count
-
-
-def test_stuck_key_blocks_only_itself_in_all_descendants() -> None:
-    group = Application("a")
-    group.publish(["stuck", *KEYS[:40]])
-    drive(request(OperationKind.SPLIT, group.topic))
-    drive(request_merge(name=group.topic.name, segment_ids=[1, 2], actor=ACTOR))
-    group.publish(["stuck", *KEYS[:40]])
-    group.isolate_stuck()
-    group.run(1)
-    assert all(key.is_whole for key in group.ranges if key.segment_id == 3), "no key has reached it yet"
-    group.run(2)
-    assert group.sent - group.handled == {"stuck": 2}
-    assert [key.segment_id for key in group.range_owners() if key.has_hash(message_hash("stuck", 0))] == [0]
-
-
-def test_isolated_keys_of_a_consumer_that_leaves_go_to_all_others() -> None:
-    group = Application("a")
-    group.divide(0, range(1, 10))
-    group.join("b", "c", "d")
-    group.leave("a")
-    owners = [name for key, name in group.range_owners().items() if key.size == 1]
-    assert Counter(owners) == dict.fromkeys("bcd", 3)
 
 
 def test_ranges_rejoin_under_traffic_when_consumers_leave() -> None:
@@ -293,18 +259,6 @@ def test_consumers_wait_at_the_limit_of_ranges(monkeypatch: pytest.MonkeyPatch) 
     joining = [sessions.ConsumerSession(name) for name in "abcde"]
     sessions.register_consumers(leader=group.leader, subscription_id=group.subscription_id, sessions=joining)
     assert len(set(group.range_owners().values())) == len(group.ranges) == 3
-
-
-def test_stuck_keys_beyond_the_limit_stop_no_whole_child(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(domain, "MAX_DIVISIONS", 8)
-    group = Application("a")
-    group.publish(KEYS[:1])
-    drive(request(OperationKind.SPLIT, group.topic))
-    for key in group.divide(0, [30_000, 30_001, 30_009, 30_010])[::2]:
-        group.drain(0, hashes=key.hashes)
-    group.balancer.run({group.subscription_id: "a"}, now_seconds=0)
-    waiting = [key for key in group.ranges if key.segment_id and key not in group.range_owners()]
-    assert waiting == [KeyRange(child, (30_000, 30_009)) for child in (1, 2)]
 
 
 def test_database_rejects_ranges_with_a_gap() -> None:
