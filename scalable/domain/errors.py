@@ -894,9 +894,7 @@ class AcknowledgementAwaited(Conflict):
         "Later messages of {topic} wait until consumer {consumer} of subscription {subscription} "
         "acknowledges what it has received from segment {segment_id}."
     )
-    hint_template = (
-        "Acknowledge also when receive times out. Otherwise, the messages will be delivered again."
-    )
+    hint_template = "Acknowledge also when receive times out."
     topic: str
     subscription: str
     consumer: str

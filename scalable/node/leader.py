@@ -198,6 +198,15 @@ class SessionTracker:
             if session.connection is not None and session.connection.is_saturated
         }
 
+    def list_disconnected(self, incarnation: int, subscription_id: int) -> list[str]:
+        """Return a subscription's consumers that are in their grace period."""
+        led = self._led.get(incarnation)
+        return [
+            consumer
+            for (key, consumer), session in (led.sessions.items() if led else ())
+            if key == subscription_id and session.connection is None
+        ]
+
     def address(self, incarnation: int, key: SessionKey) -> str:
         """Return a consumer's IP address, which is empty unless it has connected to this leader."""
         led = self._led.get(incarnation)

@@ -4,9 +4,6 @@ from itertools import count
 from typing import Any, TypeVar
 
 from scalable.api.binary.consumers.base import encode_ack_set
-from scalable.api.binary.consumers.segment import FLUSH_ID, FLUSH_MESSAGES
-from scalable.api.binary.controller import PROBE_IDS
-from scalable.domain.keyspace import HashRange
 from scalable.domain.names import SegmentName
 from scalable.metadata.topics import TopicRecord
 from scalable.pulsar.protocol import commands
@@ -41,18 +38,6 @@ class V5Client(RawClient):
         self.topic, self.name = topic, name
         self._ids = count(1)
         self._skipped: list[Message] = []
-        self.flushes = 0
-
-    def receive(self) -> tuple[Message, bytes]:
-        """Skip placeholders and return their permits. Those of real messages are up to the test."""
-        while True:
-            command, entry = super().receive()
-            if not isinstance(command, commands.Deliver):
-                return command, entry
-            if (command.message_id.ledger_id, command.message_id.entry_id) != FLUSH_ID:
-                return command, entry
-            self.flushes += 1
-            self.grant(FLUSH_MESSAGES, command.consumer_id)
 
     def grant(self, permits: int, segment_id: int = 0) -> None:
         self.send(commands.Flow(consumer_id=segment_id, message_permits=permits))
@@ -91,14 +76,14 @@ class V5Client(RawClient):
         )
 
     def take_assignment(self) -> list[int]:
-        """Return the segment ids of the next update, including any probe."""
+        """Return the segment ids of the next update."""
         return [
             each.segment_id for each in self.take(commands.ScalableTopicAssignmentUpdate).assignment.segments
         ]
 
     def wait_for_segments(self, count: int) -> list[int]:
         """Wait for an update that assigns this many of the topic's segments, and return their ids."""
-        while len(segment_ids := [each for each in self.take_assignment() if each not in PROBE_IDS]) != count:
+        while len(segment_ids := self.take_assignment()) != count:
             pass
         return segment_ids
 
@@ -112,8 +97,8 @@ class V5Client(RawClient):
         initial_position: int = commands.InitialPosition.EARLIEST,
         reply: type[Message] = commands.Success,
     ) -> Any:
-        is_probe, consumer_id = segment_id in PROBE_IDS, segment_id if consumer_id is None else consumer_id
-        hash_range = HashRange(0, 0) if is_probe else read_layout(self.topic).get(segment_id).hash_range
+        consumer_id = segment_id if consumer_id is None else consumer_id
+        hash_range = read_layout(self.topic).get(segment_id).hash_range
         response = self.call(
             commands.Subscribe,
             reply,

@@ -1,7 +1,6 @@
 """The V5 client's sessions with a topic's leader, which assigns segments to the members of a group."""
 
 import asyncio
-import secrets
 import time
 from collections.abc import Sequence
 from contextlib import suppress
@@ -41,7 +40,7 @@ from scalable.node.notifier import creation_key, notifier
 from scalable.node.runtime import node
 from scalable.pulsar.protocol import commands
 from scalable.services.controller.sessions import Leader, session_graces
-from scalable.services.subscriptions import pins
+from scalable.services.subscriptions.earlier_reads import list_earlier_reads
 from scalable.services.subscriptions.lifecycle import find_subscription
 from scalable.services.topics.watch import write_membership
 from scalable.services.transactions import plan_reset
@@ -67,8 +66,6 @@ LEAVE_SECONDS = 5.0
 """How long a member that is leaving can outlive its connection."""
 MAX_MISSED_CHECKS = 5
 """A member is removed if this many checks in a row find that it has not opened a segment."""
-PROBE_IDS = range(10**17, 10**18)
-"""No layout has these segment ids."""
 
 _by_name: dict[tuple[int, str, str], "Member"] = {}
 """This node's members by topic incarnation, group and name."""
@@ -275,8 +272,6 @@ class StreamMember(Member):
         self._releases: list[Released] = []
         self._missed_checks: dict[tuple[int, bool], int] = {}
         """The assigned segments that have not been seen open yet, each with whether it is shared."""
-        self._probes: list[commands.AssignedSegment] = []
-        self._needs_probe = False
 
     def credentials(self) -> Credentials:
         scope = topic_scope(self.topic)
@@ -299,7 +294,7 @@ class StreamMember(Member):
                         subscription_id=subscription.subscription_id,
                     )
                 )
-                self._open = OpenSegments(await node.call(pins.resume, subscription, self.name))
+                self._open = OpenSegments(await node.call(list_earlier_reads, subscription, self.name))
                 await session.receive(Register())
                 await self.announce(subscription.incarnation, subscription.subscription_id)
                 await self._hand_over(session, subscription)
@@ -328,14 +323,13 @@ class StreamMember(Member):
 
     async def _reset(self, subscription: SubscriptionRecord) -> None:
         """Assign nothing until the client has closed its segments, which proves that its queue is empty."""
-        self._is_resetting, self._probes = True, []
+        self._is_resetting = True
         self._send_segments()
         deadline, empty_polls = time.monotonic() + settings.SCALABLE_BINARY_OVERDUE_SECONDS, 0
         while empty_polls < 2:  # A segment that is reconnecting is absent for a moment.
             self._is_stalled |= time.monotonic() >= deadline
             await asyncio.sleep(RESET_POLL_SECONDS)
-            open_ids = await self._list_open_segments(subscription)
-            empty_polls = 0 if any(each not in PROBE_IDS for each in open_ids) else empty_polls + 1
+            empty_polls = 0 if await self._list_open_segments(subscription) else empty_polls + 1
         self._open = OpenSegments()
         with suppress(SubscriptionNotFound):
             await node.call(plan_reset, subscription, self.name, None)
@@ -343,8 +337,6 @@ class StreamMember(Member):
         self._send_segments()
 
     # Apache's client applies no assignment while it drains a segment. In 5.0.1, a long drain never ends.
-    # That segment stays open, also across reconnects, so it proves nothing if it is assigned again. Each new
-    # segment is therefore followed by a probe: a segment that does not exist, and that no client has open.
 
     async def _check_segments(self, subscription: SubscriptionRecord) -> None:
         while not self._is_stalled:
@@ -355,23 +347,11 @@ class StreamMember(Member):
                     key: count + 1 for key, count in self._missed_checks.items() if key not in opened
                 }
                 self._is_stalled |= MAX_MISSED_CHECKS in self._missed_checks.values()
-            if self._missed_checks.keys().isdisjoint(_list_modes(self._probes)):
-                self._replace_probe()
         CONSUMER_STALLS.inc()
         self.changed.set()
 
-    def _replace_probe(self) -> None:
-        if self._sent is not None:
-            self._probes = (
-                [self.describe_segment(secrets.choice(PROBE_IDS), 0, 0)] if self._needs_probe else []
-            )
-            self._needs_probe = False
-            segments = [each for each in self._sent.segments if each.segment_id not in PROBE_IDS]
-            self.send_assignment(self._sent.layout_epoch, segments)
-
     async def _wait_until_closed(self, subscription: SubscriptionRecord) -> None:
         """Keep a stalled member out of the group until it follows an assignment again."""
-        self._probes = []
         self.send_assignment(self._sent.layout_epoch if self._sent else 0, [])
         error = AssignmentIgnored(topic=str(self.topic), subscription=subscription.name, consumer=self.name)
         while self._is_stalled and not self.is_leaving:
@@ -392,8 +372,7 @@ class StreamMember(Member):
 
     def send_assignment(self, epoch: int, segments: Sequence[commands.AssignedSegment]) -> None:
         sent = _list_modes(self._sent.segments if self._sent else ())
-        self._needs_probe |= not _list_modes(segments) <= sent
-        segments, opened = [*segments, *self._probes], sent - self._missed_checks.keys()
+        opened = sent - self._missed_checks.keys()
         self._missed_checks = {key: self._missed_checks.get(key, 0) for key in _list_modes(segments) - opened}
         super().send_assignment(epoch, segments)
 

@@ -24,7 +24,6 @@ from scalable.pulsar.protocol.records import (
     CHECKSUM_MARK,
     RECORD_COST_BYTES,
     SCHEMA_VERSION_BYTES,
-    parse_entry,
     read_encryption,
 )
 from scalable.wire.records import reserved
@@ -175,36 +174,6 @@ async def encode_remainder(batch: bytes, entry: Entry, pending: int) -> Entry:
         return _encode_batch(header, kept, 0, minimum=1) or entry
 
     return await transcode(transcoding_cost(header), encode)
-
-
-# Placeholders
-#
-# Compaction leaves these in a batch. The Java client skips them, and returns their permits at once.
-
-
-def encode_placeholders(messages: int) -> bytes:
-    """Return an entry that gives the application nothing."""
-    metadata = MessageMetadata(
-        producer_name=UNKNOWN_PRODUCER, sequence_id=0, publish_time=0, num_messages_in_batch=messages
-    )
-    return _pad_batch(metadata, b"", messages)
-
-
-def encode_prefix(data: bytes, messages: int) -> bytes:
-    """Replace all but the first messages of an unencrypted batch from `encode_entries` by placeholders."""
-    entry, end = parse_entry(data), 0
-    for _ in range(messages):
-        start = end + SIZE.size
-        end = start + int.from_bytes(entry.payload[end:start])
-        end += SingleMessageMetadata.FromString(entry.payload[start:end]).payload_size
-    return _pad_batch(entry.metadata, entry.payload[:end], entry.metadata.num_messages_in_batch - messages)
-
-
-def _pad_batch(metadata: MessageMetadata, payload: bytes, placeholders: int) -> bytes:
-    head = SingleMessageMetadata(payload_size=0, compacted_out=True).SerializeToString()
-    payload += (SIZE.pack(len(head)) + head) * placeholders
-    metadata.uncompressed_size = len(payload)
-    return join_entry(metadata, payload)
 
 
 # The entries of recent batches, which several subscriptions usually read at about the same time

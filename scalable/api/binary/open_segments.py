@@ -9,7 +9,7 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from scalable.domain.subscriptions.key_ranges import ALL_HASHES
-from scalable.services.subscriptions.pins import EarlierRead
+from scalable.services.subscriptions.earlier_reads import EarlierRead
 from scalable.wire.frames import AssignedSegment, Released
 
 
@@ -52,7 +52,7 @@ class OpenSegments:
         return releases
 
     def _find_waiting(self) -> set[int]:
-        """Return the open segments that wait for an owned one again, as after a reconnect or a seek."""
+        """Return the open segments that wait for an owned one again, as after a seek."""
         lost, waiting = self.by_id.keys() - {key for key, _ in self._owned}, list[OpenSegment]()
         for each in sorted(self.by_id[key] for key in lost):
             if any(map(each.follows, [*self._owned.values(), *waiting])):

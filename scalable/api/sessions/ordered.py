@@ -1,6 +1,7 @@
 """Read a topic's segments as one log, and register its consumers. See docs/design/commit-timestamps.md."""
 
 import asyncio
+import re
 import uuid
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
@@ -227,6 +228,8 @@ def _watch_only(watch: Watch, keys: set[str]) -> bool:
 #
 # A classic client knows nothing of the controller, so the node registers for it.
 
+_SUFFIX = re.compile(r"-[0-9a-f]{8}$")
+
 _members: dict[int, dict[str, "Member"]] = {}
 """This node's members by subscription id and name, in the order of their arrival."""
 
@@ -248,12 +251,20 @@ class Member:
         self.session_id = CLASSIC_PREFIX + uuid.uuid4().hex
         self.is_saturated = False
         self._peers = _members.setdefault(subscription.subscription_id, {})
-        state = node.leader.state(subscription.incarnation, (subscription.subscription_id, name))
-        is_taken = name in self._peers or state is SessionState.CONNECTED
-        self.name = f"{name}-{self.session_id[-8:]}" if is_taken else name
+        self.name = self._choose_name(name)
         self._peers[self.name] = self
         self._key = subscription.subscription_id, self.name
         self._led: LedTopic | None = None
+
+    def _choose_name(self, name: str) -> str:
+        """Prefer a registration from a former leader, which would keep its keys until it expires."""
+        incarnation, subscription_id = self._subscription.incarnation, self._subscription.subscription_id
+        for each in sorted(node.leader.list_disconnected(incarnation, subscription_id)):
+            if each not in self._peers and name in (each, _SUFFIX.sub("", each)):
+                return each
+        state = node.leader.state(incarnation, (subscription_id, name))
+        is_taken = name in self._peers or state is SessionState.CONNECTED
+        return f"{name}-{self.session_id[-8:]}" if is_taken else name
 
     @property
     def session(self) -> ConsumerSession | None:

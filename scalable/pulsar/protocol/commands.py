@@ -164,7 +164,6 @@ class SingleMessageMetadata(Message):
     properties: Sequence[KeyValue] = optional(1)
     partition_key: str = optional(2)
     payload_size: int = required(3)
-    compacted_out: bool = optional(4)
     event_time: int = optional(5)
     partition_key_b64_encoded: bool = optional(6)
     ordering_key: bytes = optional(7)

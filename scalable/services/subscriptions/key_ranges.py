@@ -87,13 +87,6 @@ def sample_hashes(subscription: SubscriptionRecord, key: KeyRange, scan: Scan) -
     return Sample(Counter(hash16 for hash16, _ in found), dict(reversed(found)), offsets)
 
 
-def find_hashes(subscription: SubscriptionRecord, segment_id: int, offsets: Ranges) -> set[int]:
-    """Return the bucket hashes at these offsets, or none if they cannot all be read. Hold no lock."""
-    runs = _read_hashes(SegmentKey(subscription.incarnation, segment_id), offsets, _start_long_scan())
-    found = [hash16 for _, hashes in runs for hash16 in hashes]
-    return set(found) if len(found) == sum(end - first for first, end in offsets) else set()
-
-
 def _start_long_scan() -> Scan:
     return Scan(
         size_bytes=JOIN_BYTES, records=JOIN_RECORDS, batches=JOIN_RECORDS, cpu_seconds=JOIN_CPU_SECONDS

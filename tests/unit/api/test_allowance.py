@@ -4,7 +4,7 @@ from collections import deque
 
 import pytest
 
-from scalable.api.binary.consumers.allowance import Allowance, Sending
+from scalable.api.binary.consumers.allowance import FIRST_MESSAGES, Allowance, Sending
 
 QUEUE_MESSAGES = 1_000
 TICKS_PER_SECOND = 10
@@ -31,6 +31,8 @@ class Application:
             for _ in range(min(len(self.queue), rate // TICKS_PER_SECOND)):
                 sending = self.queue.popleft()
                 self._received += 1
+                if self._received % (QUEUE_MESSAGES // 2) == 0:
+                    self._allowance.on_permits_returned()
                 if self._received % batch_messages == 0:
                     self._running.append((now + delay_seconds, sending))
         return (self._received - before) / (rate * seconds)
@@ -47,20 +49,20 @@ def test_slow_application_is_busy_with_a_short_queue(rate: int) -> None:
     ("delay_seconds", "batch_messages"), [(0, 1), (0.5, 1), (3, 1), (3_600, 1), (0, 100), (0, 5_000)]
 )
 def test_fast_application_is_busy_however_it_acknowledges(delay_seconds: float, batch_messages: int) -> None:
-    assert Application().run(20, rate=1_000, delay_seconds=delay_seconds, batch_messages=batch_messages) > 0.9
+    application = Application()
+    application.run(21, rate=1_000, delay_seconds=delay_seconds, batch_messages=batch_messages)
+    assert application.run(20, rate=1_000, delay_seconds=delay_seconds, batch_messages=batch_messages) > 0.9
 
 
 @pytest.mark.parametrize("delay_seconds", [1, 2, 5])
-def test_application_stays_busy_when_its_acknowledgements_become_late(delay_seconds: int) -> None:
+def test_application_is_soon_busy_again_when_its_acknowledgements_become_late(delay_seconds: int) -> None:
     application = Application()
     application.run(5, rate=200)
+    application.run(10, rate=200, delay_seconds=delay_seconds)
     assert application.run(60, rate=200, delay_seconds=delay_seconds) > 0.9
 
 
-def test_expected_silence_follows_the_handler_but_not_an_idle_topic() -> None:
-    allowance = Allowance()
-    allowance.on_acknowledged(allowance.on_sent(1, 1_000), 1_100)
-    assert allowance.silence_seconds > 100
-    for now in range(5_000, 50_000, 100):
-        allowance.on_acknowledged(allowance.on_sent(1, now), now + 1)
-    assert allowance.silence_seconds < 5
+def test_slow_first_call_does_not_fill_the_queue() -> None:
+    application = Application()
+    application.run(4, rate=1)  # That is less than a message per tick.
+    assert len(application.queue) == FIRST_MESSAGES

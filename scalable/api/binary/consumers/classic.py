@@ -1,7 +1,5 @@
 """A classic client's Shared and Key_Shared consumers, which read all segments of a topic."""
 
-import asyncio
-import time
 from collections.abc import Sequence
 from uuid import UUID
 
@@ -19,7 +17,6 @@ from scalable.domain.access import Permission
 from scalable.domain.errors import FeatureUnsupported
 from scalable.domain.names import validate_part
 from scalable.domain.subscriptions.assignment import SubscriptionType
-from scalable.domain.subscriptions.key_ranges import find_gap_hashes
 from scalable.metadata.subscriptions import mark_shared
 from scalable.node.runtime import node
 from scalable.node.tail_cache import tail_cache
@@ -28,15 +25,8 @@ from scalable.services.controller import sessions
 from scalable.services.messages import ordered
 from scalable.services.subscriptions.type_changes import change_type
 from scalable.services.topics.watch import find_for_consumer
-from scalable.wire.frames import Isolate
-from scalable.wire.frames.consume import MAX_ISOLATED_HASHES
 
 MAX_NAME_LENGTH = 200
-FEW_HASHES = 8
-DRAIN_SECONDS = 2.0
-"""How long a few hashes may hold up their range. A healthy client empties its queue sooner."""
-STALLED_SECONDS = 10.0
-"""How long more hashes may do so without an acknowledgement."""
 
 
 async def open_topic(consumer: Consumer, permission: Permission) -> int:
@@ -91,8 +81,6 @@ class KeySharedConsumer(DeferringConsumer):
         self._member: Member | None = None
         self._outcome_checks = 0
         self._is_dividing = False
-        self._draining: set[Cursor] = set()
-        self._closing_gaps: set[Cursor] = set()
 
     @property
     def member_name(self) -> str:
@@ -120,40 +108,9 @@ class KeySharedConsumer(DeferringConsumer):
         await node.call(mark_shared, subscription.subscription_id)
         await self.follow(subscription)
 
-    def on_many_gaps(self, cursor: Cursor) -> None:
-        if cursor not in self._closing_gaps:
-            self._closing_gaps.add(cursor)
-            self.spawn(self._close_gaps(cursor))
-
-    async def _close_gaps(self, cursor: Cursor) -> None:
-        while cursor.has_many_gaps:
-            position = cursor.position
-            await asyncio.sleep(STALLED_SECONDS)
-            is_due = cursor.position == position and cursor.is_divisible
-            if is_due and (stuck := find_gap_hashes(cursor.list_overtaken_hashes())):
-                segment_id = cursor.key.segment_id
-                self.request(Isolate(segment_id=segment_id, generation=cursor.generation, stuck=list(stuck)))
-        self._closing_gaps.remove(cursor)
-
-    def on_draining(self, cursor: Cursor) -> None:
-        super().on_draining(cursor)
-        if cursor.entries and cursor.key.size > 1 and cursor not in self._draining:
-            self._draining.add(cursor)
-            self.spawn(self._isolate_stuck_keys(cursor))
-
-    async def _isolate_stuck_keys(self, cursor: Cursor) -> None:
-        count, stalled_at = len(cursor.entries), time.monotonic() + STALLED_SECONDS
-        await asyncio.sleep(DRAIN_SECONDS)
-        while cursor.entries and (cursor.holds_descendants or cursor.state is State.RELEASING):
-            if count != len(cursor.entries):
-                count, stalled_at = len(cursor.entries), time.monotonic() + STALLED_SECONDS
-            stuck = cursor.find_held_hashes()
-            limit = MAX_ISOLATED_HASHES if time.monotonic() >= stalled_at else FEW_HASHES
-            if is_due := 0 < len(stuck) <= limit and cursor.is_divisible:
-                segment_id = cursor.key.segment_id
-                self.request(Isolate(segment_id=segment_id, generation=cursor.generation, stuck=list(stuck)))
-            await asyncio.sleep(STALLED_SECONDS if is_due else DRAIN_SECONDS)  # The request can be ignored.
-        self._draining.remove(cursor)
+    def grant(self, permits: int) -> None:
+        self.allowance.on_permits_returned()
+        super().grant(permits)
 
     async def closed(self) -> None:
         try:

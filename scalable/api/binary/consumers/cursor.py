@@ -10,7 +10,7 @@ from enum import Enum, auto
 
 from scalable.api.binary.consumers.delivery import DeliveredEntry
 from scalable.domain.ranges import Range, Ranges, merge_ranges, subtract_ranges
-from scalable.domain.subscriptions.key_ranges import MANY_GAPS, KeyRange
+from scalable.domain.subscriptions.key_ranges import KeyRange
 
 
 class State(Enum):
@@ -28,13 +28,11 @@ class Cursor:
         start: The first offset that the session delivered.
         end: All of the range's messages below this offset are in `entries`, deferred or acknowledged.
         is_at_end: Whether `end` is the end of a sealed segment.
-        is_pinned: Whether the consumer has asked to keep the range until it is drained.
         requested: The highest position that was passed to the session.
         stored: The position after the last commit.
         through: The entry id and ack set of the last cumulative ACK. After a reconnect, it can name an entry
             that has not been delivered again. The client would drop that entry without another ACK.
         parked: The entries that are kept back during a handover.
-        feed_limit: Nothing is kept back until the consumer has sent this many messages in all.
         skipped: The offsets that an operator has acknowledged.
         foreign_holds: The offsets of other ranges that transactions held at a division. Every part inherits
             such a hold, and would fail its commit by passing them.
@@ -49,12 +47,10 @@ class Cursor:
     start: int | None = None
     end: int = 0
     is_at_end: bool = False
-    is_pinned: bool = False
     requested: int = 0
     stored: int = 0
     through: tuple[int, int] = (-1, 0)
     parked: list[DeliveredEntry] = field(default_factory=list)
-    feed_limit: float = 0
     skipped: Ranges = ()
     foreign_holds: frozenset[int] = frozenset()
     has_deferred: bool = False
@@ -75,8 +71,9 @@ class Cursor:
         return any(entry.is_sent for entry in self.entries.values())
 
     @property
-    def is_sent(self) -> bool:
-        return all(entry.is_sent and not entry.pending & entry.remainder for entry in self.entries.values())
+    def is_draining(self) -> bool:
+        """Whether the next owner or the segment's children wait for the range."""
+        return self.state is State.RELEASING or (self.is_at_end and self.state is State.READING)
 
     @property
     def is_awaited(self) -> bool:
@@ -88,10 +85,6 @@ class Cursor:
         return all(each.hash16 is not None and not each.held & each.pending for each in self.entries.values())
 
     @property
-    def has_many_gaps(self) -> bool:
-        return len(self.entries) - len(self._ahead) >= MANY_GAPS and self.key.size > 1
-
-    @property
     def has_only_deferred(self) -> bool:
         """Whether the range is sealed, and its descendants need not wait for its remaining messages."""
         return (
@@ -101,13 +94,6 @@ class Cursor:
             and all(each.was_deferred for each in self.entries.values())
         )
 
-    @property
-    def holds_descendants(self) -> bool:
-        return self.is_at_end and not self.has_only_deferred
-
-    def count_pending(self) -> int:
-        return sum(entry.pending.bit_count() for entry in self.entries.values())
-
     def list_forgotten(self) -> Ranges:
         """Return the offsets below `end` that have no entry."""
         return subtract_ranges([(0, self.end)], merge_ranges((offset, offset + 1) for offset in self.entries))
@@ -116,13 +102,6 @@ class Cursor:
         """Keep offsets unacknowledged, although they have no entry."""
         self.has_deferred = True
         self._deferred.append((first, end))
-
-    def find_held_hashes(self) -> set[int]:
-        """Return the known hashes of the unacknowledged messages that the client has received."""
-        return {each.hash16 for each in self.entries.values() if each.sending and each.hash16 is not None}
-
-    def list_overtaken_hashes(self) -> list[int | None]:
-        return [entry.hash16 for offset, entry in self.entries.items() if offset < self._passed]
 
     def add(self, entry: DeliveredEntry) -> None:
         entry.key = self.key
@@ -144,10 +123,7 @@ class Cursor:
 
     def divide(self, keys: Sequence[KeyRange]) -> list[Cursor]:
         """Pass the entries to cursors for the sorted parts of the range."""
-        parts = [
-            Cursor(key, self.generation, end=self.end, requested=self.requested, is_pinned=self.is_pinned)
-            for key in keys
-        ]
+        parts = [Cursor(key, self.generation, end=self.end, requested=self.requested) for key in keys]
         if self.has_deferred:  # The parts pass each other's entries, but nothing that may be deferred.
             ordered = merge_ranges((at, at + 1) for at, each in self.entries.items() if not each.was_deferred)
             kept = subtract_ranges([(0, self._passed), *self._deferred], ordered)

@@ -2,17 +2,16 @@
 
 import asyncio
 import time
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 from weakref import WeakValueDictionary
 
 from scalable.api.binary.connection import Connection
-from scalable.api.binary.consumers.cursor import Cursor
+from scalable.api.binary.consumers.cursor import Cursor, State
 from scalable.api.binary.consumers.delivery import MAX_UNACKNOWLEDGED_ENTRIES, DeliveredEntry, Selection
-from scalable.api.binary.consumers.stream import RETRY_SECONDS
+from scalable.api.binary.consumers.stream import RETRY_SECONDS, StreamConsumer
 from scalable.api.binary.consumers.turns import KeyTurns
-from scalable.api.binary.consumers.waits import UnblockingConsumer
 from scalable.api.binary.names import Target
 from scalable.domain.errors import ScalableError
 from scalable.domain.ranges import Ranges, clip_ranges, has_offset, merge_ranges, subtract_ranges
@@ -37,7 +36,7 @@ _turns: WeakValueDictionary[int, KeyTurns] = WeakValueDictionary()
 """By subscription id. All its classic consumers are on the topic's leader."""
 
 
-class DeferringConsumer(UnblockingConsumer):
+class DeferringConsumer(StreamConsumer):
     """Leaves a message that is not due in its cursor, and reads it again when it is."""
 
     _turns: KeyTurns
@@ -129,10 +128,9 @@ class DeferringConsumer(UnblockingConsumer):
     # A sealed range's due message can have a key whose newer messages go to another consumer.
 
     def prepare(self, entry: DeliveredEntry) -> bool:
-        if self.may_deliver(cursor := self.cursors[entry.key]):
+        if self.cursors[entry.key].state is State.READING:
             self._waiting.add(entry)
-            if not self._turns.admit(entry, self._resume, extends=self.is_fed(cursor)):
-                self.start_feeding()
+            if not self._turns.admit(entry, self._resume):
                 return False
             self._waiting.remove(entry)
         return super().prepare(entry)
@@ -140,23 +138,11 @@ class DeferringConsumer(UnblockingConsumer):
     def _resume(self, entries: list[DeliveredEntry]) -> None:
         self._waiting.difference_update(entries)
         for entry in reversed(entries):
-            if self.may_deliver(cursor := self.cursors[entry.key]):
+            if (cursor := self.cursors[entry.key]).state is State.READING:
                 self.outbox.appendleft(entry)
             else:
                 cursor.parked.append(entry)
         self.granted()
-
-    def find_awaited_entries(self) -> set[DeliveredEntry]:
-        awaited = filter(self._turns.is_awaited, self.entries.values())
-        return {each for each in awaited if each.is_sent and each.outstanding}
-
-    def find_withheld(self) -> set[Cursor]:
-        return super().find_withheld() | {self.cursors[each.key] for each in self.find_awaited_entries()}
-
-    def feed(self, cursors: Collection[Cursor], limit: float) -> None:
-        super().feed(cursors, limit)
-        self._turns.recall(self._resume)
-        self._must_check.set()
 
     def is_backed_up(self, cursor: Cursor) -> bool:
         sizes_bytes = [len(each.data) for each in self._waiting if each.key == cursor.key]
@@ -187,7 +173,9 @@ class DeferringConsumer(UnblockingConsumer):
 
     async def _deliver_due(self) -> float | None:
         """Deliver a page of each range. Return how long to wait for the next message, if there is one."""
-        cursors = [each for each in self.cursors.values() if each.has_deferred and self.may_deliver(each)]
+        cursors = [
+            each for each in self.cursors.values() if each.has_deferred and each.state is State.READING
+        ]
         if not cursors:
             return None
         waits_seconds = [RETRY_SECONDS] if any(map(self.is_backed_up, cursors)) else []

@@ -45,7 +45,6 @@ class DeliveredEntry:
     Bit i of `pending` is set until message i is acknowledged, and bit i of `held` while a transaction holds
     it. `fence` is the generation of a stream's delivery, or the cursor incarnation of a queue's. `hash16` is
     set if all messages are known to have that bucket hash, and `hash32` if they have a key with that hash.
-    If only the first messages were sent, `remainder` has the bits of the others.
     """
 
     id: Id
@@ -57,7 +56,6 @@ class DeliveredEntry:
     pending: int
     redeliveries: int = 0
     held: int = 0
-    remainder: int = 0
     is_sent: bool = False
     was_deferred: bool = False
     hash16: int | None = None
@@ -71,12 +69,7 @@ class DeliveredEntry:
     @property
     def outstanding(self) -> int:
         """The bits of a sent entry's messages that the application has yet to acknowledge."""
-        return self.pending & ~self.held & ~self.remainder
-
-    @property
-    def unsent(self) -> int:
-        """The bits of the messages that an entry in the outbox has yet to deliver."""
-        return self.pending & self.remainder if self.remainder else self.pending
+        return self.pending & ~self.held
 
     def find_bits(self, offsets: Ranges) -> int:
         """Return the bits of the pending messages at these offsets."""
@@ -184,8 +177,6 @@ class SessionConsumer(Consumer, Generic[S]):
     def clear(self, entry: DeliveredEntry, bits: int) -> None:
         """Mark messages as no longer pending, and forget the entry after its last one."""
         entry.pending &= ~bits
-        if entry.remainder and not entry.pending & ~entry.remainder:
-            entry.is_sent = False
         if not entry.pending and self.entries.get(entry.id) is entry:
             del self.entries[entry.id]
             self._drop_data(entry)
@@ -340,14 +331,14 @@ class SessionConsumer(Consumer, Generic[S]):
                 slice_ends_at = time.monotonic() + TIME_SLICE_SECONDS
 
     def _send(self, entry: DeliveredEntry) -> None:
-        if not (unsent := entry.unsent) or not self.prepare(entry):
+        if not entry.pending or not self.prepare(entry):
             return
-        entry.is_sent, entry.remainder = True, 0
+        entry.is_sent = True
         self.send_entry(
             entry.id,
             entry.data,
             messages=entry.messages,
-            pending=unsent,
+            pending=entry.pending,
             redeliveries=entry.redeliveries,
         )
         if not self.keeps_data or self._held_bytes > MAX_KEPT_BYTES:
@@ -364,7 +355,7 @@ class SessionConsumer(Consumer, Generic[S]):
     def _free_memory(self) -> None:
         if not memory.outgoing.has_room(self._memory.caller):
             for entry in self.entries.values():
-                if entry.is_sent and not entry.remainder:
+                if entry.is_sent:
                     self._drop_data(entry)
             if self._held_bytes and self.permits <= 0:
                 self.fail(ReaderTooSlow(limit=len(self.outbox)))

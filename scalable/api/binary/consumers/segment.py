@@ -2,7 +2,6 @@
 
 import asyncio
 import time
-from collections.abc import Collection
 from datetime import timedelta
 from functools import partial
 from itertools import takewhile
@@ -10,19 +9,18 @@ from uuid import UUID
 
 from scalable.api.binary import schemas
 from scalable.api.binary.connection import Connection
-from scalable.api.binary.consumers.allowance import MAX_INTERVAL_SECONDS
+from scalable.api.binary.consumers.allowance import Allowance
 from scalable.api.binary.consumers.base import Id, Pending, decode_ack_set
 from scalable.api.binary.consumers.cursor import Cursor, State
 from scalable.api.binary.consumers.delivery import DeliveredEntry, Selection
-from scalable.api.binary.consumers.waits import CHECK_SECONDS, PIN_SECONDS, UnblockingConsumer
-from scalable.api.binary.entries import batch_entries, encode_placeholders, encode_prefix
+from scalable.api.binary.consumers.stream import StreamConsumer
+from scalable.api.binary.entries import batch_entries
 from scalable.api.binary.names import Target
 from scalable.api.binary.topics import identify_client
 from scalable.domain.entries import EntryId
 from scalable.domain.errors import ConsumerBusy, ConsumerClosed, FeatureUnsupported
 from scalable.domain.names import TopicName
-from scalable.domain.ranges import merge_ranges
-from scalable.domain.subscriptions.assignment import Owned, SubscriptionType
+from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.domain.transactions import conflict_error
 from scalable.metadata.subscriptions import (
@@ -37,7 +35,6 @@ from scalable.node.notifier import creation_key, notifier
 from scalable.node.runtime import node
 from scalable.pulsar.protocol import commands
 from scalable.services import transactions
-from scalable.services.subscriptions import key_ranges, pins
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.wire.frames import Ack, Delivery, HeldMessages, QueueDelivery
 
@@ -52,18 +49,17 @@ RESUBSCRIBE_SECONDS = 1.0
 QUIET_SECONDS = 0.5
 """The shortest time without a conflict before a reset."""
 RESET_SECONDS = 30.0
-"""How long a consumer waits for a reset that is due."""
-START_SECONDS = 7.0
-"""The assumed time until an application's first acknowledgement."""
-FLUSH_ID = (0, FIRST_SHARED_ENTRY_ID)
-FLUSH_MESSAGES = 500
-"""The client returns its permits once it has collected this many."""
+"""How long a consumer waits for a reset that is due, and the longest time without a conflict before it."""
+LOST_ACK_SECONDS = 10.0
+"""How long a client that has reconnected may hold up its segment before it gets the last entry again."""
+FIRST_DOUBLING_SECONDS = 0.25
+"""The client's permits say nothing about its application, so they cannot lift the allowance."""
 
 _by_name: dict[tuple[TopicName, str, str], "SegmentConsumer"] = {}
 """This node's consumers by topic, subscription and name."""
 
 
-class SegmentConsumer(UnblockingConsumer):
+class SegmentConsumer(StreamConsumer):
     """Delivers the segment while the controller assigns it to the consumer, and is idle otherwise.
 
     The client subscribes as Exclusive to a whole segment, and as Key_Shared to a divided one. It acknowledges
@@ -85,8 +81,8 @@ class SegmentConsumer(UnblockingConsumer):
         self._opened_at = self._refused_at = self._reset_at = 0.0
         self._reopened: set[Cursor] = set()
         self._resumed_generation: int | None = None
-        self._queue_messages = 0
-        self._held_hashes: dict[Cursor, set[int]] = {}
+        self._ended: Cursor | None = None
+        self.allowance = Allowance(FIRST_DOUBLING_SECONDS)
 
     async def open(self) -> None:
         if self.name == self.member_name or self.command.sub_type == commands.SubType.FAILOVER:
@@ -126,9 +122,7 @@ class SegmentConsumer(UnblockingConsumer):
         if held := {entry.key: entry.fence for chosen in self.outcomes.held.values() for entry, _ in chosen}:
             await self._start_new_generation(held)
         if self.error and self._is_transactional and any(each.is_awaited for each in self.cursors.values()):
-            await self._request_reset(
-                QUIET_SECONDS + min(self.allowance.silence_seconds, MAX_INTERVAL_SECONDS)
-            )
+            await self._request_reset(QUIET_SECONDS + min(2 * self.allowance.latency_seconds, RESET_SECONDS))
 
     async def closed(self) -> None:
         try:
@@ -145,7 +139,6 @@ class SegmentConsumer(UnblockingConsumer):
             self._resumed_generation = None
             self.acquire(KeyRange(self.segment_id or 0), generation)
         super().follow_ownership()
-        self._drain_gaps()
         if self._list_unreadable():
             self.call_later("unreadable", RESUBSCRIBE_SECONDS, self._release_unreadable)
 
@@ -189,11 +182,6 @@ class SegmentConsumer(UnblockingConsumer):
         return EntryId.of(fence, delivery.segment_id, offset)
 
     def prepare(self, entry: DeliveredEntry) -> bool:
-        cursor = self.cursors[entry.key]
-        if cursor.state is State.RELEASING and entry.messages == len(entry.offsets):
-            spare = cursor.feed_limit - self.allowance.sent
-            if 0 < spare < entry.unsent.bit_count():
-                self._send_prefix(entry, int(spare))
         if not super().prepare(entry):
             return False
         if self.is_key_shared:
@@ -205,14 +193,6 @@ class SegmentConsumer(UnblockingConsumer):
         del self.entries[entry.id]
         entry.id = self._ledger_id, FIRST_SHARED_ENTRY_ID + self._last_sent_us
         self.entries[entry.id] = entry
-
-    def _send_prefix(self, entry: DeliveredEntry, messages: int) -> None:
-        """Send the start of a batch. An ack set cannot hide the rest: the client would acknowledge it too."""
-        unsent = entry.unsent
-        end = [index for index in range(entry.messages) if unsent >> index & 1][messages]
-        self.send_entry(entry.id, encode_prefix(entry.data, end), messages=entry.messages, pending=unsent)
-        entry.is_sent, entry.remainder = True, unsent >> end << end
-        entry.sending = self.allowance.on_sent(messages, time.monotonic())
 
     # Handovers across a reconnect
     #
@@ -229,7 +209,7 @@ class SegmentConsumer(UnblockingConsumer):
 
     def set_releasing(self, cursor: Cursor, is_releasing: bool) -> None:
         is_early = cursor in self._reopened and cursor.start is None
-        super().set_releasing(cursor, is_releasing and not is_early)
+        super().set_releasing(cursor, (is_releasing and not is_early) or cursor is self._ended)
 
     def on_acquired(self, cursor: Cursor) -> None:
         earlier = self._earlier_delivery  # Only deliveries of whole segments are recorded.
@@ -241,69 +221,6 @@ class SegmentConsumer(UnblockingConsumer):
         await asyncio.sleep(REOPENING_SECONDS)
         self._reopened.clear()
         self.follow_ownership()
-
-    # Pins
-    #
-    # The client moves messages from a queue per segment to the application's queue, and returns a permit for
-    # each. Once it has returned all, no message of a child can overtake those of its parent.
-
-    def grant(self, permits: int) -> None:
-        self._queue_messages = self._queue_messages or permits
-        super().grant(permits)
-
-    async def prepare_pins(self) -> bool:
-        # A pin serves no stuck key here, so it can wait for an application that is just slow.
-        usual_seconds = min(self.allowance.silence_seconds or START_SECONDS, MAX_INTERVAL_SECONDS)
-        if time.monotonic() < self.allowance.busy_since + PIN_SECONDS + usual_seconds:
-            return False
-        if self.keeps_data and (cursor := self._cursor) and cursor.entries:
-            await self._repeat_last_entry(cursor)
-            return False
-        if self.permits < self._queue_messages:
-            self.send_entry(FLUSH_ID, encode_placeholders(FLUSH_MESSAGES), messages=FLUSH_MESSAGES)
-            await asyncio.sleep(CHECK_SECONDS)
-        return self.permits >= self._queue_messages
-
-    async def find_held_hashes(self, cursor: Cursor) -> Collection[int]:
-        entries = cursor.entries.values()
-        if self.is_key_shared or any(
-            each.held & each.pending or each.messages != len(each.offsets) for each in entries
-        ):
-            return await super().find_held_hashes(cursor)
-        offsets = merge_ranges(run for each in entries for run in each.ranges(each.pending))
-        held = await node.call(
-            key_ranges.find_hashes, self.session.subscription, cursor.key.segment_id, offsets
-        )
-        self._held_hashes = {cursor: held} if held else {}
-        return held
-
-    def _drain_gaps(self) -> None:
-        """Acknowledge the parts of a pinned segment in which the client holds nothing."""
-        for cursor, held in self._held_hashes.items():
-            for key in self.find_own_parts(cursor):
-                if not any(map(key.has_hash, held)):
-                    self.request(
-                        Ack(
-                            segment_id=key.segment_id,
-                            hashes=key.hashes,
-                            generation=cursor.generation,
-                            position=cursor.end,
-                        )
-                    )
-
-    async def read_owners(self) -> Owned:
-        """Remove the pins of an earlier connection. Their messages are about to be sent again."""
-        owned = await super().read_owners()
-        pinned = [key for key, each in self.cursors.items() if each.is_pinned]
-        if any(
-            each.is_pinned
-            and (key.segment_id, each.owner) == (self.segment_id, self.member_name)
-            and not any(map(key.overlaps, pinned))
-            for key, each in owned.items()
-        ):
-            await node.call(pins.unpin, self.session.subscription, self.member_name)
-            return await super().read_owners()
-        return owned
 
     # Cumulative acknowledgements
 
@@ -353,6 +270,7 @@ class SegmentConsumer(UnblockingConsumer):
         self._repeated_generation = cursor.generation
         is_resuming = time.monotonic() - self._opened_at < RESUME_SECONDS
         self.keeps_data = is_resuming and self._last_cumulative is None
+        self.spawn(self._repair_lost_ack(cursor))
 
     async def _request_reset(self, quiet_seconds: float = 0.0) -> None:
         """Send nothing more, and have the member reset the client, no sooner than after `quiet_seconds`."""
@@ -374,16 +292,27 @@ class SegmentConsumer(UnblockingConsumer):
             max(self._refused_at, self.acknowledged_at, self._opened_at),
             time.monotonic(),
         )
-        await self._request_reset(QUIET_SECONDS + min(self._refused_at - last_at, MAX_INTERVAL_SECONDS))
+        await self._request_reset(QUIET_SECONDS + min(self._refused_at - last_at, RESET_SECONDS))
         raise conflict_error(transaction, self.segment_id or 0, "superseded")
 
-    async def _repeat_last_entry(self, cursor: Cursor) -> None:
+    async def _repair_lost_ack(self, cursor: Cursor) -> None:
         """If an ACK was lost, the client drops its messages as duplicates, and never sends it again.
 
-        A later ACK covers them, but none follows at the end of a segment, unless an entry has a higher id.
+        A later ACK covers them, but none follows while the segment drains, unless an entry has a higher id.
         """
-        self.keeps_data, entry = False, next(reversed(cursor.entries.values()))
+        while self.keeps_data and self.is_current(cursor):
+            was_draining = cursor.is_draining
+            await asyncio.sleep(LOST_ACK_SECONDS)
+            is_stalled = was_draining and cursor.is_draining and cursor.is_awaited and not self.outbox
+            if is_stalled and self.keeps_data and self.permits > 0:
+                await self._repeat_last_entry(cursor)
+
+    async def _repeat_last_entry(self, cursor: Cursor) -> None:
+        self.keeps_data = False
+        entry = next(each for each in reversed(cursor.entries.values()) if each.is_sent)
         if entry.data:
+            if cursor.state is State.RELEASING:  # The client would drop all further ids of this generation.
+                self._ended = cursor
             self._assign_next_id(entry)
             self.send_entry(entry.id, entry.data, messages=entry.messages, pending=entry.pending)
         else:
@@ -443,6 +372,8 @@ class SegmentConsumer(UnblockingConsumer):
 def _select_through(cursor: Cursor, last: commands.MessageId) -> Selection:
     """Return the pending messages up to and including `last`, except those that a transaction holds."""
     entries = takewhile(lambda entry: entry.id[1] <= last.entry_id, cursor.entries.values())
+    if last.entry_id >= FIRST_SHARED_ENTRY_ID:  # The id of a repeated entry is also above the unsent ones.
+        entries = takewhile(lambda entry: entry.is_sent, entries)
     kept = {last.entry_id: decode_ack_set(last.ack_set)}
     return [
         (each, bits) for each in entries if (bits := each.pending & ~each.held & ~kept.get(each.id[1], 0))

@@ -32,6 +32,7 @@ from scalable.api.binary.names import Target
 from scalable.api.sessions.base import error_from_frame
 from scalable.api.sessions.stream.session import StreamSession
 from scalable.domain.errors import (
+    AcknowledgementAwaited,
     BatchInvalid,
     ConsumerClosed,
     GenerationSuperseded,
@@ -110,6 +111,7 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         await self._read_ownership()
         self.session.spawn(self.session.run_unless_deleted(self._watch_ownership()))
         self.session.spawn(self.session.run_unless_deleted(self._release_finished()))
+        self.spawn(self._report_waits())
 
     async def finish(self) -> None:
         await self.outcomes.check()
@@ -140,9 +142,6 @@ class StreamConsumer(SessionConsumer[StreamSession]):
 
     def on_draining(self, cursor: Cursor) -> None:
         """React to a handover or the end of a sealed segment, which wait for the range's entries."""
-
-    def on_many_gaps(self, cursor: Cursor) -> None:
-        """React to many unacknowledged entries between the acknowledged ones."""
 
     async def before_first_delivery(self, cursor: Cursor) -> None:
         """Prepare a cursor that has something to deliver. An error closes the consumer."""
@@ -215,17 +214,15 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         keys = [key] if key in self.owned else filter(key.overlaps, self.owned)
         return {each: self.owned[each] for each in keys}
 
-    def find_own_parts(self, cursor: Cursor) -> Owned:
+    def _find_own_parts(self, cursor: Cursor) -> Owned:
         """Return what the consumer still owns of a range, which may have been divided."""
         own, parts = (self.member_name, cursor.generation), self._find_parts(cursor.key)
         return {key: each for key, each in parts.items() if (each.owner, each.generation) == own}
 
     def _follow_owner(self, cursor: Cursor) -> None:
         key, generation = cursor.key, cursor.generation
-        parts, own = list(self._find_parts(key).values()), self.find_own_parts(cursor)
-        # Parts of a pinned range can drain early, and get a new generation when they are joined.
-        relevant = [each for each in parts if each.owner] if cursor.is_pinned and own else parts
-        newest = max((each.generation for each in relevant), default=generation)
+        parts, own = list(self._find_parts(key).values()), self._find_own_parts(cursor)
+        newest = max((each.generation for each in parts), default=generation)
         if newest > generation and cursor.is_in_use:
             raise GenerationSuperseded(
                 segment_id=key.segment_id, generation=generation, current_generation=newest
@@ -267,12 +264,6 @@ class StreamConsumer(SessionConsumer[StreamSession]):
             cursor.state = State.READING
             self.resume(cursor)
 
-    def is_fed(self, cursor: Cursor) -> bool:
-        return self.allowance.sent < cursor.feed_limit and cursor.state is not State.RELEASED
-
-    def may_deliver(self, cursor: Cursor) -> bool:
-        return cursor.state is State.READING or self.is_fed(cursor)
-
     def resume(self, cursor: Cursor) -> None:
         self._hungry.add(cursor)
         self._unpark(cursor)
@@ -283,8 +274,7 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         self.granted()
 
     def _check_release(self, cursor: Cursor) -> None:
-        is_kept = cursor.is_pinned or cursor.foreign_holds
-        if cursor.state is State.RELEASING and not is_kept and not cursor.is_in_use:
+        if cursor.state is State.RELEASING and not cursor.foreign_holds and not cursor.is_in_use:
             self.release_range(cursor)
 
     def release_range(self, cursor: Cursor) -> None:
@@ -305,6 +295,22 @@ class StreamConsumer(SessionConsumer[StreamSession]):
                         subscription_id=self.session.subscription.subscription_id,
                         releases=[Release(self.member_name, each.key, each.generation) for each in finished],
                     )
+
+    async def _report_waits(self) -> None:
+        """Tell a client that holds up a range. It may be waiting for just the messages that it holds up."""
+        while True:
+            since, draining = time.monotonic(), [each for each in self.cursors.values() if each.is_draining]
+            await asyncio.sleep(settings.SCALABLE_BINARY_OVERDUE_SECONDS)
+            keys = [each.key for each in draining if each.is_draining and each.is_awaited]
+            if keys and self.acknowledged_at < since:
+                self.connection.report(
+                    AcknowledgementAwaited(
+                        topic=str(self.topic),
+                        subscription=self.command.subscription,
+                        consumer=self.member_name,
+                        segment_id=min(keys).segment_id,
+                    )
+                )
 
     def find_cursor(self, segment_id: int, hashes: Hashes, generation: int | None) -> Cursor | None:
         cursor = self.cursors.get(KeyRange(segment_id, hashes))
@@ -352,7 +358,7 @@ class StreamConsumer(SessionConsumer[StreamSession]):
                 and not self.is_backed_up(cursor)
             ):
                 self._hungry.remove(cursor)
-                if self.may_deliver(cursor):
+                if cursor.state is State.READING:
                     reader.grant(max(permits + cursor.extra_permits - reader.permits, 0))
                     cursor.extra_permits = 0
 
@@ -421,10 +427,10 @@ class StreamConsumer(SessionConsumer[StreamSession]):
 
     def prepare(self, entry: DeliveredEntry) -> bool:
         cursor = self.cursors[entry.key]
-        if not self.may_deliver(cursor):
+        if cursor.state is not State.READING:
             cursor.parked.append(entry)
             return False
-        entry.sending = self.allowance.on_sent(entry.unsent.bit_count(), time.monotonic())
+        entry.sending = self.allowance.on_sent(entry.pending.bit_count(), time.monotonic())
         return True
 
     # Acknowledgements
@@ -444,8 +450,6 @@ class StreamConsumer(SessionConsumer[StreamSession]):
                 ranges = grouped.get((key, fence), [])
                 self.store(cursor, ranges, passed=ranges[-1][1] if ranges else 0)
                 self._check_release(cursor)
-                if cursor.has_many_gaps:
-                    self.on_many_gaps(cursor)
 
     def _record_progress(self, chosen: Selection) -> None:
         sendings = (
@@ -489,7 +493,7 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         wanted = set(ids)
         again = [each for each in self.entries.values() if each.is_sent and (not ids or each.id in wanted)]
         again = [each for each in again if each.pending & ~each.held]
-        if not all(entry.data and not entry.remainder for entry in again):
+        if not all(entry.data for entry in again):
             self.fail(ConsumerClosed(consumer_id=self.command.consumer_id))
             return
         for entry in again:

@@ -1,0 +1,33 @@
+"""Find the segments that a returning V5 consumer may still have open."""
+
+from typing import NamedTuple
+
+from scalable.domain.segments import Segment
+from scalable.metadata import subscriptions
+from scalable.metadata.subscriptions import SubscriptionRecord
+
+
+class EarlierRead(NamedTuple):
+    """A segment that a V5 consumer may have read as a whole, or shared with others."""
+
+    segment: Segment
+    generation: int
+    is_shared: bool
+
+
+def list_earlier_reads(subscription: SubscriptionRecord, consumer: str) -> list[EarlierRead]:
+    stored = subscriptions.ownerships(subscription.subscription_id)
+    generations = {key: each.generation for key, each in stored.owned.items() if each.owner == consumer}
+    if not generations:
+        return []
+    layout = subscriptions.read_layout(subscription.incarnation)
+    read_whole = subscriptions.list_delivered(subscription.subscription_id)
+    return [
+        EarlierRead(
+            layout.get(key.segment_id),
+            generation,
+            is_shared=not key.is_whole and (key.segment_id, generation) not in read_whole,
+        )
+        for key, generation in generations.items()
+        if key.segment_id in layout.segments
+    ]
