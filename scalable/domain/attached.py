@@ -286,6 +286,7 @@ def restrict_policy(policy: AutoScalePolicy) -> AutoScalePolicy:
         min_merge_segments=2,
         max_merge_segments=2,
         consumer_settle_seconds=0,  # Pulsar does not report when a consumer joined.
+        share_quiet_segments=False,  # Pulsar shares a segment only as far as it has entry buckets.
         load_balanced_split=False,
         isolate_dominant_key=False,
     )

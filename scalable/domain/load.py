@@ -13,9 +13,8 @@ from typing import Any, NamedTuple
 from scalable.domain.errors import MalformedLoadReport
 from scalable.domain.keyspace import HashRange, key_hash
 from scalable.domain.segments import Segment
-from scalable.domain.subscriptions.assignment import parent_owners
 from scalable.domain.subscriptions.balance import AssignmentPlan
-from scalable.domain.subscriptions.key_ranges import KeyRange, by_segment
+from scalable.domain.subscriptions.key_ranges import KeyRange, find_overlapping
 from scalable.domain.topics import Layout
 
 # Rates, as PIP-483 defines them
@@ -208,16 +207,16 @@ def predict_reassignments(plan: AssignmentPlan, parent_ids: Collection[int]) -> 
     A child that stays with its parent's consumer does not count as a change.
     """
     owners = {key: each.owner for key, each in plan.owned.items() if each.owner is not None}
-    plan.drained.update(key for key in plan.owned if key.segment_id in parent_ids)
+    plan.drain([key for key in plan.owned if key.segment_id in parent_ids])
     plan.rebalance()
-    keys, owned, moves = sorted(plan.list_readable()), by_segment(owners), []
-    inherited = parent_owners(plan.layout, keys, owners)
-    for key in keys:
-        before = next(
-            (owners[each] for each in owned.get(key.segment_id, ()) if each.contains(key)), inherited.get(key)
-        )
-        if (target := plan.owned[key].target) and target != before:
-            moves.append(Reassignment(key, before, target))
+    owned, moves = sorted(owners), []
+    for key in sorted(plan.list_readable()):
+        lineage = key.segment_id, *plan.layout.get(key.segment_id).parent_ids
+        before = [
+            owners[old] for each in lineage for old in find_overlapping(owned, KeyRange(each, key.hashes))
+        ]
+        if (target := plan.owned[key].target) and target not in before:
+            moves.append(Reassignment(key, next(iter(before), None), target))
     return tuple(moves)
 
 
@@ -282,10 +281,10 @@ def summarize_recent_load(
     keeps only the peaks of the last IDLE_PEAK_SECONDS.
     """
     known = [item for item in minutes if item.segment_id in layout.segments or item.segment_id in past]
-    by_segment = _by_active_segment(layout, past, known)
+    find_overlapping = _by_active_segment(layout, past, known)
     since_ms = now_ms - MISSING_AFTER_MINUTES * MINUTE_MS
     peaks = {}
-    for key, by_minute in by_segment.items():
+    for key, by_minute in find_overlapping.items():
         rates = loads[key].rates if key in loads else SegmentRates()
         if (by_minute or key in loads) and not _is_history_missing(rates, by_minute, since_ms):
             found = peaks[key] = _peaks(rates, by_minute, now_ms, peak_seconds)
@@ -293,7 +292,9 @@ def summarize_recent_load(
                 peaks[key] = _peaks(rates, by_minute, now_ms, min(peak_seconds, IDLE_PEAK_SECONDS))
     return RecentLoad(
         heat=_heat(layout, known, now_ms - HEAT_MINUTES * MINUTE_MS),
-        trends={key: record.trend for key, record in loads.items() if record.trend and key in by_segment},
+        trends={
+            key: record.trend for key, record in loads.items() if record.trend and key in find_overlapping
+        },
         peaks=peaks,
     )
 

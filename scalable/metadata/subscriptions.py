@@ -65,7 +65,8 @@ id = ANY(%s::bigint[]) AND type = 'STREAM' AND (id = ANY(%s::bigint[]) AND NOT e
     SELECT FROM scalable_assignment WHERE subscription_id = id AND hash_end < {MAX_HASH}))
 """
 _CONSUMERS = """
-SELECT subscription_id, name FROM scalable_consumerregistration WHERE subscription_id = ANY(%s::bigint[])
+SELECT subscription_id, name, NOT is_disconnected FROM scalable_consumerregistration
+ WHERE subscription_id = ANY(%s::bigint[]) ORDER BY created_at, name
 """
 _SESSION_IDS = """
 SELECT name, session_id FROM scalable_consumerregistration
@@ -88,7 +89,7 @@ _WRITE_CONSUMERS = f"""
 WITH active AS ({_MARK_ACTIVE})
 INSERT INTO scalable_consumerregistration (subscription_id, is_sole, name, session_id, created_at)
 SELECT %s, %s, *, clock_timestamp() FROM unnest(%s::text[], %s::text[])
-ON CONFLICT (subscription_id, name) DO UPDATE SET session_id = excluded.session_id
+ON CONFLICT (subscription_id, name) DO UPDATE SET session_id = excluded.session_id, is_disconnected = false
 """
 NODE_IS_ALIVE = "node.heartbeat_at >= clock_timestamp() - make_interval(secs => %(node_timeout_seconds)s)"
 _NODE_URLS = f"ARRAY(SELECT url FROM scalable_node AS node WHERE {NODE_IS_ALIVE})"
@@ -492,7 +493,7 @@ def ownerships_by_subscription(subscription_ids: Collection[int]) -> dict[int, O
 
 def read_to_assign(
     incarnation: int, subscription_ids: list[int]
-) -> tuple[Layout, dict[int, Ownerships], dict[int, list[str]]]:
+) -> tuple[Layout, dict[int, Ownerships], dict[int, dict[str, bool]]]:
     """Return a topic's layout, and the key ranges and consumers by subscription id. Raises TopicNotFound."""
     layout, owned, members = prepared.execute_together(
         (_LAYOUT, [incarnation]), (_OWNERSHIPS, [subscription_ids]), (_CONSUMERS, [subscription_ids])
@@ -501,7 +502,7 @@ def read_to_assign(
         _to_layout(incarnation, layout),
         {key: _to_ownerships(rows) for key, rows in _by_subscription(subscription_ids, owned).items()},
         {
-            key: [name for _, name in rows]
+            key: {name: is_connected for _, name, is_connected in rows}
             for key, rows in _by_subscription(subscription_ids, members).items()
         },
     )
@@ -883,7 +884,7 @@ SELECT topic.namespace_id, subscription.name, subscription.id, subscription.assi
   JOIN scalable_consumerregistration AS member ON member.subscription_id = subscription.id
   LEFT JOIN scalable_assignment AS unit
     ON unit.subscription_id = subscription.id AND coalesce(unit.next_owner, unit.owner) = member.name
- WHERE subscription.multi_topic
+ WHERE subscription.multi_topic AND NOT member.is_disconnected
    AND NOT EXISTS (SELECT FROM scalable_assignment WHERE subscription_id = subscription.id AND hash_start > 0)
  GROUP BY topic.namespace_id, subscription.id, member.name
 """

@@ -66,7 +66,7 @@ class ConsumerRegistration(models.Model):
 
     `session_id` identifies the consumer instance that holds the name. A consumer with `is_sole` reads all
     segments in commit order, so nobody else can join its subscription. `is_disconnected` is the leader's
-    last report, which only the diagnosis uses. `reset_at` is when a V5 consumer with outdated messages is
+    last report, and keeps new ranges from it. `reset_at` is when a V5 consumer with outdated messages is
     due to close its segments. See docs/design/pulsar-consumers.md.
     """
 

@@ -261,14 +261,14 @@ class SessionTracker:
             seconds = grace_seconds.get(led.leader.incarnation)
             if seconds is None and led.sessions and not led.reported:  # Nobody is absent.
                 continue
+            await self._report_disconnected(led)  # First, or they could get the ranges of those that expire.
             if expired := [key for key in led.sessions if self._is_expired(led, key, seconds)]:
                 await asyncio.gather(*(self._expire(led, key, seconds) for key in expired))
-            await self._report_disconnected(led)
             if not led.sessions and self._clock() - led.last_used_at > IDLE_SECONDS:
                 self._led.pop(led.leader.incarnation, None)
 
     async def _report_disconnected(self, led: LedTopic) -> None:
-        """Store the changes, so that the diagnosis can tell a crashed consumer from a stuck message."""
+        """Store the changes, so that disconnected consumers get no ranges and the diagnosis can name them."""
         current: dict[int, dict[str, float]] = {key: {} for key in led.reported}
         for (key, consumer), session in led.sessions.items():
             if self._is_absent(led, (key, consumer)) and not self._may_be_returning(session, RETURN_SECONDS):

@@ -45,7 +45,8 @@ def adjacent(pair: Sequence[Segment]) -> bool:
 
 def min_segment_count(context: EvaluationContext) -> int:
     """Return the number of active segments that merges must leave."""
-    consumers = context.largest_subscription[1] if context.policy.merge_keeps_consumers else 0
+    counts = context.snapshot.stream_consumers.values()
+    consumers = max(counts, default=0) if context.policy.merge_keeps_consumers else 0
     scheduled = context.window.schedule.min_segments if context.window else 0
     return max(context.policy.min_segments, scheduled, consumers)
 

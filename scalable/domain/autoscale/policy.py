@@ -176,6 +176,7 @@ RECOMMENDED: Mapping[str, Any] = {
     "splitTargetShare": 0.75,
     "splitToMinSegments": True,
     "consumerSettleSeconds": 30,
+    "shareQuietSegments": True,
     "loadBalancedSplit": True,
     "isolateDominantKey": True,
     "lookAheadSeconds": 10,
@@ -272,7 +273,8 @@ class AutoScalePolicy:
     rebucket_cooldown_seconds: float = 60.0
     """The minimum time between rebuckets."""
     split_vs_rebucket_min_msg_rate_in_threshold: float = 1_000.0
-    """The busiest segment's inbound message rate below which `entryBucketLane` treats a topic as cold."""
+    """For `entryBucketLane` and `shareQuietSegments`, a topic is cold if its busiest segment receives fewer
+    messages per second."""
     max_actions_per_tick: int = 1
     """The maximum number of operations in one decision."""
     max_split_children: int = 2
@@ -284,6 +286,8 @@ class AutoScalePolicy:
     consumer_settle_seconds: float = 0.0
     """If above 0, split for consumers only when they have stayed this long, and then evenly to one segment
     each. This wait replaces the split cooldown."""
+    share_quiet_segments: bool = False
+    """Do not split a cold topic for consumers that can share its segments."""
     load_balanced_split: bool = False
     """Divide the load evenly instead of the hash range."""
     isolate_dominant_key: bool = False

@@ -76,11 +76,17 @@ class EvaluationContext:
         self.merge_limits: Rates = tuple(self.policy.merge_thresholds.values())
 
     @cached_property
-    def largest_subscription(self) -> tuple[str, int]:
-        """The name and consumer count of the largest stream subscription. Ties go to the first name."""
-        counts = self.snapshot.stream_consumers
-        largest = min(counts, key=lambda name: (-counts[name], name), default="")
-        return largest, counts.get(largest, 0)
+    def is_cold(self) -> bool:
+        busiest = max((record.rates.msg_rate_in for record in self.records.values()), default=0.0)
+        return busiest < self.policy.split_vs_rebucket_min_msg_rate_in_threshold
+
+    @cached_property
+    def consumers_to_split_for(self) -> Mapping[str, int]:
+        """The consumer counts of the subscriptions that should have a segment for each."""
+        counts, sharing = self.snapshot.stream_consumers, self.snapshot.bucket_consumers
+        if not (self.policy.share_quiet_segments and self.is_cold):
+            return counts
+        return {} if sharing is None else {name: counts[name] for name in counts if name not in sharing}
 
     @property
     def bucket_consumer_count(self) -> int:

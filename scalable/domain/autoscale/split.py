@@ -282,7 +282,7 @@ def _propose_settled_splits(context: EvaluationContext, margin: Margin) -> list[
     seconds, active = context.policy.consumer_settle_seconds, len(context.active)
     settle_ms = milliseconds(seconds)
     settled, waiting = [], []
-    for name, count in context.snapshot.stream_consumers.items():
+    for name, count in context.consumers_to_split_for.items():
         if count <= active:
             continue
         known_ms = context.snapshot.joined_at_ms.get(name, ())
@@ -417,8 +417,9 @@ def _split_guards(context: EvaluationContext, rule: str) -> Iterator[Guard]:
 
 def consumer_margin(context: EvaluationContext) -> Margin | None:
     """Compare the largest STREAM subscription with the number of active segments."""
-    name, count = context.largest_subscription
-    return Margin(CONSUMER_RULE, "consumers", (), count, len(context.active), name) if name else None
+    counts = context.consumers_to_split_for
+    name = min(counts, key=lambda name: (-counts[name], name), default="")
+    return Margin(CONSUMER_RULE, "consumers", (), counts[name], len(context.active), name) if name else None
 
 
 def load_margin(context: EvaluationContext, segment: Segment) -> Margin:
@@ -438,9 +439,7 @@ def _rebucket_reason(context: EvaluationContext) -> str | None:
         return None
     if len(context.active) >= context.policy.max_segments:
         return AT_MAX_SEGMENTS
-    busiest = max((record.rates.msg_rate_in for record in context.records.values()), default=0.0)
-    floor = context.policy.split_vs_rebucket_min_msg_rate_in_threshold
-    return None if busiest >= floor else BELOW_SPLIT_RATE_FLOOR
+    return BELOW_SPLIT_RATE_FLOOR if context.is_cold else None
 
 
 def propose_rebucket(context: EvaluationContext) -> list[Proposal]:

@@ -1,12 +1,12 @@
-"""Divide a subscription's work among its consumers. See docs/design/key-ranges.md."""
+"""Divide a subscription's work among its consumers. See docs/design/ordered-delivery.md."""
 
 from __future__ import annotations
 
 import heapq
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
-from itertools import cycle, groupby
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from itertools import groupby
 from math import inf
 from typing import NamedTuple
 
@@ -15,6 +15,8 @@ from scalable.domain.subscriptions.assignment import NOBODY, Ownership, assign, 
 from scalable.domain.subscriptions.key_ranges import (
     KeyRange,
     by_segment,
+    find_blocked_hashes,
+    find_overlapping,
     find_readable,
 )
 from scalable.domain.topics import Layout
@@ -82,17 +84,24 @@ def match_helpers(loads: Mapping[str, float], idle: Iterable[str]) -> dict[str, 
 
 # Changes to an assignment
 
+MAX_RANGES_PER_CONSUMER = 4
+"""Limits the unfinished ranges of each segment."""
+MAX_INHERITED_RANGES = 256
+"""If a range for each consumer in each child of a split would be more than this, the children start whole."""
+
 
 @dataclass(kw_only=True)
 class AssignmentPlan:
     """A subscription's key ranges and their owners, which the methods change in place.
 
+    `connected` has those of the `consumers` that may get ranges, in the order in which they joined.
     `spare_divisions` is the number of ranges that may still be added. `count_free_cursors` returns a second
     limit for that. It is expensive, so it is called only before the first division.
     """
 
     layout: Layout
     consumers: frozenset[str]
+    connected: Sequence[str]
     owned: dict[KeyRange, Ownership]
     drained: set[KeyRange]
     shares_segments: bool
@@ -112,8 +121,8 @@ class AssignmentPlan:
         return sum(key.size * segments[key.segment_id].hash_range.size for key in keys) / KEYSPACE_SIZE**2
 
     def group_by_target(self, keys: Iterable[KeyRange]) -> dict[str, list[KeyRange]]:
-        """Return each consumer's ranges after the pending handovers."""
-        groups: dict[str, list[KeyRange]] = {name: [] for name in sorted(self.consumers)}
+        """Return each connected consumer's ranges after the pending handovers."""
+        groups: dict[str, list[KeyRange]] = {name: [] for name in self.connected}
         for key in keys:
             if (target := self.owned[key].target) in groups:
                 groups[target].append(key)
@@ -140,94 +149,165 @@ class AssignmentPlan:
     def move(self, key: KeyRange, target: str) -> None:
         self.owned[key] = self.owned[key].reassigned_to(target, self.consumers)
 
-    def share(self, work: Work, consumers: Sequence[str]) -> None:
-        """Divide the first consumer's work among all of them."""
-        shares = divide_work(work, min(len(consumers), self._count_spare() + len(work)))
-        targets = {part: name for share, name in zip(shares, consumers, strict=False) for part in share}
-        for key in work:
-            parts = sorted(filter(key.contains, targets))
-            if self.divide(key, parts):
-                for part in parts:
-                    self.move(part, targets[part])
+    def _count_room(self, segment_id: int) -> int:
+        used = sum(key.segment_id == segment_id and key not in self.drained for key in self.owned)
+        return max(0, MAX_RANGES_PER_CONSUMER * len(self.consumers) - used)
 
-    def give_away(self, keys: Iterable[KeyRange], consumers: Sequence[str]) -> None:
-        """Move ranges to the consumers in turn. A whole segment is halved, or `rebalance` would return it."""
-        targets = cycle(consumers)
-        for key in keys:
-            parts = key.divide([KEYSPACE_SIZE // 2]) if key.is_whole else [key]
-            if self.divide(key, parts):
-                for part in parts:
-                    self.move(part, next(targets))
+    def _distribute(self, key: KeyRange, targets: Mapping[KeyRange, str]) -> bool:
+        """Move the parts of a range, with a cut only where the target changes. Return whether they fit."""
+        names = {next(run).hashes[0]: name for name, run in groupby(sorted(targets), targets.__getitem__)}
+        parts = key.divide(names)
+        if parts[1:] and not (len(parts) - 1 <= self._count_room(key.segment_id) and self.divide(key, parts)):
+            return False
+        for part in parts:
+            self.move(part, names[part.hashes[0]])
+        return True
+
+    def share(
+        self,
+        work: Work,
+        owner: str,
+        helpers: Sequence[str],
+        *,
+        kept: int = 1,
+        running: KeyRange | None = None,
+    ) -> None:
+        """Give each helper a share. The owner keeps `kept` shares, first the one with `running`."""
+        room = min(self._count_spare(), *map(self._count_room, by_segment(work)))
+        shares = divide_work(work, kept + min(len(helpers), room + len(work) - 1))
+        if running:
+            shares.sort(key=lambda share: not any(map(running.overlaps, share)))
+        names = [*[owner] * max(1, len(shares) - len(helpers), min(kept, len(shares) - 1)), *helpers]
+        targets = {part: name for share, name in zip(shares, names, strict=False) for part in share}
+        for key in work:
+            self._distribute(key, {part: name for part, name in targets.items() if key.contains(part)})
+
+    def share_evenly(self, keys: Iterable[KeyRange], owner: str, helpers: Sequence[str]) -> None:
+        """Like `share`, for ranges whose keys are unknown."""
+        work = {key: spread_evenly(key, self.measure_width([key]), points=len(helpers) + 1) for key in keys}
+        self.share(work, owner, helpers)
+
+    def drain(self, keys: Collection[KeyRange]) -> None:
+        """Mark sealed ranges as finished. Their hashes go on in the children, without waiting for others."""
+        self.drained.update(keys)
+        undrained = self.owned.keys() - self.drained
+        blocked = find_blocked_hashes(self.layout, undrained)
+        for key in sorted(undrained):
+            parts = key.divide(edge for span in blocked[key.segment_id] for edge in span)
+            if parts[1:] and self._inherits_cuts(key) and len(parts) - 1 <= self._count_room(key.segment_id):
+                self.divide(key, parts)
+
+    def _inherits_cuts(self, key: KeyRange) -> bool:
+        parents = map(self.layout.get, self.layout.get(key.segment_id).parent_ids)
+        return all(len(each.child_ids) * len(self.consumers) <= MAX_INHERITED_RANGES for each in parents)
 
     def rebalance(self) -> None:
         """Give every readable range an owner, and every consumer a range if possible. Idempotent."""
-        readable = self.list_readable() if self.consumers else []
         owners = {key: each.owner for key, each in self.owned.items() if each.owner is not None}
-        known = by_segment(key for key, name in owners.items() if name in self.consumers)
-        blocked = self.owned.keys() - self.drained - set(readable or self.list_readable())
+        pending = {key: each.next_owner for key, each in self.owned.items() if each.next_owner}
+        known = sorted(key for key, name in owners.items() if name in self.consumers)
+        self._cancel_impossible_handovers()
+        if self.shares_segments:
+            self._inherit()
+        readable = self.list_readable()
         for key in self.owned.keys() - set(readable):
-            self.owned[key] = self.owned[key].withdrawn() if key in blocked else self.owned[key].vacated()
+            each = self.owned[key]
+            self.owned[key] = each.vacated() if key in self.drained else each.withdrawn()
+        absent = self.consumers.difference(self.connected)
+        movable = [
+            key
+            for key in readable
+            if self.owned[key].owner not in absent and self.owned[key].target != NOBODY
+        ]
+        if not self.connected:
+            self.owned |= {key: self.owned[key].vacated() for key in movable}
+            return
         # A sharing subscription may have uneven counts on purpose, because its segments differ in load.
         is_settled = (
-            owners.keys() == set(readable) and {self.owned[key].target for key in readable} == self.consumers
+            self.shares_segments
+            and all(self.owned[key].owner in self.consumers for key in movable)
+            and all(self.group_by_target(movable).values())
         )
-        if all(key.is_whole for key in readable) and not (is_settled and self.shares_segments):
-            self._balance_counts(readable, owners)
+        if all(key.is_whole for key in readable) and not is_settled:
+            self._balance_counts(movable, owners, pending)
         else:
-            self._assign_unowned(readable)
-        # A multi-topic consumer probably has other topics, and a sealed segment may be about to drain.
-        is_changing = any(self.owned[key].target == NOBODY or self.is_sealed(key) for key in readable)
-        if self.shares_segments and not self.multi_topic and not is_changing:
-            self._employ_idle(readable)
+            self._assign_unowned(movable)
+        # A multi-topic consumer probably has other topics, and a rejoin gives the keys back.
+        is_rejoining = any(self.owned[key].target == NOBODY for key in readable)
+        if self.shares_segments and not self.multi_topic and not is_rejoining:
+            # A sealed range that is being read may be about to drain. Only the balancer can tell.
+            sealed = list(filter(self.is_sealed, movable))
+            self._employ_idle(
+                [key for key in sealed if not find_overlapping(known, key)] if sealed else movable
+            )
         for key, each in self.owned.items():
             # An owner that has only just been chosen has nothing to finish.
-            if each.next_owner and not any(old.contains(key) for old in known.get(key.segment_id, ())):
+            if each.next_owner and not find_overlapping(known, key):
                 self.owned[key] = each.restarted()
 
-    def _balance_counts(self, readable: Sequence[KeyRange], owners: Mapping[KeyRange, str]) -> None:
-        pending = {key: name for key in readable if (name := self.owned[key].next_owner)}
+    def _cancel_impossible_handovers(self) -> None:
+        """A disconnected consumer keeps its ranges and gets no others."""
+        connected = set(self.connected)
+        for key, each in self.owned.items():
+            if each.owner in self.consumers:
+                if each.next_owner and not connected.issuperset([each.owner, each.next_owner]):
+                    self.owned[key] = replace(each, next_owner=None)
+            elif each.next_owner == NOBODY:
+                can_rejoin = connected and not key.is_whole
+                self.owned[key] = each.reassigned_to(NOBODY, ()) if can_rejoin else each.withdrawn()
+
+    def _inherit(self) -> None:
+        """Give the ranges that have just become readable to those who had their keys in the ancestors."""
+        heirs = {key: name for name, keys in self.group_by_target(self.drained).items() for key in keys}
+        if not heirs:
+            return
+        finished, readable = by_segment(heirs), self.list_readable()
+        widths = {name: self.measure_width(keys) for name, keys in self.group_by_target(readable).items()}
+        for key in [key for key in readable if self.owned[key].target is None]:
+            ancestors = sorted(self.layout.ancestors(key.segment_id) & finished.keys())
+            earlier = (find_overlapping(finished[each], KeyRange(each, key.hashes)) for each in ancestors)
+            options = [{key.clip(old): heirs[old] for old in each} for each in earlier]
+            if not (options := [each for each in options if sum(part.size for part in each) == key.size]):
+                continue
+            # The parents of a merge have the same hashes, so the owners of only one can keep them.
+            targets = min(options, key=lambda each: max(widths[name] for name in each.values()))
+            if (len(targets) == 1 or self._inherits_cuts(key)) and self._distribute(key, targets):
+                for part, name in targets.items():
+                    widths[name] += self.measure_width([part])
+
+    def _balance_counts(
+        self, keys: Sequence[KeyRange], owners: Mapping[KeyRange, str], pending: Mapping[KeyRange, str]
+    ) -> None:
         current = dict(owners)
         if self.multi_topic:  # A handover that changes nothing here may serve the balance across topics.
-            current |= {key: name for key, name in pending.items() if name in self.consumers}
-        preferred = parent_owners(self.layout, readable, owners) | pending
-        for key, target in assign(readable, self.consumers, current, preferred).items():
+            current |= {key: name for key, name in pending.items() if name in self.connected}
+        preferred = parent_owners(self.layout, keys, owners) | dict(pending)
+        for key, target in assign(keys, self.connected, current, preferred).items():
             self.move(key, target)
 
-    def _assign_unowned(self, readable: Sequence[KeyRange]) -> None:
-        unowned = []
-        for key in readable:
-            names = self.owned[key].target, self.owned[key].owner
-            target = next((name for name in names if name == NOBODY or name in self.consumers), None)
-            if target is None:
-                unowned.append(key)
-            else:
-                self.move(key, target)
-        groups = self.group_by_target(readable) if unowned else {}
-        loads = sorted((self.measure_width(keys), name) for name, keys in groups.items())
+    def _assign_unowned(self, keys: Sequence[KeyRange]) -> None:
+        groups = self.group_by_target(keys)
+        # Among equals, the oldest member goes first: the newest may be a replica that keeps crashing.
+        loads = sorted((self.measure_width(groups[name]), rank, name) for rank, name in enumerate(groups))
+        unowned = [key for key in keys if self.owned[key].owner not in groups]
         for key in sorted(unowned, key=lambda key: -self.measure_width([key])):
-            load, name = loads[0]
+            if (name := self.owned[key].target) not in groups:
+                load, rank, name = loads[0]
+                heapq.heapreplace(loads, (load + self.measure_width([key]), rank, name))
             self.move(key, name)
-            heapq.heapreplace(loads, (load + self.measure_width([key]), name))
 
-    def _employ_idle(self, readable: Sequence[KeyRange]) -> None:
-        groups = self.group_by_target(readable)
-        wide = {name: [key for key in keys if key.size > 1] for name, keys in groups.items()}
-        widths = {name: self.measure_width(keys) for name, keys in wide.items()}
-        owners = {self.owned[key].owner for key in readable}  # One that gives all away is still at work.
-        idle = [name for name in groups if not groups[name] and name not in owners]
-        for name, helpers in match_helpers(widths, idle).items():
-            points = len(helpers) + 1
-            work = {key: spread_evenly(key, self.measure_width([key]), points=points) for key in wide[name]}
-            self.share(work, [name, *helpers])
+    def _employ_idle(self, keys: Iterable[KeyRange]) -> None:
+        groups = self.group_by_target(key for key in keys if key.size > 1)
+        at_work = {name for each in self.owned.values() for name in (each.owner, each.next_owner)}
+        widths = {name: self.measure_width(each) for name, each in groups.items()}
+        for name, helpers in match_helpers(widths, sorted(groups.keys() - at_work)).items():
+            self.share_evenly(groups[name], name, helpers)
 
 
 # The pace of a range
 
 WINDOW_SECONDS = 2.0
 """Longer than the second by which the cursor of a range without messages can lag."""
-STALLED_SECONDS = 5.0
-SILENT_SECONDS = 30.0
-"""A consumer that acknowledges at shorter intervals is judged only by its acknowledgements."""
 
 
 class Reading(NamedTuple):
@@ -244,15 +324,17 @@ class Reading(NamedTuple):
 
 
 class Pace:
-    """The recent readings of a key range in one generation."""
+    """The recent readings of a key range in one generation.
+
+    Work seems to wait whenever its owner pauses or commits on a timer. So `needs_help` says whether the range
+    was behind just after its last acknowledgement, however long ago that was.
+    """
 
     def __init__(self, first: Reading) -> None:
         self._readings = deque([first])
-        self._moved_at = self._lagged_at = first.at_seconds
-        self._moved_too_little = False
+        self._lagged_at = first.at_seconds
+        self.needs_help = False
         self.sampled_at = -inf
-        self.missed_rejoins = 0
-        """How often the owner has not released the range in time, while its neighbours waited."""
 
     def add(self, reading: Reading) -> None:
         has_moved = reading.passed > self._readings[-1].passed or not reading.backlog
@@ -261,8 +343,8 @@ class Pace:
             self._readings.popleft()
         if has_moved:
             # A new owner passes the offsets of other ranges even before its application starts.
-            self._moved_at, self._moved_too_little = reading.at_seconds, self.is_known and self.is_behind
-        if reading.position < self._readings[0].stable_offset:
+            self.needs_help = self.is_known and self.is_behind
+        if self.needs_help:
             self._lagged_at = reading.at_seconds
 
     def repeat(self, at_seconds: float) -> None:
@@ -281,20 +363,17 @@ class Pace:
         return self._readings[-1].passed < self._readings[0].stable_offset and self.windows_to_finish > 1
 
     @property
-    def needs_help(self) -> bool:
-        """Whether it was behind even after its last acknowledgement, or that was long ago."""
-        return self._moved_too_little or self._readings[-1].at_seconds - self._moved_at >= SILENT_SECONDS
-
-    @property
     def windows_to_finish(self) -> float:
         old, new = self._readings[0], self._readings[-1]
         return new.backlog / max(1, new.passed - old.passed)
 
     @property
-    def is_stalled(self) -> bool:
-        return self._readings[-1].at_seconds - self._moved_at >= STALLED_SECONDS
+    def arrival_rate(self) -> float:
+        """The messages per second that the whole segment receives."""
+        old, new = self._readings[0], self._readings[-1]
+        return (new.stable_offset - old.stable_offset) / max(WINDOW_SECONDS, new.at_seconds - old.at_seconds)
 
     @property
     def caught_up_seconds(self) -> float:
-        """For how long no message has stayed unacknowledged for a whole window."""
-        return self._readings[-1].at_seconds - self._lagged_at
+        """For how long it has needed no help, or 0 while work waits."""
+        return 0 if self.is_behind else self._readings[-1].at_seconds - self._lagged_at

@@ -71,6 +71,11 @@ class KeyRange(NamedTuple):
             and other.hashes[0] <= self.hashes[1]
         )
 
+    def clip(self, other: KeyRange) -> KeyRange:
+        """Return the part whose hashes a range of any segment has too. There must be some."""
+        firsts, lasts = zip(self.hashes, other.hashes, strict=True)
+        return KeyRange(self.segment_id, (max(firsts), min(lasts)))
+
     def divide(self, starts: Iterable[int]) -> list[KeyRange]:
         """Return the parts if a new one begins at each of `starts`. Those outside the range are ignored."""
         edges = sorted({*self.span, *filter(self.has_hash, starts)})

@@ -1,7 +1,7 @@
 """Follow the cursors of the subscriptions that a node leads, and adapt their key ranges.
 
 Decisions come from readings without locks, so each change first checks that its ranges are as they were. What
-the balancer remembers only paces it: a new leader starts afresh. See docs/design/key-ranges.md.
+the balancer remembers only paces it: a new leader starts afresh. See docs/design/ordered-delivery.md.
 """
 
 import logging
@@ -14,8 +14,10 @@ from time import monotonic
 from django.db import OperationalError, transaction
 
 from scalable.domain.errors import ScalableError
-from scalable.domain.subscriptions.assignment import NOBODY
+from scalable.domain.subscriptions.assignment import NOBODY, Owned
 from scalable.domain.subscriptions.balance import (
+    MAX_RANGES_PER_CONSUMER,
+    MIN_HOT_MESSAGES,
     AssignmentPlan,
     Pace,
     Reading,
@@ -23,11 +25,11 @@ from scalable.domain.subscriptions.balance import (
     match_helpers,
     spread_evenly,
 )
-from scalable.domain.subscriptions.key_ranges import KeyRange, find_runs
+from scalable.domain.subscriptions.key_ranges import KeyRange, by_segment, find_overlapping, find_runs
 from scalable.metadata import subscriptions
 from scalable.metadata.subscriptions import Ownerships, SubscriptionRecord
 from scalable.services.decoding import Scan
-from scalable.services.subscriptions.key_ranges import apply_joins, plan_joins, sample_hashes
+from scalable.services.subscriptions.key_ranges import Sample, apply_joins, plan_joins, sample_hashes
 from scalable.services.subscriptions.reconcile import change_assignment
 from scalable.storage.pulsar import payloads
 from scalable.storage.registry import get_storage
@@ -44,25 +46,61 @@ SAMPLE_CPU_SECONDS = 0.1
 UNSEEN_FRACTION = 0.1
 """The part of a long backlog that is assumed to have other keys than its sample."""
 RETRY_SECONDS = 10.0
-"""The pause after a sample or a rejoin that changed nothing."""
-RELEASE_SECONDS = 2.0
+"""The pause between samples or rejoins. A range that lags by less gives away only a quarter."""
+RELEASE_SECONDS = 3.0
 """How long released ranges wait for their neighbours before the rejoin is given up."""
-MAX_RELEASE_SECONDS = 600.0
-"""A subscription that has become exclusive doubles that wait for slow owners, up to this."""
 REJOIN_SECONDS = 5.0
-"""How long the neighbouring ranges of one owner must have caught up before they are joined."""
-FIRST_RESET_SECONDS = 30.0
-MAX_RESET_SECONDS = 3_600.0
-"""The same for different owners. It doubles each time, because the load may need the uneven ranges."""
-MAX_REJOINED_DEFERRALS = 1_000
-MISSED_REJOIN_FACTOR = 4
-"""Extends both for a range that was not released. Its owner may hold a message that has expired."""
+"""How long neighbouring ranges must have caught up before they are joined."""
+RESET_SECONDS = 30.0
+"""The same for ranges of different owners, whose keys move."""
+MAX_BACKOFF = 128
+BUSY_RATE = 1_000
+"""From this many messages a second, filtering a segment costs enough to be worth moving keys."""
+
+
+class Store:
+    """All that the balancer reads and writes."""
+
+    def list_to_balance(self, consumer_counts: Mapping[int, int]) -> Sequence[SubscriptionRecord]:
+        return subscriptions.list_to_balance(consumer_counts)
+
+    def read(self, records: Sequence[SubscriptionRecord]) -> list[tuple[Ownerships, Sequence[CursorBacklog]]]:
+        stored = subscriptions.ownerships_by_subscription([each.subscription_id for each in records])
+        cursors = get_storage().backlogs_by_subscription([(each.incarnation, each.name) for each in records])
+        return [(stored[each.subscription_id], cursors[each.incarnation, each.name]) for each in records]
+
+    def read_ends(self, logs: Sequence[SegmentKey]) -> dict[SegmentKey, int]:
+        """Return the stable offsets of those segments that are active."""
+        found = get_storage().poll_logs([log.incarnation for log in logs], [log.segment_id for log in logs])
+        pairs = zip(logs, found, strict=True)
+        return {log: bounds.stable_offset for log, bounds in pairs if bounds and not bounds.terminated}
+
+    def sample(self, record: SubscriptionRecord, key: KeyRange, cpu_seconds: float) -> Sample:
+        with payloads.optional():
+            return sample_hashes(record, key, Scan(cpu_seconds=cpu_seconds))
+
+    @contextmanager
+    def change(self, record: SubscriptionRecord) -> Iterator[AssignmentPlan]:
+        with transaction.atomic(), change_assignment(subscriptions.lock(record.subscription_id)) as plan:
+            yield plan
+
+    def check_join(self, record: SubscriptionRecord, keys: Collection[KeyRange]) -> None:
+        """Raise KeyRangesApart if `join` would."""
+        plan_joins(record, keys)
+
+    def join(self, record: SubscriptionRecord, owners: Mapping[KeyRange, str | None]) -> None:
+        """Replace the released ranges within each of these by one, with the given owner or else any."""
+        with payloads.optional():
+            apply_joins(
+                record, [each._replace(owner=owners[each.key]) for each in plan_joins(record, owners)]
+            )
 
 
 class Balancer:
     """Balances one node's subscriptions. Only one call may run at a time."""
 
-    def __init__(self) -> None:
+    def __init__(self, store: Store | None = None) -> None:
+        self._store = store or Store()
         self._tracked: dict[int, _Subscription] = {}
 
     @property
@@ -80,7 +118,7 @@ class Balancer:
     ) -> None:
         """Take a reading and act on it. `connected` has the consumers by subscription id."""
         due = self.rejoining if only_rejoining else connected.keys() | self._tracked.keys()
-        records = subscriptions.list_to_balance({key: len(connected[key]) for key in due & connected.keys()})
+        records = self._store.list_to_balance({key: len(connected[key]) for key in due & connected.keys()})
         by_id = {record.subscription_id: record for record in records}
         self._tracked = {key: each for key, each in self._tracked.items() if key in by_id or key not in due}
         for key in self._find_idle(records, connected):
@@ -88,13 +126,9 @@ class Balancer:
             del by_id[key]
         if not (records := list(by_id.values())):
             return
-        stored = subscriptions.ownerships_by_subscription(by_id)
-        cursors = get_storage().backlogs_by_subscription([(each.incarnation, each.name) for each in records])
-        for key, record in by_id.items():
-            tracked = self._tracked.setdefault(key, _Subscription())
-            tracked.observe(
-                record, stored[key], cursors[record.incarnation, record.name], connected[key], now_seconds
-            )
+        for key, (stored, cursors) in zip(by_id, self._store.read(records), strict=True):
+            tracked = self._tracked.setdefault(key, _Subscription(self._store))
+            tracked.observe(by_id[key], stored, cursors, connected[key], now_seconds)
         deadline = monotonic() + WORK_SECONDS
         for key in [key for key in self._tracked if key in by_id]:
             self._tracked[key] = tracked = self._tracked.pop(key)  # It goes last in the next run.
@@ -117,17 +151,13 @@ class Balancer:
         }
         if not (logs := list({log for each in ends.values() for log in each})):
             return []
-        found = get_storage().poll_logs([log.incarnation for log in logs], [log.segment_id for log in logs])
-        current = {
-            log: bounds.stable_offset
-            for log, bounds in zip(logs, found, strict=True)
-            if bounds and not bounds.terminated
-        }
+        current = self._store.read_ends(logs)
         return [key for key, each in ends.items() if each.items() <= current.items()]
 
 
 class _Subscription:
-    def __init__(self) -> None:
+    def __init__(self, store: Store) -> None:
+        self._store = store
         self.log_ends: dict[SegmentKey, int] = {}
         """The stable offsets of the active segments, once time alone can cause no further action."""
         self.idle_at = -inf
@@ -136,11 +166,11 @@ class _Subscription:
         self._stored = Ownerships({}, frozenset())
         self._connected: frozenset[str] = frozenset()
         self._was_exclusive = False
-        self._joining: Collection[KeyRange] = ()
+        self._joining: Mapping[KeyRange, Mapping[KeyRange, str | None]] = {}
+        """The ranges that a rejoin will create, with their parts and who owned those."""
         self._now = self._requested_at = self._retry_at = -inf
-        self._release_seconds = self._backoff_seconds = RELEASE_SECONDS
-        self._unreleased: set[tuple[int, int]] = set()
-        self._reset_seconds = FIRST_RESET_SECONDS
+        self._backoff = 1
+        """Stretches the waits for a rejoin. It doubles when one fails, or moves keys that may move back."""
 
     @property
     def is_rejoining(self) -> bool:
@@ -168,11 +198,11 @@ class _Subscription:
             else:
                 paces[key] = Pace(reading)
         if self._connected != frozenset(connected):
-            self._connected, self._reset_seconds = frozenset(connected), FIRST_RESET_SECONDS
+            self._connected, self._backoff = frozenset(connected), 1
         if record.exclusive != self._was_exclusive:
-            self._was_exclusive, self._joining = record.exclusive, ()
-            self._release_seconds = self._backoff_seconds = RELEASE_SECONDS
-            self._retry_at = -inf
+            self._was_exclusive, self._joining, self._backoff, self._retry_at = record.exclusive, {}, 1, -inf
+        self._read_before = sorted(key for key, each in self._stored.owned.items() if each.owner)
+        self._unfinished = [each for each in cursors if each.terminated and each.due_backlog]
         self._record, self._stored, self._paces, self._now = record, stored, paces, now_seconds
         self._held: dict[str, list[KeyRange]] = {name: [] for name in sorted(connected)}
         for key in paces:
@@ -180,7 +210,7 @@ class _Subscription:
                 self._held[target].append(key)
 
     def act(self, saturated: Collection[str]) -> None:
-        if self._joining or any(each.target == NOBODY for each in self._stored.owned.values()):
+        if self._joining or self._list_withheld(self._stored.owned):
             self._finish_rejoin()
             return
         if self._record.shares_segments:
@@ -198,20 +228,10 @@ class _Subscription:
         return bool(self.log_ends) and record == self._record and self._connected == set(connected)
 
     def _is_quiet(self, key: KeyRange) -> bool:
-        return not self._cursors[key].backlog and self._has_caught_up(key, self._reset_seconds)
+        return not self._cursors[key].backlog and self._has_caught_up(key, RESET_SECONDS * self._backoff)
 
     def _has_caught_up(self, key: KeyRange, seconds: float) -> bool:
-        pace = self._paces[key]
-        needed_seconds: float = seconds * MISSED_REJOIN_FACTOR**pace.missed_rejoins
-        return pace.caught_up_seconds >= needed_seconds and not self._stored.owned[key].in_hand_over
-
-    @contextmanager
-    def _change(self) -> Iterator[AssignmentPlan]:
-        with (
-            transaction.atomic(),
-            change_assignment(subscriptions.lock(self._record.subscription_id)) as plan,
-        ):
-            yield plan
+        return self._paces[key].caught_up_seconds >= seconds and not self._stored.owned[key].in_hand_over
 
     def _is_unchanged(self, plan: AssignmentPlan, keys: Collection[KeyRange]) -> bool:
         return all(plan.owned.get(key) == self._stored.owned[key] for key in keys)
@@ -224,63 +244,101 @@ class _Subscription:
             (name for name in busy if not busy[name] and name not in saturated),
             key=lambda name: sum(key.size for key in self._held[name]),
         )
-        if idle and (waiting := [key for name in saturated for key in self._list_waiting(name)]):
-            with self._change() as plan:
-                if self._is_unchanged(plan, waiting) and plan.consumers.issuperset(idle):
-                    plan.give_away(waiting, idle)
+        if not idle or self._share_old_backlog(idle):
             return
-        behind = {name: keys for name, keys in busy.items() if idle and self._can_share(keys)}
-        # Work may only seem to wait, because its owner acknowledges rarely. Moving it would go on for ever.
+        behind = {name: shareable for name, keys in busy.items() if (shareable := self._list_shareable(keys))}
         if overloaded := {
-            name: keys for name, keys in behind.items() if any(self._paces[key].needs_help for key in keys)
+            name: keys
+            for name, keys in behind.items()
+            if name in saturated or any(self._paces[key].needs_help for key in keys)
         }:
             behind = overloaded
-        else:
-            idle = [name for name in idle if not self._held[name]]
+        else:  # The work may only seem to wait, so only a consumer without any keys gets some.
+            idle = [name for name in idle if not self._held[name] and not self._record.multi_topic]
         sealed = {
             name: keys for name, keys in behind.items() if any(self._cursors[key].terminated for key in keys)
         }
         behind = sealed or behind
-        chosen = sorted(
+        ranked = sorted(
             behind, key=lambda name: -max(self._paces[key].windows_to_finish for key in behind[name])
-        )[: len(idle)]
-        if not chosen:
-            return
-        cpu_seconds = SAMPLE_CPU_SECONDS / sum(len(behind[name]) for name in chosen)
-        work = {name: {key: self._weigh(key, cpu_seconds) for key in behind[name]} for name in chosen}
-        with self._change() as plan:
+        )
+        if chosen := {name: behind[name] for name in ranked[: len(idle)]}:
+            self._share_samples(chosen, idle, saturated)
+
+    def _share_samples(
+        self, behind: Mapping[str, Sequence[KeyRange]], idle: Sequence[str], saturated: Collection[str]
+    ) -> None:
+        cpu_seconds = SAMPLE_CPU_SECONDS / sum(map(len, behind.values()))
+        samples = {key: self._sample(key, cpu_seconds) for keys in behind.values() for key in keys}
+        work = {name: {key: self._weigh(key, samples[key]) for key in keys} for name, keys in behind.items()}
+        with self._store.change(self._record) as plan:
             loads = {
                 name: sum(sum(weights.values()) for weights in ranges.values())
                 for name, ranges in work.items()
-                if self._is_unchanged(plan, ranges)
+                if self._is_unchanged(plan, ranges) and plan.shares_segments
             }
-            for name, helpers in match_helpers(loads, filter(plan.consumers.__contains__, idle)).items():
-                plan.share(work[name], [name, *helpers])
+            for name, helpers in match_helpers(loads, filter(plan.connected.__contains__, idle)).items():
+                if name in saturated:
+                    plan.share(work[name], name, helpers, running=_find_oldest(behind[name], samples))
+                elif not self._held[helpers[0]]:
+                    plan.share(work[name], name, helpers)
+                elif loads[name] < MIN_HOT_MESSAGES:  # A few slow messages meet in one consumer by chance.
+                    continue
+                elif all(map(self._lags_little, behind[name])):
+                    # Half would overload a helper that has traffic of its own, and the keys would come back.
+                    plan.share(work[name], name, helpers[:1], kept=3)
+                else:
+                    plan.share(work[name], name, helpers)
 
-    def _list_waiting(self, consumer: str) -> list[KeyRange]:
-        return [
-            key for key in self._held[consumer] if self._paces[key].is_known and self._paces[key].is_behind
-        ]
+    def _share_old_backlog(self, idle: Sequence[str]) -> bool:
+        """Share the ranges that have just become readable, if sealed descendants wait for them.
+
+        Each segment of such a backlog may end before its pace is known. Returns whether any was shared.
+        """
+        unread = {
+            each.key_range: each.due_backlog
+            for each in self._unfinished
+            if not find_overlapping(self._read_before, each.key_range)
+        }
+        opened = [key for keys in self._held.values() for key in keys if key in unread]
+        if not opened or len(opened) == len(unread):
+            return False
+        with self._store.change(self._record) as plan:
+            groups = plan.group_by_target(key for key in opened if self._is_unchanged(plan, [key]))
+            loads = dict.fromkeys(groups, 0)
+            for name, keys in groups.items():
+                for key in keys:
+                    later = plan.layout.descendants(key.segment_id)
+                    waiting = (
+                        each for each in unread if each.segment_id in later and each.has_hash(key.hashes[0])
+                    )
+                    loads[name] += key.size * sum(unread[each] for each in waiting)
+            matches = match_helpers(loads, filter(groups.__contains__, idle))
+            for name, helpers in matches.items():
+                for key in groups[name]:  # With the same cuts in siblings, all can go on after a merge.
+                    plan.share_evenly([key], name, helpers)
+        return bool(matches)
 
     def _keeps_busy(self, key: KeyRange) -> bool:
-        pace = self._paces[key]
-        return pace.is_behind or not pace.is_known
+        return self._paces[key].is_behind or not self._paces[key].is_known
 
-    def _can_share(self, keys: Sequence[KeyRange]) -> bool:
-        return (
-            sum(key.size for key in keys) > 1
-            and all(self._paces[key].is_known and not self._stored.owned[key].in_hand_over for key in keys)
-            and any(self._now - self._paces[key].sampled_at >= RETRY_SECONDS for key in keys)
-        )
+    def _lags_little(self, key: KeyRange) -> bool:
+        return self._cursors[key].due_backlog < self._paces[key].arrival_rate * RETRY_SECONDS
 
-    def _weigh(self, key: KeyRange, cpu_seconds: float) -> Weights:
+    def _list_shareable(self, busy: Sequence[KeyRange]) -> list[KeyRange]:
+        keys = [key for key in busy if self._paces[key].is_known and not self._stored.owned[key].in_hand_over]
+        is_due = any(self._now - self._paces[key].sampled_at >= RETRY_SECONDS for key in keys)
+        return keys if is_due and sum(key.size for key in keys) > 1 else []
+
+    def _sample(self, key: KeyRange, cpu_seconds: float) -> Sample:
         self._paces[key].sampled_at = self._now
-        with payloads.optional():
-            counts, _, offsets = sample_hashes(self._record, key, Scan(cpu_seconds=cpu_seconds))
-        scale = max(1.0, self._cursors[key].due_backlog / max(1, offsets))
-        unseen = UNSEEN_FRACTION * (scale - 1) * max(1, counts.total())
+        return self._store.sample(self._record, key, cpu_seconds)
+
+    def _weigh(self, key: KeyRange, sample: Sample) -> Weights:
+        scale = max(1.0, self._cursors[key].due_backlog / max(1, sample.offsets))
+        unseen = UNSEEN_FRACTION * (scale - 1) * max(1, sample.counts.total())
         weights = spread_evenly(key, unseen) if unseen else {}
-        return weights | {hash16: count * scale for hash16, count in counts.items()}
+        return weights | {hash16: count * scale for hash16, count in sample.counts.items()}
 
     # Rejoining
 
@@ -290,13 +348,13 @@ class _Subscription:
             return
         self._retry_at = self._now + RETRY_SECONDS
         if self._record.exclusive:
-            plan_joins(self._record, runs)  # Interrupt nobody while it cannot succeed.
-        with self._change() as plan:
-            self._joining = [
-                key
+            self._store.check_join(self._record, runs)  # Interrupt nobody while it cannot succeed.
+        with self._store.change(self._record) as plan:
+            self._joining = {
+                key: {part: self._stored.owned[part].owner for part in parts}
                 for key, parts in runs.items()
                 if self._record.exclusive or self._is_unchanged(plan, parts)
-            ]
+            }
             self._requested_at = self._now
             self._request_releases(plan)
 
@@ -306,59 +364,87 @@ class _Subscription:
                 plan.move(key, NOBODY)
 
     def _find_needless_divisions(self) -> dict[KeyRange, list[KeyRange]]:
-        def select(keys: Collection[KeyRange], seconds: float) -> list[KeyRange]:
-            caught_up = (key for key in keys if self._has_caught_up(key, seconds))
-            return [key for key in caught_up if not self._expects_work(key)]
-
-        runs = find_runs(select(self._paces.keys() & self._stored.drained_ranges, REJOIN_SECONDS))
-        held = [[key for key in keys if not self._cursors[key].terminated] for keys in self._held.values()]
-        quiet = [select(keys, self._reset_seconds) for keys in held]
-        spare = {key for keys in quiet if len(keys) > 1 or self._record.multi_topic for key in keys}
-        across_owners = find_runs(key for keys in quiet for key in keys)
-        if resets := {key: parts for key, parts in across_owners.items() if spare.intersection(parts)}:
-            self._reset_seconds = min(2 * self._reset_seconds, MAX_RESET_SECONDS)
+        quiet = {key for key in self._paces if self._has_caught_up(key, REJOIN_SECONDS)}
+        runs = find_runs(quiet & self._stored.drained_ranges)
+        held = [{key for key in keys if not self._cursors[key].terminated} for keys in self._held.values()]
+        active = {key for keys in held for key in keys}
+        spare = {key for keys in held if len(keys) > 1 or self._record.multi_topic for key in keys}
+        costly = spare.intersection(self._list_costly(active))
+        resets = {
+            key: parts for key, parts in find_runs(active & quiet).items() if costly.intersection(parts)
+        }
+        seconds = RESET_SECONDS * self._backoff
+        if any(all(self._has_caught_up(key, seconds) for key in parts) for parts in resets.values()):
+            self._back_off()
             return runs | resets
         for keys in held:
-            runs |= find_runs(select(keys, REJOIN_SECONDS))
+            runs |= find_runs(keys & quiet)
         return runs
 
-    def _expects_work(self, key: KeyRange) -> bool:
-        """Return whether a range has deferred so many messages that it is worth keeping."""
-        cursor = self._cursors[key]
-        return cursor.backlog - cursor.due_backlog > (0 if cursor.terminated else MAX_REJOINED_DEFERRALS)
+    def _list_costly(self, active: Collection[KeyRange]) -> Collection[KeyRange]:
+        """Return the ranges that are worth joining even if their keys move."""
+        segments, consumers = by_segment(active), len(self._held)
+        if self._record.multi_topic or len(active) > MAX_RANGES_PER_CONSUMER * max(consumers, len(segments)):
+            return active
+        crowded = (MAX_RANGES_PER_CONSUMER - 1) * consumers
+        return [
+            key
+            for key in active
+            if len(segments[key.segment_id]) > crowded or self._paces[key].arrival_rate >= BUSY_RATE
+        ]
+
+    def _list_withheld(self, owned: Owned) -> list[KeyRange]:
+        """Return the ranges that wait for a rejoin. A finished one is released so that it can drain."""
+        finished = {
+            key
+            for key, each in self._cursors.items()
+            if each.terminated and each.ordered_offset >= each.end_offset
+        }
+        return [key for key, each in owned.items() if each.target == NOBODY and key not in finished]
 
     def _finish_rejoin(self) -> None:
-        owned = {key: each for key, each in self._stored.owned.items() if each.owner is not None}
-        released = [key for key in self._joining if not any(map(key.overlaps, owned))]
+        owned = sorted(key for key, each in self._stored.owned.items() if each.owner is not None)
+        released = [key for key in self._joining if not find_overlapping(owned, key)]
         if len(released) < len(self._joining):
-            if self._now < self._requested_at + self._release_seconds:
+            # The owners of an exclusive subscription wait for acknowledgements, and it must become whole.
+            if self._now < self._requested_at + RELEASE_SECONDS * (
+                self._backoff if self._record.exclusive else 1
+            ):
                 if self._record.exclusive:  # More ranges may have become readable.
-                    with self._change() as plan:
+                    with self._store.change(self._record) as plan:
                         self._request_releases(plan)
                 return
-            # Joining drained ranges with others blocks descendants, so an exclusive subscription needs all.
-            if self._record.exclusive:
+            self._back_off()
+            self._retry_at = self._now + REJOIN_SECONDS * self._backoff
+            if (
+                self._record.exclusive
+            ):  # Joining drained ranges with others blocks descendants, so it needs all.
                 released = []
-                self._back_off([key for key in owned.keys() & self._cursors.keys() if not key.is_whole])
-            else:
-                for key in owned.keys() & self._paces.keys():
-                    self._paces[key].missed_rejoins += owned[key].target == NOBODY
-        self._joining = ()
+        joining, self._joining = self._joining, {}
         try:
-            with payloads.optional():
-                apply_joins(self._record, plan_joins(self._record, released))
+            self._store.join(self._record, {key: self._find_sole_owner(joining[key]) for key in released})
         finally:
-            with self._change() as plan:
-                plan.owned |= {
-                    key: replace(each, next_owner=None)
-                    for key, each in plan.owned.items()
-                    if each.target == NOBODY
-                }
+            self._resume({key: name for parts in joining.values() for key, name in parts.items()})
 
-    def _back_off(self, unreleased: Collection[KeyRange]) -> None:
-        """Wait longer for slow owners next time, but not for a message that was unfinished last time too."""
-        positions = {(key.segment_id, self._cursors[key].position) for key in unreleased}
-        self._backoff_seconds = min(2 * self._backoff_seconds, MAX_RELEASE_SECONDS)
-        self._retry_at = self._now + self._backoff_seconds
-        self._release_seconds = RELEASE_SECONDS if positions & self._unreleased else self._backoff_seconds
-        self._unreleased = positions
+    def _find_sole_owner(self, parts: Mapping[KeyRange, str | None]) -> str | None:
+        name, *others = set(parts.values())
+        return name if name in self._connected and not others else None
+
+    def _resume(self, owners: Mapping[KeyRange, str | None]) -> None:
+        """Return the ranges that were not joined to their owners."""
+        with self._store.change(self._record) as plan:
+            for key in self._list_withheld(plan.owned):
+                plan.owned[key] = replace(plan.owned[key], next_owner=None)
+                if (name := owners.get(key)) and name in plan.connected:
+                    plan.move(key, name)
+
+    def _back_off(self) -> None:
+        self._backoff = min(2 * self._backoff, MAX_BACKOFF)
+
+
+def _find_oldest(keys: Sequence[KeyRange], samples: Mapping[KeyRange, Sample]) -> KeyRange | None:
+    """Return the hash of the first unacknowledged message, which its owner is probably handling."""
+    firsts = [
+        (key.segment_id, at, hash16) for key in keys for hash16, at in samples[key].first_offsets.items()
+    ]
+    return next((KeyRange(segment_id, (hash16, hash16)) for segment_id, _, hash16 in sorted(firsts)), None)

@@ -290,6 +290,8 @@ def report_disconnected(*, leader: Leader, consumers: Mapping[int, Collection[st
     require_leader(leader)
     for locked in subscriptions.lock_many(list(consumers)):
         subscriptions.write_disconnected(locked.subscription_id, consumers[locked.subscription_id])
+        if locked.type is not SubscriptionType.QUEUE:
+            reconcile_locked(locked)
 
 
 def _request_evaluation(incarnation: int) -> None:

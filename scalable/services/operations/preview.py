@@ -165,4 +165,6 @@ def _reassignments(
 ) -> tuple[Reassignment, ...]:
     known = subscriptions.ownerships(subscription.subscription_id)
     consumers = subscriptions.consumers(subscription.subscription_id)
-    return predict_reassignments(build_plan(subscription, after, known, consumers), plan.parent_ids)
+    return predict_reassignments(
+        build_plan(subscription, after, known, dict.fromkeys(consumers, True)), plan.parent_ids
+    )

@@ -130,6 +130,7 @@ class Join(NamedTuple):
     key: KeyRange
     cursors: Sequence[CursorState]
     unacknowledged: Ranges
+    owner: str | None = None
 
 
 def plan_joins(subscription: SubscriptionRecord, keys: Collection[KeyRange]) -> list[Join]:
@@ -193,7 +194,7 @@ def _try_to_join(locked: SubscriptionRecord, stored: Ownerships, join: Join) -> 
     subscriptions.delete_ownerships(locked.subscription_id, key)
     drained = frozenset([key] if stored.drained_ranges.issuperset(parts) else [])
     subscriptions.write_ownerships(
-        {locked.subscription_id: Ownerships({key: Ownership(generation=generation)}, drained)}
+        {locked.subscription_id: Ownerships({key: Ownership(join.owner, generation=generation)}, drained)}
     )
     return get_storage().join_cursors(
         SegmentKey(locked.incarnation, key.segment_id),

@@ -114,15 +114,19 @@ def unowned(subscription: SubscriptionRecord) -> Ownership:
 
 
 def build_plan(
-    subscription: SubscriptionRecord, layout: Layout, stored: Ownerships, consumers: Collection[str]
+    subscription: SubscriptionRecord, layout: Layout, stored: Ownerships, consumers: Mapping[str, bool]
 ) -> AssignmentPlan:
-    """Return the stored assignment, including the segments that were never assigned."""
+    """Return the stored assignment, including the segments that were never assigned.
+
+    `consumers` says whether each is connected, in the order in which they joined.
+    """
     owned = {key: each for key, each in stored.owned.items() if key.segment_id in layout.segments}
     missing = layout.segments.keys() - {key.segment_id for key in owned}
     owned |= dict.fromkeys(map(KeyRange, missing), unowned(subscription))
     return AssignmentPlan(
         layout=layout,
         consumers=frozenset(consumers),
+        connected=[name for name, is_connected in consumers.items() if is_connected],
         owned=owned,
         drained=owned.keys() & stored.drained_ranges,
         shares_segments=subscription.shares_segments,
@@ -183,7 +187,7 @@ class _TopicState:
             return next((each for each in finished if each.key_range.contains(key)), None)
 
         while finished := [key for key in plan.list_readable() if plan.is_sealed(key) and find_finished(key)]:
-            plan.drained.update(finished)
+            plan.drain(finished)
 
     @cached_property
     def _finished(self) -> Mapping[tuple[str, int], list[CursorBacklog]]:

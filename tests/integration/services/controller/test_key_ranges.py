@@ -11,18 +11,20 @@ from django.test.utils import CaptureQueriesContext
 from scalable.domain.errors import GenerationSuperseded, KeyRangesApart, SubscriptionNotExclusive
 from scalable.domain.keyspace import key_hash, segment_hash
 from scalable.domain.operations import OperationKind
-from scalable.domain.ranges import clip_ranges, subtract_ranges
+from scalable.domain.ranges import clip_ranges
 from scalable.domain.subscriptions import key_ranges as domain
 from scalable.domain.subscriptions.key_ranges import KeyRange, message_hash
 from scalable.metadata import subscriptions
-from scalable.services.controller import sessions
+from scalable.services.controller import balancer, sessions
 from scalable.services.controller.balancer import Balancer
 from scalable.services.messages import streams
+from scalable.services.operations.requests import request_merge
 from scalable.services.subscriptions import key_ranges
 from scalable.storage.registry import get_storage
 from scalable.wire.records.batch import Record, encode_batch
+from tests.support.services.aged_topics import split
 from tests.support.services.consumer_group import Group
-from tests.support.topology import drive, make_topic, read_layout, request
+from tests.support.topology import ACTOR, drive, make_topic, read_layout, request
 
 pytestmark = pytest.mark.django_db
 
@@ -31,7 +33,7 @@ RATE = 50
 
 
 class Application(Group):
-    """Consumers that each handle `RATE` messages a second, except those with the key "stuck"."""
+    """Consumers that each handle `RATE` messages a second."""
 
     def __init__(self, *consumers: str, segments: int = 1) -> None:
         super().__init__(make_topic(segments=segments), exclusive=False)
@@ -73,20 +75,37 @@ class Application(Group):
 
     def work(self, keys: Iterable[KeyRange]) -> None:
         waiting = {key: self._list_waiting(key) for key in keys}
-        ready = (
-            [(key, at) for at in offsets if self.logs[key.segment_id][at][0] != "stuck"]
-            for key, offsets in waiting.items()
-        )
+        ready = ([(key, at) for at in offsets] for key, offsets in waiting.items())
         for key, offset in list(filter(None, chain.from_iterable(zip_longest(*ready))))[:RATE]:
             name, number = self.logs[key.segment_id][offset]
             assert number == self.handled[name], f"{name} was repeated, skipped or reordered"
             self.handled[name] += 1
             waiting[key].remove(offset)
         for key, offsets in waiting.items():
-            log = self.logs.get(key.segment_id, [])
-            end = next((at for at in offsets if log[at][0] != "stuck"), len(log))
-            passed = subtract_ranges([(0, end)], tuple((at, at + 1) for at in offsets))
-            self.acknowledge(key.segment_id, 0, hashes=key.hashes, ranges=passed)
+            end = offsets[0] if offsets else len(self.logs.get(key.segment_id, []))
+            self.acknowledge(key.segment_id, end, hashes=key.hashes)
+
+    def locate(self) -> dict[str, str]:
+        """Return the consumer of each key."""
+        layout = read_layout(self.topic)
+        return {
+            key: name
+            for owned, name in self.range_owners().items()
+            for key in KEYS
+            if owned.has_hash(message_hash(key, 0))
+            and layout.get(owned.segment_id).hash_range.contains(segment_hash(key_hash(key)))
+        }
+
+    def reshape(self) -> None:
+        """Split a topic's only segment, or merge all of them."""
+        first, *others = (each.segment_id for each in read_layout(self.topic).active)
+        if others:
+            drive(request_merge(name=self.topic.name, segment_ids=[first, *others], actor=ACTOR))
+        else:
+            split(self.topic, first)
+
+    def report_disconnected(self, *names: str) -> None:
+        sessions.report_disconnected(leader=self.leader, consumers={self.subscription_id: names})
 
     def _list_waiting(self, key: KeyRange) -> list[int]:
         (cursor,) = get_storage().cursors(self.key(key.segment_id), subscription="s", within=key.hashes)
@@ -114,6 +133,89 @@ def test_added_consumers_clear_a_sealed_backlog_in_order() -> None:
     group.join(*"bcdefgh")
     group.run(16)  # One consumer would need 72 seconds, and eight need at least 9.
     assert group.handled == group.sent
+
+
+@pytest.mark.parametrize("waiting", [0, 100])
+def test_splits_and_merges_move_no_key(waiting: int) -> None:
+    group = Application(*"abcd")
+    group.run(1)
+    before = group.locate()
+    for count in (8, 4, 8):
+        group.publish(KEYS[:waiting])
+        group.reshape()
+        group.run(1)
+        assert (group.locate(), len(group.range_owners())) == (before, count)
+
+
+def test_merge_of_segments_with_different_owners_leaves_each_one_range() -> None:
+    group = Application(*"abcd", segments=2)
+    group.run(1)
+    group.publish(KEYS[:100])
+    group.reshape()
+    group.run(2)
+    assert sorted(group.range_owners().values()) == list("abcd")
+
+
+def test_backlog_stays_shared_across_splits_and_merges() -> None:
+    group = Application("a")
+    for _ in range(6):
+        group.publish(KEYS[:150])
+        group.reshape()
+    group.join(*"bcd")
+    group.run(8)  # One consumer would need 18 seconds, and each level takes at least one.
+    assert group.handled == group.sent
+
+
+def test_disconnected_consumer_keeps_its_keys_and_gets_no_others() -> None:
+    group = Application(*"abc")
+    group.run(1)
+    before = group.units("c")
+    group.report_disconnected("c")
+    group.leave("a")
+    group.leave("b")
+    assert list(group.range_owners()) == list(before)
+    group.join("d")
+    assert (group.units("c"), group.releasing("c")) == (before, [])
+    group.reshape()
+    assert set(group.locate().values()) == {"d"}
+
+
+@pytest.mark.parametrize("segments", [1, 2])
+def test_handover_to_a_disconnected_consumer_waits_for_its_return(segments: int) -> None:
+    group = Application("a", "b", segments=segments)
+    group.report_disconnected("b")
+    assert not group.releasing("a")
+    group.report_disconnected()
+    group.release_all("a")
+    assert sorted(group.range_owners().values()) == ["a", "b"]
+
+
+def test_saturated_worker_gives_away_half_and_keeps_the_running_key() -> None:
+    group = Application("a", "b")
+    group.run(1)
+    keys = [key for key, name in group.locate().items() if name == "a"][:20]
+    group.publish(sorted(keys, key=lambda key: -message_hash(key, 0)))
+    group.work(group.units("b"))
+    for second in range(2, 6):
+        group.balancer.run(
+            {group.subscription_id: "ab"}, now_seconds=second, saturated=[(group.subscription_id, "a")]
+        )
+    group.release_all("a")
+    owners = group.locate()
+    assert [owners[key] for key, _ in group.logs[0]] == ["a"] * 10 + ["b"] * 10
+
+
+def test_slight_overload_is_settled_for_good() -> None:
+    group = Application("a", "b")
+    group.run(1)
+    owners = group.locate()
+    traffic = [
+        key for name, rate in (("a", 60), ("b", 25)) for key in [k for k in KEYS if owners[k] == name][:rate]
+    ]
+    group.run(45, traffic=traffic)
+    settled = group.locate()
+    group.run(35, traffic=traffic)
+    assert (group.locate(), group.handled, len(group.ranges)) == (settled, group.sent, 2)
 
 
 def test_idle_subscription_is_not_read_until_it_has_a_backlog() -> None:
@@ -152,13 +254,17 @@ def test_ranges_rejoin_under_traffic_when_consumers_leave() -> None:
     assert (group.ranges, group.handled) == ([KeyRange(0)], group.sent)
 
 
-def test_uneven_ranges_become_whole_segments_again() -> None:
+def test_keys_move_back_only_to_make_a_busy_segment_whole(monkeypatch: pytest.MonkeyPatch) -> None:
     group = Application("a", "b", segments=2)
     group.publish([key for key in KEYS if segment_hash(key_hash(key)) < 0x8000] * 6)
     group.run(9)
     assert group.handled == group.sent
+    before = group.locate()
     group.seconds += 30
-    group.run(3)
+    group.run(3, traffic=KEYS[:20])
+    assert (group.locate(), len(group.ranges)) == (before, 3)
+    monkeypatch.setattr(balancer, "BUSY_RATE", 1)
+    group.run(3, traffic=KEYS[:20])
     assert sorted(group.range_owners().values()) == ["a", "b"]
 
 
@@ -171,7 +277,7 @@ def test_unfinished_rejoin_is_given_up(fails_over: bool) -> None:
     assert group.range_owners() == {high: "a"}
     if fails_over:
         group.balancer = Balancer()
-    group.run(2, releasing=False)
+    group.run(3, releasing=False)
     assert (group.range_owners(), group.releasing("a")) == ({low: "a", high: "a"}, [])
 
 
@@ -185,7 +291,7 @@ def test_range_that_is_never_released_rarely_interrupts_its_neighbour() -> None:
         if group.releasing("a"):
             group.release("a", 0, hashes=low.hashes)
             interruptions += 1
-    assert interruptions == 2
+    assert interruptions == 3
 
 
 def test_making_a_subscription_exclusive_keeps_exactly_the_unacknowledged_messages() -> None:
@@ -206,16 +312,18 @@ def test_owner_that_never_releases_does_not_stop_an_exclusive_subscription() -> 
     group = Application("a")
     parts = group.divide(0, [100])
     key_ranges.set_exclusive(name=group.topic.name, subscription="s", exclusive=True)
-    for _ in range(4):
+    for attempt in range(4):
         group.seconds += 600
         group.run(1, releasing=False)
         group.release("a", 0, hashes=parts[0].hashes)
         assert list(group.range_owners()) == parts[1:]
-        group.run(4, releasing=False)
+        group.seconds += 3 * 2**attempt
+        group.run(1, releasing=False)
         assert list(group.range_owners()) == parts
 
 
-def test_consumers_that_acknowledge_rarely_keep_their_keys() -> None:
+@pytest.mark.parametrize("step_seconds", [1, 20])
+def test_consumers_that_acknowledge_rarely_keep_their_keys(step_seconds: int) -> None:
     group = Application("a", "b")
     group.release_all("a")
     before = group.view("a").generation
@@ -223,7 +331,7 @@ def test_consumers_that_acknowledge_rarely_keep_their_keys() -> None:
         group.publish(KEYS[:6])
         if second % 4 == 0:
             group.work(group.units("a" if second % 8 else "b"))
-        group.balancer.run({group.subscription_id: "ab"}, now_seconds=second)
+        group.balancer.run({group.subscription_id: "ab"}, now_seconds=second * step_seconds)
     assert group.view("a").generation == before
 
 

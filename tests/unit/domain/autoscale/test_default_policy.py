@@ -24,7 +24,9 @@ def play(
     for second in range(300):
         now_ms, layout = NOW_MS + second * 1000, case.layout
         joins = sorted(NOW_MS + start * 1000 for start, end in stays if start <= second < end)
-        case = replace(case, stream_consumers={"s": len(joins)}, joined_at_ms={"s": joins})
+        case = replace(
+            case, bucket_consumers={}, stream_consumers={"s": len(joins)}, joined_at_ms={"s": joins}
+        )
         for action in decide(case, now_ms).actions:
             assert isinstance(action, Split)
             layout = layout.apply(layout.plan_split(action.segment_id, action.cuts or None), now_ms)
@@ -55,10 +57,24 @@ def test_pip_483_still_adds_one_segment_a_minute() -> None:
 
 
 def test_only_an_overload_splits_while_consumers_settle() -> None:
-    case = snapshot(1, None, DEFAULT, stream_consumers={"s": 2}, joined_at_ms={"s": [OLD_MS, NOW_MS]})
+    case = snapshot(
+        1, None, DEFAULT, bucket_consumers={}, stream_consumers={"s": 2}, joined_at_ms={"s": [OLD_MS, NOW_MS]}
+    )
     waiting = decide(case, NOW_MS)
     assert (waiting.rule, waiting.next_expiry_ms) == ("CONSUMERS_SETTLING", NOW_MS + 30_000)
     assert decide(replace(case, loads={0: load(20_000)}), NOW_MS).rule == "msgRateIn"
+
+
+@pytest.mark.parametrize(
+    ("profile", "rate", "splits"),
+    [("recommended", 999, False), ("recommended", 1_000, True), ("pip-483", 0, True)],
+)
+def test_consumers_that_share_a_quiet_segment_cause_no_split(profile: str, rate: int, splits: bool) -> None:
+    counts = {"s": 4}
+    case = snapshot(
+        1, {0: load(rate)}, {"profile": profile}, stream_consumers=counts, bucket_consumers=counts
+    )
+    assert (decide(case, NOW_MS).kind == "SPLIT") == splits
 
 
 def test_topic_grows_to_min_segments() -> None:

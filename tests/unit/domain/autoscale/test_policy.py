@@ -48,6 +48,7 @@ DOCUMENTED_DEFAULTS = {
     "splitTargetShare": 0.5,
     "splitToMinSegments": False,
     "consumerSettleSeconds": 0,
+    "shareQuietSegments": False,
     "loadBalancedSplit": False,
     "isolateDominantKey": False,
     "dominantKeyShare": 0.5,

@@ -198,6 +198,7 @@ class SubscriptionModel:
         plan = AssignmentPlan(
             layout=self.layout,
             consumers=frozenset(self.consumers),
+            connected=self.consumers,
             owned=dict(self.ownerships),
             drained=self.drained,
             shares_segments=self.shares_segments,

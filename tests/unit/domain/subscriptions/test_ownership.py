@@ -19,6 +19,7 @@ def rebalanced(before: Mapping[int, Ownership], segments: int, consumers: str) -
     plan = AssignmentPlan(
         layout=layout,
         consumers=frozenset(consumers),
+        connected=sorted(consumers),
         owned={KeyRange(key): before.get(key, Ownership()) for key in layout.segments},
         drained={KeyRange(key) for key in layout.segments if key >= segments},
         shares_segments=False,

@@ -77,6 +77,10 @@ export const GROUPS = {
       "Wait for new consumers",
       "Split once for the consumers that stay this long. 0 splits as each one joins.",
     ),
+    shareQuietSegments: toggle(
+      "Share quiet segments",
+      "Do not split a quiet topic for consumers that can share its segments.",
+    ),
     loadBalancedSplit: toggle("Split by load", "Divide the load evenly instead of the hash range."),
     lookAheadSeconds: seconds("Look-ahead", "Extrapolate rising load this far. 0 turns it off."),
     isolateDominantKey: toggle("Isolate a dominant key", "Split the other keys away from a very busy key."),
@@ -190,6 +194,7 @@ export const LOCAL_FIELDS = [
   "minMergeSegments",
   "maxMergeSegments",
   "consumerSettleSeconds",
+  "shareQuietSegments",
   "loadBalancedSplit",
   "isolateDominantKey",
   "dominantKeyShare",
