@@ -29,7 +29,7 @@ SQL_FILES = (
     _PACKAGE / "storage/postgres/sql/optimistic.sql",
     _PACKAGE / "storage/postgres/sql/cursors.sql",
     _PACKAGE / "storage/postgres/sql/key_ranges.sql",
-    _PACKAGE / "storage/postgres/sql/deferrals.sql",
+    _PACKAGE / "storage/postgres/sql/pending.sql",
     _PACKAGE / "storage/postgres/sql/ordered.sql",
     _PACKAGE / "storage/postgres/sql/queue.sql",
     _PACKAGE / "storage/postgres/sql/trim.sql",

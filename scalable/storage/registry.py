@@ -5,7 +5,7 @@ from contextlib import contextmanager
 
 from scalable.storage.postgres.appends import Appends, ProducerStore
 from scalable.storage.postgres.cursors import CursorStore
-from scalable.storage.postgres.deferrals import DeferralStore
+from scalable.storage.postgres.pending import PendingStore
 from scalable.storage.postgres.lifecycle import SegmentLifecycle
 from scalable.storage.postgres.log import SegmentLog
 from scalable.storage.postgres.ordered import OrderedLogs
@@ -23,7 +23,7 @@ class SegmentStorage(
     SegmentLog,
     OrderedLogs,
     CursorStore,
-    DeferralStore,
+    PendingStore,
     QueueDispatch,
     StorageStats,
     TransactionStore,

@@ -1,7 +1,7 @@
 """The arguments, results and limits of the segment storage."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime
 from sys import maxsize
 from typing import Literal, NamedTuple
@@ -354,22 +354,18 @@ class CursorBacklog:
     """For a checkpoint group, the committed position if a trim has since moved the cursor past messages."""
     first_hash: int = 0
     last_hash: int = MAX_HASH
-    deferral: Sequence[int] | None = None
-    """If there are deferred messages: `ordered_offset`, `due_offset` and how many are not due."""
+    set_aside: int = 0
+    """The number of a stream's pending messages. All other messages below `passed` are acknowledged."""
+    passed: int = 0
 
     @property
     def ordered_offset(self) -> int:
-        """Like `next_offset`, but past the deferred messages."""
-        return self.deferral[0] if self.deferral else self.next_offset
+        """Like `next_offset`, but past the messages that are set aside."""
+        return max(self.next_offset, self.passed)
 
     @property
-    def due_offset(self) -> int:
-        """Like `next_offset`, but past the deferred messages that are not due."""
-        return self.deferral[1] if self.deferral else self.next_offset
-
-    @property
-    def due_backlog(self) -> int:
-        return self.backlog - (self.deferral[2] if self.deferral else 0)
+    def ordered_backlog(self) -> int:
+        return self.backlog - self.set_aside
 
     @property
     def hashes(self) -> Hashes:
@@ -385,12 +381,29 @@ class CursorBacklog:
         return max(0, self.stable_offset - self.position - self.acknowledged - self.aborted)
 
 
-class DeferredMessage(NamedTuple):
-    """A message's offset, that of its batch, and the time until it is due."""
+@dataclass(slots=True)
+class CursorChange:
+    """The offsets that an owner has `passed`, and the key ids by offset of new and old pending messages."""
 
-    offset: int
+    passed: list[tuple[int, int]] = field(default_factory=list)
+    set_aside: dict[int, int] = field(default_factory=dict)
+    finished: dict[int, int] = field(default_factory=dict)
+
+
+class KeyScan(msgspec.Struct, frozen=True):
+    """Asks for a key's pending messages `after` a segment id and an offset, or from the first."""
+
+    key_id: int
+    after: tuple[int, int] | None
+    max_messages: int
+
+
+class PendingMessage(NamedTuple):
+    """A message's segment id and offset, the offset of its batch, and whether a transaction holds it."""
+
+    location: tuple[int, int]
     base_offset: int
-    wait_seconds: float
+    is_held: bool
 
 
 class CursorUsage(NamedTuple):

@@ -11,7 +11,7 @@ from scalable.utils.prepared import Row
 CURSORS = """
 SELECT * FROM segment_cursors(
     %(incarnation)s::bigint, %(segment_id)s::bigint, %(subscription)s::text, %(hashes)s::integer[],
-    %(low)s::bigint, %(max_ranges)s::integer)
+    %(low)s::bigint, %(max_ranges)s::integer, %(for_owner)s::boolean)
 """
 
 
@@ -31,6 +31,7 @@ class PostgresBase:
         *,
         low: int = 0,
         max_ranges: int = MAX_ACKNOWLEDGED_RANGES,
+        for_owner: bool = False,
     ) -> tuple[list[CursorState], int, int]:
         """Return the matching cursors and the start and end offsets of the log."""
         parameters = {
@@ -39,6 +40,7 @@ class PostgresBase:
             "hashes": list(hashes),
             "low": low,
             "max_ranges": max_ranges,
+            "for_owner": for_owner,
         }
         rows = prepared.run(CURSORS, parameters, prepare=True).fetchall()
         if not rows:

@@ -121,9 +121,14 @@ class CursorStore(PostgresBase):
         within: Hashes = ALL_HASHES,
         low: int = 0,
         max_ranges: int = MAX_ACKNOWLEDGED_RANGES,
+        for_owner: bool = False,
     ) -> Sequence[CursorState]:
-        """Return cursors by subscription and hash. Each lists up to `max_ranges` ranges from offset `low`."""
-        return self._read_cursors(key, subscription, within, low=low, max_ranges=max_ranges)[0]
+        """Return cursors by subscription and hash. Each lists up to `max_ranges` ranges from offset `low`.
+
+        With `for_owner`, the messages that are set aside count as acknowledged.
+        """
+        found, _, _ = self._read_cursors(key, subscription, within, low=low, max_ranges=max_ranges, for_owner=for_owner)
+        return found
 
     def cursor(
         self, key: SegmentKey, *, subscription: str, hashes: Hashes = ALL_HASHES
@@ -146,7 +151,7 @@ class CursorStore(PostgresBase):
     ) -> bool:
         """Replace the locked cursors within `hashes` by one. Return False if a transaction prevents that.
 
-        `unacknowledged` has the form of `CursorState.unacknowledged`, without the deferred messages.
+        `unacknowledged` has the form of `CursorState.unacknowledged`, without what is set aside.
         """
         *pending, (frontier, _) = unacknowledged
         (is_joined,) = self._call(

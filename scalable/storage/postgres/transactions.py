@@ -60,7 +60,7 @@ _CURSORS_WITHIN = """
 SELECT wanted.number, found.*
 FROM unnest(%s::bigint[], %s::integer[], %s::integer[], %s::bigint[])
      WITH ORDINALITY AS wanted (segment_id, first, last, low, number),
-     segment_cursors(%s::bigint, segment_id, %s::text, ARRAY[first, last], low, %s::integer) AS found
+     segment_cursors(%s::bigint, segment_id, %s::text, ARRAY[first, last], low, %s::integer, true) AS found
 """
 
 _VISIBLE = f"""

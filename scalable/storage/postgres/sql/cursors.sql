@@ -64,6 +64,23 @@ BEGIN
 END
 $$;
 
+-- Return the position of a key range's owner, which passes the messages that are set aside (see pending.sql).
+CREATE FUNCTION segment_ordered_position(state segment_position) RETURNS bigint LANGUAGE sql IMMUTABLE AS $$
+    SELECT greatest(state.position, state.passed)
+$$;
+
+-- Return the offsets that are neither acknowledged nor set aside.
+CREATE FUNCTION segment_ordered_offsets(state segment_position) RETURNS int8multirange LANGUAGE plpgsql STABLE
+SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET jit = off AS $$
+BEGIN
+    RETURN multirange(int8range(state.frontier, NULL)) + (
+        SELECT coalesce(range_agg(int8range(p.first_offset, p.end_offset)), '{}') FROM (
+            SELECT * FROM segment_pending
+            WHERE cursor_id = state.cursor_id AND first_offset >= segment_ordered_position(state) AND key_id IS NULL
+            ORDER BY first_offset LIMIT state.ranges - state.set_aside) AS p);
+END
+$$;
+
 -- Replace a cursor's state. The new position is the first pending offset, or the frontier if none is pending.
 CREATE FUNCTION segment_save_position(before segment_position, INOUT after segment_position) LANGUAGE plpgsql
 SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off AS $$
@@ -72,6 +89,13 @@ BEGIN
     IF after.ranges > 0 THEN
         SELECT p.first_offset INTO after.position FROM segment_pending p
         WHERE p.cursor_id = before.cursor_id AND p.first_offset >= before.position ORDER BY p.first_offset LIMIT 1;
+    END IF;
+    IF after.set_aside > 0 THEN
+        after.passed := coalesce((
+            SELECT p.first_offset FROM segment_pending p
+            WHERE p.cursor_id = before.cursor_id AND p.first_offset >= segment_ordered_position(before) AND p.key_id IS NULL
+              AND after.ranges > after.set_aside
+            ORDER BY p.first_offset LIMIT 1), after.frontier);
     END IF;
     IF after IS NOT DISTINCT FROM before THEN
         RETURN;
@@ -109,14 +133,20 @@ END
 $$;
 
 -- Remove [low, high) from the pending ranges, whether or not a session has claimed it.
-CREATE FUNCTION segment_remove_pending(INOUT state segment_position, p_log_id bigint, low bigint, high bigint)
-LANGUAGE plpgsql
+-- The owner of a key range does not remove the messages that are set aside.
+CREATE FUNCTION segment_remove_pending(
+    INOUT state segment_position, p_log_id bigint, low bigint, high bigint, by_owner boolean DEFAULT false
+) LANGUAGE plpgsql
 SET enable_seqscan = off SET enable_bitmapscan = off AS $$
 DECLARE
     messages    bigint;
     range_count integer;
+    aside_count integer;
 BEGIN
-    IF state.ranges = 0 OR low >= state.frontier THEN
+    IF by_owner THEN
+        low := greatest(low, segment_ordered_position(state));
+    END IF;
+    IF state.ranges = 0 OR low >= least(high, state.frontier) THEN
         RETURN;
     END IF;
     state := segment_split_pending(state, p_log_id, low);
@@ -124,11 +154,13 @@ BEGIN
     WITH deleted AS (
         DELETE FROM segment_pending p
         WHERE p.cursor_id = state.cursor_id AND p.first_offset >= low AND p.first_offset < high
-        RETURNING p.end_offset - p.first_offset AS messages
+          AND (p.key_id IS NULL OR NOT by_owner)
+        RETURNING p.end_offset - p.first_offset AS messages, p.key_id
     )
-    SELECT coalesce(sum(deleted.messages), 0), count(*) INTO messages, range_count FROM deleted;
+    SELECT coalesce(sum(deleted.messages), 0), count(*), count(deleted.key_id) INTO messages, range_count, aside_count FROM deleted;
     state.pending := state.pending - messages;
     state.ranges := state.ranges - range_count;
+    state.set_aside := state.set_aside - aside_count;
 END
 $$;
 
@@ -161,11 +193,12 @@ END
 $$;
 
 -- Acknowledge [low, high).
-CREATE FUNCTION segment_acknowledge_range(INOUT state segment_position, p_log_id bigint, low bigint, high bigint)
-LANGUAGE plpgsql AS $$
+CREATE FUNCTION segment_acknowledge_range(
+    INOUT state segment_position, p_log_id bigint, low bigint, high bigint, by_owner boolean
+) LANGUAGE plpgsql AS $$
 BEGIN
     state := segment_advance_frontier(state, p_log_id, low);
-    state := segment_remove_pending(state, p_log_id, low, high);
+    state := segment_remove_pending(state, p_log_id, low, high, by_owner);
     state.frontier := greatest(state.frontier, high);
 END
 $$;
@@ -258,8 +291,9 @@ END
 $$;
 
 -- Return the lowest acknowledged ranges that end after `low`, which are the gaps between pending ranges.
-CREATE FUNCTION segment_acknowledged_ranges(state segment_position, low bigint, max_ranges integer) RETURNS int8range[]
-LANGUAGE plpgsql STABLE
+CREATE FUNCTION segment_acknowledged_ranges(
+    state segment_position, low bigint, max_ranges integer, for_owner boolean DEFAULT false
+) RETURNS int8range[] LANGUAGE plpgsql STABLE
 SET enable_seqscan = off SET enable_bitmapscan = off AS $$
 BEGIN
     IF state.ranges = 0 THEN
@@ -270,7 +304,9 @@ BEGIN
             SELECT row.first_offset, row.end_offset FROM (
                 SELECT p.end_offset AS first_offset,
                        lead(p.first_offset, 1, state.frontier) OVER (ORDER BY p.first_offset) AS end_offset
-                FROM segment_pending p WHERE p.cursor_id = state.cursor_id AND p.first_offset >= state.position
+                FROM segment_pending p
+                WHERE p.cursor_id = state.cursor_id AND (p.key_id IS NULL OR NOT for_owner)
+                  AND p.first_offset >= CASE WHEN for_owner THEN segment_ordered_position(state) ELSE state.position END
             ) AS row
             WHERE greatest(row.first_offset, low) < row.end_offset ORDER BY row.first_offset LIMIT max_ranges
         ) AS gap), '{}');
@@ -279,8 +315,10 @@ $$;
 
 -- Return the cursors of a log that lie within p_hashes, for one subscription or for all if it is NULL. If there is none,
 -- return one row with only the log's offsets. If the log is missing, return no row.
+-- For the owner of a key range, the messages that are set aside count as acknowledged.
 CREATE FUNCTION segment_cursors(
-    p_incarnation bigint, p_segment_id bigint, p_subscription text, p_hashes integer[], low bigint, max_ranges integer
+    p_incarnation bigint, p_segment_id bigint, p_subscription text, p_hashes integer[], low bigint, max_ranges integer,
+    for_owner boolean
 ) RETURNS TABLE (
     subscription text, cursor_position bigint, incarnation bigint, generation bigint, acknowledged int8range[],
     hashes integer[], stable_offset bigint, start_offset bigint
@@ -292,8 +330,9 @@ BEGIN
     SELECT * INTO log FROM segment_log l WHERE l.incarnation = p_incarnation AND l.segment_id = p_segment_id;
     IF FOUND THEN
         RETURN QUERY
-        SELECT c.subscription::text, at.position, c.incarnation::bigint, c.generation,
-               segment_acknowledged_ranges(at, low, max_ranges), ARRAY[c.hash_start, c.hash_end], offsets.stable, log.start_offset
+        SELECT c.subscription::text, CASE WHEN for_owner THEN segment_ordered_position(at) ELSE at.position END,
+               c.incarnation::bigint, c.generation, segment_acknowledged_ranges(at, low, max_ranges, for_owner),
+               ARRAY[c.hash_start, c.hash_end], offsets.stable, log.start_offset
         FROM segment_stable_offset(log) AS offsets (stable)
         LEFT JOIN segment_cursor c ON c.log_id = log.log_id AND c.subscription = coalesce(p_subscription, c.subscription)
             AND c.hash_start >= p_hashes[1] AND c.hash_end <= p_hashes[2]
@@ -366,11 +405,11 @@ BEGIN
     before := segment_current_position(cursor.cursor_id);
     after := before;
     IF new_position > before.position THEN
-        after := segment_remove_pending(after, log.log_id, before.position, new_position);
+        after := segment_remove_pending(after, log.log_id, before.position, new_position, true);
         after.frontier := greatest(after.frontier, new_position);
         after := segment_save_position(before, after);
     END IF;
-    cursor_position := after.position;
+    cursor_position := segment_ordered_position(after);
     cursor_incarnation := cursor.incarnation;
 END
 $$;
@@ -415,7 +454,7 @@ BEGIN
             CROSS JOIN LATERAL (
                 SELECT bool_and(0 <= ack.offsets[r][1] AND ack.offsets[r][1] < ack.offsets[r][2] AND ack.offsets[r][2] <= log.stable)
                            AS has_valid_ranges,
-                       state.ranges + greatest(0, max(ack.offsets[r][1])::numeric - greatest(state.frontier, ack.target)) AS ranges
+                       state.ranges - state.set_aside + greatest(0, max(ack.offsets[r][1])::numeric - greatest(state.frontier, ack.target)) AS ranges
                 FROM generate_subscripts(ack.offsets, 1) AS r) AS work
         ), valid AS (
             -- Most cursors have no pending ranges and only move forward. This statement handles all of those.
@@ -435,16 +474,16 @@ BEGIN
         after := before;
         FOREACH bounds SLICE 1 IN ARRAY ARRAY[[0, accepted.target]] || accepted.offsets LOOP
             IF bounds[2] > before.position THEN
-                after := segment_acknowledge_range(after, accepted.log_id, greatest(bounds[1], before.position), bounds[2]);
+                after := segment_acknowledge_range(after, accepted.log_id, greatest(bounds[1], before.position), bounds[2], true);
             END IF;
         END LOOP;
-        positions[accepted.i] := (segment_save_position(before, after)).position;
+        positions[accepted.i] := segment_ordered_position(segment_save_position(before, after));
     END LOOP;
     RETURN positions;
 END
 $$;
 
--- Acknowledge ranges, regardless of which session claimed them.
+-- Acknowledge ranges, regardless of which session claimed them. With a generation, this is the request of an owner.
 --
 -- `rejected` reports a missing cursor, a stale generation or incarnation, or an invalid range.
 -- `too_far_offset` is set if a range starts more than max_ahead batches after the frontier. Nothing changes
@@ -492,10 +531,10 @@ BEGIN
         RETURN;
     END IF;
     FOR i IN 1 .. coalesce(cardinality(firsts), 0) LOOP
-        after := segment_acknowledge_range(after, log.log_id, firsts[i], ends[i]);
+        after := segment_acknowledge_range(after, log.log_id, firsts[i], ends[i], p_generation IS NOT NULL);
     END LOOP;
     after := segment_save_position(before, after);
-    cursor_position := after.position;
+    cursor_position := CASE WHEN p_generation IS NULL THEN after.position ELSE segment_ordered_position(after) END;
     cursor_incarnation := cursor.incarnation;
     cursor_generation := cursor.generation;
 END
@@ -575,7 +614,7 @@ CREATE FUNCTION segment_backlogs(p_incarnation bigint, p_subscription text)
 RETURNS TABLE (
     segment bigint, cursor_name text, cursor_position bigint, acknowledged bigint, log_start bigint, log_end bigint,
     terminated boolean, stable_offset bigint, aborted bigint, next_offset bigint, frontier bigint, first_offset bigint,
-    missed_from bigint, first_hash integer, last_hash integer, deferral bigint[]
+    missed_from bigint, first_hash integer, last_hash integer, set_aside integer, passed bigint
 )
 LANGUAGE plpgsql STABLE
 SET enable_seqscan = off SET enable_bitmapscan = off SET plan_cache_mode = force_generic_plan AS $$
@@ -587,7 +626,8 @@ BEGIN
                l.log_id, at.frontier, coalesce(bounds.pin, bounds.log_end))) ELSE 0 END,
            CASE WHEN bounds.has_aborted THEN segment_pass_aborted(l.log_id, at.position) ELSE at.position END,
            at.frontier, CASE WHEN l.kept_bytes > 0 THEN segment_first_offset(l) ELSE l.start_offset END, at.missed_from,
-           c.hash_start, c.hash_end, CASE WHEN at.ranges > 0 THEN segment_deferral(l.log_id, at) END
+           c.hash_start, c.hash_end, at.set_aside,
+           CASE WHEN bounds.has_aborted AND at.set_aside > 0 THEN segment_pass_aborted(l.log_id, at.passed) ELSE at.passed END
     FROM segment_log l
     CROSS JOIN LATERAL (
         SELECT segment_end_offset(l) AS log_end,

@@ -15,12 +15,12 @@ BEGIN
     IF isempty(offsets) THEN
         RETURN true;
     END IF;
-    -- A hold applies to all parts of a divided range, but only one of them has a deferred message.
+    -- A hold applies to all parts of a divided range, but only one of them has a message that is set aside.
     RETURN offsets <@ (
         SELECT coalesce(range_agg(int8range(p.first_offset, p.end_offset)), '{}')
         FROM segment_cursor own JOIN segment_cursor part USING (log_id, subscription)
         JOIN segment_pending p ON p.cursor_id = part.cursor_id
-        WHERE own.cursor_id = state.cursor_id AND p.deferred_hash IS NOT NULL
+        WHERE own.cursor_id = state.cursor_id AND p.key_id IS NOT NULL
           AND p.first_offset >= lower(offsets) AND p.first_offset < upper(offsets));
 END
 $$;
@@ -66,6 +66,7 @@ DECLARE
     hold     transaction_hold;
     existing transaction_hold;
     holds    transaction_hold[] := '{}';
+    covered  int8multirange;
     capacity bigint;
 BEGIN
     cause := transaction_use(p_id, p_owner, true);
@@ -109,9 +110,15 @@ BEGIN
                 IF max_ranges < (SELECT count(*) FROM unnest(existing.offsets + hold.offsets)) THEN
                     cause := 'scattered';
                 END IF;
-            ELSIF existing.offsets && hold.offsets OR lower(existing.offsets) < greatest(hold.position, request.acknowledged)
-               OR lower(hold.offsets) < existing.position THEN
+            ELSIF existing.offsets && hold.offsets THEN
                 cause := 'held';
+            ELSE
+                -- Neither position may cover the other's messages. It passes those that are set aside.
+                covered := existing.offsets * multirange(int8range(0, greatest(hold.position, request.acknowledged)))
+                         + hold.offsets * multirange(int8range(0, existing.position));
+                IF NOT isempty(covered) AND covered && segment_ordered_offsets(state) THEN
+                    cause := 'held';
+                END IF;
             END IF;
         END LOOP;
         IF max_deliveries IS NOT NULL THEN
@@ -150,7 +157,8 @@ BEGIN
     -- A hold keeps its cursor incarnation, so a void one stays void.
     INSERT INTO transaction_hold AS h SELECT * FROM unnest(holds)
     ON CONFLICT ON CONSTRAINT transaction_hold_pkey DO UPDATE
-    SET offsets = h.offsets + excluded.offsets, position = greatest(h.position, excluded.position);
+    SET offsets = h.offsets + excluded.offsets, position = greatest(h.position, excluded.position),
+        restarts = h.restarts OR excluded.restarts;
 EXCEPTION WHEN SQLSTATE 'ST001' THEN
     RETURN;  -- The exception has undone the writes for the earlier cursors.
 END
@@ -210,10 +218,15 @@ BEGIN
                 IF lower(held) > after.frontier THEN
                     after := segment_advance_frontier(after, hold.log_id, lower(held));
                 ELSIF after.ranges > 0 THEN
-                    after := segment_remove_pending(after, hold.log_id, greatest(lower(held), before.position), upper(held));
+                    after := segment_remove_pending(after, hold.log_id, lower(held), upper(held), true);
                 END IF;
                 after.frontier := greatest(after.frontier, upper(held));
             END LOOP;
+            IF after.set_aside > 0 THEN  -- Such a message must be named. A position passes it.
+                FOR held IN SELECT unnest(hold.offsets) LOOP
+                    after := segment_remove_pending(after, hold.log_id, lower(held), upper(held));
+                END LOOP;
+            END IF;
             after := segment_save_position(before, after);
         ELSE
             UPDATE segment_pending p
@@ -225,8 +238,8 @@ BEGIN
             CONTINUE WHEN NOT hold.restarts AND NOT hold.reassigned;  -- Its consumer sends the messages again.
         END IF;
         resolved := resolved || jsonb_build_array(
-            hold.subscription_id, (hold.log).incarnation, (hold.log).segment_id, hold.hashes, after.position,
-            hold.reassigned);
+            hold.subscription_id, (hold.log).incarnation, (hold.log).segment_id, hold.hashes,
+            segment_ordered_position(after), hold.reassigned);
     END LOOP;
     RETURN to_jsonb(resolved);
 END

@@ -6,14 +6,14 @@
 CREATE FUNCTION segment_recount_pending(before segment_position, after segment_position) RETURNS void LANGUAGE plpgsql
 SET enable_seqscan = off SET enable_bitmapscan = off AS $$
 BEGIN
-    SELECT coalesce(sum(p.end_offset - p.first_offset), 0), count(*) INTO after.pending, after.ranges
+    SELECT coalesce(sum(p.end_offset - p.first_offset), 0), count(*), count(p.key_id) INTO after.pending, after.ranges, after.set_aside
     FROM segment_pending p WHERE p.cursor_id = before.cursor_id AND p.first_offset >= before.position;
     PERFORM segment_save_position(before, after);
 END
 $$;
 
--- Divide a cursor into parts with these bounds, which inherit its state and its holds. A deferred message goes only to
--- the part with its hash.
+-- Divide a cursor into parts with these bounds, which inherit its state and its holds. A message that is set aside goes
+-- only to the part with its hash.
 CREATE FUNCTION segment_divide_cursor(
     p_incarnation bigint, p_segment_id bigint, p_subscription text, hash_starts integer[], hash_ends integer[]
 ) RETURNS void LANGUAGE plpgsql
@@ -33,7 +33,7 @@ BEGIN
     state := segment_current_position(original.cursor_id);
     shared := ARRAY(
         SELECT p FROM segment_pending p
-        WHERE p.cursor_id = original.cursor_id AND p.first_offset >= state.position AND p.deferred_hash IS NULL);
+        WHERE p.cursor_id = original.cursor_id AND p.first_offset >= segment_ordered_position(state) AND p.key_id IS NULL);
     part_ids := ARRAY[original.cursor_id];
     FOR part IN
         INSERT INTO segment_cursor (log_id, subscription, generation, hash_start, hash_end)
@@ -50,16 +50,16 @@ BEGIN
                h.restarts
         FROM transaction_hold h WHERE h.cursor_id = original.cursor_id AND h.cursor_incarnation = original.incarnation;
     END LOOP;
-    IF state.ranges > cardinality(shared) THEN
-        UPDATE segment_pending p SET cursor_id = part_ids[width_bucket(p.deferred_hash, hash_starts)]
-        WHERE p.cursor_id = original.cursor_id AND p.deferred_hash > hash_ends[1];
+    IF state.set_aside > 0 THEN
+        UPDATE segment_pending p SET cursor_id = part_ids[width_bucket((p.key_id & 65535)::integer, hash_starts)]
+        WHERE p.cursor_id = original.cursor_id AND p.key_id & 65535 > hash_ends[1];
         PERFORM segment_recount_pending(at, at) FROM unnest(part_ids) AS id, segment_current_position(id) AS at;
     END IF;
 END
 $$;
 
 -- Replace the cursors within p_hashes by one that has acknowledged everything below p_frontier except the ranges
--- [firsts, ends) and their deferred messages.
+-- [firsts, ends) and the messages that are set aside.
 -- Return false and change nothing if a transaction holds messages on any of them.
 CREATE FUNCTION segment_join_cursors(
     p_incarnation bigint, p_segment_id bigint, p_subscription text, p_hashes integer[], p_generation bigint,
@@ -79,7 +79,7 @@ BEGIN
         RETURN false;
     END IF;
     DELETE FROM segment_cursor WHERE cursor_id = ANY (part_ids);
-    DELETE FROM segment_pending WHERE cursor_id = ANY (part_ids) AND deferred_hash IS NULL;
+    DELETE FROM segment_pending WHERE cursor_id = ANY (part_ids) AND key_id IS NULL;
     DELETE FROM segment_position WHERE cursor_id = ANY (part_ids);
     INSERT INTO segment_cursor (log_id, subscription, generation, hash_start, hash_end)
     VALUES (target_id, p_subscription, p_generation, p_hashes[1], p_hashes[2]) RETURNING * INTO joined;

@@ -39,6 +39,7 @@ DECLARE
     cursor    segment_cursor;
     target_id bigint;
     target    bigint;
+    before    segment_position;
 BEGIN
     FOR i IN 1 .. cardinality(segment_ids) LOOP
         segment := segment_ids[i];
@@ -57,9 +58,9 @@ BEGIN
                     SELECT min(p.first_offset) FROM segment_pending p
                     WHERE p.cursor_id = target_id AND p.first_offset BETWEEN cursor_position AND positions[i]
                       AND p.session IS NOT NULL AND p.due_at > clock_timestamp()));
-                cursor_position := (segment_acknowledge(
-                    p_incarnation, segment, cursor.subscription, ARRAY[cursor.hash_start, cursor.hash_end],
-                    cursor.generation, NULL, target)).cursor_position;
+                before := segment_current_position(target_id);
+                cursor_position := (segment_save_position(
+                    before, segment_acknowledge_range(before, log.log_id, before.position, target, false))).position;
             END IF;
             RETURN NEXT;
         END LOOP;

@@ -1,0 +1,459 @@
+"""The rule of ordered delivery. See docs/design/ordered-delivery.md.
+
+A message may go to a consumer if every earlier unacknowledged message of its key is already with that
+consumer. Within a key range, its single owner ensures that. The messages that a range leaves behind are
+*pending*, and a consumer keeps track of them with `PendingMessages`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass, field
+from enum import Enum, auto
+from math import inf
+from typing import Annotated, Literal, NamedTuple
+
+import mmh3
+import msgspec
+
+from scalable.domain.keyspace import MAX_HASH, key_hash
+from scalable.domain.subscriptions.key_ranges import message_hash
+
+MAX_BLOCKED_KEYS = 100_000
+"""At this many keys with waiting messages, a subscription's ranges read no further."""
+MAX_PENDING_MESSAGES = 1_000_000
+"""At this many, a range stops at the next message of a blocked key."""
+MAX_HELD_MESSAGES = 50_000
+"""A consumer with more finishes some before it claims messages or leaves a range."""
+MAX_UNSENT_RECORDS = 10_000
+MAX_LOOK_AHEAD = 10_000
+"""A consumer stops reading after this many messages in a row whose keys are with other consumers."""
+MAX_CLAIMED_MESSAGES = 4_096
+MAX_CLAIMED_RETRIES = 256
+MAX_ERROR_LENGTH = 500
+
+HOLD_AFTER_SECONDS = 1.0
+"""How long a range waits for acknowledgements before it is left. This only saves writes."""
+SYNC_INTERVAL_SECONDS = 0.1
+POLL_SECONDS = 1.0
+POLLED_KEYS_PER_SECOND = 10_000
+
+# Keys
+
+Number = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
+Milliseconds = Annotated[int, msgspec.Meta(ge=0, le=2**62)]
+BucketHash = Annotated[int, msgspec.Meta(ge=0, le=MAX_HASH)]
+Location = tuple[Number, Number]
+"""A segment id and an offset. A key's messages are in this order, because parents have lower ids."""
+
+MAX_KEY_HASH = 2**32 - 1
+KEYLESS = 1 << 61
+DELAYED = 1 << 62
+
+
+def identify_key(key: str | None, location: Location) -> int:
+    """Return the *key id* of a message: the hash of its key, or an id of its own if it has none.
+
+    The low 16 bits of any key id are the message's bucket hash.
+    """
+    if key is not None:
+        return key_hash(key)
+    return KEYLESS | _hash_location(location) | message_hash(None, location[1])
+
+
+def identify_delayed(key_id: int, location: Location) -> int:
+    """Return the key id of a delayed message, which is exempt from the order of its key."""
+    return DELAYED | _hash_location(location) | key_id & (KEYLESS | MAX_HASH)
+
+
+def _hash_location(location: Location) -> int:
+    return mmh3.hash128(b"%d:%d" % location) & KEYLESS - 1 & ~MAX_HASH
+
+
+# Requests and responses
+
+AttemptState = Literal["running", "stuck", "waiting"]
+
+
+class Attempt(NamedTuple):
+    """The latest attempt at a key's oldest message. If a claim finds it `running`, a process has crashed."""
+
+    location: Location
+    state: AttemptState
+    failures: Number
+    error: Annotated[str, msgspec.Meta(max_length=MAX_ERROR_LENGTH, pattern=r"^[^\x00]*\Z")]
+
+
+class Record(NamedTuple):
+    """Makes a message of a range pending. A delayed one has a delivery time, and the hash of its key."""
+
+    location: Location
+    generation: Number
+    key_id: Number
+    deliver_at_ms: Number = 0
+    key_hash: Annotated[int, msgspec.Meta(ge=0, le=MAX_KEY_HASH)] | None = None
+
+
+class Holding(NamedTuple):
+    """The consumer has a key's pending messages up to and including `until`, or none.
+
+    It claims no more of them while the key `is_paused`. After an `attempt`, nobody does for `delay_ms`.
+    """
+
+    key_id: Number
+    until: Location | None
+    is_paused: bool = False
+    attempt: Attempt | None = None
+    delay_ms: Milliseconds = 0
+
+
+class RangeProgress(NamedTuple):
+    """A range that the consumer owns. It has passed the offsets below `position` and those in `ranges`."""
+
+    segment_id: Number
+    hashes: tuple[BucketHash, BucketHash]
+    generation: Number
+    position: Number = 0
+    ranges: Sequence[tuple[Number, Number]] = ()
+
+
+class SyncRequest(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_only=True):
+    """A consumer's changes, which are stored atomically, and its wish for more pending messages.
+
+    Attributes:
+        request_id: Rises with each new request. The changes of a repeated one are not stored again.
+        member_epoch: From the assignment. It changes when the consumer loses all that it holds.
+        acknowledged: Pending messages, each after its key id.
+        max_retries: How many of the `max_messages` may have had an attempt.
+        wants_keys: Whether the response must list the blocked keys of the `ranges`.
+    """
+
+    request_id: Number
+    member_epoch: Number
+    ranges: Sequence[RangeProgress] = ()
+    records: Sequence[Record] = ()
+    holdings: Sequence[Holding] = ()
+    acknowledged: Sequence[tuple[Number, Location]] = ()
+    max_messages: Annotated[int, msgspec.Meta(ge=0, le=MAX_CLAIMED_MESSAGES)] = 0
+    max_retries: Annotated[int, msgspec.Meta(ge=0, le=MAX_CLAIMED_RETRIES)] = 0
+    wants_keys: bool = False
+
+    @property
+    def has_changes(self) -> bool:
+        return bool(self.records or self.holdings or self.acknowledged)
+
+
+class Claim(NamedTuple):
+    """A key's next pending messages. It lapses unless the next request has a `Holding` for them.
+
+    `is_complete` means that no more are waiting, and `is_suspect` that the key's last holder has vanished.
+    """
+
+    key_id: int
+    locations: Sequence[Location]
+    is_complete: bool
+    is_suspect: bool = False
+    attempt: Attempt | None = None
+
+
+Bound = Literal["keys", "messages"]
+
+
+class BlockedKeys(msgspec.Struct, frozen=True, kw_only=True):
+    """The hashes of the keys that have `waiting` messages, or whose holder is a `foreign` consumer.
+
+    `has_pending` also counts keyless and delayed messages. The subscription may have reached a `bound`.
+    """
+
+    waiting: Sequence[int] = ()
+    foreign: Sequence[int] = ()
+    has_pending: bool = False
+    bound: Bound | None = None
+
+
+class SyncResponse(msgspec.Struct, frozen=True, kw_only=True):
+    """The outcome of a request. Nothing was stored if the consumer `is_fenced` or has `lost` records.
+
+    Attributes:
+        generation: The subscription's, which lets a client notice that the database was rolled back.
+        is_fenced: Whether the member epoch is outdated.
+        lost: The records whose ranges have a new generation.
+        wait_ms: The time until more messages can be claimed, if that is before the next poll.
+    """
+
+    request_id: int
+    generation: int = 0
+    is_fenced: bool = False
+    lost: Sequence[Record] = ()
+    claims: Sequence[Claim] = ()
+    keys: BlockedKeys | None = None
+    wait_ms: int | None = None
+
+
+class PendingKey(msgspec.Struct):
+    """What the server knows of a key with pending messages. Those after `held_until` are *waiting*.
+
+    The owner of the range with `key_hash` can claim them from `due_at_ms` on, unless another consumer is the
+    `holder`. `has_waiting` stays set after a skip or an eviction, until a claim finds nothing.
+    """
+
+    key_id: int
+    key_hash: int
+    due_at_ms: int
+    holder: str | None = None
+    held_until: Location | None = None
+    has_waiting: bool = True
+    is_paused: bool = False
+    is_suspect: bool = False
+    attempt: Attempt | None = None
+
+
+# The consumer's side
+
+
+class Verdict(Enum):
+    """What to do with the next message of a range."""
+
+    DELIVER = auto()
+    SET_ASIDE = auto()
+    WAIT = auto()
+    """The range stops until the next response."""
+
+
+@dataclass(slots=True)
+class _Changes:
+    """What has happened since the last request. `holdings` has each key's new attempt and its due time."""
+
+    records: list[Record] = field(default_factory=list)
+    holdings: dict[int, tuple[Attempt, float] | None] = field(default_factory=dict)
+    acknowledged: list[tuple[int, Location]] = field(default_factory=list)
+    set_aside: set[int] = field(default_factory=set)
+    given_back: set[int] = field(default_factory=set)
+
+    def __bool__(self) -> bool:
+        return bool(self.records or self.holdings)
+
+
+class PendingMessages:
+    """One consumer's blocked keys, and the pending messages that it holds. Times are monotonic seconds.
+
+    The caller has three duties:
+
+    * It delivers claimed messages before those of its ranges, and nothing from a new range until the request
+      of `load_keys` is confirmed.
+    * It makes a message pending only together with the earlier unfinished ones of its key.
+    * Its ranges pass a pending message as if it were acknowledged. Unless `is_confirmed`, their progress may
+      therefore reach the server only in a request of this class.
+    """
+
+    def __init__(self, on_change: Callable[[], None] = lambda: None) -> None:
+        self._on_change = on_change
+        self._next_id = 1
+        self.reset(0)
+
+    def reset(self, member_epoch: int) -> None:
+        """Forget everything. The caller drops its ranges and its held messages."""
+        self.member_epoch = member_epoch
+        self.confirmed_id, self._next_id = self._next_id, self._next_id + 1
+        self.request: SyncRequest | None = None
+        """The request without a response. Send it again after a reconnect."""
+        self.blocked: set[int] = set()
+        self.bound: Bound | None = None
+        self.held_count = 0
+        self._held: dict[int, set[Location]] = {}
+        self._changes = self._sent = _Changes()
+        self._foreign: Collection[int] = ()
+        self._paused: set[int] = set()
+        self._returning: set[int] = set()
+        """The keys that catch up. Setting more of their messages aside would keep them blocked forever."""
+        self._retries: dict[int, Location] = {}
+        self._looked_ahead = 0
+        self._requested_at, self._claim_at, self._poll_at = -inf, inf, inf
+        self._is_urgent = self._needs_keys = False
+
+    # The rule
+
+    def decide(self, key_id: int) -> Verdict:
+        """Judge the next message of a range. Without `blocked` keys or a `bound`, all are delivered."""
+        if key_id not in self.blocked:
+            return Verdict.WAIT if self.bound == "keys" else Verdict.DELIVER
+        must_wait = (
+            self.bound
+            or key_id in self._returning
+            or len(self._changes.records) >= MAX_UNSENT_RECORDS
+            or (self._looked_ahead >= MAX_LOOK_AHEAD and key_id in self._foreign)
+        )
+        return Verdict.WAIT if must_wait else Verdict.SET_ASIDE
+
+    def on_delivered(self) -> None:
+        self._looked_ahead = 0
+
+    def set_aside(self, record: Record) -> None:
+        """Make a message of a blocked key, or a delayed one, pending without a holder."""
+        self._changes.records.append(record)
+        self._changes.set_aside.add(record.key_id)
+        self._looked_ahead += record.key_id in self._foreign
+        self._is_urgent |= len(self._changes.records) >= MAX_UNSENT_RECORDS
+        self._on_change()
+
+    # Held messages
+
+    def hold(self, record: Record) -> None:
+        """Make a message pending that the application has received."""
+        self._changes.records.append(record)
+        self._add_held(record.key_id, [record.location])
+
+    def acknowledge(self, key_id: int, location: Location) -> None:
+        if location in self._held.get(key_id, ()):
+            self._changes.acknowledged.append((key_id, location))
+            self._remove_held(key_id, [location])
+
+    def give_back(self, key_id: int, first: Location) -> list[Location]:
+        """Block a key, and stop holding its messages from `first` on. Return them."""
+        locations = [each for each in self._held.get(key_id, ()) if each >= first]
+        self._remove_held(key_id, locations)
+        self._changes.given_back.add(key_id)
+        self._returning.discard(key_id)
+        self.blocked.add(key_id)
+        return locations
+
+    def pause(self, key_id: int, last: Location) -> list[Location]:
+        """Give back a held key's messages after `last`, and claim none until `resume`."""
+        self._paused.add(key_id)
+        return self.give_back(key_id, (last[0], last[1] + 1))
+
+    def resume(self, key_id: int) -> None:
+        if key_id in self._paused:
+            self._paused.remove(key_id)
+            self._touch(key_id)
+
+    def record_attempt(self, key_id: int, attempt: Attempt, due_at: float) -> None:
+        """Store an attempt at a held message for whoever claims it next, no sooner than `due_at`."""
+        error = "".join(filter(str.isprintable, " ".join(attempt.error.split())[:MAX_ERROR_LENGTH]))
+        self._changes.holdings[key_id] = attempt._replace(error=error), due_at
+        self._on_change()
+
+    def _add_held(self, key_id: int, locations: Collection[Location]) -> None:
+        self._held.setdefault(key_id, set()).update(locations)
+        self.held_count += len(locations)
+        self._touch(key_id)
+
+    def _remove_held(self, key_id: int, locations: Collection[Location]) -> None:
+        held = self._held.get(key_id, set())
+        held.difference_update(locations)
+        self.held_count -= len(locations)
+        if self._retries.get(key_id) in locations:
+            del self._retries[key_id]
+        if not held:
+            self._held.pop(key_id, None)
+            self._paused.discard(key_id)
+        self._touch(key_id)
+
+    def _touch(self, key_id: int) -> None:
+        self._changes.holdings.setdefault(key_id)
+        self._on_change()
+
+    # Requests
+
+    @property
+    def is_confirmed(self) -> bool:
+        """Whether the server has stored all changes."""
+        return not (self._changes or (self.request and self._sent))
+
+    @property
+    def covering_id(self) -> int:
+        """The `confirmed_id` at which the changes so far are stored."""
+        if self._changes:
+            return self._next_id
+        return self.request.request_id if self.request and self._sent else self.confirmed_id
+
+    def flush(self) -> int:
+        """Have the changes sent without delay, and return the `covering_id`."""
+        if self._changes:
+            self._is_urgent = True
+            self._on_change()
+        return self.covering_id
+
+    def load_keys(self) -> int:
+        """Ask for the blocked keys of new ranges. Return the `confirmed_id` at which they are known."""
+        self._is_urgent = self._needs_keys = True
+        self._on_change()
+        return self._next_id
+
+    def next_request_at(self, *, has_room: bool) -> float:
+        """Return when to call `start_request`. `has_room` says if the caller could take claimed messages."""
+        if self.request is not None:
+            return inf
+        claim_at = self._claim_at if has_room and self.held_count < MAX_HELD_MESSAGES else inf
+        if self._is_urgent or claim_at == -inf:
+            return -inf
+        earliest = self._requested_at + SYNC_INTERVAL_SECONDS
+        return earliest if self._changes else max(earliest, min(claim_at, self._poll_at))
+
+    def start_request(self, ranges: Sequence[RangeProgress], *, max_messages: int, now: float) -> SyncRequest:
+        """Build the next request from all owned ranges, with all of their unconfirmed progress."""
+        self._sent, self._changes = self._changes, _Changes()
+        self.request = SyncRequest(
+            request_id=self._next_id,
+            member_epoch=self.member_epoch,
+            ranges=ranges,
+            records=self._sent.records,
+            holdings=[self._describe(key_id, now) for key_id in self._sent.holdings],
+            acknowledged=self._sent.acknowledged,
+            max_messages=max(0, min(max_messages, MAX_CLAIMED_MESSAGES, MAX_HELD_MESSAGES - self.held_count)),
+            max_retries=max(0, MAX_CLAIMED_RETRIES - len(self._retries)),
+            wants_keys=self._needs_keys or now >= self._poll_at,
+        )
+        self._next_id, self._requested_at = self._next_id + 1, now
+        self._is_urgent = self._needs_keys = False
+        return self.request
+
+    def _describe(self, key_id: int, now: float) -> Holding:
+        attempt, due_at = self._sent.holdings[key_id] or (None, now)
+        until, delay_ms = max(self._held.get(key_id, ()), default=None), round(max(0, due_at - now) * 1_000)
+        return Holding(key_id, until, key_id in self._paused, attempt, delay_ms)
+
+    def on_response(self, response: SyncResponse, now: float) -> list[Claim]:
+        """Apply the response to `request`, and return the claims whose messages the consumer now holds.
+
+        If the response `is_fenced`, call `reset` instead. If it has `lost` records, drop their ranges.
+        """
+        request, self.request = self.request, None
+        assert request is not None
+        self._on_change()
+        if response.lost:
+            self._repeat_without(response.lost)
+            return []
+        self.confirmed_id = request.request_id
+        changed = self._changes.set_aside | self._changes.given_back
+        if keys := response.keys:
+            self.blocked = {*keys.waiting, *keys.foreign, *changed, *self._paused}
+            self._foreign, self.bound, self._poll_at = set(keys.foreign), keys.bound, inf
+        if self._poll_at == inf and (keys is None or keys.has_pending or self.blocked):
+            self._poll_at = now + max(POLL_SECONDS, len(self.blocked) / POLLED_KEYS_PER_SECOND)
+        # The server did not know what was given back meanwhile, so these would skip messages.
+        claims = [each for each in response.claims if each.key_id not in self._changes.given_back]
+        for claim in claims:
+            self._add_held(claim.key_id, claim.locations)
+            if claim.attempt:
+                self._retries[claim.key_id] = claim.attempt.location
+            if claim.is_complete and claim.key_id not in changed:
+                self.blocked.discard(claim.key_id)
+        if request.max_messages:
+            self._returning = self.blocked.intersection(each.key_id for each in claims if not each.attempt)
+            self._claim_at = inf if response.wait_ms is None else now + response.wait_ms / 1_000
+        else:
+            self._claim_at = min(self._claim_at, now)
+        if self._returning or response.wait_ms == 0:
+            self._claim_at = -inf
+        return claims
+
+    def _repeat_without(self, lost: Sequence[Record]) -> None:
+        sent, changes, dropped = self._sent, self._changes, set(lost)
+        changes.records[:0] = (each for each in sent.records if each not in dropped)
+        changes.acknowledged[:0] = sent.acknowledged
+        changes.holdings |= {key: changes.holdings.get(key) or each for key, each in sent.holdings.items()}
+        for each in lost:
+            if each.location in self._held.get(each.key_id, ()):
+                self._remove_held(each.key_id, [each.location])
+        self.load_keys()

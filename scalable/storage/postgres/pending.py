@@ -1,0 +1,87 @@
+"""The pending messages of stream subscriptions, which their cursors have set aside."""
+
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+
+from scalable.domain.errors import PositionInvalid
+from scalable.domain.ranges import merge_ranges
+from scalable.domain.subscriptions.key_ranges import KeyRange
+from scalable.domain.subscriptions.pending import MAX_PENDING_MESSAGES
+from scalable.storage.postgres.base import PostgresBase, key_parameters, multirange, to_json
+from scalable.storage.types import CursorChange, HoldRequest, KeyScan, PendingMessage, Ranges, SegmentKey
+from scalable.utils import prepared
+
+_SET_ASIDE = "SELECT * FROM segment_set_aside(%s::bigint, %s::text, %s::jsonb, %s::integer)"
+_LIST = "SELECT * FROM segment_list_set_aside(%s::bigint, %s::text, %s::jsonb)"
+_RESTORE_ORDER = "SELECT segment_restore_order(%s::bigint, %s::text)"
+_LOCATE = """
+SELECT c.hash_start, c.hash_end, c.generation, array_agg(p.first_offset)
+  FROM segment_log l JOIN segment_cursor c USING (log_id), unnest(%(offsets)s::text::int8multirange) AS run,
+       LATERAL (SELECT * FROM segment_pending WHERE cursor_id = c.cursor_id
+                   AND first_offset >= lower(run) AND first_offset < upper(run) OFFSET 0) AS p
+ WHERE l.incarnation = %(incarnation)s AND l.segment_id = %(segment_id)s AND c.subscription = %(subscription)s
+   AND p.key_id IS NOT NULL
+ GROUP BY 1, 2, 3 ORDER BY 1
+"""
+
+
+class PendingStore(PostgresBase):
+    """Missing stores and cursors are ignored. A writer must hold the subscription lock."""
+
+    def set_aside(
+        self, *, incarnation: int, subscription: str, changes: Mapping[KeyRange, CursorChange]
+    ) -> dict[int, int]:
+        """Change cursors, and return the highest ordered position that one has in each segment.
+
+        Raises PositionInvalid, after which the caller must roll back.
+        """
+        rows = [
+            {
+                "segment_id": key.segment_id,
+                "first_hash": key.hashes[0],
+                "passed": multirange(merge_ranges([*each.passed, *((at, at + 1) for at in each.set_aside)])),
+                "offsets": list(each.set_aside),
+                "key_ids": list(each.set_aside.values()),
+                "finished_offsets": list(each.finished),
+                "finished_key_ids": list(each.finished.values()),
+            }
+            for key, each in changes.items()
+        ]
+        found = prepared.execute(_SET_ASIDE, [incarnation, subscription, to_json(rows), MAX_PENDING_MESSAGES])
+        for segment_id, position in found:
+            if position is None:
+                own = [each for key, each in changes.items() if key.segment_id == segment_id]
+                last = max(at for each in own for at in [*each.set_aside, *(end for _, end in each.passed)])
+                raise PositionInvalid(segment_id=segment_id, position=last, problem="it was never delivered")
+        return dict(sorted(found))
+
+    def list_set_aside(
+        self, *, incarnation: int, subscription: str, scans: Sequence[KeyScan]
+    ) -> Mapping[int, list[PendingMessage]]:
+        """Return the messages by key id, oldest first. Keys without any are left out."""
+        found = defaultdict(list)
+        rows = prepared.execute(_LIST, [incarnation, subscription, to_json(scans)]) if scans else []
+        for key_id, segment_id, offset, base_offset, is_held in sorted(rows):
+            found[key_id].append(PendingMessage((segment_id, offset), base_offset, is_held))
+        return dict(found)
+
+    def plan_pending_holds(self, key: SegmentKey, *, subscription: str, offsets: Ranges) -> list[HoldRequest]:
+        """Return a request for each cursor that has set aside any of these offsets."""
+        parameters = {**key_parameters(key), "subscription": subscription, "offsets": multirange(offsets)}
+        return [
+            HoldRequest(
+                key.segment_id,
+                subscription,
+                generation,
+                merge_ranges((at, at + 1) for at in found),
+                position=0,
+                acknowledged=0,
+                hashes=(first, last),
+                restarts=False,
+            )
+            for first, last, generation, found in prepared.execute(_LOCATE, parameters, prepare=False)
+        ]
+
+    def restore_order(self, *, incarnation: int, subscription: str) -> None:
+        """Make the pending messages of locked cursors ordinary unacknowledged ones."""
+        prepared.execute(_RESTORE_ORDER, [incarnation, subscription])

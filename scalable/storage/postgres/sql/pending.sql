@@ -1,0 +1,117 @@
+-- The pending messages of stream subscriptions. See docs/design/ordered-delivery.md.
+--
+-- Such a message is *set aside*: its row in segment_pending has a key_id, and the owner of its key range passes it
+-- without acknowledging it. The caller has locked the subscription.
+--
+-- Only the index by key has `cursor_id + 0`. A plan that was made for a small table thus cannot scan a whole cursor.
+
+-- Apply a list of CursorChange objects. Return each cursor's ordered position, or NULL and stop if a change reaches
+-- beyond the log or leaves more than max_unfinished messages behind.
+CREATE FUNCTION segment_set_aside(p_incarnation bigint, p_subscription text, changes jsonb, max_unfinished integer)
+RETURNS TABLE (segment bigint, ordered_position bigint) LANGUAGE plpgsql
+SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off SET plan_cache_mode = force_generic_plan AS $$
+DECLARE
+    change  record;
+    before  segment_position;
+    after   segment_position;
+    unread  int8multirange;
+    run     int8range;
+    added   bigint;
+    removed bigint;
+BEGIN
+    FOR change IN
+        SELECT r.*, stored.* FROM jsonb_to_recordset(changes) AS r (
+            segment_id bigint, first_hash integer, passed int8multirange, offsets bigint[], key_ids bigint[],
+            finished_offsets bigint[], finished_key_ids bigint[]),
+        LATERAL (SELECT l.log_id, segment_stable_offset(l) AS stable, c.cursor_id
+                 FROM segment_log l JOIN segment_cursor c USING (log_id)
+                 WHERE l.incarnation = p_incarnation AND l.segment_id = r.segment_id
+                   AND c.subscription = p_subscription AND c.hash_start = r.first_hash LIMIT 1) AS stored
+        ORDER BY stored.cursor_id
+    LOOP
+        PERFORM FROM segment_cursor c WHERE c.cursor_id = change.cursor_id FOR NO KEY UPDATE;
+        CONTINUE WHEN NOT FOUND;
+        segment := change.segment_id;
+        before := segment_current_position(change.cursor_id);
+        after := before;
+        IF upper(change.passed) > change.stable OR max_unfinished < segment_count_offsets(
+            multirange(int8range(before.frontier, greatest(before.frontier, upper(change.passed)))) - change.passed)
+        THEN
+            ordered_position := NULL;
+            RETURN NEXT;
+            RETURN;
+        END IF;
+        -- A message that was skipped, evicted or hidden meanwhile must not come back.
+        unread := CASE WHEN change.offsets = '{}' THEN '{}' ELSE
+            segment_ordered_offsets(before) - segment_aborted_offsets(change.log_id, before.frontier, change.stable) END;
+        FOR run IN SELECT unnest(change.passed) LOOP
+            after := segment_acknowledge_range(after, change.log_id, lower(run), upper(run), true);
+        END LOOP;
+        INSERT INTO segment_pending (cursor_id, first_offset, end_offset, batch_offset, due_at, deliveries, key_id)
+        SELECT change.cursor_id, new.at, new.at + 1, b.base_offset,
+               greatest(statement_timestamp(), before.due_floor, segment_due_at(b.deliver_at_ms)), 0, new.key_id
+        FROM unnest(change.offsets, change.key_ids) AS new (at, key_id),
+        LATERAL (SELECT a.base_offset, a.deliver_at_ms FROM segment_batch a
+                 WHERE a.log_id = change.log_id AND a.base_offset <= new.at ORDER BY a.base_offset DESC LIMIT 1) AS b
+        WHERE unread @> new.at;
+        GET DIAGNOSTICS added = ROW_COUNT;
+        DELETE FROM segment_pending d WHERE d.ctid = ANY (ARRAY(
+            SELECT (SELECT p.ctid FROM segment_pending p
+                    WHERE p.key_id = done.key_id AND p.cursor_id + 0 = change.cursor_id AND p.first_offset = done.at)
+            FROM unnest(change.finished_offsets, change.finished_key_ids) AS done (at, key_id)));
+        GET DIAGNOSTICS removed = ROW_COUNT;
+        after.set_aside := after.set_aside + added - removed;
+        after.pending := after.pending + added - removed;
+        after.ranges := after.ranges + added - removed;
+        ordered_position := segment_ordered_position(segment_save_position(before, after));
+        RETURN NEXT;
+    END LOOP;
+END
+$$;
+
+-- List the next messages of keys, given as a list of KeyScan objects. `is_held` means held by a transaction.
+CREATE FUNCTION segment_list_set_aside(p_incarnation bigint, p_subscription text, scans jsonb)
+RETURNS TABLE (id bigint, segment bigint, at_offset bigint, base_offset bigint, is_held boolean) LANGUAGE plpgsql STABLE
+SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off SET plan_cache_mode = force_generic_plan AS $$
+BEGIN
+    RETURN QUERY
+    WITH cursors AS MATERIALIZED (
+        SELECT l.segment_id::bigint, c.cursor_id, c.hash_start, c.hash_end, state.position,
+               (SELECT coalesce(range_agg(h.offsets), '{}') FROM transaction_hold h
+                WHERE h.cursor_id = c.cursor_id AND h.cursor_incarnation = c.incarnation) AS held
+        FROM segment_log l,
+        LATERAL (SELECT * FROM segment_cursor WHERE log_id = l.log_id AND subscription = p_subscription OFFSET 0) AS c,
+        segment_current_position(c.cursor_id) AS state
+        WHERE l.incarnation = p_incarnation AND state.set_aside > 0
+    )
+    SELECT scan.key_id, found.* FROM jsonb_to_recordset(scans) AS scan (key_id bigint, after bigint[], max_messages integer),
+    LATERAL (
+        SELECT c.segment_id, row.first_offset, row.batch_offset, c.held @> row.first_offset FROM cursors c, LATERAL (
+            SELECT p.first_offset, p.batch_offset FROM segment_pending p
+            WHERE p.key_id = scan.key_id AND p.cursor_id + 0 = c.cursor_id
+              AND p.first_offset > CASE WHEN c.segment_id = scan.after[1] THEN scan.after[2] ELSE c.position - 1 END
+            ORDER BY p.first_offset LIMIT scan.max_messages) AS row
+        WHERE scan.key_id & 65535 BETWEEN c.hash_start AND c.hash_end AND c.segment_id >= coalesce(scan.after[1], 0)
+        ORDER BY 1, 2 LIMIT scan.max_messages) AS found;
+END
+$$;
+
+-- Return the messages that are set aside to the order of their ranges. The caller has locked the cursors.
+CREATE FUNCTION segment_restore_order(p_incarnation bigint, p_subscription text) RETURNS void LANGUAGE plpgsql
+SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off AS $$
+DECLARE
+    before segment_position;
+    after  segment_position;
+BEGIN
+    FOR before IN
+        SELECT state.* FROM segment_log l JOIN segment_cursor c USING (log_id), segment_current_position(c.cursor_id) AS state
+        WHERE l.incarnation = p_incarnation AND c.subscription = p_subscription AND state.set_aside > 0
+    LOOP
+        UPDATE segment_pending p SET key_id = NULL WHERE p.cursor_id = before.cursor_id AND p.key_id IS NOT NULL;
+        after := before;
+        after.set_aside := 0;
+        after.passed := 0;
+        PERFORM segment_save_position(before, after);
+    END LOOP;
+END
+$$;
