@@ -16,6 +16,7 @@ from scalable.wire.frames import (
     SendError,
     Skipped,
     Snapshot,
+    Synced,
     Welcome,
 )
 from scalable.wire.frames.base import MAX_OBSERVED_COUNTERS, Observed
@@ -97,6 +98,8 @@ def _counters(frame: Frame | Deliveries | QueueDeliveries, subscription_id: int)
                 "term": frame.term,
                 f"generation:{subscription_id}": frame.generation,
             }
+        case Synced():
+            counters = {f"generation:{subscription_id}": frame.response.generation}
         case Welcome() if subscription_id:
             counters = {f"generation:{subscription_id}": 0}
     return counters

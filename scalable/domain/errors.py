@@ -866,7 +866,7 @@ class ConsumerBusy(Conflict):
 class ConsumersIncompatible(ConsumerBusy):
     code = "consumers_incompatible"
     message_template = (
-        "Classic Key_Shared consumers cannot share subscription {subscription} with SDK or V5 consumers."
+        "SDK, V5 and classic Key_Shared consumers cannot share subscription {subscription} with each other."
     )
     hint_template = "Close all consumers of the other kind first, or use another subscription."
 

@@ -85,11 +85,14 @@ _WRITE_DISCONNECTED = """
 UPDATE scalable_consumerregistration SET is_disconnected = NOT is_disconnected
  WHERE subscription_id = %s AND is_disconnected <> (name = ANY(%s::text[]))
 """
+NEW_EPOCH = "(random() * 2 ^ 52)::bigint"
+"""A member epoch is random, because it must also differ from those of deleted registrations."""
 _WRITE_CONSUMERS = f"""
 WITH active AS ({_MARK_ACTIVE})
-INSERT INTO scalable_consumerregistration (subscription_id, is_sole, name, session_id, created_at)
-SELECT %s, %s, *, clock_timestamp() FROM unnest(%s::text[], %s::text[])
-ON CONFLICT (subscription_id, name) DO UPDATE SET session_id = excluded.session_id, is_disconnected = false
+INSERT INTO scalable_consumerregistration (subscription_id, is_sole, name, session_id, created_at, epoch)
+SELECT %s, %s, *, clock_timestamp(), {NEW_EPOCH} FROM unnest(%s::text[], %s::text[])
+ON CONFLICT (subscription_id, name) DO UPDATE
+SET session_id = excluded.session_id, epoch = excluded.epoch, request_id = 0, is_disconnected = false
 """
 NODE_IS_ALIVE = "node.heartbeat_at >= clock_timestamp() - make_interval(secs => %(node_timeout_seconds)s)"
 _NODE_URLS = f"ARRAY(SELECT url FROM scalable_node AS node WHERE {NODE_IS_ALIVE})"
@@ -620,6 +623,14 @@ def with_undrained_segments(*, above: int, limit: int) -> list[int]:
     return list(rows.order_by("pk").values_list("pk", flat=True)[:limit])
 
 
+def list_owned_segments(incarnation: int) -> frozenset[int]:
+    """Return the segments in which a stream consumer owns a key range."""
+    rows = Assignment.objects.filter(
+        subscription__topic_id=incarnation, subscription__type=SubscriptionType.STREAM, owner__isnull=False
+    )
+    return frozenset(rows.values_list("segment_id", flat=True).distinct())
+
+
 def assignment_version(subscription_id: int, *, node_timeout_seconds: float) -> AssignmentVersion:
     """Return the current version of a subscription's assignments, or raise SubscriptionNotFound."""
     values = {"id": subscription_id, "node_timeout_seconds": node_timeout_seconds}
@@ -676,15 +687,15 @@ def read_idle_ms(subscription_ids: Collection[int]) -> dict[int, int]:
 _ASSIGNED = """
 SELECT coalesce(lease.term, 0), lease.node_id, topic.id, topic.epoch,
        subscription.name, subscription.type, subscription.assignment_generation,
-       subscription.restored_generation, owned.*
+       subscription.restored_generation, subscription.exclusive, owned.*
   FROM scalable_subscription AS subscription
   JOIN scalable_topic AS topic ON topic.id = subscription.topic_id
   LEFT JOIN scalable_controllerlease AS lease ON lease.topic_id = topic.id
   LEFT JOIN LATERAL (
        SELECT unit.segment_id, unit.hash_start, unit.hash_end, unit.owner, unit.next_owner, unit.generation,
               segment.hash_start, segment.hash_end, segment.state, unit.skipped,
-              unit.segment_id = ANY(ARRAY(
-                  SELECT segment_id FROM scalable_segmentsuspects WHERE subscription_id = subscription.id))
+              (SELECT end_offset FROM scalable_segmentsuspects
+                WHERE subscription_id = subscription.id AND segment_id = unit.segment_id)
          FROM scalable_assignment AS unit
          JOIN scalable_segment AS segment
            ON segment.topic_id = subscription.topic_id AND segment.segment_id = unit.segment_id
@@ -695,7 +706,8 @@ SELECT coalesce(lease.term, 0), lease.node_id, topic.id, topic.epoch,
 """
 _ASSIGNMENT = f"""
 SELECT {prepared.as_columns(_ASSIGNED)},
-       ARRAY(SELECT name FROM scalable_consumerregistration WHERE subscription_id = %(id)s), {_NODE_URLS}
+       ARRAY(SELECT (name, epoch) FROM scalable_consumerregistration WHERE subscription_id = %(id)s),
+       (SELECT min(key_id) IS NOT NULL FROM scalable_pendingkey WHERE subscription_id = %(id)s), {_NODE_URLS}
 """
 
 _IN_TOPIC = """
@@ -728,7 +740,7 @@ class AssignedUnit:
     hash_range: HashRange
     state: SegmentState
     skipped: Ranges
-    has_suspects: bool
+    suspect_end: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -744,17 +756,20 @@ class AssignmentSnapshot:
     generation: int
     restored_generation: int
     units: tuple[AssignedUnit, ...]
-    consumers: frozenset[str]
+    consumers: Mapping[str, int]
+    """The epoch of each member."""
+    exclusive: bool
+    has_pending: bool
     node_urls: frozenset[str]
 
 
 def read_assignment(subscription_id: int, *, node_timeout_seconds: float) -> AssignmentSnapshot:
     """Return a consistent snapshot of the assignments, or raise SubscriptionNotFound."""
     values = {"id": subscription_id, "node_timeout_seconds": node_timeout_seconds}
-    [(rows, members, urls)] = prepared.execute(_ASSIGNMENT, values)
+    [(rows, members, has_pending, urls)] = prepared.execute(_ASSIGNMENT, values)
     if not rows:
         raise SubscriptionNotFound(subscription=f"#{subscription_id}")
-    term, node_id, incarnation, epoch, name, kind, generation, restored = rows[0][:8]
+    term, node_id, incarnation, epoch, name, kind, generation, restored, exclusive = rows[0][:9]
     return AssignmentSnapshot(
         term=term,
         node_id=node_id,
@@ -764,14 +779,16 @@ def read_assignment(subscription_id: int, *, node_timeout_seconds: float) -> Ass
         type=SubscriptionType(kind),
         generation=generation,
         restored_generation=restored,
-        units=tuple(_unit(row[8:]) for row in rows if row[8] is not None),
-        consumers=frozenset(members),
+        units=tuple(_unit(row[9:]) for row in rows if row[9] is not None),
+        consumers=dict(members),
+        exclusive=exclusive,
+        has_pending=has_pending,
         node_urls=frozenset(urls),
     )
 
 
 def _unit(row: tuple[Any, ...]) -> AssignedUnit:
-    segment_id, first, last, owner, next_owner, generation, start, end, state, skipped, has_suspects = row
+    segment_id, first, last, owner, next_owner, generation, start, end, state, skipped, suspect_end = row
     return AssignedUnit(
         key=KeyRange(segment_id, (first, last)),
         owner=owner,
@@ -780,7 +797,7 @@ def _unit(row: tuple[Any, ...]) -> AssignedUnit:
         hash_range=HashRange(start, end),
         state=SegmentState(state),
         skipped=_to_ranges(skipped),
-        has_suspects=has_suspects,
+        suspect_end=suspect_end or 0,
     )
 
 

@@ -37,7 +37,13 @@ from scalable.models.replication import (
 from scalable.models.reports import DailyReport, TopicReport
 from scalable.models.schemas import TopicSchema
 from scalable.models.stats import SubscriptionDelta, SubscriptionStats, TopicDelta, TopicStats
-from scalable.models.subscriptions import Assignment, ConsumerRegistration, SegmentSuspects, Subscription
+from scalable.models.subscriptions import (
+    Assignment,
+    ConsumerRegistration,
+    PendingKey,
+    SegmentSuspects,
+    Subscription,
+)
 from scalable.models.topics import (
     KnownConsumer,
     Namespace,
@@ -80,6 +86,7 @@ __all__ = [
     "OperationClaim",
     "OriginProgress",
     "Peer",
+    "PendingKey",
     "PendingRollup",
     "Problem",
     "Process",

@@ -19,7 +19,7 @@ class Subscription(models.Model):
     subscription. Its database default keeps subscriptions from before that column open to every consumer.
     An `exclusive` STREAM subscription assigns only whole segments. `was_shared` is set by a rejoin of ranges,
     a Key_Shared consumer and a change of type, which can all leave many batches partly acknowledged.
-    `has_deferred` is set once such a consumer has deferred a message, and until an SDK or V5 consumer joins.
+    `has_deferred` is set once such a consumer has set a delayed message aside.
     """
 
     topic = models.ForeignKey(Topic, on_delete=models.CASCADE, related_name="subscriptions")
@@ -67,7 +67,8 @@ class ConsumerRegistration(models.Model):
     `session_id` identifies the consumer instance that holds the name. A consumer with `is_sole` reads all
     segments in commit order, so nobody else can join its subscription. `is_disconnected` is the leader's
     last report, and keeps new ranges from it. `reset_at` is when a V5 consumer with outdated messages is
-    due to close its segments. See docs/design/pulsar-consumers.md.
+    due to close its segments. See docs/design/pulsar-consumers.md. `epoch` and `request_id` fence the
+    requests about pending messages.
     """
 
     subscription = models.ForeignKey(Subscription, on_delete=models.CASCADE, related_name="consumers")
@@ -75,6 +76,8 @@ class ConsumerRegistration(models.Model):
     session_id = models.CharField(max_length=255, db_default="", default="")
     is_disconnected = models.BooleanField(db_default=False)
     reset_at = models.DateTimeField(null=True)
+    epoch = models.BigIntegerField(db_default=0)
+    request_id = models.BigIntegerField(db_default=0)
     is_sole = models.BooleanField(db_default=False, default=False)
     created_at = models.DateTimeField()
 
@@ -102,7 +105,6 @@ class Assignment(models.Model):
     next_owner = models.CharField(max_length=255, null=True)
     generation = models.BigIntegerField(default=0)
     skipped = ArrayField(ArrayField(models.BigIntegerField(), size=2), db_default=[], blank=True)
-    is_pinned = models.BooleanField(db_default=False)
     drained = models.BooleanField(default=False)
     position = models.BigIntegerField(null=True)
     delivered_generation = models.BigIntegerField(db_default=-1)
@@ -113,15 +115,60 @@ class Assignment(models.Model):
         return f"Segment {self.segment_id}, hashes {self.hash_start}-{self.hash_end}"
 
 
+class PendingKey(models.Model):
+    """A `scalable.domain.subscriptions.pending.PendingKey`. The cursors have its messages."""
+
+    pk = models.CompositePrimaryKey("subscription_id", "key_id")
+    subscription = models.ForeignKey(
+        Subscription, on_delete=models.CASCADE, related_name="pending_keys", db_index=False
+    )
+    key_id = models.BigIntegerField()
+    key_hash = models.BigIntegerField()
+    due_at_ms = models.BigIntegerField()
+    holder = models.CharField(max_length=255, null=True)
+    held_until = ArrayField(models.BigIntegerField(), size=2, null=True)
+    has_waiting = models.BooleanField()
+    is_paused = models.BooleanField()
+    is_suspect = models.BooleanField()
+    attempt = models.JSONField(null=True)
+
+    class Meta:
+        indexes = [
+            models.Index(
+                fields=["subscription", "due_at_ms"],
+                condition=Q(has_waiting=True, attempt__isnull=True),
+                name="pending_key_due",
+            ),
+            models.Index(
+                fields=["subscription", "due_at_ms"],
+                condition=Q(has_waiting=True, attempt__isnull=False),
+                name="pending_key_retry",
+            ),
+            models.Index(
+                fields=["subscription", "key_hash"],
+                condition=Q(holder__isnull=False),
+                name="pending_key_held",
+            ),
+        ]
+        constraints = [
+            models.CheckConstraint(
+                condition=Q(holder__isnull=False)
+                | Q(has_waiting=True, held_until__isnull=True, is_paused=False),
+                name="pending_key_holder",
+            )
+        ]
+
+    def __str__(self) -> str:
+        return f"Key {self.key_id:08x}"
+
+
 class SegmentSuspects(models.Model):
-    """A `scalable.domain.subscriptions.attempts.Suspects`. Its delays count from `written_at`."""
+    """Where a segment ended when an owner vanished. Any earlier message may have crashed it."""
 
     pk = models.CompositePrimaryKey("subscription_id", "segment_id")
     subscription = models.ForeignKey(Subscription, on_delete=models.CASCADE, related_name="suspects")
     segment_id = models.BigIntegerField()
     end_offset = models.BigIntegerField()
-    attempts = models.JSONField()
-    written_at = models.DateTimeField()
 
     def __str__(self) -> str:
         return f"Suspects of segment {self.segment_id}"

@@ -8,7 +8,7 @@ import logging
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import NamedTuple
 
@@ -111,8 +111,7 @@ class Constraints:
         if not old or segment.segment_id in self.claimed or (store and store.is_pinned):
             return False
         return all(
-            cursor
-            and (cursor.ordered_offset if cursor.deferral else self._needed_from(cursor)) >= cursor.end_offset
+            cursor and max(cursor.passed, self._needed_from(cursor)) >= cursor.end_offset
             for cursor in self._cursors(segment)
         )
 
@@ -258,7 +257,9 @@ def prune_topic(
     probe()
     with transaction.atomic():
         topic = topics.lock_incarnation(incarnation)
-        pruning = _prunable(topic.layout, read_constraints(incarnation))
+        # An owner can still have messages that were evicted or skipped, so the children must wait for it.
+        constraints, owned = read_constraints(incarnation), subscriptions.list_owned_segments(incarnation)
+        pruning = _prunable(topic.layout, replace(constraints, claimed=constraints.claimed | owned))
         if pruning.segments:
             _remove_segments(topic, pruning)
     pruned = tuple(segment.segment_id for segment in pruning.segments)

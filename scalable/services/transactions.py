@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta
+from functools import partial
 from uuid import UUID, uuid4
 
 from django.conf import settings
@@ -26,12 +27,14 @@ from scalable.domain.errors import (
     TransactionUnknown,
     Unauthenticated,
 )
+from scalable.domain.ranges import count_offsets
 from scalable.domain.subscriptions.assignment import SubscriptionType, find_owned_parts
 from scalable.domain.subscriptions.key_ranges import KeyRange, by_segment
 from scalable.domain.transactions import (
     DEFAULT_TIMEOUT_SECONDS,
     AbortReason,
     TransactionState,
+    conflict_error,
     parse_transaction_id,
     rejection_error,
     validate_label,
@@ -53,6 +56,7 @@ from scalable.storage.registry import get_storage
 from scalable.storage.types import (
     HoldRequest,
     ResolvedHold,
+    SegmentKey,
     TopicUse,
     TransactionAccess,
     TransactionEnd,
@@ -278,7 +282,11 @@ def add_holds(
     Without `restarts`, the caller sends a stream's messages again after an abort.
     Raises FrameInvalid, TransactionConflict, or the error that explains why the transaction is unusable.
     """
-    requests = [_build_request(subscription, each)._replace(restarts=restarts) for each in request.cursors]
+    for each in request.cursors:
+        if each.is_pending:
+            _hold_pending(subject, subscription, request, each)
+    ordered = [each for each in request.cursors if not each.is_pending]
+    requests = [_build_request(subscription, each)._replace(restarts=restarts) for each in ordered]
     while True:
         try:
             return _store_holds(subject, subscription, request, requests)
@@ -287,6 +295,25 @@ def add_holds(
             if parts == requests:
                 raise
             requests = parts
+
+
+def _hold_pending(
+    subject: Subject, subscription: SubscriptionRecord, request: Hold, held: HeldMessages
+) -> None:
+    """Find the cursors that have the messages now. Their owners and bounds can change at any time."""
+    store = SegmentKey(subscription.incarnation, held.segment_id)
+    plan = partial(
+        get_storage().plan_pending_holds, store, subscription=subscription.name, offsets=held.ranges
+    )
+    while True:
+        requests = plan()
+        if sum(count_offsets(each.ranges) for each in requests) < count_offsets(held.ranges):
+            raise conflict_error(request.transaction_id, held.segment_id, "acknowledged")
+        try:
+            return _store_holds(subject, subscription, request, requests)
+        except TransactionConflict:
+            if plan() == requests:
+                raise
 
 
 def _follow_divisions(subscription: SubscriptionRecord, requests: Sequence[HoldRequest]) -> list[HoldRequest]:

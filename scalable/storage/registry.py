@@ -5,10 +5,10 @@ from contextlib import contextmanager
 
 from scalable.storage.postgres.appends import Appends, ProducerStore
 from scalable.storage.postgres.cursors import CursorStore
-from scalable.storage.postgres.pending import PendingStore
 from scalable.storage.postgres.lifecycle import SegmentLifecycle
 from scalable.storage.postgres.log import SegmentLog
 from scalable.storage.postgres.ordered import OrderedLogs
+from scalable.storage.postgres.pending import PendingStore
 from scalable.storage.postgres.poll import PolledVersions
 from scalable.storage.postgres.queue import QueueDispatch
 from scalable.storage.postgres.replication import ProgressStore

@@ -39,7 +39,7 @@ from scalable.node.metrics import CONSUMER_STALLS
 from scalable.node.notifier import creation_key, notifier
 from scalable.node.runtime import node
 from scalable.pulsar.protocol import commands
-from scalable.services.controller.sessions import Leader, session_graces
+from scalable.services.controller.sessions import V5_PREFIX, Leader, session_graces
 from scalable.services.subscriptions.earlier_reads import list_earlier_reads
 from scalable.services.subscriptions.lifecycle import find_subscription
 from scalable.services.topics.watch import write_membership
@@ -55,7 +55,7 @@ from scalable.wire.frames import (
     SegmentFrame,
 )
 
-SESSION_ID = "pulsar"
+SESSION_ID = V5_PREFIX
 """The client has no session id. With a constant one, a reconnect does not start a new generation."""
 FIRST_POLL_SECONDS = 0.02
 MAX_POLL_SECONDS = 1.0

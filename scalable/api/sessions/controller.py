@@ -5,10 +5,11 @@ import logging
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TypeVar
+from typing import TypeVar, cast
 
-from scalable.api.sessions.base import Sink, SubscriptionSession
+from scalable.api.sessions.base import Sink, StreamSink, SubscriptionSession
 from scalable.api.sessions.joins import take_turn
+from scalable.api.sessions.pending import PendingSession
 from scalable.domain.access import Subject
 from scalable.domain.errors import (
     CheckpointSuperseded,
@@ -26,9 +27,9 @@ from scalable.domain.errors import (
 )
 from scalable.domain.names import TopicName, validate_part
 from scalable.domain.subscriptions.assignment import SubscriptionType
-from scalable.domain.subscriptions.attempts import Attempt
 from scalable.domain.subscriptions.checkpoint import Checkpoint
 from scalable.domain.subscriptions.key_ranges import KeyRange
+from scalable.domain.subscriptions.pending import SyncRequest
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.node.leader import LedTopic
 from scalable.node.metrics import CONSUMER_STALLS
@@ -39,13 +40,11 @@ from scalable.services.controller import sessions as session_service
 from scalable.services.controller.assignment import AssignmentRecord, OwnedSegment, Release
 from scalable.services.controller.checkpoints import CheckpointResult
 from scalable.services.controller.sessions import ConsumerSession, Leader
-from scalable.services.subscriptions import attempts
 from scalable.services.subscriptions.cursors import AtPositions, AtTime, Start
 from scalable.services.subscriptions.lifecycle import find_assigned
 from scalable.wire.frames import (
     AssignedSegment,
     Assignment,
-    AttemptsRecorded,
     CheckpointBody,
     Commit,
     Committed,
@@ -54,12 +53,14 @@ from scalable.wire.frames import (
     HeldCheckpoint,
     Hello,
     Leave,
-    RecordAttempt,
     Register,
     Released,
     Restore,
     SegmentEnded,
+    Sync,
+    Synced,
 )
+from scalable.wire.frames.controller import count_sync_items, join_sync
 
 logger = logging.getLogger(__name__)
 
@@ -67,6 +68,7 @@ FrameT = TypeVar("FrameT", bound=Frame)
 
 MAX_WAITING_FRAMES = 1_024
 """At this many unprocessed frames `receive` waits. Frames are never dropped."""
+MAX_SYNC_ITEMS = 400_000
 LEAVE_SECONDS = 30.0
 """The time allowed to process a queued leave after a disconnect, before the grace period starts."""
 
@@ -86,6 +88,8 @@ class ControllerSession(SubscriptionSession):
         self._last_sent: tuple[object, ...] | None = None
         self._handler: asyncio.Task[None] | None = None
         self._leaving = self._is_stalled = False
+        self._syncing: asyncio.Task[None] | None = None
+        self._sync_parts: SyncRequest | None = None
         self.session_id = ""
         self.is_saturated = False
         self._progress_timeout_seconds: float | None = None
@@ -107,6 +111,9 @@ class ControllerSession(SubscriptionSession):
             self._progress_timeout_seconds = frame.timeout_ms / 1_000
             self.is_saturated = frame.saturated
             self._renew_deadline()
+            return
+        if isinstance(frame, Sync):
+            await self._receive_sync(frame)
             return
         queued = await self._enqueue(frame)
         self._leaving = self._leaving or (queued and isinstance(frame, Leave))
@@ -147,8 +154,6 @@ class ControllerSession(SubscriptionSession):
                     await self._register(frame)
                 case Released():
                     await self._release_all([frame, *self._take_queued(Released)])
-                case RecordAttempt():
-                    await self._record_attempts([frame, *self._take_queued(RecordAttempt)])
                 case SegmentEnded():
                     await self._report_end(frame)
                 case Commit() | Restore():
@@ -265,14 +270,27 @@ class ControllerSession(SubscriptionSession):
         if error is not None:
             self.send_error(error, segment_id=frame.segment_id, hashes=frame.hashes)
 
-    async def _record_attempts(self, frames: Sequence[RecordAttempt]) -> None:
-        await node.call(
-            attempts.record,
-            subscription_id=self._registered[1].subscription_id,
-            consumer=self.consumer,
-            reports=list(map(_parse_report, frames)),
-        )
-        self.sink.push(AttemptsRecorded(request_ids=[each.request_id for each in frames]))
+    async def _receive_sync(self, frame: Sync) -> None:
+        """It has a task of its own, because reading the claimed messages must not delay a release."""
+        earlier, self._sync_parts = self._sync_parts, None
+        request = join_sync(earlier, frame.request) if earlier else frame.request
+        if count_sync_items(request) > MAX_SYNC_ITEMS:
+            raise FrameInvalid(problem=f"a sync request may have at most {MAX_SYNC_ITEMS} items")
+        if frame.has_more:
+            self._sync_parts = request
+        else:
+            session = PendingSession(self.topic, self._registered[1], self.consumer)
+            if self._syncing:  # A client abandons its request when its member epoch changes.
+                await asyncio.wait([self._syncing])
+            self._syncing = self.spawn(self.run_unless_deleted(self._sync(session, request)))
+
+    async def _sync(self, session: PendingSession, request: SyncRequest) -> None:
+        sink = cast(StreamSink, self.sink)  # Only a WebSocket passes this frame on.
+        await sink.wait_until_ready()
+        response, deliveries = await session.sync(request)
+        if deliveries:
+            sink.deliver(deliveries)
+        sink.push(Synced(response=response))
 
     async def _report_end(self, frame: SegmentEnded) -> None:
         led, group = self._registered
@@ -413,11 +431,6 @@ def _parse_checkpoint(body: CheckpointBody) -> Checkpoint:
     return Checkpoint(body.incarnation, positions, body.restored, body.timeline)
 
 
-def _parse_report(frame: RecordAttempt) -> attempts.Report:
-    attempt = Attempt(frame.offset, frame.bucket_hash, frame.state, frame.failures, frame.delay_ms)
-    return attempts.Report(frame.segment_id, frame.generation, attempt)
-
-
 def _parse_start(frame: Register) -> Start:
     if frame.checkpoint is not None:
         checkpoint = _parse_checkpoint(frame.checkpoint)
@@ -436,6 +449,9 @@ def _assignment_frame(
         segments=list(map(_assigned_segment, record.segments, urls)),
         standby=record.standby,
         restored=record.restored,
+        member_epoch=record.member_epoch,
+        exclusive=record.exclusive,
+        has_pending=record.has_pending,
         subscription_id=subscription.subscription_id,
     )
 
@@ -453,6 +469,5 @@ def _assigned_segment(owned: OwnedSegment, url: str) -> AssignedSegment:
         hashes=owned.hashes,
         releasing=owned.releasing,
         skipped=owned.skipped,
-        suspect_end=owned.suspects.end_offset,
-        attempts=owned.suspects.attempts,
+        suspect_end=owned.suspect_end,
     )

@@ -11,6 +11,7 @@ from scalable.domain.names import validate_part
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.domain.transactions import conflict_error, parse_transaction_id
+from scalable.metadata.pending import read_member
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.node.runtime import node
 from scalable.services import transactions as transaction_service
@@ -118,10 +119,15 @@ class HoldsSession(SubscriptionSession):
         self.sink.push(Accepted())
 
     async def _verify_ownership(self, frame: Hold) -> None:
+        if pending := [each for each in frame.cursors if each.is_pending]:
+            member = await node.call(read_member, self.subscription.subscription_id, self._ownership.consumer)
+            if member is None or any(each.fence != member.epoch for each in pending):
+                raise conflict_error(frame.transaction_id, pending[0].segment_id, "superseded")
         claims = [
             OwnershipClaim(key, each.fence)
             for each in frame.cursors
-            if not self._ownership.is_verified(key := KeyRange(each.segment_id, each.hashes), each.fence)
+            if not each.is_pending
+            and not self._ownership.is_verified(key := KeyRange(each.segment_id, each.hashes), each.fence)
         ]
         for outcome in await self._ownership.verify(claims):
             if isinstance(outcome, GenerationSuperseded | SegmentNotOwned):

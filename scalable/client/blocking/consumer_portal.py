@@ -282,7 +282,7 @@ class ConsumerPortal(Portal):
     def _make_snapshot(self, request: _Request) -> None:
         control, last_abort = self.control, aborts.last
         control.poll_timer.reset()
-        batches = max(1, self._snapshot_messages // request.batch_size) if control.may_peek_ahead() else 1
+        batches = max(1, self._snapshot_messages // request.batch_size)
         with acting_for(request.caller):
             messages = control.peek(batches * request.batch_size)
         if messages:

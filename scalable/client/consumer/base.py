@@ -14,7 +14,7 @@ from functools import partial
 from math import ceil
 from time import monotonic
 from types import TracebackType
-from typing import ClassVar, Generic, Literal, NamedTuple, Self, TypeVar
+from typing import Any, ClassVar, Generic, Literal, NamedTuple, Self, TypeVar
 
 from scalable.client._utils import Yielder, require_new, time_limit
 from scalable.client.connection import Backoff, ConnectionLost, ServiceAddress
@@ -41,8 +41,8 @@ from scalable.domain.errors import (
     TopicNotFound,
 )
 from scalable.domain.names import TopicName, validate_part
-from scalable.domain.subscriptions.attempts import AttemptState
 from scalable.domain.subscriptions.checkpoint import Checkpoint
+from scalable.domain.subscriptions.pending import AttemptState
 from scalable.wire.frames import MAX_RANGES, PROTOCOL_VERSION, CheckpointBody, Hello, Register
 from scalable.wire.load import MAX_TIME_MS
 from scalable.wire.records.header import peek_uncompressed_bytes
@@ -165,6 +165,7 @@ class LastAttempt(NamedTuple):
 
     state: AttemptState = "waiting"
     failures: int = 0
+    error: str = ""
     due_at: float = 0.0
 
 
@@ -227,17 +228,6 @@ class BaseConsumer(ABC, Generic[MessageT]):
     def _owns_all(self, messages: list[MessageT]) -> bool:
         return all(map(self._owns, messages))
 
-    def _set_paused(self, message: MessageT, paused: bool) -> None:
-        """Stop or resume reading the keys with this message's hash. All paused messages must be resumed.
-
-        Until the server has isolated the hash, the message's whole key range stops.
-        """
-        return
-
-    def _set_segment_paused(self, message: MessageT, paused: bool) -> None:
-        """Stop or resume reading the message's whole segment, including ranges that are assigned later."""
-        return
-
     def _exclude_topic(self, topic: TopicName) -> None:
         """Keep a multi-topic consumer from subscribing to a topic. Call this before the start."""
         return
@@ -246,25 +236,9 @@ class BaseConsumer(ABC, Generic[MessageT]):
         """Let a worker size a queue's prefetch and time its attempts. Call this before the start."""
         return
 
-    def _is_recalled(self, message: MessageT) -> bool:
-        """Return whether the message was skipped, or its key range is being handed over."""
-        return False
-
-    def _give_back(self, message: MessageT) -> None:
-        """Leave a message to the next owner. Its range is then released even if the handover is cancelled."""
-        return
-
-    def _take_suspect(self, message: MessageT) -> LastAttempt | None:
-        """Return what earlier owners have recorded, if the message is a suspect. Ask once per delivery."""
+    def _find_stream(self, message: MessageT) -> Any:
+        """Return the `StreamControl` of the stream consumer that has received a message, if it still runs."""
         return None
-
-    async def _record_attempt(self, message: MessageT, attempt: LastAttempt) -> bool:
-        """Store an attempt for the message's next owner. Return False if the message is lost first."""
-        return False
-
-    def _may_peek_ahead(self) -> bool:
-        """Return False if each acknowledgement must be applied before the application receives more."""
-        return True
 
     def _next_message(self) -> MessageT | None:
         """Take the next prefetched message, if a subclass can do that faster than `_peek` and `_take`."""
@@ -449,7 +423,6 @@ class ConsumerControl(Generic[MessageT]):
         self.poll_timer = consumer._poll_timer
         # Receiving in two steps
         self.peek = consumer._peek_usable
-        self.may_peek_ahead = consumer._may_peek_ahead
         self.take = consumer._take
         self.raise_before_waiting = consumer._raise_before_waiting
         self.wait_for_change = consumer._wait_for_change
@@ -458,12 +431,7 @@ class ConsumerControl(Generic[MessageT]):
         self.exclude_topic = consumer._exclude_topic
         self.owns = consumer._owns
         self.owns_all = consumer._owns_all
-        self.set_paused = consumer._set_paused
-        self.set_segment_paused = consumer._set_segment_paused
-        self.is_recalled = consumer._is_recalled
-        self.give_back = consumer._give_back
-        self.take_suspect = consumer._take_suspect
-        self.record_attempt = consumer._record_attempt
+        self.find_stream = consumer._find_stream
         # Failure
         self.abort = partial(consumer._advance, State.ABORTING)
         self.fail = consumer._fail

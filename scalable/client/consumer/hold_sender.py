@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -48,6 +48,7 @@ class HeldOffsets:
     offsets: set[int] = field(default_factory=set)
     position: int = 0
     acknowledged: int = 0
+    is_pending: bool = False
 
     def covers(self, offset: int) -> bool:
         return offset < self.position or offset in self.offsets
@@ -70,6 +71,7 @@ class PendingHold:
                 ranges=ranges,
                 position=min(held.position, ranges[-1][1]),
                 acknowledged=min(held.acknowledged, ranges[0][0]),
+                is_pending=held.is_pending,
             )
             for source, held in self.sources.items()
             for ranges in group_ranges(held.offsets)
@@ -101,8 +103,10 @@ class HoldSender:
         on_change: Callable[[], None],
         on_failure: Callable[[BaseException], None],
         on_rejected: Callable[[PendingHold], None] = lambda _: None,
+        before_hold: Callable[[], Awaitable[None]] | None = None,
         max_deliveries: int | None = None,
     ) -> None:
+        self._before_hold = before_hold
         self._address, self._membership, self._max_deliveries = address, membership, max_deliveries
         self._on_change, self._on_failure, self._on_rejected = on_change, on_failure, on_rejected
         self._requests: deque[PendingHold | Redeliver] = deque()
@@ -235,6 +239,8 @@ class HoldSender:
     async def _send_hold(self, connection: Connection, pending: PendingHold) -> None:
         if self._unsent.get(pending.transaction_id) is pending:
             del self._unsent[pending.transaction_id]
+        if self._before_hold:
+            await self._before_hold()
         for frame in pending.frames(self._max_deliveries):
             if error := await self._request(connection, frame):
                 self._on_rejected(pending)

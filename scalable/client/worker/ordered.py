@@ -1,4 +1,4 @@
-"""Run a stream's messages in the order of each key. See docs/design/key-ranges.md#workers."""
+"""Run a stream's messages in the order of each key. See docs/design/ordered-delivery.md#workers."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections.abc import Collection, Hashable
 from dataclasses import dataclass
 from enum import Enum, auto
 from time import monotonic
-from typing import Any, NamedTuple
+from typing import Any
 
 from scalable.client.connection import logger, race, requested_delay_seconds
 from scalable.client.consumer.base import LastAttempt
@@ -21,24 +21,17 @@ from scalable.client.worker.dispatch import BaseDispatcher, StreamConsumers, nee
 from scalable.client.worker.handler import Failure, Handler, describe, identify, report_failure
 from scalable.client.worker.waiting import Budget, Entry, KeyQueue
 from scalable.domain.errors import DeadLetterFailed
+from scalable.domain.keyspace import key_hash
 
 REVIEW_SECONDS = 0.2
 """How often the waiting messages are checked for a seek or a handover."""
 REVIEWED_KEYS_PER_SECOND = 20_000
 SLOW_KEY_SECONDS = 1.0
-"""A key whose messages start within this time is never paused. Waiting is cheaper than isolating it."""
+"""A key whose messages start within this time is never paused. Waiting is cheaper than setting more aside."""
 SATURATED_SECONDS = 5.0
 """When every handler has run this long, idle workers take over the other keys."""
-MAX_REMEMBERED_RETRIES = 10_000
 CRASHED = Failure("The worker's process ended while the handler ran")
-
-
-class _Retry(NamedTuple):
-    failures: int
-    reason: str
-    due_at: float
-    runs_alone: bool = False
-    """Set if a process has crashed during the last attempt."""
+_NO_ATTEMPT = LastAttempt()
 
 
 class _State(Enum):
@@ -54,15 +47,14 @@ class _Key:
     name: Hashable
     queue: KeyQueue
     state: _State = _State.WAITING
-    retry: _Retry | None = None
+    retry: LastAttempt | None = None
     """Set if the key's oldest message has failed."""
     is_suspect: bool = False
     """Whether the server records the attempts at the key's oldest message."""
-    timer: asyncio.TimerHandle | None = None
 
 
 class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
-    """Handles each key's messages one at a time, and retries a failed one in place.
+    """Handles each key's messages one at a time, and gives a failed one back to the server until it is due.
 
     Only `run` starts handlers, and a waiting message has no task. It can thus be left to another worker at
     any time.
@@ -73,34 +65,33 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
     ) -> None:
         super().__init__(consumer, handler, concurrency)
         self._dead_letters = dead_letters
-        self._budget = Budget(self._control)
+        self._budget = Budget()
         self._keys: dict[Hashable, _Key] = {}
         self._last_received: _Key | None = None
         self._ready: OrderedDict[_Key, None] = OrderedDict()
         self._due_retries: OrderedDict[_Key, None] = OrderedDict()
         self._running = self._running_retries = 0
-        self._unfinished: dict[_Key, Message] = {}
+        self._unfinished: dict[_Key, Entry] = {}
         self._next_alone: _Key | None = None
         """The key that waits for the running handlers to end."""
         self._runs_alone = False
         self._retries_yield_until = self._last_started_at = 0.0
-        self._given_back: OrderedDict[Hashable, _Retry] = OrderedDict()
-        """A range can return to this worker, which must not reset its messages' attempts and delays."""
 
     async def run(self) -> None:
         await race(self._dispatch(), self._follow_consumer(), self._review())
 
     async def hand_over(self, stuck: Collection[Hashable], delay_seconds: float) -> None:
         records, due_at = [], monotonic() + delay_seconds
-        for key, message in self._unfinished.items():
-            is_stuck = identify(message) in stuck
-            attempt = LastAttempt("stuck" if is_stuck else "waiting", _count_failures(key) + is_stuck, due_at)
-            records.append(self._control.record_attempt(message, attempt))
+        for key, entry in self._unfinished.items():
+            attempt = key.retry or _NO_ATTEMPT
+            if identify(entry.message) in stuck:
+                attempt = LastAttempt("stuck", attempt.failures + 1, self._handler.overdue.reason)
+            else:
+                attempt = attempt._replace(state="waiting")
+            records.append(_store_attempt(entry, attempt._replace(due_at=due_at)))
         await asyncio.gather(*records)
 
     async def close(self) -> None:
-        for key in self._keys.values():
-            self._unschedule(key)
         if self._dead_letters is not None:
             await self._dead_letters.close()
 
@@ -145,12 +136,14 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
             return False
         self._control.take(messages, 1)
         message = messages[0]
-        name = message.topic.name, message.message_id if message.key is None else message.key
+        entry = Entry.of(message, self._control.find_stream(message))
+        # Keys with the same hash share a queue, because the server cannot tell them apart.
+        name = message.topic.name, message.message_id if message.key is None else key_hash(message.key)
         if key := self._keys.get(name):
-            key.queue.add(Entry.of(message))
+            key.queue.add(entry)
         else:
-            key = self._keys[name] = _Key(name, KeyQueue(self._control, self._budget))
-            key.queue.add(Entry.of(message))
+            key = self._keys[name] = _Key(name, KeyQueue(self._budget))
+            key.queue.add(entry)
             self._schedule(key)
         self._last_received = key
         return True
@@ -162,73 +155,56 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
             return True
         if self._drop_reassigned(key):
             return self._make_room()
-        oldest = key.queue.entries[0]
-        if key.retry is not None:
-            logger.warning(
-                "The key of %s pauses until it succeeds: %s", describe(oldest.message), key.retry.reason
-            )
-        elif monotonic() < oldest.received_at + SLOW_KEY_SECONDS:
+        if key.retry is None and monotonic() < key.queue.entries[0].received_at + SLOW_KEY_SECONDS:
             return False
-        key.queue.pause()
+        key.queue.pause(self._list_running(key))
         return True
+
+    def _list_running(self, key: _Key) -> list[Message]:
+        return [self._unfinished[key].message] if key in self._unfinished else []
 
     def _drop_reassigned(self, key: _Key) -> bool:
         """Drop the messages that are lost, skipped or being handed over. Return whether there were any."""
         entries = key.queue.entries
-        if key.state is _State.DEAD_LETTERING or not entries or self._may_start(entries[0].message):
+        if key.state is _State.DEAD_LETTERING or not entries or not _is_recalled(entries[0]):
             return False
-        if key.state is _State.WAITING and key.retry and self._control.owns(entries[0].message):
-            self._given_back[identify(entries[0].message)] = key.retry
-            if len(self._given_back) > MAX_REMEMBERED_RETRIES:
-                self._given_back.popitem(last=False)
-        while entries and not self._may_start(entries[0].message):
-            self._control.give_back(key.queue.pop().message)
+        while entries and not _is_unfinished(entries[0]):
+            key.queue.pop()
+        if entries and _is_recalled(entries[0]):
+            self._give_back(key)
         if key.state is _State.WAITING:
-            key.retry = None
             self._unschedule(key)
             self._schedule(key)
         return True
 
-    def _may_start(self, message: Message) -> bool:
-        return self._control.owns(message) and not self._control.is_recalled(message)
+    def _give_back(self, key: _Key) -> None:
+        stream, running = key.queue.entries[0].stream, self._list_running(key)
+        waiting = [key.queue.pop().message for _ in range(len(key.queue.entries))]
+        stream.queue.give_back([*running, *waiting], keep=len(running))
 
     # Scheduling
 
     def _schedule(self, key: _Key) -> None:
-        key.state = _State.WAITING
+        key.state, key.retry = _State.WAITING, None
         if not key.queue.entries:
             del self._keys[key.name]
             return
-        if key.retry is None:
-            self._inherit_attempts(key, key.queue.entries[0].message)
-        if key.retry is None:
+        entry = key.queue.entries[0]
+        is_suspect, last = entry.stream.queue.take_history(entry.message)
+        key.is_suspect = is_suspect and self._dead_letters is not None
+        if last is None:
             self._ready[key] = None
         else:
-            key.timer = asyncio.get_running_loop().call_later(
-                key.retry.due_at - monotonic(), self._on_due, key
+            key.retry = LastAttempt(
+                last.state, last.failures, CRASHED.reason if last.state == "running" else last.error
             )
-
-    def _inherit_attempts(self, key: _Key, message: Message) -> None:
-        if self._given_back:
-            key.retry = self._given_back.pop(identify(message), None)
-        last = self._control.take_suspect(message)
-        key.is_suspect = last is not None and self._dead_letters is not None
-        if last is not None and last.due_at and last.failures >= _count_failures(key):
-            reasons = {"running": CRASHED.reason, "stuck": self._handler.overdue.reason}
-            reason = reasons.get(last.state, "The handler failed in another worker")
-            key.retry = _Retry(last.failures, reason, last.due_at, key.is_suspect and last.state == "running")
-
-    def _on_due(self, key: _Key) -> None:
-        self._due_retries[key] = None
-        self._changed.set()
+            self._due_retries[key] = None
 
     def _unschedule(self, key: _Key) -> None:
         if self._next_alone is key:
             self._next_alone = None
         self._ready.pop(key, None)
         self._due_retries.pop(key, None)
-        if key.timer is not None:
-            key.timer.cancel()
 
     def _choose(self) -> _Key | None:
         """Prefer retries, but leave half of the handlers and half of the time to the keys that work."""
@@ -243,7 +219,7 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
     def _start(self, key: _Key) -> None:
         if self._drop_reassigned(key) or self._give_up_if_exhausted(key):
             return
-        if key.retry and key.retry.runs_alone:
+        if key.is_suspect and key.retry and key.retry.state == "running":
             if self._running:
                 self._next_alone = key
                 return
@@ -251,33 +227,28 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         key.state, self._last_started_at = _State.RUNNING, monotonic()
         self._running += 1
         self._running_retries += key.retry is not None
-        self._spawn(self._attempt, key, key.queue.pop())
+        self._unfinished[key] = entry = key.queue.pop()
+        self._spawn(self._attempt, key, entry)
 
     # Attempts
 
     async def _attempt(self, key: _Key, entry: Entry) -> None:
-        is_retry, is_alone = key.retry is not None, self._runs_alone
-        self._unfinished[key] = message = entry.message
-        if not key.is_suspect:
-            await self._handle(key, entry)
+        is_retry, last = key.retry is not None, key.retry or _NO_ATTEMPT
         # Count a crash in advance, but only if no other message can be its cause.
-        elif await self._control.record_attempt(
-            message, LastAttempt("running", _count_failures(key) + is_alone)
+        if not key.is_suspect or await _store_attempt(
+            entry, LastAttempt("running", last.failures + self._runs_alone, last.error)
         ):
-            retry = await self._handle(key, entry)
-            outcome = LastAttempt("waiting", retry.failures, retry.due_at) if retry else LastAttempt("done")
-            await self._control.record_attempt(message, outcome)
-        else:  # The range is lost, and `_drop_reassigned` takes the message.
+            await self._handle(key, entry)
+        else:
             del self._unfinished[key]
-            self._retry(
-                key, entry, _Retry(_count_failures(key), CRASHED.reason, monotonic() + REVIEW_SECONDS)
-            )
+            key.queue.add(entry, first=True)
+            self._retry_later(key, last)
         self._runs_alone = False
         self._running -= 1
         self._running_retries -= is_retry
         self._changed.set()
 
-    async def _handle(self, key: _Key, entry: Entry) -> _Retry | None:
+    async def _handle(self, key: _Key, entry: Entry) -> None:
         started_at = monotonic()
         try:
             failure = await self._call(entry.message)
@@ -289,11 +260,13 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         del self._unfinished[key]
         if failure is None:
             self._finish(key, entry.message)
-            return None
+            return
         if key.retry is not None:
             self._retries_yield_until = max(self._retries_yield_until, 2 * monotonic() - started_at)
-        self._retry(key, entry, retry := _plan_retry(key.retry, failure))
-        return retry
+        key.retry = _plan_retry(key.retry, failure)
+        key.queue.add(entry, first=True)
+        if not self._give_up_if_exhausted(key):
+            self._retry_later(key, key.retry)
 
     async def _call(self, message: Message) -> Failure | None:
         try:
@@ -302,51 +275,61 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
             return report_failure(message, error.__cause__ or error)
         return await self._handler.call(decoded)
 
-    def _retry(self, key: _Key, entry: Entry, retry: _Retry) -> None:
-        key.retry = retry
-        key.queue.add(entry, first=True)
-        if not self._give_up_if_exhausted(key):
-            self._schedule(key)
+    def _retry_later(self, key: _Key, retry: LastAttempt) -> None:
+        if _is_unfinished(entry := key.queue.entries[0]):
+            entry.stream.queue.record_attempt(entry.message, retry)
+            self._give_back(key)
+        else:
+            key.queue.pop()
+        self._schedule(key)
 
     def _finish(self, key: _Key, message: Any) -> None:
         self._consumer.acknowledge_individually(message)
-        key.retry = None
         self._schedule(key)
 
     def _give_up_if_exhausted(self, key: _Key) -> bool:
         letters, retry = self._dead_letters, key.retry
         if letters is None or retry is None or retry.failures < letters.max_deliveries:
             return False
-        if not self._control.owns(key.queue.entries[0].message):
+        if not _is_unfinished(key.queue.entries[0]):
             return False
         key.state = _State.DEAD_LETTERING
         self._spawn(self._dead_letter, key, letters, retry)
         return True
 
-    async def _dead_letter(self, key: _Key, letters: DeadLetters, retry: _Retry) -> None:
+    async def _dead_letter(self, key: _Key, letters: DeadLetters, retry: LastAttempt) -> None:
         message = key.queue.entries[0].message
         try:
-            await letters.publish(message, retry.reason)
+            await letters.publish(message, retry.error)
         except DeadLetterFailed as error:
             logger.error("Could not dead-letter %s: %s", describe(message), error)
             if needs_operator(error):
                 self._error = error
             cause = error.__cause__
             delay_seconds = requested_delay_seconds(cause) if isinstance(cause, Exception) else None
-            key.retry = _plan_retry(retry, Failure(retry.reason, delay_seconds or None))
-            self._schedule(key)
+            self._retry_later(key, _plan_retry(retry, Failure(retry.error, delay_seconds or None)))
         else:  # Acknowledge last, so that a crash can duplicate the message but never lose it.
             self._finish(key, key.queue.pop().message)
         self._changed.set()
 
 
-def _count_failures(key: _Key) -> int:
-    return key.retry.failures if key.retry else 0
+def _is_unfinished(entry: Entry) -> bool:
+    return entry.stream.queue.is_unfinished(entry.message)
 
 
-def _plan_retry(previous: _Retry | None, failure: Failure) -> _Retry:
+def _is_recalled(entry: Entry) -> bool:
+    return entry.stream.queue.is_recalled(entry.message)
+
+
+async def _store_attempt(entry: Entry, attempt: LastAttempt) -> bool:
+    """Return False if the message is lost first."""
+    entry.stream.queue.record_attempt(entry.message, attempt)
+    return await entry.stream.flush() and _is_unfinished(entry)
+
+
+def _plan_retry(previous: LastAttempt | None, failure: Failure) -> LastAttempt:
     failures = previous.failures + 1 if previous else 1
     delay_seconds = failure.delay_seconds
     if delay_seconds is None:
         delay_seconds = NegativeAckBackoff().delay_seconds(failures)
-    return _Retry(failures, failure.reason, monotonic() + delay_seconds)
+    return LastAttempt("waiting", failures, failure.reason, monotonic() + delay_seconds)

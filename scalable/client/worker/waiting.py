@@ -1,19 +1,20 @@
 """Hold the messages that an ordered worker has received but not started, in bounded memory.
 
 The limits shrink as the memory fills, like the dynamic thresholds of a network switch's shared buffer. A few
-stuck keys can therefore have many messages, and many stuck keys still leave room for the others.
+slow keys can therefore have many messages, and many slow keys still leave room for the others.
 """
 
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Hashable
+from collections.abc import Sequence
 from time import monotonic
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from scalable.client.connection import logger
-from scalable.client.consumer.base import ConsumerControl, message_bytes
+from scalable.client.consumer.base import message_bytes
 from scalable.client.consumer.message import Message
+from scalable.client.consumer.stream.consumer import StreamControl
 from scalable.client.worker.handler import describe
 
 MAX_TOTAL_BYTES = 128 * 1024 * 1024
@@ -24,36 +25,38 @@ KEY_FRACTION = 1 / 16
 """The part of its segment's free room that one key may fill."""
 
 
+Segment = tuple[StreamControl, int]
+
+
 class Entry(NamedTuple):
     message: Message
-    segment: Hashable
+    stream: StreamControl
+    segment: Segment
     size_bytes: int
     received_at: float
 
     @classmethod
-    def of(cls, message: Message) -> Entry:
+    def of(cls, message: Message, stream: StreamControl) -> Entry:
         size_bytes = max(MIN_MESSAGE_BYTES, message_bytes(message.key, message.value, message.properties))
-        segment = getattr(message, "consumer", None), message.message_id.segment_id
-        return cls(message, segment, size_bytes, monotonic())
+        return cls(message, stream, (stream, message.message_id.segment_id), size_bytes, monotonic())
 
 
 class Budget:
     """Counts the waiting bytes, and pauses a segment that has no room left."""
 
-    def __init__(self, control: ConsumerControl[Any]) -> None:
-        self._control = control
+    def __init__(self) -> None:
         self._total_bytes = 0
-        self._segment_bytes: Counter[Hashable] = Counter()
-        self._paused: dict[Hashable, Message] = {}
+        self._segment_bytes: Counter[Segment] = Counter()
+        self._paused: set[Segment] = set()
 
-    def free_bytes(self, segment: Hashable) -> int:
+    def free_bytes(self, segment: Segment) -> int:
         return min(MAX_SEGMENT_BYTES, MAX_TOTAL_BYTES - self._total_bytes) - self._segment_bytes[segment]
 
     def add(self, entry: Entry) -> None:
         if self._is_full(entry.segment) and entry.segment not in self._paused:
             logger.warning("Too many messages wait. The segment pauses at %s", describe(entry.message))
-            self._paused[entry.segment] = entry.message
-            self._control.set_segment_paused(entry.message, True)
+            self._paused.add(entry.segment)
+            entry.stream.queue.set_segment_paused(entry.segment[1], True)
         self._total_bytes += entry.size_bytes
         self._segment_bytes[entry.segment] += entry.size_bytes
 
@@ -64,21 +67,22 @@ class Budget:
             del self._segment_bytes[entry.segment]
 
     def resume_segments(self) -> None:
-        for segment in [each for each in self._paused if not self._is_full(each)]:
-            self._control.set_segment_paused(self._paused.pop(segment), False)
+        for stream, segment_id in [each for each in self._paused if not self._is_full(each)]:
+            self._paused.remove((stream, segment_id))
+            stream.queue.set_segment_paused(segment_id, False)
 
-    def _is_full(self, segment: Hashable) -> bool:
+    def _is_full(self, segment: Segment) -> bool:
         return segment in self._segment_bytes and self.free_bytes(segment) <= 0
 
 
 class KeyQueue:
     """The waiting messages of one key, oldest first."""
 
-    def __init__(self, control: ConsumerControl[Any], budget: Budget) -> None:
-        self._control, self._budget = control, budget
+    def __init__(self, budget: Budget) -> None:
+        self._budget = budget
         self.entries: deque[Entry] = deque()
         self._size_bytes = self._resume_bytes = 0
-        self._paused_at: Message | None = None
+        self._paused_at: Entry | None = None
 
     def add(self, entry: Entry, *, first: bool = False) -> None:
         self.entries.insert(0 if first else len(self.entries), entry)
@@ -90,7 +94,7 @@ class KeyQueue:
         self._size_bytes -= entry.size_bytes
         self._budget.remove(entry)
         if self._paused_at is not None and self._size_bytes <= self._resume_bytes:
-            self._control.set_paused(self._paused_at, False)
+            self._paused_at.stream.queue.resume(self._paused_at.message)
             self._paused_at = None
         return entry
 
@@ -101,7 +105,7 @@ class KeyQueue:
             return False
         return self._size_bytes >= KEY_FRACTION * self._budget.free_bytes(self.entries[-1].segment)
 
-    def pause(self) -> None:
+    def pause(self, running: Sequence[Message]) -> None:
         """Leave the key's later messages in the log, until half of these are done."""
-        self._paused_at, self._resume_bytes = self.entries[-1].message, self._size_bytes // 2
-        self._control.set_paused(self._paused_at, True)
+        self._paused_at, self._resume_bytes = self.entries[-1], self._size_bytes // 2
+        self._paused_at.stream.queue.pause([*running, *(each.message for each in self.entries)])

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 from itertools import pairwise
 from typing import NamedTuple
@@ -18,21 +17,11 @@ Hashes = tuple[int, int]
 ALL_HASHES: Hashes = (0, MAX_HASH)
 MAX_DIVISIONS = 1_024
 """How many more key ranges than segments a subscription can have."""
-MANY_GAPS = 256
-"""From this many overtaken messages on, an owner isolates the stuck keys, because peers learn of few gaps."""
-MAX_GAP_HASHES = 64
-MIN_GAPS_PER_HASH = 16
 
 
 def message_hash(key: str | None, offset: int) -> int:
     """Return the bucket hash that decides a message's key range."""
     return bucket_hash(key_hash(str(offset) if key is None else key))
-
-
-def find_gap_hashes(overtaken: Iterable[int | None]) -> set[int]:
-    """Return the hashes whose isolation closes most gaps, given the hash of each overtaken message."""
-    counts = Counter(hash16 for hash16 in overtaken if hash16 is not None)
-    return {hash16 for hash16, count in counts.most_common(MAX_GAP_HASHES) if count >= MIN_GAPS_PER_HASH}
 
 
 class KeyRange(NamedTuple):

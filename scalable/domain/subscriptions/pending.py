@@ -162,12 +162,14 @@ Bound = Literal["keys", "messages"]
 class BlockedKeys(msgspec.Struct, frozen=True, kw_only=True):
     """The hashes of the keys that have `waiting` messages, or whose holder is a `foreign` consumer.
 
-    `has_pending` also counts keyless and delayed messages. The subscription may have reached a `bound`.
+    `has_pending` also counts keyless and delayed messages. The consumer `is_awaited` if it holds a key whose
+    next messages are for another. The subscription may have reached a `bound`.
     """
 
     waiting: Sequence[int] = ()
     foreign: Sequence[int] = ()
     has_pending: bool = False
+    is_awaited: bool = False
     bound: Bound | None = None
 
 
@@ -259,6 +261,7 @@ class PendingMessages:
         """The request without a response. Send it again after a reconnect."""
         self.blocked: set[int] = set()
         self.bound: Bound | None = None
+        self.is_awaited = False
         self.held_count = 0
         self._held: dict[int, set[Location]] = {}
         self._changes = self._sent = _Changes()
@@ -428,8 +431,9 @@ class PendingMessages:
         changed = self._changes.set_aside | self._changes.given_back
         if keys := response.keys:
             self.blocked = {*keys.waiting, *keys.foreign, *changed, *self._paused}
-            self._foreign, self.bound, self._poll_at = set(keys.foreign), keys.bound, inf
-        if self._poll_at == inf and (keys is None or keys.has_pending or self.blocked):
+            self._foreign, self._poll_at = set(keys.foreign), inf
+            self.bound, self.is_awaited = keys.bound, keys.is_awaited
+        if self._poll_at == inf and (keys is None or keys.has_pending or self.blocked or self._held):
             self._poll_at = now + max(POLL_SECONDS, len(self.blocked) / POLLED_KEYS_PER_SECOND)
         # The server did not know what was given back meanwhile, so these would skip messages.
         claims = [each for each in response.claims if each.key_id not in self._changes.given_back]

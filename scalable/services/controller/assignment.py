@@ -24,11 +24,10 @@ from scalable.domain.subscriptions.assignment import (
     find_owned_parts,
     waits_for,
 )
-from scalable.domain.subscriptions.attempts import NO_SUSPECTS, Suspects
 from scalable.domain.subscriptions.balance import AssignmentPlan
 from scalable.domain.subscriptions.key_ranges import Hashes, KeyRange
 from scalable.domain.topics import Layout
-from scalable.metadata import attempts, controller, subscriptions
+from scalable.metadata import controller, subscriptions
 from scalable.metadata.subscriptions import (
     AssignedUnit,
     AssignmentSnapshot,
@@ -57,7 +56,7 @@ class OwnedSegment:
     hashes: Hashes
     releasing: bool
     skipped: Ranges
-    suspects: Suspects
+    suspect_end: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,14 +76,19 @@ class AssignmentRecord:
     registered: bool
     restored: int = 0
     standby: bool = False
+    member_epoch: int = 0
+    exclusive: bool = False
+    has_pending: bool = False
 
     @property
     def fingerprint(self) -> tuple[object, ...]:
         """The fields whose change must be sent to the consumer. The others matter only to a new owner."""
         return (
-            [replace(segment, position=0, suspects=NO_SUSPECTS) for segment in self.segments],
+            [replace(segment, position=0, suspect_end=0) for segment in self.segments],
             self.restored,
             self.standby,
+            self.member_epoch,
+            self.exclusive,
         )
 
 
@@ -95,7 +99,6 @@ class Assignments:
     leader: Leader
     stored: AssignmentSnapshot
     positions: Mapping[KeyRange, int]
-    suspects: Mapping[int, Suspects]
 
     def for_consumer(self, consumer: str) -> AssignmentRecord:
         units = self._by_owner.get(consumer, [])
@@ -106,6 +109,9 @@ class Assignments:
             registered=consumer in self.stored.consumers,
             restored=self.stored.restored_generation,
             standby=not units and consumer not in self._next_owners,
+            member_epoch=self.stored.consumers.get(consumer, 0),
+            exclusive=self.stored.exclusive,
+            has_pending=self.stored.has_pending,
         )
 
     @cached_property
@@ -129,7 +135,7 @@ class Assignments:
             hashes=unit.key.hashes,
             releasing=unit.next_owner is not None,
             skipped=unit.skipped,
-            suspects=self.suspects.get(unit.key.segment_id, NO_SUSPECTS).within(unit.key, position),
+            suspect_end=unit.suspect_end if position < unit.suspect_end else 0,
         )
 
 
@@ -220,9 +226,7 @@ def assignments(*, leader: Leader, subscription_id: int) -> Assignments:
     )
     _require_term(leader, found)
     positions = _positions(subscription_id, found) if found.units else {}
-    suspected = {unit.key.segment_id for unit in found.units if unit.has_suspects}
-    suspects = attempts.read(subscription_id, suspected) if suspected else {}
-    return Assignments(leader, found, positions, suspects)
+    return Assignments(leader, found, positions)
 
 
 def _require_term(leader: Leader, current: AssignmentVersion | AssignmentSnapshot) -> None:
@@ -238,7 +242,7 @@ def _positions(subscription_id: int, found: AssignmentSnapshot) -> dict[KeyRange
     """
     rows = get_storage().backlogs(incarnation=found.incarnation, subscription=found.name)
     if found.type is not SubscriptionType.CHECKPOINT:
-        return {row.key_range: row.position for row in rows}
+        return {row.key_range: max(row.position, row.passed) for row in rows}
     stopped = subscriptions.checkpoint_positions(subscription_id)
     return {
         row.key_range: max(

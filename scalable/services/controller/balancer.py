@@ -191,7 +191,9 @@ class _Subscription:
         self._cursors = {each.key_range: each for each in cursors if each.key_range in stored.owned}
         paces = {}
         for key, cursor in self._cursors.items():
-            reading = Reading(now_seconds, cursor.due_offset, cursor.due_backlog, cursor.stable_offset)
+            reading = Reading(
+                now_seconds, cursor.ordered_offset, cursor.ordered_backlog, cursor.stable_offset
+            )
             if key in self._paces and self._stored.owned[key].generation == stored.owned[key].generation:
                 paces[key] = self._paces[key]
                 paces[key].add(reading)
@@ -202,7 +204,7 @@ class _Subscription:
         if record.exclusive != self._was_exclusive:
             self._was_exclusive, self._joining, self._backoff, self._retry_at = record.exclusive, {}, 1, -inf
         self._read_before = sorted(key for key, each in self._stored.owned.items() if each.owner)
-        self._unfinished = [each for each in cursors if each.terminated and each.due_backlog]
+        self._unfinished = [each for each in cursors if each.terminated and each.ordered_backlog]
         self._record, self._stored, self._paces, self._now = record, stored, paces, now_seconds
         self._held: dict[str, list[KeyRange]] = {name: [] for name in sorted(connected)}
         for key in paces:
@@ -296,7 +298,7 @@ class _Subscription:
         Each segment of such a backlog may end before its pace is known. Returns whether any was shared.
         """
         unread = {
-            each.key_range: each.due_backlog
+            each.key_range: each.ordered_backlog
             for each in self._unfinished
             if not find_overlapping(self._read_before, each.key_range)
         }
@@ -323,7 +325,7 @@ class _Subscription:
         return self._paces[key].is_behind or not self._paces[key].is_known
 
     def _lags_little(self, key: KeyRange) -> bool:
-        return self._cursors[key].due_backlog < self._paces[key].arrival_rate * RETRY_SECONDS
+        return self._cursors[key].ordered_backlog < self._paces[key].arrival_rate * RETRY_SECONDS
 
     def _list_shareable(self, busy: Sequence[KeyRange]) -> list[KeyRange]:
         keys = [key for key in busy if self._paces[key].is_known and not self._stored.owned[key].in_hand_over]
@@ -335,7 +337,7 @@ class _Subscription:
         return self._store.sample(self._record, key, cpu_seconds)
 
     def _weigh(self, key: KeyRange, sample: Sample) -> Weights:
-        scale = max(1.0, self._cursors[key].due_backlog / max(1, sample.offsets))
+        scale = max(1.0, self._cursors[key].ordered_backlog / max(1, sample.offsets))
         unseen = UNSEEN_FRACTION * (scale - 1) * max(1, sample.counts.total())
         weights = spread_evenly(key, unseen) if unseen else {}
         return weights | {hash16: count * scale for hash16, count in sample.counts.items()}

@@ -30,8 +30,7 @@ from scalable.metadata import autoscale, controller, subscriptions
 from scalable.metadata.controller import NO_LISTENER, BinaryUrls, LedTopic, NodeRecord
 from scalable.metadata.subscriptions import Registration, SubscriptionRecord
 from scalable.services import limits
-from scalable.services.subscriptions import deferrals, key_ranges, roles
-from scalable.services.subscriptions.attempts import mark_suspects
+from scalable.services.subscriptions import key_ranges, pending, roles
 from scalable.services.subscriptions.cursors import Start
 from scalable.services.subscriptions.lifecycle import create_subscription, find_subscription
 from scalable.services.subscriptions.reconcile import reconcile_locked
@@ -41,7 +40,8 @@ DEAD_NODE_HEARTBEATS = 10
 DEAD_NODES_LIMIT = 100
 ORPHANED_LIMIT = 100
 CLASSIC_PREFIX = "pulsar-classic:"
-"""Starts the session id of a classic Pulsar consumer."""
+V5_PREFIX = "pulsar-v5"
+"""These start the session ids of Pulsar's consumers."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -199,8 +199,8 @@ def register_consumers(
     """Register consumers with a single rebalance. Return an error, or None on success, for each.
 
     If another session is using the consumer's name, a new session replaces it, whereas a reconnecting
-    session gets SessionSuperseded. Only classic consumers honour delivery times, so they and the other kinds
-    exclude each other with ConsumersIncompatible.
+    session gets SessionSuperseded. Only classic consumers honour delivery times, and V5 consumers cannot
+    claim pending messages, so the three kinds exclude each other with ConsumersIncompatible.
 
     Raises ConsumerBusy, TermSuperseded or SubscriptionNotFound.
     """
@@ -216,13 +216,13 @@ def register_consumers(
         known, present_id, has_sole = subscriptions.read_sessions(subscription_id, names)
         if has_sole:
             raise ConsumerBusy(subscription=locked.name)
-        is_classic = (sessions[0].session_id if present_id is None else present_id).startswith(CLASSIC_PREFIX)
-        if locked.has_deferred and not is_classic:
-            locked = deferrals.restore_order(locked)
+        kind = _find_kind(sessions[0].session_id if present_id is None else present_id)
+        if present_id is None and (kind == V5_PREFIX or (locked.has_deferred and kind != CLASSIC_PREFIX)):
+            locked = pending.restore_order(locked)
         changed: dict[str, str] = {}
         errors: list[ScalableError | None] = []
         for session in sessions:
-            if session.session_id.startswith(CLASSIC_PREFIX) != is_classic:
+            if _find_kind(session.session_id) != kind:
                 errors.append(ConsumersIncompatible(subscription=locked.name))
                 continue
             holder = known.get(session.consumer)
@@ -233,10 +233,14 @@ def register_consumers(
         if changed:
             subscriptions.write_consumers(subscription_id, changed)
             replaced = changed.keys() & known.keys()
-            mark_suspects(locked, replaced)
+            pending.release_consumers(locked, replaced, vanished=True)
             reconcile_locked(locked, replaced=replaced)
             _request_evaluation(locked.incarnation)
         return errors
+
+
+def _find_kind(session_id: str) -> str:
+    return next(filter(session_id.startswith, (CLASSIC_PREFIX, V5_PREFIX)), "")
 
 
 def register_sole_consumer(*, leader: Leader, subscription_id: int, session: ConsumerSession) -> None:
@@ -255,6 +259,7 @@ def register_sole_consumer(*, leader: Leader, subscription_id: int, session: Con
         if is_shared or key_ranges.list_divided(subscription_id):
             raise ConsumerBusy(subscription=locked.name)
         subscriptions.remove_consumers(subscription_id, former)
+        locked = pending.restore_order(locked)
         subscriptions.write_consumers(subscription_id, {session.consumer: session.session_id}, is_sole=True)
         reconcile_locked(locked, replaced=former)
         _request_evaluation(locked.incarnation)
@@ -279,7 +284,7 @@ def remove_consumers(
         require_leader(leader)
         locked = subscriptions.lock(subscription_id)
         if subscriptions.remove_consumers(subscription_id, consumers):
-            mark_suspects(locked, consumers if vanished else ())
+            pending.release_consumers(locked, consumers, vanished=vanished)
             reconcile_locked(locked)
             _request_evaluation(locked.incarnation)
 

@@ -1,4 +1,4 @@
-"""Isolate, sample and rejoin a subscription's key ranges. See docs/design/key-ranges.md."""
+"""Divide, sample and rejoin a subscription's key ranges. See docs/design/key-ranges.md."""
 
 from bisect import bisect_right
 from collections import Counter
@@ -24,7 +24,7 @@ from scalable.services.decoding import Scan
 from scalable.services.subscriptions.lifecycle import find_subscription
 from scalable.services.subscriptions.reconcile import change_assignment, reconcile_locked
 from scalable.storage.registry import get_storage
-from scalable.storage.types import MAX_ACKNOWLEDGED_RANGES, MAX_PENDING_RANGES, CursorState, SegmentKey
+from scalable.storage.types import MAX_PENDING_RANGES, CursorState, SegmentKey
 from scalable.wire.records.slices import record_bucket_hashes
 
 PAGE_BYTES = 1024 * 1024
@@ -44,17 +44,6 @@ def divide_locked(subscription: SubscriptionRecord, divisions: Mapping[KeyRange,
             plan.divide(key, parts)
 
 
-@transaction.atomic
-def isolate(
-    *, subscription_id: int, consumer: str, segment_id: int, generation: int, hashes: Collection[int]
-) -> None:
-    """Give each hash a range of its own, if the consumer still owns it. Raises SubscriptionNotFound."""
-    with change_assignment(subscriptions.lock(subscription_id)) as plan:
-        for key, each in list(plan.owned.items()):
-            if (key.segment_id, each.owner, each.generation) == (segment_id, consumer, generation):
-                plan.divide(key, key.isolate(hashes))
-
-
 # Sampling
 
 
@@ -69,17 +58,11 @@ class Sample(NamedTuple):
 def sample_hashes(subscription: SubscriptionRecord, key: KeyRange, scan: Scan) -> Sample:
     """Read the oldest unacknowledged messages of a range. That can wait for Pulsar, so hold no lock."""
     store = SegmentKey(subscription.incarnation, key.segment_id)
-    early = _read_deferred(subscription, key, with_due=False) if subscription.has_deferred else ()
-    cursors = get_storage().cursors(
-        store,
-        subscription=subscription.name,
-        within=key.hashes,
-        max_ranges=MAX_ACKNOWLEDGED_RANGES + len(early),
-    )
+    cursors = get_storage().cursors(store, subscription=subscription.name, within=key.hashes, for_owner=True)
     waiting = next((each.unacknowledged for each in cursors if each.hashes == key.hashes), ())
     found: list[tuple[int, int]] = []
     offsets = 0
-    for (first, end), hashes in _read_hashes(store, subtract_ranges(waiting, early), scan):
+    for (first, end), hashes in _read_hashes(store, waiting, scan):
         offsets += end - first
         found += [(hash16, offset) for offset, hash16 in enumerate(hashes, first) if key.has_hash(hash16)]
         if len(found) >= SAMPLE_MESSAGES:
@@ -90,13 +73,6 @@ def sample_hashes(subscription: SubscriptionRecord, key: KeyRange, scan: Scan) -
 def _start_long_scan() -> Scan:
     return Scan(
         size_bytes=JOIN_BYTES, records=JOIN_RECORDS, batches=JOIN_RECORDS, cpu_seconds=JOIN_CPU_SECONDS
-    )
-
-
-def _read_deferred(subscription: SubscriptionRecord, within: KeyRange, *, with_due: bool = True) -> Ranges:
-    store = SegmentKey(subscription.incarnation, within.segment_id)
-    return get_storage().deferred_offsets(
-        store, subscription=subscription.name, within=within.hashes, with_due=with_due
     )
 
 
@@ -144,7 +120,7 @@ def _plan_join(subscription: SubscriptionRecord, key: KeyRange, scan: Scan) -> J
     cursors = _read_cursors(subscription, key)
     starts, pending = [each.hashes[0] for each in cursors], [each.unacknowledged for each in cursors]
     passed = merge_ranges(run for each in cursors for run in ((0, each.position), *each.acknowledged))
-    agreed = merge_ranges([*subtract_ranges([(0, maxsize)], passed), *_read_deferred(subscription, key)])
+    agreed = subtract_ranges([(0, maxsize)], passed)
     disputed, found = subtract_ranges(chain.from_iterable(pending), agreed), list(agreed)
     for run, hashes in _read_hashes(SegmentKey(subscription.incarnation, key.segment_id), disputed, scan):
         if not hashes:
@@ -164,7 +140,11 @@ def _plan_join(subscription: SubscriptionRecord, key: KeyRange, scan: Scan) -> J
 def _read_cursors(subscription: SubscriptionRecord, within: KeyRange) -> Sequence[CursorState]:
     store = SegmentKey(subscription.incarnation, within.segment_id)
     return get_storage().cursors(
-        store, subscription=subscription.name, within=within.hashes, max_ranges=MAX_PENDING_RANGES
+        store,
+        subscription=subscription.name,
+        within=within.hashes,
+        max_ranges=MAX_PENDING_RANGES,
+        for_owner=True,
     )
 
 
@@ -201,7 +181,7 @@ def _try_to_join(locked: SubscriptionRecord, stored: Ownerships, join: Join) -> 
         subscription=locked.name,
         hashes=key.hashes,
         generation=generation,
-        unacknowledged=subtract_ranges(join.unacknowledged, _read_deferred(locked, key)),
+        unacknowledged=join.unacknowledged,
     )
 
 

@@ -345,7 +345,7 @@ def _find_start(
         validate_position(SegmentKey(subscription.incarnation, segment_id), claim.begin_at)
     # The previous owner in a checkpoint group may have read beyond the cursor.
     position, ranges = max(cursor.position, released.get(segment_id, 0)), cursor.acknowledged
-    # The owner may not know of a division yet, and each part has only its own deferred messages.
+    # The owner may not know of a division yet, and a skip can apply to one part.
     parts = [each for each in cursors if each.generation == cursor.generation]
     for each in parts if parts[1:] else ():
         ranges = intersect_ranges(ranges, merge_ranges([(0, each.position), *each.acknowledged]))

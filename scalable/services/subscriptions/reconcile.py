@@ -6,12 +6,14 @@ concurrent final acknowledgement and seal would not see each other, and the chil
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from functools import cached_property, partial
 
 from django.db import transaction
 
 from scalable import events
 from scalable.domain.subscriptions.assignment import (
+    NOBODY,
     Ownership,
     SubscriptionType,
     Transfer,
@@ -160,11 +162,12 @@ class _TopicState:
         """Complete and store the plans. Return whether anything changed."""
         changes = {}
         for subscription, plan in self.plans.items():
-            if (
-                subscription.type is SubscriptionType.STREAM
-            ):  # The cursors of a checkpoint group follow commits.
-                self._mark_drained(subscription, plan)
+            # The cursors of a checkpoint group follow commits.
+            is_stream = subscription.type is SubscriptionType.STREAM
+            unreleased = self._mark_drained(subscription, plan) if is_stream else []
             plan.rebalance()
+            for key in [key for key in plan.owned if any(each.contains(key) for each in unreleased)]:
+                plan.owned[key] = replace(plan.owned[key], next_owner=NOBODY)
             before = self._before[subscription]
             marked = plan.drained ^ before.drained_ranges
             if changed := {
@@ -178,16 +181,30 @@ class _TopicState:
             self._store(changes)
         return bool(changes)
 
-    def _mark_drained(self, subscription: SubscriptionRecord, plan: AssignmentPlan) -> None:
-        """Mark the sealed ranges whose messages are acknowledged or deferred, parents before children."""
+    def _mark_drained(self, subscription: SubscriptionRecord, plan: AssignmentPlan) -> list[KeyRange]:
+        """Mark the sealed ranges whose messages are acknowledged or pending, parents before children.
 
-        def find_finished(key: KeyRange) -> CursorBacklog | None:
-            cursors = self._finished.get((subscription.name, key.segment_id), ())
-            finished = (each for each in cursors if subscription.has_deferred or not each.deferral)
-            return next((each for each in finished if each.key_range.contains(key)), None)
-
-        while finished := [key for key in plan.list_readable() if plan.is_sealed(key) and find_finished(key)]:
-            plan.drain(finished)
+        An eviction or a skip takes no message out of a client's queue. A range that has had one drains only
+        after its owner has released it. Return the ranges that wait for that.
+        """
+        while True:
+            finished = {
+                key: cursor
+                for key in filter(plan.is_sealed, plan.list_readable())
+                for cursor in self._finished.get((subscription.name, key.segment_id), ())
+                if cursor.key_range.contains(key)
+            }
+            unreleased = [
+                key
+                for key, cursor in finished.items()
+                if plan.owned[key].owner in plan.consumers
+                and (plan.owned[key].skipped or cursor.missed_from is not None)
+            ]
+            if unreleased and subscription_metadata.sole_consumer(subscription.subscription_id):
+                unreleased = []
+            if len(unreleased) == len(finished):
+                return unreleased
+            plan.drain(sorted(finished.keys() - unreleased))
 
     @cached_property
     def _finished(self) -> Mapping[tuple[str, int], list[CursorBacklog]]:

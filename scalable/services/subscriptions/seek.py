@@ -18,15 +18,18 @@ from scalable.domain.errors import (
     SubscriptionNotFound,
     SubscriptionTypeMismatch,
 )
+from scalable.domain.keyspace import bucket_hash
 from scalable.domain.names import TopicName, validate_part
 from scalable.domain.ranges import Range, clip_ranges, count_offsets, merge_ranges, subtract_ranges
 from scalable.domain.segments import SegmentState
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.backlog import next_messages, position_after
 from scalable.domain.subscriptions.key_ranges import KeyRange
+from scalable.domain.subscriptions.pending import identify_delayed, identify_key
 from scalable.domain.topics import Layout
 from scalable.metadata import quotas, subscriptions, topics
 from scalable.metadata.clock import database_now, milliseconds
+from scalable.metadata.pending import delete_suspects
 from scalable.metadata.stats_schedule import schedule_measurement_on_commit
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.metadata.topics import TopicRecord
@@ -34,7 +37,7 @@ from scalable.pulsar.client import is_configured
 from scalable.services import audit
 from scalable.services.decoding import Scan
 from scalable.services.replication import progress
-from scalable.services.subscriptions import attempts, roles
+from scalable.services.subscriptions import pending, roles
 from scalable.services.subscriptions.backlog import (
     Backlog,
     SegmentBacklog,
@@ -56,7 +59,7 @@ from scalable.services.subscriptions.reconcile import change_assignment, reconci
 from scalable.storage.pulsar import payloads
 from scalable.storage.registry import get_storage
 from scalable.storage.types import MAX_PENDING_RANGES, Ranges, SegmentKey
-from scalable.wire.records.slices import record_bucket_hashes
+from scalable.wire.records.slices import record_keys
 
 SKIP_BYTES = 64 * 1024 * 1024
 SKIP_RECORDS = 1_000_000
@@ -170,7 +173,8 @@ def skip_message(
     record = _require_seekable(subscriptions.find(topic.incarnation, subscription), subscription)
     roles.require(subject, name, record)
     store = SegmentKey(topic.incarnation, topic.layout.get(segment_id).segment_id)
-    hash16, backlog = _read_hash(store, offset), read_backlog(record, topic.layout)
+    key_id, backlog = _read_key_id(store, offset), read_backlog(record, topic.layout)
+    hash16 = bucket_hash(key_id)
     with transaction.atomic():
         locked = subscriptions.lock(record.subscription_id)
         roles.require(subject, name, locked)
@@ -180,6 +184,8 @@ def skip_message(
             cursors = get_storage().cursors(store, subscription=subscription, max_ranges=0)
             hashes = max(each.hashes for each in cursors if each.hashes[0] <= hash16)
             _acknowledge_for_owners(locked, {Cursor(store, subscription, hashes): (offset, offset + 1)})
+            for each in (key_id, identify_delayed(key_id, (segment_id, offset))):
+                pending.release_skipped_key(locked, each)
             quotas.add_skipped(locked.subscription_id, 1)
             subscriptions.mark_active(locked.subscription_id)
             audit.record(
@@ -192,9 +198,11 @@ def skip_message(
     return _build_result(topic, backlog, _Plan({}, remaining), applied=not preview)
 
 
-def _read_hash(store: SegmentKey, offset: int) -> int:
+def _read_key_id(store: SegmentKey, offset: int) -> int:
     if batch := read_batch(store, offset):
-        return record_bucket_hashes(batch.payload, base_offset=batch.base_offset)[offset - batch.base_offset]
+        return identify_key(
+            record_keys(batch.payload)[offset - batch.base_offset], (store.segment_id, offset)
+        )
     raise InvalidParameter(parameter="offset", value=offset, problem="the segment has no such message")
 
 
@@ -219,6 +227,7 @@ def _acknowledge_for_owners(locked: SubscriptionRecord, skipped: Mapping[Cursor,
             max_ahead=MAX_PENDING_RANGES,
         )
     if locked.type is SubscriptionType.STREAM:
+        pending.end_retry_delays(locked, {cursor.key.segment_id: (run,) for cursor, run in skipped.items()})
         with change_assignment(locked) as plan:
             for cursor, offsets in skipped.items():
                 key = KeyRange(cursor.key.segment_id, cursor.hashes)
@@ -231,8 +240,8 @@ def _restart_at(locked: SubscriptionRecord, moves: Mapping[Cursor, Move]) -> Non
     move_cursors(moves)
     if locked.type is SubscriptionType.STREAM:
         moved = {cursor.key.segment_id for cursor in moves}
-        attempts.reset(locked, moved)
-        reconcile_after_seek(locked, segment_ids=moved)
+        delete_suspects(locked.subscription_id, moved)
+        reconcile_after_seek(pending.restore_order(locked), segment_ids=moved)
     else:
         _wake_queue(locked)
 

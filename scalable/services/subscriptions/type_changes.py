@@ -10,9 +10,10 @@ from scalable.domain.replication import reject_reserved
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.dead_letters import REDRIVE_PREFIX
 from scalable.metadata import subscriptions, topics
+from scalable.metadata.pending import delete_suspects
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.services import audit
-from scalable.services.subscriptions import attempts, key_ranges, roles
+from scalable.services.subscriptions import key_ranges, pending, roles
 from scalable.services.subscriptions.cursors import Cursor, Move, lock_cursors, move_cursors
 from scalable.services.subscriptions.lifecycle import describe_clients
 from scalable.services.subscriptions.reconcile import reconcile_after_seek
@@ -47,11 +48,12 @@ def change_type(*, name: TopicName, subscription: str, kind: SubscriptionType, s
         _check_subscription(name, before, kind, subject)
         lock_cursors(before, topic.layout)
         _check_cursors(before)
+        pending.restore_order(before)
         segment_ids = list(topic.layout.segments)
         cursors = [Cursor(SegmentKey(topic.incarnation, key), subscription) for key in segment_ids]
         move_cursors(dict.fromkeys(cursors, REVOKE_CLAIMS))
         after = subscriptions.write_type(before.subscription_id, kind)
-        attempts.reset(after, segment_ids)
+        delete_suspects(after.subscription_id, segment_ids)
         reconcile_after_seek(after, segment_ids=segment_ids)
         audit.record(
             "subscription.type",

@@ -127,7 +127,9 @@ class CursorStore(PostgresBase):
 
         With `for_owner`, the messages that are set aside count as acknowledged.
         """
-        found, _, _ = self._read_cursors(key, subscription, within, low=low, max_ranges=max_ranges, for_owner=for_owner)
+        found, _, _ = self._read_cursors(
+            key, subscription, within, low=low, max_ranges=max_ranges, for_owner=for_owner
+        )
         return found
 
     def cursor(

@@ -28,7 +28,6 @@ from scalable.wire.frames.consume import (
     Detached,
     EndOfSegment,
     Flow,
-    Isolate,
     Requests,
     Skipped,
     Window,
@@ -36,18 +35,18 @@ from scalable.wire.frames.consume import (
 from scalable.wire.frames.controller import (
     AssignedSegment,
     Assignment,
-    AttemptsRecorded,
     CheckpointBody,
     Commit,
     Committed,
     Heartbeat,
     HeldCheckpoint,
     Leave,
-    RecordAttempt,
     Register,
     Released,
     Restore,
     SegmentEnded,
+    Sync,
+    Synced,
 )
 from scalable.wire.frames.data import (
     DELIVERY,
@@ -131,7 +130,6 @@ __all__ = [
     "AssignedSegment",
     "Assignment",
     "Attach",
-    "AttemptsRecorded",
     "BeginTransaction",
     "CheckpointBody",
     "Close",
@@ -158,7 +156,6 @@ __all__ = [
     "Hello",
     "Hold",
     "HoldsClientFrame",
-    "Isolate",
     "Leave",
     "LookupClientFrame",
     "NamespaceClientFrame",
@@ -183,7 +180,6 @@ __all__ = [
     "QueueRequest",
     "Receipt",
     "Receipts",
-    "RecordAttempt",
     "Redeliver",
     "Register",
     "Released",
@@ -199,6 +195,8 @@ __all__ = [
     "ServerFrame",
     "Skipped",
     "Snapshot",
+    "Sync",
+    "Synced",
     "TopicDeletedFrame",
     "TopicDetail",
     "TopicsDiff",
@@ -223,11 +221,11 @@ __all__ = [
 LookupClientFrame = Hello | Close
 NamespaceClientFrame = Hello | WatchTopics | Close
 ControllerClientFrame = (
-    Hello | Register | Released | SegmentEnded | Commit | Restore | RecordAttempt | Heartbeat | Leave | Close
+    Hello | Register | Released | SegmentEnded | Commit | Restore | Sync | Heartbeat | Leave | Close
 )
 ProduceClientFrame = Hello | Close
 ProducersClientFrame = Hello | OpenProducer | CloseProducer | Close
-ConsumeClientFrame = Hello | Attach | Detach | Flow | Window | Ack | Isolate | Requests | Close
+ConsumeClientFrame = Hello | Attach | Detach | Flow | Window | Ack | Requests | Close
 QueueClientFrame = Hello | QueueRequest | QueueBatch | Close
 HoldsClientFrame = Hello | Hold | Redeliver | Close
 TransactionClientFrame = Hello | BeginTransaction | EndTransaction | Close
@@ -241,7 +239,7 @@ ServerFrame = (
     | TopicsDiff
     | Assignment
     | Committed
-    | AttemptsRecorded
+    | Synced
     | ProducerOpened
     | ProducerClosed
     | Receipts

@@ -5,8 +5,8 @@ from typing import Annotated, Literal
 import msgspec
 
 from scalable.domain.errors import FrameInvalid, FrameUnknownType
-from scalable.domain.keyspace import MAX_HASH
 from scalable.domain.producers import DeduplicationExpiry
+from scalable.domain.subscriptions import pending
 from scalable.domain.subscriptions.key_ranges import ALL_HASHES, Hashes
 
 # Base classes and encoding
@@ -16,8 +16,8 @@ from scalable.domain.subscriptions.key_ranges import ALL_HASHES, Hashes
 
 MAX_BIGINT = 2**63 - 1
 
-Number = Annotated[int, msgspec.Meta(ge=0, le=MAX_BIGINT)]
-BucketHash = Annotated[int, msgspec.Meta(ge=0, le=MAX_HASH)]
+Number = pending.Number
+BucketHash = pending.BucketHash
 HashBounds = tuple[BucketHash, BucketHash]
 
 

@@ -10,11 +10,10 @@ from typing import Annotated
 import msgspec
 
 from scalable.domain.subscriptions.key_ranges import ALL_HASHES, Hashes
-from scalable.wire.frames.base import BucketHash, Frame, HashBounds, Number, ServerSent
+from scalable.wire.frames.base import Frame, HashBounds, Number, ServerSent
 
 MAX_ACK_RANGES = 1_000
 MAX_GROUPED_FRAMES = 256
-MAX_ISOLATED_HASHES = 256
 
 
 class Attach(Frame, frozen=True, tag="attach"):
@@ -86,18 +85,7 @@ class Acked(ServerSent, frozen=True, tag="acked"):
     generation: int = 0
 
 
-class Isolate(Frame, frozen=True, tag="isolate"):
-    """Client request to give each of the `stuck` bucket hashes a key range of its own.
-
-    The result is a new assignment. Nothing happens on an exclusive subscription, or at the limit of ranges.
-    """
-
-    segment_id: Number
-    generation: Number
-    stuck: Annotated[list[BucketHash], msgspec.Meta(max_length=MAX_ISOLATED_HASHES)]
-
-
-Request = Attach | Detach | Flow | Window | Ack | Isolate
+Request = Attach | Detach | Flow | Window | Ack
 
 
 class Requests(Frame, frozen=True, tag="requests"):

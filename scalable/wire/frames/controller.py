@@ -1,13 +1,13 @@
 """Frames exchanged between a consumer and the topic controller (PIP-468, Consumer Registration)."""
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Annotated, Literal
 
 import msgspec
 
-from scalable.domain.subscriptions.attempts import Attempt, AttemptState
 from scalable.domain.subscriptions.key_ranges import ALL_HASHES, Hashes
-from scalable.wire.frames.base import BucketHash, Frame, HashBounds, Number, ServerSent
+from scalable.domain.subscriptions.pending import SyncRequest, SyncResponse
+from scalable.wire.frames.base import Frame, HashBounds, Number, ServerSent
 from scalable.wire.load import TimeMs
 
 SegmentIdText = Annotated[str, msgspec.Meta(pattern=r"^(0|[1-9][0-9]{0,18})\Z")]
@@ -109,23 +109,48 @@ class Heartbeat(Frame, frozen=True, tag="progress"):
     saturated: bool = False
 
 
-class RecordAttempt(Frame, frozen=True, tag="record_attempt"):
-    """Request to store an attempt at a message for its next owner. Only the current owner's has an effect."""
+class Sync(Frame, frozen=True, tag="sync"):
+    """A stream consumer's request about pending messages. It sends the next one only after `synced`.
 
-    request_id: Number
-    segment_id: Number
-    generation: Number
-    offset: Number
-    bucket_hash: BucketHash
-    state: AttemptState
-    failures: Number = 0
-    delay_ms: TimeMs = 0
+    A large request is sent in parts, all but the last with `has_more`. The server concatenates their lists.
+    """
+
+    request: SyncRequest
+    has_more: bool = False
 
 
-class AttemptsRecorded(ServerSent, frozen=True, tag="attempts_recorded"):
-    """Confirmation of `record_attempt` requests."""
+class Synced(ServerSent, frozen=True, tag="synced"):
+    """The response to `sync`. The claimed messages precede it, in delivery frames."""
 
-    request_ids: list[int]
+    response: SyncResponse
+
+
+_SYNC_LISTS = ("ranges", "records", "holdings", "acknowledged")
+
+
+def count_sync_items(request: SyncRequest) -> int:
+    return sum(len(getattr(request, name)) for name in _SYNC_LISTS) + sum(
+        len(each.ranges) for each in request.ranges
+    )
+
+
+def split_sync(request: SyncRequest, max_bytes: int, *, has_more: bool = False) -> Iterator[Sync]:
+    """Halve a request until each part fits in a frame."""
+    frame, lists = (
+        Sync(request=request, has_more=has_more),
+        {name: getattr(request, name) for name in _SYNC_LISTS},
+    )
+    if len(msgspec.json.encode(frame)) <= max_bytes or max(map(len, lists.values())) <= 1:
+        yield frame
+        return
+    for start in (0, 1):
+        half = msgspec.structs.replace(request, **{name: each[start::2] for name, each in lists.items()})
+        yield from split_sync(half, max_bytes, has_more=has_more or not start)
+
+
+def join_sync(first: SyncRequest, second: SyncRequest) -> SyncRequest:
+    lists = {name: [*getattr(first, name), *getattr(second, name)] for name in _SYNC_LISTS}
+    return msgspec.structs.replace(second, **lists)
 
 
 class Leave(Frame, frozen=True, tag="leave"):
@@ -136,9 +161,9 @@ class AssignedSegment(msgspec.Struct, frozen=True, kw_only=True):
     """A key range that the consumer owns. Acknowledgements must carry its `generation`.
 
     `start` and `end` are the segment's hash range, and `hashes` the range's bucket hashes. If `releasing` is
-    set, the client acknowledges what the application has received and then sends `released`. An operator has
-    acknowledged the offsets [first, end) in `skipped`. A message before `suspect_end` may have crashed an
-    earlier owner.
+    set, the client acknowledges or holds what the application has received, and then sends `released`. An
+    operator has acknowledged the offsets [first, end) in `skipped`. A message before `suspect_end` may have
+    crashed an earlier owner.
     """
 
     segment_id: int
@@ -153,7 +178,6 @@ class AssignedSegment(msgspec.Struct, frozen=True, kw_only=True):
     releasing: bool = False
     skipped: tuple[tuple[int, int], ...] = ()
     suspect_end: int = 0
-    attempts: tuple[Attempt, ...] = ()
 
 
 class Assignment(ServerSent, frozen=True, tag="assignment"):
@@ -165,6 +189,9 @@ class Assignment(ServerSent, frozen=True, tag="assignment"):
         restored: The generation at which a member last moved the group to a checkpoint, or 0. When it
             rises, the client discards its positions.
         subscription_id: The ID to send in `hello` on later connections.
+        member_epoch: When it changes, the consumer has lost all the pending messages that it held.
+        exclusive: Whether handovers and children wait for acknowledgements (PIP-468).
+        has_pending: Whether the client must load the blocked keys of a new range before it reads it.
     """
 
     term: int
@@ -175,6 +202,9 @@ class Assignment(ServerSent, frozen=True, tag="assignment"):
     standby: bool = False
     restored: int = 0
     subscription_id: int = 0
+    member_epoch: int = 0
+    exclusive: bool = False
+    has_pending: bool = False
 
 
-ControllerServerFrame = Assignment | Committed | AttemptsRecorded
+ControllerServerFrame = Assignment | Committed | Synced

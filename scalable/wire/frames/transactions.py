@@ -59,6 +59,8 @@ class HeldMessages(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_o
     """For a cumulative acknowledgement, the commit also acknowledges everything below this offset."""
     acknowledged: Number = 0
     """The position of a stream consumer's ordinary acknowledgements, which an abort must not undo."""
+    is_pending: bool = False
+    """Set for pending messages that the consumer holds. The `fence` is then its member epoch."""
 
     def __post_init__(self) -> None:
         previous_end = self.acknowledged

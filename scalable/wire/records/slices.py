@@ -33,12 +33,15 @@ from scalable.wire.records.header import (
 )
 
 
+def record_keys(batch: bytes) -> list[str | None]:
+    """Return the key of each record in publish order, or raise BatchInvalid."""
+    blocks = decode_blocks(decode_header(batch), batch, properties=False)
+    return in_publish_order(blocks, [block.keys for block in blocks])
+
+
 def record_bucket_hashes(batch: bytes, *, base_offset: int) -> list[int]:
     """Return the bucket hash of each record in publish order, or raise BatchInvalid."""
-    header = decode_header(batch)
-    blocks = decode_blocks(header, batch, properties=False)
-    keys = in_publish_order(blocks, [block.keys for block in blocks])
-    return [message_hash(key, offset) for offset, key in enumerate(keys, base_offset)]
+    return [message_hash(key, offset) for offset, key in enumerate(record_keys(batch), base_offset)]
 
 
 # Selections

@@ -330,19 +330,6 @@ class Dispatcher:
                     self._send_skipped(reader)
             await asyncio.sleep(SKIPPED_SECONDS)
 
-    async def read_again(
-        self, key: KeyRange, requests: Sequence[ReadRequest]
-    ) -> Sequence[ReadResult | ScalableError]:
-        """Read pages that a reader has passed, as many as fit in a round. Record deliveries in `stages`."""
-        await self.stages.wait_for_room()
-        messages, room_bytes = self.stages.measure_room()
-        read = PageRead(
-            self._topic, self._incarnation, requests[:messages], min(room_bytes, ROUND_BYTES), ROUND_BATCHES
-        )
-        with (reservation := memory.outgoing.reservation()):
-            await reservation.acquire(ROUND_BYTES)
-            return await self.stages.read(read, reservation, keys=[key])
-
     def _on_ready(self, reader: SegmentReader) -> None:
         self._ready[reader] = None
         self._has_ready.set()

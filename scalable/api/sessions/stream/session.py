@@ -22,7 +22,6 @@ from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.node.notifier import notifier, subscription_key
 from scalable.node.runtime import node
-from scalable.services.subscriptions import key_ranges
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.wire.frames import (
     Ack,
@@ -33,7 +32,6 @@ from scalable.wire.frames import (
     Flow,
     Frame,
     Hello,
-    Isolate,
     Requests,
     Window,
 )
@@ -109,16 +107,6 @@ class StreamSession(SubscriptionSession):
                 self._grant(self.dispatcher.attach(frame), frame.permits)
             case Detach():
                 self._detach(KeyRange(frame.segment_id, frame.hashes))
-            case Isolate():
-                await self.flush()  # Otherwise, each part would have to store them.
-                await node.call(
-                    key_ranges.isolate,
-                    subscription_id=self.subscription.subscription_id,
-                    consumer=self._ownership.consumer,
-                    segment_id=frame.segment_id,
-                    generation=frame.generation,
-                    hashes=frame.stuck,
-                )
 
     def _flow(self, frame: Flow) -> None:
         reader = self.dispatcher.readers.get(KeyRange(frame.segment_id, frame.hashes))

@@ -12,12 +12,11 @@ from weakref import WeakSet
 import msgspec
 
 from scalable.client.connection import Urls
-from scalable.client.consumer.base import LastAttempt
 from scalable.client.consumer.hold_sender import report_conflict
 from scalable.client.consumer.message import Message
 from scalable.client.consumer.multi_topic.base import BaseMultiTopicConsumer, TopicMember
 from scalable.client.consumer.options import StreamOptions, SubscriptionOptions
-from scalable.client.consumer.stream.consumer import AsyncStreamConsumer, Positions
+from scalable.client.consumer.stream.consumer import AsyncStreamConsumer, Positions, StreamControl
 from scalable.client.consumer.stream.holds import StreamHolds
 from scalable.client.consumer.stream.receive_queue import RangePosition
 from scalable.client.credentials import Token
@@ -142,6 +141,10 @@ class StreamMember(AsyncStreamConsumer, TopicMember):
     @property
     def is_overdue(self) -> bool:
         return bool(self._overdue)
+
+    def _mark_closed(self) -> None:
+        super()._mark_closed()
+        self._receive_queue.discard_all()  # A worker goes on with the other topics.
 
     def _raise_before_waiting(self) -> None:
         self._raise_overdue()  # A failure appears in `topic_errors`, and the other topics go on.
@@ -277,32 +280,9 @@ class AsyncMultiTopicStreamConsumer(BaseMultiTopicConsumer[MultiTopicMessage[Rec
         consumer = self._consumers.get(message.consumer)
         return consumer is not None and consumer.control.owns(message)
 
-    def _set_paused(self, message: MultiTopicMessage, paused: bool) -> None:
-        if consumer := self._consumers.get(message.consumer):
-            consumer.control.set_paused(message, paused)
-
-    def _set_segment_paused(self, message: MultiTopicMessage, paused: bool) -> None:
-        if consumer := self._consumers.get(message.consumer):
-            consumer.control.set_segment_paused(message, paused)
-
-    def _is_recalled(self, message: MultiTopicMessage) -> bool:
+    def _find_stream(self, message: MultiTopicMessage) -> StreamControl | None:
         consumer = self._consumers.get(message.consumer)
-        return consumer is not None and consumer.control.is_recalled(message)
-
-    def _give_back(self, message: MultiTopicMessage) -> None:
-        if consumer := self._consumers.get(message.consumer):
-            consumer.control.give_back(message)
-
-    def _take_suspect(self, message: MultiTopicMessage) -> LastAttempt | None:
-        consumer = self._consumers.get(message.consumer)
-        return None if consumer is None else consumer.control.take_suspect(message)
-
-    async def _record_attempt(self, message: MultiTopicMessage, attempt: LastAttempt) -> bool:
-        consumer = self._consumers.get(message.consumer)
-        return consumer is not None and await consumer.control.record_attempt(message, attempt)
-
-    def _may_peek_ahead(self) -> bool:
-        return all(consumer.control.may_peek_ahead() for consumer in self._ready)
+        return None if consumer is None else consumer.control.find_stream(message)
 
     def _peek(self, limit: int) -> list[MultiTopicMessage]:
         if self._last_abort != aborts.last:  # Topics without buffered messages must notice it too.

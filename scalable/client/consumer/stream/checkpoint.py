@@ -115,7 +115,7 @@ class CheckpointSegment(OwnedRange):
 
     @property
     def may_be_released(self) -> bool:
-        return self.handover is not None and not self.attached
+        return self.is_releasing and not self.attached
 
 
 class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
@@ -307,7 +307,7 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
         self._reportable = {
             segment: None
             for segment in self._receive_queue.owned.values()
-            if segment.handover or segment in self._reportable
+            if segment.is_releasing or segment in self._reportable
         }
         self._check_pruned(
             [segment for key, segment in owned.items() if key not in self._receive_queue.owned]

@@ -2,30 +2,26 @@
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Iterable, Iterator, Mapping
-from itertools import count
-from time import monotonic
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass
 from typing import Unpack
 
 import msgspec
 
 from scalable.client._utils import time_limit
 from scalable.client.connection import Connection, ServiceAddress, Urls, logger
-from scalable.client.consumer.base import DEFAULT_TIMEOUT_SECONDS, LastAttempt, State, registration
+from scalable.client.consumer.base import DEFAULT_TIMEOUT_SECONDS, registration
 from scalable.client.consumer.message import Message
 from scalable.client.consumer.options import StreamOptions
 from scalable.client.consumer.stream.group_member import GroupMember
-from scalable.client.consumer.stream.owned_range import OwnedRange, hash_of
-from scalable.client.consumer.stream.receive_queue import RangePosition
+from scalable.client.consumer.stream.receive_queue import AnyRange, RangePosition, StreamReceiveQueue
 from scalable.client.credentials import Token
 from scalable.client.errors import AcknowledgementOverdue
 from scalable.client.serializers import ReceivedT, Serializer
 from scalable.client.transactions.work import BaseTransaction, work_of
 from scalable.domain.names import TopicName
-from scalable.domain.ranges import has_offset
 from scalable.domain.subscriptions.key_ranges import KeyRange
-from scalable.wire.frames import AttemptsRecorded, Frame, RecordAttempt, Register
+from scalable.wire.frames import Register
 
 
 class Positions(Mapping[int, int]):
@@ -52,6 +48,14 @@ class Positions(Mapping[int, int]):
 
     def __repr__(self) -> str:
         return f"<Positions {dict(self)}>"
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class StreamControl:
+    """What an ordered worker uses of a topic's consumer. `flush` waits until its attempts are stored."""
+
+    queue: StreamReceiveQueue
+    flush: Callable[[], Awaitable[bool]]
 
 
 class AsyncStreamConsumer(GroupMember[ReceivedT]):
@@ -87,11 +91,9 @@ class AsyncStreamConsumer(GroupMember[ReceivedT]):
             replicated=options.get("replicated", False),
             exclusive=options.get("exclusive", False),
         )
-        self._overdue: list[OwnedRange] = []
+        self._overdue: list[AnyRange] = []
         self._acknowledges_individually = False
-        self._request_ids = count(1)
-        self._unconfirmed_attempts: dict[int, RecordAttempt] = {}
-        self._unsent_attempts: deque[RecordAttempt] = deque()
+        self._stream_control = StreamControl(self._receive_queue, self._flush_pending)
 
     def acknowledge(self, message: Message, *, transaction: BaseTransaction | None = None) -> bool:
         """Acknowledge a message and those received before it from its segment.
@@ -152,68 +154,22 @@ class AsyncStreamConsumer(GroupMember[ReceivedT]):
         """The assigned key ranges, each a segment id with its first and last bucket hash."""
         return tuple(sorted(self._receive_queue.owned))
 
-    def _is_recalled(self, message: Message) -> bool:
-        owned = self._receive_queue.find(message)
-        return owned is not None and (
-            owned.handover is not None or has_offset(owned.skipped, message.message_id.offset)
-        )
-
-    def _give_back(self, message: Message) -> None:
-        self._receive_queue.give_back(message)
-        self._notify()
-
-    def _take_suspect(self, message: Message) -> LastAttempt | None:
-        return self._receive_queue.take_suspect(message) if self._receive_queue.has_suspects else None
-
-    async def _record_attempt(self, message: Message, attempt: LastAttempt) -> bool:
-        frame = RecordAttempt(
-            request_id=next(self._request_ids),
-            segment_id=message.message_id.segment_id,
-            generation=message.generation,
-            offset=message.message_id.offset,
-            bucket_hash=hash_of(message),
-            state=attempt.state,
-            failures=attempt.failures,
-            delay_ms=max(0, round((attempt.due_at - monotonic()) * 1_000)),
-        )
-        self._unconfirmed_attempts[frame.request_id] = frame
-        self._unsent_attempts.append(frame)
-        self._notify()
-        try:
-            while self._owns(message) and self._state < State.CLOSED and self._task and not self._task.done():
-                if frame.request_id not in self._unconfirmed_attempts:
-                    return True
-                await self._changed.wait()
-            return False
-        finally:
-            self._unconfirmed_attempts.pop(frame.request_id, None)
-
-    def _on_frame(self, frame: Frame) -> None:
-        if isinstance(frame, AttemptsRecorded):
-            for request_id in frame.request_ids:
-                self._unconfirmed_attempts.pop(request_id, None)
-            self._notify()
-
-    def _set_paused(self, message: Message, paused: bool) -> None:
-        self._receive_queue.set_paused(message, paused)
-
-    def _set_segment_paused(self, message: Message, paused: bool) -> None:
-        self._receive_queue.set_segment_paused(message.message_id.segment_id, paused)
+    def _find_stream(self, message: Message) -> StreamControl | None:
+        return self._stream_control
 
     def _report_overdue(self, now: float) -> None:
-        waits, limit_seconds = self._receive_queue.waits, self._poll_timer.interval_seconds
-        overdue = [owned for owned, wait in waits.items() if wait.is_overdue(now, limit_seconds)]
+        overdue = self._receive_queue.list_overdue(now, self._poll_timer.interval_seconds)
         if overdue and not self._acknowledges_individually:
             logger.warning("%s", self._describe_overdue(overdue[0]))
         if overdue:
             self._overdue = overdue
             self._notify()
 
-    def _describe_overdue(self, owned: OwnedRange) -> str:
+    def _describe_overdue(self, owned: AnyRange) -> str:
         return (
-            f"Segment {owned.segment_id} of {self.topic} has ended, and later messages wait until consumer "
-            f"{self.name} acknowledges what it has received. Acknowledge also when receive times out, or use "
-            "receive_batch. If processing takes this long, raise max_poll_interval_seconds."
+            f"Segment {owned.segment_id} of {self.topic} has ended or moved, and later messages wait until "
+            f"consumer {self.name} acknowledges what it has received. Acknowledge also when receive times "
+            "out, or use receive_batch. If processing takes this long, raise max_poll_interval_seconds."
         )
 
     def _raise_before_waiting(self) -> None:
@@ -223,14 +179,13 @@ class AsyncStreamConsumer(GroupMember[ReceivedT]):
     def _raise_overdue(self) -> None:
         overdue, self._overdue = self._overdue, []
         for owned in overdue:
-            if self._receive_queue.has(owned) and owned.has_unfinished:
+            if self._receive_queue.is_current(owned) and next(owned.unfinished_offsets(), None) is not None:
                 if not self._acknowledges_individually:
                     raise AcknowledgementOverdue(self._describe_overdue(owned))
                 logger.warning("%s", self._describe_overdue(owned))  # The key may be unfinished on purpose.
                 return
 
     def _registration(self) -> Register:
-        self._unsent_attempts = deque(self._unconfirmed_attempts.values())
         return self._register
 
     async def _finish(self) -> None:
@@ -238,6 +193,7 @@ class AsyncStreamConsumer(GroupMember[ReceivedT]):
         while self._hold_sender.is_busy:
             await self._changed.wait()
         self._holds.apply_outcomes()
+        await self._require_pending_stored()
         self._wake_fetchers()
         queue = self._receive_queue
         pending = queue.unconfirmed
@@ -250,8 +206,6 @@ class AsyncStreamConsumer(GroupMember[ReceivedT]):
                 pending += (each for each in queue.segments.get(owned.segment_id, ()) if each.unconfirmed)
 
     async def _release_segments(self, connection: Connection) -> None:
-        while self._unsent_attempts:
-            await connection.send(self._unsent_attempts.popleft())
         queue = self._receive_queue
         for frame in [queue.release(owned) for owned in queue.take_releasable()]:
             await connection.send(frame)

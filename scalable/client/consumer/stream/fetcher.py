@@ -45,12 +45,11 @@ from scalable.wire.frames import (
     EndOfSegment,
     ErrorFrame,
     Flow,
-    Isolate,
     Requests,
     Skipped,
     Window,
 )
-from scalable.wire.frames.consume import MAX_GROUPED_FRAMES, MAX_ISOLATED_HASHES, Request
+from scalable.wire.frames.consume import MAX_GROUPED_FRAMES, Request
 
 # Connect to the node that the controller chose for a segment, or to the controller's node instead
 
@@ -281,11 +280,8 @@ class StreamFetcher:
 
     def _sync_range(self, owned: OwnedRange, prefetch: int) -> Iterator[Request]:
         owned.sender = self
-        yield from owned.take_acks()
+        yield from self._receive_queue.take_acks(owned)
         segment_id, hashes = owned.key
-        while stuck := owned.stuck[:MAX_ISOLATED_HASHES]:
-            del owned.stuck[:MAX_ISOLATED_HASHES]
-            yield Isolate(segment_id=segment_id, generation=owned.generation, stuck=stuck)
         if owned.has_gap and owned.attached and not owned.detaching:
             owned.detaching = True
             yield Detach(segment_id=segment_id, hashes=hashes)
@@ -305,7 +301,7 @@ class StreamFetcher:
         if self._membership.history.timeline_changed and owned.acknowledges:
             # A rollback may have lost confirmed acknowledgements, although it kept their messages.
             owned.ledger.resend_all()
-            yield from owned.take_acks()
+            yield from self._receive_queue.take_acks(owned)
         yield Attach(
             segment_id=segment_id,
             generation=owned.generation,
@@ -391,12 +387,11 @@ class StreamFetcher:
 
 
 def _group(requests: list[Request], size: int) -> Iterator[list[Request]]:
-    """Divide requests into frames of at most `size`, counting each offset range or hash as a request."""
+    """Divide requests into frames of at most `size`, counting each offset range as a request."""
     group: list[Request] = []
     total = 0
     for request in requests:
         weight = 1 + len(request.ranges) if isinstance(request, Ack) else 1
-        weight += len(request.stuck) if isinstance(request, Isolate) else 0
         if group and total + weight > size:
             yield group
             group, total = [], 0

@@ -7,6 +7,7 @@ import logging
 from abc import abstractmethod
 from contextlib import suppress
 from enum import Enum, auto
+from math import inf
 from time import monotonic
 
 from scalable.client._utils import time_limit
@@ -43,7 +44,18 @@ from scalable.domain.errors import (
     TopicNotFound,
 )
 from scalable.domain.names import TopicName
-from scalable.wire.frames import Assignment, ErrorFrame, Frame, Heartbeat, Leave, Register
+from scalable.wire.frames import (
+    Assignment,
+    Deliveries,
+    Delivery,
+    ErrorFrame,
+    Frame,
+    Heartbeat,
+    Leave,
+    Register,
+    Synced,
+)
+from scalable.wire.frames.controller import split_sync
 
 LEAVE_SECONDS = 5.0
 """The time allowed for leaving the subscription, in addition to the flush timeout."""
@@ -82,9 +94,15 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
         self._receive_queue = self._make_receive_queue()
         self._has_waits = asyncio.Event()
         self._receive_queue.on_wait = self._has_waits.set
+        self._is_sync_due, self._is_registered = asyncio.Event(), asyncio.Event()
+        self._receive_queue.on_sync_due = self._is_sync_due.set
         self._receive_queue.on_ranges_changed = self._wake_fetchers
         self._hold_sender = HoldSender(
-            self._address, self._membership, on_change=self._notify, on_failure=self._fail
+            self._address,
+            self._membership,
+            on_change=self._notify,
+            on_failure=self._fail,
+            before_hold=self._require_pending_stored,
         )
         self._holds = StreamHolds(self._receive_queue, self._hold_sender, self._notify)
         self._fetchers: dict[str, tuple[StreamFetcher, asyncio.Task[None]]] = {}
@@ -114,7 +132,7 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
         return
 
     def _report_overdue(self, now: float) -> None:
-        """Tell the application if a sealed segment has waited too long for its acknowledgements."""
+        """Tell the application if other messages have waited too long for its acknowledgements."""
         return
 
     def _on_frame(self, frame: Frame) -> None:
@@ -228,10 +246,7 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
         return self._receive_queue.peek(limit)
 
     def _take(self, messages: list[Message], batch_size: int) -> None:
-        self._receive_queue.next_messages(len(messages))
-
-    def _may_peek_ahead(self) -> bool:
-        return not self._receive_queue.is_feeding
+        self._receive_queue.take(messages)
 
     def _owns(self, message: Message) -> bool:
         return self._receive_queue.find(message) is not None
@@ -291,8 +306,10 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
             self._leader_url = redirect.url
             raise
         self._controller_address, self._session_state = address, SessionState.OPEN
+        self._is_registered.clear()
+        last_state = State.FLUSHING if self._receive_queue.pending.is_confirmed else State.LEAVING
         try:
-            if self._state >= State.FLUSHING and self._membership.subscription_id:
+            if self._state >= last_state and self._membership.subscription_id:
                 # Do not register again: that would evict a newer consumer with the same name.
                 await race(self._receive_frames(connection), self._leave_after_flush(connection))
             else:
@@ -303,6 +320,7 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
                     self._send_heartbeats(connection),
                     self._close_unused_fetchers(),
                     self._check_waits(connection),
+                    self._send_syncs(connection),
                 ]
                 if self._membership.incarnation is None:  # Connect for reading while the leader registers.
                     work.append(self._spare.hold(address, "consume", self.topic, self.subscription))
@@ -318,11 +336,19 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
             await connection.close()
 
     async def _receive_frames(self, connection: Connection) -> None:
+        claimed: list[Delivery] = []
         while True:
             frame = await connection.receive()
             if isinstance(frame, Assignment):
                 self._backoff.reset()
                 self._on_assignment(frame)
+                self._is_registered.set()
+            elif isinstance(frame, Deliveries):
+                claimed += frame.batches
+            elif isinstance(frame, Synced):
+                self._receive_queue.on_synced(frame.response, claimed, monotonic())
+                claimed.clear()
+                self._notify()
             elif isinstance(frame, ErrorFrame):
                 self._on_error(frame)
             elif isinstance(frame, Frame):
@@ -374,11 +400,39 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
                 for frame in overdue.intersection(queue.released):
                     await connection.send(frame)
                 overdue, repeat_at = set(queue.released), now + REPEAT_RELEASE_SECONDS
-            if queue.waits or queue.released:
+            if queue.has_waits or queue.released:
                 await asyncio.sleep(CHECK_SECONDS)
             else:
                 self._has_waits.clear()
                 await self._has_waits.wait()
+
+    async def _send_syncs(self, connection: Connection) -> None:
+        await self._is_registered.wait()
+        queue = self._receive_queue
+        request = queue.pending.request  # The previous session has lost it or its response.
+        while True:
+            for frame in split_sync(request, connection.welcome.max_frame_bytes) if request else ():
+                await connection.send(frame)
+            while (wait_seconds := queue.next_sync_at - monotonic()) > 0:
+                self._is_sync_due.clear()
+                with suppress(TimeoutError):
+                    async with time_limit(None if wait_seconds == inf else wait_seconds):
+                        await self._is_sync_due.wait()
+            request = queue.start_sync(monotonic(), max_messages=self._prefetch.per_segment)
+
+    async def _flush_pending(self) -> bool:
+        """Wait until the changes to pending messages are stored. Return False if the session ends first."""
+        pending = self._receive_queue.pending
+        request_id = pending.flush()
+        while pending.confirmed_id < request_id:
+            if self._state is State.CLOSED or self._task is None or self._task.done():
+                return False
+            await self._changed.wait()
+        return True
+
+    async def _require_pending_stored(self) -> None:
+        if not await self._flush_pending():
+            self._raise_failure()
 
     async def _send_heartbeats(self, connection: Connection) -> None:
         """Renew the deadline. The server enforces it, because a hung handler can block this event loop."""

@@ -12,9 +12,10 @@ from weakref import WeakSet
 
 from scalable.client.consumer.hold_sender import HeldOffsets, HoldSender, PendingHold, Source, report_conflict
 from scalable.client.consumer.message import Message
-from scalable.client.consumer.stream.owned_range import OwnedRange
-from scalable.client.consumer.stream.receive_queue import StreamReceiveQueue
+from scalable.client.consumer.stream.held import HeldRange
+from scalable.client.consumer.stream.receive_queue import AnyRange, StreamReceiveQueue
 from scalable.client.transactions.work import TransactionWork, aborts, current_caller
+from scalable.domain.subscriptions.key_ranges import ALL_HASHES
 
 
 @dataclass(slots=True, eq=False)
@@ -22,19 +23,10 @@ class _Input:
     """The messages of one topic that a transaction has acknowledged."""
 
     transaction_id: str
-    held: dict[OwnedRange, HeldOffsets] = field(default_factory=dict)
+    held: dict[AnyRange, HeldOffsets] = field(default_factory=dict)
     requests: set[Future[None]] = field(default_factory=set)
-    rewind_on_abort: set[OwnedRange] = field(default_factory=set)
+    rewind_on_abort: set[AnyRange] = field(default_factory=set)
     is_cumulative: bool = False
-
-
-def _hold(entry: _Input, pending: PendingHold, owned: OwnedRange, offsets: list[int], position: int) -> None:
-    unsent = pending.sources.setdefault(Source(*owned.key, owned.generation), HeldOffsets())
-    for held in (entry.held.setdefault(owned, HeldOffsets()), unsent):
-        held.offsets.update(offsets)
-        held.position = max(held.position, position)
-    unsent.acknowledged = owned.acknowledged
-    owned.held_from = min(owned.held_from, *offsets)
 
 
 class StreamHolds:
@@ -88,10 +80,26 @@ class StreamHolds:
                 if self._has_unheld(owned, offsets):
                     entry.rewind_on_abort.add(owned)
             else:
-                _hold(entry, pending, owned, offsets, end)
+                self._hold(entry, pending, owned, offsets, end)
         if cumulative and entry.held and not entry.is_cumulative:
             self._enlist_all_ranges(work)
         return accepted
+
+    def _hold(
+        self, entry: _Input, pending: PendingHold, owned: AnyRange, offsets: list[int], position: int
+    ) -> None:
+        held = entry.held.setdefault(owned, HeldOffsets())
+        if isinstance(owned, HeldRange):  # A position would cover the messages of other consumers.
+            offsets += owned.unfinished_offsets(held.position, position)
+            source = Source(owned.segment_id, ALL_HASHES, self._queue.pending.member_epoch)
+            unsent = pending.sources.setdefault(source, HeldOffsets(is_pending=True))
+        else:
+            unsent = pending.sources.setdefault(Source(*owned.key, owned.generation), HeldOffsets())
+            unsent.position, unsent.acknowledged = max(unsent.position, position), owned.acknowledged
+        unsent.offsets.update(offsets)
+        held.offsets.update(offsets)
+        held.position = max(held.position, position)
+        owned.held_from = min(owned.held_from, *offsets)
 
     def _enlist(self, work: TransactionWork) -> _Input:
         entry = self._inputs.get(work.transaction_id)
@@ -107,13 +115,13 @@ class StreamHolds:
         for peer in self._peers:
             entry = peer._enlist(work)
             entry.is_cumulative = True
-            entry.rewind_on_abort.update(peer._queue.owned.values())
+            entry.rewind_on_abort.update(peer._queue.list_ranges())
 
-    def _holds(self, owned: OwnedRange) -> list[HeldOffsets]:
+    def _holds(self, owned: AnyRange) -> list[HeldOffsets]:
         return [entry.held[owned] for entry in self._inputs.values() if owned in entry.held]
 
     def _find_conflict(
-        self, entry: _Input, owned: OwnedRange, offsets: list[int], position: int, first_named: int
+        self, entry: _Input, owned: AnyRange, offsets: list[int], position: int, first_named: int
     ) -> str | None:
         if not all(map(owned.is_unacknowledged, offsets)):
             return "acknowledged"
@@ -137,7 +145,7 @@ class StreamHolds:
         # A consumer that has never used a transaction may be unrelated, and must not get duplicates.
         if self._should_redeliver and self.is_transactional and not self._inputs:
             self._should_redeliver = False
-            for owned in list(filter(self._is_current, self._queue.owned.values())):
+            for owned in filter(self._queue.is_current, self._queue.list_ranges()):
                 end = owned.consumed
                 if end == owned.consumed_at_abort and self._has_aborted_input(owned, before=end):
                     self._queue.rewind(owned)
@@ -152,15 +160,15 @@ class StreamHolds:
         seen, self._last_abort, caller = self._last_abort, aborts.last, current_caller()
         if max(aborts.last_early, aborts.last_by_caller.get(caller, 0)) > seen:
             self._should_redeliver |= aborts.last_early_by_caller.get(caller, 0) > seen
-            for owned in self._queue.owned.values():
+            for owned in self._queue.list_ranges():
                 owned.consumed_at_abort = owned.consumed
 
-    def _has_aborted_input(self, owned: OwnedRange, *, before: int) -> bool:
+    def _has_aborted_input(self, owned: AnyRange, *, before: int) -> bool:
         start = max([owned.acknowledged, *(held.position for held in self._holds(owned))])
         end = min(before, owned.consumed_at_abort)
         return start < end and self._has_unheld(owned, owned.unfinished_offsets(start, end))
 
-    def _has_unheld(self, owned: OwnedRange, offsets: Iterable[int]) -> bool:
+    def _has_unheld(self, owned: AnyRange, offsets: Iterable[int]) -> bool:
         holds = self._holds(owned)
         return any(
             owned.is_unacknowledged(each) and not any(held.covers(each) for held in holds) for each in offsets
@@ -194,19 +202,16 @@ class StreamHolds:
 
     def _commit(self, entry: _Input) -> None:
         for owned, held in entry.held.items():
-            if self._is_current(owned):
+            if self._queue.is_current(owned):
                 owned.held_from = min((min(each.offsets) for each in self._holds(owned)), default=maxsize)
                 owned.on_committed(held.position, held.offsets)
                 self._queue.review(owned)
 
     def _rewind(self, entry: _Input) -> None:
         for owned in entry.rewind_on_abort.union(entry.held):
-            for part in self._queue.find_parts(owned.key, owned.generation):
+            for part in filter(self._queue.is_current, self._queue.find_parts(owned.key, owned.generation)):
                 if part in entry.held or self._has_unheld(part, part.unfinished_offsets()):
                     self._queue.rewind(part)
-
-    def _is_current(self, owned: OwnedRange) -> bool:
-        return self._queue.has(owned) and not owned.rewound
 
     def request_redelivery(self) -> None:
         """Ask the server to deliver the rewound ranges again, under a new generation.

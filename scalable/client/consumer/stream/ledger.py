@@ -11,7 +11,7 @@ from itertools import takewhile
 from scalable.domain.ranges import Range, Ranges, clip_ranges, merge_ranges, subtract_ranges
 
 Entry = tuple[int, int | None]
-"""A message's offset and bucket hash. The hash is None if it is forgotten, or if the message is encrypted."""
+"""A message's offset and key id. The id is None if it is forgotten, or if the message is encrypted."""
 Hasher = Callable[[], Sequence[int | None]]
 
 BATCH_WEIGHT = 16
@@ -19,16 +19,16 @@ BATCH_WEIGHT = 16
 
 
 class _Batch:
-    __slots__ = ("_hashes", "offsets")
+    __slots__ = ("_key_ids", "offsets")
 
-    def __init__(self, offsets: Sequence[int], hashes: Hasher | Sequence[int | None]) -> None:
-        self.offsets, self._hashes = offsets, hashes
+    def __init__(self, offsets: Sequence[int], key_ids: Hasher | Sequence[int | None]) -> None:
+        self.offsets, self._key_ids = offsets, key_ids
 
     def between(self, start: int, end: int) -> Iterator[Entry]:
         for index in range(bisect_left(self.offsets, start), bisect_left(self.offsets, end)):
-            if callable(self._hashes):
-                self._hashes = self._hashes()
-            yield self.offsets[index], self._hashes[index]
+            if callable(self._key_ids):
+                self._key_ids = self._key_ids()
+            yield self.offsets[index], self._key_ids[index]
 
 
 class Ledger:
@@ -41,8 +41,6 @@ class Ledger:
     def __init__(self, position: int) -> None:
         self.frontier = position
         self.overtaken: OrderedDict[int, int | None] = OrderedDict()
-        self.given_back: set[int] = set()
-        """The overtaken messages that are left to the next owner."""
         self.durable = position
         """The position that the server has confirmed."""
         self._batches: deque[_Batch] = deque()
@@ -55,8 +53,8 @@ class Ledger:
 
     # Messages
 
-    def add(self, offsets: Sequence[int], hashes: Hasher | Sequence[int | None]) -> None:
-        self._batches.append(_Batch(offsets, hashes))
+    def add(self, offsets: Sequence[int], key_ids: Hasher | Sequence[int | None]) -> None:
+        self._batches.append(_Batch(offsets, key_ids))
         self._weight += len(offsets) + BATCH_WEIGHT
 
     def truncate(self, end: int) -> None:
@@ -109,11 +107,11 @@ class Ledger:
             yield from batch.between(start, end)
 
     def unfinished(self, end: int, start: int = 0) -> Iterator[Entry]:
-        """Yield the messages before `end` that are neither acknowledged nor given back."""
+        """Yield the messages before `end` that are not acknowledged."""
         for entry in self.overtaken.items():
             if entry[0] >= end:
                 return
-            if entry[0] >= start and entry[0] not in self.given_back:
+            if entry[0] >= start:
                 yield entry
         yield from self.ahead(end, start)
 
@@ -146,7 +144,7 @@ class Ledger:
         if offset >= self.frontier:
             self.overtake(offset)
             self.frontier = offset + 1
-        elif offset in self.overtaken and offset not in self.given_back:
+        elif offset in self.overtaken:
             del self.overtaken[offset]
             if offset < self._sent_frontier:
                 self._unsent.append((offset, offset + 1))
@@ -154,11 +152,6 @@ class Ledger:
     def acknowledge_overtaken(self, end: int) -> None:
         for offset in list(takewhile(end.__gt__, self.overtaken)):
             self.acknowledge_one(offset)
-
-    def give_back(self, offset: int) -> None:
-        self.overtake(offset + 1)
-        if offset in self.overtaken:
-            self.given_back.add(offset)
 
     # The server
 

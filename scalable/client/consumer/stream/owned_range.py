@@ -5,28 +5,26 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator, Sequence
-from enum import Enum, auto
 from functools import partial
 from itertools import repeat, starmap
 from operator import add, attrgetter, contains, itemgetter
 from sys import maxsize
-from time import monotonic
 from typing import ClassVar, Protocol
 
-from scalable.client.consumer.base import LastAttempt, permits_due
+from scalable.client.consumer.base import permits_due
 from scalable.client.consumer.message import Message
 from scalable.client.consumer.stream.ledger import BATCH_WEIGHT, Entry, Hasher, Ledger
+from scalable.client.consumer.stream.turns import TRIM_TURNS, Turns
 from scalable.client.producer.batches import MessageId
+from scalable.domain.keyspace import bucket_hash
 from scalable.domain.names import TopicName
 from scalable.domain.ranges import merge_ranges
-from scalable.domain.subscriptions.key_ranges import MANY_GAPS, KeyRange, message_hash
+from scalable.domain.subscriptions.key_ranges import KeyRange, message_hash
+from scalable.domain.subscriptions.pending import Location, identify_key
 from scalable.wire.frames import Ack, Acked, AssignedSegment, Delivery
 from scalable.wire.frames.consume import MAX_ACK_RANGES
 from scalable.wire.records import reserved
 from scalable.wire.records.batch import BatchHeader, Columns, decode_blocks, decode_header, in_publish_order
-
-TRIM_TURNS = 256
-"""A range drops its old turns whenever it has had this many more."""
 
 
 class Sender(Protocol):
@@ -35,13 +33,6 @@ class Sender(Protocol):
     def send_now(self, owned: OwnedRange) -> None: ...
 
     def send_with_next_acks(self, owned: OwnedRange) -> None: ...
-
-
-class Handover(Enum):
-    DRAINING = auto()
-    """The application gets no more messages of the range."""
-    FEEDING = auto()
-    """It gets messages again, because it may acknowledge only after it has received more."""
 
 
 class OwnedRange:
@@ -68,25 +59,14 @@ class OwnedRange:
         self.buffered_bytes = 0
         self._batches: deque[tuple[int, int]] = deque()
         """The end offset and size in bytes of each batch that has buffered messages."""
-        self._turns: list[tuple[int, int]] = []
-        """The number and first offset of each turn: a run of messages that the application received without
-        one from another range of the segment in between.
-        """
+        self.turns = Turns()
         self.has_turn = False
         self.attached = self.detaching = self.suspended = False
-        self.handover: Handover | None = None
-        self.paused: dict[int, int] = {}
-        """The hashes, by offset, of the messages behind which the application wants no more."""
-        self.is_segment_paused = False
-        self.stuck: list[int] = []
-        """The hashes that the sender should ask the server to isolate."""
+        self.is_releasing = self.is_segment_paused = False
+        self.loaded_in = self.recorded_in = 0
+        """The unconfirmed requests that load its blocked keys and store its pending messages, or 0."""
         self.skipped = merge_ranges(assigned.skipped)
         """The offsets that an operator has acknowledged."""
-        self.attempts = {
-            each.offset: LastAttempt(each.state, each.failures, monotonic() + each.delay_ms / 1_000)
-            for each in assigned.attempts
-        }
-        """What earlier owners have recorded, by offset."""
         self.suspects_taken = 0
         self.held_from = maxsize
         """The first offset that a transaction holds. Ordinary acknowledgements wait there for its commit."""
@@ -114,18 +94,13 @@ class OwnedRange:
     def unconfirmed(self) -> bool:
         """Whether any acknowledgement is not yet confirmed by the server."""
         self._pass_gap()
-        return not self.ledger.is_confirmed
+        return bool(self.recorded_in) or not self.ledger.is_confirmed
 
     @property
     def has_unfinished(self) -> bool:
-        """Whether the application has messages that it has neither acknowledged nor given back."""
+        """Whether the application has messages that it has not acknowledged."""
         self._pass_gap()
-        ledger = self.ledger
-        return ledger.frontier < self.consumed or len(ledger.overtaken) > len(ledger.given_back)
-
-    @property
-    def has_many_gaps(self) -> bool:
-        return len(self.ledger.overtaken) >= MANY_GAPS and self.key.size > 1
+        return self.ledger.frontier < self.consumed or bool(self.ledger.overtaken)
 
     @property
     def is_exhausted(self) -> bool:
@@ -134,18 +109,19 @@ class OwnedRange:
 
     @property
     def wants_messages(self) -> bool:
-        return not (
-            self.paused or self.is_segment_paused or self.rewound or self.handover is Handover.DRAINING
-        )
+        return not (self.loaded_in or self.is_segment_paused or self.rewound or self.is_releasing)
 
     @property
     def may_be_released(self) -> bool:
-        is_detached = self.handover is Handover.DRAINING and not self.attached
+        is_detached = self.is_releasing and not self.attached
         return is_detached and not (self.parts or self.has_unfinished or self.unconfirmed)
 
     def is_unacknowledged(self, offset: int) -> bool:
         """Return whether the message at this offset is consumed but not acknowledged."""
         return self.ledger.frontier <= offset < self.consumed or offset in self.ledger.overtaken
+
+    def is_recalled(self, offset: int) -> bool:
+        return self.is_releasing
 
     def unfinished_offsets(self, start: int = 0, end: int = maxsize) -> Iterator[int]:
         return map(itemgetter(0), self.ledger.unfinished(min(end, self.consumed), start))
@@ -261,28 +237,11 @@ class OwnedRange:
             self._batches.clear()
             self.buffered_bytes = 0
 
-    # The order in which the application received the ranges of a segment
-
     def begin_turn(self, number: int, *, keep: int) -> None:
-        turns, self.has_turn = self._turns, True
-        turns.append((number, self.consumed))
-        if not len(turns) % TRIM_TURNS:
-            finished = bisect_left(turns, self.acknowledged, key=itemgetter(1)) - 1
-            del turns[: max(0, finished, len(turns) - keep)]
-
-    def find_turn(self, offset: int) -> int:
-        """Return the number of the turn that had a message, or -1 if it is forgotten."""
-        index = bisect_right(self._turns, offset, key=itemgetter(1))
-        return self._turns[index - 1][0] if index else -1
-
-    def consumed_by(self, turn: int, position: int) -> int:
-        """Return how far this range was consumed when a turn in its segment had reached `position`."""
-        index = bisect_right(self._turns, turn, key=itemgetter(0))
-        if not index:
-            return 0
-        if self._turns[index - 1][0] == turn:  # The parts of a divided range share its turns.
-            return position
-        return self._turns[index][1] if index < len(self._turns) else self.consumed
+        self.has_turn = True
+        self.turns.append((number, self.consumed))
+        if not len(self.turns) % TRIM_TURNS:
+            self.turns.trim(self.acknowledged, keep=keep)
 
     # Acknowledgements
 
@@ -304,16 +263,10 @@ class OwnedRange:
             self.ledger.acknowledge_one(offset)
             self._request_ack()
 
-    def acknowledge_gaps(self) -> None:
-        """Acknowledge the offsets between and after the unfinished messages."""
-        if self.held_from == maxsize:
-            self.ledger.overtake(self.consumed)
-            self._request_ack()
-
     def _request_ack(self) -> None:
         if self.sender is None:
             return
-        if (self.handover or self.is_exhausted) and not self.has_unfinished:
+        if (self.is_releasing or self.is_exhausted) and not self.has_unfinished:
             self.sender.send_now(self)  # The next owner or the child segments wait for it.
         elif not self._is_ack_requested:
             self._is_ack_requested = True
@@ -346,6 +299,12 @@ class OwnedRange:
     def on_acked(self, acked: Acked) -> None:
         self.ledger.confirm(acked.position, acked.ranges)
 
+    def on_synced(self, confirmed_id: int) -> None:
+        if self.loaded_in <= confirmed_id:
+            self.loaded_in = 0
+        if self.recorded_in <= confirmed_id:
+            self.recorded_in = 0
+
     # Division
 
     @property
@@ -357,11 +316,9 @@ class OwnedRange:
     def divide(self) -> list[OwnedRange]:
         """Return the `parts`, each with its share of the messages. They continue where this range stops."""
         parts = sorted(map(self._make_part, self.parts), key=_key)
-        for offset, hash16 in self.ledger.overtaken.items():
-            for part in parts if hash16 is None else filter(None, [find_part(parts, hash16)]):
-                part.ledger.overtaken[offset] = hash16
-                if offset in self.ledger.given_back:
-                    part.ledger.given_back.add(offset)
+        for offset, key_id in self.ledger.overtaken.items():
+            for part in parts if key_id is None else filter(None, [find_part(parts, bucket_hash(key_id))]):
+                part.ledger.overtaken[offset] = key_id
         if not self.rewound:
             self._divide_unfinished(parts)
             self._divide_buffer(parts)
@@ -371,7 +328,7 @@ class OwnedRange:
         part = OwnedRange(assigned)
         part.received, part.consumed, part.end_offset = self.received, self.consumed, self.end_offset
         part.consumed_at_abort, part.rewound = self.consumed_at_abort, self.rewound
-        part.paused = {offset: each for offset, each in self.paused.items() if part.key.has_hash(each)}
+        part.loaded_in, part.recorded_in = self.loaded_in, self.recorded_in
         # The part repeats the acknowledgements in flight, because their confirmations name the old range.
         part.ledger = Ledger(min(self.ledger.durable, self.ledger.position))
         part.ledger.frontier = self.ledger.frontier
@@ -379,13 +336,13 @@ class OwnedRange:
 
     def _divide_unfinished(self, parts: Sequence[OwnedRange]) -> None:
         shares: defaultdict[OwnedRange | None, list[Entry]] = defaultdict(list)
-        for offset, hash16 in self.ledger.ahead(self.consumed):
-            assert hash16 is not None
-            shares[find_part(parts, hash16)].append((offset, hash16))
+        for offset, key_id in self.ledger.ahead(self.consumed):
+            assert key_id is not None
+            shares[find_part(parts, bucket_hash(key_id))].append((offset, key_id))
         for part in parts:
             if entries := shares.get(part):
                 part.ledger.add(*zip(*entries, strict=True))
-            part._turns = self._turns[:] if entries or part.ledger.overtaken else self._turns[-1:]
+            part.turns = Turns(self.turns if entries or part.ledger.overtaken else self.turns[-1:])
 
     def _divide_buffer(self, parts: Sequence[OwnedRange]) -> None:
         buffered, start = list(self.buffer), 0
@@ -426,6 +383,14 @@ def hash_of(message: Message) -> int:
     return message_hash(message.key, message.message_id.offset)
 
 
+def locate(message: Message) -> Location:
+    return message.message_id.segment_id, message.message_id.offset
+
+
+def key_id_of(message: Message) -> int:
+    return identify_key(message.key, locate(message))
+
+
 def find_part(ranges: Sequence[OwnedRange], hash16: int) -> OwnedRange | None:
     """Return the range that has a hash, among sorted ranges of one segment."""
     index = bisect_right(ranges, (hash16, maxsize), key=_hashes)
@@ -433,8 +398,8 @@ def find_part(ranges: Sequence[OwnedRange], hash16: int) -> OwnedRange | None:
 
 
 def _hash_messages(messages: Iterable[Message]) -> list[int | None]:
-    """An encrypted message can be a batch with several keys, so it has no hash."""
-    return [None if each.encrypted else hash_of(each) for each in messages]
+    """An encrypted message can be a batch with several keys, so it has no key id."""
+    return [None if each.encrypted else key_id_of(each) for each in messages]
 
 
 def _defer_hashing(
@@ -444,15 +409,23 @@ def _defer_hashing(
     for block in blocks:
         if any(block.properties) and any(map(contains, block.properties, repeat(reserved.ENCRYPTION))):
             return _hash_messages(messages)
-    return partial(_hash_keys, [(block.positions, block.keys) for block in blocks], offsets)
+    keys = [(block.positions, block.keys) for block in blocks]
+    return partial(_hash_keys, keys, messages[0].message_id.segment_id, offsets)
 
 
 def _hash_keys(
-    blocks: Iterable[tuple[Sequence[int], Sequence[str | None]]], offsets: Sequence[int]
+    blocks: Iterable[tuple[Sequence[int], Sequence[str | None]]], segment_id: int, offsets: Sequence[int]
 ) -> list[int]:
     """Hash the last keys of a batch, which have these offsets."""
     pairs = sorted(pair for block in blocks for pair in zip(*block, strict=True))
-    return list(map(message_hash, map(itemgetter(1), pairs[-len(offsets) :]), offsets))
+    return list(
+        map(identify_key, map(itemgetter(1), pairs[-len(offsets) :]), zip(repeat(segment_id), offsets))
+    )
+
+
+def decode_messages(delivery: Delivery, topic: TopicName) -> list[Message]:
+    header = decode_header(delivery.batch)
+    return _build_messages(delivery, topic, header, decode_blocks(header, delivery.batch))
 
 
 def _build_messages(

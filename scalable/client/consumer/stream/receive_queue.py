@@ -3,20 +3,43 @@
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, count, islice
 from operator import attrgetter
+from sys import maxsize
 from typing import NamedTuple
+
+from msgspec.structs import replace
 
 from scalable.client.consumer.base import LastAttempt, locate_batch_errors
 from scalable.client.consumer.message import Message
-from scalable.client.consumer.stream.owned_range import Handover, OwnedRange, find_part, hash_of
+from scalable.client.consumer.stream.held import HeldRange, Holdings
+from scalable.client.consumer.stream.owned_range import (
+    OwnedRange,
+    decode_messages,
+    find_part,
+    hash_of,
+    key_id_of,
+    locate,
+)
 from scalable.client.consumer.stream.waits import Wait
-from scalable.domain.keyspace import KEYSPACE_SIZE
+from scalable.domain.keyspace import KEYSPACE_SIZE, bucket_hash
 from scalable.domain.names import TopicName
 from scalable.domain.ranges import Ranges, merge_ranges, subtract_ranges
 from scalable.domain.subscriptions.key_ranges import KeyRange
-from scalable.wire.frames import AssignedSegment, Assignment, Delivery, Released
+from scalable.domain.subscriptions.pending import (
+    HOLD_AFTER_SECONDS,
+    MAX_HELD_MESSAGES,
+    Attempt,
+    Claim,
+    PendingMessages,
+    RangeProgress,
+    Record,
+    SyncRequest,
+    SyncResponse,
+    Verdict,
+)
+from scalable.wire.frames import Ack, AssignedSegment, Assignment, Delivery, Released
 
 MAX_REMEMBERED = 200_000
 """For about this many unacknowledged messages, a consumer knows the keys and the order across ranges."""
@@ -24,6 +47,10 @@ MIN_REMEMBERED_PER_RANGE = 4_096
 MAX_SUSPECTS = 1_000
 """After a crash, about this many of the oldest messages are suspects. The rest run at full speed."""
 MIN_SUSPECTS_PER_RANGE = 50
+MAX_HELD_PER_RANGE = 10_000
+"""With more unfinished messages, a range waits for the application's commit, as a Kafka partition does."""
+
+AnyRange = OwnedRange | HeldRange
 
 
 class RangePosition(NamedTuple):
@@ -43,7 +70,7 @@ class StreamReceiveQueue:
         self._topic, self._make_range = topic, make_range
         self._order: tuple[int, int, int] = (-1, -1, -1)
         self.restored = 0
-        self.standby = self.has_suspects = False
+        self.standby = self._has_suspects = self._is_exclusive = False
         self.owned: dict[KeyRange, OwnedRange] = {}
         self.segments: dict[int, Sequence[OwnedRange]] = {}
         """The sorted ranges of each segment. Other threads read them, so they are replaced in one step."""
@@ -58,10 +85,15 @@ class StreamReceiveQueue:
         """The ranges whose redelivery is yet to be requested."""
         self.waits: dict[OwnedRange, Wait] = {}
         """The ranges whose unfinished messages can hold up others."""
+        self._held_wait = Wait()
+        self.on_sync_due: Callable[[], None] = lambda: None
+        """Called when `next_sync_at` may have changed."""
+        self.pending = PendingMessages(lambda: self.on_sync_due())  # noqa: PLW0108 - the callback is replaced
+        self.held = Holdings(self.pending)
         self.buffered_bytes = 0
         self.on_bytes_freed: list[Callable[[], None]] = []
         self.on_ranges_changed: Callable[[], None] = lambda: None
-        """Called when ranges must be attached, detached or isolated."""
+        """Called when ranges must be attached or detached."""
         self.on_wait: Callable[[], None] = lambda: None
         """Called when `check_waits` has become necessary."""
 
@@ -78,8 +110,11 @@ class StreamReceiveQueue:
         if order < self._order:
             return False
         self._order, self.standby = order, assignment.standby
-        self.restored = assignment.restored
-        self.has_suspects = any(each.suspect_end or each.attempts for each in assignment.segments)
+        self.restored, self._is_exclusive = assignment.restored, assignment.exclusive
+        self._has_suspects = any(each.suspect_end for each in assignment.segments)
+        if assignment.member_epoch != self.pending.member_epoch:
+            self.discard_all()
+            self.pending.reset(assignment.member_epoch)
         kept: defaultdict[OwnedRange, list[AssignedSegment]] = defaultdict(list)
         added = []
         for assigned in self._without_released(assignment.segments):
@@ -94,7 +129,10 @@ class StreamReceiveQueue:
             else:
                 self.discard(owned)
         for assigned in added:
-            self._replace(assigned.segment_id, None, [self._make_range(assigned)])
+            owned = self._make_range(assigned)
+            if assignment.has_pending:
+                owned.loaded_in = self.pending.load_keys()
+            self._replace(assigned.segment_id, None, [owned])
         return True
 
     def _without_released(self, listed: Iterable[AssignedSegment]) -> list[AssignedSegment]:
@@ -132,6 +170,10 @@ class StreamReceiveQueue:
             else:
                 for offset in list(owned.unfinished_offsets(first, end)):
                     owned.acknowledge_one(offset)
+            for held in [each for each in self.held if each.segment_id == owned.segment_id]:
+                for offset in list(held.unfinished_offsets(first, end)):
+                    held.acknowledge_one(offset)
+            self.held.give_back(self.held.buffer)
             if end > owned.consumed:  # The server leaves them out when the range is attached again.
                 self._clear_buffer(owned)
         owned.skipped = skipped
@@ -163,32 +205,44 @@ class StreamReceiveQueue:
             self._replace(owned.segment_id, owned, ())
 
     def discard_all(self) -> None:
+        """Drop everything, because the consumer's session or member epoch has ended."""
         for owned in list(self.owned.values()):
             self.discard(owned)
+        self.held.forget_all()
+        self.pending.reset(self.pending.member_epoch)
 
     def has(self, owned: OwnedRange) -> bool:
         return self.owned.get(owned.key) is owned
 
-    def find(self, message: Message) -> OwnedRange | None:
+    def is_current(self, found: AnyRange) -> bool:
+        """Return whether a range's messages can still be acknowledged."""
+        return bool(found.key_ids) if isinstance(found, HeldRange) else self.has(found) and not found.rewound
+
+    def list_ranges(self) -> list[AnyRange]:
+        return [*self.owned.values(), *self.held]
+
+    def find(self, message: Message) -> AnyRange | None:
         """Return a message's range, if the message can still be acknowledged. Any thread may call this."""
+        # The event loop can hold the message and release its range between the first two lookups.
+        return self.held.find(message) or self._find_owned(message) or self.held.find(message)
+
+    def _find_owned(self, message: Message) -> OwnedRange | None:
         ranges = self.segments.get(message.message_id.segment_id)
         if ranges is None:
             return None
         owned = ranges[0] if ranges[0].is_whole else find_part(ranges, hash_of(message))
         return None if owned is None or owned.generation != message.generation or owned.rewound else owned
 
-    def find_parts(self, key: KeyRange, generation: int) -> list[OwnedRange]:
-        """Return what is left of a range that may have been divided."""
-        ranges = [self.owned[key]] if key in self.owned else self.segments.get(key.segment_id, ())
-        return [
-            each
-            for each in ranges
-            if each.generation == generation and not each.rewound and key.contains(each.key)
-        ]
+    def find_parts(self, key: KeyRange, generation: int) -> list[AnyRange]:
+        """Return what is left of a range that may have been divided or released."""
+        owned = [self.owned[key]] if key in self.owned else self.segments.get(key.segment_id, ())
+        parts: list[AnyRange] = [each for each in owned if each.generation == generation and not each.rewound]
+        parts += self.held.ranges.get(generation, ())
+        return [each for each in parts if key.contains(each.key)]
 
-    def group(self, messages: Iterable[Message]) -> tuple[dict[OwnedRange, list[int]], set[int]]:
+    def group(self, messages: Iterable[Message]) -> tuple[dict[AnyRange, list[int]], set[int]]:
         """Return the offsets by range, and the segments of messages that can no longer be acknowledged."""
-        groups: dict[OwnedRange, list[int]] = {}
+        groups: dict[AnyRange, list[int]] = {}
         lost: set[int] = set()
         whole: dict[int, tuple[int, list[int]]] = {}  # Saves a call per message.
         for message in messages:
@@ -197,31 +251,26 @@ class StreamReceiveQueue:
                 known[1].append(message_id.offset)
             elif owned := self.find(message):
                 groups.setdefault(owned, []).append(message_id.offset)
-                if owned.is_whole:
+                if isinstance(owned, OwnedRange) and owned.is_whole and not self.held.ranges:
                     whole[owned.segment_id] = owned.generation, groups[owned]
             else:
                 lost.add(message_id.segment_id)
         return groups, lost
 
-    # Divisions, handovers and stuck keys
+    # Divisions and handovers
 
-    def review(self, owned: OwnedRange) -> None:
+    def review(self, owned: AnyRange) -> None:
         """Take the next step of a range's division or handover, if its state now allows one."""
-        if not self.has(owned):
+        if isinstance(owned, HeldRange) or not self.has(owned):
             return
         if owned.parts and (owned.rewound or owned.is_divisible):
             self._divide(owned)
             return
-        if owned.ledger.given_back:
-            self._set_handover(owned, Handover.DRAINING)
-        elif not (owned.assigned.releasing or any(each.releasing for each in owned.parts)):
-            self._set_handover(owned, None)
-        elif owned.handover is None or not owned.has_unfinished:
-            self._set_handover(owned, Handover.DRAINING)
-        if not (owned.handover or owned.paused or owned.end_offset is not None or owned.has_many_gaps):
+        self._set_releasing(owned, owned.assigned.releasing or any(each.releasing for each in owned.parts))
+        if not (owned.is_releasing or owned.end_offset is not None):
             self.waits.pop(owned, None)
         elif owned.acknowledges and owned not in self.waits:
-            self.waits[owned] = Wait(owned)
+            self.waits[owned] = Wait()
             self.on_wait()
         if owned.acknowledges and owned.may_be_released:
             self._releasable[owned] = None
@@ -232,27 +281,42 @@ class StreamReceiveQueue:
         self._replace(owned.segment_id, owned, owned.divide())
         self.on_ranges_changed()
 
-    def _set_handover(self, owned: OwnedRange, handover: Handover | None) -> None:
-        if handover is not owned.handover:
-            owned.handover = handover
-            if handover is Handover.DRAINING:
+    def _set_releasing(self, owned: OwnedRange, is_releasing: bool) -> None:
+        if is_releasing != owned.is_releasing:
+            owned.is_releasing = is_releasing
+            if is_releasing:
                 self._clear_buffer(owned)
+                self.held.give_back(self.held.buffer)
+                for held in self.held:
+                    held.recalled.add(owned.assigned)
             self.on_ranges_changed()
+
+    @property
+    def has_waits(self) -> bool:
+        return bool(self.waits or self.pending.is_awaited)
 
     def check_waits(self, now: float) -> None:
-        """Act on the ranges that have waited too long for an acknowledgement."""
+        """Hold the unfinished messages that delay a handover or the children of a segment."""
         for owned, wait in self.waits.items():
-            if wait.observe(now):
-                self._set_handover(owned, wait.choose_handover(now, is_idle=not self._rotation))
-                if stuck := wait.find_stuck(now):
-                    self._isolate(owned, stuck)
-                    if owned.is_exhausted:
-                        owned.acknowledge_gaps()
+            is_awaited = (owned.is_releasing or owned.is_exhausted) and not owned.rewound
+            is_free = owned.held_from == maxsize
+            wait.observe(next(owned.unfinished_offsets(), None) if is_awaited and is_free else None, now)
+            if now >= wait.started_at + HOLD_AFTER_SECONDS and not self._is_exclusive:
+                self._hold_unfinished(owned)
+        progress = self.pending.held_count, sum(each.consumed for each in self.owned.values())
+        self._held_wait.observe(progress if self.pending.is_awaited and self.held.ranges else None, now)
 
-    def _isolate(self, owned: OwnedRange, hashes: Iterable[int]) -> None:
-        if owned.key.size > 1:
-            owned.stuck = sorted({*owned.stuck, *hashes})
-            self.on_ranges_changed()
+    def _hold_unfinished(self, owned: OwnedRange) -> None:
+        limit = max(0, min(MAX_HELD_PER_RANGE, MAX_HELD_MESSAGES - self.pending.held_count))
+        entries = list(islice(owned.ledger.unfinished(owned.consumed), limit + 1))
+        key_ids = {offset: key_id for offset, key_id in entries if key_id is not None}
+        if len(key_ids) == len(entries) <= limit:
+            self.held.hold(owned, key_ids, self._end_turns())
+
+    def list_overdue(self, now: float, limit_seconds: float) -> list[AnyRange]:
+        """Return the ranges whose messages have held up others for too long, once in each such period."""
+        overdue = [owned for owned, wait in self.waits.items() if wait.is_overdue(now, limit_seconds)]
+        return [*overdue, *(self.held if self._held_wait.is_overdue(now, limit_seconds) else ())]
 
     @property
     def has_releasable(self) -> bool:
@@ -276,36 +340,6 @@ class StreamReceiveQueue:
         self.on_wait()
         return frame
 
-    def give_back(self, message: Message) -> None:
-        if owned := self.find(message):
-            owned.ledger.give_back(message.message_id.offset)
-            self.review(owned)
-            self.on_ranges_changed()
-
-    def take_suspect(self, message: Message) -> LastAttempt | None:
-        if (owned := self.find(message)) is None:
-            return None
-        offset = message.message_id.offset
-        if offset in owned.attempts:
-            return owned.attempts.pop(offset)
-        limit = max(MIN_SUSPECTS_PER_RANGE, MAX_SUSPECTS // len(self.owned))
-        if offset >= owned.assigned.suspect_end or owned.suspects_taken >= limit:
-            return None
-        owned.suspects_taken += 1
-        return LastAttempt()
-
-    def set_paused(self, message: Message, paused: bool) -> None:
-        """Stop or resume reading a message's hash. Until that is isolated, its whole range stops."""
-        if owned := self.find(message):
-            if paused:
-                owned.paused[message.message_id.offset] = hash_of(message)
-                self._clear_buffer(owned)
-                self._isolate(owned, [hash_of(message)])
-            else:
-                owned.paused.pop(message.message_id.offset, None)
-            self.review(owned)
-            self.on_ranges_changed()
-
     def set_segment_paused(self, segment_id: int, paused: bool) -> None:
         (self._paused_segments.add if paused else self._paused_segments.discard)(segment_id)
         for owned in self.segments.get(segment_id, ()):
@@ -313,13 +347,127 @@ class StreamReceiveQueue:
             if paused:
                 self._clear_buffer(owned)
         self.on_ranges_changed()
+        self.on_sync_due()
 
-    def rewind(self, owned: OwnedRange) -> None:
+    def rewind(self, owned: AnyRange) -> None:
         """Drop the buffered messages and ignore later ones, so that none overtakes the redelivery."""
+        if isinstance(owned, HeldRange):  # Any range can have later messages of its keys.
+            self.held.give_back_all()
+            for each in [each for each in self.owned.values() if each.has_unfinished and not each.rewound]:
+                self.rewind(each)
+            return
         self._clear_buffer(owned)
         owned.rewound = True
         self.rewound.append(owned)
         self.review(owned)
+
+    # A worker's messages
+    #
+    # `messages` are the oldest unfinished ones of a key, in order.
+
+    def hold(self, messages: Sequence[Message]) -> None:
+        """Make messages pending, with this consumer as their holder."""
+        for owned, offsets in self.group(messages)[0].items():
+            if isinstance(owned, OwnedRange) and (
+                unfinished := list(filter(owned.is_unacknowledged, offsets))
+            ):
+                self.held.hold(owned, dict.fromkeys(unfinished, key_id_of(messages[0])), self._end_turns())
+
+    def is_unfinished(self, message: Message) -> bool:
+        found = self.find(message)
+        return found is not None and found.is_unacknowledged(message.message_id.offset)
+
+    def is_recalled(self, message: Message) -> bool:
+        found, offset = self.find(message), message.message_id.offset
+        return found is None or not found.is_unacknowledged(offset) or found.is_recalled(offset)
+
+    def give_back(self, messages: Sequence[Message], *, keep: int = 0) -> None:
+        """Leave all but the first `keep` messages, and all later ones, to whoever claims the key next."""
+        self.hold(messages)
+        self.held.give_back(map(locate, filter(self.is_unfinished, messages[keep:])))
+
+    def pause(self, messages: Sequence[Message]) -> None:
+        self.hold(messages)
+        if held := list(filter(self.is_unfinished, messages)):
+            self.held.forget(self.pending.pause(key_id_of(held[-1]), locate(held[-1])))
+
+    def resume(self, message: Message) -> None:
+        self.pending.resume(key_id_of(message))
+
+    def record_attempt(self, message: Message, attempt: LastAttempt) -> None:
+        if self.is_unfinished(message):
+            self.hold([message])
+            stored = Attempt(locate(message), attempt.state, attempt.failures, attempt.error)
+            self.pending.record_attempt(key_id_of(message), stored, attempt.due_at)
+
+    def take_history(self, message: Message) -> tuple[bool, Attempt | None]:
+        """Return whether a message may have crashed a consumer, and its last attempt. Ask only once."""
+        if self.held.claims and self.held.find(message) and (claim := self.held.claims.get(locate(message))):
+            return claim.is_suspect or bool(claim.attempt and claim.attempt.state != "waiting"), claim.attempt
+        if not self._has_suspects or (owned := self._find_owned(message)) is None:
+            return False, None
+        owned.suspects_taken += 1
+        limit = max(MIN_SUSPECTS_PER_RANGE, MAX_SUSPECTS // len(self.owned))
+        return message.message_id.offset < owned.assigned.suspect_end and owned.suspects_taken <= limit, None
+
+    # Requests about pending messages
+
+    def take_acks(self, owned: OwnedRange) -> list[Ack]:
+        """Return a range's unsent acknowledgements, unless they must go with `start_sync`."""
+        return owned.take_acks() if self.pending.is_confirmed else []
+
+    @property
+    def _has_room(self) -> bool:
+        return not (self.held.buffer or self._paused_segments)
+
+    @property
+    def next_sync_at(self) -> float:
+        return self.pending.next_request_at(has_room=self._has_room)
+
+    def start_sync(self, now: float, *, max_messages: int) -> SyncRequest:
+        ranges = []
+        for owned in self.owned.values():
+            acks = []
+            if not self.pending.is_confirmed:
+                owned.ledger.resend()
+                acks = [(each.position, each.ranges) for each in owned.take_acks()]
+            ranges += [RangeProgress(*owned.key, owned.generation, *each) for each in acks or [(0, [])]]
+        return self.pending.start_request(ranges, max_messages=max_messages * self._has_room, now=now)
+
+    def on_synced(self, response: SyncResponse, deliveries: Iterable[Delivery], now: float) -> None:
+        request = self.pending.request
+        if request is None or request.request_id != response.request_id:
+            return
+        if response.is_fenced:
+            self.discard_all()
+            return
+        self._add_claims(self.pending.on_response(response, now), deliveries, -response.request_id)
+        for record in response.lost:
+            self.held.forget([record.location])
+            owned = find_part(self.segments.get(record.location[0], ()), bucket_hash(record.key_id))
+            if owned and owned.generation == record.generation:
+                self.discard(owned)
+        for each in request.ranges:
+            owned = self.owned.get(KeyRange(each.segment_id, each.hashes))
+            if owned and response.lost:
+                owned.ledger.resend()
+            elif owned and owned.generation == each.generation:
+                owned.ledger.confirm(each.position, each.ranges)
+        for owned in list(self.owned.values()):
+            owned.on_synced(self.pending.confirmed_id)
+            self.review(owned)
+        self.on_ranges_changed()
+        self.on_wait()
+
+    def _add_claims(self, claims: Sequence[Claim], deliveries: Iterable[Delivery], generation: int) -> None:
+        """The messages get a generation that no range has, so an earlier copy cannot acknowledge them."""
+        messages = []
+        for delivery in deliveries:
+            with locate_batch_errors(delivery.segment_id, delivery.base_offset):
+                messages += decode_messages(replace(delivery, generation=generation), self._topic)
+        if claims:
+            self._end_turns()
+            self.held.add_claims(claims, messages, self._turn_numbers)
 
     # Messages
 
@@ -357,12 +505,64 @@ class StreamReceiveQueue:
         for callback in self.on_bytes_freed:
             callback()
 
+    @property
+    def _is_screening(self) -> bool:
+        return bool(self.held.buffer or self.pending.blocked or self.pending.bound)
+
     def peek(self, limit: int) -> list[Message]:
         """Return the messages that `next_messages` would, and leave them in the buffer."""
+        if self.held.buffer:
+            return list(islice(self.held.buffer.values(), limit))
+        if self._is_screening:
+            return list(islice(chain.from_iterable(map(self._screen, list(self._rotation))), limit))
         return list(islice(chain.from_iterable(owned.buffer for owned in self._rotation), limit))
+
+    def _screen(self, owned: OwnedRange) -> Iterator[Message]:
+        """Yield the buffered messages that the rule allows. Set the others aside as late as possible."""
+        decide = self.pending.decide
+        while owned.buffer and decide(key_id_of(owned.buffer[0])) is Verdict.SET_ASIDE:
+            self._set_aside(owned)
+        for message in owned.buffer:
+            if (verdict := decide(key_id_of(message))) is Verdict.WAIT:
+                return
+            if verdict is Verdict.DELIVER:
+                yield message
+
+    def _set_aside(self, owned: OwnedRange) -> None:
+        message = self._pop(owned)
+        self.pending.set_aside(Record(locate(message), owned.generation, key_id_of(message)))
+        owned.recorded_in = self.pending.covering_id
+        owned.acknowledge_one(message.message_id.offset)
+
+    def _pop(self, owned: OwnedRange) -> Message:
+        self._rotation.rotate(-self._rotation.index(owned))
+        before_bytes, message = owned.buffered_bytes, owned.pop_message()
+        self._rotate(owned, before_bytes)
+        return message
+
+    def take(self, messages: Sequence[Message]) -> None:
+        """Record that the application has received the first messages of the last `peek`."""
+        if self.held.buffer:
+            self.held.take(len(messages))
+            if not self.held.buffer:
+                self.on_sync_due()
+        elif self._is_screening:
+            for message in messages:
+                owned = self._find_owned(message)
+                assert owned is not None
+                if not owned.has_turn:
+                    self._begin_turn(owned)
+                while owned.buffer[0].message_id.offset < message.message_id.offset:
+                    self._set_aside(owned)
+                self._pop(owned)
+                self.pending.on_delivered()
+        else:
+            self.next_messages(len(messages))
 
     def next_message(self) -> Message | None:
         """Return the next prefetched message, if any, rotating through the ranges."""
+        if self.held.buffer or self.pending.blocked or self.pending.bound:  # This saves a call per message.
+            return next(iter(self.next_messages(1)), None)
         if not self._rotation:
             return None
         owned = self._rotation[0]
@@ -377,6 +577,9 @@ class StreamReceiveQueue:
     def next_messages(self, limit: int) -> list[Message]:
         """Return up to `limit` prefetched messages. Each range in turn gives as many as it has."""
         messages: list[Message] = []
+        if self._is_screening:
+            self.take(messages := self.peek(limit))
+            return messages
         while self._rotation and len(messages) < limit:
             owned = self._rotation[0]
             if not owned.has_turn:
@@ -398,48 +601,65 @@ class StreamReceiveQueue:
 
     @property
     def waiting_count(self) -> int:
-        return sum(len(owned.buffer) for owned in self.owned.values())
-
-    @property
-    def is_feeding(self) -> bool:
-        """Whether an acknowledgement could cause buffered messages to be handed over."""
-        return any(owned.handover and owned.buffer for owned in self.waits)
+        return len(self.held.buffer) + sum(len(owned.buffer) for owned in self.owned.values())
 
     def _begin_turn(self, owned: OwnedRange) -> None:
         for each in self.segments[owned.segment_id]:
             each.has_turn = False
         owned.begin_turn(next(self._turn_numbers), keep=self._remembered_per_range)
 
+    def _end_turns(self) -> int:
+        """Return a number between the turns of the messages so far and those of all later ones."""
+        for each in self.owned.values():
+            each.has_turn = False
+        return next(self._turn_numbers)
+
     # Acknowledgements
 
     def positions(self) -> list[RangePosition]:
         """Return the position after the last consumed message of each range."""
-        return [RangePosition(each.key, each.generation, each.consumed) for each in self.owned.values()]
+        return [RangePosition(each.key, each.generation, each.consumed) for each in self.list_ranges()]
 
-    def find_covered(self, groups: Mapping[OwnedRange, Iterable[int]]) -> dict[OwnedRange, int]:
+    def find_covered(self, groups: Mapping[AnyRange, Iterable[int]]) -> dict[AnyRange, int]:
         """Return the positions that a cumulative acknowledgement of these offsets implies.
 
-        It covers what the application received earlier from any range of the same segment.
+        It covers what the application received earlier from any range of the same segment. It also covers the
+        earlier held messages of segments that have ended or moved, from which no later message may come.
         """
         positions = {owned: max(offsets) + 1 for owned, offsets in groups.items()}
         latest: dict[int, tuple[int, int]] = {}
         for owned, position in positions.items():
-            if len(self.segments[owned.segment_id]) > 1:
-                moment = owned.find_turn(position - 1), position
-                latest[owned.segment_id] = max(moment, latest.get(owned.segment_id, moment))
-        for segment_id, moment in latest.items():
-            for each in self.segments[segment_id]:
-                if (each.ledger.frontier < each.consumed or each.ledger.overtaken) and not each.rewound:
-                    positions[each] = max(each.consumed_by(*moment), positions.get(each, 0))
+            moment = owned.turns.find(position - 1), position
+            latest[owned.segment_id] = max(moment, latest.get(owned.segment_id, moment))
+        others: list[AnyRange] = [
+            each
+            for segment_id in latest
+            for each in self.segments.get(segment_id, ())
+            if (each.ledger.frontier < each.consumed or each.ledger.overtaken) and not each.rewound
+        ]
+        for held in self.held if latest else ():
+            is_live = any(each.assigned.state == "ACTIVE" for each in self.segments.get(held.segment_id, ()))
+            if not is_live and held.last_turn < max(latest.values())[0]:
+                positions[held] = held.consumed
+            elif held.segment_id in latest:
+                others.append(held)
+        for each in others:
+            covered = each.turns.find_consumed(*latest[each.segment_id], each.consumed)
+            positions[each] = max(covered, positions.get(each, 0))
         return positions
 
     def acknowledge(self, message: Message) -> bool:
         """Acknowledge cumulatively. Return False if the message's range has been reassigned."""
         message_id = message.message_id
-        if (ranges := self.segments.get(message_id.segment_id)) is None:
-            return False
+        if (ranges := self.segments.get(message_id.segment_id)) is None or self.held.ranges:
+            return self.acknowledge_messages((message,))
         owned = ranges[0]
-        if not owned.is_whole or owned.handover or owned.rewound or owned.generation != message.generation:
+        if (
+            not owned.is_whole
+            or owned.is_releasing
+            or owned.rewound
+            or owned.generation != message.generation
+        ):
             return self.acknowledge_messages((message,))
         owned.acknowledge(message_id.offset + 1)
         return True
@@ -456,16 +676,16 @@ class StreamReceiveQueue:
             for owned in self.find_parts(key, generation):
                 self._acknowledge(owned, position)
 
-    def _acknowledge(self, owned: OwnedRange, position: int) -> None:
+    def _acknowledge(self, owned: AnyRange, position: int) -> None:
         owned.acknowledge(position)
-        if owned.handover:
+        if isinstance(owned, OwnedRange) and owned.is_releasing:
             self.review(owned)
 
     def acknowledge_individually(self, message: Message) -> bool:
         if (owned := self.find(message)) is None:
             return False
         owned.acknowledge_one(message.message_id.offset)
-        if owned.handover or (owned.has_many_gaps and owned not in self.waits):
+        if isinstance(owned, OwnedRange) and owned.is_releasing:
             self.review(owned)
         return True
 

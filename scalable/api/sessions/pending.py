@@ -1,0 +1,149 @@
+"""Answer a consumer's requests about pending messages, and read those that it claims."""
+
+import asyncio
+import logging
+from collections.abc import Collection, Mapping, Sequence
+from functools import partial
+from itertools import takewhile
+from weakref import WeakValueDictionary
+
+import msgspec
+
+from scalable.domain.errors import BatchInvalid, ScalableError
+from scalable.domain.names import TopicName
+from scalable.domain.ranges import merge_ranges, subtract_ranges
+from scalable.domain.subscriptions.key_ranges import ALL_HASHES
+from scalable.domain.subscriptions.pending import Claim, Location, SyncRequest, SyncResponse
+from scalable.metadata.subscriptions import SubscriptionRecord
+from scalable.node import decoding, memory
+from scalable.node.delivery import DeliveryStages, PageRead
+from scalable.node.runtime import node
+from scalable.node.selection import estimate_decoded_bytes, select
+from scalable.services.subscriptions import pending
+from scalable.storage.types import ReadRequest, ReadResult
+from scalable.utils.budget import Budget
+from scalable.wire.frames import Delivery
+
+logger = logging.getLogger(__name__)
+
+READ_BYTES = 1024 * 1024
+READ_BATCHES = 1_024
+
+_locks: WeakValueDictionary[int, asyncio.Lock] = WeakValueDictionary()
+"""By subscription id. A request that waited for the subscription's row would occupy a service thread."""
+
+
+class PendingSession:
+    """Serves one consumer, on the topic's leader."""
+
+    def __init__(self, topic: TopicName, subscription: SubscriptionRecord, consumer: str) -> None:
+        self._topic, self._subscription, self._consumer = topic, subscription, consumer
+        self._stages = DeliveryStages(topic, subscription.incarnation, subscription)
+        self._lock = _locks.setdefault(subscription.subscription_id, asyncio.Lock())
+
+    async def sync(self, request: SyncRequest) -> tuple[SyncResponse, list[Delivery]]:
+        """Return the response and its claimed messages, in order. Raises the errors of `pending.sync`.
+
+        A claimed message without a delivery was deleted or acknowledged on a peer. The consumer
+        acknowledges it.
+        """
+        room, _ = self._stages.measure_room()
+        async with self._lock:
+            response, batches = await node.call(
+                pending.sync,
+                subscription_id=self._subscription.subscription_id,
+                consumer=self._consumer,
+                request=msgspec.structs.replace(request, max_messages=min(room, request.max_messages)),
+            )
+        if not batches:
+            return response, []
+        read = _Read(response.claims, batches)
+        await self._stages.wait_for_room()
+        with memory.outgoing.reservation() as reservation:
+            await reservation.acquire(READ_BYTES)
+            max_bytes = min(READ_BYTES, self._stages.measure_room()[1])
+            wanted = PageRead(
+                self._topic, self._subscription.incarnation, read.requests, max_bytes, READ_BATCHES
+            )
+            pages = await self._stages.read(wanted, reservation)
+            stored = [batch for page in pages if isinstance(page, ReadResult) for batch in page.batches]
+            await decoding.run(partial(read.add, pages), size_bytes=sum(map(estimate_decoded_bytes, stored)))
+        if read.error:
+            logger.warning("Cannot read pending messages of %s: %s", self._topic, read.error.reason)
+        if sent := [
+            (each.segment_id, len(each.positions) or each.stored_count, len(each.batch))
+            for each in read.deliveries
+        ]:
+            self._stages.record(sent)
+        claims, wait_ms = read.list_claims(), response.wait_ms
+        if claims != response.claims:
+            wait_ms = 0 if claims else None
+        return msgspec.structs.replace(response, claims=claims, wait_ms=wait_ms), read.deliveries
+
+
+class _Read:
+    """Selects claimed messages from their batches. A key's claim ends before its first unread message."""
+
+    def __init__(self, claims: Sequence[Claim], batches: Mapping[Location, int]) -> None:
+        self._claims = claims
+        self._key_ids = {location: each.key_id for each in claims for location in each.locations}
+        by_batch: dict[Location, list[Location]] = {}
+        for location in sorted(batches):
+            by_batch.setdefault((location[0], batches[location]), []).append(location)
+        self._groups = list(by_batch.values())[:READ_BATCHES]
+        self.requests = [ReadRequest(*group[0], 1) for group in self._groups]
+        self.deliveries: list[Delivery] = []
+        self.error: ScalableError | None = None
+        self._done: set[Location] = set()
+
+    def add(self, pages: Sequence[ReadResult | ScalableError]) -> None:
+        budget, ended = Budget(), set[int]()
+        for group, page in zip(self._groups, pages, strict=False):
+            if budget.is_spent:
+                return
+            if isinstance(page, ScalableError):
+                self.error = page
+            elif wanted := [each for each in group if self._key_ids[each] not in ended]:
+                end = self._select(wanted[0][0], [offset for _, offset in wanted], page, budget)
+                self._done.update(each for each in wanted if each[1] < end)
+            ended.update(self._key_ids[each] for each in group if each not in self._done)
+
+    def _select(self, segment_id: int, offsets: Collection[int], page: ReadResult, budget: Budget) -> int:
+        """Add the deliveries of a page, and return the offset up to which they are complete."""
+        wanted = merge_ranges((offset, offset + 1) for offset in offsets)
+        for batch in page.batches:
+            base = batch.base_offset
+            budget.charge(batch.payload)
+            others = subtract_ranges([(base, base + batch.count)], wanted)
+            try:
+                payload, positions, scanned = select(
+                    batch, ALL_HASHES, first_offset=base, acknowledged=others
+                )
+            except BatchInvalid as error:
+                self.error = error.stored_at(segment_id, base)
+                return base
+            if payload:
+                self.deliveries.append(
+                    Delivery(
+                        segment_id,
+                        0,
+                        base,
+                        base,
+                        payload,
+                        ALL_HASHES,
+                        positions,
+                        scanned,
+                        batch.timestamp_us,
+                        is_cut=batch.is_cut,
+                    )
+                )
+            if scanned < batch.count:
+                return base + scanned
+        return page.next_offset
+
+    def list_claims(self) -> list[Claim]:
+        return [
+            each._replace(locations=done, is_complete=each.is_complete and done == each.locations)
+            for each in self._claims
+            if (done := list(takewhile(self._done.__contains__, each.locations)))
+        ]

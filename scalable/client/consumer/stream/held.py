@@ -1,0 +1,179 @@
+"""The pending messages that a stream consumer holds. Performs no I/O."""
+
+from __future__ import annotations
+
+from collections import OrderedDict, deque
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from itertools import chain, groupby, takewhile
+from sys import maxsize
+
+from scalable.client.consumer.message import Message
+from scalable.client.consumer.stream.owned_range import OwnedRange, locate
+from scalable.client.consumer.stream.turns import Turns
+from scalable.domain.keyspace import bucket_hash, segment_hash
+from scalable.domain.subscriptions.key_ranges import KeyRange
+from scalable.domain.subscriptions.pending import Claim, Location, PendingMessages, Record
+from scalable.wire.frames import AssignedSegment
+
+MAX_FINISHED = 10_000
+"""A repeated acknowledgement succeeds for this many of the latest messages."""
+
+
+@dataclass(eq=False, slots=True)
+class HeldRange:
+    """Messages of one segment that were held or claimed together. They are acknowledged like an `OwnedRange`.
+
+    Attributes:
+        key_ids: Those of the unacknowledged messages, by ascending offset.
+        last_turn: The application receives all the messages before any turn with a higher number.
+        recalled: The ranges whose handover has begun since.
+    """
+
+    key: KeyRange
+    generation: int
+    key_ids: OrderedDict[int, int]
+    turns: Turns
+    last_turn: int
+    on_acknowledged: Callable[[HeldRange, int], None]
+    consumed: int = 0
+    consumed_at_abort: int = 0
+    held_from: int = maxsize
+    recalled: set[AssignedSegment] = field(default_factory=set)
+    _deferred: int = 0
+
+    @property
+    def segment_id(self) -> int:
+        return self.key.segment_id
+
+    @property
+    def acknowledged(self) -> int:
+        return next(iter(self.key_ids), self.consumed)
+
+    def is_unacknowledged(self, offset: int) -> bool:
+        return offset < self.consumed and offset in self.key_ids
+
+    def is_recalled(self, offset: int) -> bool:
+        key_id = self.key_ids[offset]
+        return any(
+            each.start <= segment_hash(key_id) <= each.end
+            and each.hashes[0] <= bucket_hash(key_id) <= each.hashes[1]
+            for each in self.recalled
+        )
+
+    def unfinished_offsets(self, start: int = 0, end: int = maxsize) -> Iterator[int]:
+        return filter(start.__le__, takewhile(min(end, self.consumed).__gt__, self.key_ids))
+
+    def acknowledge(self, position: int) -> None:
+        self._deferred = max(self._deferred, min(position, self.consumed))
+        for offset in list(self.unfinished_offsets(0, min(self._deferred, self.held_from))):
+            self.on_acknowledged(self, offset)
+
+    def acknowledge_one(self, offset: int) -> None:
+        if self.is_unacknowledged(offset):
+            self.on_acknowledged(self, offset)
+
+    def on_committed(self, position: int, offsets: Iterable[int]) -> None:
+        """The server has deleted these messages, but it frees their keys only when their holder says so."""
+        self.acknowledge(position)
+        for offset in offsets:
+            self.acknowledge_one(offset)
+
+
+class Holdings:
+    """Keeps the held ranges and `PendingMessages` in step."""
+
+    def __init__(self, pending: PendingMessages) -> None:
+        self._pending = pending
+        self.ranges: dict[int, dict[HeldRange, None]] = {}
+        """By generation."""
+        self.buffer: OrderedDict[Location, Message] = OrderedDict()
+        """The claimed messages that the application has not received."""
+        self.claims: dict[Location, Claim] = {}
+        """Those of the suspects, and of the messages that have had an attempt."""
+        self._index: dict[Location, HeldRange] = {}
+        self._finished: deque[tuple[Location, HeldRange]] = deque()
+
+    def __iter__(self) -> Iterator[HeldRange]:
+        return chain.from_iterable(self.ranges.values())
+
+    def find(self, message: Message) -> HeldRange | None:
+        """Any thread may call this."""
+        held = self._index.get(locate(message)) if self._index else None
+        return held if held and held.generation == message.generation else None
+
+    def hold(self, owned: OwnedRange, key_ids: Mapping[int, int], turn: int) -> None:
+        """Take over unfinished messages from their range, given their key ids by ascending offset."""
+        held = self._add(owned.key, owned.generation, key_ids, Turns(owned.turns), turn)
+        held.consumed, held.consumed_at_abort = owned.consumed, owned.consumed_at_abort
+        if owned.is_releasing:
+            held.recalled.add(owned.assigned)
+        for offset, key_id in key_ids.items():
+            self._pending.hold(Record((owned.segment_id, offset), owned.generation, key_id))
+            owned.acknowledge_one(offset)
+        owned.recorded_in = self._pending.covering_id
+
+    def add_claims(self, claims: Sequence[Claim], messages: Iterable[Message], turns: Iterator[int]) -> None:
+        """Buffer those of the ordered messages that were claimed, and acknowledge the missing ones."""
+        wanted = {location: claim for claim in claims for location in claim.locations}
+        for segment_id, group in groupby(messages, lambda each: each.message_id.segment_id):
+            key_ids, turn = {}, next(turns)
+            for message in group:
+                if claim := wanted.pop(location := locate(message), None):
+                    self.buffer[location], key_ids[location[1]] = message, claim.key_id
+                    if claim.is_suspect or claim.attempt:
+                        self.claims[location] = claim
+            if key_ids:
+                self._add(KeyRange(segment_id), message.generation, key_ids, Turns([(turn, 0)]), turn)
+        for location, claim in wanted.items():
+            self._pending.acknowledge(claim.key_id, location)
+
+    def _add(
+        self, key: KeyRange, generation: int, key_ids: Mapping[int, int], turns: Turns, turn: int
+    ) -> HeldRange:
+        held = HeldRange(key, generation, OrderedDict(key_ids), turns, turn, self._acknowledge)
+        self.ranges.setdefault(generation, {})[held] = None
+        self._index |= {(key.segment_id, offset): held for offset in key_ids}
+        return held
+
+    def take(self, count: int) -> None:
+        """Record that the application has received the first buffered messages."""
+        for _ in range(count):
+            location, _ = self.buffer.popitem(last=False)
+            self._index[location].consumed = location[1] + 1
+
+    def give_back(self, locations: Iterable[Location]) -> None:
+        """Return messages to the server, together with the later ones of their keys."""
+        for location in sorted(locations):
+            if (held := self._index.get(location)) and location[1] in held.key_ids:
+                self.forget(self._pending.give_back(held.key_ids[location[1]], location))
+
+    def give_back_all(self) -> None:
+        self.give_back(self._index)
+
+    def forget(self, locations: Iterable[Location]) -> None:
+        """Drop messages that `PendingMessages` no longer holds."""
+        for location in locations:
+            if (held := self._index.pop(location, None)) and location[1] in held.key_ids:
+                self._remove(held, location)
+
+    def forget_all(self) -> None:
+        self.forget(list(self._index))
+
+    def _acknowledge(self, held: HeldRange, offset: int) -> None:
+        location = held.key.segment_id, offset
+        self._pending.acknowledge(self._remove(held, location), location)
+        self._finished.append((location, held))
+        if len(self._finished) > MAX_FINISHED:
+            location, held = self._finished.popleft()
+            if self._index.get(location) is held:
+                del self._index[location]
+
+    def _remove(self, held: HeldRange, location: Location) -> int:
+        self.buffer.pop(location, None)
+        self.claims.pop(location, None)
+        if len(held.key_ids) == 1:
+            del self.ranges[held.generation][held]
+            if not self.ranges[held.generation]:
+                del self.ranges[held.generation]
+        return held.key_ids.pop(location[1])

@@ -1,0 +1,206 @@
+"""Queries for pending keys, and for the suspects of a crash. A writer must hold the subscription lock.
+
+The table of keys can grow quickly, so none of its statements is prepared.
+"""
+
+from collections.abc import Collection, Mapping, Sequence
+from typing import NamedTuple
+
+import msgspec
+
+from scalable.domain.keyspace import MAX_HASH
+from scalable.domain.subscriptions.key_ranges import KeyRange
+from scalable.domain.subscriptions.pending import (
+    DELAYED,
+    KEYLESS,
+    MAX_BLOCKED_KEYS,
+    MAX_KEY_HASH,
+    BlockedKeys,
+    PendingKey,
+)
+from scalable.domain.topics import Layout
+from scalable.metadata.subscriptions import NEW_EPOCH
+from scalable.models import SegmentSuspects
+from scalable.utils import prepared
+
+_FIELDS = PendingKey.__struct_fields__
+_COLUMNS = ", ".join(_FIELDS)
+_NOW_MS = "floor(extract(epoch FROM clock_timestamp()) * 1000)::bigint"
+_KEYS = "scalable_pendingkey k WHERE k.subscription_id = %(id)s"
+_AS_JSON = "SELECT coalesce(json_agg(found), '[]')::text FROM ({}) AS found"
+# Looking up each key is quick even if the statistics say that the subscription has none.
+_EACH_KEY = f"""
+unnest(%(key_ids)s::bigint[]) AS id, LATERAL (SELECT ctid, * FROM {_KEYS} AND key_id = id OFFSET 0) AS k
+"""
+_WRITE = f"""
+WITH deleted AS (DELETE FROM scalable_pendingkey WHERE ctid = ANY (ARRAY(SELECT k.ctid FROM {_EACH_KEY})))
+INSERT INTO scalable_pendingkey (subscription_id, {_COLUMNS})
+SELECT %(id)s, {_COLUMNS} FROM json_populate_recordset(NULL::scalable_pendingkey, %(keys)s::text::json)
+ON CONFLICT (subscription_id, key_id) DO UPDATE
+SET {", ".join(f"{each} = excluded.{each}" for each in _FIELDS[1:])}
+"""
+_IN_RANGES = f"point(k.key_hash >> 16, k.key_hash & {MAX_HASH}) <@ ANY (%(ranges)s::text::box[])"
+_FOREIGN = f"holder <> %(consumer)s AND key_id & {KEYLESS} = 0"
+# A delayed message has a row of its own, so several rows can have the hash of one key.
+_CLAIMABLE = f"""
+SELECT {_COLUMNS} FROM {_KEYS} AND has_waiting AND due_at_ms <= %(until_ms)s AND {_IN_RANGES}
+   AND coalesce(holder, %(consumer)s) = %(consumer)s AND NOT is_paused
+   AND (key_id & {KEYLESS} > 0 OR key_hash NOT IN (SELECT key_hash FROM {_KEYS} AND {_FOREIGN}))
+"""
+_CLAIMS = f"""
+({_CLAIMABLE} AND attempt IS NULL ORDER BY due_at_ms LIMIT %(max_keys)s) UNION ALL
+({_CLAIMABLE} AND attempt IS NOT NULL AND held_until IS NULL ORDER BY due_at_ms LIMIT %(max_retries)s)
+ORDER BY due_at_ms LIMIT %(max_keys)s
+"""
+_BLOCKED = f"""
+SELECT ARRAY(SELECT key_hash FROM {_KEYS} AND key_id <= {MAX_KEY_HASH} AND has_waiting AND {_IN_RANGES}),
+       ARRAY(SELECT key_hash FROM {_KEYS} AND {_FOREIGN} AND {_IN_RANGES}),
+       EXISTS (SELECT FROM {_KEYS} AND has_waiting AND {_IN_RANGES}),
+       EXISTS (SELECT FROM {_KEYS} AND has_waiting AND holder = %(consumer)s AND NOT {_IN_RANGES}),
+       (SELECT count(*) FROM {_KEYS} AND key_id < {DELAYED} AND has_waiting)
+"""
+_RELEASE = """
+UPDATE scalable_pendingkey
+   SET holder = NULL, held_until = NULL, is_paused = false, has_waiting = true, is_suspect = is_suspect OR %s
+ WHERE subscription_id = %s AND holder = ANY (%s::text[])
+"""
+_IS_STUCK = f"attempt ->> 1 = 'stuck' AND due_at_ms > {_NOW_MS}"
+_MEMBER = "subscription_id = %s AND name = %s"
+
+_decode_keys = msgspec.json.Decoder(list[PendingKey]).decode
+
+# Members
+
+
+class Member(NamedTuple):
+    """A consumer's epoch, the last request that it has stored in it, and the database's time."""
+
+    epoch: int
+    request_id: int
+    now_ms: int
+
+
+def read_member(subscription_id: int, consumer: str) -> Member | None:
+    statement = f"SELECT epoch, request_id, {_NOW_MS} FROM scalable_consumerregistration WHERE {_MEMBER}"
+    return next(map(Member._make, prepared.execute(statement, [subscription_id, consumer])), None)
+
+
+def write_request_id(subscription_id: int, consumer: str, request_id: int) -> None:
+    statement = f"UPDATE scalable_consumerregistration SET request_id = %s WHERE {_MEMBER}"
+    prepared.execute(statement, [request_id, subscription_id, consumer])
+
+
+def renew_epochs(subscription_id: int) -> None:
+    statement = f"UPDATE scalable_consumerregistration SET epoch = {NEW_EPOCH} WHERE subscription_id = %s"
+    prepared.execute(statement, [subscription_id])
+
+
+# Keys
+
+
+def read_keys(subscription_id: int, key_ids: Collection[int], *, claimant: str = "") -> list[PendingKey]:
+    """Return these keys, and those that `claimant` has claimed without confirming it."""
+    return _select(
+        f"SELECT {_COLUMNS} FROM {_EACH_KEY} UNION ALL "
+        f"SELECT {_COLUMNS} FROM {_KEYS} AND holder = %(consumer)s AND held_until IS NULL",
+        id=subscription_id,
+        key_ids=list(key_ids),
+        consumer=claimant,
+    )
+
+
+def list_delayed_retries(subscription_id: int) -> list[PendingKey]:
+    """Return the keys that wait for a retry, unless their last handler may still run."""
+    condition = f"has_waiting AND attempt IS NOT NULL AND due_at_ms > {_NOW_MS} AND NOT ({_IS_STUCK})"
+    return _select(f"SELECT {_COLUMNS} FROM {_KEYS} AND {condition}", id=subscription_id)
+
+
+def list_claimable(
+    subscription_id: int,
+    consumer: str,
+    layout: Layout,
+    ranges: Collection[KeyRange],
+    *,
+    until_ms: int,
+    max_keys: int,
+    max_retries: int,
+) -> list[PendingKey]:
+    """Return the keys of these ranges whose waiting messages a consumer may get by a time, soonest first."""
+    return _select(
+        _CLAIMS,
+        id=subscription_id,
+        consumer=consumer,
+        ranges=_to_boxes(layout, ranges),
+        until_ms=until_ms,
+        max_keys=max_keys,
+        max_retries=max_retries,
+    )
+
+
+def read_blocked(
+    subscription_id: int, consumer: str, layout: Layout, ranges: Collection[KeyRange]
+) -> BlockedKeys:
+    values = {"id": subscription_id, "consumer": consumer, "ranges": _to_boxes(layout, ranges)}
+    ((waiting, foreign, has_pending, is_awaited, count),) = prepared.execute(_BLOCKED, values, prepare=False)
+    is_full = has_pending and count >= MAX_BLOCKED_KEYS
+    return BlockedKeys(
+        waiting=waiting,
+        foreign=foreign,
+        has_pending=has_pending,
+        is_awaited=is_awaited,
+        bound="keys" if is_full else None,
+    )
+
+
+def write_keys(subscription_id: int, keys: Sequence[PendingKey]) -> None:
+    """Store keys, and delete those that have neither a holder nor waiting messages."""
+    if keys:
+        kept = [each for each in keys if each.holder or each.has_waiting]
+        finished = [each.key_id for each in keys if not (each.holder or each.has_waiting)]
+        values = {"id": subscription_id, "key_ids": finished, "keys": msgspec.json.encode(kept).decode()}
+        prepared.execute(_WRITE, values, prepare=False)
+
+
+def count_held(subscription_id: int) -> int:
+    statement = f"SELECT count(*) FROM {_KEYS} AND holder IS NOT NULL"
+    return int(prepared.execute(statement, {"id": subscription_id}, prepare=False)[0][0])
+
+
+def release_keys(subscription_id: int, holders: Collection[str], *, vanished: bool) -> None:
+    prepared.execute(_RELEASE, [vanished, subscription_id, list(holders)], prepare=False)
+
+
+def delete_keys(subscription_id: int) -> bool:
+    """Delete all keys, except those whose handlers may still run. Return whether there were any."""
+    statement = f"DELETE FROM {_KEYS} AND ({_IS_STUCK}) IS NOT TRUE"
+    return prepared.run(statement, {"id": subscription_id}, prepare=False).rowcount > 0
+
+
+def _select(statement: str, **values: object) -> list[PendingKey]:
+    return _decode_keys(prepared.execute(_AS_JSON.format(statement), values, prepare=False)[0][0])
+
+
+def _to_boxes(layout: Layout, ranges: Collection[KeyRange]) -> str:
+    """A range is a rectangle: the hashes of its segment by its bucket hashes."""
+    sides = ((layout.segments[key.segment_id].hash_range, key.hashes) for key in ranges)
+    return "{" + ";".join(f"({x.start},{y[0]}),({x.end},{y[1]})" for x, y in sides) + "}"
+
+
+# Suspects
+
+
+def write_suspects(subscription_id: int, end_offsets: Mapping[int, int]) -> None:
+    """Store where segments ended when an owner vanished, by segment id."""
+    SegmentSuspects.objects.bulk_create(
+        [
+            SegmentSuspects(subscription_id=subscription_id, segment_id=key, end_offset=end)
+            for key, end in end_offsets.items()
+        ],
+        update_conflicts=True,
+        unique_fields=["subscription", "segment_id"],
+        update_fields=["end_offset"],
+    )
+
+
+def delete_suspects(subscription_id: int, segment_ids: Collection[int]) -> None:
+    SegmentSuspects.objects.filter(subscription_id=subscription_id, segment_id__in=segment_ids).delete()
