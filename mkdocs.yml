@@ -138,7 +138,7 @@ nav:
           - design/subscriptions.md
           - design/controller.md
           - design/delivery.md
-          - design/key-ranges.md
+          - design/ordered-delivery.md
           - design/stream-reads.md
           - design/commit-timestamps.md
           - design/queues.md

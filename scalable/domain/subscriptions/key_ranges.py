@@ -1,4 +1,4 @@
-"""Key ranges, the parts of segments that consumers own. See docs/design/key-ranges.md."""
+"""Key ranges, the parts of segments that consumers own. See docs/design/ordered-delivery.md."""
 
 from __future__ import annotations
 

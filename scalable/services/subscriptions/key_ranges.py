@@ -1,4 +1,4 @@
-"""Divide, sample and rejoin a subscription's key ranges. See docs/design/key-ranges.md."""
+"""Divide, sample and rejoin a subscription's key ranges. See docs/design/ordered-delivery.md."""
 
 from bisect import bisect_right
 from collections import Counter

@@ -1,4 +1,4 @@
-"""A stream consumer that honours delivery times. See docs/design/key-ranges.md."""
+"""A stream consumer that honours delivery times. See docs/design/ordered-delivery.md."""
 
 import asyncio
 import time

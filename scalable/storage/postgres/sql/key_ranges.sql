@@ -1,4 +1,4 @@
--- Divide and join the cursors of key ranges. See docs/design/key-ranges.md.
+-- Divide and join the cursors of key ranges. See docs/design/ordered-delivery.md.
 --
 -- The caller has locked the subscription and its cursors.
 
