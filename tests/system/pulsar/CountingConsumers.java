@@ -1,20 +1,24 @@
+import java.time.Duration;
 import java.util.Scanner;
+import org.apache.pulsar.client.api.v5.MessageId;
 import org.apache.pulsar.client.api.v5.PulsarClient;
 import org.apache.pulsar.client.api.v5.auth.AuthenticationFactory;
 import org.apache.pulsar.client.api.v5.config.ConnectionPolicy;
 import org.apache.pulsar.client.api.v5.schema.Schema;
 
 /**
- * V5 stream consumers that acknowledge only after a fixed number of messages.
+ * V5 stream consumers that acknowledge after a fixed number of messages, or when no more arrive.
  *
- * <p>The arguments are the URL, a token, the topic and that number. Each line of input starts a consumer with that name.
+ * <p>The arguments are the URL, a token, the topic, that number and optionally the number of I/O threads.
+ * Each line of input starts a consumer with that name.
  */
 public class CountingConsumers {
     public static void main(String[] arguments) throws Exception {
-        var client = PulsarClient.builder().serviceUrl(arguments[0])
-            // With more I/O threads, client 5.0.1 can acknowledge a message before it is received.
-            .connectionPolicy(ConnectionPolicy.builder().ioThreads(1).build())
-            .authentication(AuthenticationFactory.token(arguments[1])).build();
+        var builder = PulsarClient.builder().serviceUrl(arguments[0]).authentication(AuthenticationFactory.token(arguments[1]));
+        if (arguments.length > 4) {
+            builder.connectionPolicy(ConnectionPolicy.builder().ioThreads(Integer.parseInt(arguments[4])).build());
+        }
+        var client = builder.build();
         for (var input = new Scanner(System.in); input.hasNextLine(); ) {
             String name = input.nextLine();
             new Thread(() -> consume(client, arguments[2], name, Integer.parseInt(arguments[3]))).start();
@@ -26,12 +30,18 @@ public class CountingConsumers {
         try {
             var consumer = client.newStreamConsumer(Schema.bytes()).topic(topic)
                 .subscriptionName("s").consumerName(name).subscribe();
-            for (int received = 1; ; received++) {
-                var message = consumer.receive();
-                System.out.println("event " + name + " " + new String(message.value()));
-                if (received % count == 0) {
+            MessageId last = null;
+            for (int held = 0; ; ) {
+                var message = consumer.receive(Duration.ofSeconds(1));
+                if (message != null) {
+                    System.out.println("event " + name + " " + new String(message.value()));
+                    last = message.id();
+                    held++;
+                }
+                if (held == count || (held > 0 && message == null)) {
                     System.out.println("event " + name + " acknowledged");
-                    consumer.acknowledgeCumulative(message.id());
+                    consumer.acknowledgeCumulative(last);
+                    held = 0;
                 }
             }
         } catch (Exception error) {

@@ -1,4 +1,4 @@
-"""Apache's V5 stream consumers, with default settings, in an application that acknowledges only by count."""
+"""Apache's V5 stream consumers in an application that acknowledges in batches."""
 
 import subprocess
 from collections.abc import Callable, Iterator
@@ -81,9 +81,10 @@ class Application:
 
 
 @contextmanager
-def start(node: LiveNode, *, segments: int) -> Iterator[Application]:
+def start(node: LiveNode, *, segments: int, io_threads: int | None = 1) -> Iterator[Application]:
     topic, source = make_topic(segments=segments), Path(__file__).with_name("CountingConsumers.java")
-    command = java_command(source, node.binary_url, token("app"), str(topic.name), str(COUNT))
+    options = [] if io_threads is None else [str(io_threads)]
+    command = java_command(source, node.binary_url, token("app"), str(topic.name), str(COUNT), *options)
     with (
         Admin(node.url, node.admin_token) as admin,
         Producer(node.url, topic.name, node.admin_token) as producer,
@@ -98,7 +99,6 @@ def start(node: LiveNode, *, segments: int) -> Iterator[Application]:
             finally:
                 process.kill()
                 reader.join()
-    application.check_events()
 
 
 def test_consumers_pass_a_join_and_splits(live_node: LiveNode) -> None:
@@ -111,6 +111,7 @@ def test_consumers_pass_a_join_and_splits(live_node: LiveNode) -> None:
         split(application.topic, 0)
         split(application.topic, 1)
         application.catch_up()
+    application.check_events()
 
 
 def test_consumers_pass_a_merge(live_node: LiveNode) -> None:
@@ -121,3 +122,15 @@ def test_consumers_pass_a_merge(live_node: LiveNode) -> None:
         application.publish(COUNT)
         merge(application.topic.name, 0, 1)
         application.catch_up()
+    application.check_events()
+
+
+def test_default_client_receives_every_message_once_across_a_split(live_node: LiveNode) -> None:
+    """Its early acknowledgements can move a key too soon, but lose nothing without an abort or a crash."""
+    with start(live_node, segments=2, io_threads=None) as application:
+        application.join("a")
+        application.catch_up()
+        split(application.topic, 0)
+        application.catch_up()
+    numbers = [event for _, event in application.events if event != "acknowledged"]
+    assert len(numbers) == len(set(numbers))
