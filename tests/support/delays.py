@@ -2,7 +2,7 @@
 
 import time
 
-from django.db import connection
+from django.db import connection, transaction
 
 from scalable.metadata import subscriptions
 from scalable.services.messages.publish import NewMessage, publish
@@ -28,23 +28,23 @@ def send_mixed(topic: TopicRecord, values: range) -> tuple[list[int], list[int]]
     return [each for each in values if not each % 5], [each for each in values if each % 5]
 
 
-def wait_until_deferred(topic: TopicRecord, messages: int) -> None:
+def wait_until_pending(topic: TopicRecord, messages: int) -> None:
     def is_idle() -> bool:
         cursors = get_storage().backlogs(incarnation=topic.incarnation)
         return sum(each.backlog for each in cursors) == messages and not any(
-            each.due_backlog for each in cursors
+            each.ordered_backlog for each in cursors
         )
 
-    wait_until(is_idle, f"only {messages} deferred messages")
+    wait_until(is_idle, f"only {messages} pending messages")
 
 
 def pass_an_hour(topic: TopicRecord) -> None:
-    with connection.cursor() as cursor:
+    (subscription,) = subscriptions.list_for_topic(topic.incarnation)
+    with transaction.atomic(), connection.cursor() as cursor:
+        subscriptions.lock(subscription.subscription_id)
         cursor.execute(
-            """UPDATE segment_pending p SET due_at = due_at - interval '61 minutes'
-            FROM segment_cursor c JOIN segment_log l USING (log_id)
-            WHERE p.cursor_id = c.cursor_id AND l.incarnation = %s""",
-            [topic.incarnation],
+            "UPDATE scalable_pendingkey SET due_at_ms = due_at_ms - %s WHERE subscription_id = %s",
+            [HOUR_MS + 60_000, subscription.subscription_id],
         )
 
 

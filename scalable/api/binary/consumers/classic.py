@@ -1,23 +1,29 @@
 """A classic client's Shared and Key_Shared consumers, which read all segments of a topic."""
 
+import asyncio
 from collections.abc import Sequence
+from functools import partial
 from uuid import UUID
+
+import msgspec
 
 from scalable.api.binary import schemas
 from scalable.api.binary.connection import Connection
 from scalable.api.binary.consumers.base import Consumer, Id, Pending
 from scalable.api.binary.consumers.cursor import Cursor, State
-from scalable.api.binary.consumers.deferring import DeferringConsumer
-from scalable.api.binary.consumers.delivery import Selection
+from scalable.api.binary.consumers.delivery import NO_RANGE, DeliveredEntry, Selection
+from scalable.api.binary.consumers.pending import PendingEntries
 from scalable.api.binary.consumers.queue import QueueConsumer
+from scalable.api.binary.consumers.stream import StreamConsumer
 from scalable.api.binary.names import Target
 from scalable.api.binary.topics import authorize, find_topic, topic_scope
 from scalable.api.sessions.ordered import Member
 from scalable.domain.access import Permission
 from scalable.domain.errors import FeatureUnsupported
 from scalable.domain.names import validate_part
-from scalable.domain.subscriptions.assignment import SubscriptionType
-from scalable.metadata.subscriptions import mark_shared
+from scalable.domain.subscriptions.assignment import Owned, SubscriptionType
+from scalable.domain.subscriptions.pending import HOLD_AFTER_SECONDS
+from scalable.metadata import subscriptions
 from scalable.node.runtime import node
 from scalable.node.tail_cache import tail_cache
 from scalable.pulsar.protocol import commands
@@ -25,6 +31,7 @@ from scalable.services.controller import sessions
 from scalable.services.messages import ordered
 from scalable.services.subscriptions.type_changes import change_type
 from scalable.services.topics.watch import find_for_consumer
+from scalable.wire.frames import Ack, Frame, HeldMessages
 
 MAX_NAME_LENGTH = 200
 
@@ -70,17 +77,19 @@ class SharedConsumer(QueueConsumer):
         return choose_member_name(self)
 
 
-class KeySharedConsumer(DeferringConsumer):
+class KeySharedConsumer(StreamConsumer):
     """A member of a STREAM subscription. It leaves as soon as it disconnects."""
 
     keeps_data = True
     restarts_after_abort = False
+    _pending: PendingEntries
 
     def __init__(self, connection: Connection, command: commands.Subscribe, target: Target) -> None:
         super().__init__(connection, command, target)
         self._member: Member | None = None
         self._outcome_checks = 0
         self._is_dividing = False
+        self._leaving: asyncio.Task[None] | None = None
 
     @property
     def member_name(self) -> str:
@@ -105,8 +114,10 @@ class KeySharedConsumer(DeferringConsumer):
         )
         self._member = Member(self.topic, subscription, choose_member_name(self), self.fail)
         await self._member.join()
-        await node.call(mark_shared, subscription.subscription_id)
+        await node.call(subscriptions.mark_shared, subscription.subscription_id)
+        self._pending = PendingEntries(self, subscription)
         await self.follow(subscription)
+        self.spawn(self._pending.run())
 
     def grant(self, permits: int) -> None:
         self.allowance.on_permits_returned()
@@ -118,6 +129,58 @@ class KeySharedConsumer(DeferringConsumer):
         finally:
             if self._member is not None:
                 await self._member.leave()
+
+    # Pending messages
+
+    async def read_owners(self) -> Owned:
+        if (owned := await super().read_owners()) != self.owned:
+            await self._pending.refresh(owned)
+        return owned
+
+    def follow_ownership(self) -> None:
+        super().follow_ownership()
+        self._pending.give_back_moved()
+
+    def on_acquired(self, cursor: Cursor) -> None:
+        self._pending.load_keys()
+
+    def on_draining(self, cursor: Cursor) -> None:
+        if self._leaving is None or self._leaving.done():
+            self._leaving = self.spawn(self._leave_ranges())
+
+    async def _leave_ranges(self) -> None:
+        """Record what the client has not finished, so that no range waits for it."""
+        while cursors := [each for each in self.cursors.values() if each.is_draining and each.entries]:
+            await asyncio.sleep(HOLD_AFTER_SECONDS)
+            subscription = await node.call(subscriptions.get, self.session.subscription.subscription_id)
+            async with self.storing_hold:  # A transaction names an entry by its range until it is recorded.
+                for cursor in cursors:
+                    if subscription.shares_segments and self.is_current(cursor) and cursor.is_draining:
+                        self._pending.hold_received(cursor)
+                        self.check_release(cursor)
+
+    def prepare(self, entry: DeliveredEntry) -> bool:
+        return self._pending.admit(entry) and super().prepare(entry)
+
+    def settle(self, chosen: Selection) -> None:
+        super().settle(chosen)
+        for entry, _ in chosen:
+            if entry.is_recorded and not entry.pending:
+                self._pending.rule.acknowledge(entry.key_id, entry.location)
+
+    def request(self, frame: Frame) -> None:
+        if not (isinstance(frame, Ack) and self._pending.withhold(frame)):
+            super().request(frame)
+
+    async def flush(self) -> None:
+        await self._pending.flush()
+        await super().flush()
+
+    async def store_hold(self, transaction: UUID, cursors: list[HeldMessages]) -> None:
+        as_pending = partial(msgspec.structs.replace, fence=self._pending.rule.member_epoch, is_pending=True)
+        await super().store_hold(
+            transaction, [as_pending(each) if each.fence == NO_RANGE else each for each in cursors]
+        )
 
     # Transactions
     #
@@ -149,6 +212,7 @@ class KeySharedConsumer(DeferringConsumer):
 
     def redeliver(self, ids: Sequence[Id]) -> None:
         super().redeliver(ids)
+        self._pending.give_back_moved()
         if self.outcomes.held:
             self._outcome_checks += 1
             self.spawn(self._send_aborted_first())
@@ -179,5 +243,4 @@ class KeySharedConsumer(DeferringConsumer):
             )
             cursor.foreign_holds -= offsets
             self.store(cursor, [(offset, offset + 1) for offset in offsets])
-            self._check_release(cursor)
-            self._check_drained(cursor)
+            self.check_release(cursor)

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 
 from scalable.api.binary.consumers.delivery import DeliveredEntry
-from scalable.domain.ranges import Range, Ranges, merge_ranges, subtract_ranges
+from scalable.domain.ranges import Ranges, merge_ranges, subtract_ranges
 from scalable.domain.subscriptions.key_ranges import KeyRange
 
 
@@ -26,18 +26,16 @@ class Cursor:
     Attributes:
         entries: The unacknowledged entries by first offset, in the order of their delivery.
         start: The first offset that the session delivered.
-        end: All of the range's messages below this offset are in `entries`, deferred or acknowledged.
+        end: All of the range's messages below this offset are in `entries`, pending or acknowledged.
         is_at_end: Whether `end` is the end of a sealed segment.
         requested: The highest position that was passed to the session.
         stored: The position after the last commit.
         through: The entry id and ack set of the last cumulative ACK. After a reconnect, it can name an entry
             that has not been delivered again. The client would drop that entry without another ACK.
-        parked: The entries that are kept back during a handover.
-        skipped: The offsets that an operator has acknowledged.
+        parked: The entries that are kept back during a handover, or until more is known of their keys.
         foreign_holds: The offsets of other ranges that transactions held at a division. Every part inherits
             such a hold, and would fail its commit by passing them.
-        has_deferred: Whether there can be deferred messages. A cumulative acknowledgement would cover them.
-        extra_permits: What the next read may add, because deferred messages do not reach the client.
+        extra_permits: What the next read may add, for the messages that were set aside.
     """
 
     key: KeyRange
@@ -51,11 +49,8 @@ class Cursor:
     stored: int = 0
     through: tuple[int, int] = (-1, 0)
     parked: list[DeliveredEntry] = field(default_factory=list)
-    skipped: Ranges = ()
     foreign_holds: frozenset[int] = frozenset()
-    has_deferred: bool = False
     extra_permits: int = 0
-    _deferred: list[Range] = field(default_factory=list)
     _passed: int = 0
     _ahead: deque[DeliveredEntry] = field(default_factory=deque)
 
@@ -84,51 +79,23 @@ class Cursor:
     def is_divisible(self) -> bool:
         return all(each.hash16 is not None and not each.held & each.pending for each in self.entries.values())
 
-    @property
-    def has_only_deferred(self) -> bool:
-        """Whether the range is sealed, and its descendants need not wait for its remaining messages."""
-        return (
-            self.has_deferred
-            and self.is_at_end
-            and not self.foreign_holds
-            and all(each.was_deferred for each in self.entries.values())
-        )
-
-    def list_forgotten(self) -> Ranges:
-        """Return the offsets below `end` that have no entry."""
-        return subtract_ranges([(0, self.end)], merge_ranges((offset, offset + 1) for offset in self.entries))
-
-    def defer(self, first: int, end: int) -> None:
-        """Keep offsets unacknowledged, although they have no entry."""
-        self.has_deferred = True
-        self._deferred.append((first, end))
-
     def add(self, entry: DeliveredEntry) -> None:
         entry.key = self.key
         self.entries[entry.offsets[0]] = entry
-        if not entry.was_deferred:
-            self._ahead.append(entry)
+        self._ahead.append(entry)
 
     def pass_to(self, offset: int) -> Ranges:
         """Move on to the first entry at or after an offset. Return the finished offsets on the way."""
         pending = [(each, each + 1) for each in self.foreign_holds]
         while self._ahead and self._ahead[0].offsets[0] < offset:
-            if (entry := self._ahead.popleft()).pending:
+            if (entry := self._ahead.popleft()).pending and not entry.is_recorded:
                 pending += entry.ranges(entry.pending)
         first, self._passed = self._passed, self._ahead[0].offsets[0] if self._ahead else self.end
-        if self._deferred:
-            pending += self._deferred
-            self._deferred = [run for run in self._deferred if run[1] > self._passed]
         return subtract_ranges([(first, self._passed)], merge_ranges(pending))
 
     def divide(self, keys: Sequence[KeyRange]) -> list[Cursor]:
         """Pass the entries to cursors for the sorted parts of the range."""
         parts = [Cursor(key, self.generation, end=self.end, requested=self.requested) for key in keys]
-        if self.has_deferred:  # The parts pass each other's entries, but nothing that may be deferred.
-            ordered = merge_ranges((at, at + 1) for at, each in self.entries.items() if not each.was_deferred)
-            kept = subtract_ranges([(0, self._passed), *self._deferred], ordered)
-            for part in parts:
-                part.has_deferred, part._deferred = True, list(kept)
         starts = [key.hashes[0] for key in keys]
         for entry in self.entries.values():
             assert entry.hash16 is not None

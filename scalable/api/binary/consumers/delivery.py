@@ -34,6 +34,8 @@ MAX_UNACKNOWLEDGED_ENTRIES = 100_000
 MAX_WAITING_REQUESTS = 10_000
 """A consumer that reaches one of these limits receives nothing new."""
 MAX_KEPT_BYTES = 16 * 1024 * 1024
+NO_RANGE = 0
+"""The fence of a stream's pending message. No range has this generation."""
 IDLE_SECONDS = 5.0
 """How long an idle consumer may hold memory that the other consumers of its role or tenant need."""
 
@@ -45,6 +47,7 @@ class DeliveredEntry:
     Bit i of `pending` is set until message i is acknowledged, and bit i of `held` while a transaction holds
     it. `fence` is the generation of a stream's delivery, or the cursor incarnation of a queue's. `hash16` is
     set if all messages are known to have that bucket hash, and `hash32` if they have a key with that hash.
+    An entry `is_skipped` if an operator has acknowledged it after it was sent.
     """
 
     id: Id
@@ -57,10 +60,21 @@ class DeliveredEntry:
     redeliveries: int = 0
     held: int = 0
     is_sent: bool = False
-    was_deferred: bool = False
+    is_skipped: bool = False
+    key_id: int = 0
+    deliver_at_ms: int = 0
     hash16: int | None = None
     hash32: int | None = None
     sending: Sending | None = None
+
+    @property
+    def location(self) -> tuple[int, int]:
+        return self.key.segment_id, self.offsets[0]
+
+    @property
+    def is_recorded(self) -> bool:
+        """Whether a stream's entry has left its range, and is a pending message that the consumer holds."""
+        return self.fence == NO_RANGE
 
     @property
     def first_pending_offset(self) -> int:
@@ -189,6 +203,9 @@ class SessionConsumer(Consumer, Generic[S]):
 
     async def flush(self) -> None:
         """Wait until the acknowledgements so far are committed or rejected."""
+        await self.flush_session()
+
+    async def flush_session(self) -> None:
         await self._drain_requests()
         await self.session.flush()
 

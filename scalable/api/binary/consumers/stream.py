@@ -6,6 +6,7 @@ It can run on a node other than the topic's leader, so it learns of its ownershi
 import asyncio
 import logging
 import time
+from collections import deque
 from collections.abc import Coroutine, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -39,10 +40,11 @@ from scalable.domain.errors import (
     MessageTooLarge,
     SegmentNotOwned,
 )
-from scalable.domain.keyspace import key_hash
-from scalable.domain.ranges import Range, merge_ranges
+from scalable.domain.keyspace import bucket_hash
+from scalable.domain.ranges import Range, Ranges, merge_ranges
 from scalable.domain.subscriptions.assignment import Owned
-from scalable.domain.subscriptions.key_ranges import Hashes, KeyRange, message_hash
+from scalable.domain.subscriptions.key_ranges import Hashes, KeyRange
+from scalable.domain.subscriptions.pending import identify_key
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.node.fairness import Metered
 from scalable.node.notifier import notifier, subscription_key
@@ -99,8 +101,9 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         self.outcomes = OutcomeWatcher(self, self.on_outcomes)
         self.acknowledged_at = 0.0
         self.allowance = Allowance()
-        self._releasing, self._storing_hold = asyncio.Lock(), asyncio.Lock()
+        self._releasing, self.storing_hold = asyncio.Lock(), asyncio.Lock()
         self._next_hold: _Hold | None = None
+        self._skipped: dict[KeyRange, Ranges] = {}
         self._hungry: set[Cursor] = set()
         self._releasable: set[Cursor] = set()
         self._has_releasable = asyncio.Event()
@@ -128,10 +131,6 @@ class StreamConsumer(SessionConsumer[StreamSession]):
 
     def postpones_division(self, cursor: Cursor) -> bool:
         """Return whether to keep reading a divided range as a whole."""
-        return False
-
-    def is_backed_up(self, cursor: Cursor) -> bool:
-        """Return whether to pause reading a range. Call `granted` when that changes."""
         return False
 
     async def read_owners(self) -> Owned:
@@ -183,19 +182,20 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         self._follow_owner(cursor)
 
     def _follow_skips(self) -> None:
-        marked = {key: each for key, each in self.owned.items() if each.skipped}
-        for cursor in list(self.cursors.values()) if marked else ():
-            parts = [each for key, each in marked.items() if cursor.key.contains(key)]
-            if (skipped := merge_ranges(run for each in parts for run in each.skipped)) != cursor.skipped:
-                cursor.skipped = skipped
-                self._drop_skipped(cursor, list(cursor.entries.values()))
+        skipped = {key: each.skipped for key, each in self.owned.items() if each.skipped}
+        if skipped != self._skipped:
+            self._skipped = skipped
+            self._drop_skipped(list(self.entries.values()))
 
-    def _drop_skipped(self, cursor: Cursor, entries: Sequence[DeliveredEntry]) -> None:
-        for entry in entries if cursor.skipped else ():
-            if entry.offsets[0] >= cursor.skipped[-1][1]:
-                continue
-            if bits := entry.find_bits(cursor.skipped) & ~entry.held:
-                self.settle([(entry, bits)])
+    def _drop_skipped(self, entries: Sequence[DeliveredEntry]) -> None:
+        """A sent message may be in the client's queue, so it keeps its key, unless a skip names only it."""
+        for key, runs in self._skipped.items():
+            offsets, named = merge_ranges(runs), merge_ranges(run for run in runs if run[1] - run[0] == 1)
+            for entry in entries:
+                if entry.offsets[0] < offsets[-1][1] and entry.key.overlaps(key):
+                    entry.is_skipped |= entry.find_bits(offsets) == entry.pending
+                    if bits := entry.find_bits(named if entry.is_sent else offsets) & ~entry.held:
+                        self.settle([(entry, bits)])
 
     def _follow_division(self, cursor: Cursor) -> None:
         keys = sorted(filter(cursor.key.contains, self.owned))
@@ -258,7 +258,7 @@ class StreamConsumer(SessionConsumer[StreamSession]):
     def set_releasing(self, cursor: Cursor, is_releasing: bool) -> None:
         if is_releasing and cursor.state is State.READING:
             cursor.state = State.RELEASING
-            self._check_release(cursor)
+            self.check_release(cursor)
             self.on_draining(cursor)
         elif not is_releasing and cursor.state is State.RELEASING:  # The handover was cancelled.
             cursor.state = State.READING
@@ -269,11 +269,15 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         self._unpark(cursor)
 
     def _unpark(self, cursor: Cursor) -> None:
-        self.outbox.extendleft(sorted(cursor.parked, key=lambda entry: -entry.offsets[0]))
+        self.requeue(cursor.parked)
         cursor.parked.clear()
+
+    def requeue(self, entries: Iterable[DeliveredEntry]) -> None:
+        """Add entries to the outbox, and bring it into the order of each key."""
+        self.outbox = deque(sorted([*entries, *self.outbox], key=lambda entry: entry.location))
         self.granted()
 
-    def _check_release(self, cursor: Cursor) -> None:
+    def check_release(self, cursor: Cursor) -> None:
         if cursor.state is State.RELEASING and not cursor.foreign_holds and not cursor.is_in_use:
             self.release_range(cursor)
 
@@ -352,11 +356,7 @@ class StreamConsumer(SessionConsumer[StreamSession]):
             permits = min(permits, self.allowance.limit // len(self._hungry) + 1)
         for cursor in list(self._hungry) if permits > 0 else ():
             reader = self.session.readers.get(cursor.key)
-            if (
-                reader is not None
-                and reader.generation == cursor.generation
-                and not self.is_backed_up(cursor)
-            ):
+            if reader is not None and reader.generation == cursor.generation and not cursor.parked:
                 self._hungry.remove(cursor)
                 if cursor.state is State.READING:
                     reader.grant(max(permits + cursor.extra_permits - reader.permits, 0))
@@ -394,9 +394,12 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         self._hungry.add(cursor)
         if cursor.position > max(delivery.first_offset, cursor.requested):
             self.store(cursor)
-        self._drop_skipped(cursor, entries)
+        self._drop_skipped(entries)
 
     async def build_entries(self, cursor: Cursor, delivery: Delivery) -> list[DeliveredEntry]:
+        return await self.build_single_entries(delivery)
+
+    async def build_single_entries(self, delivery: Delivery) -> list[DeliveredEntry]:
         """Return an entry for each message, because many clients acknowledge only whole entries."""
         header, base = decode_header(delivery.batch), delivery.base_offset
         offsets = [base + position for position in delivery.positions or range(header.count)]
@@ -405,15 +408,17 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         )
         return [
             DeliveredEntry(
-                id=self.make_id(delivery, cursor.generation, offset),
-                key=cursor.key,
-                fence=cursor.generation,
+                id=self.make_id(delivery, delivery.generation, offset),
+                key=KeyRange(delivery.segment_id, delivery.hashes),
+                fence=delivery.generation,
                 offsets=[offset],
                 messages=messages,
                 data=data,
                 pending=(1 << messages) - 1,
-                hash16=message_hash(key, offset) if messages == 1 else None,
-                hash32=key_hash(key) if messages == 1 and key is not None else None,
+                key_id=(key_id := identify_key(key, (delivery.segment_id, offset))),
+                deliver_at_ms=header.deliver_at_ms,
+                hash16=bucket_hash(key_id) if messages == 1 else None,
+                hash32=key_id if messages == 1 and key is not None else None,
             )
             for offset, (_, _, messages, data), key in entries
         ]
@@ -426,8 +431,7 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         return not seconds
 
     def prepare(self, entry: DeliveredEntry) -> bool:
-        cursor = self.cursors[entry.key]
-        if cursor.state is not State.READING:
+        if not entry.is_recorded and (cursor := self.cursors[entry.key]).state is not State.READING:
             cursor.parked.append(entry)
             return False
         entry.sending = self.allowance.on_sent(entry.pending.bit_count(), time.monotonic())
@@ -449,7 +453,7 @@ class StreamConsumer(SessionConsumer[StreamSession]):
             if cursor := self.find_cursor(*key, fence):
                 ranges = grouped.get((key, fence), [])
                 self.store(cursor, ranges, passed=ranges[-1][1] if ranges else 0)
-                self._check_release(cursor)
+                self.check_release(cursor)
 
     def _record_progress(self, chosen: Selection) -> None:
         sendings = (
@@ -466,8 +470,6 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         """Acknowledge the cursor's position, `ranges`, and the offsets of other key ranges below `passed`."""
         position = max(cursor.position, cursor.requested, at_least)
         finished = merge_ranges([*ranges, *cursor.pass_to(max(position, passed))])
-        if cursor.has_deferred:
-            position = cursor.requested
         ahead = [bounds for bounds in finished if bounds[1] > position] if self.is_key_shared else []
         if position > cursor.requested or ahead:
             cursor.requested, (segment_id, hashes) = position, cursor.key
@@ -492,16 +494,16 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         """Send entries again. If their data was not kept, the client must start again at the cursors."""
         wanted = set(ids)
         again = [each for each in self.entries.values() if each.is_sent and (not ids or each.id in wanted)]
+        self.settle([(each, each.pending) for each in again if each.is_skipped and not each.held])
         again = [each for each in again if each.pending & ~each.held]
         if not all(entry.data for entry in again):
             self.fail(ConsumerClosed(consumer_id=self.command.consumer_id))
             return
         for entry in again:
             entry.is_sent, entry.redeliveries = False, entry.redeliveries + 1
-        self.outbox.extendleft(reversed(again))
-        for key in {entry.key for entry in again}:
-            self._check_release(self.cursors[key])
-        self.granted()
+        self.requeue(again)
+        for key in {entry.key for entry in again if not entry.is_recorded}:
+            self.check_release(self.cursors[key])
 
     # Transactions
 
@@ -528,7 +530,7 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         await hold.storing
 
     async def _hold(self, hold: _Hold) -> None:
-        async with self._storing_hold:
+        async with self.storing_hold:
             if self._next_hold is hold:
                 self._next_hold = None
             try:

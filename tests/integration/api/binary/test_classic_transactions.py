@@ -19,7 +19,7 @@ from scalable.pulsar.protocol.commands import SubType
 from scalable.services.subscriptions.key_ranges import list_divided
 from scalable.storage.registry import get_storage
 from tests.support.binary_producer import open_producer, send, single_entry
-from tests.support.delays import pass_an_hour, send_mixed, wait_until_deferred
+from tests.support.delays import pass_an_hour, send_mixed, wait_until_pending
 from tests.support.processes import LiveNode
 from tests.support.services import transactional_writes
 from tests.support.services.aged_topics import split
@@ -206,6 +206,25 @@ def test_key_shared_consumer_retries_at_once_and_continues_after_a_split(
     assert EntryId(0, following.entry_id).segment_id == 1
 
 
+@pytest.mark.parametrize("aborts", [False, True])
+def test_key_shared_transaction_spans_a_split(
+    client: Client, topic: TopicRecord, admin: Admin, aborts: bool
+) -> None:
+    publish(topic, 2)
+    client.consume(SubType.KEY_SHARED)
+    first, second = client.take_entries(2)
+    transaction = client.hold(first)
+    split(topic, 0)
+    publish(topic, 1, segment_id=1)
+    for entry in (*client.take_entries(1), second):
+        assert not client.acknowledge(entry, transaction=transaction).HasField("error")
+    client.end(transaction, abort=aborts)
+    if aborts:
+        assert offsets(again := client.take_entries(3)) == [0, 1, 0]
+        client.end(client.hold(*again))
+    assert backlog(admin, topic) == 0
+
+
 def test_key_shared_consumer_fills_its_transaction_before_it_shares_the_segment(
     live_node: LiveNode, client: Client, topic: TopicRecord, admin: Admin
 ) -> None:
@@ -284,7 +303,7 @@ def test_delayed_messages_are_committed_across_a_division(
 ) -> None:
     client.consume(SubType.KEY_SHARED)
     send_mixed(topic, range(1, 5))
-    wait_until_deferred(topic, 4)
+    wait_until_pending(topic, 4)
     client.call(commands.CloseConsumer, commands.Success, consumer_id=0)
     pass_an_hour(topic)
     client.consume(SubType.KEY_SHARED)

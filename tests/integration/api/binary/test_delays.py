@@ -30,7 +30,7 @@ from tests.support.classic import (
     wait_for_backlog,
     wait_until_shared,
 )
-from tests.support.delays import HOUR_MS, count_child_owners, pass_an_hour, send_mixed, wait_until_deferred
+from tests.support.delays import HOUR_MS, count_child_owners, pass_an_hour, send_mixed, wait_until_pending
 from tests.support.processes import QUICK_FAILOVER, LiveNode, ProcessFactory
 from tests.support.services.aged_topics import split
 from tests.support.topology import make_topic
@@ -78,7 +78,7 @@ def test_delayed_messages_survive_joins_splits_and_merges_and_hold_up_nothing(
         change()
         assert by_key(process(consumers, len(prompt))) == by_key(prompt)
         waiting += delayed
-    wait_until_deferred(topic, len(waiting))
+    wait_until_pending(topic, len(waiting))
     for consumer in consumers:
         consumer.close()
     admin.set_retention(topic.name, 0)
@@ -134,8 +134,6 @@ def test_due_message_waits_while_another_consumer_has_its_key(
     send(client, topic, range(2 * KEYS, 3 * KEYS))
     wait_until(lambda: collect() == KEYS, "a newer message of each key")
     pass_an_hour(topic)
-    send_mixed(topic, range(41, 45))  # Deferring these makes the consumers look for due messages.
-    send_mixed(topic, range(46, 50))
     wait_until(lambda: collect() > KEYS, "due messages")
     assert by_key(numbers(held[0])).keys().isdisjoint(by_key(numbers(held[1])))
 
@@ -156,7 +154,7 @@ def test_sdk_consumer_that_takes_over_gets_delayed_messages_before_their_descend
     for acknowledges in (False, True):  # In between, a Key_Shared consumer defers them again.
         send(client, topic, [KEYS])
         assert process([consumer], 1) == [KEYS]
-        wait_until_deferred(topic, len(delayed))
+        wait_until_pending(topic, len(delayed))
         consumer.close()
         with StreamConsumer(live_node.url, topic.name, "s", live_node.admin_token) as sdk:
             messages = [sdk.receive(60) for _ in delayed]
@@ -174,7 +172,7 @@ def test_delayed_messages_are_not_lag(client: Any, admin: Admin, topic: TopicRec
     split(topic, 0)
     send(client, topic, [10])
     assert sorted(process([consumer], 3)) == [0, 5, 10]
-    wait_until_deferred(topic, 8)
+    wait_until_pending(topic, 8)
 
     stats = subscription_stats(name=topic.name, subscription="s")
     assert (stats.backlog.messages, stats.backlog.blockers) == (8, {})
@@ -191,7 +189,7 @@ def test_rejoin_keeps_delayed_messages(client: Any, admin: Admin, topic: TopicRe
     prompt, delayed = send_mixed(topic, range(50))
     split(topic, 0)
     assert sorted(process(consumers, len(prompt))) == prompt
-    wait_until_deferred(topic, len(delayed))
+    wait_until_pending(topic, len(delayed))
     found = key_ranges.set_exclusive(name=topic.name, subscription="s", exclusive=True)
     wait_until(lambda: not key_ranges.list_divided(found.subscription_id), "whole segments")
     for consumer in consumers:
@@ -209,11 +207,11 @@ def test_seek_delays_messages_again(client: Any, admin: Admin, topic: TopicRecor
     split(topic, 0)
     send(client, topic, [KEYS])
     assert process([consumer], 3) == [*prompt, KEYS]
-    wait_until_deferred(topic, len(delayed))
+    wait_until_pending(topic, len(delayed))
 
     admin.seek(topic.name, "s", 0)
     assert process([consumer], 3) == [*prompt, KEYS]
-    wait_until_deferred(topic, len(delayed))
+    wait_until_pending(topic, len(delayed))
 
 
 def test_delayed_messages_survive_a_killed_node(processes: ProcessFactory) -> None:
@@ -223,7 +221,7 @@ def test_delayed_messages_survive_a_killed_node(processes: ProcessFactory) -> No
         prompt, delayed = send_mixed(topic, range(50))
         split(topic, 0)
         assert process([consumer], len(prompt)) == prompt
-        wait_until_deferred(topic, len(delayed))
+        wait_until_pending(topic, len(delayed))
         doomed.process.kill_group()
 
     pass_an_hour(topic)
@@ -237,13 +235,12 @@ def test_clearing_the_backlog_drops_only_the_earlier_delayed_messages(
     consumer = subscribe(client, topic)
     prompt, cleared = send_mixed(topic, range(20))
     process([consumer], len(prompt))
-    wait_until_deferred(topic, len(cleared))
+    wait_until_pending(topic, len(cleared))
     admin.clear_backlog(topic.name, "s")
 
     prompt, delayed = send_mixed(topic, range(20, 40))
     assert sorted(process([consumer], len(prompt))) == prompt
-    wait_until_deferred(topic, len(delayed))
+    wait_until_pending(topic, len(delayed))
     pass_an_hour(topic)
-    _, later = send_mixed(topic, range(41, 43))  # Deferring these makes the consumer look for due messages.
     assert sorted(process([consumer], len(delayed))) == delayed
-    wait_for_backlog(admin, topic, len(later))
+    wait_for_backlog(admin, topic, 0)

@@ -15,6 +15,7 @@ from scalable.services.topics.lifecycle import TopicRecord
 from tests.support.classic import (
     KEYS,
     by_key,
+    connect,
     create_keys,
     name_of,
     numbers,
@@ -25,10 +26,10 @@ from tests.support.classic import (
     wait_for_backlog,
     wait_until_shared,
 )
-from tests.support.processes import LiveNode
+from tests.support.delays import count_child_owners
+from tests.support.processes import QUICK_FAILOVER, LiveNode, ProcessFactory
 from tests.support.services.aged_topics import split
 from tests.support.topology import make_topic
-from tests.support.v5_consumers import publish
 from tests.support.waiting import wait_until
 from tests.support.ws.topic_watcher import merge
 
@@ -130,7 +131,7 @@ def test_skip_repeats_no_other_message_of_its_key(
 def test_consumer_that_acknowledges_by_count_passes_splits(
     client: Any, admin: Admin, topic: TopicRecord
 ) -> None:
-    consumer = subscribe(client, topic)
+    consumer = subscribe(client, topic, receiver_queue_size=50)
     send(client, topic, range(30), batch_messages=30)
     split(topic, 0)
     split(topic, 1)
@@ -143,77 +144,162 @@ def test_consumer_that_acknowledges_by_count_passes_splits(
     wait_for_backlog(admin, topic, 0)
 
 
-def test_consumer_that_acknowledges_by_count_hands_over_its_only_busy_segment(
-    client: Any, admin: Admin
-) -> None:
-    topic, count = make_topic(segments=2), 100
-    admin.create_subscription(topic.name, "s", exclusive=True)
-    first = subscribe(client, topic, consumer_name="a")
-    publish(topic, 30, segment_id=1)
-    held = receive(first, 30)
-    second = subscribe(client, topic, consumer_name="b")
-    seen = {each.message_id().entry_id() for each in held}
-
-    def poll() -> Any:
-        publish(topic, count, segment_id=1)
-        with suppress(pulsar.Timeout):
-            while message := first.receive(20):
-                assert message.message_id().entry_id() not in seen
-                seen.add(message.message_id().entry_id())
-                held.append(message)
-                if len(held) == count:
-                    while held:
-                        first.acknowledge(held.pop(0))
-        with suppress(pulsar.Timeout):
-            return second.receive(20)
-
-    assert wait_until(poll, "the handover").message_id().entry_id() not in seen
-    assert not held
+def send_keys(admin: Admin, topic: TopicRecord, values: range, *, keys: int) -> None:
+    messages = [{"key": str(each % keys) if keys else None, "value": str(each)} for each in values]
+    admin.publish_messages(topic.name, messages)
 
 
-def test_consumers_that_acknowledge_by_count_pass_a_merge(client: Any, admin: Admin) -> None:
-    """Each holds more keys than can be isolated, and acknowledges once it has received one more message."""
-    topic, keys = make_topic(segments=2), 1_000
-    held: dict[Any, list[Any]] = {subscribe(client, topic): [] for _ in range(2)}
-    wait_until_shared(admin, topic)
-    done: list[int] = []
+def collect(held: dict[Any, list[Any]], count: int) -> None:
+    """Receive until the consumers have `count` messages in all, and acknowledge none."""
 
-    def publish(first: int) -> None:
-        producer = client.create_producer(name_of(topic), batching_enabled=True, block_if_queue_full=True)
-        for key in range(keys):
-            producer.send_async(b"%d" % (first + key), lambda *_: None, partition_key=str(key))
-        producer.flush()
-
-    def poll() -> int:
+    def poll() -> bool:
         for consumer, messages in held.items():
             with suppress(pulsar.Timeout):
-                while message := consumer.receive(20):
-                    others = [each for other in held if other is not consumer for each in held[other]]
-                    done.append(number := int(message.data()))
-                    messages.append(message)
-                    assert number < keys or number - keys not in numbers(others)
-                    while number >= keys and messages:
-                        consumer.acknowledge(messages.pop())
-        return len(done)
+                while True:
+                    messages.append(consumer.receive(20))
+        return sum(map(len, held.values())) >= count
 
-    publish(0)
-    merge(topic.name, 0, 1)
-    wait_until(lambda: poll() == keys, "the parents")
-    publish(keys)
-    wait_until(lambda: poll() >= 2 * keys, "the child")
-    assert sorted(done) == list(range(2 * keys))
+    wait_until(poll, f"{count} messages")
+
+
+def acknowledge_all(held: dict[Any, list[Any]]) -> None:
+    for consumer, messages in held.items():
+        for message in messages:
+            consumer.acknowledge(message)
+
+
+def test_joiner_gets_the_keys_that_a_slow_consumer_has_not_received(
+    client: Any, admin: Admin, topic: TopicRecord
+) -> None:
+    slow = subscribe(client, topic, receiver_queue_size=20)
+    send_keys(admin, topic, range(200), keys=200)
+    held = {slow: receive(slow, 1)}
+    joiner = subscribe(client, topic)
+    done = numbers(held[slow]) + process([joiner], 50)
+    acknowledge_all(held)
+    assert sorted(done + process([slow, joiner], 200 - len(done))) == list(range(200))
     wait_for_backlog(admin, topic, 0)
 
 
-def test_stuck_key_that_leaves_many_gaps_is_isolated(client: Any, admin: Admin, topic: TopicRecord) -> None:
-    def list_backlogs() -> list[int]:
-        return [each["msgBacklog"] for each in admin.get_subscription(topic.name, "s")["keyRanges"]]
+def test_consumers_that_commit_rarely_read_on_through_a_merge(client: Any, admin: Admin) -> None:
+    topic = make_topic(segments=2)
+    held: dict[Any, list[Any]] = {subscribe(client, topic, receiver_queue_size=20): [] for _ in range(2)}
+    wait_until_shared(admin, topic)
+    send_keys(admin, topic, range(200), keys=200)
+    collect(held, 200)
+    merge(topic.name, 0, 1)
+    send_keys(admin, topic, range(200, 400), keys=200)
+    collect(held, 400)
+    first, second = map(numbers, held.values())
+    assert sorted(first + second) == list(range(400))
+    assert {each % 200 for each in first}.isdisjoint(each % 200 for each in second)
+    acknowledge_all(held)
+    wait_for_backlog(admin, topic, 0)
 
+
+def test_pause_across_a_split_adds_no_ranges(client: Any, admin: Admin, topic: TopicRecord) -> None:
     consumer = subscribe(client, topic)
-    send(client, topic, [0, 1] * 300, batch_messages=100)
-    for message in receive(consumer, 600)[1::2]:
-        consumer.acknowledge(message)
-    wait_until(lambda: list_backlogs() == [0, 300, 0])
+    send(client, topic, range(KEYS))
+    split(topic, 0)
+    send(client, topic, range(KEYS, 100), batch_messages=100)
+    wait_until(lambda: count_child_owners(topic), "the children")
+    assert len(admin.get_subscription(topic.name, "s")["keyRanges"]) <= 3
+    assert by_key(process([consumer], 100)) == by_key(range(100))
+    wait_for_backlog(admin, topic, 0)
+
+
+def hold_moved_keys(client: Any, admin: Admin, topic: TopicRecord) -> dict[Any, list[Any]]:
+    """Let a consumer receive a message of each key, and another one take over some of the keys."""
+    first = subscribe(client, topic, negative_ack_redelivery_delay_ms=100)
+    send(client, topic, range(KEYS), batch_messages=KEYS)
+    held = {first: receive(first, KEYS), subscribe(client, topic): []}
+    wait_until_shared(admin, topic)
+    return held
+
+
+def test_dropped_messages_keep_their_keys_until_they_are_acknowledged(
+    client: Any, admin: Admin, topic: TopicRecord
+) -> None:
+    first = subscribe(client, topic)
+    send(client, topic, range(KEYS), batch_messages=KEYS)
+    held = {first: receive(first, KEYS)}
+    admin.clear_backlog(topic.name, "s")
+    split(topic, 0)
+    second = subscribe(client, topic)
+    wait_until(lambda: count_child_owners(topic) == 2, "the handover")
+    send(client, topic, range(KEYS, 2 * KEYS), batch_messages=KEYS)
+    send_keys(admin, topic, range(100, 120), keys=20)
+    assert min(done := process([second], 1)) >= 100
+    acknowledge_all(held)
+    done += process([first, second], KEYS + 20 - len(done))
+    assert sorted(done) == [*range(KEYS, 2 * KEYS), *range(100, 120)]
+
+
+def test_rejected_message_of_a_moved_key_goes_to_the_new_owner(
+    client: Any, admin: Admin, topic: TopicRecord
+) -> None:
+    first, second = held = hold_moved_keys(client, admin, topic)
+    for message in held[first]:
+        first.negative_acknowledge(message)
+    done = process([second], 1)
+    assert sorted(done + process([first, second], KEYS - len(done))) == list(range(KEYS))
+    wait_for_backlog(admin, topic, 0)
+
+
+@pytest.mark.parametrize("keys", [0, KEYS])
+def test_held_messages_return_when_their_consumer_leaves(
+    client: Any, admin: Admin, topic: TopicRecord, keys: int
+) -> None:
+    first = subscribe(client, topic)
+    send_keys(admin, topic, range(2 * KEYS), keys=keys)
+    receive(first, 2 * KEYS)
+    second = subscribe(client, topic)
+    wait_until_shared(admin, topic)
+    send_keys(admin, topic, range(2 * KEYS, 4 * KEYS), keys=keys)
+    first.close()
+    done = process([second], 4 * KEYS)
+    assert by_key(done if keys else sorted(done)) == by_key(range(4 * KEYS))
+    wait_for_backlog(admin, topic, 0)
+
+
+def test_skipped_message_of_a_finished_segment_is_not_sent_again(
+    client: Any, admin: Admin, topic: TopicRecord
+) -> None:
+    consumer = subscribe(client, topic)
+    send(client, topic, [0, 1])
+    split(topic, 0)
+    send(client, topic, [2])
+    receive(consumer, 3)
+    admin.skip(topic.name, "s", message={"segmentId": 0, "offset": 0})
+
+    def redeliver() -> list[int]:
+        consumer.redeliver_unacknowledged_messages()
+        return numbers(receive(consumer, 2))
+
+    wait_until(lambda: redeliver() == [1, 2], "only the other messages")
+
+
+def test_seek_takes_back_held_messages(client: Any, admin: Admin, topic: TopicRecord) -> None:
+    held = hold_moved_keys(client, admin, topic)
+    admin.seek(topic.name, "s", 0)
+    done: set[int] = set()
+    while len(done) < KEYS:
+        done.update(process(list(held), 1))
+
+
+def test_replicas_with_one_name_take_over_their_registrations_after_a_failover(
+    processes: ProcessFactory,
+) -> None:
+    settings = QUICK_FAILOVER | {"SCALABLE_SESSION_GRACE_SECONDS": "3600"}
+    doomed, topic = processes.node(**settings), make_topic(segments=2)
+    with connect(doomed) as client, Admin(doomed.url, doomed.admin_token) as admin:
+        consumers = [subscribe(client, topic, consumer_name="replica") for _ in range(2)]
+        wait_until_shared(admin, topic)
+        doomed.process.kill_group()
+    with connect(processes.node(**settings)) as client:
+        consumers = [subscribe(client, topic, consumer_name="replica") for _ in consumers]
+        send(client, topic, range(KEYS))
+        assert sorted(process(consumers, KEYS)) == list(range(KEYS))
 
 
 def test_seek_moves_the_ranges_of_all_consumers(client: Any, admin: Admin, topic: TopicRecord) -> None:
@@ -228,7 +314,7 @@ def test_seek_moves_the_ranges_of_all_consumers(client: Any, admin: Admin, topic
 
 def test_consumer_that_acknowledges_nothing_receives_everything(client: Any, topic: TopicRecord) -> None:
     send(client, topic, range(1_500), batch_messages=100, block_if_queue_full=True)
-    assert numbers(receive(subscribe(client, topic), 1_500)) == list(range(1_500))
+    assert numbers(receive(subscribe(client, topic, receiver_queue_size=100), 1_500)) == list(range(1_500))
 
 
 def test_failover_consumer_gets_what_divided_cursors_have_left(

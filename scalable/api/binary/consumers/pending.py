@@ -1,0 +1,221 @@
+"""Apply the rule of ordered delivery to a Key_Shared consumer. See docs/design/pulsar-consumers.md."""
+
+import asyncio
+import time
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from math import inf
+
+from scalable.api.binary.consumers.cursor import Cursor, State
+from scalable.api.binary.consumers.delivery import NO_RANGE, DeliveredEntry
+from scalable.api.binary.consumers.stream import StreamConsumer
+from scalable.api.sessions.pending import PendingSession
+from scalable.domain.errors import ConsumerClosed
+from scalable.domain.keyspace import HashRange, bucket_hash, segment_hash
+from scalable.domain.subscriptions.key_ranges import KeyRange
+from scalable.domain.subscriptions.pending import (
+    MAX_HELD_MESSAGES,
+    Claim,
+    Location,
+    PendingMessages,
+    RangeProgress,
+    Record,
+    SyncRequest,
+    Verdict,
+    identify_delayed,
+)
+from scalable.metadata.pending import read_member
+from scalable.metadata.subscriptions import SubscriptionRecord, read_layout
+from scalable.node.runtime import node
+from scalable.wire.frames import Ack
+
+MAX_EXTRA_PERMITS = 256
+
+
+class PendingEntries:
+    """Records the entries that leave a consumer's ranges, and claims the waiting messages of its keys.
+
+    If the subscription's state has changed under it, as in a seek, it closes the consumer. Nothing else makes
+    a client drop its queue.
+    """
+
+    def __init__(self, consumer: StreamConsumer, subscription: SubscriptionRecord) -> None:
+        self._consumer, self._subscription = consumer, subscription
+        self._session = PendingSession(consumer.topic, subscription, consumer.member_name)
+        self._changed, self._syncing = asyncio.Event(), asyncio.Lock()
+        self.rule = PendingMessages(self._changed.set)
+        self._segments: Mapping[int, HashRange] = {}
+        self._keys_id = 0
+        self._withheld: list[Ack] = []
+        self._passed: dict[Cursor, int] = {}
+
+    async def refresh(self, keys: Iterable[KeyRange]) -> None:
+        """Prepare for a new assignment with these ranges. Raises ConsumerClosed."""
+        member = await node.call(read_member, self._subscription.subscription_id, self._consumer.member_name)
+        if member is not None and not self._segments:
+            self.rule.reset(member.epoch)
+        if member is None or member.epoch != self.rule.member_epoch:
+            raise ConsumerClosed(consumer_id=self._consumer.command.consumer_id)
+        if not self._segments or any(key.segment_id not in self._segments for key in keys):
+            layout = await node.call(read_layout, self._subscription.incarnation)
+            self._segments = {key: each.hash_range for key, each in layout.segments.items()}
+
+    def load_keys(self) -> None:
+        """Admit nothing until the blocked keys of a new range are known."""
+        self._keys_id = self.rule.load_keys()
+
+    # Entries
+
+    def admit(self, entry: DeliveredEntry) -> bool:
+        """Return whether the rule allows sending an entry. If not, park it or set it aside."""
+        if entry.is_recorded:
+            self._changed.set()  # There may be room for the next claim.
+            return True
+        cursor = self._consumer.cursors[entry.key]
+        is_delayed = entry.deliver_at_ms > 0 and entry.deliver_at_ms > time.time() * 1_000
+        verdict = self._decide(cursor, entry, is_delayed=is_delayed)
+        if verdict is Verdict.DELIVER:
+            self.rule.on_delivered()
+        elif verdict is Verdict.WAIT:
+            cursor.parked.append(entry)
+        else:
+            record = Record(entry.location, cursor.generation, entry.key_id)
+            if is_delayed:
+                key_id = identify_delayed(entry.key_id, entry.location)
+                record = Record(entry.location, cursor.generation, key_id, entry.deliver_at_ms, entry.hash32)
+            self.rule.set_aside(record)
+            self._consumer.clear(entry, entry.pending)
+            self._passed[cursor] = entry.offsets[0] + 1
+            cursor.extra_permits = min(cursor.extra_permits + 1, MAX_EXTRA_PERMITS)
+        return verdict is Verdict.DELIVER
+
+    def _decide(self, cursor: Cursor, entry: DeliveredEntry, *, is_delayed: bool) -> Verdict:
+        if cursor.parked or cursor.state is not State.READING or self.rule.confirmed_id < self._keys_id:
+            return Verdict.WAIT
+        if is_delayed:
+            return Verdict.SET_ASIDE if self.rule.can_record else Verdict.WAIT
+        if entry.hash16 is None and self.rule.blocked:  # An encrypted batch can have any key.
+            return Verdict.WAIT
+        return self.rule.decide(entry.key_id)
+
+    def hold_received(self, cursor: Cursor) -> None:
+        """Take the entries that the client has received out of a range, unless it must wait for them."""
+        entries = [each for each in cursor.entries.values() if each.sending]
+        # The next owner would wait for a transaction anyway, but the segment's children need not.
+        is_handover = cursor.state is State.RELEASING
+        must_wait = any(each.hash16 is None or (is_handover and each.held) for each in entries)
+        if entries and not must_wait and self.rule.held_count + len(entries) <= MAX_HELD_MESSAGES:
+            for entry in entries:
+                self.rule.hold(Record(entry.location, cursor.generation, entry.key_id))
+                del cursor.entries[entry.offsets[0]]
+                entry.key, entry.fence = KeyRange(entry.key.segment_id), NO_RANGE
+            self._consumer.store(cursor, passed=entries[-1].offsets[0] + 1)
+            self._consumer.resume(cursor)
+            self.give_back_moved()
+
+    def give_back_moved(self) -> None:
+        """Leave a moved key's unsent messages to its new owner, unless the client has a later one."""
+        consumer = self._consumer
+        moved = [
+            each for each in consumer.outbox if each.is_recorded and each.pending and self._has_moved(each)
+        ]
+        if not moved:
+            return
+        kept = (each for each in consumer.entries.values() if each.is_sent or each.held)
+        last = dict(sorted((each.key_id, each.location) for each in kept))
+        firsts: dict[int, Location] = {}
+        for entry in moved:
+            if entry.location >= last.get(entry.key_id, entry.location):
+                firsts.setdefault(entry.key_id, entry.location)
+                consumer.clear(entry, entry.pending)
+        for key_id, first in firsts.items():
+            self.rule.give_back(key_id, first)
+
+    def _has_moved(self, entry: DeliveredEntry) -> bool:
+        return entry.hash32 is not None and not any(
+            cursor.state is State.READING
+            and key.has_hash(bucket_hash(entry.hash32))
+            and key.segment_id in self._segments
+            and self._segments[key.segment_id].contains(segment_hash(entry.hash32))
+            for key, cursor in self._consumer.cursors.items()
+        )
+
+    # Requests
+
+    def withhold(self, ack: Ack) -> bool:
+        """Keep a range's progress for the next request, if it may pass a message that is not recorded yet."""
+        if not self.rule.is_confirmed:
+            self._withheld.append(ack)
+        return not self.rule.is_confirmed
+
+    async def run(self) -> None:
+        """Make requests until cancelled."""
+        while True:
+            self._changed.clear()
+            wait_seconds = self.rule.next_request_at(has_room=self._has_room) - time.monotonic()
+            if wait_seconds <= 0:
+                async with self._syncing:
+                    await self._sync()
+            else:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(None if wait_seconds == inf else wait_seconds):
+                        await self._changed.wait()
+
+    async def flush(self) -> None:
+        """Store the changes so far, and the progress that waits for them."""
+        if not self.rule.is_confirmed:
+            async with self._syncing:
+                if self.rule.request is not None:  # Its caller was cancelled.
+                    await self._sync()
+                if not self.rule.is_confirmed:
+                    await self._sync()
+
+    @property
+    def _has_room(self) -> bool:
+        has_unsent = any(each.is_recorded and each.pending for each in self._consumer.outbox)
+        return not has_unsent and not self._consumer.is_closing
+
+    async def _sync(self) -> None:
+        consumer, request = self._consumer, self.rule.request or self._start_request()
+        try:
+            await consumer.flush_session()  # A key's earlier acknowledgements must precede its records.
+            response, deliveries = await self._session.sync(request)
+            if response.is_fenced or response.lost:
+                raise ConsumerClosed(consumer_id=consumer.command.consumer_id)
+            entries = [entry for each in deliveries for entry in await consumer.build_single_entries(each)]
+        except Exception as error:
+            consumer.fail(error)
+            raise
+        self._add_claimed(self.rule.on_response(response, time.monotonic()), entries)
+        withheld, self._withheld = self._withheld, []
+        for ack in withheld:
+            consumer.request(ack)
+        for cursor in consumer.cursors.values():
+            if cursor.parked and cursor.state is State.READING:
+                consumer.resume(cursor)
+        self.give_back_moved()
+
+    def _start_request(self) -> SyncRequest:
+        consumer = self._consumer
+        for cursor in filter(consumer.is_current, self._passed):
+            consumer.store(cursor, passed=self._passed[cursor])
+        ranges = [RangeProgress(*key, each.generation) for key, each in consumer.cursors.items()]
+        ranges += [
+            RangeProgress(each.segment_id, each.hashes, each.generation, each.position, each.ranges)
+            for each in self._withheld
+        ]
+        self._passed, self._withheld = {}, []
+        max_messages = consumer.allowance.limit if self._has_room else 0
+        return self.rule.start_request(ranges, max_messages=max_messages, now=time.monotonic())
+
+    def _add_claimed(self, claims: Sequence[Claim], entries: Sequence[DeliveredEntry]) -> None:
+        found = {each.location: each for each in entries}
+        for claim in claims:
+            for location in claim.locations:
+                if entry := found.get(location):
+                    entry.key_id = claim.key_id
+                    self._consumer.add(entry)
+                else:  # It was deleted, or acknowledged on a peer.
+                    self.rule.acknowledge(claim.key_id, location)
+        if claims:
+            self._consumer.requeue(())
