@@ -55,7 +55,7 @@ ORDER BY due_at_ms LIMIT %(max_keys)s
 _BLOCKED = f"""
 SELECT ARRAY(SELECT key_hash FROM {_KEYS} AND key_id <= {MAX_KEY_HASH} AND has_waiting AND {_IN_RANGES}),
        ARRAY(SELECT key_hash FROM {_KEYS} AND {_FOREIGN} AND {_IN_RANGES}),
-       EXISTS (SELECT FROM {_KEYS} AND has_waiting AND {_IN_RANGES}),
+       EXISTS (SELECT FROM {_KEYS} AND (has_waiting OR holder <> %(consumer)s) AND {_IN_RANGES}),
        EXISTS (SELECT FROM {_KEYS} AND has_waiting AND holder = %(consumer)s AND NOT {_IN_RANGES}),
        (SELECT count(*) FROM {_KEYS} AND key_id < {DELAYED} AND has_waiting)
 """

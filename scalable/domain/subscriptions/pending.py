@@ -283,10 +283,15 @@ class PendingMessages:
         must_wait = (
             self.bound
             or key_id in self._returning
-            or len(self._changes.records) >= MAX_UNSENT_RECORDS
+            or not self.can_record
             or (self._looked_ahead >= MAX_LOOK_AHEAD and key_id in self._foreign)
         )
         return Verdict.WAIT if must_wait else Verdict.SET_ASIDE
+
+    @property
+    def can_record(self) -> bool:
+        """Whether the next request has room for another message that is set aside."""
+        return len(self._changes.records) < MAX_UNSENT_RECORDS
 
     def on_delivered(self) -> None:
         self._looked_ahead = 0
@@ -296,7 +301,7 @@ class PendingMessages:
         self._changes.records.append(record)
         self._changes.set_aside.add(record.key_id)
         self._looked_ahead += record.key_id in self._foreign
-        self._is_urgent |= len(self._changes.records) >= MAX_UNSENT_RECORDS
+        self._is_urgent |= not self.can_record
         self._on_change()
 
     # Held messages

@@ -220,7 +220,8 @@ def test_key_shared_transaction_spans_a_split(
         assert not client.acknowledge(entry, transaction=transaction).HasField("error")
     client.end(transaction, abort=aborts)
     if aborts:
-        assert offsets(again := client.take_entries(3)) == [0, 1, 0]
+        again = client.take_entries(3)
+        assert offsets(again) == [0, 1, 0]
         client.end(client.hold(*again))
     assert backlog(admin, topic) == 0
 

@@ -229,7 +229,8 @@ def test_dropped_messages_keep_their_keys_until_they_are_acknowledged(
     wait_until(lambda: count_child_owners(topic) == 2, "the handover")
     send(client, topic, range(KEYS, 2 * KEYS), batch_messages=KEYS)
     send_keys(admin, topic, range(100, 120), keys=20)
-    assert min(done := process([second], 1)) >= 100
+    done = process([second], 1)
+    assert min(done) >= 100
     acknowledge_all(held)
     done += process([first, second], KEYS + 20 - len(done))
     assert sorted(done) == [*range(KEYS, 2 * KEYS), *range(100, 120)]
