@@ -18,6 +18,13 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
         "names", nargs="*", metavar="NAME", help="scenarios, `scaling` (the default), `pulsar` or `all`"
     )
     parser.add_argument("--json", action="store_true", help="print every round's values as JSON")
+    parser.add_argument(
+        "--part",
+        action="append",
+        default=[],
+        choices=catalog.ELASTICITY_PARTS,
+        help="run only these parts of `elasticity`",
+    )
     mode = parser.add_mutually_exclusive_group()
     mode.add_argument("--list", action="store_true", help="list the scenarios")
     mode.add_argument("--quick", action="store_true", help="run one small round without warm-up")
@@ -28,6 +35,8 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
         options.names = catalog.select(options.names or ["scaling"])
     except ValueError as error:
         parser.error(str(error))
+    if options.part and (options.publish or options.names != ["elasticity"]):
+        parser.error("--part is only for `elasticity`, and cannot be published")
     return options
 
 
@@ -36,7 +45,7 @@ def measure(name: str, options: argparse.Namespace) -> Result | None:
     log(f"{name}: {catalog.summary(name)}")
     started = time.monotonic()
     try:
-        result = run_scenario(name, quick=options.quick)
+        result = run_scenario(name, quick=options.quick, parts=options.part)
     except LaunchError as error:
         log(f"error: {error.message}" + (f"\nhint: {error.hint}" if error.hint else ""))
         return None

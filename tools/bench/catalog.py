@@ -7,6 +7,7 @@ from pathlib import Path
 DIRECTORY = Path(__file__).with_name("scenarios")
 PULSAR = ("latency", "throughput", "rest")
 SIDE_BY_SIDE = (*PULSAR, "per-message", "peers")
+ELASTICITY_PARTS = ("joins", "failures", "outage", "pending", "backlogs", "key-shared", "moves")
 GROUPS = {
     "pulsar": PULSAR,
     "scaling": ("steady-state", "segments", "producers", "quiet-topic", "two-nodes", "idle"),

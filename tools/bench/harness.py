@@ -4,7 +4,7 @@ import os
 import shutil
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from time import perf_counter
 from typing import TypeVar
@@ -39,7 +39,9 @@ class Bench:
         report: Prints a line of progress.
     """
 
-    def __init__(self, sandbox: Sandbox, *, quick: bool, report: Callable[[str], None]) -> None:
+    def __init__(
+        self, sandbox: Sandbox, *, quick: bool, report: Callable[[str], None], parts: Sequence[str]
+    ) -> None:
         environment = sandbox.environment() | sandbox.postgres_settings
         del environment["SCALABLE_RETENTION_SECONDS"]  # Measure the default.
         self.environment = environment
@@ -51,7 +53,14 @@ class Bench:
         self.rounds = self.size(ROUNDS, quick=1)
         self.round_seconds = self.size(ROUND_SECONDS, quick=0.3)
         self.report = report
+        self._parts = parts
         self._started = perf_counter()
+
+    def begin(self, part: str) -> bool:
+        """Return whether a part of the scenario is selected, and announce it if so."""
+        if is_selected := not self._parts or part in self._parts:
+            self.report(f"  [{perf_counter() - self._started:3.0f} s] {part}")
+        return is_selected
 
     def size(self, full: T, *, quick: T) -> T:
         """Choose a parameter for a full run or a quick one."""

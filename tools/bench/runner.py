@@ -6,6 +6,7 @@ import logging
 import multiprocessing
 import os
 import sys
+from collections.abc import Sequence
 from concurrent.futures import ProcessPoolExecutor
 from datetime import date
 
@@ -22,17 +23,17 @@ def log(line: str) -> None:
     print(line, file=sys.stderr, flush=True)
 
 
-def run_scenario(name: str, *, quick: bool) -> Result:
+def run_scenario(name: str, *, quick: bool, parts: Sequence[str]) -> Result:
     with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as process:
-        return process.submit(_run, name, quick).result()
+        return process.submit(_run, name, quick, parts).result()
 
 
-def _run(name: str, quick: bool) -> Result:
+def _run(name: str, quick: bool, parts: Sequence[str]) -> Result:
     os.dup2(sys.stderr.fileno(), sys.stdout.fileno())  # Standard output is reserved for the results.
     sandbox = Sandbox(durable=True)
     try:
         sandbox.start()
-        bench = Bench(sandbox, quick=quick, report=log)
+        bench = Bench(sandbox, quick=quick, report=log, parts=parts)
         os.environ.update(bench.environment)
         django.setup()
         logging.disable(logging.INFO)  # A line per request or split would bury the progress.
