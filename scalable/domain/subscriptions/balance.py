@@ -314,7 +314,6 @@ class Reading(NamedTuple):
     """A cursor at one time. `backlog` counts offsets, including those of other ranges."""
 
     at_seconds: float
-    position: int
     backlog: int
     stable_offset: int
 

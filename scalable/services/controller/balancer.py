@@ -191,9 +191,7 @@ class _Subscription:
         self._cursors = {each.key_range: each for each in cursors if each.key_range in stored.owned}
         paces = {}
         for key, cursor in self._cursors.items():
-            reading = Reading(
-                now_seconds, cursor.ordered_offset, cursor.ordered_backlog, cursor.stable_offset
-            )
+            reading = Reading(now_seconds, cursor.ordered_backlog, cursor.stable_offset)
             if key in self._paces and self._stored.owned[key].generation == stored.owned[key].generation:
                 paces[key] = self._paces[key]
                 paces[key].add(reading)

@@ -5,14 +5,16 @@ from collections.abc import Mapping
 from django.utils import timezone
 
 from scalable.domain.operations import Outcome
+from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.metadata.clock import milliseconds
-from scalable.models import ConsumerRegistration, Evaluation, Subscription
+from scalable.models import ConsumerRegistration, Evaluation
 from scalable.services import load, policies
 from scalable.services.autoscale import evaluate as autoscaler
 from scalable.services.controller import sessions as controller
 from scalable.services.controller.sessions import Leader
 from scalable.services.load import advance_watermark
 from scalable.services.operations import requests as operation_requests
+from scalable.services.subscriptions.lifecycle import create_subscription
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics.lifecycle import TopicRecord
 from tests.support.services.consumer_group import elect_leader
@@ -52,11 +54,17 @@ def new_group(topic: TopicRecord) -> tuple[Leader, int]:
     return elect_leader(topic), found.subscription_id
 
 
-def subscribe(topic: TopicRecord, name: str, *, kind: str = "STREAM", consumers: int = 0) -> None:
+def subscribe(
+    topic: TopicRecord, name: str, *, kind: str = "STREAM", consumers: int = 0, exclusive: bool = False
+) -> None:
     now = timezone.now()
-    row = Subscription.objects.create(topic_id=topic.incarnation, name=name, type=kind, created_at=now)
+    record = create_subscription(
+        name=topic.name, subscription=name, kind=SubscriptionType(kind), exclusive=exclusive
+    )
     for number in range(consumers):
-        ConsumerRegistration.objects.create(subscription=row, name=f"consumer {number}", created_at=now)
+        ConsumerRegistration.objects.create(
+            subscription_id=record.subscription_id, name=f"consumer {number}", created_at=now
+        )
 
 
 def mark_due(*records: TopicRecord) -> None:

@@ -294,7 +294,7 @@ def measure_joins(
 def run(bench: Bench) -> Iterator[Comparison]:
     node = bench.node()
     bench.start_background_tasks()
-    logging.getLogger("scalable.client.worker").setLevel(logging.CRITICAL)  # Handlers fail on purpose.
+    logging.getLogger("scalable.client").setLevel(logging.CRITICAL)  # Handlers fail on purpose.
 
     @cache
     def start_key_shared() -> tuple[KeyShared, KeyShared]:

@@ -327,7 +327,8 @@ def test_transient_read_failure_is_retried_immediately(monkeypatch: pytest.Monke
 @pytest.mark.django_db
 def test_default_policy_splits_once_when_new_consumers_have_stayed() -> None:
     topic = make_topic(segments=1)
-    subscribe(topic, "billing", consumers=16)
+    subscribe(topic, "sharing", consumers=20)
+    subscribe(topic, "billing", consumers=16, exclusive=True)
     evaluate_topic(incarnation=topic.incarnation)
     assert rules(topic) == ["CONSUMERS_SETTLING"]
     assert due_in_seconds(topic) <= 30

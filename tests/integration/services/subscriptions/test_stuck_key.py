@@ -122,15 +122,16 @@ def test_recreated_cursor_has_the_assigned_ranges() -> None:
 
 
 @pytest.mark.parametrize("consumers", ["", "a", "abcde"])
-def test_preview_predicts_the_owners_after_a_split(consumers: str) -> None:
+def test_preview_predicts_that_a_split_moves_no_key(consumers: str) -> None:
     group = Group(make_topic(segments=2), exclusive=False)
     group.divide(1, [HASH])
     group.join(*consumers)
     for consumer in consumers:
         group.release_all(consumer)
+    before = {(key.hashes, name) for key, name in group.range_owners().items() if key.segment_id == 0}
     ((_, moves),) = preview_split(name=group.topic.name, segment_id=0).moves
     split(group.topic, 0)
     for consumer in consumers:
         group.release_all(consumer)
-    assert bool(moves) == (len(consumers) > 1)
-    assert {(move.key, move.after) for move in moves} <= group.range_owners().items()
+    assert not moves
+    assert {(key.hashes, name) for key, name in group.range_owners().items() if key.segment_id > 1} == before
