@@ -100,7 +100,7 @@ async def test_stop_starts_nothing_and_repeats_nothing(
 ) -> None:
     caplog.set_level(logging.INFO, "scalable.client")
     await fill(live_node, topic, 0, 30, keys=3)
-    journal = Journal({"key-1"})
+    journal = Journal({"key-1"}, delay_seconds=0.1)
 
     async def handle(message: Message[bytes]) -> None:
         if message.value == b"0":
@@ -147,7 +147,7 @@ async def test_idle_worker_takes_the_keys_behind_a_long_job(
 @pytest.mark.slow
 async def test_handover_leaves_only_the_running_keys_behind(live_node: LiveNode, topic: str) -> None:
     await fill(live_node, topic, 0, 400, keys=40)
-    journal, release = Journal(filled(400, 40)), asyncio.Event()
+    journal, release = Journal(filled(400, 40), delay_seconds=1), asyncio.Event()
     successor, slow = Journal(), {f"key-{key}" for key in range(6)}
     successor.numbers = journal.numbers
 
@@ -161,7 +161,7 @@ async def test_handover_leaves_only_the_running_keys_behind(live_node: LiveNode,
         async with running(member(live_node, topic, "b"), successor.handle):
             await eventually(lambda: successor.count >= 100)
             assert not slow & journal.numbers.keys()
-            assert any(each.size == 1 for each in first.owned_ranges)
+            assert len(first.owned_ranges) <= 4
             journal.failing = ()
             release.set()
     async with running(member(live_node, topic, "c"), journal.handle):
@@ -217,7 +217,7 @@ async def test_suspects_run_concurrently_and_in_order(live_node: LiveNode, topic
     assert journal.numbers == filled(1_200, 100)
 
 
-# Stuck keys
+# Failing and slow keys
 
 
 async def test_failing_keys_wait_without_a_division_until_they_are_skipped(
@@ -239,7 +239,7 @@ async def test_failing_keys_wait_without_a_division_until_they_are_skipped(
 @pytest.mark.usefixtures("little_room")
 @pytest.mark.parametrize("kind", ["stream", pytest.param("multi-topic", marks=pytest.mark.slow)])
 async def test_busy_failing_keys_block_only_themselves(
-    live_node: LiveNode, admin: Admin, topic: str, kind: str, caplog: pytest.LogCaptureFixture
+    live_node: LiveNode, admin: Admin, topic: str, kind: str
 ) -> None:
     await fill(live_node, topic, 0, 800, keys=20)
     journal = Journal({f"key-{key}" for key in range(10)}, delay_seconds=0.1)
@@ -249,7 +249,6 @@ async def test_busy_failing_keys_block_only_themselves(
         journal.failing = ()
         await eventually(lambda: journal.count >= 800)
     assert journal.numbers == filled(800, 20)
-    assert "pauses until it succeeds: out of stock" in caplog.text
 
 
 @pytest.mark.slow
@@ -265,6 +264,37 @@ async def test_slow_key_blocks_only_itself(live_node: LiveNode, topic: str) -> N
     async with running(member(live_node, topic, "a"), handle, concurrency=2):
         await eventually(lambda: journal.count >= 4_000)
     assert journal.numbers == filled(4_000, 2)
+
+
+async def test_retry_delay_and_attempts_move_with_the_key(
+    live_node: LiveNode, admin: Admin, topic: str
+) -> None:
+    await publish(live_node, topic, [("late", "0"), ("soon", "1")])
+    attempts = Counter[str | None]()
+
+    async def handle(message: Message[bytes]) -> None:
+        attempts[message.key] += 1
+        raise Reject("busy", delay_seconds=3_600 if message.key == "late" else 0.5)
+
+    async with running(member(live_node, topic, "a"), handle, max_deliveries=3):
+        await eventually(lambda: len(attempts) == 2)
+    async with running(member(live_node, topic, "b"), handle, max_deliveries=3):
+        await eventually(lambda: backlog(admin, topic) == 1)
+    assert attempts == {"late": 1, "soon": 3}
+
+
+async def test_seek_replays_a_failing_key_in_order(live_node: LiveNode, admin: Admin, topic: str) -> None:
+    admin.create_subscription(topic, "keeper")
+    await fill(live_node, topic, 0, 20, keys=2)
+    journal = Journal({"key-0"})
+    async with running(consumer := member(live_node, topic, "a"), journal.handle):
+        await eventually(lambda: journal.count == 10)
+        await consumer.flush()
+        journal.failing = ()
+        journal.numbers.clear()
+        await asyncio.to_thread(admin.seek, topic, "group", 0)
+        await eventually(lambda: journal.count >= 30)
+    assert (journal.numbers, backlog(admin, topic)) == (filled(20, 2), 0)
 
 
 async def test_retries_leave_time_for_other_keys(live_node: LiveNode, topic: str) -> None:
@@ -283,19 +313,16 @@ async def test_retries_leave_time_for_other_keys(live_node: LiveNode, topic: str
 
 @pytest.mark.usefixtures("little_room")
 @pytest.mark.parametrize("key", [None, "stuck"])
-async def test_failures_that_cannot_be_isolated_pause_only_their_segment(
-    live_node: LiveNode, admin: Admin, topic: str, key: str | None, caplog: pytest.LogCaptureFixture
+async def test_failures_fill_no_memory_on_an_exclusive_subscription(
+    live_node: LiveNode, admin: Admin, topic: str, key: str | None
 ) -> None:
     admin.create_subscription(topic, "group", exclusive=True)
     await publish(live_node, topic, [*((key, str(number)) for number in range(400)), ("last", "0")])
     journal = Journal({key}, delay_seconds=0.2)
-    async with running(multi_topic(live_node, admin, topic, f"{topic}-healthy"), journal.handle):
-        await eventually(lambda: "pauses" in caplog.text)
-        await fill(live_node, f"{topic}-healthy", 0, 100)
-        await eventually(lambda: journal.count >= 100)
-        assert journal.numbers == filled(100, 10)
+    async with running(member(live_node, topic, "a"), journal.handle):
+        await eventually(lambda: journal.numbers == {"last": [0]})
         journal.failing = ()
-        await eventually(lambda: journal.count >= 501)
+        await eventually(lambda: journal.count >= 401)
     assert sorted(journal.numbers[key]) == list(range(400))
 
 

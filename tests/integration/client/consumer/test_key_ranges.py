@@ -79,7 +79,6 @@ async def test_stuck_key_blocks_only_itself_across_split_merge_and_join(
             await fill(live_node, topic, 60_000, 100_000, keys=1_000)
             await group.until(99_900)
             group.finish_stuck()
-            assert len(group.received) <= 99_930, "the key's messages in later segments waited in the log"
             await group.until(100_000)
     group.check(100_000)
     assert group.names == {"a", "b"}
@@ -97,10 +96,10 @@ async def test_blocking_consumer_that_acknowledges_rarely_hands_over(live_node: 
             return message
 
         receive(1_000)
-        async with group.reading(make_consumer(live_node, topic, "b")):
-            await eventually(lambda: len(first.owned_ranges) > 1)
-            first.acknowledge(await asyncio.to_thread(receive, 1_500))  # That is more than its own half has.
-            await group.until(2_501)
+        async with group.reading(second := make_consumer(live_node, topic, "b")):
+            await eventually(lambda: second.owned_ranges)
+            first.acknowledge(await asyncio.to_thread(receive, 1))
+            await eventually(lambda: "b" in group.names)
             await asyncio.to_thread(first.close)
             await group.until(3_000)
     group.check(3_000)
@@ -108,7 +107,7 @@ async def test_blocking_consumer_that_acknowledges_rarely_hands_over(live_node: 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("multi_topic", "full_batches"), [(False, 0), (False, 1), (True, 1)])
-def test_consumer_that_waits_to_fill_a_batch_across_a_split_gets_an_error(
+def test_exclusive_consumer_that_waits_to_fill_a_batch_across_a_split_gets_an_error(
     live_node: LiveNode,
     admin: Admin,
     topic: str,
@@ -118,7 +117,7 @@ def test_consumer_that_waits_to_fill_a_batch_across_a_split_gets_an_error(
     full_batches: int,
 ) -> None:
     monkeypatch.setattr(waits, "MIN_OVERDUE_SECONDS", 0)
-    admin.create_subscription(topic, "shared")
+    admin.create_subscription(topic, "shared", exclusive=True)
     asyncio.run(fill(live_node, topic, 0, 15, keys=1))
     admin.split(topic, 0)
     asyncio.run(fill(live_node, topic, 15, 20, keys=1))
@@ -140,6 +139,65 @@ def test_consumer_that_waits_to_fill_a_batch_across_a_split_gets_an_error(
         receive(5)
 
 
+async def test_consumer_that_acknowledges_by_count_reads_through_a_split(
+    live_node: LiveNode, admin: Admin, topic: str, worker: ManagedProcess
+) -> None:
+    admin.create_subscription(topic, "shared")
+    await fill(live_node, topic, 0, 15, keys=1)
+    await asyncio.to_thread(admin.split, topic, 0)
+    await fill(live_node, topic, 15, 20, keys=1)
+    async with make_consumer(live_node, topic, "a") as consumer:
+        messages = await read(consumer, 20, acknowledge=False)
+        assert [int(each.value) for each in messages] == list(range(20))
+        assert consumer.acknowledge(messages[-1])
+    assert admin.get_subscription(topic, "shared")["msgBacklog"] == 0
+
+
+@pytest.mark.slow
+async def test_consumer_gets_an_error_if_another_waits_for_its_idle_batch(
+    live_node: LiveNode, topic: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(waits, "MIN_OVERDUE_SECONDS", 0)
+    await fill(live_node, topic, 0, 20, keys=20)
+    group = Group()
+    async with AsyncStreamConsumer(
+        live_node.url, topic, "shared", live_node.admin_token, max_poll_interval_seconds=5
+    ) as first:
+        await read(first, 20, acknowledge=False)
+        reading = asyncio.create_task(read(first, 20, acknowledge=False))
+        async with group.reading(second := make_consumer(live_node, topic, "b")):
+            await eventually(lambda: second.owned_ranges)
+            await fill(live_node, topic, 20, 40, keys=20)
+            with pytest.raises(AcknowledgementOverdue):
+                await reading
+            assert not group.received
+            first.acknowledge_all()
+            await group.until(1)
+
+
+@pytest.mark.parametrize("commits", [True, pytest.param(False, marks=pytest.mark.slow)])
+async def test_transaction_covers_held_messages(live_node: LiveNode, topic: str, commits: bool) -> None:
+    await fill(live_node, topic, 0, 200, keys=40)
+    group = Group()
+    async with (
+        AsyncTransactionClient(live_node.url, live_node.admin_token) as transactions,
+        make_consumer(live_node, topic, "a") as first,
+    ):
+        messages = await read(first, 40, acknowledge=False)
+        async with group.reading(second := make_consumer(live_node, topic, "b")):
+            await eventually(lambda: second.owned_ranges)
+            transaction = await transactions.begin()
+            assert first.acknowledge(messages[-1], transaction=transaction)
+            await transaction.flush()
+            assert not group.received
+            group.received += [("a", each) for each in messages if commits]
+            await (transaction.commit() if commits else transaction.abort())
+            await eventually(lambda: "b" in group.names)
+            await first.close()
+            await group.until(200)
+    group.check(200)
+
+
 async def test_positions_from_before_a_division_stay_exact(live_node: LiveNode, topic: str) -> None:
     await fill(live_node, topic, 0, 100, keys=100)
     async with make_consumer(live_node, topic, "a") as consumer:
@@ -158,7 +216,7 @@ async def test_positions_from_before_a_division_stay_exact(live_node: LiveNode, 
 async def test_transaction_spans_a_division(
     live_node: LiveNode, topic: str, commits: bool, is_held_first: bool
 ) -> None:
-    await fill(live_node, topic, 0, 200, keys=50)
+    await fill(live_node, topic, 0, 200, keys=40)
     group = Group()
     async with AsyncExitStack() as stack:
         transactions = await stack.enter_async_context(
@@ -170,7 +228,7 @@ async def test_transaction_spans_a_division(
                 assert first.acknowledge(messages[20], transaction=transaction)
                 await transaction.flush()
             await stack.enter_async_context(group.reading(make_consumer(live_node, topic, "b")))
-            await eventually(lambda: is_held_first or len(first.owned_ranges) > 1)
+            await eventually(lambda: is_held_first or KeyRange(0) not in first.owned_ranges)
             assert first.acknowledge(messages[-1], transaction=transaction)
             await transaction.flush()
             assert not group.received

@@ -5,6 +5,7 @@ from __future__ import annotations
 import tracemalloc
 from collections.abc import Collection
 from random import Random
+from typing import Any
 
 import pytest
 from msgspec.structs import replace
@@ -12,8 +13,11 @@ from msgspec.structs import replace
 from scalable.client.consumer.message import Message
 from scalable.client.consumer.stream import receive_queue
 from scalable.client.consumer.stream.owned_range import OwnedRange, hash_of
+from scalable.domain.keyspace import key_hash
 from scalable.domain.ranges import Ranges, clip_ranges, merge_ranges
+from scalable.domain.subscriptions import pending
 from scalable.domain.subscriptions.key_ranges import KeyRange, message_hash
+from scalable.domain.subscriptions.pending import BlockedKeys, SyncRequest, SyncResponse
 from scalable.wire.frames import Acked, Delivery
 from scalable.wire.records import reserved
 from scalable.wire.records.batch import Record, encode_batch
@@ -61,7 +65,7 @@ class Segment:
 
     def store_acks(self) -> None:
         for owned in list(self.queue.owned.values()):
-            for ack in owned.take_acks():
+            for ack in self.queue.take_acks(owned):
                 for key in filter(owned.key.contains, self.cursors):
                     self.cursors[key] = merge_ranges([*self.cursors[key], (0, ack.position), *ack.ranges])
                 owned.on_acked(Acked(segment_id=0, position=ack.position, ranges=ack.ranges))
@@ -74,6 +78,11 @@ class Segment:
     def release(self) -> list[KeyRange]:
         self.store_acks()
         return [KeyRange(0, self.queue.release(each).hashes) for each in self.queue.take_releasable()]
+
+    def sync(self, **response: Any) -> SyncRequest:
+        request = self.queue.start_sync(0, max_messages=100)
+        self.queue.on_synced(SyncResponse(request_id=request.request_id, **response), [], 0)
+        return request
 
     def wait(self, start_seconds: int, end_seconds: int) -> None:
         for now in range(start_seconds, end_seconds + 1):
@@ -130,20 +139,6 @@ def check_nothing_skipped_or_repeated(segment: Segment, received: list[Message])
         assert offsets([each for each in received if key.has_hash(hash_of(each))]) == expected
 
 
-def test_stuck_keys_that_leave_many_gaps_are_isolated() -> None:
-    segment, stuck = Segment(), sorted(map(hash_at, range(0, 32, 2)))
-    for message in segment.read(8_000):
-        if hash_of(message) not in stuck:
-            segment.queue.acknowledge_individually(message)
-    segment.wait(0, 9)
-    assert not segment.queue.owned[WHOLE].stuck
-    segment.wait(10, 10)
-    assert segment.queue.owned[WHOLE].stuck == stuck
-    segment.assign(*(part.hashes[0] for part in WHOLE.isolate(stuck)))
-    segment.store_acks()
-    assert {acked for key, acked in segment.cursors.items() if key.size > 1} == {((0, 8_000),)}
-
-
 def test_skipped_message_does_not_hold_up_a_handover() -> None:
     segment = Segment()
     _, other = segment.read(2)
@@ -184,54 +179,64 @@ def test_memory_does_not_grow_behind_an_unacknowledged_message(
     assert sizes_bytes[-1] - sizes_bytes[5] < 100_000
 
 
-@pytest.mark.parametrize(("count", "seconds"), [(8, 1), (200, 10)])
-def test_hashes_that_hold_up_a_handover_are_isolated(count: int, seconds: int) -> None:
+def test_range_is_released_once_its_unfinished_messages_are_recorded() -> None:
     segment = Segment()
-    messages = segment.read(count)
+    messages = segment.read(200)
     segment.assign(releasing=[WHOLE])
-    segment.wait(0, seconds - 1)
-    assert not segment.queue.owned[WHOLE].stuck
-    segment.wait(seconds, seconds)
-    assert segment.queue.owned[WHOLE].stuck == sorted(set(map(hash_of, messages)))
+    segment.wait(0, 1)
+    assert (segment.release(), segment.cursors[WHOLE]) == ([], ())
+    assert [each.location for each in segment.sync().records] == [(0, offset) for offset in range(200)]
+    assert segment.release() == [WHOLE]
+    assert segment.queue.acknowledge(messages[1])
+    assert [location for _, location in segment.sync().acknowledged] == [(0, 0), (0, 1)]
 
 
-def test_pauses_grow_until_a_pipelined_application_drains() -> None:
-    segment, latency_seconds = Segment(), 20
-    pipeline = {0: segment.read(1)}
-    segment.assign(releasing=[WHOLE])
-    for now in range(1, 200):
-        segment.wait(now, now)
-        pipeline[now] = segment.read(1)
-        assert segment.queue.acknowledge_messages(pipeline.pop(now - latency_seconds, []))
-        segment.release()
-    assert not segment.queue.owned
-
-
-def test_release_after_giving_back_is_final() -> None:
+def test_large_uncommitted_batch_is_awaited(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(receive_queue, "MAX_HELD_PER_RANGE", 100)
     segment = Segment()
-    _, second, third = segment.read(3)
+    messages = segment.read(101)
     segment.assign(releasing=[WHOLE])
-    segment.queue.give_back(second)
-    segment.assign()
-    assert segment.release() == []
-    segment.queue.acknowledge(third)
-    assert (segment.release(), segment.cursors[WHOLE]) == ([WHOLE], ((0, 1), (2, 3)))
+    segment.wait(0, 10)
+    assert (segment.sync().records, segment.release()) == ([], [])
+    segment.queue.acknowledge(messages[-1])
+    assert segment.release() == [WHOLE]
+
+
+def test_failure_is_stored_with_the_acknowledgements_that_are_on_their_way() -> None:
+    segment = Segment()
+    messages = segment.read(501)
+    segment.queue.acknowledge_individually(messages[0])
+    assert segment.queue.take_acks(segment.queue.owned[WHOLE])
+    segment.queue.give_back(messages[500:])
+    ((*_, position, ranges),) = segment.sync().ranges
+    assert (position, ranges) == (1, [(500, 501)])
+    assert set(range(501, 1_501)).difference(offsets(segment.read(1_000))) == {1_000, 1_500}
+
+
+def test_joiner_reads_only_so_far_past_the_keys_of_another_consumer(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pending, "MAX_LOOK_AHEAD", 50)
+    segment = Segment()
+    segment.sync(keys=BlockedKeys(foreign=[key_hash(key_at(offset)) for offset in range(500)]))
+    assert (segment.read(1_000), len(segment.sync().records)) == ([], 50)
+
+
+@pytest.mark.parametrize(("bound", "delivered"), [("keys", []), ("messages", [0, 1])])
+def test_range_stops_at_a_bound_and_then_continues(bound: pending.Bound, delivered: list[int]) -> None:
+    segment = Segment()
+    segment.sync(keys=BlockedKeys(waiting=[key_hash(key_at(2))], bound=bound))
+    assert offsets(segment.read(4)) == delivered
+    assert not segment.sync(keys=BlockedKeys()).records
+    assert delivered + offsets(take(segment.queue)) == [0, 1, 2, 3]
+
+
+def test_release_is_final() -> None:
+    segment = Segment()
+    segment.assign(releasing=[WHOLE])
+    assert segment.release() == [WHOLE]
     segment.assign(0x8000)
     assert (segment.queue.owned, len(segment.queue.released)) == ({}, 1)
     segment.queue.apply(assignment(assigned(0, generation=2)))
     assert (list(segment.queue.owned), segment.queue.released) == ([WHOLE], [])
-
-
-def test_pause_narrows_to_the_isolated_hash() -> None:
-    segment = Segment()
-    _, stuck = segment.read(2)
-    segment.queue.set_paused(stuck, True)
-    assert segment.read(1_000) == []
-    (hash16,) = segment.queue.owned[WHOLE].stuck
-    segment.assign(hash16, hash16 + 1)
-    assert set(range(2, 1_000)).difference(offsets(segment.read(998))) == {501}
-    segment.queue.set_paused(stuck, False)
-    assert 501 in offsets(segment.read(1_000))
 
 
 def test_no_part_passes_an_encrypted_message() -> None:
