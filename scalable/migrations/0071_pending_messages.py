@@ -10,7 +10,8 @@ UPDATE scalable_assignment a SET drained = false FROM scalable_subscription s
 WHERE s.id = a.subscription_id AND a.drained AND EXISTS (
     SELECT FROM segment_log l JOIN segment_cursor c USING (log_id) JOIN segment_pending p USING (cursor_id)
     WHERE (l.incarnation, l.segment_id, c.subscription, c.hash_start) = (s.topic_id, a.segment_id, s.name, a.hash_start));
-SET CONSTRAINTS ALL IMMEDIATE;
+SET CONSTRAINTS ALL IMMEDIATE;  -- A table with pending checks cannot be altered.
+SET CONSTRAINTS ALL DEFERRED;
 """
 FORWARD = """
 UPDATE scalable_consumerregistration SET session_id = 'pulsar-v5' WHERE session_id = 'pulsar';

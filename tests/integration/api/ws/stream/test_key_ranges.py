@@ -13,14 +13,14 @@ from scalable.wire.frames import (
     Detached,
     ErrorFrame,
     Flow,
-    Isolate,
     Register,
     Released,
     Skipped,
 )
 from scalable.wire.records.batch import Record, decode_batch, encode_batch
+from tests.support.services.subscriptions import divide
 from tests.support.topology import make_topic
-from tests.support.ws.peers import Peer
+from tests.support.ws.peers import Peer, run_sync
 from tests.support.ws.stream_members import Member, assert_no_delivery, attach, member, publish, reader
 from tools.sandbox import LiveNode
 
@@ -36,8 +36,8 @@ def make_batch(keys: str, value: bytes = b"v") -> bytes:
     return encode_batch([Record(key, value) for key in keys], published_at_ms=0)
 
 
-async def isolate_x(peer: Peer, owner: Member) -> None:
-    await peer.send(Isolate(segment_id=0, generation=owner.owned[0], stuck=[X[0]]))
+async def divide_around_x(topic: TopicRecord, owner: Member) -> None:
+    await run_sync(lambda: divide(topic, starts=[X[0], X[0] + 1]))
     segments = (await owner.next_assignment()).segments
     assert [KeyRange(0, each.hashes) for each in segments] == KeyRange(0).isolate(X)
 
@@ -58,7 +58,7 @@ async def test_range_receives_and_pays_for_only_its_records(
         topic, 0, *(make_batch(keys, bytes(size_bytes)) for keys in ("yxzx", "yzz", "x", "xy", "y"))
     )
     async with member(live_node, "a", register=Register()) as a, reader(live_node, "a") as peer:
-        await isolate_x(peer, a)
+        await divide_around_x(topic, a)
         await peer.send(Attach(segment_id=0, hashes=X, generation=a.owned[0], permits=3))
         assert [await receive(peer), await receive(peer)] == [{1: "x", 3: "x"}, {7: "x"}]
         await assert_no_delivery(peer, 0.2)
@@ -72,7 +72,7 @@ async def test_range_receives_and_pays_for_only_its_records(
 async def test_division_does_not_interrupt_a_reader(live_node: LiveNode, topic: TopicRecord) -> None:
     async with member(live_node, "a", register=Register()) as a, reader(live_node, "a") as peer:
         await attach(peer, a, 0)
-        await isolate_x(peer, a)
+        await divide_around_x(topic, a)
         await publish(topic, 0, make_batch("xyxx"))
         assert len(await receive(peer)) == 4
         await peer.send(Ack(segment_id=0, generation=a.owned[0], position=1, ranges=[(3, 4)]))

@@ -1,0 +1,220 @@
+"""The server's side of pending messages: fences, repeated requests, and what else moves a cursor."""
+
+from collections.abc import Sequence
+from itertools import count
+from typing import Any
+
+import pytest
+from django.core.management import call_command
+from django.db import connection
+
+from scalable.domain.errors import ConsumersIncompatible, PositionInvalid
+from scalable.domain.keyspace import bucket_hash, key_hash
+from scalable.domain.subscriptions.pending import (
+    Attempt,
+    Holding,
+    RangeProgress,
+    Record,
+    SyncRequest,
+    SyncResponse,
+)
+from scalable.metadata import pending as metadata
+from scalable.models import PendingKey, Topic
+from scalable.services import retention
+from scalable.services.controller import sessions
+from scalable.services.subscriptions import key_ranges, pending, seek
+from scalable.services.subscriptions.reconcile import change_assignment, reconcile_subscription
+from scalable.storage.registry import get_storage
+from scalable.wire.records import batch
+from tests.support.services.aged_topics import split
+from tests.support.services.consumer_group import Group
+from tests.support.services.subscriptions import backlog
+from tests.support.storage import append_batches
+from tests.support.topology import make_topic
+from tests.support.values import non_null
+
+pytestmark = pytest.mark.django_db
+
+KEYS = "xyxzx"
+X = key_hash("x")
+
+
+class Consumers(Group):
+    """Starts with the consumer `a`, which owns a segment with a message for each of `KEYS`."""
+
+    def __init__(self) -> None:
+        super().__init__(make_topic(segments=1), exclusive=False)
+        payload = batch.encode_batch([batch.Record(key, b"") for key in KEYS], published_at_ms=0)
+        append_batches(get_storage(), self.key(0), [payload], producer=None)
+        self.join("a")
+        self._request_ids = count(1)
+
+    def sync(self, consumer: str = "a", *, position: int = 0, **fields: Any) -> SyncResponse:
+        defaults = {
+            "request_id": next(self._request_ids),
+            "member_epoch": self.view(consumer).member_epoch,
+            "ranges": [RangeProgress(*key, each, position) for key, each in self.units(consumer).items()],
+        }
+        request = SyncRequest(**defaults | fields)
+        return pending.sync(subscription_id=self.subscription_id, consumer=consumer, request=request).response
+
+    def leave_x_behind(self, holding: Holding, **fields: Any) -> SyncResponse:
+        records = [Record((0, offset), self.generation(0), X) for offset in (0, 2, 4)]
+        return self.sync(position=len(KEYS), **{"records": records, "holdings": [holding]} | fields)
+
+    def claim(self, consumer: str = "a") -> Sequence[int]:
+        claims = self.sync(consumer, max_messages=10, max_retries=10).claims
+        return [offset for each in claims for _, offset in each.locations]
+
+    def hand_x_to_b(self) -> None:
+        self.join("b")
+        with change_assignment(self.subscription) as plan:
+            for key in plan.list_readable():
+                plan.move(key, "b" if key.has_hash(bucket_hash(X)) else "a")
+        self.release_all("a")
+
+
+HOLDS_FIRST = Holding(X, (0, 0))
+FAILED = Holding(X, None, attempt=Attempt((0, 0), "waiting", 1, "down"), delay_ms=3_600_000)
+
+
+@pytest.fixture
+def group() -> Consumers:
+    return Consumers()
+
+
+def test_new_owner_waits_for_the_holder_and_cannot_acknowledge_for_it(group: Consumers) -> None:
+    group.leave_x_behind(HOLDS_FIRST)
+    group.hand_x_to_b()
+    for key in group.units("b"):
+        group.acknowledge(0, len(KEYS), hashes=key.hashes)
+    finish: dict[str, Any] = {"holdings": [Holding(X, None)], "acknowledged": [(X, (0, 0))]}
+    assert non_null(group.sync("b", wants_keys=True, **finish).keys).foreign == [X]
+    assert (group.claim("b"), group.claim("a"), backlog(group.topic)) == ([], [], {0: 3})
+    group.sync("a", **finish)
+    assert (group.claim("b"), backlog(group.topic)) == ([2, 4], {0: 2})
+
+
+def test_key_restarts_at_its_oldest_message_after_its_holder_leaves(group: Consumers) -> None:
+    group.leave_x_behind(HOLDS_FIRST)
+    epoch = group.view("a").member_epoch
+    group.leave("a")
+    group.join("a")
+    assert group.sync(member_epoch=epoch, holdings=[Holding(X, None)], acknowledged=[(X, (0, 0))]).is_fenced
+    assert group.claim() == [0, 2, 4]
+
+
+def test_repeated_request_is_stored_once_and_a_late_one_never(group: Consumers) -> None:
+    split(group.topic, 0)
+    records = [Record((0, offset), group.generation(0), X) for offset in (0, 2, 4)]
+    for _ in range(2):
+        assert not group.leave_x_behind(HOLDS_FIRST, request_id=1, records=records).lost
+    assert (list(group.owners()), group.claim(), group.claim()) == ([1, 2], [2, 4], [2, 4])
+    assert group.sync(request_id=1, holdings=[Holding(X, None)]).is_fenced
+
+
+def test_former_owner_stores_nothing(group: Consumers) -> None:
+    stale = Record((0, 0), group.generation(0), X)
+    group.release("a", 0)
+    assert group.leave_x_behind(HOLDS_FIRST, records=[stale]).lost == [stale]
+    assert (backlog(group.topic), PendingKey.objects.count()) == ({0: 5}, 0)
+
+
+def test_record_beyond_the_log_is_refused(group: Consumers) -> None:
+    with pytest.raises(PositionInvalid):
+        group.leave_x_behind(HOLDS_FIRST, records=[Record((0, 5), group.generation(0), X)])
+    assert backlog(group.topic) == {0: 5}
+
+
+def test_pending_messages_survive_a_division_a_rejoin_and_retention(group: Consumers) -> None:
+    group.leave_x_behind(HOLDS_FIRST)
+    group.divide(0, [0x4000, 0x8000, 0xC000])
+    group.leave("a")
+    key_ranges.make_whole(group.subscription)
+    split(group.topic, 0)
+    Topic.objects.update(retention_seconds=0)
+    retention.sweep_topic(incarnation=group.topic.incarnation)
+    group.join("b")
+    assert (list(group.owners()), group.claim("b")) == ([1, 2], [0, 2, 4])
+
+
+def test_holder_keeps_the_key_of_an_evicted_message(group: Consumers) -> None:
+    group.leave_x_behind(HOLDS_FIRST)
+    group.hand_x_to_b()
+    get_storage().trim(group.key(0), before_offset=len(KEYS), max_batches=1)
+    assert non_null(group.sync("b", wants_keys=True).keys).foreign == [X]
+    group.sync("a", holdings=[Holding(X, None)], acknowledged=[(X, (0, 0))])
+    assert not PendingKey.objects.exists()
+
+
+def test_evicted_segment_drains_only_after_its_owner_has_released_it(group: Consumers) -> None:
+    split(group.topic, 0)
+    Topic.objects.update(retention_seconds=0)
+    get_storage().trim(group.key(0), before_offset=len(KEYS), max_batches=1)
+    assert retention.prune_topic(incarnation=group.topic.incarnation) == ()
+    reconcile_subscription(subscription_id=group.subscription_id)
+    assert (list(group.owners()), group.releasing("a")) == ([0], [0])
+    group.release_all("a")
+    assert (list(group.owners()), retention.prune_topic(incarnation=group.topic.incarnation)) == (
+        [1, 2],
+        (0,),
+    )
+
+
+@pytest.mark.parametrize("holding", [HOLDS_FIRST, FAILED], ids=["held", "failed"])
+def test_skipping_the_oldest_message_frees_its_key(group: Consumers, holding: Holding) -> None:
+    group.leave_x_behind(holding)
+    group.hand_x_to_b()
+    assert group.claim("b") == []
+    seek.skip_message(name=group.topic.name, subscription="s", segment_id=0, offset=0)
+    assert group.claim("b") == [2, 4]
+
+
+def test_seek_in_a_child_returns_the_pending_messages_to_the_parent(group: Consumers) -> None:
+    split(group.topic, 0)
+    group.leave_x_behind(HOLDS_FIRST)
+    epoch = group.view("a").member_epoch
+    seek.move_segment(name=group.topic.name, subscription="s", segment_id=1, start="earliest")
+    assert group.sync(member_epoch=epoch).is_fenced
+    assert (list(group.owners()), backlog(group.topic)[0], group.claim()) == ([0], 3, [])
+
+
+def test_v5_consumer_gets_the_pending_messages_in_their_segment(group: Consumers) -> None:
+    def join_v5() -> object:
+        joining = [sessions.ConsumerSession("v5", sessions.V5_PREFIX)]
+        return sessions.register_consumers(
+            leader=group.leader, subscription_id=group.subscription_id, sessions=joining
+        )[0]
+
+    split(group.topic, 0)
+    group.leave_x_behind(FAILED)
+    assert isinstance(join_v5(), ConsumersIncompatible)
+    group.leave("a")
+    assert (join_v5(), group.owners()) == (None, {0: "v5"})
+    (cursor,) = get_storage().cursors(group.key(0), for_owner=True)
+    assert (cursor.position, cursor.acknowledged) == (0, ((1, 2), (3, 4)))
+
+
+@pytest.mark.parametrize("bound", ["keys", "messages"])
+def test_bound_is_reported_but_refuses_nothing(
+    group: Consumers, bound: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    module, name = (metadata, "MAX_BLOCKED_KEYS") if bound == "keys" else (pending, "MAX_PENDING_MESSAGES")
+    monkeypatch.setattr(module, name, 1)
+    assert non_null(group.leave_x_behind(Holding(X, None), wants_keys=True).keys).bound == bound
+    assert group.claim() == [0, 2, 4]
+
+
+@pytest.mark.slow
+def test_upgrade_returns_the_deferred_messages_to_their_range(group: Consumers) -> None:
+    split(group.topic, 0)
+    group.leave_x_behind(FAILED)
+    group.leave("a")
+    connection.check_constraints()
+    call_command("migrate", "scalable", "0070", verbosity=0)
+    with connection.cursor() as cursor:
+        cursor.execute("UPDATE segment_pending SET deferred_hash = %s", [bucket_hash(X)])
+        cursor.execute("UPDATE scalable_assignment SET drained = true WHERE segment_id = 0")
+    call_command("migrate", verbosity=0)
+    group.join("b")
+    assert (group.owners(), backlog(group.topic)[0]) == ({0: "b"}, 3)
