@@ -43,7 +43,8 @@ _IN_RANGES = f"point(k.key_hash >> 16, k.key_hash & {MAX_HASH}) <@ ANY (%(ranges
 _FOREIGN = f"holder <> %(consumer)s AND key_id & {KEYLESS} = 0"
 # A delayed message has a row of its own, so several rows can have the hash of one key.
 _CLAIMABLE = f"""
-SELECT {_COLUMNS} FROM {_KEYS} AND has_waiting AND due_at_ms <= %(until_ms)s AND {_IN_RANGES}
+SELECT {_COLUMNS} FROM {_KEYS} AND has_waiting AND due_at_ms <= %(until_ms)s
+   AND ({_IN_RANGES} OR %(with_held)s AND holder = %(consumer)s)
    AND coalesce(holder, %(consumer)s) = %(consumer)s AND NOT is_paused
    AND (key_id & {KEYLESS} > 0 OR key_hash NOT IN (SELECT key_hash FROM {_KEYS} AND {_FOREIGN}))
 """
@@ -124,6 +125,7 @@ def list_claimable(
     until_ms: int,
     max_keys: int,
     max_retries: int,
+    with_held: bool,
 ) -> list[PendingKey]:
     """Return the keys of these ranges whose waiting messages a consumer may get by a time, soonest first."""
     return _select(
@@ -134,6 +136,7 @@ def list_claimable(
         until_ms=until_ms,
         max_keys=max_keys,
         max_retries=max_retries,
+        with_held=with_held,
     )
 
 

@@ -195,7 +195,7 @@ class Ownership:
 
     def vacated(self) -> Ownership:
         """Remove the owner, but accept its late acknowledgements until there is a new one."""
-        return Ownership(generation=self.generation)
+        return Ownership(generation=self.generation, skipped=self.skipped)
 
     def withdrawn(self) -> Ownership:
         """Remove the owner and reject its late acknowledgements."""
@@ -206,8 +206,8 @@ class Ownership:
         return replace(self, generation=self.generation + 1, skipped=())
 
     def after_skip(self, offsets: Range) -> Ownership:
-        """Tell the owner to forget messages, which it may have received."""
-        return replace(self, skipped=(*self.skipped, offsets)[-MAX_SKIPPED:]) if self.owner else self
+        """Tell the owner, or the holder of a pending message, to forget what it may have received."""
+        return replace(self, skipped=(*self.skipped, offsets)[-MAX_SKIPPED:])
 
     def restarted(self) -> Ownership:
         """Start a new generation when the owner has nothing left to finish. A pending handover completes."""

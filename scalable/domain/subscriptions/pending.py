@@ -126,6 +126,7 @@ class SyncRequest(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_on
         acknowledged: Pending messages, each after its key id.
         max_retries: How many of the `max_messages` may have had an attempt.
         wants_keys: Whether the response must list the blocked keys of the `ranges`.
+        keeps_keys: Whether to claim also for the held keys that are outside the `ranges`.
     """
 
     request_id: Number
@@ -137,6 +138,7 @@ class SyncRequest(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_on
     max_messages: Annotated[int, msgspec.Meta(ge=0, le=MAX_CLAIMED_MESSAGES)] = 0
     max_retries: Annotated[int, msgspec.Meta(ge=0, le=MAX_CLAIMED_RETRIES)] = 0
     wants_keys: bool = False
+    keeps_keys: bool = False
 
     @property
     def has_changes(self) -> bool:
@@ -263,6 +265,8 @@ class PendingMessages:
         self.bound: Bound | None = None
         self.is_awaited = False
         self.held_count = 0
+        self.keeps_keys = False
+        """While the caller sets this, it also gets the later messages of held keys that have moved."""
         self._held: dict[int, set[Location]] = {}
         self._changes = self._sent = _Changes()
         self._foreign: Collection[int] = ()
@@ -411,6 +415,7 @@ class PendingMessages:
             max_messages=max(0, min(max_messages, MAX_CLAIMED_MESSAGES, MAX_HELD_MESSAGES - self.held_count)),
             max_retries=max(0, MAX_CLAIMED_RETRIES - len(self._retries)),
             wants_keys=self._needs_keys or now >= self._poll_at,
+            keeps_keys=self.keeps_keys,
         )
         self._next_id, self._requested_at = self._next_id + 1, now
         self._is_urgent = self._needs_keys = False
@@ -438,7 +443,9 @@ class PendingMessages:
             self.blocked = {*keys.waiting, *keys.foreign, *changed, *self._paused}
             self._foreign, self._poll_at = set(keys.foreign), inf
             self.bound, self.is_awaited = keys.bound, keys.is_awaited
-        if self._poll_at == inf and (keys is None or keys.has_pending or self.blocked or self._held):
+        if self._poll_at == inf and (
+            keys is None or keys.has_pending or self.blocked or self.keeps_keys or self._held
+        ):
             self._poll_at = now + max(POLL_SECONDS, len(self.blocked) / POLLED_KEYS_PER_SECOND)
         # The server did not know what was given back meanwhile, so these would skip messages.
         claims = [each for each in response.claims if each.key_id not in self._changes.given_back]

@@ -199,7 +199,7 @@ class _Sync:
         request = self._request
         parts = {part for each in request.ranges for part in self._list_own_parts(each)}
         staying = [part for part in parts if not self._owned[part].in_hand_over]
-        if not (staying and request.max_messages):
+        if not ((staying or request.keeps_keys) and request.max_messages):
             return []
         return pending.list_claimable(
             self._id,
@@ -209,6 +209,7 @@ class _Sync:
             until_ms=self._now_ms + round(POLL_SECONDS * 1_000),
             max_keys=request.max_messages,
             max_retries=request.max_retries,
+            with_held=request.keeps_keys,
         )
 
     def _claim(self, keys: Sequence[PendingKey]) -> tuple[list[Claim], dict[Location, int]]:

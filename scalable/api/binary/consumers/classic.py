@@ -164,9 +164,7 @@ class KeySharedConsumer(StreamConsumer):
 
     def settle(self, chosen: Selection) -> None:
         super().settle(chosen)
-        for entry, _ in chosen:
-            if entry.is_recorded and not entry.pending:
-                self._pending.rule.acknowledge(entry.key_id, entry.location)
+        self._pending.on_acknowledged(entry for entry, _ in chosen)
 
     def request(self, frame: Frame) -> None:
         if not (isinstance(frame, Ack) and self._pending.withhold(frame)):
@@ -212,7 +210,7 @@ class KeySharedConsumer(StreamConsumer):
 
     def redeliver(self, ids: Sequence[Id]) -> None:
         super().redeliver(ids)
-        self._pending.give_back_moved()
+        self._pending.let_keys_move()
         if self.outcomes.held:
             self._outcome_checks += 1
             self.spawn(self._send_aborted_first())

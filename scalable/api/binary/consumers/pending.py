@@ -109,9 +109,22 @@ class PendingEntries:
                 self.rule.hold(Record(entry.location, cursor.generation, entry.key_id))
                 del cursor.entries[entry.offsets[0]]
                 entry.key, entry.fence = KeyRange(entry.key.segment_id), NO_RANGE
+            # A merge moves keys although nobody asked for them, so they can stay until the client reacts.
+            self.rule.keeps_keys |= not is_handover
             self._consumer.store(cursor, passed=entries[-1].offsets[0] + 1)
             self._consumer.resume(cursor)
             self.give_back_moved()
+
+    def on_acknowledged(self, entries: Iterable[DeliveredEntry]) -> None:
+        for entry in entries:
+            if entry.is_recorded and not entry.pending:
+                self.rule.acknowledge(entry.key_id, entry.location)
+        if self.rule.keeps_keys:
+            self.let_keys_move()
+
+    def let_keys_move(self) -> None:
+        self.rule.keeps_keys = False
+        self.give_back_moved()
 
     def give_back_moved(self) -> None:
         """Leave a moved key's unsent messages to its new owner, unless the client has a later one."""
@@ -119,7 +132,7 @@ class PendingEntries:
         moved = [
             each for each in consumer.outbox if each.is_recorded and each.pending and self._has_moved(each)
         ]
-        if not moved:
+        if not moved or self.rule.keeps_keys:
             return
         kept = (each for each in consumer.entries.values() if each.is_sent or each.held)
         last = dict(sorted((each.key_id, each.location) for each in kept))
