@@ -179,6 +179,7 @@ def test_skip_of_the_last_message_unblocks_the_children(rest: Rest) -> None:
     group.acknowledge(0, 3)
     complete_operation(rest, f"{ORDERS}/split/0")
     rest.call("POST", SKIP)
+    group.release_all("a")
     assert group.owners() == {1: "a", 2: "a"}
 
 

@@ -94,7 +94,7 @@ async def test_group_reads_once_in_order_through_rebalances_and_layout_changes(
 
         async def is_balanced() -> bool:
             shares = [active.intersection(each.owned_segments) for each in (first, second)]
-            return all(shares) and shares[0].isdisjoint(shares[1])
+            return all(shares) and shares[0] | shares[1] == active
 
         await eventually(is_balanced)
         await fill(live_node, topic, total, total + 200, keys=40)

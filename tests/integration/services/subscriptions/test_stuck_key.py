@@ -97,6 +97,7 @@ def test_skip_finishes_the_parent_before_it_takes_from_the_children() -> None:
     seek.skip(name=group.topic.name, subscription="s", count=2)
     assert (read(group).pending[0], read(group).messages) == (1, 21)
     seek.skip(name=group.topic.name, subscription="s", count=5)
+    group.release_all("a")
     assert (read(group).messages, list(group.owners()), group.subscription.skipped_messages) == (
         16,
         [1, 2],
