@@ -12,6 +12,7 @@ from scalable.domain.load import MINUTE_MS
 from scalable.domain.quotas import QuotaAction, QuotaUsage
 from scalable.domain.stats import LAGGING_MS
 from scalable.domain.subscriptions.lag import OBSERVATION_MS, Explanation, Lag, Obstacle
+from scalable.domain.subscriptions.pending import MAX_BLOCKED_KEYS, MAX_PENDING_MESSAGES
 
 ProblemKind = Literal[
     "service",
@@ -232,7 +233,7 @@ SHARING_OBSTACLES: Mapping[Obstacle, tuple[str, str]] = {
     ),
     "range_limit": (
         "the subscription has reached its limit of key ranges",
-        "Raise the tenant's or namespace's cursors limit if that is reached. Otherwise, skip stuck messages.",
+        "Raise the tenant's or namespace's cursors limit if that is reached. Otherwise, split the segment.",
     ),
 }
 """Why consumers cannot share a backlog, and the fix."""
@@ -265,6 +266,16 @@ def _describe_cause(lag: Lag, found: Explanation) -> tuple[str, str]:
     by_count = (
         "If it waits for more messages, make it acknowledge after a timeout. " if found.is_awaited else ""
     )
+    awaited = " A handover or a later segment waits for its acknowledgement." if found.is_awaited else ""
+    keys, owner = (
+        _count(found.keys or 0, "key"),
+        f"consumer {found.consumer}" if found.consumer else "its consumer",
+    )
+    limit = (
+        f"{MAX_BLOCKED_KEYS:,} blocked keys"
+        if found.bound == "keys"
+        else f"{MAX_PENDING_MESSAGES:,} pending messages"
+    )
     sentences = {
         "no_consumers": (
             "",
@@ -274,13 +285,29 @@ def _describe_cause(lag: Lag, found: Explanation) -> tuple[str, str]:
             f"Consumer {found.consumer} has disconnected, and its keys wait for it.",
             "Restart it under the same name. Otherwise, other consumers take over after the session grace.",
         ),
+        "blocked_limit": (
+            f"It has reached the limit of {limit}, so healthy keys wait too.",
+            "Find the reason in the list of blocked keys. Repair it and retry them, or skip their messages.",
+        ),
+        "failing_keys": (
+            f"Many keys are failing ({found.keys or 0:,}).",
+            "More consumers would not help. Read the blocked keys' errors, repair the cause, and retry them.",
+        ),
+        "failing_message": (
+            f"Message {found.segment_id}:{found.offset} has failed {_count(found.attempts or 0, 'time')}.",
+            "Read its error in the list of blocked keys. Repair the handler, or skip the message.",
+        ),
+        "held_keys": (
+            f"Consumer {found.consumer} holds up {keys} until it acknowledges the messages that it has.",
+            "If it waits for more messages, make it acknowledge after a timeout. Restart it if it hangs.",
+        ),
         "stuck_message": (
-            f"Message {found.segment_id}:{found.offset} is stuck in consumer {found.consumer}.",
+            f"Message {found.segment_id}:{found.offset} is stuck in consumer {found.consumer}.{awaited}",
             f"Read the consumer's log. {by_count}"
             "Restart it if it hangs, or skip the message if that keeps failing.",
         ),
         "hot_key": (
-            f"One key has more messages than consumer {found.consumer} can handle.",
+            f"One key has more messages than {owner} can handle.",
             "More consumers cannot share a key. Make its handler faster, or spread it over several keys.",
         ),
         "too_few_consumers": (

@@ -177,6 +177,8 @@ def surviving_position(position: LinkPosition, kept: Counters) -> LinkPosition |
 
 MAX_RANGES = 8_192
 """The ranges kept per origin stream, and again for its key ranges. Dropping one can only cause repeats."""
+MAX_BLOCKED_HASHES = MAX_RANGES // 8
+"""So many in a segment get layers of their own. Each adds up to four, and a merge needs room for old ones."""
 MAX_MERGE_STEPS = 2**17
 """Bounds the work of comparing each key range with the common layer."""
 
@@ -501,7 +503,7 @@ class SegmentScan:
     Attributes:
         done: The offsets that need no further scan.
         replay_end: A seek has asked for the messages below this offset, so progress does not apply to them.
-        parts: Like `done`, for each key range of a divided segment.
+        parts: Like `done`, for each part of a segment that is divided or has blocked keys.
     """
 
     done: Ranges = ()
@@ -512,6 +514,23 @@ class SegmentScan:
         """Return what is done for a key range, which may have been divided or rejoined since the scan."""
         low, high = (bisect_right(self.parts, each, key=lambda part: part[0][0]) for each in hashes)
         return reduce(intersect_ranges, (done for _, done in self.parts[low - 1 : high])) if low else ()
+
+
+def divide_at_blocked(
+    hashes: Hashes, position: int, blocked: Mapping[int, int], *, max_groups: int
+) -> dict[Hashes, Ranges]:
+    """Return what the parts of a key range have acknowledged, given each blocked hash's first pending offset.
+
+    Beyond `max_groups`, the closest blocked hashes share a part with the healthy ones between them.
+    """
+    ordered = sorted(blocked)
+    widest = sorted(range(1, len(ordered)), key=lambda at: ordered[at - 1] - ordered[at])[: max_groups - 1]
+    ends = {hashes[0]: position}
+    for low, high in pairwise([0, *sorted(widest), len(ordered)]) if ordered else ():
+        ends[ordered[low]] = min(position, *(blocked[each] for each in ordered[low:high]))
+        ends[ordered[high - 1] + 1] = position
+    edges = sorted({*ends, hashes[1] + 1})
+    return {(first, end - 1): merge_ranges([(0, ends[first])]) for first, end in pairwise(edges)}
 
 
 def find_sources(batch: SourceBatch, acknowledged: Ranges, identify: Identify) -> Ranges | None:

@@ -42,6 +42,7 @@ class Consumption:
         behind: The number of consumers that are behind.
         is_divisible: Whether others could take over some of their work. A single key's is not divisible.
         shares_segments: False if new consumers get work only after a split.
+        is_outage: Whether failing keys limit the consumers, so that their rate says nothing.
         limit: The most consumers to suggest.
     """
 
@@ -53,6 +54,7 @@ class Consumption:
     ack_rate: float
     msg_rate_in: float
     shares_segments: bool = True
+    is_outage: bool = False
     limit: float = inf
 
     @property
@@ -68,6 +70,8 @@ def update_sizing(previous: Sizing, measured: Consumption, *, elapsed_ms: int) -
         min(previous.steady_ms + elapsed_ms, SETTLE_MS) if measured.consumers == previous.consumers else 0
     )
     capacity = previous.consumer_capacity
+    if measured.is_outage:
+        return Sizing(max(1, measured.consumers), capacity, measured.consumers, steady_ms)
     # If the count has changed, it is unknown how many consumers made the acknowledgements.
     if measured.consumers and (steady_ms or not capacity):
         capacity = _estimate_capacity(capacity, measured, max(measured.consumers, previous.consumers))

@@ -4,6 +4,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from scalable.domain.subscriptions.blocked_keys import PendingCounts
+
 STEP_MS = 10_000
 """Nodes report their traffic at multiples of this interval."""
 REPORT_DELAY_MS = 2_000
@@ -69,7 +71,8 @@ class SubscriptionLevels(NamedTuple):
     acknowledged: Mapping[str, int]
     backlog_exact: bool = True
     behind: Sequence[tuple[int, tuple[int, int]]] = ()
-    """The segment id and the hashes of each key range in which a message has waited for several seconds."""
+    """The segment id and the hashes of each key range whose next message has waited for several seconds."""
+    counts: PendingCounts = PendingCounts()
 
     def acknowledged_since(self, earlier: Mapping[str, int]) -> int:
         """Return the number of messages acknowledged since the `earlier` counts.

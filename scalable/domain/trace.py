@@ -11,6 +11,7 @@ MessageState = Literal[
     "acknowledging",
     "blocked",
     "waiting_for_parent",
+    "waiting_for_key",
     "delivered",
     "delayed",
     "waiting",

@@ -99,6 +99,9 @@ class SubscriptionLag(NamedTuple):
     type: str
     lag_ms: int
     suggested_consumers: int
+    pending_messages: int
+    blocked_keys: int
+    failing_keys: int
 
 
 def read_totals() -> Totals:
@@ -167,6 +170,9 @@ def most_lagging(*, limit: int) -> list[SubscriptionLag]:
         "type",
         "stats__lag_ms",
         "stats__suggested_consumers",
+        "stats__pending_messages",
+        "stats__blocked_keys",
+        "stats__failing_keys",
     )
     return [
         SubscriptionLag(TOPIC_SCHEME + "/".join(row[:3]), *row[3:])

@@ -20,7 +20,7 @@ from scalable.domain.subscriptions.pending import (
 )
 from scalable.domain.topics import Layout
 from scalable.metadata.subscriptions import NEW_EPOCH
-from scalable.models import SegmentSuspects
+from scalable.models import ConsumerRegistration, SegmentSuspects
 from scalable.utils import prepared
 
 _FIELDS = PendingKey.__struct_fields__
@@ -39,7 +39,8 @@ SELECT %(id)s, {_COLUMNS} FROM json_populate_recordset(NULL::scalable_pendingkey
 ON CONFLICT (subscription_id, key_id) DO UPDATE
 SET {", ".join(f"{each} = excluded.{each}" for each in _FIELDS[1:])}
 """
-_IN_RANGES = f"point(k.key_hash >> 16, k.key_hash & {MAX_HASH}) <@ ANY (%(ranges)s::text::box[])"
+_POINT = f"point(k.key_hash >> 16, k.key_hash & {MAX_HASH})"
+_IN_RANGES = f"{_POINT} <@ ANY (%(ranges)s::text::box[])"
 _FOREIGN = f"holder <> %(consumer)s AND key_id & {KEYLESS} = 0"
 # A delayed message has a row of its own, so several rows can have the hash of one key.
 _CLAIMABLE = f"""
@@ -66,6 +67,7 @@ UPDATE scalable_pendingkey
  WHERE subscription_id = %s AND holder = ANY (%s::text[])
 """
 _IS_STUCK = f"attempt ->> 1 = 'stuck' AND due_at_ms > {_NOW_MS}"
+_AWAITS_RETRY = f"has_waiting AND attempt IS NOT NULL AND due_at_ms > {_NOW_MS} AND NOT ({_IS_STUCK})"
 _MEMBER = "subscription_id = %s AND name = %s"
 
 _decode_keys = msgspec.json.Decoder(list[PendingKey]).decode
@@ -84,6 +86,11 @@ class Member(NamedTuple):
 def read_member(subscription_id: int, consumer: str) -> Member | None:
     statement = f"SELECT epoch, request_id, {_NOW_MS} FROM scalable_consumerregistration WHERE {_MEMBER}"
     return next(map(Member._make, prepared.execute(statement, [subscription_id, consumer])), None)
+
+
+def has_member(subscription_id: int, *, session_prefix: str) -> bool:
+    members = ConsumerRegistration.objects.filter(subscription_id=subscription_id)
+    return members.filter(session_id__startswith=session_prefix).exists()
 
 
 def write_request_id(subscription_id: int, consumer: str, request_id: int) -> None:
@@ -112,8 +119,7 @@ def read_keys(subscription_id: int, key_ids: Collection[int], *, claimant: str =
 
 def list_delayed_retries(subscription_id: int) -> list[PendingKey]:
     """Return the keys that wait for a retry, unless their last handler may still run."""
-    condition = f"has_waiting AND attempt IS NOT NULL AND due_at_ms > {_NOW_MS} AND NOT ({_IS_STUCK})"
-    return _select(f"SELECT {_COLUMNS} FROM {_KEYS} AND {condition}", id=subscription_id)
+    return _select(f"SELECT {_COLUMNS} FROM {_KEYS} AND {_AWAITS_RETRY}", id=subscription_id)
 
 
 def list_claimable(
@@ -187,6 +193,52 @@ def _to_boxes(layout: Layout, ranges: Collection[KeyRange]) -> str:
     """A range is a rectangle: the hashes of its segment by its bucket hashes."""
     sides = ((layout.segments[key.segment_id].hash_range, key.hashes) for key in ranges)
     return "{" + ";".join(f"({x.start},{y[0]}),({x.end},{y[1]})" for x, y in sides) + "}"
+
+
+# Blocked keys, for operators
+
+_HAS_FAILED = "coalesce(attempt ->> 2, '0') <> '0'"
+# A delayed message blocks its key only while a consumer holds it.
+_LISTED = f"""(
+SELECT * FROM {_KEYS} AND key_id < {DELAYED} AND (has_waiting OR {_HAS_FAILED}) UNION ALL
+SELECT * FROM {_KEYS} AND key_id >= {DELAYED} AND holder IS NOT NULL AND (
+    SELECT has_waiting FROM scalable_pendingkey WHERE subscription_id = %(id)s AND key_id = k.key_hash)
+) AS k"""
+_AWAITED = f"""
+WITH owned AS MATERIALIZED (
+    SELECT key AS holder, value::box[] AS boxes FROM json_each_text(%(owned)s::text::json))
+SELECT holder, count(*) FROM {_LISTED} LEFT JOIN owned USING (holder)
+ WHERE holder IS NOT NULL AND ({_POINT} <@ ANY (boxes)) IS NOT TRUE GROUP BY 1
+"""
+_RETRY = f"""
+UPDATE scalable_pendingkey SET due_at_ms = {_NOW_MS}
+ WHERE subscription_id = %(id)s AND key_id = coalesce(%(key_id)s::bigint, key_id) AND {_AWAITS_RETRY}
+"""
+
+
+def list_blocked(subscription_id: int, *, limit: int, offset: int) -> list[PendingKey]:
+    page = f"ORDER BY {_HAS_FAILED} DESC, key_id LIMIT %(limit)s OFFSET %(offset)s"
+    return _select(f"SELECT {_COLUMNS} FROM {_LISTED} {page}", id=subscription_id, limit=limit, offset=offset)
+
+
+def count_blocked(subscription_id: int) -> tuple[int, int]:
+    """Count the blocked keys, and the failing ones among them."""
+    statement = f"SELECT count(*), count(*) FILTER (WHERE {_HAS_FAILED}) FROM {_LISTED}"
+    ((blocked, failing),) = prepared.execute(statement, {"id": subscription_id}, prepare=False)
+    return blocked, failing
+
+
+def count_awaited(
+    subscription_id: int, layout: Layout, ranges: Mapping[str, Collection[KeyRange]]
+) -> dict[str, int]:
+    """Count the blocked keys that each consumer holds outside its own `ranges`."""
+    owned = msgspec.json.encode({name: _to_boxes(layout, each) for name, each in ranges.items()}).decode()
+    return dict(prepared.execute(_AWAITED, {"id": subscription_id, "owned": owned}, prepare=False))
+
+
+def retry_now(subscription_id: int, key_id: int | None) -> int:
+    """End the delay of one or all of the `list_delayed_retries`, and return their number."""
+    return prepared.run(_RETRY, {"id": subscription_id, "key_id": key_id}, prepare=False).rowcount
 
 
 # Suspects

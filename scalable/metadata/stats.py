@@ -24,6 +24,7 @@ from scalable.domain.stats import (
     rewind,
 )
 from scalable.domain.subscriptions.assignment import Ownership, SubscriptionType
+from scalable.domain.subscriptions.blocked_keys import PendingCounts
 from scalable.domain.subscriptions.dead_letters import REDRIVE_PREFIX
 from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.metadata import presence, subscriptions
@@ -322,7 +323,13 @@ def _to_summary(row: Subscription, consumers: int) -> SubscriptionSummary:
 # Measurements
 
 _MEASURED_COLUMNS = ("backlog", "lag_ms", "backlog_exact", "acknowledged")
-_STORED_COLUMNS = (*_MEASURED_COLUMNS, *Sizing._fields, "ack_rate", "stalled_since_ms")
+_STORED_COLUMNS = (
+    *_MEASURED_COLUMNS,
+    *Sizing._fields,
+    *PendingCounts._fields,
+    "ack_rate",
+    "stalled_since_ms",
+)
 _PROTECT = "SELECT id FROM {table} WHERE id = ANY(%s::bigint[]) FOR KEY SHARE SKIP LOCKED"
 
 
@@ -382,6 +389,7 @@ def _store_subscriptions(
             consumption = replace(consumption, limit=1)
         sizing = update_sizing(Sizing(*attrgetter(*Sizing._fields)(old)), consumption, elapsed_ms=elapsed_ms)
         values = {column: getattr(new, column) for column in _MEASURED_COLUMNS} | sizing._asdict()
+        values |= new.counts._asdict()
         is_stalled = old.lag_ms > 0 and new.lag_ms == old.lag_ms + elapsed_ms
         since_ms = at_ms - new.lag_ms if is_stalled else 0
         stats = SubscriptionStats(pk=row.pk, ack_rate=ack_rate, stalled_since_ms=since_ms, **values)
@@ -409,11 +417,12 @@ def _to_consumption(
         consumers=consumers,
         behind=len(set(owners.values())),
         is_divisible=any(key.size > 1 for key in owners),
-        backlog=levels.backlog,
+        backlog=max(0, levels.backlog - levels.counts.pending_messages),
         lag_ms=levels.lag_ms,
         ack_rate=ack_rate,
         msg_rate_in=topic.rates.msg_rate_in,
         shares_segments=not row.exclusive,
+        is_outage=levels.counts.is_outage(ack_rate),
     )
     if row.type == SubscriptionType.QUEUE:  # Any consumer can take any message.
         behind = min(consumers, levels.backlog) if levels.lag_ms >= BEHIND_MS else 0

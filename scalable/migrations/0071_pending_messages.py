@@ -41,6 +41,15 @@ class Migration(migrations.Migration):
         migrations.RunSQL(UNDRAIN + FORWARD, UNDRAIN + BACKWARD),
         migrations.AddField("consumerregistration", "epoch", models.BigIntegerField(db_default=0)),
         migrations.AddField("consumerregistration", "request_id", models.BigIntegerField(db_default=0)),
+        migrations.AddField(
+            "subscriptionstats", "pending_messages", models.PositiveIntegerField(default=0, db_default=0)
+        ),
+        migrations.AddField(
+            "subscriptionstats", "blocked_keys", models.PositiveIntegerField(default=0, db_default=0)
+        ),
+        migrations.AddField(
+            "subscriptionstats", "failing_keys", models.PositiveIntegerField(default=0, db_default=0)
+        ),
         migrations.CreateModel(
             "PendingKey",
             [

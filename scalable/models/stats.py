@@ -44,6 +44,9 @@ class SubscriptionStats(models.Model):
     suggested_consumers = models.PositiveIntegerField(default=1, db_default=1)
     consumers = models.PositiveIntegerField(default=0, db_default=0)
     steady_ms = models.PositiveIntegerField(default=0, db_default=0)
+    pending_messages = models.PositiveIntegerField(default=0, db_default=0)
+    blocked_keys = models.PositiveIntegerField(default=0, db_default=0)
+    failing_keys = models.PositiveIntegerField(default=0, db_default=0)
     acknowledged = models.JSONField(default=dict)
 
     def __str__(self) -> str:

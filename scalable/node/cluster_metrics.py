@@ -136,6 +136,11 @@ def webhook_metrics() -> Iterator[Metric]:
 # Consumer lag
 
 LAG_LABELS = ["topic", "subscription", "type"]
+PENDING_GAUGES = {
+    "pending_messages": "Unacknowledged messages that their key ranges have passed.",
+    "blocked_keys": "Keys whose messages wait for a retry or for a consumer.",
+    "failing_keys": "Blocked keys whose oldest message has failed.",
+}
 
 
 def lag_metrics() -> Iterator[Metric]:
@@ -145,11 +150,17 @@ def lag_metrics() -> Iterator[Metric]:
     suggested = GaugeMetricFamily(
         "scalable_subscription_suggested_consumers", "Consumers needed to keep up.", labels=LAG_LABELS
     )
+    pending = {
+        name: GaugeMetricFamily(f"scalable_subscription_{name}", text, labels=LAG_LABELS)
+        for name, text in PENDING_GAUGES.items()
+    }
     for each in read_lags():
         labels = [each.topic, each.name, each.type]
         lag.add_metric(labels, each.lag_ms / 1000)
         suggested.add_metric(labels, each.suggested_consumers)
-    yield from (lag, suggested)
+        for name, gauge in pending.items() if each.type == "STREAM" else ():
+            gauge.add_metric(labels, getattr(each, name))
+    yield from (lag, suggested, *pending.values())
 
 
 # Storage and quotas

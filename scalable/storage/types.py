@@ -493,7 +493,8 @@ class SegmentLag(NamedTuple):
     oldest_at_ms: int | None
     due_at_ms: int | None
     ranges: Sequence[tuple[int, int, int | None]]
-    """The first hash, the last hash and `oldest_at_ms` of each key range."""
+    """Each key range's first and last hash, and when the message at its frontier was stored."""
+    set_aside: int
 
 
 class Claimant(msgspec.Struct, frozen=True):

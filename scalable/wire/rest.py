@@ -12,6 +12,8 @@ from scalable.domain.producers import DeduplicationExpiry
 from scalable.domain.quotas import QuotaAction, QuotaLimit
 from scalable.domain.reports import Cause
 from scalable.domain.storage import StorageBackend, StorageSource
+from scalable.domain.subscriptions.blocked_keys import KeyState, WaitReason
+from scalable.domain.subscriptions.pending import Bound
 from scalable.domain.trace import MessageState
 from scalable.domain.transactions import AbortReason, TransactionState
 from scalable.domain.webhooks import DeliveryState, EventType, Format
@@ -846,7 +848,8 @@ class TopicStats(TypedDict):
 class KeyRangeStats(KeyRange):
     """A key range's consumer and backlog. A queue's ranges are whole segments without an owner.
 
-    `position` and `lagMs` are the offset and the age of its oldest unacknowledged message. `retainedBytes`
+    It has passed `msgPending` messages of its backlog, which are held, delayed or behind a blocked key.
+    `position` and `lagMs` are the offset and the age of the oldest of the others. `retainedBytes`
     is the segment's size from there on, including other keys. `waitsFor` lists the oldest 20 of the
     `ancestorCount` segments in which the same keys must drain first. `ancestorBacklog` is their backlog.
     """
@@ -854,6 +857,7 @@ class KeyRangeStats(KeyRange):
     owner: str | None
     nextOwner: str | None
     msgBacklog: int
+    msgPending: int
     position: int
     lagMs: int | None
     retainedBytes: int | None
@@ -863,11 +867,65 @@ class KeyRangeStats(KeyRange):
     ancestorBacklog: int
 
 
+class AcknowledgementWait(TypedDict):
+    """Others wait until a consumer acknowledges.
+
+    It holds `count` of their `keys`, or must finish `count` key ranges for a `handover` or a later `segment`.
+    """
+
+    consumer: str
+    reason: WaitReason
+    count: int
+
+
 class SubscriptionDetails(SubscriptionStats):
-    """A subscription and its key ranges. At their limit, a stuck key also holds up the rest of its range."""
+    """A subscription and its key ranges. If `blockedLimitReached` names a limit, healthy keys wait too."""
 
     keyRanges: list[KeyRangeStats]
     keyRangeLimitReached: bool
+    blockedKeys: int
+    failingKeys: int
+    blockedLimitReached: Bound | None
+    acknowledgementWaits: list[AcknowledgementWait]
+
+
+class MessageId(TypedDict):
+    """The location of a stored message."""
+
+    segmentId: int
+    offset: int
+
+
+class BlockedKey(TypedDict):
+    """A key whose messages wait. `message` is the oldest, and `attempts` counts its failures.
+
+    `key` has up to 1,024 characters. It is null if that message has no key, is unreadable, or is beyond what
+    one request decodes. Unless `backlogExact` is true, the key has more than `msgPending` pending messages.
+    """
+
+    keyId: str
+    key: str | None
+    state: KeyState
+    holder: str | None
+    attempts: int
+    lastError: str | None
+    nextRetryAtMs: int | None
+    message: MessageId | None
+    msgPending: int
+    backlogExact: bool
+
+
+class BlockedKeyPage(Page):
+    """A page of blocked keys, the failing ones first."""
+
+    keys: list[BlockedKey]
+    total: int
+
+
+class RetriedKeys(TypedDict):
+    """The number of keys whose retry delay has ended early."""
+
+    retried: int
 
 
 class AssignmentUnit(KeyRange):
@@ -1197,13 +1255,6 @@ class StatsHistory(TypedDict):
 # Messages
 
 
-class MessageId(TypedDict):
-    """The location of a stored message."""
-
-    segmentId: int
-    offset: int
-
-
 class Published(TypedDict):
     """The locations of the stored messages, in request order."""
 
@@ -1265,8 +1316,8 @@ class DeadLetterId(MessageId):
 class TracedDelivery(TypedDict):
     """A message's state in one subscription.
 
-    `deliveries` counts a queue's attempts while the message is unacknowledged. `consumer` has claimed the
-    message in a queue, or owns its key in a stream. `dueAtMs` is the end of a claim or a delay.
+    `deliveries` counts a queue's attempts or a stream worker's failures while the message is unacknowledged.
+    `consumer` has the message or its key. `dueAtMs` is the end of a claim or a delay.
     `transactionId` wrote the message, blocks it or will acknowledge it.
     """
 

@@ -13,6 +13,7 @@ from rest_framework.request import Request
 from scalable.api.core.parsing import Body, Query
 from scalable.api.rest.common import (
     MAX_BIGINT,
+    MAX_TIME_MS,
     SUBSCRIPTION,
     TOPIC,
     Identifier,
@@ -59,6 +60,7 @@ from scalable.domain.errors import (
 )
 from scalable.domain.names import TopicName, validate_part
 from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.domain.subscriptions.blocked_keys import BlockedKey
 from scalable.domain.subscriptions.dead_letters import default_topic
 from scalable.domain.subscriptions.lag import RangeProgress
 from scalable.metadata.presence import ConnectedClient
@@ -69,7 +71,7 @@ from scalable.node.leader import SessionState
 from scalable.node.limits import Throttle
 from scalable.node.runtime import node
 from scalable.services.access import authorization
-from scalable.services.controller import checkpoints
+from scalable.services.controller import blocked_keys, checkpoints
 from scalable.services.controller.assignment import Unit
 from scalable.services.messages import redrive as redrive_service
 from scalable.services.messages.publish import NewMessage
@@ -241,10 +243,18 @@ def get_subscription(topic: TopicName, subscription: str, request: Request) -> r
 
 def _serialize_details(stats: SubscriptionStats) -> rest.SubscriptionDetails:
     ranges = subscription_stats.read_progress(stats.subscription, stats.backlog)
+    counts = blocked_keys.read_counts(stats.subscription, stats.backlog.set_aside)
     return {
         **serialize_subscription_stats(stats, session_lookup(stats.subscription)),
         "keyRanges": list(map(_serialize_progress, ranges)),
         "keyRangeLimitReached": subscription_stats.is_at_range_limit(stats.subscription, ranges),
+        "blockedKeys": counts.blocked_keys,
+        "failingKeys": counts.failing_keys,
+        "blockedLimitReached": counts.bound,
+        "acknowledgementWaits": [
+            {"consumer": each.consumer, "reason": each.reason, "count": each.amount}
+            for each in blocked_keys.list_waits(stats.subscription, stats.backlog)
+        ],
     }
 
 
@@ -253,7 +263,8 @@ def _serialize_progress(progress: RangeProgress) -> rest.KeyRangeStats:
         **serialize_key_range(progress.key),
         "owner": progress.owner,
         "nextOwner": progress.next_owner,
-        "msgBacklog": progress.messages,
+        "msgBacklog": progress.messages + progress.set_aside,
+        "msgPending": progress.set_aside,
         "position": progress.position,
         "lagMs": progress.lag_ms,
         "retainedBytes": progress.retained_bytes,
@@ -599,6 +610,95 @@ def _serialize_peeked(message: PeekedMessage) -> rest.PeekedMessage:
         "deliverAtMs": message.deliver_at_ms,
         **labels_to_json(message.attributes, encrypted=record.is_encrypted),
     }
+
+
+# Blocked keys
+
+KeyId = Annotated[str, Meta(pattern=r"^[0-7]?[0-9a-f]{1,15}(?!\n)$")]
+
+
+class BlockedKeysQuery(Query):
+    limit: Annotated[int, Meta(ge=1, le=MAX_PEEKED)] = MAX_PEEKED
+    offset: Identifier = 0
+
+
+@api.get(
+    f"{SUBSCRIPTION}/blockedKeys",
+    Permission.READ,
+    errors=[
+        TopicNotFound,
+        SubscriptionNotFound,
+        SubscriptionTypeMismatch,
+        PulsarUnavailable,
+        StoredBatchLost,
+    ],
+)
+def list_blocked_keys(topic: TopicName, subscription: str, query: BlockedKeysQuery) -> rest.BlockedKeyPage:
+    """List the keys whose messages wait for a retry or for a consumer."""
+    keys, names, total = blocked_keys.list_keys(
+        name=topic, subscription=subscription, limit=query.limit, offset=query.offset
+    )
+    end = query.offset + query.limit
+    return {
+        "keys": [_serialize_blocked(each, names.get(each.oldest) if each.oldest else None) for each in keys],
+        "total": total,
+        "nextOffset": end if end < total else None,
+    }
+
+
+def _serialize_blocked(key: BlockedKey, name: str | None) -> rest.BlockedKey:
+    stored = key.stored
+    return {
+        "keyId": blocked_keys.format_key_id(stored.key_id),
+        "key": name,
+        "state": key.state,
+        "holder": stored.holder,
+        "attempts": key.failures,
+        "lastError": (stored.attempt.error or None) if stored.attempt else None,
+        "nextRetryAtMs": min(stored.due_at_ms, MAX_TIME_MS) if stored.attempt and not stored.holder else None,
+        "message": {"segmentId": key.oldest[0], "offset": key.oldest[1]} if key.oldest else None,
+        "msgPending": key.messages,
+        "backlogExact": key.is_exact,
+    }
+
+
+class RetryKeysQuery(Query):
+    """Without `keyId`, all failed keys are retried."""
+
+    key_id: KeyId | None = None
+
+
+@api.post(
+    f"{SUBSCRIPTION}/blockedKeys/retry",
+    Permission.CONSUME,
+    errors=SEEK_ERRORS,
+    audit="subscription.retry_keys",
+)
+def retry_blocked_keys(
+    topic: TopicName, subscription: str, query: RetryKeysQuery, subject: Subject
+) -> rest.RetriedKeys:
+    """Retry failed keys now, except those whose handler timed out and may still run."""
+    key_id = None if query.key_id is None else int(query.key_id, 16)
+    return {
+        "retried": blocked_keys.retry(name=topic, subscription=subscription, key_id=key_id, subject=subject)
+    }
+
+
+class ReleaseKeyQuery(Query):
+    key_id: KeyId
+
+
+@api.post(
+    f"{SUBSCRIPTION}/blockedKeys/release",
+    Permission.CONSUME,
+    errors=SEEK_ERRORS,
+    audit="subscription.release_key",
+)
+def release_blocked_key(
+    topic: TopicName, subscription: str, query: ReleaseKeyQuery, subject: Subject
+) -> None:
+    """Take a key from a consumer that holds only messages that have expired or were skipped."""
+    blocked_keys.release(name=topic, subscription=subscription, key_id=int(query.key_id, 16), subject=subject)
 
 
 # Readers that store their own checkpoints

@@ -9,7 +9,7 @@ import click
 
 from scalable.cli.commands.messages import edit_options, read_edited
 from scalable.cli.invocation import Invocation, with_admin
-from scalable.cli.output import format_hashes
+from scalable.cli.output import abbreviate_key, format_hashes, format_timestamp
 from scalable.cli.params import (
     MESSAGE_ID,
     START,
@@ -32,10 +32,22 @@ RANGE_COLUMNS = (
     "owner",
     "nextOwner",
     "msgBacklog",
+    "msgPending",
     "position",
     "lagMs",
     "retainedBytes",
     "waitsFor",
+)
+KEY_COLUMNS = (
+    "keyId",
+    "key",
+    "state",
+    "holder",
+    "message",
+    "msgPending",
+    "attempts",
+    "nextRetry",
+    "lastError",
 )
 subscription_option = click.option("-s", "--subscription", required=True, help="Subscription name.")
 
@@ -78,11 +90,69 @@ def ranges(invocation: Invocation, admin: Admin, topic: TopicName, subscription:
     rows = [
         {**each, "hashes": format_hashes(each["hashes"])}
         for each in found["keyRanges"]
-        if not each["drained"]
+        if each["msgBacklog"] or not each["drained"]
     ]
     invocation.output.rows(rows, RANGE_COLUMNS, empty="No key ranges.")
     if found["keyRangeLimitReached"]:
         invocation.output.note("The subscription has reached its limit of key ranges.")
+
+
+@subscriptions.command("blocked-keys")
+@topic_argument
+@subscription_option
+@click.option("--limit", type=click.IntRange(1, 100), default=20, show_default=True, help="Number of keys.")
+@click.option("--offset", type=click.IntRange(0), default=0, help="Number of keys to leave out.")
+@with_admin
+def blocked_keys(
+    invocation: Invocation, admin: Admin, topic: TopicName, subscription: str, limit: int, offset: int
+) -> None:
+    """List the keys that wait for a retry or a consumer."""
+    page = admin.list_blocked_keys(topic, subscription, limit=limit, offset=offset)
+    if invocation.output.as_json:
+        invocation.output.document(page)
+        return
+    rows = [
+        {
+            **each,
+            "key": each["key"] and repr(abbreviate_key(each["key"])),
+            "nextRetry": format_timestamp(each["nextRetryAtMs"]),
+            "message": each["message"] and "{segmentId}:{offset}".format_map(each["message"]),
+            "msgPending": f"{each['msgPending']:,}{'' if each['backlogExact'] else '+'}",
+        }
+        for each in page["keys"]
+    ]
+    invocation.output.rows(rows, KEY_COLUMNS, empty="No blocked keys.")
+    if page["nextOffset"] is not None:
+        invocation.output.note(f"There are {page['total']:,}. For more, pass --offset {page['nextOffset']}.")
+
+
+@subscriptions.command("retry-keys")
+@topic_argument
+@subscription_option
+@click.option("--key-id", help="Retry only this key, as listed by blocked-keys.")
+@with_admin
+def retry_keys(
+    invocation: Invocation, admin: Admin, topic: TopicName, subscription: str, key_id: str | None
+) -> None:
+    """Retry failed keys now."""
+    count = admin.retry_blocked_keys(topic, subscription, key_id=key_id)
+    invocation.output.done(f"Retrying {count:,} {'key' if count == 1 else 'keys'}", retried=count)
+
+
+@subscriptions.command("release-key")
+@topic_argument
+@subscription_option
+@click.option("--key-id", required=True, help="The key, as listed by blocked-keys.")
+@with_admin
+def release_key(
+    invocation: Invocation, admin: Admin, topic: TopicName, subscription: str, key_id: str
+) -> None:
+    """Free a key whose held messages were dropped.
+
+    If its consumer still handles them, it may finish after the key's later messages.
+    """
+    admin.release_blocked_key(topic, subscription, key_id)
+    invocation.output.done(f"Released key {key_id}", keyId=key_id)
 
 
 @subscriptions.command()

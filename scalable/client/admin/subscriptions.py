@@ -307,6 +307,54 @@ class SubscriptionAdmin(RestClient):
         params = {"count": count}
         return page_items(self._json("GET", _path(topic, subscription, "peek"), params=params), "messages")
 
+    def list_blocked_keys(
+        self, topic: TopicName | str, subscription: str, *, limit: int = 100, offset: int = 0
+    ) -> rest.BlockedKeyPage:
+        """List the keys whose messages wait for a retry or for a consumer. This needs `read`.
+
+        Args:
+            topic: The topic name.
+            subscription: The name of a stream subscription.
+            limit: The most keys to return, up to 100.
+            offset: The `nextOffset` of the previous page.
+
+        Returns:
+            A page of keys, the failing ones first. To skip a key's oldest `message`, pass it to `skip`.
+        """
+        path, params = _path(topic, subscription, "blockedKeys"), {"limit": limit, "offset": offset}
+        return cast("rest.BlockedKeyPage", self._json("GET", path, params=params))
+
+    def retry_blocked_keys(
+        self, topic: TopicName | str, subscription: str, *, key_id: str | None = None
+    ) -> int:
+        """Retry failed keys now, except those whose handler timed out and may still run.
+
+        Args:
+            topic: The topic name.
+            subscription: The name of a stream subscription.
+            key_id: A `keyId` from `list_blocked_keys`. The default is all keys.
+
+        Returns:
+            The number of keys that were waiting for their retry.
+        """
+        path = _path(topic, subscription, "blockedKeys", "retry")
+        return int(self._json("POST", path, params={} if key_id is None else {"keyId": key_id})["retried"])
+
+    def release_blocked_key(self, topic: TopicName | str, subscription: str, key_id: str) -> None:
+        """Take a key from a consumer that holds only messages that have expired or were skipped.
+
+        If that consumer still handles them, it may finish after the key's later messages.
+
+        Args:
+            topic: The topic name.
+            subscription: The name of a stream subscription.
+            key_id: The `keyId` of a key in the state `held_after_drop`.
+
+        Raises:
+            InvalidParameter: The consumer holds a message that is still in the backlog.
+        """
+        self._call("POST", _path(topic, subscription, "blockedKeys", "release"), params={"keyId": key_id})
+
     def create_dead_letter_topic(self, topic: TopicName | str, subscription: str) -> None:
         """Create a subscription's default dead-letter topic, unless it exists. Workers call this.
 

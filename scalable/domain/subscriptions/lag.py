@@ -1,15 +1,19 @@
 """Decide why a subscription lags. See docs/design/diagnosis.md."""
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Literal, NamedTuple
 
 from msgspec import Struct
 from msgspec.structs import replace
 
+from scalable.domain.keyspace import bucket_hash
 from scalable.domain.sizing import CATCH_UP_SECONDS
 from scalable.domain.subscriptions.balance import MIN_HOT_MESSAGES
+from scalable.domain.subscriptions.blocked_keys import MANY_KEYS, BlockedKey, PendingCounts
 from scalable.domain.subscriptions.key_ranges import KeyRange
+from scalable.domain.subscriptions.pending import Bound
 
 OBSERVATION_MS = 8_000
 """A little less than the time between two diagnoses."""
@@ -24,6 +28,10 @@ Obstacle = Literal["sole_consumer", "exclusive", "encrypted_batches", "checkpoin
 Cause = Literal[
     "no_consumers",
     "disconnected_consumer",
+    "blocked_limit",
+    "failing_keys",
+    "failing_message",
+    "held_keys",
     "stuck_message",
     "hot_key",
     "idle_consumers",
@@ -34,8 +42,9 @@ Cause = Literal[
 
 
 class RangeProgress(NamedTuple):
-    """A key range's owner and backlog. `position` and `lag_ms` describe its oldest waiting message.
+    """A key range's owner and backlog. `position` and `lag_ms` describe the oldest of its `messages`.
 
+    Those do not include the pending ones, which it has `set_aside`.
     `blockers` are the ids of the segments that it waits for, and `ancestor_messages` their backlog.
     """
 
@@ -43,6 +52,7 @@ class RangeProgress(NamedTuple):
     owner: str | None
     next_owner: str | None
     messages: int
+    set_aside: int
     position: int
     lag_ms: int | None
     retained_bytes: int | None
@@ -59,6 +69,24 @@ class WaitingKey(NamedTuple):
     share: float
 
 
+class OldestKey(NamedTuple):
+    """The key with the oldest pending message, and that message's age and retained storage."""
+
+    key: BlockedKey
+    segment_id: int
+    offset: int
+    lag_ms: int
+    retained_bytes: int
+
+
+class Blockage(NamedTuple):
+    """A subscription's pending messages. `awaited` counts each holder's keys that others wait for."""
+
+    counts: PendingCounts
+    awaited: Mapping[str, int]
+    oldest: OldestKey | None
+
+
 class Watch(Struct, frozen=True, rename="camel"):
     """What one diagnosis leaves for the next: `consumer` has been at `positions` since `since_ms`."""
 
@@ -70,7 +98,7 @@ class Watch(Struct, frozen=True, rename="camel"):
 
 
 class Explanation(Struct, frozen=True, rename="camel", omit_defaults=True):
-    """The details of a lag problem. `segment_id` and `offset` name a stuck message or a hot key's.
+    """The details of a lag problem. `segment_id` and `offset` name the message that shows the cause.
 
     A stuck message `is_awaited` if a handover or a later segment waits for it.
     """
@@ -84,6 +112,9 @@ class Explanation(Struct, frozen=True, rename="camel", omit_defaults=True):
     bucket_hash: int | None = None
     idle_consumers: int | None = None
     obstacle: Obstacle | None = None
+    keys: int | None = None
+    attempts: int | None = None
+    bound: Bound | None = None
     watch: Watch | None = None
 
 
@@ -91,6 +122,12 @@ def find_oldest(ranges: Sequence[RangeProgress]) -> RangeProgress | None:
     """Return the range with the oldest message that a consumer can have."""
     waiting = (each for each in ranges if each.owner and each.messages)
     return max(waiting, key=lambda each: (each.lag_ms or 0, -each.position), default=None)
+
+
+def _continue_watch(previous: Watch | None, consumer: str | None, positions: int, now_ms: int) -> Watch:
+    if previous and (previous.consumer, previous.positions) == (consumer, positions):
+        return replace(previous, checked_at_ms=now_ms)
+    return Watch(consumer, positions, now_ms, now_ms, previous is not None)
 
 
 def _blame(cause: Cause, progress: RangeProgress, key: WaitingKey) -> Explanation:
@@ -113,7 +150,7 @@ class Lag:
 
     def update(self, known: Explanation | None) -> Explanation:
         """Keep a cause that the key ranges have shown. Otherwise, find one in the current rates."""
-        if known and (known.consumer or known.obstacle):
+        if known and (known.consumer or known.obstacle or known.keys or known.offset is not None):
             return known
         return replace(self._explain_by_rates(), watch=known.watch if known else None)
 
@@ -123,6 +160,55 @@ class Lag:
         if self.suggested_consumers > self.consumers:
             return Explanation("too_few_consumers")
         return Explanation("slow_consumers" if self.clears_in_seconds is None else "catching_up")
+
+    def explain_blockage(
+        self,
+        blockage: Blockage,
+        ranges: Sequence[RangeProgress],
+        *,
+        disconnected: Collection[str],
+        previous: Watch | None,
+        now_ms: int,
+    ) -> Explanation | None:
+        """Find a cause among the pending messages. Return None to leave the decision to `explain`."""
+        (counts, _, oldest), ordered = blockage, find_oldest(ranges)
+        watch = _continue_watch(previous, None, 0, now_ms)
+        if counts.bound:
+            return Explanation("blocked_limit", keys=counts.blocked_keys, bound=counts.bound, watch=watch)
+        if self.suggested_consumers > self.consumers:  # The other keys are behind too.
+            return None
+        if counts.failing_keys >= MANY_KEYS:
+            return Explanation("failing_keys", keys=counts.failing_keys, watch=watch)
+        if oldest is None or (ordered and (ordered.lag_ms or 0) > oldest.lag_ms):
+            return None
+        if (holder := oldest.key.stored.holder) in disconnected:
+            return Explanation("disconnected_consumer", consumer=holder, watch=watch)
+        watch = _continue_watch(previous, holder, oldest.offset, now_ms)
+        if found := self._explain_key(oldest, blockage, watch):
+            return replace(found, watch=watch)
+        return (
+            None if ordered and self._is_lagging(ordered) else replace(self._explain_by_rates(), watch=watch)
+        )
+
+    def _explain_key(self, oldest: OldestKey, blockage: Blockage, watch: Watch) -> Explanation | None:
+        key, holder = oldest.key, oldest.key.stored.holder
+        blame = partial(
+            Explanation,
+            segment_id=oldest.segment_id,
+            offset=oldest.offset,
+            consumer=holder,
+            bucket_hash=bucket_hash(key.stored.key_id),
+        )
+        if key.failures:
+            return blame("failing_message", attempts=key.failures, retained_bytes=oldest.retained_bytes)
+        if holder and (holder in blockage.awaited or key.state == "held_after_drop"):
+            return Explanation("held_keys", consumer=holder, keys=blockage.awaited.get(holder, 1))
+        # While many keys catch up, a held message may only wait for its turn.
+        has_turn = key.stored.is_paused or blockage.counts.blocked_keys < MANY_KEYS
+        if holder and has_turn and self._is_stuck(watch):
+            return blame("stuck_message", retained_bytes=oldest.retained_bytes)
+        is_hot = not key.is_exact or key.messages > max(MIN_HOT_MESSAGES, HOT_SHARE * self.backlog)
+        return blame("hot_key") if is_hot else None
 
     def explain(
         self,
@@ -137,13 +223,11 @@ class Lag:
         """Find the cause for an ordered subscription. `keys` is a sample of the range of `find_oldest`."""
         if (oldest := find_oldest(ranges)) is None:
             return self._explain_by_rates()
-        watch = Watch(oldest.owner, self._sum_positions(oldest, ranges), now_ms, now_ms, previous is not None)
+        watch = _continue_watch(previous, oldest.owner, self._sum_positions(oldest, ranges), now_ms)
         if oldest.owner in disconnected:  # The wait for a stuck message starts again when it returns.
             return Explanation(
                 "disconnected_consumer", consumer=oldest.owner, watch=replace(watch, consumer=None)
             )
-        if previous and (previous.consumer, previous.positions) == (watch.consumer, watch.positions):
-            watch = replace(previous, checked_at_ms=now_ms)
         owners = [each.next_owner or each.owner for each in ranges if each.owner and self._is_lagging(each)]
         idle = max(0, self.consumers - len(set(owners)))
         first = min(keys, key=lambda key: key.offset, default=None)
@@ -176,8 +260,6 @@ class Lag:
 
     def _sum_positions(self, oldest: RangeProgress, ranges: Sequence[RangeProgress]) -> int:
         """A message may only wait for its turn while its consumer works through another range's backlog."""
-        if oldest.key.size == 1:
-            return oldest.position
         own = (each for each in ranges if each.owner == oldest.owner)
         return sum(each.position for each in own if each is oldest or self._is_lagging(each))
 

@@ -10,24 +10,29 @@ from scalable.domain.diagnosis import Finding, Problem, describe_lag
 from scalable.domain.errors import ScalableError
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.lag import (
+    Blockage,
     Explanation,
     Lag,
     Obstacle,
+    OldestKey,
     RangeProgress,
     WaitingKey,
     Watch,
     find_oldest,
 )
 from scalable.metadata import diagnosis as facts
-from scalable.metadata import subscriptions
+from scalable.metadata import pending, subscriptions
+from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.stats import SubscriptionSummary
 from scalable.metadata.subscriptions import SubscriptionRecord
+from scalable.services.controller import blocked_keys
 from scalable.services.decoding import Scan, is_encrypted_batch
 from scalable.services.stats.subscriptions import is_at_range_limit, read_progress
-from scalable.services.subscriptions.backlog import read_backlog
+from scalable.services.subscriptions.backlog import Backlog, read_backlog
 from scalable.services.subscriptions.counting import read_batches
 from scalable.services.subscriptions.key_ranges import sample_hashes
 from scalable.storage.pulsar import payloads
+from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey
 from scalable.wire.records.batch import decode_batch
 
@@ -77,16 +82,45 @@ def _to_lag(summary: SubscriptionSummary) -> Lag:
 
 def _inspect(record: SubscriptionRecord, lag: Lag, previous: Watch | None, now_ms: int) -> Explanation:
     layout = subscriptions.read_layout(record.incarnation)
-    ranges = read_progress(record, read_backlog(record, layout, Scan(cpu_seconds=SCAN_CPU_SECONDS)))
+    backlog = read_backlog(record, layout, Scan(cpu_seconds=SCAN_CPU_SECONDS))
+    # The pending messages are aged last, so that they come first among messages of the same batch.
+    ranges, blockage = read_progress(record, backlog), _read_blockage(record, backlog)
+    disconnected = subscriptions.disconnected_consumers(record.subscription_id)
+    if blockage and (
+        found := lag.explain_blockage(
+            blockage, ranges, disconnected=disconnected, previous=previous, now_ms=now_ms
+        )
+    ):
+        return found
     oldest = find_oldest(ranges)
     return lag.explain(
         ranges,
         obstacle=_find_obstacle(record, ranges),
         keys=_sample_keys(record, oldest) if oldest else (),
-        disconnected=subscriptions.disconnected_consumers(record.subscription_id),
+        disconnected=disconnected,
         previous=previous,
         now_ms=now_ms,
     )
+
+
+def _read_blockage(record: SubscriptionRecord, backlog: Backlog) -> Blockage | None:
+    if not backlog.set_aside:
+        return None
+    waits = blocked_keys.list_waits(record, backlog)
+    awaited = {each.consumer: each.amount for each in waits if each.reason == "keys"}
+    return Blockage(blocked_keys.read_counts(record, backlog.set_aside), awaited, _find_oldest_key(record))
+
+
+def _find_oldest_key(record: SubscriptionRecord) -> OldestKey | None:
+    key_id = get_storage().find_oldest_key(incarnation=record.incarnation, subscription=record.name)
+    stored = [] if key_id is None else pending.read_keys(record.subscription_id, [key_id])
+    keys = {each.oldest: each for each in blocked_keys.describe_keys(record, stored) if each.oldest}
+    for location, head in get_storage().find_heads(incarnation=record.incarnation, positions=keys).items():
+        since_ms = max(head.stored_at_ms, head.deliver_at_ms if record.has_deferred else 0)
+        return OldestKey(
+            keys[location], *location, milliseconds(database_now()) - since_ms, head.retained_bytes
+        )
+    return None
 
 
 def _find_obstacle(record: SubscriptionRecord, ranges: Sequence[RangeProgress]) -> Obstacle | None:

@@ -14,8 +14,9 @@ from scalable.domain.segments import Segment
 from scalable.domain.subscriptions import dead_letters
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.key_ranges import KeyRange
+from scalable.domain.subscriptions.pending import Location, PendingKey
 from scalable.domain.trace import MessageState
-from scalable.metadata import subscriptions, topics
+from scalable.metadata import pending, subscriptions, topics
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.metadata.topics import TopicRecord
@@ -118,6 +119,13 @@ class _Deliveries:
         backlogs = read_backlogs(topic, ordered)
         self._backlogs = {each.name: backlog for each, backlog in zip(ordered, backlogs, strict=True)}
         self._owners = subscriptions.ownerships_by_subscription([each.subscription_id for each in ordered])
+        self._segment_hash = segment_hash(key_hash(key))
+        self._pending = {
+            each.name: found
+            for each in ordered
+            if self._backlogs[each.name].set_aside
+            for found in pending.read_keys(each.subscription_id, [key_hash(key)])
+        }
         self._pins = get_storage().find_pins(incarnation=topic.incarnation)
         self._now_ms = milliseconds(database_now())
 
@@ -154,14 +162,44 @@ class _Deliveries:
             return Delivery("blocked", transaction_id=blocker)
         if is_queue:
             return self._describe_job(message, state)
+        return self._describe_ordered(subscription, (segment.segment_id, message.offset), state)
+
+    def _describe_ordered(
+        self, subscription: SubscriptionRecord, location: Location, state: OffsetState
+    ) -> Delivery:
         if subscription.has_deferred and state.due_at_ms:
             return Delivery("delayed", due_at_ms=state.due_at_ms)
-        unit = KeyRange(segment.segment_id, (self._bucket_hash, self._bucket_hash))
+        if (key := self._pending.get(subscription.name)) and (found := self._describe_pending(key, location)):
+            return found
+        unit = KeyRange(location[0], (self._bucket_hash, self._bucket_hash))
         if self._backlogs[subscription.name].find_blockers(unit):
             return Delivery("waiting_for_parent")
-        owned = self._owners[subscription.subscription_id].owned
-        ownership = next((each for key, each in owned.items() if key.contains(unit)), None)
-        return Delivery("unacknowledged", consumer=ownership.owner if ownership else None)
+        return Delivery("unacknowledged", consumer=self._find_owner(subscription, location[0]))
+
+    def _describe_pending(self, key: PendingKey, location: Location) -> Delivery | None:
+        failures = key.attempt.failures if key.attempt and key.attempt.location == location else 0
+        if key.held_until and location <= key.held_until:
+            return Delivery("delivered", failures, key.holder)
+        if failures and key.due_at_ms > self._now_ms:
+            return Delivery("delayed", failures, due_at_ms=key.due_at_ms)
+        if failures:
+            return Delivery("waiting", failures)
+        is_blocked = key.has_waiting and (key.held_until or key.attempt)
+        return Delivery("waiting_for_key", consumer=key.holder) if is_blocked else None
+
+    def _find_owner(self, subscription: SubscriptionRecord, segment_id: int) -> str | None:
+        """A pending message of a drained range goes to the key's owner in a descendant."""
+        segments = self._topic.layout.segments
+        for key, each in self._owners[subscription.subscription_id].owned.items():
+            if (
+                each.owner
+                and key.has_hash(self._bucket_hash)
+                and key.segment_id in segments
+                and segments[key.segment_id].hash_range.contains(self._segment_hash)
+                and (key.segment_id == segment_id or subscription.type is SubscriptionType.STREAM)
+            ):
+                return each.owner
+        return None
 
     def _describe_job(self, message: BrowsedMessage, state: OffsetState) -> Delivery:
         if state.claimant is not None:

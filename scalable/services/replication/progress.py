@@ -20,6 +20,7 @@ from scalable.domain.keyspace import FULL_RANGE, key_hash, segment_hash
 from scalable.domain.names import TopicName
 from scalable.domain.ranges import Ranges, clip_ranges, intersect_ranges, merge_ranges, subtract_ranges
 from scalable.domain.replication import (
+    MAX_BLOCKED_HASHES,
     MAX_RANGES,
     NOTHING,
     Coverage,
@@ -31,6 +32,7 @@ from scalable.domain.replication import (
     SourceMessage,
     cover_local_ranges,
     cover_replicated_ranges,
+    divide_at_blocked,
     find_selectors,
     find_sources,
     find_uncovered,
@@ -355,10 +357,11 @@ def collect(
     after = {key: replace(scan, done=done[key], parts=()) for key, scan in before.items()}
     for key, passed in divided.items():
         shared = 0, cursors[key].next_offset
-        todo = {
-            hashes: subtract_ranges(ranges, merge_ranges([shared, *before[key].find_done(hashes)]))
-            for hashes, ranges in passed.items()
-        }
+        todo = {}
+        for hashes, ranges in passed.items():
+            known = merge_ranges([shared, *before[key].find_done(hashes)])
+            # One scan over closed gaps is cheaper than one for each, and restores any dropped ranges.
+            todo[hashes] = subtract_ranges(ranges, known[:1] if len(ranges) == 1 else known)
         found, scanned = topic.scan_key_ranges(
             key, todo, identify, max_batches=PASS_BATCHES // len(divided) + 1
         )
@@ -394,18 +397,36 @@ def cover_deleted(topic: TopicStreams, subscription: SubscriptionRecord) -> None
 def _read_cursors(
     topic: TopicStreams, subscription: SubscriptionRecord
 ) -> tuple[dict[int, CursorBacklog], dict[int, Ranges], dict[int, dict[Hashes, Ranges]]]:
-    """Return each segment's slowest cursor, the offsets that all have passed, and those of each key range."""
+    """Return each segment's slowest cursor, the offsets that all have passed, and those of each part."""
     segments, by_id = topic.layout.segments, defaultdict(list)
     for row in get_storage().backlogs(incarnation=topic.incarnation, subscription=subscription.name):
         if row.segment_id in segments:
             by_id[row.segment_id].append(row)
     limit = MAX_ACKNOWLEDGED_RANGES if subscription.type is SubscriptionType.QUEUE else MAX_RANGES
     passed = {key: _read_passed(topic, rows, limit) for key, rows in by_id.items()}
+    parts = passed | {
+        key: _read_parts(SegmentKey(topic.incarnation, key), subscription.name, passed[key])
+        for key, rows in by_id.items()
+        if any(row.set_aside for row in rows)
+    }
     return (
         {key: min(rows, key=attrgetter("next_offset")) for key, rows in by_id.items()},
         {key: reduce(intersect_ranges, each.values()) for key, each in passed.items()},
-        {key: each for key, each in passed.items() if len(each) > 1},
+        {key: each for key, each in parts.items() if len(each) > 1},
     )
+
+
+def _read_parts(key: SegmentKey, subscription: str, passed: Mapping[Hashes, Ranges]) -> dict[Hashes, Ranges]:
+    """Cut the key ranges at their blocked hashes, so that pending messages leave no gaps in the others."""
+    cursors = get_storage().read_blocked_hashes(key, subscription=subscription)
+    total, parts = sum(len(blocked) for _, _, blocked in cursors), {}
+    for hashes, position, blocked in cursors:
+        if blocked:
+            share = max(1, MAX_BLOCKED_HASHES * len(blocked) // total)
+            parts |= divide_at_blocked(hashes, position, blocked, max_groups=share)
+        else:
+            parts[hashes] = passed.get(hashes, ())
+    return parts
 
 
 def _read_passed(topic: TopicStreams, rows: Sequence[CursorBacklog], limit: int) -> dict[Hashes, Ranges]:

@@ -35,6 +35,7 @@ from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.stats import SubscriptionFilter, SubscriptionSummary, Totals
 from scalable.metadata.subscriptions import AssignedConsumer, SubscriptionRecord
 from scalable.services.access.authorization import visible_scopes
+from scalable.services.controller.blocked_keys import read_counts
 from scalable.services.decoding import Scan
 from scalable.services.subscriptions.backlog import (
     Backlog,
@@ -107,7 +108,7 @@ def collect_stats(*, seconds: float = WORK_SECONDS) -> int:
 def measure(
     incarnations: list[int], *, now_ms: int, counter: DividedCounter | None = None
 ) -> dict[int, Measurement]:
-    """Measure the topics that exist. Only divided backlogs need queries of their own."""
+    """Measure the topics that exist. Only divided backlogs and blocked keys need queries of their own."""
     until_ms = reported_until_ms(now_ms)
     traffic = stats.sum_traffic(
         incarnations, range(until_ms - RATE_WINDOW_MS, until_ms, STEP_MS), by="topic_id"
@@ -174,8 +175,9 @@ def _subscription_levels(
         for first, last, since_ms in each.ranges
         if since_ms and min(now_ms - since_ms, ages_ms.get(each.segment_id, 0)) >= BEHIND_MS
     ]
+    counts = read_counts(record, sum(each.set_aside for each in segments))
     return SubscriptionLevels(
-        sum(pending.values()), max([0, *ages_ms.values()]), acknowledged, is_exact, behind
+        sum(pending.values()), max([0, *ages_ms.values()]), acknowledged, is_exact, behind, counts
     )
 
 

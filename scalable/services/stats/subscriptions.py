@@ -37,7 +37,6 @@ from scalable.services.subscriptions.backlog import (
 from scalable.storage.postgres import stats as storage_stats
 from scalable.storage.registry import get_storage
 
-DIVISIONS_TO_ISOLATE = 2
 PRODUCERS_LIMIT = 1_000
 _TOPIC_QUERIES = (
     NOW,
@@ -215,24 +214,25 @@ def read_progress(subscription: SubscriptionRecord, backlog: Backlog) -> list[Ra
                 key=each.key,
                 owner=ownership.owner,
                 next_owner=ownership.next_owner or None,
-                messages=each.messages,
+                messages=each.messages - each.set_aside,
+                set_aside=each.set_aside,
                 position=each.position,
                 lag_ms=max(0, now_ms - max(head.stored_at_ms, due_at_ms)) if head else None,
                 retained_bytes=head.retained_bytes if head else None,
                 is_drained=each.is_drained,
                 blockers=sorted({blocker.key.segment_id for blocker in blockers}),
-                ancestor_messages=sum(blocker.messages for blocker in blockers),
+                ancestor_messages=sum(blocker.messages - blocker.set_aside for blocker in blockers),
             )
         )
     return found
 
 
 def is_at_range_limit(subscription: SubscriptionRecord, ranges: Sequence[RangeProgress]) -> bool:
-    """Return whether a subscription that shares segments has no room to isolate a key."""
+    """Return whether a subscription that shares segments has no room for another key range."""
     if not subscription.shares_segments:
         return False
     spare = count_spare_divisions([each.key for each in ranges])
-    return min(spare, count_free_cursors(subscription.incarnation)) < DIVISIONS_TO_ISOLATE
+    return min(spare, count_free_cursors(subscription.incarnation)) < 1
 
 
 def assignments(*, name: TopicName, subscription: str) -> Assignments:

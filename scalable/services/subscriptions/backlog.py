@@ -101,6 +101,10 @@ class Backlog:
         return sum(segment.messages for segment in self.segments.values())
 
     @property
+    def set_aside(self) -> int:
+        return sum(cursor.set_aside for segment in self.segments.values() for cursor in segment.cursors)
+
+    @property
     def exact(self) -> bool:
         return all(segment.exact for segment in self.segments.values())
 
@@ -191,12 +195,15 @@ def _segment_backlog(
     incarnation: int, segment: Segment, cursors: tuple[CursorBacklog, ...], scan: Scan
 ) -> SegmentBacklog:
     if len(cursors) == 1:
-        whole = RangeBacklog.of(cursors[0], cursors[0].backlog, cursors[0].next_offset)
-        return SegmentBacklog(segment, cursors, whole.messages, (whole,))
-    count = DividedCount(Unacknowledged(incarnation, cursors), scan)
-    ranges = count.list_ranges()
+        (cursor,) = cursors
+        whole = RangeBacklog.of(cursor, cursor.ordered_backlog, cursor.ordered_offset)
+        return SegmentBacklog(segment, cursors, cursor.backlog, (whole.add_set_aside(cursor.set_aside),))
+    count = DividedCount(Unacknowledged(incarnation, cursors, for_owner=True), scan)
+    ordered = count.list_ranges()
+    uncertain = count.at_most - sum(each.messages for each in ordered)
+    ranges = tuple(each.add_set_aside(row.set_aside) for each, row in zip(ordered, cursors, strict=True))
     messages = sum(each.messages for each in ranges)
-    return SegmentBacklog(segment, cursors, messages, ranges, count.exact, count.at_most - messages)
+    return SegmentBacklog(segment, cursors, messages, ranges, count.exact, uncertain)
 
 
 def count_divided(
@@ -216,12 +223,12 @@ def count_divided(
 
 
 def read_heads(incarnation: int, backlog: Backlog) -> dict[KeyRange, Head]:
-    """Describe the oldest message of each range that has a backlog."""
+    """Describe the oldest message of each range that has a backlog, apart from pending messages."""
     positions = {
         each.key: (key, each.position)
         for key, segment in backlog.segments.items()
         for each in segment.ranges
-        if each.messages and each.position < segment.stable_offset
+        if each.messages > each.set_aside and each.position < segment.stable_offset
     }
     heads = get_storage().find_heads(incarnation=incarnation, positions=set(positions.values()))
     return {key: heads[position] for key, position in positions.items() if position in heads}

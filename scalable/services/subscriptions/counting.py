@@ -76,17 +76,27 @@ class Unacknowledged:
         is_complete: False if acknowledgements are missing, because there are too many or the ranges changed.
     """
 
-    def __init__(self, incarnation: int, cursors: Sequence[CursorBacklog]) -> None:
-        """Read the individual acknowledgements, if there are any. Raises SegmentStoreMissing."""
+    def __init__(
+        self, incarnation: int, cursors: Sequence[CursorBacklog], *, for_owner: bool = False
+    ) -> None:
+        """With `for_owner`, leave out the pending messages. Raises SegmentStoreMissing."""
         self.cursors, self.store = cursors, SegmentKey(incarnation, cursors[0].segment_id)
         self._starts = [cursor.first_hash for cursor in cursors[1:]]
         end, limit, runs = cursors[0].stable_offset, MAX_PENDING_RANGES // len(cursors), {}
-        if scattered := [cursor for cursor in cursors if cursor.acknowledged]:
-            found = get_storage().cursors(self.store, subscription=cursors[0].subscription, max_ranges=limit)
+        firsts = {each.hashes: each.ordered_offset if for_owner else each.next_offset for each in cursors}
+        scattered = [
+            each
+            for each in cursors
+            if (each.acknowledged or each.set_aside) and firsts[each.hashes] < each.frontier
+        ]
+        if scattered:
+            found = get_storage().cursors(
+                self.store, subscription=cursors[0].subscription, max_ranges=limit, for_owner=for_owner
+            )
             runs = {each.hashes: merge_ranges([(0, each.position), *each.acknowledged]) for each in found}
         self.is_complete = all(each.hashes in runs and len(runs[each.hashes]) < limit for each in scattered)
         self.by_cursor = [
-            subtract_ranges([(each.next_offset, end)], runs.get(each.hashes, ())) for each in cursors
+            subtract_ranges([(firsts[each.hashes], end)], runs.get(each.hashes, ())) for each in cursors
         ]
         self.offsets = merge_ranges(chain.from_iterable(self.by_cursor))
         passed = merge_ranges(run for each in self.by_cursor for run in subtract_ranges([(0, end)], each))
@@ -154,18 +164,23 @@ def read_common_backlog(incarnation: int, is_counted: Callable[[str], bool]) -> 
 class RangeBacklog(NamedTuple):
     """A key range's unacknowledged messages. In a long backlog, a sample decides each range's part of them.
 
-    No due message waits below `position`. Unless the count is an estimate, the oldest one is there.
+    Only the messages that are `set_aside` can be below `position`. Unless the count is an estimate, the
+    oldest of the others is there.
     """
 
     key: KeyRange
     messages: int
     position: int
     is_drained: bool
+    set_aside: int = 0
 
     @classmethod
     def of(cls, cursor: CursorBacklog, messages: int, position: int) -> "RangeBacklog":
         is_drained = cursor.terminated and max(position, cursor.ordered_offset) >= cursor.end_offset
         return cls(cursor.key_range, messages, position, is_drained)
+
+    def add_set_aside(self, count: int) -> "RangeBacklog":
+        return self._replace(messages=self.messages + count, set_aside=count)
 
 
 class DividedCount:

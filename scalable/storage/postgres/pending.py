@@ -5,8 +5,8 @@ from collections.abc import Mapping, Sequence
 
 from scalable.domain.errors import PositionInvalid
 from scalable.domain.ranges import merge_ranges
-from scalable.domain.subscriptions.key_ranges import KeyRange
-from scalable.domain.subscriptions.pending import MAX_PENDING_MESSAGES
+from scalable.domain.subscriptions.key_ranges import Hashes, KeyRange
+from scalable.domain.subscriptions.pending import MAX_PENDING_MESSAGES, Location
 from scalable.storage.postgres.base import PostgresBase, key_parameters, multirange, to_json
 from scalable.storage.types import CursorChange, HoldRequest, KeyScan, PendingMessage, Ranges, SegmentKey
 from scalable.utils import prepared
@@ -14,6 +14,24 @@ from scalable.utils import prepared
 _SET_ASIDE = "SELECT * FROM segment_set_aside(%s::bigint, %s::text, %s::jsonb, %s::integer)"
 _LIST = "SELECT * FROM segment_list_set_aside(%s::bigint, %s::text, %s::jsonb)"
 _RESTORE_ORDER = "SELECT segment_restore_order(%s::bigint, %s::text)"
+_COUNT = f"SELECT id, min(ARRAY[segment, at_offset]), count(*) FROM ({_LIST}) AS found GROUP BY 1"
+_CURSORS = "segment_log l JOIN segment_cursor c USING (log_id), segment_current_position(c.cursor_id) AS at"
+_OLDEST = f"""
+SELECT p.key_id FROM {_CURSORS}, LATERAL (
+    SELECT key_id, batch_offset, first_offset FROM segment_pending
+     WHERE at.set_aside > 0 AND cursor_id = c.cursor_id AND key_id IS NOT NULL
+       AND due_at <= statement_timestamp() ORDER BY due_at, first_offset LIMIT 1) AS p
+ WHERE l.incarnation = %s AND c.subscription = %s
+ ORDER BY (SELECT greatest(appended_at, segment_due_at(deliver_at_ms)) FROM segment_batch
+            WHERE log_id = l.log_id AND base_offset = p.batch_offset), p.first_offset LIMIT 1
+"""
+_BLOCKED_HASHES = f"""
+SELECT c.hash_start, c.hash_end, segment_ordered_position(at), ARRAY(
+    SELECT ARRAY[key_id & 65535, min(first_offset)] FROM segment_pending
+     WHERE at.set_aside > 0 AND cursor_id = c.cursor_id AND first_offset >= at.position AND key_id IS NOT NULL
+     GROUP BY key_id & 65535)
+  FROM {_CURSORS} WHERE l.incarnation = %s AND l.segment_id = %s AND c.subscription = %s ORDER BY 1
+"""
 _LOCATE = """
 SELECT c.hash_start, c.hash_end, c.generation, array_agg(p.first_offset)
   FROM segment_log l JOIN segment_cursor c USING (log_id), unnest(%(offsets)s::text::int8multirange) AS run,
@@ -64,6 +82,29 @@ class PendingStore(PostgresBase):
         for key_id, segment_id, offset, base_offset, is_held in sorted(rows):
             found[key_id].append(PendingMessage((segment_id, offset), base_offset, is_held))
         return dict(found)
+
+    def count_set_aside(
+        self, *, incarnation: int, subscription: str, scans: Sequence[KeyScan]
+    ) -> Mapping[int, tuple[Location, int]]:
+        """Like `list_set_aside`, but return only the oldest message and the number."""
+        rows = prepared.execute(_COUNT, [incarnation, subscription, to_json(scans)]) if scans else []
+        return {key_id: ((segment_id, offset), count) for key_id, (segment_id, offset), count in rows}
+
+    def find_oldest_key(self, *, incarnation: int, subscription: str) -> int | None:
+        """Return the key id of the pending message that has been due longest."""
+        rows = prepared.execute(_OLDEST, [incarnation, subscription], prepare=False)
+        return rows[0][0] if rows else None
+
+    def read_blocked_hashes(
+        self, key: SegmentKey, *, subscription: str
+    ) -> list[tuple[Hashes, int, dict[int, int]]]:
+        """Return each cursor's ordered position, and the first pending offset of each bucket hash.
+
+        They share a snapshot. Otherwise, a message that has returned to its range would seem acknowledged.
+        """
+        values = [key.incarnation, key.segment_id, subscription]
+        rows = prepared.execute(_BLOCKED_HASHES, values, prepare=False)
+        return [((first, last), position, dict(blocked)) for first, last, position, blocked in rows]
 
     def plan_pending_holds(self, key: SegmentKey, *, subscription: str, offsets: Ranges) -> list[HoldRequest]:
         """Return a request for each cursor that has set aside any of these offsets."""

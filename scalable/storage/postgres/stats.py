@@ -38,19 +38,26 @@ SELECT l.incarnation, sum({_SIZE})::bigint
 FROM segment_log l WHERE %(incarnations)s::bigint[] IS NULL OR l.incarnation = ANY(%(incarnations)s::bigint[])
 GROUP BY 1 ORDER BY 2 DESC, 1
 """
-# A delayed batch stays at a queue's position and would hide the lag of the messages behind it. In that case
+# A job that its consumer has given back counts from its retry time. The next claim replaces that time with
+# the end of its lease. A job whose lease ran out keeps its age.
+_RETRY_AT_MS = """CASE WHEN CASE WHEN p.session IS NULL
+    THEN p.due_at > statement_timestamp() OR p.deliveries > 0 AND p.reported
+    ELSE p.deliveries > 1 AND p.unreported = 0 END THEN (extract(epoch FROM p.due_at) * 1000)::bigint END"""
+# A delayed message stays at the position and would hide the lag of the messages behind it. In that case
 # the query also reads the pending ranges that are due first and the next undispatched batches.
-_LAGS = """
+_LAGS = f"""
 SELECT l.incarnation, c.subscription, l.segment_id, max(log_end),
        ceil(sum((c.hash_end - c.hash_start + 1) * (greatest(0, log_end - at.frontier) + at.pending
-         - segment_count_offsets(segment_aborted_offsets(l.log_id, at.frontier, log_end)))) / 65536)::bigint,
+         - at.set_aside
+         - segment_count_offsets(segment_aborted_offsets(l.log_id, at.frontier, log_end)))) / 65536)::bigint
+         + sum(at.set_aside),
        count(*) > 1,
        min(head.stored_at_ms),
        min(CASE WHEN head.deliver_at_ms > head.stored_at_ms THEN least(head.deliver_at_ms, (
            SELECT min(greatest((extract(epoch FROM appended_at) * 1000)::bigint, deliver_at_ms)) FROM (
-               (SELECT b.appended_at, b.deliver_at_ms
+               (SELECT b.appended_at, greatest(b.deliver_at_ms, p.retry_at_ms) AS deliver_at_ms
                 FROM (
-                    SELECT p.batch_offset FROM segment_pending p
+                    SELECT p.batch_offset, {_RETRY_AT_MS} AS retry_at_ms FROM segment_pending p
                     WHERE p.cursor_id = c.cursor_id AND p.due_at >= at.due_floor ORDER BY p.due_at LIMIT 100
                 ) p, LATERAL (
                     SELECT b.appended_at, b.deliver_at_ms FROM segment_batch b
@@ -67,12 +74,18 @@ SELECT l.incarnation, c.subscription, l.segment_id, max(log_end),
                 WHERE segment_batch_outcome(l.log_id, b.base_offset, b.transaction_id)
                       IS DISTINCT FROM 'aborted')
            ) AS later)) ELSE head.stored_at_ms END),
-       array_agg(ARRAY[c.hash_start, c.hash_end, head.stored_at_ms])
+       array_agg(ARRAY[c.hash_start, c.hash_end, CASE WHEN at.ranges = 0 THEN head.stored_at_ms ELSE (
+           SELECT (extract(epoch FROM b.appended_at) * 1000)::bigint FROM segment_batch b
+           WHERE at.frontier < log_end AND b.log_id = l.log_id AND b.base_offset <= at.frontier
+           ORDER BY b.base_offset DESC LIMIT 1) END]),
+       sum(at.set_aside)
 FROM segment_log l JOIN segment_cursor c ON c.log_id = l.log_id
 CROSS JOIN LATERAL segment_current_position(c.cursor_id) AS at
 CROSS JOIN LATERAL segment_stable_offset(l) AS log_end
 LEFT JOIN LATERAL (
-    SELECT (extract(epoch FROM b.appended_at) * 1000)::bigint AS stored_at_ms, b.deliver_at_ms
+    SELECT (extract(epoch FROM b.appended_at) * 1000)::bigint AS stored_at_ms, greatest(b.deliver_at_ms, (
+        SELECT {_RETRY_AT_MS} FROM segment_pending p
+        WHERE at.ranges > 0 AND p.cursor_id = c.cursor_id AND p.first_offset = at.position)) AS deliver_at_ms
     FROM segment_batch b
     WHERE at.position < log_end AND b.log_id = l.log_id
       AND b.base_offset <= (SELECT segment_pass_aborted(l.log_id, at.position))

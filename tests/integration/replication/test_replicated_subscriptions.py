@@ -34,6 +34,7 @@ from tests.support.rest.client import NAMESPACE as REST_NAMESPACE
 from tests.support.rest.client import Rest
 from tests.support.services.aged_topics import acknowledge, set_retention
 from tests.support.services.consumer_group import Group
+from tests.support.services.pending import block_keys
 from tests.support.services.subscriptions import divide
 from tests.support.services.transactional_writes import abort, commit
 from tests.support.services.transactions import begin, hold_first_message, write
@@ -287,7 +288,7 @@ def test_key_ranges_fail_over_at_their_own_positions(
 
 
 @pytest.mark.slow
-def test_stuck_key_keeps_the_progress_small(east: Site, west: Site, link: Link) -> None:
+def test_slow_range_keeps_the_progress_small(east: Site, west: Site, link: Link) -> None:
     west.create_topic(segments=2)
     subscribe(east)
     stuck, sizes = message_hash("east-3", 0), set()
@@ -304,16 +305,43 @@ def test_stuck_key_keeps_the_progress_small(east: Site, west: Site, link: Link) 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("gaps", "is_isolated"), [(200, False), (8_500, True)])
-def test_gaps_of_a_stuck_key_repeat_no_other_key(
-    east: Site, west: Site, link: Link, gaps: int, is_isolated: bool
+@pytest.mark.parametrize(("at_source", "max_hashes"), [(True, 1_024), (False, 1_024), (True, 2)])
+def test_blocked_keys_repeat_no_other_key(
+    east: Site, west: Site, link: Link, monkeypatch: pytest.MonkeyPatch, at_source: bool, max_hashes: int
 ) -> None:
+    monkeypatch.setattr(progress, "MAX_RANGES", 8)  # Far fewer than the gaps.
+    monkeypatch.setattr(progress, "MAX_BLOCKED_HASHES", max_hashes)
+    west.create_topic(segments=2)
     subscribe(east)
-    topic, stuck = east.topic, message_hash("stuck", 0)
+    active, standby = (east, west) if at_source else (west, east)
+    blocked, sent = {None, "east-3", "east-4", "east-9"}, [Message(None, b"keyless")]
+    with east:
+        publish(name=TOPIC, messages=[NewMessage(Record(None, b"keyless"))])
+    link.drain()
+    with active:
+        group = Group(active.topic, exclusive=False)
+        group.join("a")
+    for is_divided in (False, True):
+        sent += east.produce(320)
+        link.drain()
+        with active:
+            if is_divided:
+                group.divide(0, [0x8000])
+            block_keys(group, blocked)
+        run(link, steps=2)
+        left, delivered = Counter(each for each in sent if each.key in blocked), deliver(standby)
+        assert delivered == left if max_hashes > len(blocked) else left < delivered
+        assert delivered.total() < 0.8 * len(sent)
+
+
+@pytest.mark.slow
+def test_gaps_of_a_stuck_key_repeat_no_other_key(east: Site, west: Site, link: Link) -> None:
+    subscribe(east)
+    topic, stuck, gaps = east.topic, message_hash("stuck", 0), 200
     neighbour = next(key for n in range(10_000) if message_hash(key := str(n), 0) >> 10 == stuck >> 10)
     with east:
         publish(name=TOPIC, messages=[NewMessage(Record(key, b"")) for key in ["stuck", neighbour] * gaps])
-        divide(topic, starts=[stuck, stuck + 1] if is_isolated else list(range(0, 0x10000, 1_024)))
+        divide(topic, starts=list(range(0, 0x10000, 1_024)))
         for row in get_storage().backlogs(incarnation=topic.incarnation, subscription="s"):
             others = [(offset, offset + 1) for offset in range(1, 2 * gaps, 2)]
             get_storage().acknowledge_ranges(

@@ -10,7 +10,7 @@ import pytest
 import pytest_asyncio
 from playwright.async_api import Locator, Route, expect
 
-from scalable.client import AsyncStreamConsumer, Message, Worker
+from scalable.client import AsyncStreamConsumer, Message, Reject, Worker
 from scalable.domain.names import TopicName
 from scalable.metadata import topics
 from scalable.models import TopicStats
@@ -36,6 +36,7 @@ class Application:
     def __init__(self, console: Console, stack: AsyncExitStack) -> None:
         self.console, self._stack, self.workers = console, stack, 0
         self.handler_seconds, self.poison = 0.1, -1
+        self.unreachable: set[str] = set()
         self.sent: dict[str | None, list[int]] = defaultdict(list)
         self.handled: dict[str | None, list[int]] = defaultdict(list)
 
@@ -65,6 +66,8 @@ class Application:
     async def _handle(self, message: Message) -> None:
         if (number := int(message.value)) == self.poison:
             raise ValueError("This order is malformed.")
+        if message.key in self.unreachable:
+            raise Reject("The payment provider answered 503.", delay_seconds=3_600)
         await asyncio.sleep(self.handler_seconds)
         self.handled[message.key].append(number)
 
@@ -103,26 +106,42 @@ async def application(console: Console) -> AsyncIterator[Application]:
         yield Application(console, stack)
 
 
-async def test_stuck_message_is_skipped(console: Console, application: Application) -> None:
+async def test_failing_message_is_skipped(console: Console, application: Application) -> None:
     page = console.page
     application.handler_seconds, application.poison = 0, 7
     await application.send([f"customer-{number % 20}" for number in range(100)])
     application.add_workers(2)
-    banner = await application.expect_problem("Message 0:7 is stuck in consumer pod-")
+    banner = await application.expect_problem("Message 0:7 has failed")
     await expect(banner).to_contain_text("The key is customer-7.")
     await banner.get_by_role("link", name="View message").click()
     await expect(page.get_by_role("dialog")).to_contain_text("customer-7")
     await page.go_back()
-    await banner.get_by_role("link", name="View consumer").click()
-    await expect(page.locator("#drain-state")).to_contain_text(re.compile(r"pod-\dStuck"))
-    await expect(page.locator("#consumers tbody tr")).to_have_count(1)
-    await console.check_accessibility()
-    await console.screenshot("stuck-message")
+    await expect(page.locator("#blocked-keys")).to_contain_text("This order is malformed.")
+    await expect(page.locator("#drain-state")).to_contain_text("apart from 5 pending messages")
     await banner.get_by_role("button", name="Skip message").click()
     await page.locator("dialog [type=submit]").click()
     application.sent["customer-7"].remove(7)
     await application.expect_recovery()
     await expect(page.locator("#leader")).to_contain_text("1 message skipped")
+
+
+async def test_failing_keys_are_listed_and_retried(console: Console, application: Application) -> None:
+    page = console.page
+    application.handler_seconds, application.unreachable = 0, {f"customer-{n}" for n in range(12)}
+    await application.send([f"customer-{number % 40}" for number in range(200)])
+    application.add_workers(2)
+    banner = await application.expect_problem("Many keys are failing (12)")
+    await expect(page.locator("#blocked-keys tbody tr")).to_contain_text(["answered 503"] * 8)
+    await console.check_accessibility()
+    await console.screenshot("failing-keys")
+    application.unreachable = set()
+    await page.locator("#blocked-keys").get_by_role("button", name="Retry now").first.click()
+    await page.locator("dialog [type=submit]").click()
+    await expect(banner).to_contain_text("Many keys are failing (11)")
+    await banner.get_by_role("button", name="Retry all now").click()
+    await page.locator("dialog [type=submit]").click()
+    await application.expect_recovery()
+    await expect(page.locator("#blocked-keys")).to_be_hidden()
 
 
 async def test_hot_key_is_named(console: Console, application: Application) -> None:

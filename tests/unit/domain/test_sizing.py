@@ -7,6 +7,7 @@ from itertools import groupby
 import pytest
 
 from scalable.domain.sizing import BEHIND_MS, Consumption, Sizing, update_sizing
+from scalable.domain.subscriptions.blocked_keys import PendingCounts
 
 STEP_SECONDS = 10
 
@@ -101,3 +102,19 @@ def test_backlog_without_consumers_gets_cleared(deployment: Deployment) -> None:
 def test_consumers_that_acknowledge_nothing_stay_as_they_are(deployment: Deployment) -> None:
     count = deployment.run(200)[-1]
     assert deployment.run(200, capacity=0) == [count]
+
+
+@pytest.mark.parametrize(("failing_keys", "grows"), [(9, True), (20, True), (500, False)])
+def test_only_an_outage_keeps_saturated_consumers_from_growing(failing_keys: int, grows: bool) -> None:
+    is_outage = PendingCounts(1_000, failing_keys, failing_keys).is_outage(100)
+    measured = Consumption(
+        consumers=2,
+        behind=2,
+        is_divisible=True,
+        backlog=50_000,
+        lag_ms=60_000,
+        ack_rate=100,
+        msg_rate_in=500,
+        is_outage=is_outage,
+    )
+    assert (update_sizing(Sizing(), measured, elapsed_ms=10_000).suggested_consumers > 2) == grows

@@ -174,6 +174,7 @@ EXPECTED_PERMISSIONS = {
     "redriveSelected": Permission.PRODUCE,
     "publishMessages": Permission.PRODUCE,
     "peek": Permission.READ,
+    "listBlockedKeys": Permission.READ,
     "setSubscriptionRoles": Permission.CONSUME,
     "grantOnInstallation": Permission.SUPERUSER,
     "beginTransaction": Permission.TRANSACT,

@@ -1,4 +1,4 @@
-"""Show a subscription's key ranges, explain its lag, and skip one of its messages."""
+"""Show a subscription's key ranges and blocked keys, explain its lag, and skip one of its messages."""
 
 from base64 import b64encode
 from datetime import timedelta
@@ -6,13 +6,16 @@ from typing import Any
 
 import pytest
 from django.db import connection
+from django.db.models import F
 
 from scalable.domain.names import TopicName
+from scalable.domain.subscriptions import blocked_keys
 from scalable.domain.subscriptions.key_ranges import message_hash
 from scalable.metadata import topics
 from scalable.metadata.clock import database_now
 from scalable.models import AuditEvent, ConsumerRegistration, Node, TopicStats
-from scalable.services.controller.sessions import report_disconnected
+from scalable.node.cluster_metrics import lag_metrics
+from scalable.services.controller.sessions import V5_PREFIX, report_disconnected
 from scalable.services.decoding import MESSAGE_COUNT_FIELD
 from scalable.services.diagnosis import lag, runs
 from scalable.services.stats.collector import collect_stats
@@ -22,11 +25,13 @@ from scalable.wire.records import reserved
 from scalable.wire.records.batch import Record, encode_batch
 from tests.support.rest.client import NAMESPACE, Rest, complete_operation
 from tests.support.services.consumer_group import Group
+from tests.support.services.pending import block_keys
 from tests.support.storage import append_batches
 
 ORDERS = f"{NAMESPACE}/orders"
 SUBSCRIPTION = f"{ORDERS}/subscriptions/s"
 SKIP = f"{SUBSCRIPTION}/skip?segmentId=0&offset=3"
+BLOCKED = f"{SUBSCRIPTION}/blockedKeys"
 KEYS = [f"secret-{number}" for number in range(40)]
 HALF = 32_768
 
@@ -194,3 +199,129 @@ def test_only_the_subscriptions_roles_can_apply_the_fixes(rest: Rest) -> None:
     rest.call("PUT", f"{SUBSCRIPTION}/roles", ["app"])
     assert [app.call(*each).status_code for each in fixes] == [204, 204]
     assert not app.json(SUBSCRIPTION)["exclusive"]
+
+
+# Blocked keys
+
+
+def trace(rest: Rest, key: str) -> list[str]:
+    return [
+        each["subscriptions"]["s"]["state"] for each in rest.json(f"{ORDERS}/trace?key={key}")["messages"]
+    ]
+
+
+def test_failing_key_is_listed_retried_and_skipped_after_a_split(rest: Rest) -> None:
+    group = start(rest, KEYS * 3)
+    group.divide(0, [HALF])
+    block_keys(group, [KEYS[3]])
+    complete_operation(rest, f"{ORDERS}/split/0")
+    (key,) = rest.json(BLOCKED)["keys"]
+    assert (key["key"], key["state"], key["attempts"], key["lastError"]) == (
+        KEYS[3],
+        "failed",
+        2,
+        "secret error",
+    )
+    assert (key["message"], key["msgPending"]) == ({"segmentId": 0, "offset": 3}, 3)
+    stats = rest.json(SUBSCRIPTION)
+    assert (stats["msgBacklog"], stats["backlogExact"], stats["failingKeys"]) == (3, True, 1)
+    assert [each["drained"] for each in stats["keyRanges"] if each["msgPending"]] == [True]
+    assert trace(rest, KEYS[3]) == ["delayed", "waiting_for_key", "waiting_for_key"]
+    diagnose(rest, at_seconds=0)
+    found = diagnose(rest, at_seconds=10)
+    assert (found["cause"], found["offset"], found["attempts"]) == ("failing_message", 3, 2)
+
+    assert rest.call("POST", f"{BLOCKED}/retry?keyId=0").json() == {"retried": 0}
+    assert rest.call("POST", f"{BLOCKED}/retry?keyId={key['keyId']}").json() == {"retried": 1}
+    assert AuditEvent.objects.get(action="subscription.retry_keys").after == {
+        "keyId": key["keyId"],
+        "retried": 1,
+    }
+    assert trace(rest, KEYS[3])[0] == "waiting"
+    rest.call("POST", SKIP)
+    (key,) = rest.json(BLOCKED)["keys"]
+    assert (key["state"], key["attempts"], key["message"]["offset"]) == ("ready", 0, 43)
+
+
+def test_many_failing_keys_are_a_cause_that_needs_no_consumers(
+    rest: Rest, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    group = start(rest, KEYS[:1] + KEYS[1:] * 25)
+    diagnose(rest, at_seconds=0)
+    TopicStats.objects.update(measured_at_ms=F("measured_at_ms") - 10_000)
+    block_keys(group, KEYS[1:])
+    found = diagnose(rest, at_seconds=10)
+    assert (found["cause"], found["keys"], found["suggestedConsumers"]) == ("failing_keys", 39, 1)
+    gauges = {
+        each.name.removeprefix("scalable_subscription_"): each.samples[0].value for each in lag_metrics()
+    }
+    assert (gauges["blocked_keys"], gauges["failing_keys"], gauges["pending_messages"]) == (39, 39, 975)
+    pages = [rest.json(f"{BLOCKED}?limit=20&offset={offset}") for offset in (0, 20)]
+    assert [(each["total"], each["nextOffset"]) for each in pages] == [(39, 20), (39, None)]
+    assert {each["key"] for page in pages for each in page["keys"]} == set(KEYS[1:])
+
+    for limit, bound in (("MAX_PENDING_MESSAGES", "messages"), ("MAX_BLOCKED_KEYS", "keys")):
+        monkeypatch.setattr(blocked_keys, limit, 39)
+        assert (
+            diagnose(rest, at_seconds=20)["bound"] == rest.json(SUBSCRIPTION)["blockedLimitReached"] == bound
+        )
+    assert rest.call("POST", f"{BLOCKED}/retry").json() == {"retried": 39}
+
+
+def test_unacknowledged_keys_of_a_consumer_that_keeps_up_need_no_consumers(rest: Rest) -> None:
+    group = start(rest, KEYS[1:] * 25 + KEYS[:1])
+    diagnose(rest, at_seconds=0)
+    TopicStats.objects.update(measured_at_ms=F("measured_at_ms") - 10_000)
+    group.acknowledge(0, 0, ranges=[(975, 976)])
+    assert diagnose(rest, at_seconds=100)["suggestedConsumers"] == 1
+
+
+def test_key_whose_handler_may_still_run_is_not_retried(rest: Rest) -> None:
+    block_keys(start(rest), [KEYS[3]], "stuck")
+    before = rest.json(BLOCKED)
+    assert rest.call("POST", f"{BLOCKED}/retry").json() == {"retried": 0}
+    assert (rest.json(BLOCKED), before["keys"][0]["state"]) == (before, "timed_out")
+
+
+def test_awaited_holder_is_named_and_released_once_its_messages_are_gone(rest: Rest) -> None:
+    moving = next(key for key in KEYS if message_hash(key, 0) >= HALF)
+    group = start(rest, [moving] * 2)
+    block_keys(group, [moving], "held")
+    assert rest.json(SUBSCRIPTION)["acknowledgementWaits"] == []
+    diagnose(rest, at_seconds=0)
+    assert diagnose(rest, at_seconds=10)["cause"] == "stuck_message"
+    group.join("b")
+    group.release_all("a")
+    assert rest.json(SUBSCRIPTION)["acknowledgementWaits"] == [
+        {"consumer": "a", "reason": "keys", "count": 1}
+    ]
+    assert diagnose(rest, at_seconds=20)["cause"] == "held_keys"
+    assert trace(rest, moving) == ["delivered", "waiting_for_key"]
+
+    release = f"{BLOCKED}/release?keyId={rest.json(BLOCKED)['keys'][0]['keyId']}"
+    assert rest.error("POST", release) == (400, "invalid_parameter")
+    rest.call("POST", f"{SUBSCRIPTION}/skip?count=1")
+    assert rest.json(BLOCKED)["keys"][0]["state"] == "held_after_drop"
+    assert rest.call("POST", release).status_code == 204
+    assert [(each["state"], each["msgPending"]) for each in rest.json(BLOCKED)["keys"]] == [("ready", 1)]
+    assert AuditEvent.objects.filter(action="subscription.release_key", outcome="done").count() == 1
+
+
+def test_consumers_that_must_finish_their_ranges_are_named(rest: Rest) -> None:
+    start(rest).join("b")
+    complete_operation(rest, f"{ORDERS}/split/0")
+    assert rest.json(SUBSCRIPTION)["acknowledgementWaits"] == []
+    ConsumerRegistration.objects.update(session_id=V5_PREFIX)
+    waits = rest.json(SUBSCRIPTION)["acknowledgementWaits"]
+    assert [(each["consumer"], each["reason"]) for each in waits] == [("a", "handover"), ("a", "segment")]
+
+
+def test_keys_and_errors_need_the_right_to_read_messages(rest: Rest) -> None:
+    block_keys(start(rest), [KEYS[3]])
+    rest.call("POST", f"{ORDERS}/permissions/viewer", ["lookup"])
+    rest.call("POST", f"{ORDERS}/permissions/reader", ["read"])
+    assert "secret" not in str(Rest("viewer").json(SUBSCRIPTION))
+    assert (
+        Rest("viewer").error("GET", BLOCKED)[0] == Rest("reader").error("POST", f"{BLOCKED}/retry")[0] == 403
+    )
+    assert Rest("reader").json(BLOCKED)["total"] == 1

@@ -22,6 +22,8 @@ CHANGES: dict[str, tuple[str, str, Any]] = {
     "deleteSubscription": ("DELETE", "?force=true", None),
     "seek": ("POST", "/seek?timestamp=0", None),
     "skip": ("POST", "/skip", None),
+    "retryBlockedKeys": ("POST", "/blockedKeys/retry", None),
+    "releaseBlockedKey": ("POST", "/blockedKeys/release?keyId=0", None),
     "clearBacklog": ("POST", "/skip-all", None),
     "holdCheckpoint": ("PUT", "/checkpoint", None),
     "createDeadLetterTopic": ("PUT", "/deadLetterTopic", None),
@@ -64,7 +66,7 @@ def test_only_the_creator_can_change_a_subscription(operation: str) -> None:
     (method, path, body), kind = CHANGES[operation], "QUEUE"
     if operation == "holdCheckpoint":
         body, kind = checkpoint(), "CHECKPOINT"
-    if operation == "setSubscriptionExclusive":
+    if operation in {"setSubscriptionExclusive", "retryBlockedKeys", "releaseBlockedKey"}:
         kind = "STREAM"
     if operation == "redriveSelected":
         origin = {"original-topic": "topic://public/default/orders", "original-subscription": "billing"}

@@ -1,4 +1,4 @@
-"""Backlogs, seeks, traces and retention of a subscription in which all keys but one have moved on."""
+"""Backlogs, seeks, traces and retention of a subscription whose ranges have moved on, except for one."""
 
 import pytest
 
@@ -40,7 +40,7 @@ def stuck_group(*, batches: int = 3, keys: int = 20) -> Group:
     return group
 
 
-def split_and_bypass(group: Group) -> None:
+def split_and_publish(group: Group) -> None:
     split(group.topic, 0)
     divide(group.topic, starts=[HASH, HASH + 1])
     publish(name=group.topic.name, messages=[NewMessage(Record(f"key-{n}", b"")) for n in range(20)])
@@ -80,7 +80,7 @@ def test_key_a_million_offsets_back_is_estimated_but_skipped_exactly() -> None:
 
 
 def test_only_the_stuck_key_waits_for_the_parent(rest: Rest) -> None:
-    split_and_bypass(group := stuck_group())
+    split_and_publish(group := stuck_group())
     backlog = read(group)
     blockers = [[each.key for each in backlog.find_blockers(part.key)] for part in backlog.segments[1].ranges]
     assert blockers == [[], [STUCK], []]
@@ -93,7 +93,7 @@ def test_only_the_stuck_key_waits_for_the_parent(rest: Rest) -> None:
 
 
 def test_skip_finishes_the_parent_before_it_takes_from_the_children() -> None:
-    split_and_bypass(group := stuck_group())
+    split_and_publish(group := stuck_group())
     seek.skip(name=group.topic.name, subscription="s", count=2)
     assert (read(group).pending[0], read(group).messages) == (1, 21)
     seek.skip(name=group.topic.name, subscription="s", count=5)
@@ -106,7 +106,7 @@ def test_skip_finishes_the_parent_before_it_takes_from_the_children() -> None:
 
 
 def test_backward_seek_undoes_drained_ranges() -> None:
-    split_and_bypass(group := stuck_group())
+    split_and_publish(group := stuck_group())
     assert list(group.owners()) == [0, 1, 2]
     seek.seek(name=group.topic.name, subscription="s", start="earliest")
     assert ([key.segment_id for key in group.range_owners()], read(group).messages) == ([0, 0, 0], 80)

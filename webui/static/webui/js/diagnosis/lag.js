@@ -15,13 +15,23 @@ export function lagFixes(problem) {
   const manage = !isOpen && link("Manage subscription", "subscriptions", { subscription });
   const consumer = link("View consumer", "subscriptions", { subscription, consumer: details.consumer });
   const message = can("read", topic) && link("View message", "messages", { message: messageId(details) });
+  const blocked =
+    !isOpen && can("read", topic) && link("View blocked keys", "subscriptions", { subscription });
+  const skip = change("Skip message…", () => openSkipMessage(topic, subscription, details));
   switch (details.cause) {
+    case "blocked_limit":
+    case "failing_keys":
+      return [blocked, change("Retry all now…", () => openRetryKeys(topic, subscription))];
+    case "failing_message":
+      return [message, blocked, skip];
+    case "held_keys":
+      return [blocked, consumer];
     case "stuck_message":
-      return [message, consumer, change("Skip message…", () => openSkipMessage(problem))];
+      return [message, consumer, skip];
     case "disconnected_consumer":
       return [consumer];
     case "hot_key":
-      return [message, consumer];
+      return [message, details.consumer && consumer];
     case "no_consumers":
     case "too_few_consumers":
       return [manage, link("Add a consumer", "connect", {}, "primary")];
@@ -34,7 +44,25 @@ export function lagFixes(problem) {
   }
 }
 
-function openSkipMessage({ topic, subscription, details: { segmentId, offset } }) {
+/** Without a `keyId`, retry all failed keys. */
+export function openRetryKeys(topic, subscription, keyId) {
+  const option = keyId ? ["--key-id", keyId] : [];
+  actionDialog({
+    title: "Retry now",
+    description: `${keyId ? "This key" : "Every failed key"} of ${subscription} gets its next attempt now. Another failure counts towards the worker's limit.`,
+    permission: "consume",
+    scope: topic,
+    request: () => ({
+      method: "POST",
+      path: api.subscriptionPath(topic, subscription, "blockedKeys", "retry"),
+      query: keyId ? { keyId } : {},
+    }),
+    cli: () => ["subscriptions", "retry-keys", topic, "--subscription", subscription, ...option],
+    successMessage: "Requested the retry.",
+  });
+}
+
+export function openSkipMessage(topic, subscription, { segmentId, offset }) {
   const id = messageId({ segmentId, offset });
   actionDialog({
     title: "Skip message",
@@ -70,7 +98,7 @@ export function openSetExclusive(topic, subscription, exclusive) {
   });
 }
 
-/** Name the stuck or hot key, for roles that may read messages. The node fills itself in. */
+/** Name the failing, stuck or hot key, for roles that may read messages. The node fills itself in. */
 export function lagNote(problem) {
   const { id, topic, details } = problem;
   if (details.offset === undefined) return null;

@@ -19,7 +19,7 @@ const MAX_SEGMENTS = 32;
 // With more ranges, a segment has no room for labels, and its bars need a scale of their own.
 const MAX_LABELLED = 32;
 const MAX_BLOCKERS = 6;
-// A range of one hash is drawn as wide as this part of the average, so that a stuck key is easy to see.
+// A range of one hash is drawn as wide as this part of the average, so that a hot key is easy to see.
 const MIN_WIDTH = 0.4;
 const LEGEND = {
   success: "Caught up",
@@ -86,7 +86,8 @@ const table = localTable(byId("drain-state"), {
 
 function describeState(range, stats, details) {
   const { segmentId, hashes, owner, nextOwner, msgBacklog, waitsFor, ancestorCount, ancestorBacklog } = range;
-  if (range.drained) return { state: "Drained", tone: "" };
+  const pending = range.msgPending > 0 && `apart from ${format.count(range.msgPending, "pending message")}`;
+  if (range.drained) return { state: "Drained", tone: "", note: pending };
   if (ancestorCount > 0) {
     const ids = waitsFor.map((id) => `#${id}`).join(", ");
     const blockers = ancestorCount > MAX_BLOCKERS ? `${format.number(ancestorCount)} earlier segments` : ids;
@@ -94,11 +95,12 @@ function describeState(range, stats, details) {
     return { state: "Blocked", tone: "warning", note };
   }
   const note = nextOwner && `moving to ${nextOwner}`;
-  if (msgBacklog === 0) return { state: "Caught up", tone: "success", note };
+  if (msgBacklog === range.msgPending) return { state: "Caught up", tone: "success", note: note || pending };
   if (!owner && !stats.segments[segmentId]?.consumerCount)
     return { state: "Waiting for a consumer", tone: "" };
   const isCause =
-    details?.segmentId === segmentId &&
+    Object.hasOwn(CAUSES, details?.cause ?? "") &&
+    details.segmentId === segmentId &&
     hashes.start <= details.bucketHash &&
     details.bucketHash <= hashes.end;
   if (isCause && !(details.cause === "stuck_message" && range.position > details.offset))

@@ -19,6 +19,7 @@ import {
 import { HISTORY_INTERVAL_MS, loadHistory, timeAxis, withTimes } from "../stats/history.js";
 import { isReserved, typeLabel } from "../stats/subscriptions.js";
 import { watchAnnotations } from "./annotations.js";
+import { showBlockedKeys } from "./blocked_keys.js";
 import { consumerLink, hashShare, showKeyRanges } from "./key_ranges.js";
 import { topic } from "./store.js";
 import { subscriptionButtons, subscriptionRoles } from "./subscription_actions.js";
@@ -114,6 +115,7 @@ function showStats(name, stats) {
     })),
   );
   showKeyRanges(stats, problem);
+  showBlockedKeys(name, stats);
   shownStats = stats;
 }
 
@@ -133,6 +135,7 @@ export function showSubscription(summary) {
     return;
   }
   shownStats = null;
+  showBlockedKeys(null);
   shownKey = key;
   for (const { stop } of polls.splice(0)) stop();
   byId("selection").hidden = !summary;

@@ -36,6 +36,7 @@ const STATES = {
   unacknowledged: ["Unacknowledged", "", "The consumer may already have received it."],
   waiting: ["Waiting", "", "It waits for a consumer."],
   waiting_for_parent: ["Waiting for parent", "warning", "An earlier segment must be finished first."],
+  waiting_for_key: ["Waiting for key", "warning", "An earlier message of this key must be finished first."],
   delayed: ["Delayed", "", "It waits for its delivery time or its next attempt."],
   blocked: ["Blocked", "danger", "It waits for an earlier message's open transaction."],
   uncommitted: ["Uncommitted", "warning", "Its transaction is still open."],

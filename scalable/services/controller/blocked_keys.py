@@ -1,0 +1,145 @@
+"""List, retry and release the blocked keys of a stream subscription."""
+
+from collections import Counter, defaultdict
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
+from typing import NamedTuple
+
+from django.db import transaction
+
+from scalable.domain.access import Subject
+from scalable.domain.errors import BatchInvalid, InvalidParameter, SegmentStoreMissing
+from scalable.domain.names import TopicName
+from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.domain.subscriptions.blocked_keys import BlockedKey, PendingCounts, Wait, WaitReason
+from scalable.domain.subscriptions.pending import Location, PendingKey
+from scalable.metadata import pending, subscriptions
+from scalable.metadata.subscriptions import SubscriptionRecord
+from scalable.services import audit
+from scalable.services.controller.sessions import V5_PREFIX
+from scalable.services.decoding import Scan
+from scalable.services.subscriptions import roles
+from scalable.services.subscriptions.backlog import Backlog
+from scalable.services.subscriptions.counting import read_batch
+from scalable.services.subscriptions.lifecycle import find_subscription
+from scalable.services.subscriptions.pending import release_skipped_key
+from scalable.storage.registry import get_storage
+from scalable.storage.types import KeyScan, SegmentKey
+from scalable.wire.records.slices import record_keys
+
+COUNTED_MESSAGES = 100_000
+"""The keys of one request share this limit."""
+MAX_KEY_CHARACTERS = 1_024
+
+
+class KeyPage(NamedTuple):
+    """`names` has the keys of the oldest messages, as far as they could be read."""
+
+    keys: Sequence[BlockedKey]
+    names: Mapping[Location, str | None]
+    total: int
+
+
+def list_keys(*, name: TopicName, subscription: str, limit: int, offset: int) -> KeyPage:
+    """Return a page, failing keys first. Raises an error of `find_subscription` or of reading a batch."""
+    record = find_subscription(name=name, subscription=subscription, kind=SubscriptionType.STREAM)
+    keys = describe_keys(record, pending.list_blocked(record.subscription_id, limit=limit, offset=offset))
+    total, _ = pending.count_blocked(record.subscription_id)
+    return KeyPage(keys, _read_names(record, {each.oldest for each in keys if each.oldest}), total)
+
+
+def describe_keys(record: SubscriptionRecord, keys: Sequence[PendingKey]) -> list[BlockedKey]:
+    limit = COUNTED_MESSAGES // max(1, len(keys))
+    found = get_storage().count_set_aside(
+        incarnation=record.incarnation,
+        subscription=record.name,
+        scans=[KeyScan(each.key_id, None, limit) for each in keys],
+    )
+    counted = ((each, *found.get(each.key_id, (None, 0))) for each in keys)
+    return [BlockedKey(key, oldest, count, count < limit) for key, oldest, count in counted]
+
+
+def _read_names(record: SubscriptionRecord, locations: Collection[Location]) -> dict[Location, str | None]:
+    names: dict[Location, str | None] = {}
+    scan = Scan()
+    for segment_id, offset in sorted(locations):
+        if (segment_id, offset) in names or scan.is_spent:
+            continue
+        with suppress(BatchInvalid, SegmentStoreMissing):
+            if batch := read_batch(SegmentKey(record.incarnation, segment_id), offset):
+                scan.charge(batch.payload)
+                names |= {
+                    (segment_id, at): key and key[:MAX_KEY_CHARACTERS]
+                    for at, key in enumerate(record_keys(batch.payload), batch.base_offset)
+                    if (segment_id, at) in locations
+                }
+    return names
+
+
+def read_counts(record: SubscriptionRecord, set_aside: int) -> PendingCounts:
+    """Add the keys to a number of pending messages. A stored key can outlive its messages."""
+    if not set_aside:
+        return PendingCounts()
+    return PendingCounts(set_aside, *pending.count_blocked(record.subscription_id))
+
+
+def list_waits(record: SubscriptionRecord, backlog: Backlog) -> list[Wait]:
+    """Return the consumers whose acknowledgements hold up keys, handovers or later segments."""
+    if record.type is not SubscriptionType.STREAM:
+        return []
+    subscription_id, ranges = record.subscription_id, defaultdict(list)
+    owned = subscriptions.ownerships(subscription_id).owned
+    layout = subscriptions.read_layout(record.incarnation)
+    finishes_ranges = record.exclusive or pending.has_member(subscription_id, session_prefix=V5_PREFIX)
+    counts = Counter[tuple[str, WaitReason]]()
+    for key, each in owned.items():
+        if each.owner and key.segment_id in layout.segments:
+            ranges[each.owner].append(key)
+            if finishes_ranges and (each.in_hand_over or not layout.get(key.segment_id).is_active):
+                counts[each.owner, "handover" if each.in_hand_over else "segment"] += 1
+    if backlog.set_aside:
+        for holder, count in pending.count_awaited(subscription_id, layout, ranges).items():
+            counts[holder, "keys"] = count
+    return sorted(Wait(*key, count) for key, count in counts.items())
+
+
+@transaction.atomic
+def retry(*, name: TopicName, subscription: str, key_id: int | None, subject: Subject | None = None) -> int:
+    """End the retry delay of one key or of all, unless its handler may still run. Return their number.
+
+    Raises an error of `find_subscription`.
+    """
+    count = pending.retry_now(_lock(name, subscription, subject).subscription_id, key_id)
+    if count:
+        after = {"keyId": None if key_id is None else format_key_id(key_id), "retried": count}
+        audit.record("subscription.retry_keys", f"{name}/subscriptions/{subscription}", after=after)
+    return count
+
+
+@transaction.atomic
+def release(*, name: TopicName, subscription: str, key_id: int, subject: Subject | None = None) -> None:
+    """Take a key from a holder whose messages have all left the backlog. Do nothing if it has no holder.
+
+    Raises InvalidParameter or an error of `find_subscription`.
+    """
+    locked, text = _lock(name, subscription, subject), format_key_id(key_id)
+    for key in describe_keys(locked, pending.read_keys(locked.subscription_id, [key_id])):
+        if key.state == "held":
+            problem = "its holder has messages that are still in the backlog, so skip those instead"
+            raise InvalidParameter(parameter="keyId", value=text, problem=problem)
+        if key.stored.holder:
+            release_skipped_key(locked, key_id)
+            audit.record(
+                "subscription.release_key", f"{name}/subscriptions/{subscription}", after={"keyId": text}
+            )
+
+
+def format_key_id(key_id: int) -> str:
+    return f"{key_id:08x}"
+
+
+def _lock(name: TopicName, subscription: str, subject: Subject | None) -> SubscriptionRecord:
+    found = find_subscription(name=name, subscription=subscription, kind=SubscriptionType.STREAM)
+    locked = subscriptions.lock(found.subscription_id)
+    roles.require(subject, name, locked)
+    return locked
