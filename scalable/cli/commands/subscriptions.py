@@ -9,7 +9,7 @@ import click
 
 from scalable.cli.commands.messages import edit_options, read_edited
 from scalable.cli.invocation import Invocation, with_admin
-from scalable.cli.output import abbreviate_key, format_hashes, format_timestamp
+from scalable.cli.output import format_hashes, format_timestamp
 from scalable.cli.params import (
     MESSAGE_ID,
     START,
@@ -20,6 +20,7 @@ from scalable.cli.params import (
     yes_option,
 )
 from scalable.client import Admin
+from scalable.domain.load import abbreviate_key
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.checkpoint import checkpoint_from_text
 from scalable.domain.subscriptions.dead_letters import default_topic

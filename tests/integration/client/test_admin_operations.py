@@ -181,6 +181,9 @@ CALLS: dict[str, Call] = {
     "setSubscriptionExclusive": lambda admin: admin.set_subscription_exclusive(
         TOPIC, SUBSCRIPTION, exclusive=True
     ),
+    "listBlockedKeys": lambda admin: admin.list_blocked_keys(TOPIC, SUBSCRIPTION),
+    "retryBlockedKeys": lambda admin: admin.retry_blocked_keys(TOPIC, SUBSCRIPTION),
+    "releaseBlockedKey": lambda admin: admin.release_blocked_key(TOPIC, SUBSCRIPTION, "0"),
     "setSubscriptionRoles": lambda admin: admin.set_subscription_roles(TOPIC, SUBSCRIPTION, ["r"]),
     "deleteSubscription": lambda admin: admin.delete_subscription(TOPIC, SUBSCRIPTION),
     "getAssignments": lambda admin: admin.get_assignments(TOPIC, SUBSCRIPTION),
