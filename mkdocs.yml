@@ -55,6 +55,7 @@ nav:
           - how-to/consume.md
           - how-to/work-queues.md
           - how-to/workers.md
+          - how-to/per-key-state.md
           - how-to/transactions.md
           - how-to/outbox.md
           - how-to/schemas.md

@@ -12,6 +12,7 @@ from scalable.client.blocking.consumers import (
 from scalable.client.blocking.producer import Producer
 from scalable.client.blocking.transactions import Transaction, TransactionClient
 from scalable.client.connection import ConnectionLost, FrameOverLimit, ServiceAddress
+from scalable.client.consumer.key_callbacks import KeySet
 from scalable.client.consumer.message import Message
 from scalable.client.consumer.multi_topic.queue import AsyncMultiTopicQueueConsumer, MultiTopicQueueMessage
 from scalable.client.consumer.multi_topic.stream import (
@@ -76,6 +77,7 @@ __all__ = [
     "DeserializationError",
     "FrameOverLimit",
     "HandlerStuck",
+    "KeySet",
     "Message",
     "MessageId",
     "MultiTopicMessage",

@@ -26,7 +26,10 @@ class DeserializationError(ValueError):
 
 
 class AcknowledgementOverdue(RuntimeError):
-    """A stream consumer waits for messages that wait for its own acknowledgement. It remains usable."""
+    """A stream consumer waits for messages while later ones wait for its acknowledgement.
+
+    It remains usable. Acknowledge what you have received, and call `receive` again.
+    """
 
     code = "acknowledgement_overdue"
 

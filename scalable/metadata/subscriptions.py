@@ -707,7 +707,10 @@ SELECT coalesce(lease.term, 0), lease.node_id, topic.id, topic.epoch,
 _ASSIGNMENT = f"""
 SELECT {prepared.as_columns(_ASSIGNED)},
        ARRAY(SELECT (name, epoch) FROM scalable_consumerregistration WHERE subscription_id = %(id)s),
-       (SELECT min(key_id) IS NOT NULL FROM scalable_pendingkey WHERE subscription_id = %(id)s), {_NODE_URLS}
+       (SELECT min(key_id) IS NOT NULL FROM scalable_pendingkey WHERE subscription_id = %(id)s), {_NODE_URLS},
+       (SELECT coalesce(session_grace_seconds,
+                        (SELECT session_grace_seconds FROM scalable_namespace WHERE id = topic.namespace_id))
+          FROM scalable_topic topic WHERE id = (SELECT topic_id FROM scalable_subscription WHERE id = %(id)s))
 """
 
 _IN_TOPIC = """
@@ -761,12 +764,14 @@ class AssignmentSnapshot:
     exclusive: bool
     has_pending: bool
     node_urls: frozenset[str]
+    grace_seconds: float | None = None
+    """The session grace, if the topic or its namespace sets one."""
 
 
 def read_assignment(subscription_id: int, *, node_timeout_seconds: float) -> AssignmentSnapshot:
     """Return a consistent snapshot of the assignments, or raise SubscriptionNotFound."""
     values = {"id": subscription_id, "node_timeout_seconds": node_timeout_seconds}
-    [(rows, members, has_pending, urls)] = prepared.execute(_ASSIGNMENT, values)
+    [(rows, members, has_pending, urls, grace_seconds)] = prepared.execute(_ASSIGNMENT, values)
     if not rows:
         raise SubscriptionNotFound(subscription=f"#{subscription_id}")
     term, node_id, incarnation, epoch, name, kind, generation, restored, exclusive = rows[0][:9]
@@ -783,6 +788,7 @@ def read_assignment(subscription_id: int, *, node_timeout_seconds: float) -> Ass
         consumers=dict(members),
         exclusive=exclusive,
         has_pending=has_pending,
+        grace_seconds=grace_seconds,
         node_urls=frozenset(urls),
     )
 

@@ -37,6 +37,8 @@ RETURN_SECONDS = 20.0
 """How long the connected consumers of a former leader have to arrive before they are reported as missing."""
 MAX_RETURN_SECONDS = 600.0
 """How long the return of some of those consumers can keep the sessions of the others."""
+MIN_GRACE_SECONDS = 1.0
+"""A lease ends within the grace period, and has to outlast a round trip."""
 
 SessionKey = tuple[int, str]
 """A subscription's id and a consumer's name."""
@@ -88,6 +90,8 @@ class LedTopic:
     sessions: dict[SessionKey, Session] = field(default_factory=dict)
     reported: dict[int, dict[str, float] | None] = field(default_factory=dict)
     """The reported disconnections and their times by subscription id. None for those of a former leader."""
+    grace_seconds: float = 0.0
+    """The session grace when it was last read."""
 
 
 class SessionTracker:
@@ -99,6 +103,9 @@ class SessionTracker:
         self._led: dict[int, LedTopic] = {}
         self._expected: dict[tuple[TopicName, str], int] = {}
         self._last_return_at = -inf
+        self._leads_until = inf
+        self._leased: set[int] = set()
+        """The topics that have granted a lease since the last sweep."""
         self._removals = WriteBatcher(self._remove_all)
 
     @property
@@ -171,6 +178,13 @@ class SessionTracker:
     def holds(self, led: LedTopic, key: SessionKey, connection: Connection) -> bool:
         session = led.sessions.get(key)
         return session is not None and session.connection is connection
+
+    def grant_lease(self, led: LedTopic) -> float | None:
+        """Return the seconds for which no connected session can expire, or None if another node may lead."""
+        if self._clock() > self._leads_until or self._led.get(led.leader.incarnation) is not led:
+            return None
+        self._leased.add(led.leader.incarnation)
+        return max(MIN_GRACE_SECONDS, led.grace_seconds)
 
     def state(self, incarnation: int, key: SessionKey) -> SessionState:
         """Return a session's state, which is UNKNOWN unless this node leads the topic."""
@@ -251,9 +265,13 @@ class SessionTracker:
                     yield session
                     return
 
-    async def sweep(self, *, node_id: uuid.UUID) -> None:
-        """Drop lost leaderships, adopt topics whose leader died and expire sessions."""
+    async def sweep(self, *, node_id: uuid.UUID, alive_until: float = inf) -> None:
+        """Drop lost leaderships, adopt topics whose leader died and expire sessions.
+
+        The node's last heartbeat keeps the others from taking its topics before `alive_until`.
+        """
         await self._drop_lost_leaderships(node_id)
+        self._leads_until = alive_until
         for name in await self._call(sessions.orphaned_topics):
             await self._adopt(name, node_id)
         grace_seconds = await self._read_grace_periods()
@@ -312,15 +330,19 @@ class SessionTracker:
             return
 
     async def _read_grace_periods(self) -> Mapping[int, float]:
-        """Return the grace period in seconds of each topic that has a disconnected consumer."""
+        """Return the grace period in seconds of each topic with a disconnected consumer or a new lease."""
+        leased, self._leased = self._leased, set()
         incarnations = [
             led.leader.incarnation
             for led in self._led.values()
-            if any(self._is_absent(led, key) for key in led.sessions)
+            if led.leader.incarnation in leased or any(self._is_absent(led, key) for key in led.sessions)
         ]
         if not incarnations:
             return {}
         found = await self._call(sessions.session_graces, incarnations=incarnations)
+        for incarnation in found.keys() & self._led.keys():
+            self._led[incarnation].grace_seconds = found[incarnation]
+        found = {incarnation: max(MIN_GRACE_SECONDS, seconds) for incarnation, seconds in found.items()}
         return dict.fromkeys(incarnations, 0.0) | found  # Sessions of deleted topics expire immediately.
 
     async def _expire(self, led: LedTopic, key: SessionKey, grace_seconds: float | None) -> None:

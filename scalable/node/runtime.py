@@ -283,7 +283,8 @@ class Node:
         self._heartbeat_at, self._not_ready_reason = started_at, None
 
     async def _sweep_sessions(self) -> None:
-        await self.leader.sweep(node_id=self.id)
+        alive_until = self._heartbeat_at + settings.SCALABLE_NODE_TIMEOUT_SECONDS
+        await self.leader.sweep(node_id=self.id, alive_until=alive_until)
 
     async def _balance_groups(self) -> None:
         if self.leader.led:  # Only leaders balance. If there are consumers, some node is a leader.

@@ -1,18 +1,22 @@
 """Run the Python programs in examples/ against a real node."""
 
 import os
+import sqlite3
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
+from pathlib import Path
 
 import httpx
 import pytest
 
 from launch.ports import free_port
 from scalable.client import JSON, Admin, Producer, QueueConsumer, StreamConsumer
+from scalable.models import Assignment
 from tests.support.paths import ROOT
 from tests.support.processes import LiveNode
+from tests.support.waiting import wait_until
 
 
 @contextmanager
@@ -75,3 +79,53 @@ def test_transfer_is_posted_and_acknowledged(live_node: LiveNode) -> None:
         assert processor.returncode == 0, log
         assert {each.key: each.value for each in postings} == {"ada": -500, "bob": 500}
         assert not admin.peek("transfers", "posting")
+
+
+@pytest.mark.usefixtures("celery_worker_process")
+@pytest.mark.slow
+def test_totals_stay_exact_while_keys_move(live_node: LiveNode, tmp_path: Path) -> None:
+    url, token, path = live_node.url, live_node.admin_token, str(tmp_path / "totals.db")
+    payments = [(f"account-{number % 50}", "1") for number in range(200)]
+
+    def wait_until_stored() -> None:
+        wait_until(lambda: not admin.peek("payments", "totals"))
+
+    def wait_for_owners(count: int) -> None:
+        wait_until(
+            lambda: (
+                len(
+                    set(
+                        Assignment.objects.filter(subscription__name="totals")
+                        .exclude(owner=None)
+                        .values_list("owner")
+                    )
+                )
+                == count
+            )
+        )
+
+    with Admin(url, token) as admin:
+        admin.create_topic("payments")
+        admin.set_policy("payments", {"enabled": False})
+        with Producer(url, "payments", token) as producer, example(live_node, "running_totals.py", path):
+            wait_for_owners(1)
+            producer.send_batch(payments)
+            for change in (
+                lambda: None,
+                lambda: admin.split("payments", 0),
+                lambda: admin.merge("payments", [1, 2]),
+            ):
+                with example(live_node, "running_totals.py", path) as second:
+                    wait_for_owners(2)
+                    producer.send_batch(payments)
+                    change()
+                    producer.send_batch(payments)
+                    wait_until_stored()
+                    producer.send_batch(payments)
+                    second.terminate()
+                    log = second.communicate(timeout=60)[1]
+                    assert second.returncode == 0, log
+                producer.send_batch(payments)
+            wait_until_stored()
+    with closing(sqlite3.connect(path)) as database:
+        assert database.execute("SELECT cents FROM totals").fetchall() == [(13 * 4,)] * 50

@@ -34,7 +34,7 @@ from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.node.leader import LedTopic
 from scalable.node.metrics import CONSUMER_STALLS
 from scalable.node.notifier import nodes_key, notifier, subscription_key, topic_key
-from scalable.node.runtime import node
+from scalable.node.runtime import SESSIONS_SECONDS, node
 from scalable.services.controller import checkpoints
 from scalable.services.controller import sessions as session_service
 from scalable.services.controller.assignment import AssignmentRecord, OwnedSegment, Release
@@ -52,6 +52,7 @@ from scalable.wire.frames import (
     Heartbeat,
     HeldCheckpoint,
     Hello,
+    Lease,
     Leave,
     Register,
     Released,
@@ -92,7 +93,7 @@ class ControllerSession(SubscriptionSession):
         self._sync_parts: SyncRequest | None = None
         self.session_id = ""
         self.is_saturated = False
-        self._progress_timeout_seconds: float | None = None
+        self._heartbeat: Heartbeat | None = None
         self._known_incarnation: int | None = None
         self._known_subscription_id: int | None = None
 
@@ -108,9 +109,9 @@ class ControllerSession(SubscriptionSession):
 
     async def receive(self, frame: Frame) -> None:
         if isinstance(frame, Heartbeat):  # It bypasses the queue, so that a slow commit cannot delay it.
-            self._progress_timeout_seconds = frame.timeout_ms / 1_000
-            self.is_saturated = frame.saturated
+            self._heartbeat, self.is_saturated = frame, frame.saturated
             self._renew_deadline()
+            self._grant_lease()
             return
         if isinstance(frame, Sync):
             await self._receive_sync(frame)
@@ -193,8 +194,22 @@ class ControllerSession(SubscriptionSession):
         self._renew_deadline()
 
     def _renew_deadline(self) -> None:
-        if self._led is not None and self._progress_timeout_seconds is not None and not self.is_released:
-            self.call_later("progress", self._progress_timeout_seconds, self._on_stall)
+        if self._led is not None and self._heartbeat is not None and not self.is_released:
+            self.call_later("progress", self._heartbeat.timeout_ms / 1_000, self._on_stall)
+
+    def _grant_lease(self) -> None:
+        """Answer the last heartbeat, but only after an assignment has told the client what it has lost."""
+        led, heartbeat = self._led, self._heartbeat
+        if led is None or heartbeat is None or heartbeat.clock_ms is None or self._last_sent is None:
+            return
+        if self._is_stalled or self.is_released or not node.leader.holds(led, self._key, self):
+            return
+        if (seconds := node.leader.grant_lease(led)) is None:
+            self.call_later("lease", SESSIONS_SECONDS, self._grant_lease)
+        else:
+            grace_ms = int(seconds * 1_000)
+            until_ms = heartbeat.clock_ms + min(grace_ms, heartbeat.timeout_ms)
+            self.sink.push(Lease(until_ms=until_ms, grace_ms=grace_ms))
 
     def _on_stall(self) -> None:
         if not self._is_stalled:  # A late heartbeat starts the timer again.
@@ -399,8 +414,11 @@ class ControllerSession(SubscriptionSession):
             node.poller.forget(subscription_key(subscription.subscription_id))
         self._last_version = record.generation, record.epoch, node_urls
         if (record.fingerprint, urls) != self._last_sent:
-            self._last_sent = record.fingerprint, urls
+            is_first, self._last_sent = self._last_sent is None, (record.fingerprint, urls)
             self.sink.push(_assignment_frame(record, led.leader, subscription, urls))
+            if is_first:
+                led.grace_seconds = found.grace_seconds
+                self._grant_lease()
 
     @property
     def _session(self) -> ConsumerSession:

@@ -9,6 +9,7 @@ Before any task of the consumer continues, the loop withdraws the snapshot and a
 from __future__ import annotations
 
 import asyncio
+import inspect
 import sys
 import threading
 from collections import deque
@@ -22,9 +23,11 @@ from time import monotonic
 from typing import Any, ParamSpec, TypeVar
 
 from scalable.client.blocking.portal import MAX_WAIT_SECONDS, Portal, require_application_thread
+from scalable.client.connection import ConnectionLost
 from scalable.client.consumer.base import BaseConsumer, ConsumerControl
+from scalable.client.consumer.key_callbacks import NESTED_RECEIVE, KeyCallbacks
 from scalable.client.errors import DeserializationError
-from scalable.client.fork import require_process
+from scalable.client.fork import current_process, require_process
 from scalable.client.greenlets import new_queue
 from scalable.client.serializers import Serializer, deserialize_batch
 from scalable.client.transactions.work import aborts, acting_for, current_caller
@@ -51,10 +54,10 @@ class _Snapshot:
     withdraws the rest by removing it.
     """
 
-    def __init__(self, messages: list[Any], batch_size: int, last_abort: int) -> None:
+    def __init__(self, messages: list[Any], batch_size: int, last_abort: int, lease_end: float) -> None:
         self.messages, self.batch_size, self._last_abort = messages, batch_size, last_abort
         self.cursor: dict[int, None] = {0: None}
-        self._expires_at = monotonic() + SNAPSHOT_SECONDS
+        self._expires_at = min(monotonic() + SNAPSHOT_SECONDS, lease_end)
 
     def find_start(self, batch_size: int) -> int | None:
         """Return the index at which a call may take messages, if any."""
@@ -83,6 +86,10 @@ class _Request:
     abandoned: bool = False
 
 
+class _CallbacksDue(Exception):
+    """Tells a waiting thread to run the callbacks."""
+
+
 def _deserialize(messages: list[T], serializer: Serializer) -> list[T]:
     """Decode messages without losing a Ctrl-C.
 
@@ -108,6 +115,7 @@ class ConsumerPortal(Portal):
     """The portal of one consumer. Most receive calls and acknowledgements do not wait for its event loop."""
 
     control: ConsumerControl[Any]
+    key_callbacks: KeyCallbacks | None = None
 
     def __init__(self) -> None:
         self._snapshot: _Snapshot | None = None
@@ -118,6 +126,8 @@ class ConsumerPortal(Portal):
         self._is_busy = self._is_answering = self._is_settled = False
         self._needs_wakeup = True
         """Whether no timer will apply the deferred calls."""
+        self._callback_lock = threading.RLock()
+        self._is_in_callback = False
         super().__init__(observer=self)
 
     # Application threads
@@ -166,10 +176,33 @@ class ConsumerPortal(Portal):
         except BaseException:
             request.abandoned = True
             raise
-        if isinstance(reply, BaseException):
+        if isinstance(reply, _CallbacksDue):
+            if self.key_callbacks and not self._run_callbacks(self.key_callbacks):
+                raise RuntimeError(NESTED_RECEIVE)
+        elif isinstance(reply, BaseException):
             raise reply
         if not reply and request.deadline == deadline:
             raise TimeoutError
+
+    def _run_callbacks(self, callbacks: KeyCallbacks) -> bool:
+        """Make the calls that are due. Return False if this thread is already in one."""
+        with self._callback_lock:
+            if self._is_in_callback:
+                return False
+            try:
+                self._is_in_callback = True
+                while notice := self._call_unless_closed(callbacks.next_notice):
+                    if notice.callback is not None:
+                        notice.callback(notice.keys)
+                    self._call_unless_closed(notice.confirm)
+            finally:
+                self._is_in_callback = False
+        return True
+
+    def _call_unless_closed(self, function: Callable[[], T]) -> T | None:
+        with suppress(ConnectionLost):
+            return self.call(function)
+        return None
 
     def defer(self, function: Callable[[T], object], argument: T) -> None:
         """Have the event loop call a function soon, and before any later call."""
@@ -190,13 +223,20 @@ class ConsumerPortal(Portal):
         return super().call(invoke)
 
     def close(self, cleanup: Callable[[], Awaitable[None]]) -> None:
-        caller = current_caller()
+        caller, callbacks = current_caller(), self.key_callbacks
 
         async def invoke() -> None:
+            if callbacks:  # Even after an interrupt, the event loop must not run them.
+                callbacks.is_closing = True
             with acting_for(caller):
                 await cleanup()
 
-        super().close(invoke)
+        try:
+            if callbacks and self._process == current_process():
+                self._call_unless_closed(partial(callbacks.revoke_all, is_lost=sys.exception() is not None))
+                self._run_callbacks(callbacks)
+        finally:
+            super().close(invoke)
 
     def _wake(self) -> None:
         self._call_soon(self._attend)
@@ -286,15 +326,27 @@ class ConsumerPortal(Portal):
         with acting_for(request.caller):
             messages = control.peek(batches * request.batch_size)
         if messages:
-            self._snapshot, self._needs_wakeup = _Snapshot(messages, request.batch_size, last_abort), False
+            snapshot = _Snapshot(messages, request.batch_size, last_abort, control.find_lease_end(messages))
+            self._snapshot, self._needs_wakeup = snapshot, False
             self._attend_within(BUSY_INTERVAL_SECONDS)
+        elif control.has_due_callbacks():
+            raise _CallbacksDue
         else:
             control.raise_before_waiting()
 
 
 def start_consumer(factory: Callable[[], ConsumerT]) -> tuple[ConsumerPortal, ConsumerT]:
     """Create and start an asyncio consumer in the shared event loop."""
+
+    def create() -> ConsumerT:
+        consumer = factory()
+        callbacks = ConsumerControl(consumer).callbacks
+        if callbacks and any(map(inspect.iscoroutinefunction, [callbacks.on_assigned, callbacks.on_revoked])):
+            raise ValueError("A blocking consumer cannot await a callback. Pass a plain function.")
+        return consumer
+
     portal = ConsumerPortal()
-    consumer = portal.start(factory)
+    consumer = portal.start(create)
     portal.control = ConsumerControl(consumer)
+    portal.key_callbacks = portal.control.callbacks
     return portal, consumer

@@ -78,7 +78,7 @@ class BlockingConsumer(Generic[MessageT]):
             DeserializationError: The serializer could not decode the next message.
             UsedAfterFork: The consumer belongs to the parent process.
             DeadLetterFailed: A queue consumer is idle and cannot store a dead letter. It keeps trying.
-            AcknowledgementOverdue: A sealed segment has waited too long for a cumulative acknowledgement.
+            AcknowledgementOverdue: Later messages have waited too long for this consumer to acknowledge.
             LastAttemptShared: A failed transaction combined a queue message that must run alone with others.
             ConnectionLost: The consumer is closed.
             ScalableError: The consumer has failed, for example with `TopicDeleted`.
@@ -90,9 +90,8 @@ class BlockingConsumer(Generic[MessageT]):
     ) -> list[MessageT]:
         """Wait for a message, and return it with the messages that are already buffered.
 
-        The call never waits to fill the batch. It therefore returns early at the end of a sealed segment,
-        whose children follow only after its messages are processed. If the call is interrupted, for
-        example by Ctrl-C, it has received nothing.
+        The call never waits to fill the batch. If the call is interrupted, for example by Ctrl-C, it has
+        received nothing.
 
         Args:
             max_messages: The most messages to return.
@@ -139,7 +138,7 @@ class BlockingConsumer(Generic[MessageT]):
     def close(self, timeout_seconds: float = 10.0) -> None:
         """Flush acknowledgements, leave the subscription and disconnect.
 
-        Unacknowledged messages are redelivered.
+        A stream consumer first calls `on_revoked`. Unacknowledged messages are redelivered.
 
         Args:
             timeout_seconds: How long to wait for pending acknowledgements. Leaving a stream subscription
@@ -171,8 +170,8 @@ class StreamConsumer(_BlockingGroupMember[ReceivedT]):
     """Consumes a STREAM subscription in key order, with at-least-once delivery.
 
     The consumers of a subscription divide the keys among themselves, however few segments the topic has. A
-    key moves to another consumer, or on to the next segment after a split or merge, once its received
-    messages are acknowledged.
+    key continues at another consumer once its received messages are acknowledged. If you keep state per
+    key, pass `on_revoked`.
 
     The other consumers share the arguments and errors below, and document only their differences.
 
@@ -227,6 +226,7 @@ class StreamConsumer(_BlockingGroupMember[ReceivedT]):
     def acknowledge(self, message: Message, *, transaction: BaseTransaction | None = None) -> bool:
         """Acknowledge a message and those received before it from its segment.
 
+        It also covers the earlier messages that the consumer holds from segments that have ended or moved.
         The acknowledgement is sent in the background; `flush()` waits for it.
 
         Args:
@@ -235,7 +235,7 @@ class StreamConsumer(_BlockingGroupMember[ReceivedT]):
                 acknowledgement is rejected, the commit raises `TransactionConflict`.
 
         Returns:
-            `False` if its key range was reassigned, or its cursor was reset, since the delivery. The
+            `False` if the consumer has lost the message, for example to a seek or with its session. The
                 acknowledgement is then ignored.
         """
         return self._settle(self._consumer.acknowledge, message, transaction)
@@ -246,7 +246,7 @@ class StreamConsumer(_BlockingGroupMember[ReceivedT]):
         """Like `acknowledge`, but for this message alone.
 
         Use it if you process several keys at once. Unless the subscription is exclusive, a message that
-        stays unacknowledged holds up only the keys with its hash.
+        stays unacknowledged keeps only its own key from other consumers.
         """
         return self._settle(self._consumer.acknowledge_individually, message, transaction)
 
@@ -274,7 +274,7 @@ class StreamConsumer(_BlockingGroupMember[ReceivedT]):
         return self._portal.call(self._consumer.positions)
 
     def acknowledge_positions(self, positions: Positions) -> None:
-        """Acknowledge all messages before the positions, skipping segments that were reassigned.
+        """Acknowledge all messages before the positions, except those that the consumer has lost.
 
         Args:
             positions: An earlier result of `positions()`. Segments whose cursor has been reset since are
@@ -628,7 +628,7 @@ class MultiTopicStreamConsumer(_BlockingMultiTopicConsumer[MultiTopicMessage[Rec
         See `StreamConsumer.acknowledge` for `transaction`.
 
         Returns:
-            `False` if the consumer no longer owns the segment or did not receive this message. The message
+            `False` if the consumer has lost this message or did not receive it. The message
                 is then redelivered.
         """
         return self._settle(self._consumer.acknowledge, message, transaction)
@@ -653,7 +653,7 @@ class MultiTopicStreamConsumer(_BlockingMultiTopicConsumer[MultiTopicMessage[Rec
         """Acknowledge a message and all messages received before it, across all topics.
 
         Returns:
-            `False` if the consumer no longer owns the message's segment. For another consumer's message,
+            `False` if the consumer has lost the message. For another consumer's message,
                 the result is `False` and nothing is acknowledged.
         """
         return self._settle(self._consumer.acknowledge_cumulative, message, None)
@@ -663,7 +663,7 @@ class MultiTopicStreamConsumer(_BlockingMultiTopicConsumer[MultiTopicMessage[Rec
         return self._portal.call(self._consumer.positions)
 
     def acknowledge_positions(self, positions: PositionVector) -> None:
-        """Acknowledge all messages before the positions, skipping segments that were reassigned.
+        """Acknowledge all messages before the positions, except those that the consumer has lost.
 
         Args:
             positions: An earlier result of `positions()`.

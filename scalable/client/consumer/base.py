@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 import uuid
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
@@ -11,18 +12,21 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from enum import IntEnum, auto
 from functools import partial
-from math import ceil
+from math import ceil, inf
 from time import monotonic
 from types import TracebackType
-from typing import Any, ClassVar, Generic, Literal, NamedTuple, Self, TypeVar
+from typing import Any, ClassVar, Generic, Literal, NamedTuple, Self, TypeVar, cast
+from weakref import WeakSet
 
 from scalable.client._utils import Yielder, require_new, time_limit
 from scalable.client.connection import Backoff, ConnectionLost, ServiceAddress
 from scalable.client.consumer.demand import Demand
+from scalable.client.consumer.key_callbacks import KeyCallbacks
 from scalable.client.consumer.message import BaseMessage
 from scalable.client.consumer.options import (
     ConsumerOptions,
     InitialPosition,
+    StreamOptions,
     SubscriptionOptions,
     reject_unknown,
 )
@@ -71,7 +75,8 @@ class PollTimer:
         self._waiters = 0
         self.is_saturated = False
         """Whether long jobs occupy all handlers of a worker."""
-        self.saturation_changed = asyncio.Event()
+        self.saturation_events: WeakSet[asyncio.Event] = WeakSet()
+        """These are set when that changes."""
 
     def __enter__(self) -> None:
         self._waiters += 1
@@ -87,8 +92,9 @@ class PollTimer:
 
     def set_saturated(self, is_saturated: bool) -> None:
         if is_saturated != self.is_saturated:
-            self.saturation_changed.set()
-            self.is_saturated, self.saturation_changed = is_saturated, asyncio.Event()
+            self.is_saturated = is_saturated
+            for event in self.saturation_events:
+                event.set()
 
     @property
     def idle_seconds(self) -> float:
@@ -192,6 +198,7 @@ class BaseConsumer(ABC, Generic[MessageT]):
         self._serializer = validate_serializer(serializer)
         self._process = current_process()
         self._poll_timer = PollTimer(options.get("max_poll_interval_seconds"))
+        self._callbacks = _make_callbacks(cast(StreamOptions, options))
         self._yielder = Yielder()
         self._changed = asyncio.Event()
         self._failure: BaseException | None = None
@@ -239,6 +246,15 @@ class BaseConsumer(ABC, Generic[MessageT]):
     def _find_stream(self, message: MessageT) -> Any:
         """Return the `StreamControl` of the stream consumer that has received a message, if it still runs."""
         return None
+
+    def _find_lease_end(self, messages: list[MessageT]) -> float:
+        """Return the monotonic time from which the messages of the last `_peek` may be another consumer's."""
+        return inf
+
+    async def _revoke_keys(self) -> None:
+        """Call this at the start of `close`, while `on_revoked` can still acknowledge."""
+        if self._callbacks:
+            await self._callbacks.close(sys.exception())
 
     def _next_message(self) -> MessageT | None:
         """Take the next prefetched message, if a subclass can do that faster than `_peek` and `_take`."""
@@ -302,8 +318,7 @@ class BaseConsumer(ABC, Generic[MessageT]):
     ) -> list[MessageT]:
         """Wait for a message, and return it with the messages that are already buffered.
 
-        The call never waits to fill the batch. It therefore returns early at the end of a sealed segment,
-        whose children follow only after its messages are processed.
+        The call never waits to fill the batch.
 
         Args:
             max_messages: The most messages to return.
@@ -337,14 +352,7 @@ class BaseConsumer(ABC, Generic[MessageT]):
         )
 
     async def _wait_for_batch(self, limit: int, timeout_seconds: float | None) -> list[MessageT]:
-        if not (messages := self._peek_usable(limit)):
-            with self._poll_timer:
-                async with time_limit(timeout_seconds):
-                    while not messages:
-                        self._raise_before_waiting()
-                        await self._changed.wait()
-                        self._yielder.postpone()
-                        messages = self._peek_usable(limit)
+        messages = self._peek_usable(limit) or await self._wait_for_messages(limit, timeout_seconds)
         # Decode first, so that an interrupted serializer takes nothing.
         try:
             batch = messages if self._serializer is None else deserialize_batch(messages, self._serializer)
@@ -353,6 +361,27 @@ class BaseConsumer(ABC, Generic[MessageT]):
             raise
         self._take(messages[: len(batch)], limit)
         return batch
+
+    async def _wait_for_messages(self, limit: int, timeout_seconds: float | None) -> list[MessageT]:
+        """The timeout never cancels a callback, and the poll timer runs during one."""
+        deadline = None if timeout_seconds is None else monotonic() + timeout_seconds
+        messages: list[MessageT] = []
+        while not messages:
+            if self._callbacks and self._has_due_callbacks():
+                await self._callbacks.run()
+                messages = self._peek_usable(limit)
+                continue
+            with self._poll_timer:
+                async with time_limit(None if deadline is None else deadline - monotonic()):
+                    while not (messages or self._has_due_callbacks()):
+                        self._raise_before_waiting()
+                        await self._changed.wait()
+                        self._yielder.postpone()
+                        messages = self._peek_usable(limit)
+        return messages
+
+    def _has_due_callbacks(self) -> bool:
+        return bool(self._callbacks and self._callbacks.due and not self._callbacks.is_closing)
 
     def _peek_usable(self, limit: int) -> list[MessageT]:
         # After a failure, the buffered messages may belong to another consumer. A corrupt batch is the
@@ -432,6 +461,9 @@ class ConsumerControl(Generic[MessageT]):
         self.owns = consumer._owns
         self.owns_all = consumer._owns_all
         self.find_stream = consumer._find_stream
+        self.find_lease_end = consumer._find_lease_end
+        self.callbacks = consumer._callbacks
+        self.has_due_callbacks = consumer._has_due_callbacks
         # Failure
         self.abort = partial(consumer._advance, State.ABORTING)
         self.fail = consumer._fail
@@ -470,6 +502,11 @@ class SingleTopicConsumer(BaseConsumer[MessageT]):
             self._fail(TopicDeleted(topic=str(self.topic)))
         except Exception as error:
             self._fail(error)
+
+
+def _make_callbacks(options: StreamOptions) -> KeyCallbacks | None:
+    functions = options.get("on_assigned"), options.get("on_revoked")
+    return None if functions == (None, None) else KeyCallbacks(*functions)
 
 
 def validate_max_messages(max_messages: object) -> None:

@@ -3,6 +3,7 @@
 from datetime import datetime
 from typing import Literal, TypedDict
 
+from scalable.client.consumer.key_callbacks import KeyCallback
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.checkpoint import Checkpoint
 
@@ -50,9 +51,16 @@ class StreamOptions(SubscriptionOptions, total=False):
         exclusive: Require a subscription that assigns each segment to one consumer and keeps further
             consumers on standby (PIP-468). By default, a new subscription lets consumers share a segment by
             key, and an existing one is joined as it is.
+        on_assigned: Called with a `KeySet` before the first message of those keys. Their previous owner may
+            still be finishing messages, so load a key's state when its message arrives.
+        on_revoked: Called with a `KeySet` after the last message of those keys. Unless it `is_lost`, store
+            your results and acknowledge; a handover waits for the call. Both callbacks run inside `receive`
+            and `close`, which raise their exceptions, or in a `Worker`. An asyncio consumer's can be `async`.
     """
 
     exclusive: bool
+    on_assigned: KeyCallback | None
+    on_revoked: KeyCallback | None
 
 
 class QueueOptions(SubscriptionOptions, total=False):

@@ -15,10 +15,13 @@ from queue import SimpleQueue
 from time import monotonic
 from typing import Any, NamedTuple
 
+from scalable.client._utils import time_limit
 from scalable.client.connection import logger
 from scalable.client.consumer.base import BaseConsumer
+from scalable.client.consumer.key_callbacks import KeyCallback, KeySet, call_in_loop
 from scalable.client.consumer.message import BaseMessage
 from scalable.client.consumer.queue.consumer import validate_extension, validate_rejection
+from scalable.client.errors import HandlerStuck
 from scalable.client.greenlets import new_queue
 from scalable.client.worker.databases import Databases, find_databases
 from scalable.client.worker.executors import Jobs, current_jobs, track_jobs
@@ -139,7 +142,7 @@ class Handler:
         self._calls: SimpleQueue[tuple[asyncio.Future[_Outcome], Context, _Call] | None] = new_queue()
         self._threads = 0
         self._databases: Databases | None = None
-        self._time_limit_seconds = time_limit_seconds
+        self._time_limit_seconds = self.callback_limit_seconds = time_limit_seconds
         self._timed: set[_Call] = set()
         self.stuck: dict[Hashable, _Call] = {}
         """The overdue calls that cannot be stopped, by the identity of their message."""
@@ -188,6 +191,29 @@ class Handler:
             if self.stuck:
                 self.stuck.pop(identify(message), None)
         return self.overdue if call.was_cancelled else failure
+
+    async def call_back(self, callback: KeyCallback, keys: KeySet) -> None:
+        """Run `on_assigned` or `on_revoked`. A plain function gets a thread if the handler does."""
+
+        def call_in_thread() -> object:
+            try:
+                return callback(keys)
+            finally:
+                self._close_connections(only_stale=False)
+
+        self._databases = self._databases or find_databases()
+        try:
+            async with time_limit(seconds := self.callback_limit_seconds) as limit:
+                if self._is_async:
+                    await call_in_loop(callback, keys)
+                elif inspect.isawaitable(result := await asyncio.to_thread(call_in_thread)):
+                    await result
+        except TimeoutError:
+            if limit.expired():
+                raise HandlerStuck(
+                    f"The callback {callback!r} did not return within {seconds:g} s."
+                ) from None
+            raise
 
     def watch_calls(self) -> Callable[[], bool]:
         """Return a function that tells, in any thread, whether one of the current calls still runs."""

@@ -70,6 +70,11 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         self._last_received: _Key | None = None
         self._ready: OrderedDict[_Key, None] = OrderedDict()
         self._due_retries: OrderedDict[_Key, None] = OrderedDict()
+        self._withheld: dict[_Key, None] = {}
+        """The keys that wait for a lease or a callback."""
+        self._is_calling_back = False
+        if self._control.callbacks:
+            self._control.callbacks.call_in_worker = handler.call_back
         self._running = self._running_retries = 0
         self._unfinished: dict[_Key, Entry] = {}
         self._next_alone: _Key | None = None
@@ -104,8 +109,23 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
                     self._start(key)
                 elif not has_received:
                     break
+            if self._control.has_due_callbacks() and not self._is_calling_back:
+                self._is_calling_back = True
+                self._spawn(self._call_back)
             await self._wait_for_change()
         raise self._error
+
+    async def _call_back(self) -> None:
+        assert self._control.callbacks is not None
+        await self._control.callbacks.run()
+        self._is_calling_back = False
+        self._resume_withheld()
+        self._changed.set()
+
+    def _resume_withheld(self) -> None:
+        for key in [each for each in self._withheld if each.queue.entries[0].stream.may_start()]:
+            del self._withheld[key]
+            (self._due_retries if key.retry else self._ready)[key] = None
 
     @property
     def _has_free_slot(self) -> bool:
@@ -121,6 +141,7 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
             await asyncio.sleep(max(REVIEW_SECONDS, len(self._keys) / REVIEWED_KEYS_PER_SECOND))
             for key in list(self._keys.values()):
                 self._drop_reassigned(key)
+            self._resume_withheld()
             self._budget.resume_segments()
             is_long = monotonic() >= self._last_started_at + SATURATED_SECONDS
             self._control.poll_timer.set_saturated(is_long and not self._has_free_slot)
@@ -203,6 +224,7 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
     def _unschedule(self, key: _Key) -> None:
         if self._next_alone is key:
             self._next_alone = None
+        self._withheld.pop(key, None)
         self._ready.pop(key, None)
         self._due_retries.pop(key, None)
 
@@ -235,14 +257,21 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
     async def _attempt(self, key: _Key, entry: Entry) -> None:
         is_retry, last = key.retry is not None, key.retry or _NO_ATTEMPT
         # Count a crash in advance, but only if no other message can be its cause.
-        if not key.is_suspect or await _store_attempt(
+        is_recorded = not key.is_suspect or await _store_attempt(
             entry, LastAttempt("running", last.failures + self._runs_alone, last.error)
-        ):
+        )
+        # Check this last, because another handler may have blocked the event loop since `_start`.
+        if is_recorded and _may_start(entry):
             await self._handle(key, entry)
         else:
             del self._unfinished[key]
             key.queue.add(entry, first=True)
-            self._retry_later(key, last)
+            if is_recorded:
+                key.state, self._withheld[key] = _State.WAITING, None
+                if key.is_suspect:  # The next owner must not count a crash.
+                    entry.stream.queue.record_attempt(entry.message, last)
+            else:
+                self._retry_later(key, last)
         self._runs_alone = False
         self._running -= 1
         self._running_retries -= is_retry
@@ -317,8 +346,12 @@ def _is_unfinished(entry: Entry) -> bool:
     return entry.stream.queue.is_unfinished(entry.message)
 
 
+def _may_start(entry: Entry) -> bool:
+    return entry.stream.may_start() and _is_unfinished(entry) and not entry.stream.is_revoked(entry.message)
+
+
 def _is_recalled(entry: Entry) -> bool:
-    return entry.stream.queue.is_recalled(entry.message)
+    return entry.stream.queue.is_recalled(entry.message) or entry.stream.is_revoked(entry.message)
 
 
 async def _store_attempt(entry: Entry, attempt: LastAttempt) -> bool:

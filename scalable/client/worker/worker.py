@@ -67,7 +67,7 @@ class Worker:
 
     Args:
         consumer: An asyncio queue, stream or multi-topic consumer that has not been started. The worker
-            starts and closes it.
+            starts and closes it, and runs its `on_assigned` and `on_revoked`. If one fails, the worker stops.
         handler: Takes a message. A blocking function runs in a thread, and an `async` one in the event loop.
             It can call `extend_deadline` and raise `Reject`.
         concurrency: How many handlers may run at once, at most 1,000.
@@ -207,6 +207,7 @@ class Worker:
             close_seconds = CLOSE_SECONDS + (self._shutdown_timeout_seconds if stuck else 0)
             abandoned = self._dispatcher.cancel()
             self._handler.stop()
+            self._handler.callback_limit_seconds = max(CLOSE_SECONDS, self._shutdown_timeout_seconds)
             async with AsyncExitStack() as closing:
                 closing.push_async_callback(self._dispatcher.close)
                 closing.push_async_callback(self._consumer.close, close_seconds)

@@ -100,6 +100,11 @@ class Assignments:
     stored: AssignmentSnapshot
     positions: Mapping[KeyRange, int]
 
+    @property
+    def grace_seconds(self) -> float:
+        seconds = self.stored.grace_seconds
+        return float(settings.SCALABLE_SESSION_GRACE_SECONDS) if seconds is None else seconds
+
     def for_consumer(self, consumer: str) -> AssignmentRecord:
         units = self._by_owner.get(consumer, [])
         return AssignmentRecord(

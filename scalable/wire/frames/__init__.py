@@ -40,6 +40,7 @@ from scalable.wire.frames.controller import (
     Committed,
     Heartbeat,
     HeldCheckpoint,
+    Lease,
     Leave,
     Register,
     Released,
@@ -156,6 +157,7 @@ __all__ = [
     "Hello",
     "Hold",
     "HoldsClientFrame",
+    "Lease",
     "Leave",
     "LookupClientFrame",
     "NamespaceClientFrame",
@@ -239,6 +241,7 @@ ServerFrame = (
     | TopicsDiff
     | Assignment
     | Committed
+    | Lease
     | Synced
     | ProducerOpened
     | ProducerClosed

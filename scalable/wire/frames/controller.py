@@ -103,10 +103,22 @@ class Heartbeat(Frame, frozen=True, tag="progress"):
     """Client heartbeat. The server removes the consumer unless another arrives within `timeout_ms`.
 
     `saturated` means that long jobs occupy all handlers, so idle consumers should take over the other keys.
+    A client that sends the time on its own clock, `clock_ms`, gets a `lease`.
     """
 
     timeout_ms: TimeMs
     saturated: bool = False
+    clock_ms: Number | None = None
+
+
+class Lease(ServerSent, frozen=True, tag="lease"):
+    """The leader's promise that the session does not expire before `until_ms` on the client's clock.
+
+    No lease lasts longer than `grace_ms`. The first one follows the connection's first assignment.
+    """
+
+    until_ms: int
+    grace_ms: int
 
 
 class Sync(Frame, frozen=True, tag="sync"):
@@ -207,4 +219,4 @@ class Assignment(ServerSent, frozen=True, tag="assignment"):
     has_pending: bool = False
 
 
-ControllerServerFrame = Assignment | Committed | Synced
+ControllerServerFrame = Assignment | Committed | Lease | Synced

@@ -18,6 +18,7 @@ GUIDES = [
     "consume",
     "work-queues",
     "workers",
+    "per-key-state",
     "manage-topics",
     "handle-errors",
     "transactions",

@@ -98,6 +98,17 @@ async def test_failed_leave_expires_after_grace(node: Node, group: Group) -> Non
     assert await consumers(node, group) == []
 
 
+async def test_only_a_confirmed_leader_grants_leases(node: Node, group: Group) -> None:
+    node_id = group.leader.node_id
+    led = await node.tracker.lead(group.topic.name, node_id=node_id)
+    node.tracker.connect(led, await session_key(node, group), Connection())
+    assert node.tracker.grant_lease(led)
+    await node.tracker.sweep(node_id=node_id, alive_until=10)
+    assert node.tracker.grant_lease(led) == GRACE_SECONDS
+    node.now = 11
+    assert node.tracker.grant_lease(led) is None
+
+
 async def test_sweep_stores_who_is_disconnected(node: Node, group: Group) -> None:
     async def sweep(tracker: SessionTracker) -> list[str]:
         await tracker.sweep(node_id=node_id)

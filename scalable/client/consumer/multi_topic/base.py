@@ -336,7 +336,10 @@ class BaseMultiTopicConsumer(BaseConsumer[MessageT], Generic[MessageT, ConsumerT
         """Flush acknowledgements for up to `timeout_seconds`, leave all subscriptions and disconnect."""
         if self._process != current_process():
             return  # The session belongs to the parent process.
-        await self._stop(timeout_seconds)
+        try:
+            await self._revoke_keys()
+        finally:
+            await self._stop(timeout_seconds)
 
     async def _stop(self, timeout_seconds: float) -> None:
         self._advance(State.LEAVING)

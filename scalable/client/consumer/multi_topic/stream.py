@@ -13,6 +13,7 @@ import msgspec
 
 from scalable.client.connection import Urls
 from scalable.client.consumer.hold_sender import report_conflict
+from scalable.client.consumer.key_callbacks import KeyCallbacks
 from scalable.client.consumer.message import Message
 from scalable.client.consumer.multi_topic.base import BaseMultiTopicConsumer, TopicMember
 from scalable.client.consumer.options import StreamOptions, SubscriptionOptions
@@ -127,6 +128,12 @@ PositionVector = Mapping[TopicName, Mapping[int, SegmentPosition]]
 class StreamMember(AsyncStreamConsumer, TopicMember):
     def share_aborts(self, peers: WeakSet[StreamHolds]) -> None:
         self._holds.join(peers)
+
+    def share_callbacks(self, callbacks: KeyCallbacks | None) -> None:
+        self._callbacks = callbacks
+
+    async def _revoke_keys(self) -> None:
+        """A member closes in a background task, where no callback may run."""
 
     def find_range(self, message: Message) -> KeyRange:
         """Return the range of a message that was just taken."""
@@ -252,7 +259,7 @@ class AsyncMultiTopicStreamConsumer(BaseMultiTopicConsumer[MultiTopicMessage[Rec
         return positions
 
     def acknowledge_positions(self, positions: PositionVector) -> None:
-        """Acknowledge all messages before the positions, skipping segments that were reassigned.
+        """Acknowledge all messages before the positions, except those that the consumer has lost.
 
         See `MultiTopicStreamConsumer.acknowledge_positions`.
         """
@@ -271,6 +278,7 @@ class AsyncMultiTopicStreamConsumer(BaseMultiTopicConsumer[MultiTopicMessage[Rec
     def _make_consumer(self, topic: TopicName, options: SubscriptionOptions) -> StreamMember:
         consumer = StreamMember(self._url, topic, self.subscription, self._token, **options)
         consumer.share_aborts(self._holds)
+        consumer.share_callbacks(self._callbacks)
         return consumer
 
     def _discard_state(self, number: int) -> None:
@@ -289,7 +297,11 @@ class AsyncMultiTopicStreamConsumer(BaseMultiTopicConsumer[MultiTopicMessage[Rec
             self._last_abort = aborts.last
             for holds in self._holds:
                 holds.before_receive()
-        return super()._peek(limit)
+        return [] if self._has_due_callbacks() else super()._peek(limit)
+
+    def _find_lease_end(self, messages: list[MultiTopicMessage]) -> float:
+        numbers = {each.consumer for each in messages}
+        return min(self._consumers[each].control.find_lease_end(messages) for each in numbers)
 
     def _peek_topic(
         self, consumer: StreamMember, number: int, limit: int, *, index: int

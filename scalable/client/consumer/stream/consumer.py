@@ -52,10 +52,18 @@ class Positions(Mapping[int, int]):
 
 @dataclass(frozen=True, slots=True, eq=False)
 class StreamControl:
-    """What an ordered worker uses of a topic's consumer. `flush` waits until its attempts are stored."""
+    """What an ordered worker uses of a topic's consumer.
+
+    Attributes:
+        flush: Waits until the attempts are stored.
+        may_start: Returns False while the consumer has no lease, or a callback is due.
+        is_revoked: Returns whether the application was told that a message's key has left.
+    """
 
     queue: StreamReceiveQueue
     flush: Callable[[], Awaitable[bool]]
+    may_start: Callable[[], bool]
+    is_revoked: Callable[[Message], bool]
 
 
 class AsyncStreamConsumer(GroupMember[ReceivedT]):
@@ -93,7 +101,9 @@ class AsyncStreamConsumer(GroupMember[ReceivedT]):
         )
         self._overdue: list[AnyRange] = []
         self._acknowledges_individually = False
-        self._stream_control = StreamControl(self._receive_queue, self._flush_pending)
+        self._stream_control = StreamControl(
+            self._receive_queue, self._flush_pending, self._may_start, self._is_revoked
+        )
 
     def acknowledge(self, message: Message, *, transaction: BaseTransaction | None = None) -> bool:
         """Acknowledge a message and those received before it from its segment.
@@ -156,6 +166,12 @@ class AsyncStreamConsumer(GroupMember[ReceivedT]):
 
     def _find_stream(self, message: Message) -> StreamControl | None:
         return self._stream_control
+
+    def _may_start(self) -> bool:
+        return self._is_member() and (self._announcer is None or self._announcer.check())
+
+    def _is_revoked(self, message: Message) -> bool:
+        return self._announcer is not None and self._may_start() and not self._announcer.is_assigned(message)
 
     def _report_overdue(self, now: float) -> None:
         overdue = self._receive_queue.list_overdue(now, self._poll_timer.interval_seconds)

@@ -26,6 +26,7 @@ from scalable.client.consumer.base import SingleTopicConsumer, State
 from scalable.client.consumer.hold_sender import HoldSender
 from scalable.client.consumer.message import Message
 from scalable.client.consumer.options import ConsumerOptions
+from scalable.client.consumer.stream.announcer import Announcer
 from scalable.client.consumer.stream.fetcher import NodeRoute, StreamFetcher
 from scalable.client.consumer.stream.holds import StreamHolds
 from scalable.client.consumer.stream.receive_queue import StreamReceiveQueue
@@ -51,6 +52,7 @@ from scalable.wire.frames import (
     ErrorFrame,
     Frame,
     Heartbeat,
+    Lease,
     Leave,
     Register,
     Synced,
@@ -109,6 +111,9 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
         self._spare = SpareSocket()
         self._task: asyncio.Task[None] | None = None
         self._session_state = SessionState.OPEN
+        self._lease_end, self._grace_seconds = -inf, inf
+        self._is_heartbeat_due = asyncio.Event()
+        self._announcer: Announcer | None = None
 
     # Subclass hooks
 
@@ -158,6 +163,14 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
             RuntimeError: The consumer was already started.
         """
         self._mark_started()
+        if self._callbacks:
+            self._announcer = Announcer(
+                self.topic,
+                self._receive_queue,
+                self._callbacks,
+                is_member=self._is_member,
+                on_change=self._notify,
+            )
         self._hold_sender.start()
         self._task = asyncio.create_task(self._keep_session(), name=f"consumer {self.name}")
         try:
@@ -184,6 +197,12 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
         """
         if self._process != current_process():
             return  # The session belongs to the parent process.
+        try:
+            await self._revoke_keys()
+        finally:
+            await self._flush_and_leave(timeout_seconds)
+
+    async def _flush_and_leave(self, timeout_seconds: float) -> None:
         self._advance(State.FLUSHING)
         now = asyncio.get_running_loop().time
         deadline = now() + timeout_seconds + min(timeout_seconds, LEAVE_SECONDS)
@@ -217,6 +236,8 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
             )
 
     async def _stop(self) -> None:
+        if self._announcer:
+            self._announcer.close()
         self._mark_closed()
         tasks = [task for _, task in self._fetchers.values()] + ([self._task] if self._task else [])
         for task in tasks:
@@ -232,6 +253,8 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
 
     def _notify(self) -> None:
         self._holds.request_redelivery()
+        if self._announcer:
+            self._announcer.check()
         super()._notify()
 
     # Messages
@@ -239,11 +262,20 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
     def _next_message(self) -> Message | None:
         if aborts.last or self._holds.is_transactional:  # Checking here saves a call per message.
             self._holds.before_receive()
+        if self._announcer or monotonic() >= self._lease_end:
+            return None
         return self._receive_queue.next_message()
 
     def _peek(self, limit: int) -> list[Message]:
         self._holds.before_receive()
-        return self._receive_queue.peek(limit)
+        return (self._announcer or self._receive_queue).peek(limit) if monotonic() < self._lease_end else []
+
+    def _find_lease_end(self, messages: list[Message]) -> float:
+        return self._lease_end
+
+    def _is_member(self) -> bool:
+        """Return whether the session is certain to exist. See docs/design/ordered-delivery.md#leases."""
+        return self._failure is None and monotonic() < self._lease_end
 
     def _take(self, messages: list[Message], batch_size: int) -> None:
         self._receive_queue.take(messages)
@@ -343,6 +375,8 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
                 self._backoff.reset()
                 self._on_assignment(frame)
                 self._is_registered.set()
+            elif isinstance(frame, Lease):
+                self._on_lease(frame)
             elif isinstance(frame, Deliveries):
                 claimed += frame.batches
             elif isinstance(frame, Synced):
@@ -368,6 +402,14 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
         # A release can race with a reassignment, and every node but one redirects to the leader.
         expected = isinstance(error, GenerationSuperseded | SegmentNotOwned | NotLeader)
         logger.log(logging.DEBUG if expected else logging.WARNING, "consumer %s: %s", self.name, error)
+
+    def _on_lease(self, lease: Lease) -> None:
+        had_ended, grace_seconds = monotonic() >= self._lease_end, lease.grace_ms / 1_000
+        if grace_seconds < min(self._grace_seconds, 4 * MAX_HEARTBEAT_SECONDS):
+            self._is_heartbeat_due.set()
+        self._lease_end, self._grace_seconds = lease.until_ms / 1_000, grace_seconds
+        if had_ended:
+            self._notify()
 
     def _on_assignment(self, assignment: Assignment) -> None:
         self._membership.pin(assignment.incarnation, assignment.subscription_id)
@@ -437,14 +479,17 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
     async def _send_heartbeats(self, connection: Connection) -> None:
         """Renew the deadline. The server enforces it, because a hung handler can block this event loop."""
         pause_seconds = min(self._poll_timer.interval_seconds / 4, MAX_HEARTBEAT_SECONDS)
+        self._poll_timer.saturation_events.add(self._is_heartbeat_due)
         while True:
             # The added pause covers progress that the application makes before the next report.
             timeout_seconds = max(0.0, self._poll_timer.remaining_seconds + pause_seconds)
-            saturated, changed = self._poll_timer.is_saturated, self._poll_timer.saturation_changed
-            await connection.send(Heartbeat(timeout_ms=round(timeout_seconds * 1_000), saturated=saturated))
+            saturated = self._poll_timer.is_saturated
+            timeout_ms, clock_ms = round(timeout_seconds * 1_000), int(monotonic() * 1_000)
+            self._is_heartbeat_due.clear()
+            await connection.send(Heartbeat(timeout_ms=timeout_ms, saturated=saturated, clock_ms=clock_ms))
             with suppress(TimeoutError):
-                async with time_limit(pause_seconds):
-                    await changed.wait()
+                async with time_limit(min(pause_seconds, self._grace_seconds / 4)):
+                    await self._is_heartbeat_due.wait()
 
     async def _leave_after_flush(self, connection: Connection) -> None:
         """Wait for the flush to finish, then leave without registering."""

@@ -61,6 +61,25 @@ class RangePosition(NamedTuple):
     position: int
 
 
+class RangeObserver:
+    """Follows the ranges for the application's callbacks. This one is for a consumer that has none."""
+
+    def on_replaced(self, old: OwnedRange | None, new: Sequence[OwnedRange]) -> None:
+        """A range was added, divided or removed."""
+
+    def on_lost(self, owned: OwnedRange) -> None:
+        """A range's unfinished messages will be delivered again."""
+
+    def on_all_lost(self) -> None:
+        """So will all others, including the held ones."""
+
+    def may_release(self, owned: OwnedRange) -> bool:
+        return True
+
+    def may_claim(self) -> bool:
+        return True
+
+
 class StreamReceiveQueue:
     """Buffers messages from the assigned key ranges until the application receives them."""
 
@@ -90,6 +109,7 @@ class StreamReceiveQueue:
         """Called when `next_sync_at` may have changed."""
         self.pending = PendingMessages(lambda: self.on_sync_due())  # noqa: PLW0108 - the callback is replaced
         self.held = Holdings(self.pending)
+        self.observer = RangeObserver()
         self.buffered_bytes = 0
         self.on_bytes_freed: list[Callable[[], None]] = []
         self.on_ranges_changed: Callable[[], None] = lambda: None
@@ -126,8 +146,10 @@ class StreamReceiveQueue:
         for owned in list(self.owned.values()):
             if owned in kept:
                 self._update(owned, kept[owned])
-            else:
+            elif any(map(owned.key.overlaps, map(_key_of, added))):
                 self.discard(owned)
+            else:
+                self._replace(owned.segment_id, owned, ())
         for assigned in added:
             owned = self._make_range(assigned)
             if assignment.has_pending:
@@ -179,6 +201,7 @@ class StreamReceiveQueue:
         owned.skipped = skipped
 
     def _replace(self, segment_id: int, old: OwnedRange | None, new: Sequence[OwnedRange]) -> None:
+        self.observer.on_replaced(old, new)
         others = [each for each in self.segments.get(segment_id, ()) if each is not old]
         if ranges := sorted([*others, *new], key=attrgetter("key")):
             self.segments[segment_id] = ranges
@@ -190,6 +213,7 @@ class StreamReceiveQueue:
             self._clear_buffer(old)
             self._releasable.pop(old, None)
             self.waits.pop(old, None)
+            self.on_sync_due()
         for owned in new:
             self.owned[owned.key] = owned
             owned.is_segment_paused = segment_id in self._paused_segments
@@ -202,10 +226,12 @@ class StreamReceiveQueue:
     def discard(self, owned: OwnedRange) -> None:
         """Drop a range and its buffered messages."""
         if self.has(owned):
+            self.observer.on_lost(owned)
             self._replace(owned.segment_id, owned, ())
 
     def discard_all(self) -> None:
         """Drop everything, because the consumer's session or member epoch has ended."""
+        self.observer.on_all_lost()
         for owned in list(self.owned.values()):
             self.discard(owned)
         self.held.forget_all()
@@ -325,11 +351,12 @@ class StreamReceiveQueue:
     def take_releasable(self) -> list[OwnedRange]:
         """Return the ranges whose handover can finish, without scanning all ranges."""
         releasable, self._releasable = self._releasable, {}
-        return [owned for owned in releasable if owned.may_be_released]
+        return [owned for owned in releasable if owned.may_be_released and self.observer.may_release(owned)]
 
     def release(self, owned: OwnedRange, position: int | None = None) -> Released:
         """Give up a range for the rest of its generation. Return the frame that says so."""
-        self.discard(owned)
+        if self.has(owned):
+            self._replace(owned.segment_id, owned, ())
         frame = Released(
             segment_id=owned.segment_id,
             generation=owned.generation,
@@ -352,11 +379,13 @@ class StreamReceiveQueue:
     def rewind(self, owned: AnyRange) -> None:
         """Drop the buffered messages and ignore later ones, so that none overtakes the redelivery."""
         if isinstance(owned, HeldRange):  # Any range can have later messages of its keys.
+            self.observer.on_all_lost()
             self.held.give_back_all()
             for each in [each for each in self.owned.values() if each.has_unfinished and not each.rewound]:
                 self.rewind(each)
             return
         self._clear_buffer(owned)
+        self.observer.on_lost(owned)
         owned.rewound = True
         self.rewound.append(owned)
         self.review(owned)
@@ -418,7 +447,7 @@ class StreamReceiveQueue:
 
     @property
     def _has_room(self) -> bool:
-        return not (self.held.buffer or self._paused_segments)
+        return not (self.held.buffer or self._paused_segments) and self.observer.may_claim()
 
     @property
     def next_sync_at(self) -> float:

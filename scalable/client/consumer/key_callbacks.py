@@ -1,0 +1,123 @@
+"""Run `on_assigned` and `on_revoked`. See docs/design/ordered-delivery.md#callbacks."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections.abc import Awaitable, Callable, Iterable
+from typing import NamedTuple, Protocol
+
+from scalable.domain.keyspace import bucket_hash, key_hash, segment_hash
+from scalable.domain.names import TopicName
+from scalable.domain.subscriptions.key_ranges import KeyRange
+
+NESTED_RECEIVE = "on_assigned and on_revoked cannot receive messages. Return from the callback first."
+
+
+class KeyArea(NamedTuple):
+    """The keys of a range, whose segment has the hashes from `start` to `end`."""
+
+    key: KeyRange
+    start: int
+    end: int
+
+    def has(self, hash32: int) -> bool:
+        first, last = self.key.hashes
+        return self.start <= segment_hash(hash32) <= self.end and first <= bucket_hash(hash32) <= last
+
+
+class KeySet:
+    """The argument of `on_assigned` and `on_revoked`. Test a key with `key in keys`.
+
+    Keys are assigned by hash, so the set cannot list them. It never contains `None`.
+
+    Attributes:
+        topic: The topic of the keys.
+        is_lost: Whether it is too late to finish the keys' unacknowledged messages. They are delivered again,
+            perhaps to another consumer, so discard their results. Always `False` in `on_assigned`.
+    """
+
+    def __init__(self, topic: TopicName, areas: Iterable[KeyArea], *, is_lost: bool = False) -> None:
+        self.topic, self.is_lost, self._areas = topic, is_lost, sorted(areas)
+
+    def __contains__(self, key: str | None) -> bool:
+        if key is None:
+            return False
+        hash32 = key_hash(key)
+        return any(each.has(hash32) for each in self._areas)
+
+    def __repr__(self) -> str:
+        return f"<KeySet of {self.topic}, is_lost={self.is_lost}: {[each.key for each in self._areas]}>"
+
+
+KeyCallback = Callable[[KeySet], object]
+
+
+class Notice(NamedTuple):
+    """A call that is due. It stays due until `confirm`, so a call that fails is repeated."""
+
+    callback: KeyCallback | None
+    keys: KeySet
+    confirm: Callable[[], None]
+
+
+class NoticeSource(Protocol):
+    def next_notice(self) -> Notice | None: ...
+
+    def revoke_all(self, *, is_lost: bool) -> None: ...
+
+
+async def call_in_loop(callback: KeyCallback, keys: KeySet) -> None:
+    if inspect.isawaitable(result := callback(keys)):
+        await result
+
+
+class KeyCallbacks:
+    """The callbacks of one consumer. They run one at a time, for all of its topics."""
+
+    def __init__(self, on_assigned: KeyCallback | None, on_revoked: KeyCallback | None) -> None:
+        for name, each in ("on_assigned", on_assigned), ("on_revoked", on_revoked):
+            if not (each is None or callable(each)):
+                raise ValueError(f"{name} must be a function that takes a KeySet, got {each!r}.")
+        self.on_assigned, self.on_revoked = on_assigned, on_revoked
+        self.sources: set[NoticeSource] = set()
+        self.due: dict[NoticeSource, None] = {}
+        """The sources that may have a notice, oldest first. Meanwhile, the application gets no message."""
+        self.call_in_worker: Callable[[KeyCallback, KeySet], Awaitable[None]] | None = None
+        self.is_closing = False
+        self._lock = asyncio.Lock()
+        self._caller: object = None
+
+    def next_notice(self) -> Notice | None:
+        while self.due:
+            source = next(iter(self.due))
+            if notice := source.next_notice():
+                return notice
+            del self.due[source]
+        return None
+
+    async def run(self) -> None:
+        """Make the calls that are due. A blocking consumer does that in the application's thread instead."""
+        if self._caller is asyncio.current_task():
+            raise RuntimeError(NESTED_RECEIVE)
+        async with self._lock:
+            self._caller = asyncio.current_task()
+            try:
+                while notice := self.next_notice():
+                    if notice.callback is not None:
+                        await (self.call_in_worker or call_in_loop)(notice.callback, notice.keys)
+                    notice.confirm()
+            finally:
+                self._caller = None
+
+    def revoke_all(self, *, is_lost: bool) -> None:
+        self.is_closing = True
+        for source in self.sources:
+            source.revoke_all(is_lost=is_lost)
+
+    async def close(self, error: BaseException | None) -> None:
+        """Revoke all keys, once. An `error` may have interrupted a message, which must not be flushed."""
+        if not self.is_closing:
+            self.revoke_all(is_lost=error is not None and self.call_in_worker is None)
+            if self._caller is not asyncio.current_task():
+                await self.run()

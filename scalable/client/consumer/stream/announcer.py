@@ -1,0 +1,188 @@
+"""Decide what a stream consumer's callbacks are told about one topic. Performs no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+
+from scalable.client.consumer.key_callbacks import KeyArea, KeyCallbacks, KeySet, Notice
+from scalable.client.consumer.message import Message
+from scalable.client.consumer.stream.owned_range import OwnedRange
+from scalable.client.consumer.stream.receive_queue import RangeObserver, StreamReceiveQueue
+from scalable.domain.keyspace import bucket_hash, key_hash
+from scalable.domain.names import TopicName
+from scalable.domain.ranges import merge_ranges, subtract_ranges
+from scalable.domain.subscriptions.key_ranges import KeyRange
+from scalable.domain.subscriptions.pending import MAX_KEY_HASH
+
+
+class Announcer(RangeObserver):
+    """A range is *announced* from `on_assigned` until `on_revoked` has returned.
+
+    The parts of a division inherit that. Any other range is new, even if it has the same keys, because
+    another consumer may have had them in between.
+    """
+
+    def __init__(
+        self,
+        topic: TopicName,
+        queue: StreamReceiveQueue,
+        callbacks: KeyCallbacks,
+        *,
+        is_member: Callable[[], bool],
+        on_change: Callable[[], None],
+    ) -> None:
+        self._topic, self._queue, self._callbacks = topic, queue, callbacks
+        self._is_member, self._on_change = is_member, on_change
+        self._announced: dict[OwnedRange, KeyArea] = {}
+        self._unannounced: set[OwnedRange] = set()
+        self._ended: list[KeyArea] = []
+        self._lost: list[KeyArea] = []
+        self._assignment: Notice | None = None
+        queue.observer = self
+        callbacks.sources.add(self)
+
+    def close(self) -> None:
+        self.revoke_all(is_lost=True)
+        self._callbacks.sources.discard(self)
+
+    # The queue's ranges
+
+    def on_replaced(self, old: OwnedRange | None, new: Sequence[OwnedRange]) -> None:
+        if old is None or old not in self._announced:
+            self._unannounced -= {old}
+            self._unannounced.update(new)
+            return
+        whole = self._announced.pop(old)
+        self._announced |= {each: _area_of(each) for each in new}
+        for first, end in subtract_ranges([_span_of(old)], merge_ranges(map(_span_of, new))):
+            area = whole._replace(key=KeyRange(old.segment_id, (first, end - 1)))
+            key_ids = (key_id for _, key_id in old.ledger.unfinished(old.consumed))
+            is_lost = any(each is None or first <= bucket_hash(each) < end for each in key_ids)
+            (self._lost if is_lost else self._ended).append(area)
+
+    def on_lost(self, owned: OwnedRange) -> None:
+        if owned in self._announced:
+            self._lost.append(self._announced.pop(owned))
+            self._unannounced.add(owned)
+
+    def on_all_lost(self) -> None:
+        self._lost, self._ended = self._lost + self._ended, []
+        for owned in list(self._announced):
+            self.on_lost(owned)
+
+    def may_release(self, owned: OwnedRange) -> bool:
+        return self._callbacks.on_revoked is None or owned not in self._announced
+
+    def may_claim(self) -> bool:
+        return not any(map(self._has_ended, self._unannounced))  # `peek` would give the messages back.
+
+    def _has_ended(self, owned: OwnedRange) -> bool:
+        # A worker takes messages long before it starts them, and needs no reminder to acknowledge them.
+        return owned.is_exhausted and self._callbacks.call_in_worker is None
+
+    def _is_leaving(self, owned: OwnedRange) -> bool:
+        return owned.is_releasing or owned.rewound or self._has_ended(owned) or self._callbacks.is_closing
+
+    def _find_leaving(self) -> Iterator[KeyArea]:
+        ranges = self._announced if self._callbacks.is_closing else self._queue.waits
+        return (_area_of(each) for each in ranges if each in self._announced and self._is_leaving(each))
+
+    def _find_arriving(self) -> Iterator[OwnedRange]:
+        return (each for each in self._unannounced if not self._is_leaving(each))
+
+    # Messages
+
+    def check(self) -> bool:
+        """Ask for the callbacks that are due. Return whether a message may start."""
+        is_due = (
+            self._lost
+            or self._ended
+            or self._assignment
+            or (self._queue.waits and any(self._find_leaving()))
+            or (self._unannounced and any(self._find_arriving()))
+        )
+        if is_due and (self._lost or self._is_member()):
+            self._callbacks.due[self] = None
+        return not (is_due or self._callbacks.is_closing)
+
+    def is_assigned(self, message: Message) -> bool:
+        """A pending message can outlast the range of its key."""
+        if message.key is None or self._queue.find(message) in self._announced:
+            return True
+        hash32 = key_hash(message.key)
+        return any(each.has(hash32) for each in self._announced.values())
+
+    def peek(self, limit: int) -> list[Message]:
+        if not self.check():
+            return []
+        messages, held = self._queue.peek(limit), self._queue.held
+        if held.buffer and not all(map(self.is_assigned, messages)):
+            held.give_back(location for location, each in held.buffer.items() if not self.is_assigned(each))
+            return self._queue.peek(limit)
+        return messages
+
+    # Notices
+
+    def revoke_all(self, *, is_lost: bool) -> None:
+        self._assignment = None
+        if is_lost or not self._is_member():
+            self.on_all_lost()
+        if self._lost or self._ended or self._announced:
+            self._callbacks.due[self] = None
+
+    def next_notice(self) -> Notice | None:
+        if self._assignment:
+            return self._assignment
+        if self._lost:
+            self._give_back_lost()
+            return self._revoke(list(self._lost), is_lost=True)
+        if not self._is_member():  # Only the leader can tell whether a flush is still safe.
+            return None
+        if areas := [*self._ended, *self._find_leaving()]:
+            return self._revoke(areas, is_lost=False)
+        if arriving := {each: _area_of(each) for each in self._find_arriving()}:
+            self._unannounced.difference_update(arriving)
+            self._announced |= arriving
+            keys = KeySet(self._topic, arriving.values())
+            self._assignment = Notice(self._callbacks.on_assigned, keys, self._confirm_assigned)
+        return self._assignment
+
+    def _give_back_lost(self) -> None:
+        """The application discards its work on these keys, so it must not acknowledge their held messages."""
+        if self._callbacks.call_in_worker is None:
+            self._queue.held.give_back(
+                (held.segment_id, offset)
+                for held in self._queue.held
+                for offset, key_id in held.key_ids.items()
+                if key_id <= MAX_KEY_HASH and any(each.has(key_id) for each in self._lost)
+            )
+
+    def _revoke(self, areas: Sequence[KeyArea], *, is_lost: bool) -> Notice:
+        keys = KeySet(self._topic, areas, is_lost=is_lost)
+        return Notice(self._callbacks.on_revoked, keys, partial(self._confirm_revoked, areas))
+
+    def _confirm_assigned(self) -> None:
+        self._assignment = None
+        self._on_change()
+
+    def _confirm_revoked(self, areas: Sequence[KeyArea]) -> None:
+        """The ranges can be divided, end or be lost while the callback runs."""
+
+        def remains(area: KeyArea) -> bool:
+            return not any(each.key.contains(area.key) for each in areas)
+
+        self._ended, self._lost = list(filter(remains, self._ended)), list(filter(remains, self._lost))
+        for owned in [each for each, area in self._announced.items() if not remains(area)]:
+            del self._announced[owned]
+            self._unannounced.add(owned)
+            self._queue.review(owned)
+        self._on_change()
+
+
+def _area_of(owned: OwnedRange) -> KeyArea:
+    return KeyArea(owned.key, owned.assigned.start, owned.assigned.end)
+
+
+def _span_of(owned: OwnedRange) -> tuple[int, int]:
+    return owned.key.hashes[0], owned.key.hashes[1] + 1
