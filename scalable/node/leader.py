@@ -146,7 +146,8 @@ class SessionTracker:
         async with self._lock_session(led, key):
             if self._led.get(led.leader.incarnation) is not led:
                 raise NotLeader(topic=str(led.leader.topic), url="")
-            await _run_to_completion(register())
+            with self.expect(led.leader.topic, key[1]):  # A sweep would report it as disconnected.
+                await _run_to_completion(register())
             return self.connect(led, key, connection)
 
     async def enter_again(
