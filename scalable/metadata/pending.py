@@ -41,13 +41,15 @@ SET {", ".join(f"{each} = excluded.{each}" for each in _FIELDS[1:])}
 """
 _POINT = f"point(k.key_hash >> 16, k.key_hash & {MAX_HASH})"
 _IN_RANGES = f"{_POINT} <@ ANY (%(ranges)s::text::box[])"
-_FOREIGN = f"holder <> %(consumer)s AND key_id & {KEYLESS} = 0"
+_FOREIGN = f"""
+SELECT key_hash FROM {_KEYS} AND holder <> %(consumer)s AND key_id & {KEYLESS} = 0 AND {_IN_RANGES}
+"""
 # A delayed message has a row of its own, so several rows can have the hash of one key.
 _CLAIMABLE = f"""
 SELECT {_COLUMNS} FROM {_KEYS} AND has_waiting AND due_at_ms <= %(until_ms)s
    AND ({_IN_RANGES} OR %(with_held)s AND holder = %(consumer)s)
    AND coalesce(holder, %(consumer)s) = %(consumer)s AND NOT is_paused
-   AND (key_id & {KEYLESS} > 0 OR key_hash NOT IN (SELECT key_hash FROM {_KEYS} AND {_FOREIGN}))
+   AND (key_id & {KEYLESS} > 0 OR key_hash NOT IN ({_FOREIGN}))
 """
 _CLAIMS = f"""
 ({_CLAIMABLE} AND attempt IS NULL ORDER BY due_at_ms LIMIT %(max_keys)s) UNION ALL
@@ -56,7 +58,7 @@ ORDER BY due_at_ms LIMIT %(max_keys)s
 """
 _BLOCKED = f"""
 SELECT ARRAY(SELECT key_hash FROM {_KEYS} AND key_id <= {MAX_KEY_HASH} AND has_waiting AND {_IN_RANGES}),
-       ARRAY(SELECT key_hash FROM {_KEYS} AND {_FOREIGN} AND {_IN_RANGES}),
+       ARRAY({_FOREIGN}),
        EXISTS (SELECT FROM {_KEYS} AND (has_waiting OR holder <> %(consumer)s) AND {_IN_RANGES}),
        EXISTS (SELECT FROM {_KEYS} AND has_waiting AND holder = %(consumer)s AND NOT {_IN_RANGES}),
        (SELECT count(*) FROM {_KEYS} AND key_id < {DELAYED} AND has_waiting)

@@ -2,9 +2,10 @@
 
 import asyncio
 import logging
+from collections import deque
 from collections.abc import Collection, Mapping, Sequence
 from functools import partial
-from itertools import takewhile
+from itertools import islice, takewhile
 from weakref import WeakValueDictionary
 
 import msgspec
@@ -23,11 +24,13 @@ from scalable.services.subscriptions import pending
 from scalable.storage.types import ReadRequest, ReadResult
 from scalable.utils.budget import Budget
 from scalable.wire.frames import Delivery
+from scalable.wire.records.header import peek_uncompressed_bytes
 
 logger = logging.getLogger(__name__)
 
 READ_BYTES = 1024 * 1024
 READ_BATCHES = 1_024
+MAX_PAGES = 16
 
 _locks: WeakValueDictionary[int, asyncio.Lock] = WeakValueDictionary()
 """By subscription id. A request that waited for the subscription's row would occupy a service thread."""
@@ -59,15 +62,7 @@ class PendingSession:
             return response, []
         read = _Read(response.claims, batches)
         await self._stages.wait_for_room()
-        with memory.outgoing.reservation() as reservation:
-            await reservation.acquire(READ_BYTES)
-            max_bytes = min(READ_BYTES, self._stages.measure_room()[1])
-            wanted = PageRead(
-                self._topic, self._subscription.incarnation, read.requests, max_bytes, READ_BATCHES
-            )
-            pages = await self._stages.read(wanted, reservation)
-            stored = [batch for page in pages if isinstance(page, ReadResult) for batch in page.batches]
-            await decoding.run(partial(read.add, pages), size_bytes=sum(map(estimate_decoded_bytes, stored)))
+        await self._read(read)
         if read.error:
             logger.warning("Cannot read pending messages of %s: %s", self._topic, read.error.reason)
         if sent := [
@@ -80,6 +75,22 @@ class PendingSession:
             wait_ms = 0 if claims else None
         return msgspec.structs.replace(response, claims=claims, wait_ms=wait_ms), read.deliveries
 
+    async def _read(self, read: "_Read") -> None:
+        """The claimed messages can be a small part of their batches, so one page is seldom enough."""
+        max_bytes = min(READ_BYTES, self._stages.measure_room()[1])
+        for _ in range(MAX_PAGES):
+            if not (requests := read.list_requests()) or read.error or read.size_bytes >= max_bytes:
+                return
+            with memory.outgoing.reservation() as reservation:
+                await reservation.acquire(READ_BYTES)
+                wanted = PageRead(
+                    self._topic, self._subscription.incarnation, requests, max_bytes, READ_BATCHES
+                )
+                pages = await self._stages.read(wanted, reservation)
+                stored = [batch for page in pages if isinstance(page, ReadResult) for batch in page.batches]
+                size_bytes = sum(map(estimate_decoded_bytes, stored))
+                await decoding.run(partial(read.add, pages), size_bytes=size_bytes)
+
 
 class _Read:
     """Selects claimed messages from their batches. A key's claim ends before its first unread message."""
@@ -90,17 +101,22 @@ class _Read:
         by_batch: dict[Location, list[Location]] = {}
         for location in sorted(batches):
             by_batch.setdefault((location[0], batches[location]), []).append(location)
-        self._groups = list(by_batch.values())[:READ_BATCHES]
-        self.requests = [ReadRequest(*group[0], 1) for group in self._groups]
+        self._unread = deque(by_batch.values())
+        self._ended: set[int] = set()
+        self.size_bytes = 0
         self.deliveries: list[Delivery] = []
         self.error: ScalableError | None = None
         self._done: set[Location] = set()
 
+    def list_requests(self) -> list[ReadRequest]:
+        return [ReadRequest(*group[0], 1) for group in islice(self._unread, READ_BATCHES)]
+
     def add(self, pages: Sequence[ReadResult | ScalableError]) -> None:
-        budget, ended = Budget(), set[int]()
-        for group, page in zip(self._groups, pages, strict=False):
+        budget, ended = Budget(), self._ended
+        for page in pages:
             if budget.is_spent:
                 return
+            group = self._unread.popleft()
             if isinstance(page, ScalableError):
                 self.error = page
             elif wanted := [each for each in group if self._key_ids[each] not in ended]:
@@ -123,6 +139,7 @@ class _Read:
                 self.error = error.stored_at(segment_id, base)
                 return base
             if payload:
+                self.size_bytes += peek_uncompressed_bytes(payload)
                 self.deliveries.append(
                     Delivery(
                         segment_id,

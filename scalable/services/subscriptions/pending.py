@@ -3,6 +3,7 @@
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
+from itertools import accumulate
 from typing import NamedTuple
 
 import msgspec
@@ -36,6 +37,9 @@ from scalable.storage.registry import get_storage
 from scalable.storage.types import CursorChange, KeyScan, PendingMessage
 
 # A consumer's requests
+
+MAX_PROGRESS_RUNS = 1_000_000
+"""Limits the acknowledged runs of a request, which count once for each part of a divided range."""
 
 
 class SyncResult(NamedTuple):
@@ -75,6 +79,12 @@ class _Sync:
         self._layout, stored, _ = subscriptions.read_to_assign(locked.incarnation, [self._id])
         self._owned = stored[self._id].owned
         self._ranges = sorted(self._owned)
+        runs = accumulate((1 + len(each.ranges)) * len(self._list_parts(each)) for each in request.ranges)
+        if any(total > MAX_PROGRESS_RUNS for total in runs):
+            raise FrameInvalid(problem="the request acknowledges too many runs of offsets")
+
+    def _list_parts(self, progress: RangeProgress) -> Sequence[KeyRange]:
+        return find_overlapping(self._ranges, KeyRange(progress.segment_id, progress.hashes))
 
     def _find_range(self, key_id: int, location: Location) -> KeyRange | None:
         if (whole := KeyRange(location[0])) in self._owned:
@@ -90,7 +100,7 @@ class _Sync:
 
     def _list_own_parts(self, progress: RangeProgress) -> list[KeyRange]:
         key = KeyRange(progress.segment_id, progress.hashes)
-        parts = filter(key.contains, find_overlapping(self._ranges, key))
+        parts = filter(key.contains, self._list_parts(progress))
         return [part for part in parts if self._owns(part, progress.generation)]
 
     # Changes
@@ -240,9 +250,7 @@ class _Sync:
         return claims, batches
 
     def _read_blocked(self) -> BlockedKeys:
-        ranges = {
-            KeyRange(*each[:2]) for each in self._request.ranges if each.segment_id in self._layout.segments
-        }
+        ranges = {part for each in self._request.ranges for part in self._list_parts(each)}
         keys = pending.read_blocked(self._id, self._consumer, self._layout, ranges)
         if (keys.waiting or keys.foreign) and not keys.bound:
             cursors = get_storage().backlogs(

@@ -333,7 +333,8 @@ class StreamReceiveQueue:
         self._held_wait.observe(progress if self.pending.is_awaited and self.held.ranges else None, now)
 
     def _hold_unfinished(self, owned: OwnedRange) -> None:
-        limit = max(0, min(MAX_HELD_PER_RANGE, MAX_HELD_MESSAGES - self.pending.held_count))
+        limit = MAX_HELD_PER_RANGE + len(owned.ledger.overtaken)  # Those already have rows in the cursor.
+        limit = max(0, min(limit, MAX_HELD_MESSAGES - self.pending.held_count))
         entries = list(islice(owned.ledger.unfinished(owned.consumed), limit + 1))
         key_ids = {offset: key_id for offset, key_id in entries if key_id is not None}
         if len(key_ids) == len(entries) <= limit:
