@@ -20,6 +20,7 @@ from pytest_django import DjangoDbBlocker
 from xdist.remote import Producer
 
 from launch.processes.process import ManagedProcess
+from tests.support import migrations
 from tests.support.chromium import NO_CHROMIUM
 from tests.support.passwords import use_fast_hashing
 from tests.support.processes import LiveNode, ProcessFactory
@@ -57,6 +58,7 @@ def pytest_configure(config: pytest.Config) -> None:
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         # A background job ignores SIGINT and its children inherit that, but some tests send SIGINT.
         signal.signal(signal.SIGINT, signal.default_int_handler)
+    config.pluginmanager.register(migrations)
     sandbox = WarmSandbox()
     environment = sandbox.environment()
     if config.getoption("numprocesses", None) and not hasattr(config, "workerinput"):
