@@ -357,8 +357,6 @@ class CursorBacklog:
     set_aside: int = 0
     """The number of a stream's pending messages. All other messages below `passed` are acknowledged."""
     passed: int = 0
-    due_offset: int = 0
-    """The unacknowledged messages below it all wait for their delivery times."""
 
     @property
     def ordered_offset(self) -> int:

@@ -177,7 +177,7 @@ class RangeBacklog(NamedTuple):
     @classmethod
     def of(cls, cursor: CursorBacklog, messages: int, position: int) -> "RangeBacklog":
         is_drained = cursor.terminated and max(position, cursor.ordered_offset) >= cursor.end_offset
-        return cls(cursor.key_range, messages, max(position, cursor.due_offset), is_drained)
+        return cls(cursor.key_range, messages, position, is_drained)
 
     def add_set_aside(self, count: int) -> "RangeBacklog":
         return self._replace(messages=self.messages + count, set_aside=count)

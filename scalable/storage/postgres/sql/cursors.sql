@@ -614,7 +614,7 @@ CREATE FUNCTION segment_backlogs(p_incarnation bigint, p_subscription text)
 RETURNS TABLE (
     segment bigint, cursor_name text, cursor_position bigint, acknowledged bigint, log_start bigint, log_end bigint,
     terminated boolean, stable_offset bigint, aborted bigint, next_offset bigint, frontier bigint, first_offset bigint,
-    missed_from bigint, first_hash integer, last_hash integer, set_aside integer, passed bigint, due_offset bigint
+    missed_from bigint, first_hash integer, last_hash integer, set_aside integer, passed bigint
 )
 LANGUAGE plpgsql STABLE
 SET enable_seqscan = off SET enable_bitmapscan = off SET plan_cache_mode = force_generic_plan AS $$
@@ -627,8 +627,7 @@ BEGIN
            CASE WHEN bounds.has_aborted THEN segment_pass_aborted(l.log_id, at.position) ELSE at.position END,
            at.frontier, CASE WHEN l.kept_bytes > 0 THEN segment_first_offset(l) ELSE l.start_offset END, at.missed_from,
            c.hash_start, c.hash_end, at.set_aside,
-           CASE WHEN bounds.has_aborted AND at.set_aside > 0 THEN segment_pass_aborted(l.log_id, at.passed) ELSE at.passed END,
-           CASE WHEN at.set_aside > 0 THEN segment_due_offset(l.log_id, at) ELSE 0 END
+           CASE WHEN bounds.has_aborted AND at.set_aside > 0 THEN segment_pass_aborted(l.log_id, at.passed) ELSE at.passed END
     FROM segment_log l
     CROSS JOIN LATERAL (
         SELECT segment_end_offset(l) AS log_end,

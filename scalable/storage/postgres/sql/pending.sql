@@ -96,18 +96,6 @@ BEGIN
 END
 $$;
 
--- Return a cursor's first unacknowledged offset, past the delayed messages (bit 62 of the key id) that are not due.
-CREATE FUNCTION segment_due_offset(p_log_id bigint, state segment_position) RETURNS bigint LANGUAGE plpgsql STABLE
-SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET jit = off AS $$
-BEGIN
-    RETURN coalesce((
-        SELECT p.first_offset FROM segment_pending p
-        WHERE p.cursor_id = state.cursor_id AND p.first_offset >= state.position
-          AND (p.key_id >> 62 = 1 AND p.due_at > statement_timestamp()) IS NOT TRUE
-        ORDER BY p.first_offset LIMIT 1), segment_pass_aborted(p_log_id, state.frontier));
-END
-$$;
-
 -- Return the messages that are set aside to the order of their ranges. The caller has locked the cursors.
 CREATE FUNCTION segment_restore_order(p_incarnation bigint, p_subscription text) RETURNS void LANGUAGE plpgsql
 SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off AS $$
