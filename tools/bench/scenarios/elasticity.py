@@ -34,8 +34,8 @@ import asyncio
 import logging
 import time
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager, contextmanager, suppress
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import cache, partial
 from threading import Event
@@ -212,7 +212,7 @@ def read_backlog(bench: Bench, node: LiveNode, *, segments: int) -> tuple[float,
     return cpu_us, readers
 
 
-def clear_with_joiners(system: System, count: int, handler_seconds: float) -> float:
+def clear_with_joiners(system: System, topic: str, count: int, handler_seconds: float) -> float:
     """Return the seconds from the join until all messages are handled, at most the limit."""
     source, handled, finished = MessageSource(), set(), Event()
 
@@ -222,7 +222,7 @@ def clear_with_joiners(system: System, count: int, handler_seconds: float) -> fl
         if len(handled) == count:
             finished.set()
 
-    with system.topic() as topic, ThreadPoolExecutor(8) as threads:
+    with ThreadPoolExecutor(8) as threads:
         with system.producer(topic) as send:
             for number in range(count):
                 send(*source.one(number % KEY_COUNT))
@@ -241,8 +241,12 @@ def clear_with_joiners(system: System, count: int, handler_seconds: float) -> fl
 
 def measure_key_shared(bench: Bench, systems: tuple[KeyShared, KeyShared]) -> Iterator[Comparison]:
     slow, batching = bench.size((160, 8_000), quick=(16, 1_000))
-    with ThreadPoolExecutor(4) as threads:
-        start = partial(threads.submit, clear_with_joiners)
+    with ExitStack() as topics, ThreadPoolExecutor(4) as threads:
+
+        def start(system: System, count: int, handler_seconds: float) -> Future[float]:
+            topic = topics.enter_context(system.topic())
+            return threads.submit(clear_with_joiners, system, topic, count, handler_seconds)
+
         cases = {
             "2 s handlers": [start(each, slow, 2) for each in systems],
             "timed commits": [start(replace(each, commit_seconds=10), batching, 0.02) for each in systems],
