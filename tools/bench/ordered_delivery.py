@@ -184,6 +184,13 @@ async def measure_failures(bench: Bench, node: LiveNode) -> list[Comparison]:
     p99_seconds = _p99_seconds(trials[0])
     return [
         Comparison(
+            label="Messages handled without failures",
+            unit="%",
+            product=[_percent_handled(control)],
+            required=">= 100",
+            correctness=True,
+        ),
+        Comparison(
             label="Healthy keys' messages handled while 600 keys fail",
             unit="%",
             product=[_percent_handled(trials[0])],

@@ -279,7 +279,14 @@ class _Subscription:
             }
             for name, helpers in match_helpers(loads, filter(plan.connected.__contains__, idle)).items():
                 if name in saturated:
-                    plan.share(work[name], name, helpers, running=_find_oldest(behind[name], samples))
+                    running = _find_oldest(behind[name], samples)
+                    if any(each.set_aside for each in self._cursors.values()):
+                        # The running message may be pending, and so in no sample. Another hash stands for it.
+                        key = behind[name][0]
+                        edge = min(key.hashes, key=samples[key].counts.__getitem__)
+                        running = KeyRange(key.segment_id, (edge, edge))
+                        work[name][key] = {edge: 1, **work[name][key]}
+                    plan.share(work[name], name, helpers, running=running)
                 elif not self._held[helpers[0]]:
                     plan.share(work[name], name, helpers)
                 elif loads[name] < MIN_HOT_MESSAGES:  # A few slow messages meet in one consumer by chance.
