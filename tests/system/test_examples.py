@@ -91,18 +91,8 @@ def test_totals_stay_exact_while_keys_move(live_node: LiveNode, tmp_path: Path) 
         wait_until(lambda: not admin.peek("payments", "totals"))
 
     def wait_for_owners(count: int) -> None:
-        wait_until(
-            lambda: (
-                len(
-                    set(
-                        Assignment.objects.filter(subscription__name="totals")
-                        .exclude(owner=None)
-                        .values_list("owner")
-                    )
-                )
-                == count
-            )
-        )
+        owned = Assignment.objects.filter(subscription__name="totals").exclude(owner=None)
+        wait_until(lambda: len(set(owned.values_list("owner"))) == count)
 
     with Admin(url, token) as admin:
         admin.create_topic("payments")
@@ -110,15 +100,14 @@ def test_totals_stay_exact_while_keys_move(live_node: LiveNode, tmp_path: Path) 
         with Producer(url, "payments", token) as producer, example(live_node, "running_totals.py", path):
             wait_for_owners(1)
             producer.send_batch(payments)
-            for change in (
-                lambda: None,
-                lambda: admin.split("payments", 0),
-                lambda: admin.merge("payments", [1, 2]),
-            ):
+            for change in "none", "split", "merge":
                 with example(live_node, "running_totals.py", path) as second:
                     wait_for_owners(2)
                     producer.send_batch(payments)
-                    change()
+                    if change == "split":
+                        admin.split("payments", 0)
+                    elif change == "merge":
+                        admin.merge("payments", [1, 2])
                     producer.send_batch(payments)
                     wait_until_stored()
                     producer.send_batch(payments)
