@@ -108,7 +108,7 @@ class Heartbeat(Frame, frozen=True, tag="progress"):
 
     timeout_ms: TimeMs
     saturated: bool = False
-    clock_ms: Number | None = None
+    clock_ms: TimeMs | None = None
 
 
 class Lease(ServerSent, frozen=True, tag="lease"):

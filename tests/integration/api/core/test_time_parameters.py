@@ -34,14 +34,12 @@ LIMITS = {
     "register start_time_ms": (0, MAX_TIME_MS),
     "attach ack_timeout_ms": (MIN_ACK_TIMEOUT_MS, MAX_ACK_TIMEOUT_MS),
     "progress timeout_ms": (0, MAX_TIME_MS),
-    "record_attempt delay_ms": (0, MAX_TIME_MS),
+    "progress clock_ms": (0, MAX_TIME_MS),
     "negative_ack delay_ms": (0, MAX_DELAY_MS),
 }
 OTHERS: dict[str, dict[str, Any]] = {
     "register": {},
-    "progress": {},
-    "record_attempt": {"state": "done"}
-    | dict.fromkeys(["request_id", "segment_id", "generation", "offset", "bucket_hash"], 0),
+    "progress": {"timeout_ms": 0},
     "attach": {"segment_id": 0, "permits": 1},
     "negative_ack": {"segment_id": 0, "ranges": [(0, 1)]},
 }
