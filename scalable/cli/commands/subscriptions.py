@@ -136,7 +136,7 @@ def retry_keys(
     invocation: Invocation, admin: Admin, topic: TopicName, subscription: str, key_id: str | None
 ) -> None:
     """Retry failed keys now."""
-    count = admin.retry_blocked_keys(topic, subscription, key_id=key_id)
+    count = admin.retry_blocked_keys(topic, subscription, key_id=key_id)["retried"]
     invocation.output.done(f"Retrying {count:,} {'key' if count == 1 else 'keys'}", retried=count)
 
 

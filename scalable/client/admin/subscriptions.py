@@ -326,7 +326,7 @@ class SubscriptionAdmin(RestClient):
 
     def retry_blocked_keys(
         self, topic: TopicName | str, subscription: str, *, key_id: str | None = None
-    ) -> int:
+    ) -> rest.RetriedKeys:
         """Retry failed keys now, except those whose handler timed out and may still run.
 
         Args:
@@ -335,10 +335,11 @@ class SubscriptionAdmin(RestClient):
             key_id: A `keyId` from `list_blocked_keys`. The default is all keys.
 
         Returns:
-            The number of keys that were waiting for their retry.
+            `retried` counts the keys that were waiting for their retry.
         """
         path = _path(topic, subscription, "blockedKeys", "retry")
-        return int(self._json("POST", path, params={} if key_id is None else {"keyId": key_id})["retried"])
+        params = {} if key_id is None else {"keyId": key_id}
+        return cast("rest.RetriedKeys", self._json("POST", path, params=params))
 
     def release_blocked_key(self, topic: TopicName | str, subscription: str, key_id: str) -> None:
         """Take a key from a consumer that holds only messages that have expired or were skipped.

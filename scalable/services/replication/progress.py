@@ -419,7 +419,8 @@ def _read_cursors(
 def _read_parts(key: SegmentKey, subscription: str, passed: Mapping[Hashes, Ranges]) -> dict[Hashes, Ranges]:
     """Cut the key ranges at their blocked hashes, so that pending messages leave no gaps in the others."""
     cursors = get_storage().read_blocked_hashes(key, subscription=subscription)
-    total, parts = sum(len(blocked) for _, _, blocked in cursors), {}
+    total = sum(len(blocked) for _, _, blocked in cursors)
+    parts: dict[Hashes, Ranges] = {}
     for hashes, position, blocked in cursors:
         if blocked:
             share = max(1, MAX_BLOCKED_HASHES * len(blocked) // total)

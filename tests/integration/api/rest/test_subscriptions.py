@@ -125,6 +125,8 @@ def test_stats_and_assignments_without_consumers(api: Rest) -> None:
     assert stats["layout"]["segments"]["1"]["parentIds"] == [0]
     details = api.json(SUBSCRIPTION)
     del details["keyRanges"], details["keyRangeLimitReached"]
+    for name in ("blockedKeys", "failingKeys", "blockedLimitReached", "acknowledgementWaits"):
+        assert not details.pop(name)
     assert stats["subscriptions"] == {"s": details}
     entry = stats["subscriptions"]["s"]
     sizes = {key: each["storageSize"] for key, each in stats["layout"]["segments"].items()}

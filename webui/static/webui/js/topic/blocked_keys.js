@@ -106,7 +106,7 @@ const createTable = () =>
         cell: (row) => `${format.number(row.msgPending)}${row.backlogExact ? "" : "+"}`,
       },
       { label: "Attempts", numeric: true, cell: (row) => format.number(row.attempts) },
-      { label: "Last error", fullText: (row) => row.lastError, cell: (row) => row.lastError ?? "–" },
+      { label: "Last error", cell: (row) => h("p", { class: "key-error" }, row.lastError ?? "–") },
       { label: "Actions", cell: (row) => h("div", { class: "nowrap" }, actions(row)) },
     ],
     empty: () =>
