@@ -1,0 +1,1 @@
+"""A seeded simulation of ordered delivery. See docs/design/testing.md."""
