@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from django.db import transaction
 
+from scalable import events
 from scalable.domain.access import Subject
 from scalable.domain.errors import BatchInvalid, KeyRangesApart
 from scalable.domain.names import TopicName
@@ -163,6 +164,7 @@ def apply_joins(subscription: SubscriptionRecord, joins: Sequence[Join]) -> None
             raise KeyRangesApart(subscription=locked.name, segment_id=join.key.segment_id)
     subscriptions.mark_shared(locked.subscription_id)
     reconcile_locked(locked)
+    events.publish(events.AssignmentChanged(locked.subscription_id, locked.incarnation))
 
 
 def _try_to_join(locked: SubscriptionRecord, stored: Ownerships, join: Join) -> bool:
