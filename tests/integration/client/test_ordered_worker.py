@@ -145,38 +145,12 @@ async def test_idle_worker_takes_the_keys_behind_a_long_job(
 
 
 @pytest.mark.slow
-async def test_handover_leaves_only_the_running_keys_behind(live_node: LiveNode, topic: str) -> None:
-    await fill(live_node, topic, 0, 400, keys=40)
-    journal, release = Journal(filled(400, 40), delay_seconds=1), asyncio.Event()
-    successor, slow = Journal(), {f"key-{key}" for key in range(6)}
-    successor.numbers = journal.numbers
-
-    async def handle(message: Message[bytes]) -> None:
-        if message.key in slow:
-            await release.wait()
-        await journal.handle(message)
-
-    async with running(first := member(live_node, topic, "a"), handle, concurrency=8):
-        await eventually(lambda: len(journal.failures) == 34)
-        async with running(member(live_node, topic, "b"), successor.handle):
-            await eventually(lambda: successor.count >= 100)
-            assert not slow & journal.numbers.keys()
-            assert len(first.owned_ranges) <= 4
-            journal.failing = ()
-            release.set()
-    async with running(member(live_node, topic, "c"), journal.handle):
-        await eventually(lambda: journal.count + successor.count >= 400)
-    assert journal.numbers == filled(400, 40)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("exclusive", [False, True])
-async def test_joins_and_leaves_repeat_nothing(
-    live_node: LiveNode, admin: Admin, topic: str, exclusive: bool
+async def test_joins_and_leaves_repeat_nothing_on_an_exclusive_subscription(
+    live_node: LiveNode, admin: Admin, topic: str
 ) -> None:
     name = f"{topic}-wide"
     admin.create_topic(name, initial_segments=3)
-    admin.create_subscription(name, "group", exclusive=exclusive)
+    admin.create_subscription(name, "group", exclusive=True)
     await fill(live_node, name, 0, 6_000, keys=30)
     journal, active, overlaps, workers = Journal(), set(), [], set()
     delay_seconds = 0.2

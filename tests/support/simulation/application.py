@@ -28,10 +28,14 @@ class Application:
         # A consumer's handler must fit into the poll interval. A short one reports a wait sooner.
         options = StreamOptions(name=name)
         if self._scenario.style == "count" or self._scenario.slowest_seconds > MIN_OVERDUE_SECONDS:
-            options["max_poll_interval_seconds"] = max(MIN_OVERDUE_SECONDS, self._scenario.slowest_seconds + 9)
+            options["max_poll_interval_seconds"] = max(
+                MIN_OVERDUE_SECONDS, self._scenario.slowest_seconds + 9
+            )
         if self._scenario.has_tight_bounds:
             options["prefetch_messages"] = 8
-        self._consumer = AsyncStreamConsumer(URLS[0], simulation.store.topic, SUBSCRIPTION, "token", **options)
+        self._consumer = AsyncStreamConsumer(
+            URLS[0], simulation.store.topic, SUBSCRIPTION, "token", **options
+        )
         self.session_id = self._consumer._membership.session_id
         self._worker: Worker | None = None
         self._receiving: asyncio.Timeout | None = None
@@ -64,7 +68,9 @@ class Application:
         entry = simulation.journal.entries[location]
         simulation.trace(self, "starts", entry)
         if self.crashed_at < inf or self._consumer._receive_queue.generation < simulation.seek_generation:
-            entry = Entry(message.key, location)  # Until a consumer learns of a seek, its work does not count.
+            entry = Entry(
+                message.key, location
+            )  # Until a consumer learns of a seek, its work does not count.
         else:
             try:
                 simulation.journal.start(entry, self, self._now(), is_worker=self._worker is not None)

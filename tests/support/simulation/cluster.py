@@ -41,6 +41,7 @@ from tests.support.simulation.clock import TICK_SECONDS, VirtualLoop, process
 from tests.support.simulation.memory import SUBSCRIPTION
 from tests.support.simulation.stores import URLS, Store
 
+GRACE_SECONDS = 20
 WELCOME = Welcome(protocol=1, node="simulated", max_frame_bytes=2**20, max_message_bytes=2**20)
 
 
@@ -76,6 +77,7 @@ class Cluster:
         self._make_repeatable(patch)
         for target, name, value in (
             (settings, "SCALABLE_NODE_URL", URLS[0]),
+            (settings, "SCALABLE_SESSION_GRACE_SECONDS", GRACE_SECONDS),
             (connection, "_connect", self._connect),
             (connection, "detach_in_children", _ignore),
             (handler, "find_databases", _ignore),

@@ -283,7 +283,9 @@ class Pending:
         surplus = [each for each in due if each.attempt][limits["max_retries"] :]
         return [copy(each) for each in due if each not in surplus][: limits["max_keys"]]
 
-    def read_blocked(self, _: int, consumer: str, layout: Layout, ranges: Collection[KeyRange]) -> BlockedKeys:
+    def read_blocked(
+        self, _: int, consumer: str, layout: Layout, ranges: Collection[KeyRange]
+    ) -> BlockedKeys:
         is_inside, keys = _match(layout, ranges), self.keys.values()
         waiting = [each for each in keys if each.has_waiting and is_inside(each)]
         foreign = [each for each in keys if each.holder not in (None, consumer) and is_inside(each)]
@@ -291,7 +293,9 @@ class Pending:
             waiting=[each.key_hash for each in waiting if not each.key_id & KEYLESS],
             foreign=[each.key_hash for each in foreign if not each.key_id & KEYLESS],
             has_pending=bool(waiting or foreign),
-            is_awaited=any(each.has_waiting and each.holder == consumer and not is_inside(each) for each in keys),
+            is_awaited=any(
+                each.has_waiting and each.holder == consumer and not is_inside(each) for each in keys
+            ),
         )
 
     def write_keys(self, _: int, keys: Sequence[PendingKey]) -> None:

@@ -168,7 +168,10 @@ class Simulation:
 
         def is_stored(entry: Entry) -> bool:
             segment_id, offset = entry.location
-            cursors, hash16 = read(SegmentKey(self.store.incarnation, segment_id)), message_hash(entry.key, offset)
+            cursors, hash16 = (
+                read(SegmentKey(self.store.incarnation, segment_id)),
+                message_hash(entry.key, offset),
+            )
             cursor = next(each for each in cursors if each.hashes[0] <= hash16 <= each.hashes[1])
             return offset < cursor.position or has_offset(cursor.acknowledged, offset)
 
@@ -186,7 +189,9 @@ class Simulation:
         for segment_id, keys in routed.items():
             for offset, key in enumerate(keys, ends[segment_id]):
                 self.journal.publish(key, (segment_id, offset))
-                self._failing.setdefault(key or (segment_id, offset), self._random.random() < self.scenario.failing)
+                self._failing.setdefault(
+                    key or (segment_id, offset), self._random.random() < self.scenario.failing
+                )
             payload = encode_batch([Record(key, b"") for key in keys], published_at_ms=0)
             self.store.append(segment_id, StoredBatch(ends[segment_id], len(keys), payload))
             ends[segment_id] += len(keys)
@@ -261,7 +266,9 @@ class Simulation:
     def _evict(self) -> None:
         """Delete the oldest messages, as a TTL does."""
         for segment_id, end in self._random.choice(self._ends[-3:]).items():
-            get_storage().trim(SegmentKey(self.store.incarnation, segment_id), before_offset=end, max_batches=99)
+            get_storage().trim(
+                SegmentKey(self.store.incarnation, segment_id), before_offset=end, max_batches=99
+            )
             self.trace("evicted:", segment_id, end)
             self._wake(segment_id)
             for offset in range(end):
@@ -283,7 +290,9 @@ class Simulation:
         self._most_members = max(self._most_members, len(members), 1)
         counts = Counter(key.segment_id for key in stored.owned.keys() - stored.drained_ranges)
         if max(counts.values(), default=0) > RANGES_PER_CONSUMER * self._most_members:
-            self.loop.errors.append(Violation(Check.RANGE_COUNT, f"{self._most_members} consumers have {counts}"))
+            self.loop.errors.append(
+                Violation(Check.RANGE_COUNT, f"{self._most_members} consumers have {counts}")
+            )
         for key, each in stored.owned.items():
             if each != before.get(key):
                 self.trace("range:", *key, each.owner, each.next_owner, each.generation % 1_000)

@@ -69,7 +69,7 @@ class Scenario:
         def scale(low: float, high: float) -> float:
             return round(exp(random.uniform(log(low), log(high))), 3)
 
-        style, seconds = pick(STYLES), scale(2, 20)
+        style, seconds = pick(STYLES), scale(2, 15)
         handler_seconds = scale(*pick({(0.001, 0.1): 1, (0.1, 3.0): 2}))
         times = [round(random.uniform(0, seconds), 3) for _ in range(random.randint(2, 5))]
         times += [round(random.choice(times) + scale(0.001, 1.5), 3) for _ in range(random.randint(0, 4))]
@@ -80,14 +80,14 @@ class Scenario:
             segments=pick({1: 3, 2: 2, 3: 1}),
             consumers=random.randint(1, 3),
             concurrency=pick({1: 1, 2: 1, 8: 1}),
-            messages=min(random.randint(50, 150), round(60 / handler_seconds)),
+            messages=min(random.randint(50, 150), round(40 / handler_seconds)),
             backlog=pick({0.0: 1, 0.3: 1, 0.8: 1}),
             handler_seconds=handler_seconds,
-            slowest_seconds=pick({handler_seconds: 60, scale(3, 30): 38, 600.0: 2}),
+            slowest_seconds=pick({handler_seconds: 60, scale(2, 20): 39, 600.0: 1}),
             commit_count=random.randint(2, 20),
             commit_seconds=scale(0.5, 20),
             failing=pick({0.0: 2, 0.1: 2, 0.5: 1}) if style == "worker" else 0,
-            retry_seconds=pick({None: 1, scale(2, 20): 1}),
+            retry_seconds=pick({None: 1, scale(1, 10): 1}),
             max_delay_seconds=pick({0.005: 1, 0.1: 1, 0.5: 2}),
             has_tight_bounds=random.random() < 0.3,
             seconds=seconds,

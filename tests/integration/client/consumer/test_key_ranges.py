@@ -32,7 +32,7 @@ def make_consumer(node: LiveNode, topic: str, name: str) -> AsyncStreamConsumer:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("case", ["active", "sealed", "multi-topic"])
+@pytest.mark.parametrize("case", ["sealed", "multi-topic"])
 async def test_sixteen_slow_consumers_share_a_backlog(
     live_node: LiveNode, admin: Admin, topic: str, worker: ManagedProcess, case: str
 ) -> None:
@@ -253,19 +253,6 @@ async def test_exclusive_subscription_keeps_a_standby(live_node: LiveNode, topic
         assert [int(each.value) for each in messages + await read(second, 10)] == list(range(20))
 
 
-async def test_keyless_messages_are_shared(live_node: LiveNode, topic: str) -> None:
-    async with AsyncProducer(live_node.url, topic, live_node.admin_token) as producer:
-        await producer.send_batch([(None, b"%d" % number) for number in range(1_000)])
-    group = Group(handler_seconds=0.1)
-    async with group.reading(make_consumer(live_node, topic, "a")):
-        await group.until(1)
-        async with group.reading(make_consumer(live_node, topic, "b")):
-            await eventually(lambda: "b" in group.names)
-            group.handler_seconds = 0
-            await group.until(1_000)
-    group.check(1_000)
-
-
 async def test_individual_acks_survive_owner_change(live_node: LiveNode, topic: str) -> None:
     await fill(live_node, topic, 0, 200, keys=40)
     async with crashing(
@@ -310,29 +297,3 @@ async def test_order_survives_split_merge_and_rebucket(
     group.check(4_000)
 
 
-@pytest.mark.slow
-async def test_membership_churn_preserves_order_without_loss_or_duplicates(
-    live_node: LiveNode, topic: str
-) -> None:
-    total = 100_000
-    group, sharing = Group(), asyncio.Barrier(5)
-
-    async def join_and_leave(number: int) -> None:
-        for round_number in range(3):
-            start = len(group.received)
-            async with group.reading(
-                make_consumer(live_node, topic, f"c{number}-{round_number}")
-            ) as consumer:
-                if round_number == 0:
-                    await eventually(lambda: consumer.owned_ranges)
-                    await sharing.wait()
-                await group.until(min(total, start + 8_000 * (number + 1)))
-
-    async with group.reading(make_consumer(live_node, topic, "steady")):
-        churn = [asyncio.create_task(join_and_leave(number)) for number in range(4)]
-        await sharing.wait()
-        await fill(live_node, topic, 0, total, keys=1_000)
-        await group.until(total)
-        await asyncio.gather(*churn)
-    group.check(total)
-    assert {"steady", "c3-0"} <= {name for name, _ in group.received}

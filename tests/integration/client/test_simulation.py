@@ -1,0 +1,127 @@
+"""Ordered delivery under seeded disturbances, on a virtual clock. See docs/design/testing.md."""
+
+import os
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+import msgspec
+import pytest
+
+from scalable.client.consumer.stream.owned_range import OwnedRange
+from scalable.client.consumer.stream.receive_queue import StreamReceiveQueue
+from scalable.domain.keyspace import bucket_hash
+from scalable.domain.subscriptions.pending import MAX_KEY_HASH, PendingMessages, Verdict
+from scalable.metadata import pending
+from scalable.services.controller import assignment, sessions
+from tests.support.simulation.journal import Check, Violation
+from tests.support.simulation.run import simulate
+from tests.support.simulation.scenario import Scenario
+from tests.support.simulation.stores import SqlStore
+
+
+def list_seeds(count: int) -> range:
+    """`SIMULATION_SEEDS` replaces the sample by one seed or by a range, such as `0-999`."""
+    first, _, last = os.environ.get("SIMULATION_SEEDS", f"0-{count - 1}").partition("-")
+    return range(int(first), int(last or first) + 1)
+
+
+@pytest.mark.sweep
+@pytest.mark.parametrize("seed", list_seeds(100))
+def test_guarantees_hold_in_memory(seed: int) -> None:
+    simulate(Scenario.draw(seed))
+
+
+@pytest.mark.sweep
+@pytest.mark.django_db
+@pytest.mark.parametrize("seed", list_seeds(8))
+def test_guarantees_hold_on_postgresql(seed: int) -> None:
+    simulate(Scenario.draw(seed), SqlStore)
+
+
+@pytest.mark.sweep
+@pytest.mark.parametrize("seed", range(4))
+def test_seed_replays_exactly(seed: int) -> None:
+    def list_steps() -> list[str]:
+        return [step for step in map(str, simulate(Scenario.draw(seed)).steps) if "session_id" not in step]
+
+    assert list_steps() == list_steps()
+
+
+# Faults that the simulation must notice
+
+JOIN_DURING_A_BATCH = replace(
+    Scenario.draw(0),
+    style="timer",
+    keys="many",
+    segments=1,
+    consumers=1,
+    messages=120,
+    backlog=0.8,
+    handler_seconds=0.2,
+    slowest_seconds=0.2,
+    commit_seconds=20,
+    retry_seconds=10,
+    max_delay_seconds=0.005,
+    events=((4, "join"),),
+)
+
+
+def assign_to_disconnected(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(sessions, "report_disconnected", lambda **_: None)
+
+
+def keep_retry_delays_in_the_worker(patch: pytest.MonkeyPatch) -> None:
+    """The delay holds until a key's range moves."""
+    release = assignment.release_owned
+
+    def release_and_forget(*, subscription_id: int, releases: Any) -> Any:
+        keys = [
+            msgspec.structs.replace(key, due_at_ms=0)
+            for key in pending.read_keys(subscription_id, range(MAX_KEY_HASH + 1))
+            if any(each.key.has_hash(bucket_hash(key.key_id)) for each in releases)
+        ]
+        pending.write_keys(subscription_id, keys)
+        return release(subscription_id=subscription_id, releases=releases)
+
+    patch.setattr(assignment, "release_owned", release_and_forget)
+
+
+def release_without_recording(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(OwnedRange, "may_be_released", property(lambda it: it.is_releasing and not it.attached))
+
+
+def wait_for_commits_before_a_release(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(StreamReceiveQueue, "_hold_unfinished", lambda *_: None)
+
+
+def ignore_blocked_keys(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(PendingMessages, "decide", lambda *_: Verdict.DELIVER)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("restore", "check", "changes"),
+    [
+        (
+            assign_to_disconnected,
+            Check.DISCONNECTED,
+            {"consumers": 3, "events": ((2, "crash"), (8, "leave"))},
+        ),
+        (keep_retry_delays_in_the_worker, Check.RETRY_DELAY, {"style": "worker", "failing": 0.5}),
+        (release_without_recording, Check.REPEAT, {}),
+        (wait_for_commits_before_a_release, Check.JOINER, {}),
+        (ignore_blocked_keys, Check.ORDER, {}),
+    ],
+)
+def test_restored_fault_is_found(
+    monkeypatch: pytest.MonkeyPatch,
+    restore: Callable[[pytest.MonkeyPatch], None],
+    check: Check,
+    changes: dict[str, Any],
+) -> None:
+    simulate(scenario := replace(JOIN_DURING_A_BATCH, **changes))
+    restore(monkeypatch)
+    with pytest.raises(Violation) as raised:
+        simulate(scenario)
+    assert raised.value.check is check
