@@ -195,6 +195,8 @@ class _Subscription:
             if key in self._paces and self._stored.owned[key].generation == stored.owned[key].generation:
                 paces[key] = self._paces[key]
                 paces[key].add(reading)
+                if self._stored.owned[key].in_hand_over or not self._connected.issuperset(connected):
+                    paces[key].sampled_at = -inf  # A cancelled handover or a joiner need not wait.
             else:
                 paces[key] = Pace(reading)
         if self._connected != frozenset(connected):
@@ -272,6 +274,10 @@ class _Subscription:
         samples = {key: self._sample(key, cpu_seconds) for keys in behind.values() for key in keys}
         work = {name: {key: self._weigh(key, samples[key]) for key in keys} for name, keys in behind.items()}
         with self._store.change(self._record) as plan:
+            if plan.consumers.difference(plan.connected).intersection([*behind, *idle]):
+                for key in samples:  # It has just reconnected, and the next sweep stores that.
+                    self._paces[key].sampled_at = -inf
+                return
             loads = {
                 name: sum(sum(weights.values()) for weights in ranges.values())
                 for name, ranges in work.items()
