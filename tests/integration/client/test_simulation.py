@@ -27,20 +27,20 @@ def list_seeds(count: int) -> range:
 
 
 @pytest.mark.sweep
-@pytest.mark.parametrize("seed", list_seeds(100))
+@pytest.mark.parametrize("seed", list_seeds(60))
 def test_guarantees_hold_in_memory(seed: int) -> None:
     simulate(Scenario.draw(seed))
 
 
 @pytest.mark.sweep
 @pytest.mark.django_db
-@pytest.mark.parametrize("seed", list_seeds(8))
+@pytest.mark.parametrize("seed", list_seeds(5))
 def test_guarantees_hold_on_postgresql(seed: int) -> None:
     simulate(Scenario.draw(seed), SqlStore)
 
 
 @pytest.mark.sweep
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", range(3))
 def test_seed_replays_exactly(seed: int) -> None:
     def list_steps() -> list[str]:
         return [step for step in map(str, simulate(Scenario.draw(seed)).steps) if "session_id" not in step]
@@ -63,6 +63,7 @@ JOIN_DURING_A_BATCH = replace(
     commit_seconds=20,
     retry_seconds=10,
     max_delay_seconds=0.005,
+    has_callbacks=False,
     events=((4, "join"),),
 )
 

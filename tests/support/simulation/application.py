@@ -33,6 +33,8 @@ class Application:
             )
         if self._scenario.has_tight_bounds:
             options["prefetch_messages"] = 8
+        if self._scenario.has_callbacks:
+            options["on_revoked"] = self._on_revoked
         self._consumer = AsyncStreamConsumer(
             URLS[0], simulation.store.topic, SUBSCRIPTION, "token", **options
         )
@@ -41,7 +43,7 @@ class Application:
         self._receiving: asyncio.Timeout | None = None
         self._uncommitted: list[tuple[Message, Entry]] = []
         self.is_stopping = self.has_ended = False
-        self.crashed_at = inf
+        self.crashed_at, self.absent_until = inf, -inf
         self.running = self.started = 0
 
     def __repr__(self) -> str:
@@ -140,8 +142,14 @@ class Application:
             self._receiving = None
         return None
 
+    async def _on_revoked(self, _: object) -> None:
+        await asyncio.sleep(self._simulation.cluster.draw_delay())
+        self._commit()
+
     def _commit(self) -> None:
         batch, self._uncommitted = self._uncommitted, []
+        if not batch:
+            return
         if len(batch) == 1:
             self._consumer.acknowledge(batch[0][0])
         elif self._scenario.seed % 2:

@@ -3,7 +3,7 @@
 import asyncio
 import sys
 import time
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import cache, partial
 from itertools import count
@@ -31,7 +31,7 @@ from scalable.node.delivery import PageRead
 from scalable.node.leader import SessionTracker
 from scalable.node.notifier import Watch, notifier, subscription_key
 from scalable.node.runtime import SESSIONS_SECONDS, node
-from scalable.services.controller import balancer
+from scalable.services.controller import balancer, sessions
 from scalable.services.subscriptions.reconcile import reconcile_subscription
 from scalable.storage.registry import get_storage
 from scalable.storage.types import ReadResult, SegmentKey
@@ -68,6 +68,13 @@ class Cluster:
         self.readers = _Readers()
         self.on_frame: Callable[[Socket, str, object], None] = _ignore
         self.on_assignment: Callable[[], None] = _ignore
+        self.on_expired: Callable[[Collection[str]], None] = _ignore
+
+    def cut_off(self, owner: object) -> None:
+        self.unreachable.add(owner)
+        for socket in self.sockets:
+            if socket.owner is owner:
+                socket.abort()
 
     def draw_delay(self) -> float:
         """Most steps are quick, so that they overtake the few slow ones."""
@@ -127,6 +134,8 @@ class Cluster:
             await asyncio.sleep(self.draw_delay())
         with blocking():
             result = function(*arguments, **options)
+        if function is sessions.remove_consumers and options["vanished"]:
+            self.on_expired(options["consumers"])
         if chance > 0.9:
             await asyncio.sleep(self.draw_delay())
         return result

@@ -1,7 +1,7 @@
 """What the applications have done with each key, and the guarantees that this must keep."""
 
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import StrEnum, auto
 
 from scalable.domain.subscriptions.pending import Location
@@ -81,11 +81,16 @@ class Journal:
         entry.is_acknowledged = entry.may_repeat = False
 
     def lose(self, application: object, is_stored: Callable[[Entry], bool]) -> None:
-        """An application has crashed. Only what the server has not stored of its work may come again."""
-        for entry in self.entries.values():
-            if entry.last_handler is application:
-                entry.holder, entry.may_repeat = None, not is_stored(entry)
-                entry.unsure_failures, entry.due_at = entry.failures, 0.0
+        """An application's session is over. Only what the server has not stored of its work may come again.
+
+        New entries replace its own, so that what it still does with them has no effect.
+        """
+        for location, old in self.entries.items():
+            if old.last_handler is application:
+                new = replace(
+                    old, holder=None, may_repeat=not is_stored(old), unsure_failures=old.failures, due_at=0
+                )
+                self.entries[location] = old.siblings[old.siblings.index(old)] = new
 
     def rewind(self) -> None:
         """Start again with new entries, so that late acknowledgements of the old ones have no effect."""

@@ -3,7 +3,7 @@
 import asyncio
 import logging
 from collections import Counter, defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import ExitStack
 from functools import cache
 from math import inf
@@ -23,7 +23,7 @@ from scalable.wire.frames import decode_delivery
 from scalable.wire.records.batch import Record, encode_batch
 from tests.support.simulation.application import Application
 from tests.support.simulation.clock import VirtualLoop
-from tests.support.simulation.cluster import Cluster, Socket, blocking
+from tests.support.simulation.cluster import GRACE_SECONDS, Cluster, Socket, blocking
 from tests.support.simulation.journal import Check, Entry, Journal, Violation
 from tests.support.simulation.memory import SUBSCRIPTION
 from tests.support.simulation.scenario import Event, Scenario
@@ -34,6 +34,7 @@ IDLE_SECONDS = 8
 JOINER_SECONDS, JOINER_KEYS = 8, 8
 """How long a joiner may be without work while that many keys for each consumer wait."""
 DISCONNECTED_SECONDS = 3
+RECONNECT_SECONDS = 7
 RANGES_PER_CONSUMER = 4
 MAX_SECONDS = 5_000
 PUBLISH_ROUNDS = 8
@@ -98,6 +99,7 @@ class Simulation:
         self._random, self._durations, delays = (Random(f"{scenario.seed}-{each}") for each in range(3))
         self.cluster = Cluster(self.loop, store, delays, scenario.max_delay_seconds)
         self.cluster.on_frame, self.cluster.on_assignment = self._on_frame, self._check_assignment
+        self.cluster.on_expired = self._on_expired
         self._layout = subscriptions.read_layout(store.incarnation)
         self._applications: list[Application] = []
         self._ends = [Counter[int]()]
@@ -152,12 +154,19 @@ class Simulation:
         session_ids = subscriptions.session_ids(self.store.subscription_id, names).values()
         return [each for each in self._applications if each.session_id in session_ids]
 
+    def _has_absent(self) -> bool:
+        return any(each.absent_until > self.loop.time() for each in self._list_members() + self._list_live())
+
     def _is_finished(self) -> bool:
         """The outage ends only after the healthy keys have finished, so it must not hold them up."""
         waiting = [each for each in self.journal.entries.values() if each.is_open and not each.holder]
         if all(map(self.is_failing, waiting)):
             self._is_outage = False
-        if waiting or any(each.running or each.is_stopping for each in self._list_members()):
+        if (
+            waiting
+            or self._has_absent()
+            or any(each.running or each.is_stopping for each in self._list_members())
+        ):
             return False
         is_stored = self._read_stored()
         return all(each.holder or is_stored(each) for each in self.journal.entries.values())
@@ -202,7 +211,8 @@ class Simulation:
         self.loop.call_later(self.cluster.draw_delay(), self.cluster.readers.wake, segment_id)
 
     def _disturb(self, event: Event) -> None:
-        chosen = self._random.choice(self._list_live())
+        if (chosen := self._random.choice(self._list_live())).absent_until > self.loop.time():
+            event = "join" if event in ("leave", "crash", "restart", "partition") else event
         self.trace("event:", event, chosen)
         actions: dict[Event, Callable[[], None]] = {
             "join": self._join,
@@ -210,6 +220,7 @@ class Simulation:
             "crash": lambda: self._crash(chosen),
             "restart": lambda: self._restart(chosen),
             "cut": lambda: self._cut(chosen),
+            "partition": lambda: self._partition(chosen),
             "split": lambda: self._reshape(1),
             "merge": lambda: self._reshape(2),
             "evict": self._evict,
@@ -225,12 +236,9 @@ class Simulation:
         self.loop.spawn(application.run(after_seconds), application)
 
     def _crash(self, application: Application) -> None:
-        application.crashed_at = self.loop.time()
+        application.crashed_at, application.absent_until = self.loop.time(), inf
         application.is_stopping = application.has_ended = True
-        self.cluster.unreachable.add(application)
-        for socket in self.cluster.sockets:
-            if socket.owner is application:
-                socket.abort()
+        self.cluster.cut_off(application)
         self.loop.kill(application)
         self.journal.lose(application, self._read_stored())
 
@@ -238,6 +246,19 @@ class Simulation:
         """The new process starts after the last frames of the old one, which could take its name back."""
         self._crash(application)
         self._join(application.name, after_seconds=2 * self.scenario.max_delay_seconds)
+
+    def _partition(self, application: Application) -> None:
+        """The application runs on without a network, and returns about when its session expires."""
+        seconds = GRACE_SECONDS * self._random.uniform(0.7, 1.3)
+        application.absent_until = self.loop.time() + seconds + RECONNECT_SECONDS
+        self.cluster.cut_off(application)
+        self.loop.call_later(seconds, self.cluster.unreachable.remove, application)
+
+    def _on_expired(self, names: Collection[str]) -> None:
+        for each in self._list_live():
+            if each.name in names and each.absent_until > self.loop.time():
+                self.trace("expired:", each)
+                self.journal.lose(each, self._read_stored())
 
     def _cut(self, application: Application) -> None:
         """Cut some sockets now, and one more when the next sync request arrives, which loses its response."""
@@ -308,8 +329,8 @@ class Simulation:
             raise Violation(Check.PROGRESS, f"{heads} never finished")
         free = [each for each in heads if not each.holder and each.due_by <= now]
         waits: dict[object, tuple[Check, float]] = {}
-        # A consumer that has crashed keeps its keys for the grace period.
-        if free and not any(each.crashed_at < inf for each in self._list_members()):
+        # A consumer that is absent keeps its keys for the grace period.
+        if free and not self._has_absent():
             if not any(each.running for each in self._applications):
                 waits |= {(each, each.failures): (Check.PROGRESS, IDLE_SECONDS) for each in free}
             if len(free) >= JOINER_KEYS * len(live):

@@ -10,7 +10,7 @@ T = TypeVar("T")
 Style = Literal["worker", "each", "count", "timer"]
 """A worker, or a consumer that acknowledges after each message, after a number of them or on a timer."""
 Keys = Literal["few", "many", "skewed", "none"]
-Event = Literal["join", "leave", "crash", "restart", "cut", "split", "merge", "evict", "seek"]
+Event = Literal["join", "leave", "crash", "restart", "cut", "partition", "split", "merge", "evict", "seek"]
 
 EVENTS: dict[Event, float] = {
     "join": 5,
@@ -18,6 +18,7 @@ EVENTS: dict[Event, float] = {
     "crash": 0.5,
     "restart": 1.5,
     "cut": 3,
+    "partition": 0.6,
     "split": 4,
     "merge": 3,
     "evict": 0.7,
@@ -56,6 +57,7 @@ class Scenario:
     retry_seconds: float | None
     max_delay_seconds: float
     has_tight_bounds: bool
+    has_callbacks: bool
     seconds: float
     events: tuple[tuple[float, Event], ...]
 
@@ -92,6 +94,7 @@ class Scenario:
             has_tight_bounds=random.random() < 0.3,
             seconds=seconds,
             events=tuple((at, pick(EVENTS)) for at in sorted(times)),
+            has_callbacks=random.random() < 0.25,
         )
 
     def draw_key(self, random: Random) -> str | None:

@@ -295,5 +295,3 @@ async def test_order_survives_split_merge_and_rebucket(
                     await asyncio.to_thread(admin.rebucket, topic, 3, 7)
         await group.until(4_000)
     group.check(4_000)
-
-
