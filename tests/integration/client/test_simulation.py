@@ -107,7 +107,7 @@ def ignore_blocked_keys(patch: pytest.MonkeyPatch) -> None:
         (
             assign_to_disconnected,
             Check.DISCONNECTED,
-            {"consumers": 3, "events": ((2, "crash"), (8, "leave"))},
+            {"style": "each", "consumers": 3, "backlog": 1, "events": ((20, "crash"), (25, "split"))},
         ),
         (keep_retry_delays_in_the_worker, Check.RETRY_DELAY, {"style": "worker", "failing": 0.5}),
         (release_without_recording, Check.REPEAT, {}),

@@ -45,9 +45,16 @@ class Application:
         self.is_stopping = self.has_ended = False
         self.crashed_at, self.absent_until = inf, -inf
         self.running = self.started = 0
+        self._started_at = inf
 
     def __repr__(self) -> str:
         return self.name
+
+    @property
+    def delays_handovers(self) -> bool:
+        """A consumer's `on_revoked` runs in `receive`, so a release has to wait for a slow handler."""
+        is_slow = self.running > 0 and self._now() > self._started_at + 1
+        return is_slow and self._scenario.has_callbacks and self._worker is None
 
     async def run(self, after_seconds: float) -> None:
         await asyncio.sleep(after_seconds)
@@ -78,7 +85,7 @@ class Application:
                 simulation.journal.start(entry, self, self._now(), is_worker=self._worker is not None)
             except Violation as violation:  # A worker would take it for a failure of the handler.
                 simulation.loop.errors.append(violation)
-        self.started += 1
+        self.started, self._started_at = self.started + 1, self._now()
         self.running += 1
         try:
             await asyncio.sleep(simulation.draw_duration())

@@ -333,7 +333,9 @@ class Simulation:
         if free and not self._has_absent():
             if not any(each.running for each in self._applications):
                 waits |= {(each, each.failures): (Check.PROGRESS, IDLE_SECONDS) for each in free}
-            if len(free) >= JOINER_KEYS * len(live):
+            if len(free) >= JOINER_KEYS * len(live) and not any(
+                it.delays_handovers for it in self._applications
+            ):
                 waits |= {each: (Check.JOINER, JOINER_SECONDS) for each in live if not each.started}
         self._waits = {each: self._waits.get(each, now) for each in waits}
         for each, (check, seconds) in waits.items():
