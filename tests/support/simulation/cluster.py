@@ -126,9 +126,9 @@ class Cluster:
         patch.setattr(connection, "random", self._random)
         patch.setattr(Budget, "is_spent", False)
         for kind in (Watch, dispatcher.SegmentReader):
-            patch.setattr(kind, "__hash__", lambda it: vars(it).setdefault("number", next(numbers)))
+            patch.setattr(kind, "__hash__", lambda it: it.__dict__.setdefault("number", next(numbers)))
 
-    async def _call(self, function: Callable[..., Any], /, *arguments: Any, **options: Any) -> Any:
+    async def _call(self, function: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
         """A call is atomic, but it can start late, and its result can be outdated when it arrives."""
         if (chance := self._random.random()) < 0.1:
             await asyncio.sleep(self.draw_delay())
