@@ -193,8 +193,12 @@ def build_snapshot(
         ),
         parents={int(key): tuple(each["parentIds"]) for key, each in topic["segments"].items()},
         # A CHECKPOINT group drains a segment when a member reports its end. The backlog follows the last
-        # commit and can lag behind, so it is not checked.
-        backlogs={_parse_range(each): each["msgBacklog"] for each in subscription["keyRanges"] if is_stream},
+        # commit and can lag behind, so it is not checked. Pending messages hold up no child.
+        backlogs={
+            _parse_range(each): each["msgBacklog"] - each["msgPending"]
+            for each in subscription["keyRanges"]
+            if is_stream
+        },
         waits={KeyRange(int(key)): tuple(ancestors) for key, ancestors in assignments["waitsFor"].items()},
         shares_segments=is_stream and not subscription["exclusive"],
     )

@@ -233,7 +233,7 @@ def test_snapshot_is_built_from_rest_responses() -> None:
         {
             "type": "STREAM",
             "exclusive": False,
-            "keyRanges": [{"segmentId": 0, "hashes": hashes, "msgBacklog": 5}],
+            "keyRanges": [{"segmentId": 0, "hashes": hashes, "msgBacklog": 7, "msgPending": 2}],
         },
     )
     assert snapshot.consumers == ("x", "y")
