@@ -64,11 +64,12 @@ async def test_blocking_consumer_learns_that_its_keys_are_lost(
             await asyncio.to_thread(consumer.receive, 60)
             proxy.block("controller")
             async with member(live_node, topic, "successor") as successor:
-                await read(successor, 20)
+                await read(successor, 50)
                 with pytest.raises(TimeoutError):
                     consumer.receive(0)
             proxy.unblock_except()
-            assert (await asyncio.to_thread(consumer.receive, 60)).value == b"20"
+            await fill(live_node, topic, 50, 51)
+            assert (await asyncio.to_thread(consumer.receive, 60)).value == b"50"
             assert [each.is_lost for each in revoked] == [True]
         finally:
             await asyncio.to_thread(consumer.close)
