@@ -32,7 +32,7 @@ class Snapshot:
     """An assignment, together with backlogs that were read after it.
 
     A sealed segment's backlog only shrinks. An ancestor with a backlog therefore also had one when the
-    assignment was read.
+    assignment was read. Pending messages do not count, because they hold back only their own keys.
     """
 
     incarnation: int
@@ -45,6 +45,7 @@ class Snapshot:
     waits: Mapping[KeyRange, tuple[int, ...]] = field(default_factory=dict)
     """Maps each blocked segment, as a whole range, to the ancestors that it waits for."""
     shares_segments: bool = False
+    is_everyone_connected: bool = True
 
 
 @dataclass
@@ -58,6 +59,7 @@ class InvariantChecker:
     _term: int = 0
     _generation: int = 0
     _generations: dict[int, dict[KeyRange, int]] = field(default_factory=dict)
+    _uneven_generation: int | None = None
     _last: Snapshot | None = None
 
     def check(self, snapshot: Snapshot) -> None:
@@ -87,6 +89,10 @@ class InvariantChecker:
 
     def _check_balance(self, snapshot: Snapshot) -> Iterator[str]:
         """Check the balance only if the assignment is unchanged and no handover is in progress."""
+        if not snapshot.is_everyone_connected:  # A disconnected consumer neither gets nor loses segments.
+            self._uneven_generation = snapshot.generation
+        if snapshot.generation == self._uneven_generation:
+            return
         if snapshot.shares_segments:  # It is balanced by waiting work, not by count.
             return
         last = self._last
@@ -201,6 +207,7 @@ def build_snapshot(
         },
         waits={KeyRange(int(key)): tuple(ancestors) for key, ancestors in assignments["waitsFor"].items()},
         shares_segments=is_stream and not subscription["exclusive"],
+        is_everyone_connected=all(each["connected"] for each in assignments["consumers"]),
     )
 
 

@@ -226,8 +226,8 @@ def test_snapshot_is_built_from_rest_responses() -> None:
             "generation": 9,
             "waitsFor": {"1": [0]},
             "consumers": [
-                {"consumerName": "y", "units": []},
-                {"consumerName": "x", "units": [unit]},
+                {"consumerName": "y", "connected": True, "units": []},
+                {"consumerName": "x", "connected": True, "units": [unit]},
             ],
         },
         {

@@ -304,7 +304,7 @@ class SegmentConsumer(StreamConsumer):
             was_draining = cursor.is_draining
             await asyncio.sleep(LOST_ACK_SECONDS)
             is_stalled = was_draining and cursor.is_draining and cursor.is_awaited and not self.outbox
-            if is_stalled and self.keeps_data and self.permits > 0:
+            if is_stalled and self._last_cumulative is None and self.permits > 0:
                 await self._repeat_last_entry(cursor)
 
     async def _repeat_last_entry(self, cursor: Cursor) -> None:
