@@ -168,7 +168,7 @@ async def test_failed_expiry_is_retried(node: Node, group: Group) -> None:
 
 @pytest.mark.parametrize(
     ("topic_seconds", "namespace_seconds", "expected_seconds"),
-    [(None, None, GRACE_SECONDS), (None, 5.0, 5.0), (90.0, 5.0, 90.0), (0.0, 5.0, 0.0)],
+    [(None, None, GRACE_SECONDS), (None, 5.0, 5.0), (90.0, 5.0, 90.0), (0.0, 5.0, 1.0)],
 )
 async def test_grace_precedence_is_topic_namespace_default(
     node: Node,
@@ -308,6 +308,12 @@ class Registering:
         )
 
 
+@pytest.fixture
+def no_minimum_grace(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let sessions expire while the clock stands still."""
+    monkeypatch.setattr("scalable.node.leader.MIN_GRACE_SECONDS", 0)
+
+
 async def without_grace(node: Node) -> None:
     await node.executor.call(lambda: Topic.objects.update(session_grace_seconds=0.0))
 
@@ -329,6 +335,7 @@ async def test_leave_does_not_remove_concurrent_registration(node: Node, group: 
     assert await consumers(node, group) == ["a"]
 
 
+@pytest.mark.usefixtures("no_minimum_grace")
 @pytest.mark.parametrize("ends", [False, True])
 async def test_registration_during_leave_gets_new_session(node: Node, group: Group, ends: bool) -> None:
     """A sweep that was waiting for the old session must not remove the new one."""
@@ -354,6 +361,7 @@ async def test_registration_during_leave_gets_new_session(node: Node, group: Gro
     assert await consumers(node, group) == ([] if ends else ["a"])
 
 
+@pytest.mark.usefixtures("no_minimum_grace")
 async def test_expiry_waits_for_pending_registration(node: Node, group: Group) -> None:
     """The socket closes during a registration that takes longer than the grace period."""
     await without_grace(node)
