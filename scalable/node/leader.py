@@ -90,6 +90,7 @@ class LedTopic:
     sessions: dict[SessionKey, Session] = field(default_factory=dict)
     reported: dict[int, dict[str, float] | None] = field(default_factory=dict)
     """The reported disconnections and their times by subscription id. None for those of a former leader."""
+    reporting: asyncio.Lock = field(default_factory=asyncio.Lock)
     grace_seconds: float = 0.0
     """The session grace when it was last read."""
 
@@ -280,16 +281,23 @@ class SessionTracker:
             seconds = grace_seconds.get(led.leader.incarnation)
             if seconds is None and led.sessions and not led.reported:  # Nobody is absent.
                 continue
-            await self._report_disconnected(led)  # First, or they could get the ranges of those that expire.
+            if not led.reporting.locked():  # First, or they could get the ranges of those that expire.
+                await self.report_disconnected(led)
             if expired := [key for key in led.sessions if self._is_expired(led, key, seconds)]:
                 await asyncio.gather(*(self._expire(led, key, seconds) for key in expired))
             if not led.sessions and self._clock() - led.last_used_at > IDLE_SECONDS:
                 self._led.pop(led.leader.incarnation, None)
 
-    async def _report_disconnected(self, led: LedTopic) -> None:
+    async def report_disconnected(self, led: LedTopic) -> None:
         """Store the changes, so that disconnected consumers get no ranges and the diagnosis can name them."""
+        async with led.reporting:
+            await _run_to_completion(self._report_changes(led))
+
+    async def _report_changes(self, led: LedTopic) -> None:
         current: dict[int, dict[str, float]] = {key: {} for key in led.reported}
         for (key, consumer), session in led.sessions.items():
+            if session.lock.locked() and consumer not in (led.reported.get(key) or ()):
+                continue  # It is joining or leaving.
             if self._is_absent(led, (key, consumer)) and not self._may_be_returning(session, RETURN_SECONDS):
                 current.setdefault(key, {})[consumer] = session.disconnected_at
         if changes := {key: list(each) for key, each in current.items() if each != led.reported.get(key)}:

@@ -274,6 +274,7 @@ class ControllerSession(SubscriptionSession):
         await node.coalesced.register(led.leader, subscription.subscription_id, self._session)
 
     async def _release_all(self, frames: Sequence[Released]) -> None:
+        await node.leader.report_disconnected(self._registered[0])  # The next owner may just have gone.
         await asyncio.gather(*map(self._release, frames))
 
     async def _release(self, frame: Released) -> None:
