@@ -226,11 +226,11 @@ def clear_with_joiners(system: System, topic: str, count: int, handler_seconds: 
         with system.producer(topic) as send:
             for number in range(count):
                 send(*source.one(number % KEY_COUNT))
-        start = partial(threads.submit, system.consume, topic, handle, finished)
-        futures = [start()]
+        consume = partial(system.consume, topic, handle, finished)
+        futures = [threads.submit(consume)]
         time.sleep(6)
         joined_at = time.monotonic()
-        futures += [start() for _ in range(7)]
+        futures += [threads.submit(consume) for _ in range(7)]
         finished.wait(BACKLOG_LIMIT_SECONDS)
         seconds = time.monotonic() - joined_at
         finished.set()
