@@ -190,6 +190,18 @@ def test_handover_to_a_disconnected_consumer_waits_for_its_return(segments: int)
     assert sorted(group.range_owners().values()) == ["a", "b"]
 
 
+def test_sealed_backlog_is_shared_as_soon_as_its_owner_has_reconnected() -> None:
+    group = Application("a")
+    group.publish(KEYS * 5)
+    group.reshape()
+    group.join("b")
+    group.report_disconnected("a")
+    group.run(4)
+    group.report_disconnected()
+    group.run(2)
+    assert group.units("b")
+
+
 def test_saturated_worker_gives_away_half_and_keeps_the_running_key() -> None:
     group = Application("a", "b")
     group.run(1)
