@@ -127,6 +127,7 @@ class SchemaVersion:
     version: int
     schema: Schema
     created_at_ms: int
+    is_deleted: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -22,6 +22,7 @@ SQL_FILES = (
     _PACKAGE / "storage/postgres/sql/visibility.sql",
     _PACKAGE / "storage/postgres/sql/pulsar.sql",
     _PACKAGE / "storage/postgres/sql/payloads.sql",
+    _PACKAGE / "storage/postgres/sql/schemas.sql",
     _PACKAGE / "storage/postgres/sql/log.sql",
     _PACKAGE / "storage/postgres/sql/stamps.sql",
     _PACKAGE / "storage/postgres/sql/deduplication.sql",

@@ -1,10 +1,14 @@
 """Queries on the schemas of topics. Writers must hold the topic's lock."""
 
+from datetime import UTC, datetime
+
 from django.db.models import Count, Q, QuerySet, Sum
+from django.db.models.functions import Least, Now
 
 from scalable.domain.schemas import Schema, SchemaType, SchemaVersion, Usage
 from scalable.metadata.clock import milliseconds
 from scalable.models import TopicSchema
+from scalable.utils import prepared
 
 
 def find_version(incarnation: int, schema: Schema, *, deleted_too: bool = False) -> int | None:
@@ -17,6 +21,17 @@ def find(incarnation: int, version: int | None) -> SchemaVersion | None:
     """Return a version even if it is deleted, or for None the latest one that is not."""
     row = (_current(incarnation) if version is None else _all(incarnation).filter(version=version)).last()
     return None if row is None else _to_version(row)
+
+
+def find_version_at(incarnation: int, time_ms: int) -> int | None:
+    """Return the version of a message that was stored without one at this time."""
+    statement = "SELECT segment_schema_at(%s::bigint, to_timestamp(%s::bigint / 1000.0))"
+    version: int | None = prepared.run(statement, [incarnation, time_ms], prepare=False).fetchall()[0][0]
+    return version
+
+
+def history(incarnation: int) -> list[SchemaVersion]:
+    return list(map(_to_version, _all(incarnation)))
 
 
 def page(incarnation: int, *, limit: int, offset: int) -> list[SchemaVersion]:
@@ -34,7 +49,8 @@ def usage(incarnation: int, tenant: str) -> Usage:
     return Usage(**totals)
 
 
-def insert(incarnation: int, version: int, schema: Schema, *, deleted: bool) -> None:
+def insert(incarnation: int, version: int, schema: Schema, *, deleted: bool, created_at_ms: int = 0) -> None:
+    created_at = Least(Now(), datetime.fromtimestamp(created_at_ms / 1000, UTC)) if created_at_ms else Now()
     TopicSchema.objects.create(
         topic_id=incarnation,
         version=version,
@@ -43,12 +59,13 @@ def insert(incarnation: int, version: int, schema: Schema, *, deleted: bool) -> 
         properties=dict(schema.properties),
         digest=schema.digest,
         size_bytes=schema.size_bytes,
-        deleted=deleted,
+        created_at=created_at,
+        deleted_at=created_at if deleted else None,
     )
 
 
 def mark_deleted(incarnation: int) -> None:
-    _current(incarnation).update(deleted=True)
+    _current(incarnation).update(deleted_at=Now())
 
 
 def _all(incarnation: int) -> QuerySet[TopicSchema]:
@@ -56,9 +73,9 @@ def _all(incarnation: int) -> QuerySet[TopicSchema]:
 
 
 def _current(incarnation: int) -> QuerySet[TopicSchema]:
-    return _all(incarnation).filter(deleted=False)
+    return _all(incarnation).filter(deleted_at=None)
 
 
 def _to_version(row: TopicSchema) -> SchemaVersion:
     schema = Schema(SchemaType(row.type), bytes(row.data), row.properties)
-    return SchemaVersion(row.version, schema, milliseconds(row.created_at))
+    return SchemaVersion(row.version, schema, milliseconds(row.created_at), row.deleted_at is not None)

@@ -16,14 +16,15 @@ class TopicSchema(models.Model):
     properties = models.JSONField()
     digest = models.BinaryField()
     size_bytes = models.PositiveIntegerField()
-    deleted = models.BooleanField(default=False)
     created_at = models.DateTimeField(db_default=Now())
+    deleted_at = models.DateTimeField(null=True)
+    """Equals `created_at` if the version was never current."""
 
     class Meta:
         constraints = [
             models.UniqueConstraint(fields=["topic", "version"], name="schema_version_unique"),
             models.UniqueConstraint(
-                fields=["topic", "digest"], condition=models.Q(deleted=False), name="schema_digest_unique"
+                fields=["topic", "digest"], condition=models.Q(deleted_at=None), name="schema_digest_unique"
             ),
         ]
 

@@ -34,6 +34,7 @@ from scalable.storage.postgres.optimistic import OptimisticAppends
 from scalable.storage.pulsar.payloads import upload_async
 from scalable.storage.types import AppendRequest, AppendResult, LockWait, LogLocked, StoredBatch
 from scalable.utils.threads import release_before_waiting
+from scalable.wire.records.header import with_schema_version
 
 logger = logging.getLogger(__name__)
 
@@ -291,8 +292,9 @@ def _notify_readers(group: Sequence[PendingAppend], outcomes: Sequence[Outcome])
         if not result.duplicate
     ]
     for incarnation, batch, result in stored:
+        payload = with_schema_version(batch.payload, result.schema_version)
         cached = StoredBatch(
-            result.base_offset, batch.header.count, batch.payload, timestamp_us=result.timestamp_us
+            result.base_offset, batch.header.count, payload, timestamp_us=result.timestamp_us
         )
         tail_cache.add(incarnation, batch.segment_id, cached)
     if keys := {segment_key(incarnation, batch.segment_id) for incarnation, batch, _ in stored}:

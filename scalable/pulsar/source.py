@@ -6,7 +6,7 @@ from contextlib import closing
 from dataclasses import dataclass
 from http import HTTPStatus
 from math import inf
-from typing import Any, NamedTuple
+from typing import Any
 from urllib.parse import quote, unquote_plus
 
 from scalable.domain.errors import PulsarRefused, SourceNotFound, SourceNotMigratable
@@ -19,7 +19,7 @@ from scalable.domain.migration import (
 )
 from scalable.domain.names import TopicName
 from scalable.domain.partitions import partition_names
-from scalable.domain.schemas import MAX_VERSIONS, Schema, SchemaType, Strategy, parse_type
+from scalable.domain.schemas import MAX_VERSIONS, Schema, SchemaType, SchemaVersion, Strategy, parse_type
 from scalable.pulsar.admin import PulsarAdmin
 from scalable.pulsar.broker import Broker, connect_to_any
 from scalable.pulsar.protocol import commands
@@ -95,11 +95,6 @@ class Policies:
     roles: list[str]
 
 
-class SourceSchema(NamedTuple):
-    schema: Schema
-    is_deleted: bool
-
-
 def admin_path(topic: str) -> str:
     return "persistent/" + quote(topic.removeprefix(PERSISTENT_SCHEME))
 
@@ -155,7 +150,7 @@ class SourceTopic:
                 raise
         return self.admin.get(f"{self._namespace_path}/{policy}")  # The broker has no topic policies.
 
-    def read_schemas(self, *, min_versions: int) -> list[SourceSchema]:
+    def read_schemas(self, *, min_versions: int) -> list[SchemaVersion]:
         """Return the schemas by version, from 0 on. Raises SourceNotMigratable or SchemaInvalid.
 
         A version that Pulsar no longer has is an empty schema, so that no other one gets its number.
@@ -169,14 +164,16 @@ class SourceTopic:
             )
         # The admin API rewrites some definitions, such as that of a key and a value.
         with closing(connect_to_any(self.config)) as broker:
-            return [self._read_schema(broker, each, is_deleted=each not in current) for each in range(count)]
+            return [self._read_schema(broker, each, current.get(each)) for each in range(count)]
 
-    def _list_schemas(self) -> set[int]:
+    def _list_schemas(self) -> dict[int, int]:
+        """Return the Unix time in milliseconds of each version that is not deleted."""
         response = self.admin.request("GET", self._schemas_path, allow=[HTTPStatus.NOT_FOUND])
         listed = response.json()["getSchemaResponses"] if response.is_success else []
-        return {each["version"] for each in listed}
+        return {each["version"]: each["timestamp"] for each in listed}
 
-    def _read_schema(self, broker: Broker, version: int, *, is_deleted: bool) -> SourceSchema:
+    def _read_schema(self, broker: Broker, version: int, created_at_ms: int | None) -> SchemaVersion:
+        is_deleted = created_at_ms is None
         encoded = version.to_bytes(SCHEMA_VERSION_BYTES)
         request = commands.GetSchema(request_id=version, topic=self.name, schema_version=encoded)
         try:
@@ -184,9 +181,14 @@ class SourceTopic:
         except PulsarRefused as error:
             if error.status != HTTPStatus.NOT_FOUND or not is_deleted:
                 raise
-            return SourceSchema(Schema(SchemaType.NONE), is_deleted)
+            return SchemaVersion(version, Schema(SchemaType.NONE), 0, is_deleted)
         properties = {pair.key: pair.value for pair in found.properties}
-        return SourceSchema(Schema(parse_type(found.type), found.schema_data, properties), is_deleted)
+        return SchemaVersion(
+            version,
+            Schema(parse_type(found.type), found.schema_data, properties),
+            created_at_ms or 0,
+            is_deleted,
+        )
 
     def subscribe(self, partition: str, subscription: str, position: Position) -> None:
         """Create a subscription whose backlog starts at `position`, unless it exists."""

@@ -70,6 +70,8 @@ def _add(topic: TopicName, incarnation: int, schema: Schema, *, role: str, delet
     usage = schemas.usage(incarnation, topic.tenant)
     rules.check_room(topic, schema, usage)
     version = usage.versions
+    if not deleted:  # No message may be stored between the version's time and its commit.
+        get_storage().pause_appends(incarnation=incarnation)
     schemas.insert(incarnation, version, schema, deleted=deleted)
     audit.record("schema.register", topic, actor=role, after={"version": version, "type": schema.type.name})
     return version
@@ -104,11 +106,14 @@ def check_import(*, topic: TopicName, versions: Sequence[Schema]) -> None:
         topic_bytes += schema.size_bytes
 
 
-def import_schemas(*, incarnation: int, versions: Sequence[tuple[Schema, bool]]) -> None:
-    """Give a new topic its versions as (schema, is deleted). Of equal ones, only the last stays current."""
-    current = {schema.digest: version for version, (schema, deleted) in enumerate(versions) if not deleted}
-    for version, (schema, _) in enumerate(versions):
-        schemas.insert(incarnation, version, schema, deleted=current.get(schema.digest) != version)
+def import_schemas(*, incarnation: int, versions: Sequence[SchemaVersion]) -> None:
+    """Give a topic its first versions. Of equal ones, only the last stays current. A time of 0 means now."""
+    current = {each.schema.digest: each.version for each in versions if not each.is_deleted}
+    for each in versions:
+        deleted = current.get(each.schema.digest) != each.version
+        schemas.insert(
+            incarnation, each.version, each.schema, deleted=deleted, created_at_ms=each.created_at_ms
+        )
 
 
 def list_schemas(*, topic: TopicName, limit: int, offset: int = 0) -> list[SchemaVersion]:
@@ -124,6 +129,7 @@ def delete_schemas(*, topic: TopicName) -> int:
     with transaction.atomic():
         incarnation = topics.lock(topic).incarnation
         latest = get_schema(topic=topic)
+        get_storage().pause_appends(incarnation=incarnation)
         schemas.mark_deleted(incarnation)
         audit.record("schema.delete", topic, before={"version": latest.version})
     return latest.version

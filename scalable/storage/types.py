@@ -150,6 +150,8 @@ class AppendResult(msgspec.Struct, frozen=True):
     base_offset: int
     duplicate: bool
     timestamp_us: int = 0
+    schema_version: int | None = None
+    """The topic's version when the batch was stored."""
 
 
 class LogLocked(Exception):
@@ -178,6 +180,8 @@ class StoredBatch(msgspec.Struct, frozen=True, gc=False):
     """As in `AppendResult`."""
     is_cut: bool = False
     """Whether this is only a part of the stored batch."""
+    schema_version: int | None = None
+    """As in `AppendResult`. `payloads.fill` writes it into a header that has none."""
 
 
 class LogBounds(NamedTuple):
@@ -558,6 +562,7 @@ class ClaimedBatch(msgspec.Struct, frozen=True):
     timestamp_us: int = 0
     claimant: int = 0
     """An index into the request's claimants. A batch is listed once for each that has a part of it."""
+    schema_version: int | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -30,12 +30,13 @@ from scalable.domain.keyspace import FULL_RANGE
 from scalable.domain.migration import MigrationState, migrated_layout, source_name
 from scalable.domain.names import NamespaceName
 from scalable.domain.partitions import declare_partitions
+from scalable.domain.schemas import SchemaVersion
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.topics import Layout
 from scalable.metadata import migration as migration_metadata
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.migration import MigrationRecord
-from scalable.pulsar.source import EARLIEST, Partition, SourceCursor, SourceSchema, SourceTopic
+from scalable.pulsar.source import EARLIEST, Partition, SourceCursor, SourceTopic
 from scalable.pulsar.source_reader import PAGE_BYTES, Page, PartitionReader
 from scalable.services import audit, quotas, schemas
 from scalable.services.access import authorization
@@ -318,7 +319,7 @@ RANGES_PER_STATEMENT = 1_000
 
 
 def complete(
-    migration: MigrationRecord, partitions: Sequence[Partition], versions: Sequence[SourceSchema]
+    migration: MigrationRecord, partitions: Sequence[Partition], versions: Sequence[SchemaVersion]
 ) -> None:
     """Create the topic and finish the migration in one transaction. The source must be terminated."""
     details, source = migration.details, source_name(migration.source)

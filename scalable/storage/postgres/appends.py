@@ -47,7 +47,7 @@ _LOG_ERRORS = frozenset({"outside_range", "partly_duplicate"})
 
 # Payloads are sent in binary format. As text they would double in size and need parsing.
 APPEND = """
-SELECT errors, base_offsets, duplicates, stamps FROM segment_append(
+SELECT errors, base_offsets, duplicates, stamps, schema_versions FROM segment_append(
     %(logs)s::jsonb, %(transactions)s::jsonb, %(batches)s::jsonb, %(payloads)b::bytea, %(wait)s::text)
 """
 _HAS_APPENDS = """
@@ -58,6 +58,10 @@ SELECT EXISTS (
     ) >= to_timestamp(%(time_ms)s / 1000.0))
 """
 _CHECK_LEASES = "SELECT segment_check_leases(%(incarnation)s::bigint)"
+_PAUSE = """
+SELECT FROM segment_log WHERE incarnation = %(incarnation)s AND end_offset IS NULL
+ORDER BY segment_id FOR NO KEY UPDATE
+"""
 _LOG = """
 SELECT log_id, hash_start, hash_end, end_offset IS NOT NULL
 FROM segment_log WHERE incarnation = %(incarnation)s AND segment_id = %(segment_id)s
@@ -185,8 +189,9 @@ class AppendGroup:
         offsets: Sequence[int],
         duplicates: Sequence[bool],
         timestamps_us: Sequence[int],
+        schema_versions: Sequence[int | None],
     ) -> list[AppendOutcome]:
-        results = list(map(AppendResult, offsets, duplicates, timestamps_us))
+        results = list(map(AppendResult, offsets, duplicates, timestamps_us, schema_versions))
         outcomes: dict[int, AppendOutcome] = {}
         for index, request, span in self.spans:
             outcomes[index] = results[span]
@@ -223,6 +228,10 @@ class Appends(PostgresBase):
     def check_leases(self, *, incarnation: int) -> None:
         """Wait for the running appends, and make later ones check the leases. The topic must be locked."""
         prepared.run(_CHECK_LEASES, {"incarnation": incarnation}, prepare=False)
+
+    def pause_appends(self, *, incarnation: int) -> None:
+        """Wait for the running appends, and hold up later ones until the commit. The topic must be locked."""
+        prepared.run(_PAUSE, {"incarnation": incarnation}, prepare=False)
 
     def has_appends_since(self, *, incarnation: int, time_ms: int) -> bool:
         parameters = {"incarnation": incarnation, "time_ms": time_ms}

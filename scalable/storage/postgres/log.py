@@ -20,14 +20,16 @@ from scalable.storage.types import (
 from scalable.utils import prepared
 
 READ = """
-SELECT payload, at_offset, end_offset, terminated, start_offset, stable_offset, origin, location, stamp
+SELECT payload, at_offset, end_offset, terminated, start_offset, stable_offset, origin, location, stamp,
+       schema_version
 FROM segment_read(
     %(incarnation)s::bigint, %(segment_ids)s::bigint[], %(offsets)s::bigint[], %(max_messages)s::bigint[],
     %(max_bytes)s::bigint, %(max_batches)s::integer)
 """
 _FIND_BATCH = """
 SELECT b.base_offset, b.count, coalesce(b.payload, segment_payload(b.payload_table, b.payload_id), ''),
-       b.origin, segment_location(b.log_id, b.ledger_id, b.entry_id, b.entry_bytes, b.checksum)
+       b.origin, segment_location(b.log_id, b.ledger_id, b.entry_id, b.entry_bytes, b.checksum),
+       segment_schema_at(l.incarnation, b.appended_at)
 FROM segment_log l CROSS JOIN LATERAL (
     SELECT * FROM segment_batch WHERE log_id = l.log_id AND base_offset <= %(offset)s::bigint
     ORDER BY base_offset DESC LIMIT 1) b
@@ -38,7 +40,8 @@ WHERE l.incarnation = %(incarnation)s AND l.segment_id = %(segment_id)s
 _HIDE_BATCH = "SELECT segment_hide_batch(%(incarnation)s::bigint, %(segment_id)s::bigint, %(offset)s::bigint)"
 _READ_KEPT = """
 SELECT b.base_offset, b.count, coalesce(b.payload, segment_payload(b.payload_table, b.payload_id), ''),
-       b.origin, segment_location(b.log_id, b.ledger_id, b.entry_id, b.entry_bytes, b.checksum)
+       b.origin, segment_location(b.log_id, b.ledger_id, b.entry_id, b.entry_bytes, b.checksum),
+       segment_schema_at(l.incarnation, b.appended_at)
 FROM segment_log l CROSS JOIN LATERAL (
     SELECT * FROM segment_batch
     WHERE log_id = l.log_id AND base_offset >= (SELECT segment_batch_at(l.log_id, %(offset)s::bigint))
@@ -148,9 +151,7 @@ class SegmentLog(PostgresBase):
         pages = self.read_index(
             incarnation=incarnation, requests=requests, max_bytes=max_bytes, max_batches=max_batches
         )
-        if not (locations := payloads.find_locations(pages)):
-            return pages
-        entries = payloads.download(locations)
+        entries = payloads.download(payloads.find_locations(pages))
         return [
             page and payloads.fill_page(request.segment_id, page, entries)
             for request, page in zip(requests, pages, strict=False)
@@ -174,7 +175,11 @@ class SegmentLog(PostgresBase):
             payload, offset, end_offset = row[:3]
             if payload is not None:
                 location = row[7] and EntryLocation(*row[7])
-                batches.append(StoredBatch(offset, end_offset - offset, payload, row[6], location, row[8]))
+                batches.append(
+                    StoredBatch(
+                        offset, end_offset - offset, payload, row[6], location, row[8], schema_version=row[9]
+                    )
+                )
             else:
                 pages.append(None if offset is None else ReadResult(tuple(batches), *row[1:6]))
                 batches = []
@@ -188,8 +193,10 @@ class SegmentLog(PostgresBase):
         row = prepared.run(_FIND_BATCH, {**key_parameters(key), "offset": offset}, prepare=False).fetchone()
         if row is None:
             return None
-        base_offset, count, payload, origin, location = row
-        return StoredBatch(base_offset, count, payload, origin, location and EntryLocation(*location))
+        base_offset, count, payload, origin, location, version = row
+        return StoredBatch(
+            base_offset, count, payload, origin, location and EntryLocation(*location), schema_version=version
+        )
 
     def hide_batch(self, key: SegmentKey, *, base_offset: int) -> Mapping[str, int] | None:
         """Make all readers and cursors treat a committed batch as aborted. Return None if there is none.
@@ -259,7 +266,10 @@ class SegmentLog(PostgresBase):
         parameters = {**key_parameters(key), "offsets": list(base_offsets), "max_bytes": max_bytes}
         rows = prepared.run(_READ_LISTED, parameters, prepare=True).fetchall()
         stored = [
-            StoredBatch(row[0], row[1], row[2], None, row[3] and EntryLocation(*row[3])) for row in rows
+            StoredBatch(
+                row[0], row[1], row[2], None, row[3] and EntryLocation(*row[3]), schema_version=row[6]
+            )
+            for row in rows
         ]
         entries = payloads.download([batch.location for batch in stored if batch.location])
         found = {}
@@ -308,6 +318,8 @@ class SegmentLog(PostgresBase):
         row = prepared.run(_READ_KEPT, {**key_parameters(key), "offset": offset}, prepare=False).fetchone()
         if row is None:
             return None
-        batch = StoredBatch(row[0], row[1], row[2], row[3], row[4] and EntryLocation(*row[4]))
+        batch = StoredBatch(
+            row[0], row[1], row[2], row[3], row[4] and EntryLocation(*row[4]), schema_version=row[5]
+        )
         entries = payloads.download([batch.location]) if batch.location else {}
         return payloads.fill(key.segment_id, batch, entries)

@@ -52,6 +52,7 @@ class Tail:
     is_contended: bool
     """Set until this node has appended twice in a row, because a refusal costs a commit."""
     has_commit_timestamps: bool = False
+    schema_version: int | None = None
     next_offset: int = 0
     end_bytes: int = 0
     end_entry_bytes: int | None = None
@@ -64,7 +65,8 @@ class Row(msgspec.Struct, omit_defaults=True):
     """A row of `segment_batch`. `start` counts from 1, and locates the payload among the concatenated ones.
 
     `starts_log` marks the group's first batch for a log. On a topic with commit timestamps, `step_us` is
-    added to the group's time to make them unique.
+    added to the group's time to make them unique. `schema_version` must still be the current one of the
+    topic `incarnation`.
     """
 
     log_id: int
@@ -84,6 +86,8 @@ class Row(msgspec.Struct, omit_defaults=True):
     role: str | None = None
     expiry: str | None = None
     step_us: int | None = None
+    incarnation: int | None = None
+    schema_version: int | None = None
 
 
 class Plan(NamedTuple):
@@ -111,7 +115,12 @@ class OptimisticAppends:
         plan = self._plan(requests)
         if plan is not None and (stored_at_us := await self._insert(requests, plan)):
             results = (
-                AppendResult(row.base_offset, False, 0 if row.step_us is None else stored_at_us + row.step_us)
+                AppendResult(
+                    row.base_offset,
+                    False,
+                    0 if row.step_us is None else stored_at_us + row.step_us,
+                    row.schema_version,
+                )
                 for row in plan.rows
             )
             return [[next(results) for _ in each.batches] for each in requests]
@@ -133,6 +142,7 @@ class OptimisticAppends:
                 if tail is None or tail.is_contended or not _is_ordinary(request, batch, tail):
                     return None
                 row = last_rows[tail] = _build_row(batch, tail, last_rows.get(tail), start)
+                row.incarnation, row.schema_version = request.incarnation, tail.schema_version
                 if request.producer is not None and row.first_sequence != NO_SEQUENCE:
                     known_id = self._producer_ids.get((request.incarnation, request.producer, request.role))
                     if known_id not in tail.sequences or row.first_sequence <= tail.sequences[known_id]:
@@ -207,6 +217,7 @@ class OptimisticAppends:
         tail.next_offset, tail.appended_at_us = offset + batch.header.count, stored.appended_at_us
         tail.end_bytes, tail.end_entry_bytes = stored.end_bytes, stored.end_entry_bytes
         tail.has_commit_timestamps = result.timestamp_us != 0
+        tail.schema_version = result.schema_version
         if stored.producer_id is not None:
             self._remembered += stored.producer_id not in tail.sequences
             self._producer_ids[request.incarnation, request.producer, request.role] = stored.producer_id

@@ -88,12 +88,14 @@ class OrderedLogs(PostgresBase):
         }
         page = OrderedPage({}, [])
         for row in prepared.run(_READ, parameters, prepare=True).fetchall():
-            key, timestamp_us, offset, end, cursor_incarnation, unread, payload, location = row
+            key, timestamp_us, offset, end, cursor_incarnation, unread, payload, location, version = row
             if timestamp_us is None:
                 page.logs[key] = OrderedLog(offset, end, cursor_incarnation)
             else:
                 location = location and EntryLocation(*location)
-                batch = StoredBatch(offset, end - offset, payload or b"", None, location, timestamp_us)
+                batch = StoredBatch(
+                    offset, end - offset, payload or b"", None, location, timestamp_us, schema_version=version
+                )
                 page.batches.append(OrderedBatch(key, batch, [(each.lower, each.upper) for each in unread]))
         return page
 

@@ -192,16 +192,18 @@ def _claim_results(rows: Sequence[Row]) -> dict[int, ClaimResult]:
     for row in rows:
         segment_id, base_offset, claimant = row[0], row[1], row[6]
         if base_offset is not None:
-            stored.setdefault(base_offset, row[2:6])
+            stored.setdefault(base_offset, (*row[2:6], row[-1]))
             ranges.setdefault((base_offset, claimant), []).append(ClaimedRange(*row[7:11]))
             continue
         batches = []
         for (offset, claimant), parts in sorted(ranges.items()):
-            count, payload, location, timestamp_us = stored[offset]
+            count, payload, location, timestamp_us, version = stored[offset]
             location = location and EntryLocation(*location)
             batches.append(
-                ClaimedBatch(offset, count, payload, tuple(sorted(parts)), location, timestamp_us, claimant)
+                ClaimedBatch(
+                    offset, count, payload, tuple(sorted(parts)), location, timestamp_us, claimant, version
+                )
             )
-        results[segment_id] = ClaimResult(tuple(batches), *row[11:])
+        results[segment_id] = ClaimResult(tuple(batches), *row[11:-1])
         stored, ranges = {}, {}
     return results

@@ -26,6 +26,7 @@ from scalable.storage.pulsar.downloader import TIMED_OUT, Downloader, Entries, F
 from scalable.storage.pulsar.uploader import Uploader
 from scalable.storage.types import AppendRequest, ClaimedBatch, EntryLocation, ReadResult, StoredBatch
 from scalable.utils.threads import release_before_waiting
+from scalable.wire.records.header import with_schema_version
 
 B = TypeVar("B", StoredBatch, ClaimedBatch)
 
@@ -178,10 +179,10 @@ def find_locations(pages: Iterable[object]) -> list[EntryLocation]:
 
 
 def get_payload(segment_id: int, batch: StoredBatch | ClaimedBatch, entries: Entries) -> bytes:
-    """Return a batch's payload. Raises PulsarUnavailable or StoredBatchLost."""
+    """Return a batch's payload, with its schema version. Raises PulsarUnavailable or StoredBatchLost."""
     outcome = batch.payload if batch.location is None else entries.get(batch.location, TIMED_OUT)
     if not isinstance(outcome, Failure):
-        return outcome
+        return with_schema_version(outcome, batch.schema_version)
     if outcome.is_lost:
         raise StoredBatchLost(
             segment_id=segment_id, offset=batch.base_offset, count=batch.count, problem=outcome.problem
@@ -191,7 +192,7 @@ def get_payload(segment_id: int, batch: StoredBatch | ClaimedBatch, entries: Ent
 
 def fill(segment_id: int, batch: B, entries: Entries) -> B:
     """Return the batch with its payload. Raises PulsarUnavailable or StoredBatchLost."""
-    if batch.location is None:
+    if batch.location is None and batch.schema_version is None:
         return batch
     return msgspec.structs.replace(batch, payload=get_payload(segment_id, batch, entries), location=None)
 

@@ -71,7 +71,7 @@ class BucketEntry(msgspec.Struct, frozen=True, gc=False):
 
 
 class BatchAttributes(msgspec.Struct, frozen=True, gc=False):
-    """What a Pulsar producer states about all records of a batch. Schema versions are numbered per topic.
+    """What a producer states about all records of a batch. Schema versions are numbered per topic.
 
     If the batch `is_unbatched`, each record was sent on its own, and Pulsar's consumers receive it that way.
     """
@@ -198,6 +198,30 @@ def decode_header(data: bytes | memoryview) -> BatchHeader:
     if problem:
         raise BatchInvalid(problem=problem)
     return header
+
+
+def with_schema_version(batch: bytes, version: int | None) -> bytes:
+    """Give a batch this schema version, unless it has one. A corrupt batch is left for its reader to find."""
+    if version is None:
+        return batch
+    try:
+        header = decode_header(batch)
+    except BatchInvalid:
+        return batch
+    if header.attributes.schema_version is not None:
+        return batch
+    head = encode_header(
+        codec=header.codec,
+        mode=header.mode,
+        hashes=(header.hash_min, header.hash_max),
+        sequences=(header.first_sequence, header.last_sequence),
+        published_at_ms=header.published_at_ms,
+        buckets=header.buckets,
+        deliver_at_ms=header.deliver_at_ms,
+        attributes=msgspec.structs.replace(header.attributes, schema_version=version),
+    )
+    body = memoryview(batch)[header.size :]
+    return head + body if len(head) + len(body) <= MAX_BATCH_BYTES else batch
 
 
 def check_batch(data: bytes | memoryview) -> BatchHeader:

@@ -73,10 +73,11 @@ LANGUAGE sql STABLE AS $$ SELECT (extract(epoch FROM moment) * 1000000)::bigint 
 -- locked, fenced, outside_range, partly_duplicate, sequence_used, or a result of segment_admit_transaction or segment_check_location.
 -- The other results of that request have no meaning. For each new batch, `reports` has what a node must remember
 -- to call segment_append_optimistic (`Stored` in scalable/storage/postgres/optimistic.py). `timestamps` are in
--- microseconds, and 0 on a topic without commit timestamps.
+-- microseconds, and 0 on a topic without commit timestamps. `schema_versions` has the topic's current one.
 CREATE FUNCTION segment_append(
     logs jsonb, transactions jsonb, batches jsonb, payloads bytea, p_wait text,
-    OUT errors text[], OUT base_offsets bigint[], OUT duplicates boolean[], OUT stamps bigint[], OUT reports jsonb[]
+    OUT errors text[], OUT base_offsets bigint[], OUT duplicates boolean[], OUT stamps bigint[], OUT schema_versions integer[],
+    OUT reports jsonb[]
 ) LANGUAGE plpgsql
 SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET jit = off
 SET plan_cache_mode = force_generic_plan AS $$
@@ -138,6 +139,7 @@ BEGIN
                greatest(tail.next_offset, l.start_offset) AS next_offset, coalesce(tail.end_bytes, 0) AS end_bytes,
                coalesce(tail.end_entry_bytes, 0) AS end_entry_bytes,
                segment_check_location(l.log_id, r.location) AS location_error,
+               (SELECT max(s.version) FROM scalable_topicschema s WHERE s.topic_id = l.incarnation AND s.deleted_at IS NULL) AS schema_version,
                greatest(tail.appended_at, (SELECT clock_timestamp())) AS appended_at
         FROM ROWS FROM (jsonb_to_recordset(batches) AS (
             starts_request boolean, log_index integer, stream_index integer, producer text, role text, expiry text,
@@ -163,6 +165,7 @@ BEGIN
         base_offsets[batch.ordinality] := -1;
         duplicates[batch.ordinality] := false;
         stamps[batch.ordinality] := 0;
+        schema_versions[batch.ordinality] := batch.schema_version;
         reports[batch.ordinality] := NULL;
         IF batch.starts_request THEN
             error := NULL;

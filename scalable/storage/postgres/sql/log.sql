@@ -106,7 +106,7 @@ CREATE FUNCTION segment_read(
     max_batches integer
 ) RETURNS TABLE (
     payload bytea, at_offset bigint, end_offset bigint, terminated boolean, start_offset bigint, stable_offset bigint,
-    origin text, location jsonb, stamp bigint
+    origin text, location jsonb, stamp bigint, schema_version integer
 )
 LANGUAGE plpgsql STABLE
 SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off
@@ -129,10 +129,11 @@ BEGIN
         SELECT l AS log,
                (SELECT p.first_offset FROM transaction_participant p
                 WHERE p.log_id = l.log_id AND p.first_offset >= l.pin_floor ORDER BY p.first_offset LIMIT 1) AS pin,
-               EXISTS (SELECT FROM segment_aborted a WHERE a.log_id = l.log_id AND a.end_offset > offsets[i]) AS has_aborted
+               EXISTS (SELECT FROM segment_aborted a WHERE a.log_id = l.log_id AND a.end_offset > offsets[i]) AS has_aborted,
+               EXISTS (SELECT FROM scalable_topicschema s WHERE s.topic_id = p_incarnation) AS has_schemas
         INTO target FROM segment_log l WHERE l.incarnation = p_incarnation AND l.segment_id = segment_ids[i];
         IF NOT FOUND THEN
-            RETURN QUERY SELECT NULL::bytea, NULL::bigint, NULL::bigint, NULL::boolean, NULL::bigint, NULL::bigint, NULL::text, NULL::jsonb, NULL::bigint;
+            RETURN QUERY SELECT NULL::bytea, NULL::bigint, NULL::bigint, NULL::boolean, NULL::bigint, NULL::bigint, NULL::text, NULL::jsonb, NULL::bigint, NULL::integer;
             CONTINUE;
         END IF;
         log := target.log;
@@ -143,10 +144,11 @@ BEGIN
         next_offset := first_offset;
         terminated := log.end_offset IS NOT NULL;
         end_unknown := true;
-        FOR at_offset, end_offset, size_bytes, payload, payload_table, payload_id, origin, location, stamp, outcome IN
+        FOR at_offset, end_offset, size_bytes, payload, payload_table, payload_id, origin, location, stamp, schema_version, outcome IN
             SELECT b.base_offset, b.base_offset + b.count, segment_batch_bytes(b), b.payload, b.payload_table, b.payload_id, b.origin,
                    segment_location(b.log_id, b.ledger_id, b.entry_id, b.entry_bytes, b.checksum),
                    CASE WHEN log.stamped THEN segment_microseconds(b.appended_at) ELSE 0 END,
+                   CASE WHEN target.has_schemas THEN segment_schema_at(p_incarnation, b.appended_at) END,
                    CASE WHEN target.has_aborted THEN segment_batch_outcome(b.log_id, b.base_offset, b.transaction_id) END
             FROM segment_batch b
             WHERE b.log_id = log.log_id AND b.base_offset + b.count > first_offset AND b.base_offset >= coalesce((
@@ -282,17 +284,18 @@ $$;
 -- Return the batches that start at `offsets`, in that order, whatever the outcome of their transactions.
 -- Deleted and skipped batches are left out. Only the first batch may exceed max_bytes.
 CREATE FUNCTION segment_read_listed(p_incarnation bigint, p_segment_id bigint, offsets bigint[], max_bytes bigint)
-RETURNS TABLE (at_offset bigint, messages integer, payload bytea, location jsonb, outcome text, written_in uuid)
+RETURNS TABLE (at_offset bigint, messages integer, payload bytea, location jsonb, outcome text, written_in uuid, schema_version integer)
 LANGUAGE plpgsql STABLE
 SET enable_seqscan = off SET enable_bitmapscan = off SET plan_cache_mode = force_generic_plan AS $$
 DECLARE
     target_id   bigint;
+    has_schemas boolean := EXISTS (SELECT FROM scalable_topicschema s WHERE s.topic_id = p_incarnation);
     batch       record;
     total_bytes bigint := 0;
 BEGIN
     SELECT l.log_id INTO target_id FROM segment_log l WHERE l.incarnation = p_incarnation AND l.segment_id = p_segment_id;
     FOREACH at_offset IN ARRAY offsets LOOP
-        SELECT b.count, b.payload, b.payload_table, b.payload_id, b.transaction_id, segment_batch_bytes(b) AS size_bytes,
+        SELECT b.count, b.payload, b.payload_table, b.payload_id, b.transaction_id, b.appended_at, segment_batch_bytes(b) AS size_bytes,
                segment_location(b.log_id, b.ledger_id, b.entry_id, b.entry_bytes, b.checksum) AS location
         INTO batch FROM segment_batch b WHERE b.log_id = target_id AND b.base_offset = at_offset;
         CONTINUE WHEN NOT FOUND OR batch.transaction_id = segment_hidden_id();
@@ -303,6 +306,7 @@ BEGIN
         location := batch.location;
         outcome := coalesce(segment_batch_outcome(target_id, at_offset, batch.transaction_id), 'committed');
         written_in := batch.transaction_id;
+        schema_version := CASE WHEN has_schemas THEN segment_schema_at(p_incarnation, batch.appended_at) END;
         RETURN NEXT;
     END LOOP;
 END

@@ -50,8 +50,12 @@ BEGIN
         first_sequence bigint, last_sequence bigint, end_bytes bigint, end_entry_bytes bigint, deliver_at_ms bigint,
         start integer, size integer, step_us integer)
     WHERE NOT EXISTS (
-        SELECT FROM jsonb_to_recordset(batches) AS k (log_id bigint, base_offset bigint, starts_log boolean)
-        WHERE k.starts_log AND (SELECT true FROM segment_batch b WHERE b.log_id = k.log_id AND b.base_offset = k.base_offset));
+        SELECT FROM jsonb_to_recordset(batches) AS k (
+            log_id bigint, base_offset bigint, starts_log boolean, incarnation bigint, schema_version integer)
+        WHERE k.starts_log AND (
+            (SELECT true FROM segment_batch b WHERE b.log_id = k.log_id AND b.base_offset = k.base_offset)
+            OR k.schema_version IS DISTINCT FROM (
+                SELECT max(s.version) FROM scalable_topicschema s WHERE s.topic_id = k.incarnation AND s.deleted_at IS NULL)));
     IF NOT FOUND THEN
         RETURN 0;
     ELSIF stamped_topics IS NOT NULL THEN

@@ -13,7 +13,7 @@ CREATE FUNCTION segment_read_ordered(
     max_batches integer
 ) RETURNS TABLE (
     segment bigint, stamp bigint, at_offset bigint, until_offset bigint, cursor_incarnation bigint, unread int8multirange,
-    batch_payload bytea, location jsonb
+    batch_payload bytea, location jsonb, schema_version integer
 )
 LANGUAGE plpgsql STABLE
 SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET jit = off
@@ -32,6 +32,7 @@ DECLARE
     i           integer := 0;
     messages    bigint := 0;
     total_bytes bigint := 0;
+    has_schemas boolean := EXISTS (SELECT FROM scalable_topicschema s WHERE s.topic_id = p_incarnation);
 BEGIN
     FOR target IN
         SELECT l.log_id, l.segment_id, l.start_offset, l.end_offset, (
@@ -90,6 +91,7 @@ BEGIN
             messages := messages + batch.count;
             batch_payload := coalesce(batch.payload, segment_payload(batch.payload_table, batch.payload_id), '');
             location := batch.location;
+            schema_version := CASE WHEN has_schemas THEN segment_schema_at(p_incarnation, times[i]) END;
         END IF;
         RETURN NEXT;
         EXIT WHEN messages >= max_messages;

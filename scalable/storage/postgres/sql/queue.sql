@@ -46,7 +46,7 @@ CREATE FUNCTION segment_claim(
 ) RETURNS TABLE (
     claimed_segment_id bigint, batch_base bigint, batch_count integer, batch_payload bytea, batch_location jsonb,
     batch_stamp bigint, claimant integer, claim_first bigint, claim_end bigint, delivery_count integer, unreported_count integer,
-    cursor_incarnation bigint, at_end boolean, drained boolean, next_due_seconds float8, has_more boolean
+    cursor_incarnation bigint, at_end boolean, drained boolean, next_due_seconds float8, has_more boolean, schema_version integer
 ) LANGUAGE plpgsql
 SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET jit = off
 SET plan_cache_mode = force_generic_plan AS $$
@@ -77,7 +77,8 @@ BEGIN
         SELECT locked.i, stored.log, newest.state, newest.ctid, newest.ranges > 0 AND (
             SELECT true FROM segment_pending p
             WHERE p.cursor_id = locked.id AND p.due_at BETWEEN newest.due_floor AND greatest(started_at, newest.due_floor)
-            ORDER BY p.due_at LIMIT 1) AS has_due
+            ORDER BY p.due_at LIMIT 1) AS has_due,
+            EXISTS (SELECT FROM scalable_topicschema s WHERE s.topic_id = p_incarnation) AS has_schemas
         FROM unnest(cursor_ids) WITH ORDINALITY AS locked (id, i),
         LATERAL (SELECT p AS state, p.ctid, p.ranges, p.due_floor FROM segment_position p WHERE p.cursor_id = locked.id
                  ORDER BY p.incarnation DESC, p.position DESC, p.revision DESC LIMIT 1) AS newest,
@@ -128,6 +129,7 @@ BEGIN
                     batch_base := candidate.batch_offset;
                     batch_count := candidate.count;
                     batch_stamp := CASE WHEN log.stamped THEN segment_microseconds(candidate.appended_at) ELSE 0 END;
+                    schema_version := CASE WHEN target.has_schemas THEN segment_schema_at(p_incarnation, candidate.appended_at) END;
                     claim_first := candidate.first_offset;
                     claim_end := least(candidate.end_offset, claim_first + remaining);
                     delivery_count := candidate.deliveries + 1;
@@ -183,6 +185,7 @@ BEGIN
                         batch_base := candidate.base_offset;
                         batch_count := candidate.count;
                         batch_stamp := CASE WHEN log.stamped THEN segment_microseconds(candidate.appended_at) ELSE 0 END;
+                        schema_version := CASE WHEN target.has_schemas THEN segment_schema_at(p_incarnation, candidate.appended_at) END;
                         claim_end := least(claim_end, claim_first + remaining);
                         new_pending := new_pending || ROW(
                             state.cursor_id, claim_first, claim_end, batch_base, lease_end, 1,
