@@ -159,6 +159,7 @@ nav:
       - APIs and console:
           - design/rest-api.md
           - design/search.md
+          - design/schemas.md
           - design/websockets.md
           - design/access-control.md
           - design/identity.md

@@ -7,10 +7,11 @@ import csv
 import io
 import json
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from itertools import count
-from typing import IO, Annotated, Any, NamedTuple
+from typing import IO, Any, NamedTuple
 
 import click
 import msgspec
@@ -21,6 +22,7 @@ from scalable.domain.errors import ScalableError
 from scalable.domain.strict_json import load_json, reject_duplicate_keys
 from scalable.wire.json_messages import JsonMessage
 from scalable.wire.records.batch import Record
+from scalable.wire.rest import SchemaHistory
 
 MAX_LINE_BYTES = 64 * 1024 * 1024
 """Larger than the largest message, even with JSON escaping."""
@@ -36,6 +38,7 @@ class InputMessage(NamedTuple):
     record: Record
     deliver_at: datetime | None = None
     schema_version: int | None = None
+    is_encoded: bool = False
 
 
 class BadLine(click.ClickException):
@@ -48,13 +51,11 @@ class BadLine(click.ClickException):
 
 
 class ExportedSchema(msgspec.Struct, forbid_unknown_fields=True):
+    """The exports of version 0.2 have this on the first message of each schema version."""
+
     type: str
     data: str = ""
     properties: dict[str, str] = {}
-
-
-ResolveSchema = Callable[[int, ExportedSchema | None], int]
-"""Takes a schema version of the source topic and any definition, and returns the target's version."""
 
 
 class PrintedMessage(JsonMessage):
@@ -69,7 +70,7 @@ class PrintedMessage(JsonMessage):
     size_bytes: int = 0
     truncated: bool = False
     producer_name: str | None = None
-    schema_version: Annotated[int, msgspec.Meta(ge=0)] | None = None
+    schema_history: SchemaHistory | None = None
     schema: ExportedSchema | None = None
     encrypted: bool = False
     decoded: str | None = None
@@ -153,8 +154,16 @@ def parse_json_lines(lines: Lines, *, key_field: str | None) -> Iterator[InputMe
                 f"{error.msg} (column {error.colno})" if isinstance(error, json.JSONDecodeError) else error
             )
             raise BadLine(number, f"is not valid JSON: {problem}") from error
-        key = None if key_field is None else _find_key(number, document, key_field)
+        key = None if key_field is None else _find_first_key(number, document, key_field)
         yield InputMessage(number, Record(key, text.encode()))
+
+
+def _find_first_key(number: int, document: Any, fields: str) -> str | None:
+    """Take the first field that the line has. A deleted row has `before.id`, but no `after.id`."""
+    for field in fields.split(","):
+        with suppress(BadLine):
+            return _find_key(number, document, field)
+    return _find_key(number, document, fields)
 
 
 def _find_key(number: int, value: Any, field: str) -> str | None:
@@ -167,9 +176,8 @@ def _find_key(number: int, value: Any, field: str) -> str | None:
     return value if isinstance(value, str | None) else json.dumps(value)
 
 
-def parse_messages(lines: Lines, resolve_schema: ResolveSchema) -> Iterator[InputMessage]:
+def parse_messages(lines: Lines, renumber: Callable[[PrintedMessage], int | None]) -> Iterator[InputMessage]:
     """Each line is a complete message, as written by `messages export`."""
-    versions: dict[int | None, int] = {}
     for number, text in _non_blank(lines):
         try:
             message = msgspec.json.decode(text, type=PrintedMessage)
@@ -179,16 +187,16 @@ def parse_messages(lines: Lines, resolve_schema: ResolveSchema) -> Iterator[Inpu
             raise BadLine(number, f"is not a valid message: {error}") from error
         if message.truncated:
             raise BadLine(number, "has a truncated value. Use 'messages export' to get complete values")
-        if (version := message.schema_version) is not None and (message.schema or version not in versions):
-            try:
-                versions[version] = resolve_schema(version, message.schema)
-            except (ScalableError, ConnectionLost) as error:
-                raise BadLine(number, f"needs schema version {version}: {error}") from error
+        try:
+            version = renumber(message)
+        except (ScalableError, ConnectionLost) as error:
+            raise BadLine(number, f"needs schema version {message.schema_version}: {error}") from error
+        # An exported value that looks like text can be Avro.
+        is_typed = message.is_structured or (version is None and message.value_base64 is msgspec.UNSET)
+        is_encoded = not (is_typed if message.encode is None else message.encode)
         # The extra half millisecond keeps the producer's conversion from rounding down.
         deliver_at = EPOCH + timedelta(milliseconds=message.deliver_at_ms, microseconds=500)
-        yield InputMessage(
-            number, record, deliver_at if message.deliver_at_ms else None, versions.get(version)
-        )
+        yield InputMessage(number, record, deliver_at if message.deliver_at_ms else None, version, is_encoded)
 
 
 def _non_blank(lines: Lines) -> Iterator[tuple[int, str]]:

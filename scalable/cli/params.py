@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import math
+import pkgutil
 import re
+import sys
 from collections.abc import Iterable
 from datetime import UTC, date, datetime
+from pathlib import Path
 from typing import Any
 
 import click
@@ -287,3 +290,12 @@ def _finite(text: str) -> float:
 def target_field(target: Target) -> dict[str, str]:
     """Return the field that identifies the target in JSON output."""
     return {"topic" if isinstance(target, TopicName) else "namespace": str(target)}
+
+
+def import_object(name: str, purpose: str, form: str) -> Any:
+    """Import from the current directory or the installed packages."""
+    sys.path.insert(0, str(Path.cwd()))  # As `python -m` does.
+    try:
+        return pkgutil.resolve_name(name)
+    except (ImportError, AttributeError, ValueError) as error:
+        raise click.UsageError(f"Cannot import the {purpose} {name}: {error}. Use {form}.") from error

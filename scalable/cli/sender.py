@@ -90,7 +90,7 @@ class Sender:
                 for message in messages:
                     self._parsed.append(message)
                     self.last_line = message.line
-        except (click.ClickException, OSError) as error:
+        except (click.ClickException, OSError, *SEND_ERRORS) as error:
             return error
         return None
 

@@ -1,21 +1,27 @@
-"""Decode message values with the schemas that their topics store."""
+"""Register schemas, and decode message values with those that their topics store."""
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping
 from functools import lru_cache
 from typing import Any
 
 from scalable.client.admin.client import Admin
+from scalable.client.connection import ServiceAddress
 from scalable.client.names import resolve_topic
+from scalable.domain.errors import SchemaNotFound
 from scalable.domain.names import TopicName
-from scalable.domain.schemas import Schema, parse_type
-from scalable.wire.schemas import Decode, build_decoder
+from scalable.domain.schemas import Schema
+from scalable.wire.records.batch import Record
+from scalable.wire.schemas import build_decoder, format_definition, read_schema
 
 MAX_CACHED_SCHEMAS = 1_000
 
 
 class SchemaDecoder:
-    """Decodes Avro, JSON, native Protobuf, string and numeric values. It is thread-safe.
+    """Decodes Avro, JSON, native Protobuf, key-value, string and numeric values, as they were written.
+
+    It is thread-safe. An application that knows its schema uses `Serializer.avro` or `Serializer.protobuf`.
 
     Avro and Protobuf need the client's `schemas` extra. The first value of each schema version
     makes a blocking request. Use a new decoder if a topic is deleted and created again.
@@ -35,21 +41,52 @@ class SchemaDecoder:
         self._admin = admin
         self._decoders = lru_cache(MAX_CACHED_SCHEMAS)(self._load)
 
-    def decode(self, topic: TopicName | str, value: bytes | None, schema_version: int | None = None) -> Any:
+    def decode(
+        self,
+        topic: TopicName | str,
+        value: bytes | None,
+        schema_version: int | None,
+        *,
+        key: str | None = None,
+        properties: Mapping[str, str] | None = None,
+    ) -> Any:
         """Return a value as Python objects. A record or a Protobuf message becomes a dict.
 
         Args:
             topic: The topic that the value was read from.
             value: The payload. A null value stays None.
-            schema_version: The version that the producer used. For None, the decoder uses the version that
-                was the latest when it first needed one.
+            schema_version: The message's version. None means that the topic had no schema yet, so its
+                first one applies.
+            key: The message's key, which holds a part of a `KEY_VALUE` pair with the encoding `SEPARATED`.
+            properties: The message's properties, which tell how that key is encoded.
 
         Raises:
             SchemaNotFound: The topic has no schema, or not this version.
             ValueUndecodable: The value does not match the schema, or the schema's type is not supported.
         """
-        return None if value is None else self._decoders(resolve_topic(topic), schema_version)(value)
+        if value is None:
+            return None
+        return self._decoders(resolve_topic(topic), schema_version)(
+            Record(key, value, properties=properties or {})
+        )
 
-    def _load(self, topic: TopicName, version: int | None) -> Decode:
-        found = self._admin.get_schema(topic, version)
-        return build_decoder(Schema(parse_type(found["type"]), found["data"].encode()))
+    def _load(self, topic: TopicName, version: int | None) -> Callable[[Record], Any]:
+        return build_decoder(fetch_schema(self._admin, topic, version))
+
+
+def fetch_schema(admin: Admin, topic: TopicName, version: int | None) -> Schema:
+    """Return the schema of a delivered message. Raises SchemaNotFound."""
+    found = admin.list_schemas(topic, limit=1) if version is None else [admin.get_schema(topic, version)]
+    if not found:
+        raise SchemaNotFound(topic=str(topic), wanted="schema")
+    return read_schema(found[0])
+
+
+def register_schema(
+    address: ServiceAddress, topic: TopicName | str, schema: Schema, *, deleted: bool = False
+) -> int:
+    """Return a schema's version in a topic. See `Admin.register_schema`."""
+    with Admin(address.urls, address.token) as admin:
+        return admin.register_schema(
+            topic, schema.type.name, format_definition(schema), properties=schema.properties, deleted=deleted
+        )

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import json
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, Generic, cast
+from importlib import import_module
+from typing import Any, Generic, cast, overload
 
 import msgspec
 from typing_extensions import TypeVar
 
 from scalable.client.errors import DeserializationError, SerializationError
+from scalable.domain.schemas import Schema, SchemaType
+from scalable.wire.schemas import describe_protobuf
 
 T = TypeVar("T")
 MessageT = TypeVar("MessageT")
@@ -44,6 +48,113 @@ class Serializer(Generic[ValueT]):
             value_type: A type that msgspec supports, such as a dataclass, a `TypedDict` or `list[int]`.
         """
         return Serializer(msgspec.json.encode, msgspec.json.Decoder(value_type).decode)
+
+    @overload
+    @staticmethod
+    def avro(schema: type[T]) -> Serializer[T]: ...
+    @overload
+    @staticmethod
+    def avro(schema: str | Mapping[str, Any], value_type: type[T]) -> Serializer[T]: ...
+    @overload
+    @staticmethod
+    def avro(schema: str | Mapping[str, Any]) -> Serializer[Any]: ...
+    @staticmethod
+    def avro(schema: Any, value_type: Any = None) -> Serializer[Any]:
+        """Return an Avro serializer. It needs the client's `schemas` extra.
+
+        A producer registers the schema when it starts. A consumer reads each value with the schema of its
+        writer, and resolves it to this one.
+
+        Args:
+            schema: A definition, as JSON text or a dict. Or a class to derive it from: a dataclass, a
+                `TypedDict`, a `msgspec.Struct` or a `pulsar.schema.Record`.
+            value_type: With a definition, the dataclass or similar type to decode to, instead of a dict.
+
+        Raises:
+            ValueError: The definition is invalid, or cannot be derived from the class.
+        """
+        try:
+            return _build_avro(schema, value_type)
+        except ImportError as error:
+            raise ImportError("Avro needs the client's `schemas` extra.") from error
+        except Exception as error:
+            raise ValueError(f"Invalid Avro schema ({type(error).__name__}): {error}.") from error
+
+    @staticmethod
+    def protobuf(message_type: type[T]) -> Serializer[T]:
+        """Return a Protobuf serializer. A producer registers it as a `PROTOBUF_NATIVE` schema when it starts.
+
+        Args:
+            message_type: A class that `protoc` has generated.
+
+        Raises:
+            ValueError: The argument is not such a class.
+        """
+        if not hasattr(message_type, "DESCRIPTOR"):
+            raise ValueError("Compile the .proto file with protoc, and pass the generated message class.")
+        return _build_protobuf(message_type)
+
+
+@dataclass(frozen=True, slots=True)
+class TypedSerializer(Serializer[ValueT]):
+    """A serializer with a schema. `resolve` takes a writer's schema, and returns the decoder of its values.
+
+    A producer's own copy has the schema's `version` in its topic. That of a consumer has `read`, which
+    decodes the value of a message.
+    """
+
+    schema: Schema
+    resolve: Callable[[Schema], Callable[[bytes], ValueT]]
+    version: int | None = None
+    read: Callable[[Any], ValueT] | None = None
+
+
+def _build_avro(schema: Any, value_type: Any) -> TypedSerializer:
+    from scalable.wire.avro.decoding import build_avro_decoder
+    from scalable.wire.avro.definitions import derive_definition
+    from scalable.wire.avro.encoding import AvroEncoder, Form
+
+    is_pulsar_record = isinstance(schema, type) and hasattr(schema, "schema_info")
+    if isinstance(schema, type):
+        value_type = cast("Any", schema)
+        schema = value_type.schema() if is_pulsar_record else derive_definition(value_type)
+    definition = schema if isinstance(schema, str) else json.dumps(schema)
+    encode = AvroEncoder(definition, Form.PYTHON).encode
+    if is_pulsar_record:
+        encode = import_module("pulsar.schema").AvroSchema(value_type).encode
+
+    def resolve(writer: Schema) -> Callable[[bytes], Any]:
+        if writer.type is not SchemaType.AVRO:
+            raise ValueError(f"its schema has the type {writer.type.name}, not AVRO")
+        decode = build_avro_decoder(
+            writer.data.decode(), None if writer.content == own.content else definition
+        )
+        if is_pulsar_record:
+            return lambda value: value_type(**decode(value))
+        return decode if value_type is None else lambda value: msgspec.convert(decode(value), value_type)
+
+    own = Schema(SchemaType.AVRO, definition.encode())
+    return TypedSerializer(encode, resolve(own), own, resolve)
+
+
+def _build_protobuf(message_type: Any) -> TypedSerializer:
+    name = message_type.DESCRIPTOR.full_name
+
+    def encode(value: Any) -> bytes:
+        if not isinstance(value, message_type):
+            raise TypeError(f"it is not a {name}")
+        return bytes(value.SerializeToString())
+
+    def resolve(writer: Schema) -> Any:
+        # Protobuf itself resolves the versions of one type, but would also accept the fields of another.
+        is_native = writer.type is SchemaType.PROTOBUF_NATIVE
+        written = json.loads(writer.data)["rootMessageTypeName"] if is_native else writer.type.name
+        if written not in {name, SchemaType.PROTOBUF.name}:
+            raise ValueError(f"its schema has the type {written}, not {name}")
+        return message_type.FromString
+
+    schema = Schema(SchemaType.PROTOBUF_NATIVE, describe_protobuf(message_type).encode())
+    return TypedSerializer(encode, message_type.FromString, schema, resolve)
 
 
 JSON: Serializer[Any] = Serializer(msgspec.json.encode, msgspec.json.decode)
@@ -80,7 +191,9 @@ def deserialize(message: MessageT, serializer: Serializer | None) -> MessageT:
     if serializer is None or raw.value is None:
         return message
     try:
-        return cast("MessageT", msgspec.structs.replace(raw, value=serializer.decode(raw.value)))
+        read = serializer.read if isinstance(serializer, TypedSerializer) else None
+        value = read(raw) if read else serializer.decode(raw.value)
+        return cast("MessageT", msgspec.structs.replace(raw, value=value))
     except Exception as error:
         raise DeserializationError(
             f"Cannot deserialize {raw.message_id} of {raw.topic}: {error}. "

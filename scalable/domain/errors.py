@@ -1181,6 +1181,13 @@ class SchemaIncompatible(Conflict):
     problem: str
 
 
+class SchemaHistoryExists(Conflict):
+    code = "schema_history_exists"
+    message_template = "Topic {topic} already has schemas."
+    hint_template = "Import the history into a new topic, or register each version."
+    topic: str
+
+
 class SchemaNotFound(NotFound):
     code = "schema_not_found"
     message_template = "Topic {topic} has no {wanted}."
@@ -1201,6 +1208,13 @@ class ValueUndecodable(InvalidRequest):
     code = "value_undecodable"
     message_template = "Cannot decode the value with its schema: {problem}."
     hint_template = "Check that the producer uses this schema, or read the value as bytes."
+    problem: str
+
+
+class ValueUnencodable(InvalidRequest):
+    code = "value_unencodable"
+    message_template = "Cannot encode the value with its schema: {problem}."
+    hint_template = "Correct the value, or send it as raw bytes."
     problem: str
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import io
 import json
+import re
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -19,6 +20,11 @@ MAX_TOPIC_BYTES = 4 * 1024 * 1024
 MAX_TENANT_BYTES = 256 * 1024 * 1024
 ROW_BYTES = 256
 """What a version occupies apart from its definition and properties."""
+_PROTO_FILE = re.compile(rb"\bsyntax ?= ?.proto|\bmessage \w+\s*\{")
+_PROTO_PROBLEM = (
+    "a .proto file must be compiled with protoc first. Pass the generated class to Serializer.protobuf, "
+    "or to `schemas register --class`"
+)
 
 
 class SchemaType(IntEnum):
@@ -147,6 +153,22 @@ def split_pair(pair: Schema) -> Iterator[Schema]:
         yield Schema(kind, data.read(max(0, int.from_bytes(data.read(4), signed=True))))
 
 
+def split_parts(data: bytes) -> tuple[bytes | None, bytes | None]:
+    """Return the key and the value of a pair. Each follows its length, or is null. Raises ValueError."""
+    source = io.BytesIO(data)
+    lengths = (int.from_bytes(source.read(4), signed=True) for _ in range(2))
+    key, value = (None if length < 0 else source.read(length) for length in lengths)
+    if join_parts(key, value) != data:
+        raise ValueError("it is not a key and a value, each after its length")
+    return key, value
+
+
+def join_parts(*parts: bytes | None) -> bytes:
+    return b"".join(
+        (-1 if each is None else len(each)).to_bytes(4, signed=True) + (each or b"") for each in parts
+    )
+
+
 def parse_type(name_or_number: str | int) -> SchemaType:
     """Return a type by its name or number, or raise SchemaInvalid."""
     for kind in SchemaType:
@@ -165,6 +187,8 @@ def validate(schema: Schema) -> None:
         try:
             json.loads(schema.data)
         except (ValueError, RecursionError) as error:
+            if _PROTO_FILE.search(schema.data):
+                raise SchemaInvalid(problem=_PROTO_PROBLEM) from error
             raise SchemaInvalid(problem=f"the definition is not JSON: {error}") from error
 
 

@@ -16,7 +16,7 @@ from django.db import transaction
 from scalable.client import tracing
 from scalable.client.names import resolve_topic
 from scalable.client.producer.validation import MessageLimits, make_entry
-from scalable.client.serializers import Serializer, validate_serializer
+from scalable.client.serializers import Serializer, TypedSerializer, validate_serializer
 from scalable.domain.errors import BatchInvalid
 from scalable.domain.names import TopicName
 from scalable.wire.records.header import MAX_BATCH_BYTES
@@ -62,6 +62,7 @@ def publish(
     event_time_ms: int = 0,
     deliver_at: datetime | None = None,
     deliver_after: timedelta | None = None,
+    schema_version: int | None = None,
     using: str | None = None,
 ) -> None:
     """Write a message to the outbox in the current transaction. This does not contact the server.
@@ -73,11 +74,12 @@ def publish(
         topic: The topic, such as `orders` or `tenant/namespace/orders`.
         key: The routing key. Messages without one have no order.
         value: Bytes, a string, None or a value for the serializer.
-        serializer: Encodes the value now, such as `JSON`.
+        serializer: Encodes the value now, such as `JSON`. The relay registers its schema, if it has one.
         properties: Application metadata. The current OpenTelemetry trace context is added to it.
         event_time_ms: When the event occurred, as Unix time in milliseconds.
         deliver_at: Withhold the message from QUEUE subscriptions until this aware `datetime`.
         deliver_after: The same as a delay from this call.
+        schema_version: As in `Producer.send`.
         using: The alias of the database with the transaction. By default, Django's routers choose it.
 
     Raises:
@@ -105,7 +107,9 @@ def publish(
         None,
         deliver_at,
         deliver_after,
+        schema_version,
     )
+    schema = serializer.schema if isinstance(serializer, TypedSerializer) else None
     stored = dict(entry.properties or {})
     if "\0" in "".join([key or "", *stored, *stored.values()]):  # PostgreSQL cannot store it in text.
         raise BatchInvalid(problem="the key and properties of an outbox message cannot contain NUL")
@@ -116,7 +120,10 @@ def publish(
         properties=stored,
         event_time_ms=entry.event_time_ms,
         deliver_at_ms=entry.deliver_at_ms,
-        size_bytes=entry.size,
+        schema_version=entry.schema_version,
+        schema_type=schema.type.name if schema else None,
+        schema_definition=schema.data.decode() if schema else None,
+        size_bytes=entry.size + (len(schema.data) if schema else 0),
     )
 
 

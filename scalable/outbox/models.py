@@ -25,6 +25,10 @@ class Message(models.Model):
     properties = models.JSONField(default=dict)
     event_time_ms = models.BigIntegerField(default=0)
     deliver_at_ms = models.BigIntegerField(default=0)
+    schema_version = models.IntegerField(null=True)
+    schema_type = models.TextField(null=True)
+    schema_definition = models.TextField(null=True)
+    """The serializer's schema. The application cannot learn its version without the server."""
     size_bytes = models.PositiveIntegerField()
     created_at = models.DateTimeField(default=timezone.now)
     parked_because = models.TextField(null=True)

@@ -16,12 +16,14 @@ from django import db
 from django.db.models import Q, QuerySet
 from django.db.models.functions import Now
 
-from scalable.client import MessageId, Producer, SendTimeout, Transaction, TransactionClient
+from scalable.client import Admin, MessageId, Producer, SendTimeout, Transaction, TransactionClient
 from scalable.client.connection import Urls
 from scalable.domain.errors import (
     BatchInvalid,
     MessageTooLarge,
     ScalableError,
+    SchemaIncompatible,
+    SchemaInvalid,
     TransactionAborted,
     TransactionConflict,
     TransactionEpochCommitted,
@@ -84,6 +86,7 @@ class Publisher:
         self._label = f"outbox-{Topic.objects.using(using).get_or_create(name=topic)[0].label}"
         self._lease, self._lease_duration = uuid4(), lease
         self._producer: Producer[bytes] | None = None
+        self._versions: dict[tuple[str, str], Future[int]] = {}
         self._batch_messages, self._pause_seconds = FIRST_BATCH_MESSAGES, FIRST_PAUSE_SECONDS
         self.published, self.has_failed, self.last_turn_monotonic = 0, False, time.monotonic()
         self.is_slow = self.is_sending = False
@@ -119,6 +122,7 @@ class Publisher:
                 self._finish(commit)
             producer = yield from self._connect(connector)
             while messages := self._read_batch(reserve):
+                yield from self._register_schemas(messages, connector)
                 yield from self._publish_batch(producer, messages)
                 if not should_continue():
                     break
@@ -147,7 +151,7 @@ class Publisher:
 
     def close(self) -> None:
         """Disconnect the producer. Its unconfirmed messages are in a transaction that will not commit."""
-        producer, self._producer = self._producer, None
+        producer, self._producer, self._versions = self._producer, None, {}
         if producer is not None:
             with suppress(Exception):  # `close` repeats the error that stopped the producer.
                 producer.close(timeout_seconds=0)
@@ -163,6 +167,21 @@ class Publisher:
             yield from self._wait_for([connecting])
             self._producer = connecting.result()
         return self._producer
+
+    def _register_schemas(self, messages: list[Message], connector: Executor) -> Steps[None]:
+        """Register them in order. A refusal is kept for this batch only, whose messages it parks."""
+        self.is_sending = True
+        self._versions = {
+            key: each for key, each in self._versions.items() if each.done() and not each.exception()
+        }
+        for message in messages:
+            if (schema := _read_schema(message)) and schema not in self._versions:
+                registering = self._versions[schema] = connector.submit(self._register, *schema)
+                yield from self._wait_for([registering])
+
+    def _register(self, schema_type: str, definition: str) -> int:
+        with Admin(self._url) as admin:
+            return admin.register_schema(self._topic, schema_type, definition)
 
     def _wait_for(self, futures: Sequence[Future[Any]]) -> Steps[None]:
         started = time.monotonic()
@@ -211,8 +230,10 @@ class Publisher:
         for message in messages:
             if message.key not in parked_keys:
                 try:
+                    if schema := _read_schema(message):
+                        message.schema_version = self._versions[schema].result()
                     receipts[message.id] = _submit(producer, message, transaction)
-                except (MessageTooLarge, BatchInvalid) as error:
+                except (MessageTooLarge, BatchInvalid, SchemaIncompatible, SchemaInvalid) as error:
                     self._park([message.id], describe(error))
                     parked_keys.update([] if message.key is None else [message.key])
         with suppress(SendTimeout):
@@ -273,6 +294,10 @@ def _next_epoch(previous: int) -> int:
     return max(previous + 1, time.time_ns() // 1_000)
 
 
+def _read_schema(message: Message) -> tuple[str, str] | None:
+    return (message.schema_type, message.schema_definition or "") if message.schema_type else None
+
+
 def _submit(producer: Producer[bytes], message: Message, transaction: Transaction) -> Future[MessageId]:
     due_ms = message.deliver_at_ms
     return producer.submit(
@@ -281,6 +306,7 @@ def _submit(producer: Producer[bytes], message: Message, transaction: Transactio
         properties=message.properties or None,
         event_time_ms=message.event_time_ms,
         deliver_at=UNIX_EPOCH + timedelta(milliseconds=due_ms) if due_ms else None,
+        schema_version=message.schema_version,
         transaction=transaction,
     )
 

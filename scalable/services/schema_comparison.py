@@ -1,20 +1,81 @@
-"""Compare the definitions of schemas, by Pulsar's rules.
+"""Parse the definitions of schemas, and compare them by Pulsar's rules.
 
 This runs in a `LimitedProcess`, so it must not import Django (see docs/design/search.md).
 """
 
 import json
 from collections.abc import Callable, Iterator, Sequence
-from functools import cache
+from contextlib import suppress
+from functools import cache, reduce
+from typing import Any
 
+import avro.errors
 import avro.schema
-from avro.compatibility import ReaderWriterCompatibilityChecker, SchemaCompatibilityResult
+from avro.compatibility import (
+    CompatibleResult,
+    ReaderWriterCompatibilityChecker,
+    SchemaCompatibilityResult,
+    merge,
+)
 
 from scalable.domain.schemas import Schema, SchemaType, SchemaVersion, Strategy, split_pair
-from scalable.wire.avro import parse_avro
-from scalable.wire.schemas import MAX_PROBLEM_CHARACTERS
+from scalable.wire.avro.definitions import find_records
+from scalable.wire.schemas import MAX_PROBLEM_CHARACTERS, load_protobuf
 
 DEFINED_IN_AVRO = frozenset({SchemaType.AVRO, SchemaType.JSON, SchemaType.PROTOBUF})
+MAX_NAMED_FIELDS = 5
+
+
+def parse_avro(definition: str) -> avro.schema.Schema:
+    # Java's schemas for nested classes have names that the specification forbids.
+    return avro.schema.parse(definition, validate_enum_symbols=False, validate_names=False)
+
+
+def build_parser(get_schema: Callable[[], Schema]) -> Callable[[], str | None]:
+    """Return a function that tells why a schema cannot be parsed."""
+    return lambda: _shorten(_find_problem(get_schema()))
+
+
+def _shorten(problem: str | None) -> str | None:
+    return problem and problem[:MAX_PROBLEM_CHARACTERS].rstrip(".").encode(errors="replace").decode()
+
+
+def _find_problem(schema: Schema) -> str | None:
+    if schema.type is SchemaType.KEY_VALUE:
+        problems = zip(("key", "value"), map(_find_problem, split_pair(schema)), strict=True)
+        return next((f"in its {part}, {problem}" for part, problem in problems if problem), None)
+    try:
+        if schema.type in DEFINED_IN_AVRO:
+            parse_avro(schema.data.decode())
+        elif schema.type is SchemaType.PROTOBUF_NATIVE:
+            load_protobuf(schema)
+    except Exception as error:  # The libraries raise many built-in errors for malformed input.
+        if schema.type is SchemaType.PROTOBUF_NATIVE:
+            return f"it needs a rootMessageTypeName, and a fileDescriptorSet with all imports ({error})"
+        return _explain(schema.data, error)
+    return None
+
+
+def _explain(definition: bytes, error: BaseException) -> str:
+    """The library's error quotes each enclosing type in full, and names no field."""
+    quoted = str(error)
+    while isinstance(error.__context__, avro.errors.AvroException):
+        error = error.__context__
+    with suppress(ValueError, TypeError, KeyError, RecursionError):
+        document = json.loads(definition)
+        if isinstance(document, dict) and document.keys() & {"$schema", "$ref", "properties"}:
+            return (
+                "this is a JSON Schema, but Pulsar's JSON type also takes Avro's notation. "
+                'Describe the values as {"type": "record", "name": ..., "fields": [...]}'
+            )
+        for record in reversed(list(find_records(document))):
+            for field in record["fields"]:
+                if f'"{field["type"]}" not a valid' in quoted:
+                    return (
+                        f"the field {record['name']}.{field['name']} has an invalid type, or one that "
+                        f"must first be defined in the same file ({error})"
+                    )
+    return str(error)
 
 
 class SchemaComparer:
@@ -30,7 +91,7 @@ class SchemaComparer:
             problem = next(self._find_violations(schema, strategy), None)
         except Exception as error:  # The library raises many built-in errors for malformed input.
             problem = f"a definition cannot be compared ({type(error).__name__}: {error})"
-        return problem and problem[:MAX_PROBLEM_CHARACTERS].encode(errors="replace").decode()
+        return _shorten(problem)
 
     def _find_violations(self, schema: Schema, strategy: Strategy) -> Iterator[str]:
         for old in self._list_versions():
@@ -45,12 +106,14 @@ class SchemaComparer:
         if reader.type is not writer.type:
             yield f"the type {reader.type.name} is not {writer.type.name}"
         elif reader.type in DEFINED_IN_AVRO:
-            result = _Checker().get_compatibility(  # type: ignore[no-untyped-call]
-                self._parse(reader.data.decode()), self._parse(writer.data.decode())
-            )
+            parsed = self._parse(reader.data.decode())
+            result = _Checker().get_compatibility(parsed, self._parse(writer.data.decode()))  # type: ignore[no-untyped-call]
             if kinds := {each.value.replace("_", " ") for each in result.incompatibilities}:
-                parts = (result.locations, kinds, result.messages)
-                yield ": ".join(", ".join(sorted(part)) for part in parts)
+                fields = sorted({_name_field(parsed, each) for each in result.locations} - {""})
+                if len(fields) > MAX_NAMED_FIELDS:
+                    fields[MAX_NAMED_FIELDS:] = [f"{len(fields) - MAX_NAMED_FIELDS} more"]
+                parts = (fields, sorted(kinds), sorted(result.messages - set(fields)))
+                yield ": ".join(", ".join(part) for part in parts if part)
         elif reader.type is SchemaType.KEY_VALUE:
             for reading, written in zip(split_pair(reader), split_pair(writer), strict=True):
                 yield from self._compare(reader=reading, writer=written)
@@ -58,6 +121,22 @@ class SchemaComparer:
             expected, found = (json.loads(each.data)["rootMessageTypeName"] for each in (reader, writer))
             if expected != found:
                 yield f"the message type {expected} is not {found}"
+
+
+def _name_field(schema: Any, location: str) -> str:
+    """Convert a position such as /fields/1/type/fields/21 to a dotted name."""
+    names, steps = [], iter(location.strip("/").split("/"))
+    for step in filter({"fields", "items", "values"}.__contains__, steps):
+        if isinstance(schema, avro.schema.UnionSchema):
+            schema = next((each for each in schema.schemas if hasattr(each, step)), schema)
+        with suppress(AttributeError, IndexError):
+            if step == "fields":
+                field = schema.fields[int(next(steps))]
+                names.append(field.name)
+                schema = field.type
+            else:
+                schema = getattr(schema, step)
+    return ".".join(names)
 
 
 class _Checker(ReaderWriterCompatibilityChecker):
@@ -68,8 +147,15 @@ class _Checker(ReaderWriterCompatibilityChecker):
     ) -> SchemaCompatibilityResult:
         if isinstance(reader, avro.schema.RecordSchema) and isinstance(writer, avro.schema.RecordSchema):
             return self.check_reader_writer_record_fields(reader, writer, location)
+        if isinstance(writer, avro.schema.UnionSchema):  # The library would forget the location.
+            results = (self.get_compatibility(reader, each, "branch", location) for each in writer.schemas)
+            return reduce(merge, results, CompatibleResult)
         if isinstance(reader, avro.schema.UnionSchema) and isinstance(writer, avro.schema.RecordSchema):
             for branch in reader.schemas:  # A reader takes the branch of the same name, even if another fits.
                 if isinstance(branch, avro.schema.RecordSchema) and branch.fullname == writer.fullname:
-                    return self.get_compatibility(branch, writer)
+                    return self.get_compatibility(branch, writer, "branch", location)
+        if isinstance(reader, avro.schema.UnionSchema):
+            alike = [each for each in reader.schemas if each.type == writer.type]
+            if len(alike) == 1 and writer.type in {"record", "array", "map"}:  # No other branch can fit.
+                return self.get_compatibility(alike[0], writer, "branch", location)
         return super().calculate_compatibility(reader, writer, location)

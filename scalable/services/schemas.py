@@ -1,4 +1,4 @@
-"""Store the schema versions of topics. The server never checks a message against its schema."""
+"""Store the schema versions of topics."""
 
 import hashlib
 from collections.abc import Sequence
@@ -8,13 +8,13 @@ from cachetools import LRUCache, cached
 from django.db import transaction
 
 from scalable.domain import schemas as rules
-from scalable.domain.errors import SchemaIncompatible, SchemaNotFound
+from scalable.domain.errors import SchemaHistoryExists, SchemaIncompatible, SchemaInvalid, SchemaNotFound
 from scalable.domain.names import SettingScope, TopicName
 from scalable.domain.schemas import DEFAULT_STRATEGY, MAX_VERSIONS, Schema, SchemaVersion, Strategy
 from scalable.metadata import overrides, presence, schemas, topics
 from scalable.metadata.subscriptions import get_incarnation
 from scalable.services import audit
-from scalable.services.schema_comparison import SchemaComparer
+from scalable.services.schema_comparison import SchemaComparer, build_parser
 from scalable.storage.registry import get_storage
 from scalable.utils.limited_process import LimitedProcess, LimitExceeded
 
@@ -35,6 +35,7 @@ def register_schema(*, topic: TopicName, schema: Schema, role: str) -> int:
         versions = _list_current(incarnation)
         if (version := _find_equivalent(schema, versions)) is not None:
             break
+        _parse(schema)
         _check(schema, versions, get_strategy(scope=topic))
         with transaction.atomic():
             topics.lock_row(incarnation)
@@ -50,11 +51,36 @@ def register_replicated_schema(*, topic: TopicName, schema: Schema, role: str) -
     """
     try:
         return register_schema(topic=topic, schema=schema, role=role)
-    except SchemaIncompatible:
-        with transaction.atomic():
-            incarnation = topics.lock(topic).incarnation
-            version = schemas.find_version(incarnation, schema, deleted_too=True)
-            return _add(topic, incarnation, schema, role=role, deleted=True) if version is None else version
+    except (SchemaIncompatible, SchemaInvalid):
+        return register_deleted_schema(topic=topic, schema=schema, role=role)
+
+
+def register_deleted_schema(*, topic: TopicName, schema: Schema, role: str) -> int:
+    """Return a version for copied messages. A new one is added as deleted, so it affects no other message.
+
+    Raises TopicNotFound, SchemaInvalid or SchemaLimitExceeded.
+    """
+    rules.validate(schema)
+    if (version := _find_equivalent(schema, _list_current(get_incarnation(topic)))) is not None:
+        return version
+    with transaction.atomic():
+        incarnation = topics.lock(topic).incarnation
+        version = schemas.find_version(incarnation, schema, deleted_too=True)
+        return _add(topic, incarnation, schema, role=role, deleted=True) if version is None else version
+
+
+@cached(LRUCache(MAX_CACHED_COMPARISONS), key=lambda schema: schema.digest, lock=Lock())
+def _parse(schema: Schema) -> None:
+    """Raise SchemaInvalid unless the format's library can parse the definition."""
+    if not schema.data:
+        return
+    try:
+        with LimitedProcess(build_parser, lambda: schema) as parser:
+            problem = parser.call()
+    except LimitExceeded:
+        problem = "parsing it takes too much time or memory"
+    if problem:
+        raise SchemaInvalid(problem=problem)
 
 
 def _list_current(incarnation: int) -> list[SchemaVersion]:
@@ -116,6 +142,27 @@ def import_schemas(*, incarnation: int, versions: Sequence[SchemaVersion]) -> No
         )
 
 
+def get_history(*, topic: TopicName) -> list[SchemaVersion]:
+    """Return all versions, including the deleted ones. Raises TopicNotFound."""
+    return schemas.history(get_incarnation(topic))
+
+
+def import_history(*, topic: TopicName, versions: Sequence[SchemaVersion]) -> None:
+    """Raises TopicNotFound, SchemaHistoryExists, SchemaInvalid or SchemaLimitExceeded."""
+    if [each.version for each in versions] != list(range(len(versions))):
+        raise SchemaInvalid(problem="the versions of a history must count from 0")
+    check_import(topic=topic, versions=[each.schema for each in versions])
+    if current := [each for each in versions if not each.is_deleted]:
+        _parse(current[-1].schema)
+    with transaction.atomic():
+        incarnation = topics.lock(topic).incarnation
+        if schemas.find(incarnation, 0):
+            raise SchemaHistoryExists(topic=str(topic))
+        get_storage().pause_appends(incarnation=incarnation)
+        import_schemas(incarnation=incarnation, versions=versions)
+        audit.record("schema.import", topic, after={"versions": len(versions)})
+
+
 def list_schemas(*, topic: TopicName, limit: int, offset: int = 0) -> list[SchemaVersion]:
     """Return the versions that are not deleted, oldest first. Raises TopicNotFound."""
     return schemas.page(get_incarnation(topic), limit=limit, offset=offset)
@@ -161,6 +208,7 @@ def is_compatible(*, topic: TopicName, schema: Schema) -> bool:
     versions = _list_current(get_incarnation(topic))
     try:
         if _find_equivalent(schema, versions) is None:
+            _parse(schema)
             _check(schema, versions, get_strategy(scope=topic))
     except SchemaIncompatible:
         return False

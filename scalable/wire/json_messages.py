@@ -18,25 +18,26 @@ MAX_CONTROL_CHARACTERS = 1_024
 _NOT_CONTROL = bytes([*b"\b\t\n\f\r", *range(0x20, 0x100)])
 
 
-class JsonMessage(msgspec.Struct, forbid_unknown_fields=True, kw_only=True, rename="camel"):
-    """A message to publish. It must have either `value` or `valueBase64`.
+EventTime = Annotated[int, Meta(ge=-(2**63), le=2**63 - 1)]
 
-    A string `value` is stored as UTF-8 text, and null as a null value. Any other JSON is stored exactly as
-    written. QUEUE subscriptions delay the message until `deliverAtMs`.
-    """
 
-    key: str | None = None
+class _Content(msgspec.Struct, forbid_unknown_fields=True, kw_only=True, rename="camel"):
     value: Raw = msgspec.field(default_factory=Raw)  # Parsing it would round long numbers.
     value_base64: bytes | UnsetType = UNSET
-    properties: dict[str, str] = {}
-    event_time_ms: Annotated[int, Meta(ge=-(2**63), le=2**63 - 1)] = 0
+    encode: bool | None = None
     deliver_at_ms: Annotated[int, Meta(ge=0, le=253_402_300_799_999)] = 0
 
-    def to_record(self) -> Record:
-        """Raises ValueError if the value is missing, ambiguous or not valid Unicode."""
-        return Record(self.key, self._decode(), event_time_ms=self.event_time_ms, properties=self.properties)
+    @property
+    def has_value(self) -> bool:
+        return bool(self.value) or self.value_base64 is not UNSET
 
-    def _decode(self) -> bytes | None:
+    @property
+    def is_structured(self) -> bool:
+        """Whether `value` is JSON other than a string or null."""
+        return bytes(memoryview(self.value)[:1]) not in (b"", b'"', b"n")
+
+    def read_value(self) -> bytes | None:
+        """Raises ValueError if the value is missing, ambiguous or not valid Unicode."""
         source = bytes(self.value).decode()
         if bool(source) == (self.value_base64 is not UNSET):
             raise ValueError("a message must have either value or valueBase64")
@@ -45,6 +46,42 @@ class JsonMessage(msgspec.Struct, forbid_unknown_fields=True, kw_only=True, rena
         if source == "null":
             return None
         return (msgspec.json.decode(source, type=str) if source.startswith('"') else source).encode()
+
+
+class JsonMessage(_Content, kw_only=True):
+    """A message to publish. It must have either `value` or `valueBase64`.
+
+    A string `value` is stored as UTF-8 text, and null as a null value. Any other JSON is stored exactly as
+    written, unless the topic has a binary schema, which encodes it. `encode` applies the schema to any value,
+    or to none. `schemaVersion` defaults to the latest. QUEUE subscriptions wait until `deliverAtMs`.
+    """
+
+    key: str | None = None
+    properties: dict[str, str] = {}
+    event_time_ms: EventTime = 0
+    schema_version: Annotated[int, Meta(ge=0)] | None = None
+
+    def to_record(self) -> Record:
+        """Raises the error of `read_value`."""
+        return Record(
+            self.key, self.read_value(), event_time_ms=self.event_time_ms, properties=self.properties
+        )
+
+
+class MessageChanges(_Content, kw_only=True):
+    """The fields in which a copy differs from its original. It is delayed only if it has `deliverAtMs`.
+
+    `value` is encoded with the original's schema and compression, and `valueBase64` is stored as it is.
+    `encode` overrides either.
+    """
+
+    key: str | UnsetType | None = UNSET
+    properties: dict[str, str] | UnsetType = UNSET
+    event_time_ms: EventTime | UnsetType = UNSET
+
+    def __post_init__(self) -> None:
+        if self.has_value:
+            self.read_value()
 
 
 def labels_to_json(attributes: BatchAttributes, *, encrypted: bool) -> MessageLabels:

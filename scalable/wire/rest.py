@@ -975,7 +975,7 @@ class SeekPreview(TypedDict):
 
 
 class MessageLabels(TypedDict):
-    """What a Pulsar producer has stated about a message. An `encrypted` value is ciphertext."""
+    """A message's Pulsar producer, and the version of its schema. An `encrypted` value is ciphertext."""
 
     producerName: str | None
     schemaVersion: int | None
@@ -1477,6 +1477,18 @@ class SchemaInfo(TypedDict):
     timestamp: int
     data: str
     properties: dict[str, str]
+
+
+class PastSchema(SchemaInfo):
+    """A version that messages can refer to. Clients are not compared with a `deleted` one."""
+
+    deleted: bool
+
+
+class SchemaHistory(TypedDict):
+    """All versions of a topic's schema, from 0 on."""
+
+    versions: list[PastSchema]
 
 
 class SchemaPage(Page):

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from scalable.cli.root import run
+from tests.support.processes import LiveNode
 
 
 @dataclass(frozen=True)
@@ -53,3 +54,11 @@ def offline_command(
         return Result(status, printed.out, printed.err)
 
     return call
+
+
+@pytest.fixture
+def command(offline_command: Command, live_node: LiveNode, monkeypatch: pytest.MonkeyPatch) -> Command:
+    """Run `scalable-topics` as the superuser against a live node."""
+    monkeypatch.setenv("SCALABLE_URL", live_node.url)
+    monkeypatch.setenv("SCALABLE_TOKEN", live_node.admin_token)
+    return offline_command

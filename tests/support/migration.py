@@ -7,7 +7,7 @@ from typing import Any
 
 from django.test import override_settings
 
-from scalable.domain.migration import parse_source
+from scalable.domain.migration import AcceptableKind, parse_source
 from scalable.domain.names import TopicName
 from scalable.metadata import migration as migration_metadata
 from scalable.metadata.clock import ClockTimestamp
@@ -15,7 +15,7 @@ from scalable.models import TopicMigration
 from scalable.pulsar.admin import PulsarAdmin
 from scalable.pulsar.client import create_client, import_pulsar
 from scalable.pulsar.source import Partition, SourceTopic, admin_path
-from scalable.services.migration import runner
+from scalable.services.migration import requests, runner
 from tests.support.pulsar import PulsarCluster
 from tests.support.waiting import wait_until
 
@@ -102,3 +102,14 @@ def advance(name: TopicName = TARGET) -> migration_metadata.MigrationRecord:
         ):
             return migration
     raise AssertionError(migration)
+
+
+def migrate(source: Source, *accept: AcceptableKind) -> None:
+    name = parse_source(source.name)
+    requests.start_migration(
+        requests.plan_migration(name=TARGET, source=name, segments=1, modes={}, actor="a")
+    )
+    advance()
+    requests.request_cut_over(name=TARGET, terminate=name, force=False, accept=accept, modes={}, actor="a")
+    migration = advance()
+    assert (migration.details.error, migration.state) == (None, "COMPLETED")

@@ -39,3 +39,14 @@ def protobuf_definition() -> str:
             "rootFileDescriptorName": api_pb2.DESCRIPTOR.name,
         }
     )
+
+
+def bill(*names: str) -> str:
+    """All these definitions are compatible, but each reads the bytes of another as other fields."""
+    fields = [{"name": name, "type": "int", "default": 0} for name in names]
+    return json.dumps({"type": "record", "name": "Bill", "fields": fields})
+
+
+BILLS = bill("price", "discount"), bill("tip", "price", "discount"), bill("price", "tip")
+BILL = {"price": 50, "discount": 5}
+ENCODED_BILL = encode_avro(BILLS[0], BILL)

@@ -7,7 +7,7 @@ from typing import Annotated, Literal
 from msgspec import UNSET, Meta, Raw, UnsetType
 from rest_framework.request import Request
 
-from scalable.api.core.parsing import Query, read_body
+from scalable.api.core.parsing import Body, Query, read_body
 from scalable.api.rest.common import (
     TOPIC,
     Identifier,
@@ -26,8 +26,11 @@ from scalable.domain.errors import (
     DiskFull,
     InvalidParameter,
     MalformedBody,
+    MessageTooLarge,
     PulsarUnavailable,
     QuotaExceeded,
+    SchemaLimitExceeded,
+    SchemaNotFound,
     SegmentNotFound,
     SegmentStoreMissing,
     SegmentTerminated,
@@ -43,6 +46,7 @@ from scalable.domain.errors import (
     TransactionExpired,
     TransactionTooLarge,
     TransactionUnknown,
+    ValueUnencodable,
 )
 from scalable.domain.names import TopicName, validate_part
 from scalable.domain.segments import Segment
@@ -56,13 +60,14 @@ from scalable.services.access import authorization
 from scalable.services.messages import appends
 from scalable.services.messages import trace as trace_service
 from scalable.services.messages.browse import BrowsedMessage, Filters, MessagePage, browse
+from scalable.services.messages.copies import read_copy
 from scalable.services.messages.hot_keys import find_hot_keys
-from scalable.services.messages.publish import NewMessage, append_in_transaction, publish
+from scalable.services.messages.publish import Append, NewMessage, append_in_transaction, publish
 from scalable.services.messages.search import Search
-from scalable.services.messages.values import decode_values
-from scalable.storage.types import ProducerRecord
+from scalable.services.messages.values import Encoder
+from scalable.storage.types import ProducerRecord, TransactionRef
 from scalable.wire import rest
-from scalable.wire.json_messages import JsonMessage, labels_to_json, value_to_json
+from scalable.wire.json_messages import JsonMessage, MessageChanges, labels_to_json, value_to_json
 from scalable.wire.records.header import MAX_UNCOMPRESSED_BYTES
 
 api = Router("Messages")
@@ -116,12 +121,13 @@ def browse_messages(topic: TopicName, query: BrowseQuery, subject: Subject) -> r
         filters=Filters(query.segment_id, query.offset, key, query.since_ms, query.until_ms),
         search=search,
         subject=subject,
+        decode=query.decode,
         count=query.count,
         backward=query.order == "newest",
         cursor=query.cursor,
     )
     return {
-        "messages": _serialize_messages(topic, page, query, subject, throttle),
+        "messages": _serialize_messages(page, query, throttle),
         "cursor": page.cursor,
         "tailCursor": page.tail_cursor,
         "hasMore": page.has_more,
@@ -145,18 +151,12 @@ def _parse_pairs(parameter: str, texts: Sequence[str]) -> list[tuple[str, str]]:
     return sorted(pairs)
 
 
-def _serialize_messages(
-    topic: TopicName, page: MessagePage, query: ScanQuery, subject: Subject, throttle: Throttle
-) -> list[rest.BrowsedMessage]:
+def _serialize_messages(page: MessagePage, query: ScanQuery, throttle: Throttle) -> list[rest.BrowsedMessage]:
     """Also count the messages towards the delivery rates."""
     messages = [_serialize_message(message, query.max_value_bytes) for message in page.messages]
     if query.decode:
-        encoded = [(each.record, each.header.attributes) for each in page.messages]
-        for message, decoded in zip(
-            messages, decode_values(name=topic, subject=subject, messages=encoded), strict=True
-        ):
-            message["decoded"] = decoded.text
-            message["decodingProblem"] = decoded.problem
+        for message, each in zip(messages, page.messages, strict=True):
+            message["decoded"], message["decodingProblem"] = each.decoded
     # A decoded value is not truncated.
     value_bytes = MAX_UNCOMPRESSED_BYTES if query.decode else query.max_value_bytes
     spend_on_records(throttle, [each.record for each in page.messages], max_value_bytes=value_bytes)
@@ -217,10 +217,12 @@ def trace_key(topic: TopicName, query: TraceQuery, subject: Subject) -> rest.Key
         cursor=query.cursor,
         subscription=None if query.subscription is UNSET else query.subscription,
         dead_letter_topic=letters,
+        subject=subject,
+        decode=query.decode,
     )
     page = trace.page
     rows = zip(
-        _serialize_messages(topic, page, query, subject, throttle),
+        _serialize_messages(page, query, throttle),
         page.messages,
         trace.deliveries,
         strict=True,
@@ -304,6 +306,22 @@ def get_hot_keys(topic: TopicName, segment_id: int, query: HotKeysQuery) -> rest
     }
 
 
+PUBLISH_ERRORS = (
+    TopicNotFound,
+    TopicDeleted,
+    BatchInvalid,
+    TooManyProperties,
+    SegmentTerminated,
+    SegmentStoreMissing,
+    QuotaExceeded,
+    DiskFull,
+    TopicLeased,
+    PulsarUnavailable,
+    SchemaNotFound,
+    ValueUnencodable,
+)
+
+
 class PublishQuery(Query):
     """With `transactionId`, readers see the messages only after that transaction commits."""
 
@@ -314,16 +332,7 @@ class PublishQuery(Query):
     f"{TOPIC}/messages",
     Permission.PRODUCE,
     errors=[
-        TopicNotFound,
-        TopicDeleted,
-        BatchInvalid,
-        TooManyProperties,
-        SegmentTerminated,
-        SegmentStoreMissing,
-        QuotaExceeded,
-        DiskFull,
-        TopicLeased,
-        PulsarUnavailable,
+        *PUBLISH_ERRORS,
         TransactionAborted,
         TransactionCommitted,
         TransactionConflict,
@@ -346,7 +355,17 @@ def publish_messages(
     # An idempotency key must commit with its messages, so such a request cannot join a group.
     can_join = node.appender.is_started and "Idempotency-Key" not in request.headers
     append = node.appender.append_from_thread if can_join else append_in_transaction
-    messages = _parse_messages(request._request.body)
+    with Encoder(topic) as encoder:
+        messages = _parse_messages(request._request.body, encoder)
+    return _publish(topic, messages, append, transaction)
+
+
+def _publish(
+    topic: TopicName,
+    messages: Sequence[NewMessage],
+    append: Append,
+    transaction: TransactionRef | None = None,
+) -> rest.Published:
     size_bytes = sum(message.size_bytes + len(message.record.key or "") for message in messages)
     Throttle.for_publishing(topic).admit(len(messages), size_bytes)
     published = publish(name=topic, messages=messages, append=append, transaction=transaction)
@@ -354,20 +373,61 @@ def publish_messages(
     return {"messageIds": [{"segmentId": key, "offset": offset} for key, offset in published.message_ids]}
 
 
-def _parse_messages(body: bytes) -> list[NewMessage]:
+def _parse_messages(body: bytes, encoder: Encoder) -> list[NewMessage]:
     is_array = body.lstrip().startswith(b"[")
     items = read_body(body, Annotated[list[Raw], MESSAGES_PER_REQUEST]) if is_array else [body]
     messages = []
     for index, item in enumerate(items):
         location = f" (array index {index})" if is_array else ""
         try:
-            message = read_body(bytes(item), JsonMessage)
-            messages.append(NewMessage(message.to_record(), message.deliver_at_ms))
+            messages.append(_encode(read_body(bytes(item), JsonMessage), encoder))
+        except ValueUnencodable as error:
+            raise ValueUnencodable(problem=error.problem + location) from error
         except MalformedBody as error:
             raise MalformedBody(problem=error.problem + location) from error
         except ValueError as error:
             raise MalformedBody(problem=f"{error}{location}") from error
     return messages
+
+
+def _encode(stated: JsonMessage, encoder: Encoder) -> NewMessage:
+    message, version = NewMessage(stated.to_record(), stated.deliver_at_ms), stated.schema_version
+    if version is not None and encoder.find(version):
+        message = message.with_version(version)
+    if stated.encode or (stated.encode is None and stated.is_structured and encoder.is_binary(version)):
+        return encoder.encode(message)
+    return message
+
+
+class ResendBody(Body):
+    """The position of a message. `edited` has the changes to publish it with."""
+
+    segment_id: Identifier
+    offset: Identifier
+    edited: MessageChanges | None = None
+
+
+@api.post(
+    f"{TOPIC}/resend",
+    Permission.PRODUCE,
+    errors=[
+        *PUBLISH_ERRORS,
+        SegmentNotFound,
+        InvalidParameter,
+        MessageTooLarge,
+        SchemaLimitExceeded,
+        StoredBatchLost,
+    ],
+    audit="topic.publish",
+)
+def resend_message(topic: TopicName, body: ResendBody, subject: Subject) -> rest.Published:
+    """Publish a copy of a stored message to the same topic (also needs read)."""
+    authorization.require(subject=subject, permission=Permission.READ, scope=Scope(*astuple(topic)))
+    changes = body.edited or MessageChanges()
+    copy = read_copy(
+        name=topic, segment_id=body.segment_id, offset=body.offset, changes=changes, subject=subject
+    )
+    return _publish(topic, [copy], append_in_transaction)
 
 
 class SkipCorruptBatchQuery(Query):

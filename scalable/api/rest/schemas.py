@@ -1,11 +1,16 @@
 """The schemas of topics, at the paths of Pulsar's admin API."""
 
+from typing import Annotated
+
+from msgspec import Meta
+
 from scalable.api.core.parsing import Body, Query
 from scalable.api.rest.common import TOPIC, PageQuery
 from scalable.api.rest.router import Router
 from scalable.domain.access import Permission, Subject
 from scalable.domain.errors import (
     InvalidParameter,
+    SchemaHistoryExists,
     SchemaIncompatible,
     SchemaInvalid,
     SchemaLimitExceeded,
@@ -13,9 +18,15 @@ from scalable.domain.errors import (
     TopicNotFound,
 )
 from scalable.domain.names import SettingScope, TopicName
-from scalable.domain.schemas import Schema, SchemaType, SchemaVersion, Strategy, parse_type, split_pair
+from scalable.domain.schemas import (
+    MAX_VERSIONS,
+    Schema,
+    SchemaVersion,
+    Strategy,
+)
 from scalable.services import schemas
 from scalable.wire import rest
+from scalable.wire.schemas import format_definition, parse_schema
 
 api = Router("Schemas")
 
@@ -32,17 +43,7 @@ class SchemaBody(Body):
     properties: dict[str, str] | None = None
 
     def to_schema(self) -> Schema:
-        if (kind := parse_type(self.type)) is SchemaType.KEY_VALUE:
-            raise SchemaInvalid(problem="only a Pulsar producer can register a KEY_VALUE schema")
-        return Schema(kind, self.schema.encode(), self.properties or {})
-
-
-def _format_definition(schema: Schema) -> str:
-    """Return a key-value pair as one JSON object, which Pulsar's clients expect over HTTP."""
-    if schema.type is not SchemaType.KEY_VALUE:
-        return schema.data.decode(errors="replace")
-    key, value = (part.data.decode(errors="replace") or '""' for part in split_pair(schema))
-    return f'{{"key":{key},"value":{value}}}'
+        return parse_schema(self.type, self.schema, self.properties or {})
 
 
 def serialize_schema(found: SchemaVersion) -> rest.SchemaInfo:
@@ -50,7 +51,7 @@ def serialize_schema(found: SchemaVersion) -> rest.SchemaInfo:
         "version": found.version,
         "type": found.schema.type.name,
         "timestamp": found.created_at_ms,
-        "data": _format_definition(found.schema),
+        "data": format_definition(found.schema),
         "properties": dict(found.schema.properties),
     }
 
@@ -76,15 +77,63 @@ def list_schemas(topic: TopicName, query: PageQuery) -> rest.SchemaPage:
     return {"getSchemaResponses": query.page(found, serialize_schema), "nextOffset": query.next_offset(found)}
 
 
+@api.get(f"{_TOPIC}/history", Permission.LOOKUP, errors=[TopicNotFound])
+def get_schema_history(topic: TopicName) -> rest.SchemaHistory:
+    """List all versions of a topic's schema, including the deleted ones."""
+    found = schemas.get_history(topic=topic)
+    return {"versions": [{**serialize_schema(each), "deleted": each.is_deleted} for each in found]}
+
+
+class ImportedSchema(Body):
+    """A version of another topic. Its `timestamp` is not kept."""
+
+    version: int
+    type: str
+    data: str = ""
+    properties: dict[str, str] = {}
+    deleted: bool = False
+    timestamp: int = 0
+
+
+class SchemaHistoryBody(Body):
+    """The versions, from 0 on."""
+
+    versions: Annotated[list[ImportedSchema], Meta(min_length=1, max_length=MAX_VERSIONS)]
+
+
+@api.post(
+    f"{_TOPIC}/history",
+    Permission.PRODUCE,
+    errors=[TopicNotFound, SchemaInvalid, SchemaHistoryExists, SchemaLimitExceeded],
+    audit="schema.import",
+)
+def import_schema_history(topic: TopicName, body: SchemaHistoryBody) -> None:
+    """Give a topic without schemas the history of another, even if its versions are incompatible."""
+    versions = [
+        SchemaVersion(each.version, parse_schema(each.type, each.data, each.properties), 0, each.deleted)
+        for each in body.versions
+    ]
+    schemas.import_history(topic=topic, versions=versions)
+
+
+class RegisterQuery(Query):
+    """`deleted` adds the schema of copied messages, without comparing it or making it the latest."""
+
+    deleted: bool = False
+
+
 @api.post(
     f"{_TOPIC}/schema",
     Permission.PRODUCE,
     errors=[TopicNotFound, SchemaInvalid, SchemaIncompatible, SchemaLimitExceeded],
     audit="schema.register",
 )
-def register_schema(topic: TopicName, body: SchemaBody, subject: Subject) -> rest.RegisteredSchema:
+def register_schema(
+    topic: TopicName, query: RegisterQuery, body: SchemaBody, subject: Subject
+) -> rest.RegisteredSchema:
     """Add a version to a topic's schema, unless it has an equal one."""
-    version = schemas.register_schema(topic=topic, schema=body.to_schema(), role=subject.role)
+    register = schemas.register_deleted_schema if query.deleted else schemas.register_schema
+    version = register(topic=topic, schema=body.to_schema(), role=subject.role)
     return {"version": {"version": version}}
 
 

@@ -7,6 +7,7 @@ from dataclasses import astuple
 from functools import partial
 from typing import Annotated, Literal
 
+import msgspec
 from msgspec import UNSET, Meta, UnsetType
 from rest_framework.request import Request
 
@@ -43,6 +44,8 @@ from scalable.domain.errors import (
     PositionInvalid,
     PulsarUnavailable,
     QuotaExceeded,
+    SchemaLimitExceeded,
+    SchemaNotFound,
     SegmentNotFound,
     SegmentStoreMissing,
     SegmentTerminated,
@@ -57,6 +60,7 @@ from scalable.domain.errors import (
     TopicMigrating,
     TopicNameReserved,
     TopicNotFound,
+    ValueUnencodable,
 )
 from scalable.domain.names import TopicName, validate_part
 from scalable.domain.subscriptions.assignment import SubscriptionType
@@ -74,7 +78,6 @@ from scalable.services.access import authorization
 from scalable.services.controller import blocked_keys, checkpoints
 from scalable.services.controller.assignment import Unit
 from scalable.services.messages import redrive as redrive_service
-from scalable.services.messages.publish import NewMessage
 from scalable.services.messages.redrive import MAX_MESSAGES, LetterId
 from scalable.services.stats import subscriptions as subscription_stats
 from scalable.services.stats.subscriptions import Assignments, SubscriptionStats
@@ -87,7 +90,7 @@ from scalable.services.subscriptions.peek import PeekedMessage, PeekResult
 from scalable.services.subscriptions.seek import SeekResult
 from scalable.services.topics.dead_letters import create_default_topic
 from scalable.wire import rest
-from scalable.wire.json_messages import JsonMessage, labels_to_json
+from scalable.wire.json_messages import MessageChanges, labels_to_json
 
 api = Router("Subscriptions")
 
@@ -791,6 +794,7 @@ REDRIVE_ERRORS = (
     PulsarUnavailable,
     StoredBatchLost,
     LimitExceeded,
+    SchemaLimitExceeded,
 )
 
 
@@ -815,11 +819,11 @@ def redrive(topic: TopicName, subscription: str, query: RedriveQuery, subject: S
 
 
 class SelectedLetter(Body):
-    """A position in the dead-letter topic. `edited` is published in place of that dead letter."""
+    """A position in the dead-letter topic. `edited` has the changes to publish it with."""
 
     segment_id: Identifier
     offset: Identifier
-    edited: JsonMessage | None = None
+    edited: MessageChanges | None = None
 
 
 class SelectedRedriveBody(Body):
@@ -831,7 +835,7 @@ class SelectedRedriveBody(Body):
 @api.post(
     f"{SUBSCRIPTION}/redriveSelected",
     Permission.PRODUCE,
-    errors=[*REDRIVE_ERRORS, TooManyProperties],
+    errors=[*REDRIVE_ERRORS, TooManyProperties, SchemaNotFound, ValueUnencodable],
     audit="subscription.redrive",
 )
 def redrive_selected(
@@ -839,20 +843,12 @@ def redrive_selected(
 ) -> rest.SelectedRedrive:
     """Publish chosen dead letters or edited copies again (also needs consume on the dead-letter topic)."""
     source = query.authorize(topic, subscription, subject)
-    try:
-        selection = {
-            LetterId(each.segment_id, each.offset): (
-                NewMessage(each.edited.to_record(), each.edited.deliver_at_ms) if each.edited else None
-            )
-            for each in body.messages
-        }
-    except ValueError as error:
-        raise MalformedBody(problem=str(error)) from error
+    selection = {LetterId(each.segment_id, each.offset): each.edited for each in body.messages}
     if len(selection) < len(body.messages):
         raise MalformedBody(problem="a dead letter is listed twice")
     # Unlike a dead letter, an edited copy is new data.
     if edited := [each for each in selection.values() if each]:
-        Throttle.for_publishing(topic).admit(len(edited), sum(each.size_bytes for each in edited))
+        Throttle.for_publishing(topic).admit(len(edited), len(msgspec.json.encode(edited)))
     result = redrive_service.redrive_selected(
         name=topic, subscription=subscription, dead_letter_topic=source, selection=selection, subject=subject
     )

@@ -8,7 +8,7 @@ import re
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import nullcontext, suppress
+from contextlib import nullcontext
 from datetime import UTC, datetime
 from functools import partial
 from itertools import islice
@@ -17,8 +17,7 @@ from typing import IO, Any
 
 import click
 
-from scalable.cli.commands.produce import flush_option, name_option, produce, resume_option
-from scalable.cli.input_formats import ExportedSchema
+from scalable.cli.commands.produce import flush_option, name_option, produce, raw_option, resume_option
 from scalable.cli.invocation import MAX_PAGE_SIZE, Invocation, fetch_all, with_admin
 from scalable.cli.output import format_timestamp, private_file, progress_bar
 from scalable.cli.params import (
@@ -33,11 +32,16 @@ from scalable.cli.params import (
     yes_option,
 )
 from scalable.client import Admin
-from scalable.domain.errors import SchemaNotFound
 from scalable.domain.names import TopicName
-from scalable.wire.json_messages import value_to_json
+from scalable.wire.json_messages import JsonMessage, value_to_json
 from scalable.wire.records.header import MAX_UNCOMPRESSED_BYTES
-from scalable.wire.rest import BrowsedMessage, MessageId, MessagePage, SchemaInfo, TracedDelivery
+from scalable.wire.rest import (
+    BrowsedMessage,
+    MessageId,
+    MessagePage,
+    SchemaHistory,
+    TracedDelivery,
+)
 
 # Page through a topic's messages without a subscription
 
@@ -95,10 +99,9 @@ def format_message(message: Mapping[str, Any]) -> str:
 
 # The `messages` commands
 
-EXPORTED_FIELDS = frozenset({"key", "value", "valueBase64", "properties", "eventTimeMs", "deliverAtMs"})
+EXPORTED_FIELDS = frozenset(JsonMessage.__struct_encode_fields__)
 CSV_COLUMNS = ("segmentId", "offset", "storedAt", "key", "value", "encoding", "properties")
 DECODED_PAGE_SIZE = 100
-"""The server decodes a limited amount per page."""
 _FORMULA = re.compile(r"\s*[=+\-@\uff1d\uff0b\uff0d\uff20]|[\t\r\n]")
 
 truncation_option = click.option(
@@ -302,9 +305,10 @@ def edit_options(command: Callable[..., None]) -> Callable[..., None]:
     """Add the options of `read_edited`."""
     options = (
         click.option("-k", "--key", help="Change the key."),
-        click.option("--value", help="Change the value to this text."),
+        click.option("--value", help="Change the value to this text, or with a schema to this JSON."),
         click.option("--value-file", type=click.File("rb"), help="Change the value to a file's content."),
         _pairs_option("-p", "--property", "properties", help="Set a property. Repeatable."),
+        raw_option,
     )
     for option in reversed(options):
         command = option(command)
@@ -320,29 +324,25 @@ def read_edited(
     value: str | None,
     value_file: IO[bytes] | None,
     properties: Mapping[str, str],
+    raw: bool,
 ) -> dict[str, Any]:
-    """Return a stored message with these changes, in the form to publish."""
+    """Return the changes for a copy of a stored message."""
     if value is not None and value_file is not None:
         raise click.UsageError("Pass either --value or --value-file.")
-    segment_id, offset = message_id["segmentId"], message_id["offset"]
-    found = admin.browse_messages(
-        topic, segment_id=segment_id, offset=offset, count=1, max_value_bytes=WHOLE_VALUE_BYTES
-    )["messages"]
-    if not found or found[0]["offset"] != offset:
-        raise click.ClickException(f"{topic} has no message {segment_id}:{offset}.")
-    original, content = found[0], value_file.read() if value_file else value
-    if content is None:
-        payload: Mapping[str, Any] = {k: v for k, v in original.items() if k in {"value", "valueBase64"}}
-    elif original["encrypted"]:
-        raise click.ClickException("The value is encrypted. Send a new message with a Pulsar client.")
-    else:
-        payload = value_to_json(content) if isinstance(content, bytes) else {"value": content}
-    return {
-        "key": original["key"] if key is None else key,
-        **payload,
-        "properties": {**original["properties"], **properties},
-        "eventTimeMs": original["eventTimeMs"],
-    }
+    edited: dict[str, Any] = {} if key is None else {"key": key}
+    if (content := value_file.read() if value_file else value) is not None:
+        edited.update(
+            value_to_json(content) if isinstance(content, bytes) else {"value": content}, encode=not raw
+        )
+    if properties:  # The server reports a missing message.
+        page = admin.browse_messages(
+            topic, segment_id=message_id["segmentId"], offset=message_id["offset"], count=1
+        )
+        edited["properties"] = {
+            **(page["messages"][0]["properties"] if page["messages"] else {}),
+            **properties,
+        }
+    return edited
 
 
 @messages.command()
@@ -357,7 +357,10 @@ def resend(
 
     To edit a dead letter, use "subscriptions redrive".
     """
-    (stored,) = admin.publish_messages(topic, [read_edited(admin, topic, message_id, **edits)])["messageIds"]
+    edited = read_edited(admin, topic, message_id, **edits)
+    (stored,) = admin.resend_message(topic, message_id["segmentId"], message_id["offset"], edited=edited)[
+        "messageIds"
+    ]
     invocation.output.done(f"Stored the copy as {stored['segmentId']}:{stored['offset']}", **stored)
 
 
@@ -386,7 +389,8 @@ def export(
     """Write the retained messages as JSON Lines for "messages import", or as CSV.
 
     JSON Lines keeps keys, values, properties, event times, delivery times, schemas and the order of each
-    key. The export fails if messages are corrupt or are deleted before it reads them.
+    key. The export fails if messages are corrupt or are deleted before it reads them. CSV also fails if it
+    cannot decode a value, which it then writes as it is stored.
     """
     if filters["until_ms"] is None:
         # Set an end, or a busy topic would never finish. The local clock may be behind the server's.
@@ -397,33 +401,48 @@ def export(
     read = partial(reader.read, max_value_bytes=WHOLE_VALUE_BYTES)
     with private_file(path) if path and path != "-" else nullcontext(sys.stdout) as file:
         if file_format == "csv":
-            exported = _write_csv(file, read(count=DECODED_PAGE_SIZE, decode=True))
+            exported = _write_csv(
+                file,
+                _report_undecoded(read(count=MAX_PAGE_SIZE, decode=True), invocation.output.warn, warnings),
+            )
         else:
-            exported = _write_json_lines(file, read(count=MAX_PAGE_SIZE), partial(admin.get_schema, topic))
+            exported = _write_json_lines(
+                file, read(count=MAX_PAGE_SIZE), partial(admin.get_schema_history, topic)
+            )
         file.flush()
     if warnings:
-        raise click.ClickException(f"Exported {exported} messages. {warnings.pop()}")
+        raise click.ClickException(f"Exported {exported} messages. {' '.join(sorted(warnings))}")
     invocation.output.note(f"Messages exported: {exported}")
 
 
+def _report_undecoded(
+    found: Iterable[BrowsedMessage], warn: Callable[[str], None], failures: set[str]
+) -> Iterator[BrowsedMessage]:
+    count = 0
+    for message in found:
+        if problem := "The value is encrypted." if message["encrypted"] else message["decodingProblem"]:
+            count += 1
+            warn(f"Message {message['segmentId']}:{message['offset']}: {problem}")
+        yield message
+    if count:
+        failures.add(f"{count} of them could not be decoded.")
+
+
 def _write_json_lines(
-    file: IO[str], found: Iterable[BrowsedMessage], get_schema: Callable[[int], SchemaInfo]
+    file: IO[str], found: Iterable[BrowsedMessage], get_history: Callable[[], SchemaHistory]
 ) -> int:
-    """Versions are numbered per topic, so the first message of each one also has its definition."""
-    count, versions = 0, set[int]()
+    """Versions are numbered per topic, so the first message that has one also has all definitions."""
+    count, known = 0, set[int]()
     for message in found:
         count += 1
         fields = {name: value for name, value in message.items() if name in EXPORTED_FIELDS}
-        if (version := message["schemaVersion"]) is not None:
-            fields["schemaVersion"] = version
-            if version not in versions:
-                versions.add(version)
-                with suppress(SchemaNotFound):  # A producer can state any version.
-                    schema = get_schema(version)
-                    if schema["type"] != "KEY_VALUE":  # Only a Pulsar producer can register that.
-                        fields["schema"] = {
-                            k: v for k, v in schema.items() if k in ExportedSchema.__struct_fields__
-                        }
+        if (version := message["schemaVersion"]) is None:
+            del fields["schemaVersion"]
+        elif version not in known:
+            history = get_history()
+            known.update([version], range(len(history["versions"])))
+            if version < len(history["versions"]):  # A producer can state any version.
+                fields["schemaHistory"] = history
         file.write(json.dumps(fields) + "\n")
     return count
 
@@ -468,6 +487,7 @@ def _defuse(cell: str) -> str:
 @name_option
 @resume_option
 @flush_option
+@raw_option
 def import_messages(**options: Any) -> None:
     """Publish the output of "messages export". The messages get new offsets and publish times."""
     click.get_current_context().invoke(produce, input_format="messages", values=(), properties=(), **options)

@@ -6,7 +6,6 @@ import os
 import signal
 import stat
 from collections.abc import Iterable, Iterator
-from functools import partial
 from pathlib import Path
 from typing import IO, Any, Literal
 
@@ -19,6 +18,7 @@ from scalable.cli.input_formats import InputMessage
 from scalable.cli.invocation import Invocation
 from scalable.cli.output import progress_bar
 from scalable.cli.params import TIMEOUT, pairs_to_dict, property_option, topic_argument
+from scalable.cli.schemas import TargetSchemas
 from scalable.cli.sender import Sender
 from scalable.client import AsyncProducer
 from scalable.domain.names import TopicName
@@ -34,6 +34,9 @@ resume_option = click.option(
     is_flag=True,
     help="Skip the line numbers already stored under --name. Pass it on the first run too, and use a new "
     "name for each input.",
+)
+raw_option = click.option(
+    "--raw", is_flag=True, help="Store the bytes as they are, without the topic's schema."
 )
 flush_option = click.option(
     "--flush-timeout",
@@ -63,7 +66,11 @@ def _check_encoding(_context: click.Context, _option: click.Parameter, encoding:
     type=click.Choice(["lines", "csv", "jsonl", "messages"]),
     help="Input format. The default is csv for *.csv, jsonl for *.jsonl and *.ndjson, and otherwise lines.",
 )
-@click.option("--key-field", help="CSV column or JSON field that holds the key, such as id or customer.id.")
+@click.option(
+    "--key-field",
+    help="CSV column or JSON field that holds the key, such as id or customer.id. "
+    "JSON can have alternatives, such as after.id,before.id.",
+)
 @click.option("--key-separator", help="Split each plain line into key and value at this string.")
 @click.option("--delimiter", help="CSV field delimiter. The default is a comma.")
 @click.option(
@@ -84,6 +91,7 @@ def _check_encoding(_context: click.Context, _option: click.Parameter, encoding:
 @name_option
 @resume_option
 @flush_option
+@raw_option
 @click.option(
     "--compression",
     type=click.Choice(["none", "zstd"]),
@@ -108,12 +116,14 @@ def produce(
     name: str | None,
     resume: bool,
     flush_seconds: float,
+    raw: bool,
     compression: Literal["none", "zstd"],
 ) -> None:
     """Publish messages and wait until they are stored.
 
     A plain or JSON line is sent unchanged. A CSV row is sent as a JSON object, named by the header. The
-    messages format reads the output of "messages export" or "consume -o json".
+    messages format reads the output of "messages export" or "consume -o json". If the topic has a schema,
+    it encodes each value from JSON.
 
     Lines are sent as they arrive. After a bad line, Ctrl-C or SIGTERM, the command sends the earlier lines
     and reports any that the server did not confirm.
@@ -127,6 +137,7 @@ def produce(
     suffix = Path(str(source.name)).suffix.lower() if source else ""
     input_format = input_format or FORMATS_BY_SUFFIX.get(suffix, "lines")
     _check_format_options(input_format, key_field, key_separator, delimiter)
+    schemas = TargetSchemas(invocation, topic)
     common = pairs_to_dict(properties)
     line_count = _count_lines(source) if source else len(values)
     with progress_bar(quiet=invocation.output.as_json or bool(source and source.isatty())) as progress:
@@ -153,12 +164,13 @@ def produce(
                 key_field,
                 key_separator,
                 delimiter,
-                partial(_resolve_schema, invocation, topic),
+                schemas,
             )
             if source
             else (InputMessage(line, Record(None, value.encode())) for line, value in enumerate(values, 1))
         )
-        sender.send(_with_defaults(messages, key, common))
+        messages = _with_defaults(messages, key, common)
+        sender.send(messages if raw else schemas.encode(messages))
     _report(invocation, topic, sender)
 
 
@@ -182,25 +194,15 @@ def _parse(
     key_field: str | None,
     key_separator: str | None,
     delimiter: str | None,
-    resolve_schema: input_formats.ResolveSchema,
+    schemas: TargetSchemas,
 ) -> Iterator[InputMessage]:
     if input_format == "csv":
         return input_formats.parse_csv(lines, key_field=key_field, delimiter=delimiter or ",")
     if input_format == "jsonl":
         return input_formats.parse_json_lines(lines, key_field=key_field)
     if input_format == "messages":
-        return input_formats.parse_messages(lines, resolve_schema)
+        return input_formats.parse_messages(lines, schemas.renumber)
     return input_formats.parse_plain(lines, key_separator=key_separator)
-
-
-def _resolve_schema(
-    invocation: Invocation, topic: TopicName, version: int, schema: input_formats.ExportedSchema | None
-) -> int:
-    """Register an exported schema. Without its definition, the topic must have that version already."""
-    with invocation.admin() as admin:
-        if schema is None:
-            return admin.get_schema(topic, version)["version"]
-        return admin.register_schema(topic, schema.type, schema.data, properties=schema.properties)
 
 
 def _with_defaults(

@@ -2,13 +2,21 @@
 
 from __future__ import annotations
 
-from typing import TextIO
+from typing import TextIO, cast
 
 import click
 
 from scalable.cli.invocation import Invocation, fetch_all, with_admin
-from scalable.cli.params import Target, limit_option, target_argument, topic_argument, yes_option
+from scalable.cli.params import (
+    Target,
+    import_object,
+    limit_option,
+    target_argument,
+    topic_argument,
+    yes_option,
+)
 from scalable.client import Admin
+from scalable.client.serializers import Serializer, TypedSerializer
 from scalable.domain.names import TopicName
 from scalable.domain.schemas import SchemaType, Strategy
 
@@ -51,12 +59,28 @@ def get(invocation: Invocation, admin: Admin, topic: TopicName, version: int | N
     help="One of Pulsar's types, such as AVRO, JSON, PROTOBUF_NATIVE or STRING.",
 )
 @click.option("-f", "--file", "source", type=click.File(), help="The definition, or - for stdin.")
+@click.option("--class", "class_name", help="Take an AVRO or PROTOBUF_NATIVE definition from module:Class.")
 @with_admin
 def register(
-    invocation: Invocation, admin: Admin, topic: TopicName, schema_type: str, source: TextIO | None
+    invocation: Invocation,
+    admin: Admin,
+    topic: TopicName,
+    schema_type: str,
+    source: TextIO | None,
+    class_name: str | None,
 ) -> None:
     """Add a version to a topic's schema."""
-    version = admin.register_schema(topic, schema_type, source.read() if source else "")
+    definition = source.read() if source else ""
+    if class_name:
+        if source or schema_type not in {"AVRO", "PROTOBUF_NATIVE"}:
+            raise click.UsageError("--class requires --type AVRO or PROTOBUF_NATIVE, and no --file.")
+        found = import_object(class_name, "class", "module:Class")
+        try:
+            serializer = Serializer.avro(found) if schema_type == "AVRO" else Serializer.protobuf(found)
+        except (ValueError, ImportError) as error:
+            raise click.ClickException(str(error)) from error
+        definition = cast("TypedSerializer", serializer).schema.data.decode()
+    version = admin.register_schema(topic, schema_type, definition)
     invocation.output.done(f"The schema has version {version}", version=version)
 
 

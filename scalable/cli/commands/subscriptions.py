@@ -390,7 +390,7 @@ def redrive(
 
     Every subscription of the topic gets the messages. The command is safe to interrupt and to repeat.
     """
-    is_edited = any(edit not in (None, {}) for edit in edits.values())
+    is_edited = any(edit not in (None, {}, False) for edit in edits.values())
     if is_edited and len(selected) != 1:
         raise click.UsageError("To change a dead letter, select exactly one with --message.")
     if selected and count is not None:

@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import logging
-import pkgutil
-import sys
-from pathlib import Path
 from typing import Any
 
 import click
 
 from scalable.cli.invocation import Invocation
-from scalable.cli.params import DURATION, TOPIC, exclusive_option
+from scalable.cli.params import DURATION, TOPIC, exclusive_option, import_object
 from scalable.client import (
     JSON,
     TEXT,
@@ -49,10 +46,9 @@ SERIALIZERS = {"bytes": None, "text": TEXT, "json": JSON}
 )
 @click.option(
     "--serializer",
-    type=click.Choice(SERIALIZERS),
     default="bytes",
     show_default=True,
-    help="How to decode values.",
+    help="How to decode values: bytes, text, json, or module:name of a Serializer.",
 )
 @click.option("--max-deliveries", type=click.IntRange(1), help="Attempts before the dead-letter topic.")
 @click.option("--prefetch", type=click.IntRange(1), help="Most messages to buffer per segment.")
@@ -93,11 +89,13 @@ def worker(
     """
     if exclusive and kind != "stream":
         raise click.UsageError("--exclusive requires --type stream.")
-    function = _import_handler(handler)
+    function = import_object(handler, "handler", "module:function")
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s: %(message)s")
     logging.getLogger("httpx").setLevel(logging.WARNING)
     options = {
-        "serializer": SERIALIZERS[serializer],
+        "serializer": SERIALIZERS[serializer]
+        if serializer in SERIALIZERS
+        else import_object(serializer, "serializer", "bytes, text, json or module:name"),
         "max_deliveries": max_deliveries if kind == "queue" else None,
         "exclusive": exclusive or None,
         "prefetch_messages": prefetch,
@@ -119,11 +117,3 @@ def worker(
         runner.run()
     except (HandlerStuck, ShutdownTimeout) as error:
         raise click.ClickException(str(error)) from error
-
-
-def _import_handler(name: str) -> Any:
-    sys.path.insert(0, str(Path.cwd()))  # As `python -m` does.
-    try:
-        return pkgutil.resolve_name(name)
-    except (ImportError, AttributeError, ValueError) as error:
-        raise click.UsageError(f"Cannot import the handler {name}: {error}. Use module:function.") from error

@@ -25,11 +25,13 @@ class MessageAdmin(RestClient):
         Args:
             topic: The topic name.
             messages: 1 to 1,000 objects. Each has `value` (text, None or other JSON) or `valueBase64`, and
-                optionally `key`, `properties`, `eventTimeMs` and `deliverAtMs`.
+                optionally `key`, `properties`, `eventTimeMs`, `deliverAtMs` and `schemaVersion`. A binary
+                schema encodes a `value` that is not text. `encode` applies the schema to any value, or none.
             transaction_id: An open transaction. Readers see the messages only after it commits.
 
         Raises:
             MalformedBody: A message does not have this form.
+            ValueUnencodable: A value does not match the schema.
             QuotaExceeded: The topic or its namespace has reached a quota.
             MessageTooLarge: A message or the request exceeds the server's limit.
             TransactionUnknown: The transaction does not exist or belongs to another role.
@@ -37,6 +39,26 @@ class MessageAdmin(RestClient):
         body = [dict(message) for message in messages]
         params = {} if transaction_id is None else {"transactionId": transaction_id}
         return self._result(rest.Published, "POST", topic_path(topic, "messages"), json=body, params=params)
+
+    def resend_message(
+        self, topic: TopicName | str, segment_id: int, offset: int, *, edited: Mapping[str, Any] | None = None
+    ) -> rest.Published:
+        """Publish a copy of a stored message to the same topic, with its schema version.
+
+        Args:
+            topic: The topic name.
+            segment_id: The message's segment.
+            offset: The message's offset.
+            edited: The fields to change, as in `publish_messages`. A `value` is encoded with the message's
+                schema, and a `valueBase64` is stored as it is.
+
+        Raises:
+            InvalidParameter: The message does not exist.
+            ValueUnencodable: The new value does not match the schema.
+            Forbidden: The role lacks `produce` or `read`.
+        """
+        body = {"segmentId": segment_id, "offset": offset, "edited": dict(edited or {})}
+        return self._result(rest.Published, "POST", topic_path(topic, "resend"), json=body)
 
     def browse_messages(
         self,

@@ -35,6 +35,7 @@ class SchemaAdmin(RestClient):
         definition: str = "",
         *,
         properties: Mapping[str, str] | None = None,
+        deleted: bool = False,
     ) -> int:
         """Add a version to a topic's schema, unless it has an equal one. Return the version.
 
@@ -43,6 +44,7 @@ class SchemaAdmin(RestClient):
             schema_type: One of Pulsar's types, such as `AVRO`, `JSON`, `PROTOBUF_NATIVE` or `STRING`.
             definition: The definition in Pulsar's format. `AVRO` and `JSON` take an Avro schema in JSON.
             properties: Stored with the schema.
+            deleted: Add it only for copied messages to refer to. It is not compared, and is not the latest.
 
         Raises:
             SchemaInvalid: The type is unknown, or the definition is malformed or larger than 256 KiB.
@@ -50,8 +52,25 @@ class SchemaAdmin(RestClient):
             SchemaLimitExceeded: The topic or the tenant has too many schemas.
         """
         body = {"type": schema_type, "schema": definition, "properties": dict(properties or {})}
-        registered = self._result(rest.RegisteredSchema, "POST", _path(topic, "schema"), json=body)
+        params = {"deleted": True} if deleted else {}
+        registered = self._result(
+            rest.RegisteredSchema, "POST", _path(topic, "schema"), json=body, params=params
+        )
         return registered["version"]["version"]
+
+    def get_schema_history(self, topic: TopicName | str) -> rest.SchemaHistory:
+        """Return all versions of a topic's schema, including the deleted ones."""
+        return self._result(rest.SchemaHistory, "GET", _path(topic, "history"))
+
+    def import_schema_history(self, topic: TopicName | str, history: rest.SchemaHistory) -> None:
+        """Give a topic the result of `get_schema_history`, even if its versions are incompatible.
+
+        Raises:
+            SchemaHistoryExists: The topic has, or has had, a schema.
+            SchemaInvalid: A definition is malformed.
+            SchemaLimitExceeded: The topic or the tenant would have too many schemas.
+        """
+        self._call("POST", _path(topic, "history"), json=history)
 
     def delete_schemas(self, topic: TopicName | str) -> None:
         """Delete all versions, so that the next schema may have any type. Stored messages stay readable.

@@ -426,8 +426,7 @@ class SubscriptionAdmin(RestClient):
             topic: The topic on which the messages failed.
             subscription: The subscription on which they failed.
             messages: 1 to 1,000 objects with a `segmentId` and an `offset` in the dead-letter topic, such as
-                those from `browse_messages`. If one has `edited`, in the form that `publish_messages` takes,
-                that is published in its place.
+                those from `browse_messages`. One can have `edited`, as in `resend_message`.
             dead_letter_topic: Defaults to `<topic>-<subscription>-DLQ`.
 
         Returns:

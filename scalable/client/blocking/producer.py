@@ -143,6 +143,7 @@ class Producer(Generic[SentT]):
         TopicNotFound: The topic does not exist.
         Unauthenticated: The token was rejected.
         Forbidden: The token's role lacks the required permission.
+        SchemaIncompatible: The topic does not accept the serializer's schema.
         ConnectionLost: No node could be reached within 30 seconds.
     """
 
@@ -162,13 +163,14 @@ class Producer(Generic[SentT]):
         send_timeout_seconds: float | None = DEFAULT_SEND_TIMEOUT_SECONDS,
     ) -> None:
         # Values are serialized in the caller's thread, where a serializer may use the Django ORM.
-        self._serializer = validate_serializer(serializer)
+        validate_serializer(serializer)
         self._name, self._process, self._closed = name, current_process(), False
         self._create = partial(
             AsyncProducer,
             url,
             topic,
             token,
+            serializer=serializer,
             limits=limits,
             max_pending_bytes=max_pending_bytes,
             max_pending_messages=max_pending_messages,
@@ -178,7 +180,7 @@ class Producer(Generic[SentT]):
         )
         self._client = PerProcess(self._connect)
 
-    def _connect(self) -> tuple[Portal, AsyncProducer, ThreadSubmitter]:
+    def _connect(self) -> tuple[Portal, AsyncProducer[Any], ThreadSubmitter]:
         if self._closed:
             raise ConnectionLost(1000, "the producer was closed")
         portal = Portal()
@@ -275,6 +277,7 @@ class Producer(Generic[SentT]):
                 subscriptions receive it immediately.
             deliver_after: The same as a delay from now. Cannot be combined with `deliver_at`.
             schema_version: The version of the topic's schema that describes the value. It is not checked.
+                The default is that of the serializer, or else the latest when the message is stored.
             transaction: Hide the message until this transaction commits. An abort does not free the
                 message's `sequence`, so it must be greater than `last_sequence`.
 
@@ -334,7 +337,7 @@ class Producer(Generic[SentT]):
         portal, _, submitter = self._client.get()
         entry = make_entry(
             submitter.buffer.limits,
-            self._serializer,
+            submitter.serializer,
             key,
             value,
             properties,
@@ -381,7 +384,7 @@ class Producer(Generic[SentT]):
             One future that resolves to all message ids, or fails with the first error.
         """
         portal, _, submitter = self._client.get()
-        entries = make_submitted(submitter.buffer.limits, self._serializer, messages)
+        entries = make_submitted(submitter.buffer.limits, submitter.serializer, messages)
         if self._process != current_process():
             require_no_inherited_sequence(self._name, entries)
         future: Future[list[MessageId]] = LightFuture(portal.callbacks)

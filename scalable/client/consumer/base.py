@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import sys
 import uuid
 from abc import ABC, abstractmethod
@@ -30,11 +31,12 @@ from scalable.client.consumer.options import (
     SubscriptionOptions,
     reject_unknown,
 )
+from scalable.client.consumer.schemas import SchemaLoader
 from scalable.client.errors import DeserializationError
 from scalable.client.fork import current_process, require_process
 from scalable.client.history import ObservedHistory
 from scalable.client.names import resolve_topic
-from scalable.client.serializers import Serializer, deserialize_batch, validate_serializer
+from scalable.client.serializers import Serializer, TypedSerializer, deserialize_batch, validate_serializer
 from scalable.client.tracing import trace_processing
 from scalable.domain.errors import (
     BatchInvalid,
@@ -196,6 +198,10 @@ class BaseConsumer(ABC, Generic[MessageT]):
             options.get("receive_buffer_bytes", DEFAULT_RECEIVE_BUFFER_BYTES),
         )
         self._serializer = validate_serializer(serializer)
+        self._schemas: SchemaLoader | None = None
+        if isinstance(serializer, TypedSerializer):
+            self._schemas = SchemaLoader(serializer, lambda: self._address, self._notify)
+            self._serializer = dataclasses.replace(serializer, read=self._schemas.read)
         self._process = current_process()
         self._poll_timer = PollTimer(options.get("max_poll_interval_seconds"))
         self._callbacks = _make_callbacks(cast(StreamOptions, options))
@@ -275,6 +281,8 @@ class BaseConsumer(ABC, Generic[MessageT]):
 
     def _mark_closed(self) -> None:
         self._advance(State.CLOSED)
+        if self._schemas is not None:
+            self._schemas.close()
         self._fail(ConnectionLost(1000, "the consumer was closed"))
 
     async def __aenter__(self) -> Self:
@@ -387,7 +395,8 @@ class BaseConsumer(ABC, Generic[MessageT]):
         # After a failure, the buffered messages may belong to another consumer. A corrupt batch is the
         # exception: it does not affect the messages before it.
         usable = self._failure is None or isinstance(self._failure, BatchInvalid | StoredBatchLost)
-        return self._peek(limit) if usable and self._state < _LEAVING else []
+        messages = self._peek(limit) if usable and self._state < _LEAVING else []
+        return messages if self._schemas is None else self._schemas.select_ready(messages)
 
     def _raise_before_waiting(self) -> None:
         """Raise the reason, if there is one, why waiting for messages may be futile."""

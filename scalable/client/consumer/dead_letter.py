@@ -8,17 +8,21 @@ from contextlib import suppress
 
 from scalable.client._utils import time_limit
 from scalable.client.admin.client import Admin
-from scalable.client.connection import Backoff, Urls, logger, requested_delay_seconds
+from scalable.client.connection import Backoff, ServiceAddress, Urls, logger, requested_delay_seconds
 from scalable.client.consumer.message import BaseMessage
 from scalable.client.credentials import Token
 from scalable.client.names import resolve_topic
 from scalable.client.producer.producer import AsyncProducer
+from scalable.client.schemas import fetch_schema, register_schema
 from scalable.domain.errors import (
     BatchInvalid,
     BatchTooLarge,
     DeadLetterFailed,
     Forbidden,
     MessageTooLarge,
+    SchemaInvalid,
+    SchemaLimitExceeded,
+    SchemaNotFound,
     TopicExists,
     TopicNotFound,
 )
@@ -53,9 +57,9 @@ class _DeadLetterProducer(AsyncProducer):
 class DeadLetterPublisher:
     """Publishes to a dead-letter topic, creating it on first use unless it was deleted.
 
-    A message keeps its key, value, event time and properties. Properties that describe its origin are
-    added unless they would make it too large. `on_result` gets the error of each failed attempt, and None
-    after a success.
+    A message keeps its key, value, schema, event time and properties. Properties that describe its origin
+    are added unless they would make it too large. `on_result` gets the error of each failed attempt, and
+    None after a success.
     """
 
     def __init__(
@@ -78,6 +82,8 @@ class DeadLetterPublisher:
         self._producer: AsyncProducer | None = None
         self._connecting = asyncio.Lock()
         self._attempts = 0
+        self._versions: dict[tuple[int, int], int] = {}
+        self._registering = asyncio.Lock()
         self._connect_error: Exception | None = None
         self._stopping = asyncio.Event()
 
@@ -134,13 +140,16 @@ class DeadLetterPublisher:
         self, producer: AsyncProducer, message: BaseMessage, deliveries: int, reason: str | None
     ) -> None:
         try:
+            version = await self._find_version(message)
             try:
-                await self._send_with(producer, message, self._properties(message, deliveries, reason))
+                await self._send_with(
+                    producer, message, version, self._properties(message, version, deliveries, reason)
+                )
             except (BatchInvalid, BatchTooLarge, MessageTooLarge) as error:
                 logger.warning(
                     "Publishing a dead letter to %s without its origin properties: %s", self.topic, error
                 )
-                await self._send_with(producer, message, message.properties)
+                await self._send_with(producer, message, version, message.properties)
         except (BatchInvalid, BatchTooLarge, MessageTooLarge):
             raise
         except Exception:
@@ -150,21 +159,49 @@ class DeadLetterPublisher:
             raise
 
     async def _send_with(
-        self, producer: AsyncProducer, message: BaseMessage, properties: Mapping[str, str]
+        self,
+        producer: AsyncProducer,
+        message: BaseMessage,
+        version: int | None,
+        properties: Mapping[str, str],
     ) -> None:
         await producer.send(
-            message.key, message.value, properties=properties, event_time_ms=message.event_time_ms
+            message.key,
+            message.value,
+            properties=properties,
+            event_time_ms=message.event_time_ms,
+            schema_version=version,
         )
 
-    def _properties(self, message: BaseMessage, deliveries: int, reason: str | None) -> dict[str, str]:
+    async def _find_version(self, message: BaseMessage) -> int | None:
+        """Return the version of the message's schema in the dead-letter topic, if that can store it."""
+        if (version := message.schema_version) is None:
+            return None
+        key, known = (getattr(message, "consumer", 0), version), self._versions  # A topic can be recreated.
+        async with self._registering:
+            if key not in known:
+                try:
+                    known[key] = await asyncio.to_thread(self._copy_schema, version)
+                except (SchemaNotFound, SchemaInvalid, SchemaLimitExceeded) as error:
+                    logger.warning("Publishing a dead letter to %s without its schema: %s", self.topic, error)
+        return known.get(key)
+
+    def _copy_schema(self, version: int) -> int:
+        with Admin(self._url, self._token) as admin:
+            schema = fetch_schema(admin, self._source, version)
+        return register_schema(ServiceAddress(self._url, self._token), self.topic, schema, deleted=True)
+
+    def _properties(
+        self, message: BaseMessage, version: int | None, deliveries: int, reason: str | None
+    ) -> dict[str, str]:
         message_id = message.message_id
         optional = {
             ORIGINAL_PRODUCER: message.producer_name,
-            ORIGINAL_SCHEMA_VERSION: message.schema_version,
+            ORIGINAL_SCHEMA_VERSION: message.schema_version if version is None else None,
             FAILURE_REASON: reason,
         }
         return {
-            **message.properties,
+            **{name: value for name, value in message.properties.items() if name != ORIGINAL_SCHEMA_VERSION},
             **{name: str(value) for name, value in optional.items() if value is not None},
             ORIGINAL_TOPIC: str(self._source),
             ORIGINAL_SUBSCRIPTION: self._subscription,
@@ -206,6 +243,7 @@ class DeadLetterPublisher:
     async def _start_producer(self) -> AsyncProducer:
         producer = _DeadLetterProducer(self._url, self.topic, self._token)
         await producer.start()
+        self._versions = {}  # This may be a new topic of the same name.
         return producer
 
     def _create_topic(self) -> None:

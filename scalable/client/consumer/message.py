@@ -31,7 +31,7 @@ class BaseMessage(msgspec.Struct, Generic[ValueT_co], frozen=True, gc=False):
 
     @property
     def schema_version(self) -> int | None:
-        """The version of the topic's schema with which a Pulsar producer encoded the value."""
+        """The version of the topic's schema that describes the value, or None if the topic has no schema."""
         return self.attributes.schema_version
 
     @property

@@ -7,6 +7,7 @@ import threading
 import uuid
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from dataclasses import replace
 from datetime import datetime, timedelta
 from math import inf
 from time import monotonic
@@ -42,7 +43,8 @@ from scalable.client.producer.validation import (
     require_no_inherited_sequence,
     require_unused_sequence,
 )
-from scalable.client.serializers import SentT, Serializer, validate_serializer
+from scalable.client.schemas import register_schema
+from scalable.client.serializers import SentT, Serializer, TypedSerializer, validate_serializer
 from scalable.client.tracing import find_tracer
 from scalable.client.transactions.work import BaseTransaction, work_of
 from scalable.client.watch import Topology
@@ -136,6 +138,7 @@ class AsyncProducer(Generic[SentT]):
             on_ready=self._on_ready,
         )
         self._backoff = Backoff()
+        self._needs_version = isinstance(self._serializer, TypedSerializer)
         self._yielder = Yielder()
         self._task: asyncio.Task[None] | None = None
         self._welcomed: asyncio.Future[None] | None = None
@@ -192,6 +195,7 @@ class AsyncProducer(Generic[SentT]):
             Forbidden: The token's role lacks the required permission.
             ConnectionLost: No node could be reached in time.
             TimeoutError: The node did not respond in time.
+            SchemaIncompatible: The topic does not accept the serializer's schema.
             RuntimeError: The producer was already started.
         """
         self._detach_from_parent()
@@ -202,6 +206,9 @@ class AsyncProducer(Generic[SentT]):
         try:
             async with self._backoff.within(timeout_seconds):
                 await asyncio.shield(self._welcomed)
+            if self._needs_version:  # Only now, because connecting can create the topic.
+                async with (backoff := Backoff()).within(timeout_seconds):
+                    await run_with_retries(self._register_schema, backoff=backoff, label=self._label)
         except BaseException:
             was_closed = self._closing
             await self._stop()
@@ -212,6 +219,11 @@ class AsyncProducer(Generic[SentT]):
             raise
         self._needs_start = False
         self._flush_at_exit(self._loop)
+
+    async def _register_schema(self) -> None:
+        if isinstance(typed := self._serializer, TypedSerializer):
+            version = await asyncio.to_thread(register_schema, self._address, self.topic, typed.schema)
+            self._serializer, self._needs_version = replace(typed, version=version), False
 
     def _flush_at_exit(self, loop: asyncio.AbstractEventLoop) -> None:
         self._exit_flusher.add(
@@ -239,7 +251,7 @@ class AsyncProducer(Generic[SentT]):
             raise RuntimeError("The producer is not open. Send only between start() and close().")
 
     def _is_open(self) -> bool:
-        is_started = self._sender.routes is not None and not self._needs_start
+        is_started = self._sender.routes is not None and not self._needs_start and not self._needs_version
         return is_started and not self._closing and self._process == current_process()
 
     async def __aenter__(self) -> Self:
@@ -524,8 +536,8 @@ class ThreadSubmitter:
     Create it in that loop. `run` awaits a coroutine function there, which only a full buffer requires.
     """
 
-    def __init__(self, producer: AsyncProducer, run: Callable[..., object]) -> None:
-        self.buffer = producer._buffer
+    def __init__(self, producer: AsyncProducer[Any], run: Callable[..., object]) -> None:
+        self.buffer, self.serializer = producer._buffer, producer._serializer
         self._producer, self._run = producer, run
         self._call_soon = producer._loop.call_soon_threadsafe
         self._loop_thread = threading.get_ident()

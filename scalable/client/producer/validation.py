@@ -19,7 +19,7 @@ from scalable.client.producer.batches import (
     Run,
     Submitted,
 )
-from scalable.client.serializers import Serializer, ValueT, ValueT_co, serialize
+from scalable.client.serializers import Serializer, TypedSerializer, ValueT, ValueT_co, serialize
 from scalable.client.tracing import find_tracer
 from scalable.domain.errors import BatchInvalid, MessageTooLarge, TooManyProperties
 from scalable.domain.keyspace import encoded_key_hash, key_hash, segment_hash
@@ -136,6 +136,8 @@ def _encode_message(
 ) -> Entry | tuple[Any, bytes | None]:
     if isinstance(message, (tuple, list)) and len(message) == 2:
         key, value = message
+        if isinstance(serializer, TypedSerializer):  # A run has no schema version.
+            return make_entry(limits, serializer, key, value)
         is_encoded = serializer is None and type(value) is bytes
         return key, value if is_encoded else _to_bytes(serialize(value, serializer))
     if isinstance(message, OutgoingMessage):
@@ -182,6 +184,7 @@ def make_entry(
     """
     if serializer is not None or type(value) is not bytes:
         value = _to_bytes(serialize(value, serializer))
+        schema_version = _choose_version(serializer, schema_version)
     key_bytes = b"" if key is None else _encode_utf8(key, "key")
     if key and len(key_bytes) > MAX_TEXT_BYTES:
         raise BatchInvalid(problem=str(describe_if_oversized("the key", key)))
@@ -205,6 +208,14 @@ def make_entry(
     if schema_version is not None:
         entry.schema_version = _to_schema_version(schema_version)
     return entry
+
+
+def _choose_version(serializer: Serializer | None, stated: int | None) -> int | None:
+    if not isinstance(serializer, TypedSerializer):
+        return stated
+    if stated is not None:
+        raise BatchInvalid(problem="schema_version cannot be combined with a serializer that has a schema")
+    return serializer.version
 
 
 def _copy_properties(properties: object) -> dict[str, str]:

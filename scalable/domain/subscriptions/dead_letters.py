@@ -2,9 +2,12 @@
 
 import re
 from collections.abc import Collection, Mapping
+from contextlib import suppress
 from hashlib import sha256
 
-from scalable.domain.names import TopicName
+from scalable.domain.entries import MIN_TIMESTAMP_US, PART_BIT, EntryId
+from scalable.domain.errors import InvalidName, InvalidRange
+from scalable.domain.names import SEGMENT_SCHEME, SegmentName, TopicName
 
 ORIGINAL_TOPIC = "original-topic"
 ORIGINAL_SUBSCRIPTION = "original-subscription"
@@ -13,6 +16,12 @@ DELIVERIES = "deliveries"
 FAILURE_REASON = "failure-reason"
 ORIGINAL_PRODUCER = "original-producer"
 ORIGINAL_SCHEMA_VERSION = "original-schema-version"
+"""The version in the original topic. Only a dead letter whose own topic lacks the schema has this."""
+PULSAR_TOPIC = "REAL_TOPIC"
+PULSAR_SUBSCRIPTION = "REAL_SUBSCRIPTION"
+"""Only Java's client sets this."""
+PULSAR_MESSAGE_ID = "ORIGIN_MESSAGE_ID"
+PULSAR_RETRY_PROPERTIES = ("RECONSUMETIMES", "DELAY_TIME", "RETRY_TOPIC", "ORIGIN_MESSAGE_IDY_TIME")
 ORIGIN_PROPERTIES = frozenset(
     {
         ORIGINAL_TOPIC,
@@ -22,6 +31,10 @@ ORIGIN_PROPERTIES = frozenset(
         FAILURE_REASON,
         ORIGINAL_PRODUCER,
         ORIGINAL_SCHEMA_VERSION,
+        PULSAR_TOPIC,
+        PULSAR_SUBSCRIPTION,
+        PULSAR_MESSAGE_ID,
+        *PULSAR_RETRY_PROPERTIES,
     }
 )
 MAX_REASON_CHARACTERS = 1_000
@@ -72,12 +85,38 @@ def possible_sources(topic: TopicName) -> list[TopicName]:
     return [TopicName(topic.tenant, topic.namespace, name) for name in names if name not in {"", ".", ".."}]
 
 
+def original_topic(properties: Mapping[str, str]) -> TopicName | None:
+    """Return the topic on which a dead letter of the SDK or of a Pulsar client says that it failed."""
+    # The dead letters of a migrated topic still name its partitions.
+    name = properties.get(ORIGINAL_TOPIC) or re.sub(r"-partition-\d+\Z", "", properties.get(PULSAR_TOPIC, ""))
+    with suppress(InvalidName, InvalidRange):
+        if name.startswith(SEGMENT_SCHEME):
+            return SegmentName.parse(name).topic
+        if name:
+            return TopicName.resolve(name.removeprefix("persistent://"))
+    return None
+
+
 def names_origin(properties: Mapping[str, str], topic: TopicName, subscription: str) -> bool:
-    """Return whether a dead letter's properties say that it failed on this subscription."""
-    return (properties.get(ORIGINAL_TOPIC), properties.get(ORIGINAL_SUBSCRIPTION)) == (
-        str(topic),
-        subscription,
-    )
+    """Return whether a dead letter's properties allow that it failed on this subscription."""
+    if (stated := original_topic(properties)) is None:
+        return False
+    if ORIGINAL_TOPIC in properties:
+        return (stated, properties.get(ORIGINAL_SUBSCRIPTION)) == (topic, subscription)
+    is_ours = stated.path in {topic.path, f"{topic.path}-{subscription}-RETRY"}
+    return is_ours and properties.get(PULSAR_SUBSCRIPTION, subscription) == subscription
+
+
+def original_entry(properties: Mapping[str, str]) -> EntryId | None:
+    """Return an id within the batch of a dead letter's original. Its timestamp is 0 if it is unknown."""
+    is_ours = ORIGINAL_TOPIC in properties
+    stated = properties.get(ORIGINAL_MESSAGE_ID if is_ours else PULSAR_MESSAGE_ID, "")
+    if not (match := re.match(r"\(?([0-9]{1,16})[:,]([0-9]{1,19})", stated)):
+        return None
+    first, second = map(int, match.groups())
+    if is_ours:
+        return EntryId.of(0, first, second)
+    return EntryId(first if first >= MIN_TIMESTAMP_US else 0, second & ~PART_BIT)
 
 
 def original_schema_version(properties: Mapping[str, str]) -> int | None:

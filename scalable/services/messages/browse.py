@@ -22,8 +22,9 @@ from scalable.metadata import topics
 from scalable.metadata.timelines import current_timeline
 from scalable.metadata.topics import TopicRecord
 from scalable.services.decoding import Scan
+from scalable.services.messages.decoder import NOT_ENCODED, DecodedValue
 from scalable.services.messages.search import Matcher, Matches, Search
-from scalable.services.messages.values import read_schema
+from scalable.services.messages.values import PageDecoder, WriterSchemas
 from scalable.services.timelines import verify_counters
 from scalable.storage.pulsar.catalog import release_connection
 from scalable.storage.registry import get_storage
@@ -89,7 +90,7 @@ BATCH_SECONDS = 0.5
 """A search can end within a batch after this time, because each of its values may be costly to decode."""
 NO_SEARCH = Search()
 
-MatchBatch = Callable[[bytes, int, range, int, float], Matches | None]
+MatchBatch = Callable[[bytes, int, int, range, int, float], Matches | None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,6 +115,7 @@ class BrowsedMessage(NamedTuple):
     stored_at_ms: int
     outcome: BatchOutcome = "committed"
     transaction_id: UUID | None = None
+    decoded: DecodedValue = NOT_ENCODED
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,11 +151,13 @@ def browse(
     cursor: str | None = None,
     uncommitted: bool = False,
     budget: Scan | None = None,
+    decode: bool = False,
 ) -> MessagePage:
     """Return up to `count` messages in storage order. A cursor overrides `backward`.
 
     `uncommitted` adds the messages of open and aborted transactions, and those that wait behind an open one.
-    Pass a `budget` to share it between several calls. A search applies the schemas that `subject` may see.
+    Pass a `budget` to share it between several calls. A search and `decode` apply the schemas that `subject`
+    may see.
 
     Raises TopicNotFound, TopicDeleted, SegmentNotFound, DatabaseRolledBack or InvalidParameter.
     """
@@ -165,9 +169,12 @@ def browse(
     if cursor is not None:
         page.resume(cursor, retained)
     unread = page.remaining
-    with LimitedProcess(
-        partial(Matcher, search, filters.key), partial(read_schema, name, subject)
-    ) as matcher:
+    writers = WriterSchemas(name, subject)
+    with (
+        LimitedProcess(partial(Matcher, search, filters.key), writers.read) as matcher,
+        PageDecoder(writers) as decoder,
+    ):
+        page.decoder = decoder if decode else None
         page.run(count, matcher.call, budget or Scan())
     return MessagePage(
         messages=page.messages,
@@ -234,6 +241,7 @@ class _Page:
     messages: list[BrowsedMessage] = field(default_factory=list)
     skipped: bool = False
     undecoded: int = 0
+    decoder: PageDecoder | None = None
     _size_bytes: int = 0
     _queues: dict[int, deque[BatchSummary]] = field(default_factory=dict)
     _read_ahead: dict[int, dict[int, ListedBatch]] = field(default_factory=dict)
@@ -294,7 +302,7 @@ class _Page:
             self.skipped |= not self.backward and offsets.start > span.start
             if stored := self._read(batch, budget):
                 ordered = offsets[::-1] if self.backward else offsets
-                found = self._find(stored.payload, batch.base_offset, ordered, count, match)
+                found = self._find(stored.payload, batch, ordered, count, match)
                 if found is None:
                     self.skipped = True
                 elif (last := self._add(batch, stored, found, count)) is not None:
@@ -380,16 +388,16 @@ class _Page:
         return stored
 
     def _find(
-        self, payload: bytes, base_offset: int, offsets: range, count: int, match: MatchBatch
+        self, payload: bytes, batch: BatchSummary, offsets: range, count: int, match: MatchBatch
     ) -> Matches | None:
         """Return the wanted records at these offsets, or None if the batch is corrupt."""
-        key = self.filters.key
+        key, base_offset = self.filters.key, batch.base_offset
         try:
             if key is not None and not _has_key(payload, key):
                 return Matches({})
             if self.search:
                 release_connection()  # A small batch can also take long to match.
-                return match(payload, base_offset, offsets, count, BATCH_SECONDS)
+                return match(payload, base_offset, batch.stored_at_us // 1_000, offsets, count, BATCH_SECONDS)
             records = decode_batch(payload)
         except BatchInvalid:
             return None
@@ -405,6 +413,9 @@ class _Page:
                 self.undecoded += 1
                 continue
             header = header or decode_header(stored.payload)
+            decoded = NOT_ENCODED
+            if self.decoder and stored.outcome == "committed":
+                decoded = self.decoder.decode(record, header.attributes, stored_at_ms)
             self.messages.append(
                 BrowsedMessage(
                     batch.segment_id,
@@ -414,10 +425,12 @@ class _Page:
                     stored_at_ms,
                     stored.outcome,
                     stored.transaction_id,
+                    decoded,
                 )
             )
             self._size_bytes += page_bytes(record)
-            if len(self.messages) == count or self._size_bytes >= MAX_PAGE_BYTES:
+            is_spent = self.decoder and self.decoder.is_spent
+            if len(self.messages) == count or is_spent or self._size_bytes >= MAX_PAGE_BYTES:
                 return offset
         return found.stopped_at
 

@@ -1,29 +1,33 @@
-"""Decode values that are compressed with gzip or encoded with a schema.
+"""Decode values that are compressed with gzip or encoded with a schema, and encode values.
 
 This runs in a `LimitedProcess`, so it must not import Django (see docs/design/search.md).
 """
 
 import zlib
 from collections.abc import Callable, Collection
+from contextlib import suppress
 from functools import lru_cache
 from typing import NamedTuple
 
 # These are loaded now, so that no time limit interrupts their import.
-import avro.io  # noqa: F401
 import google.protobuf.descriptor_pb2
 import google.protobuf.json_format  # noqa: F401
+from cachetools import LRUCache, cached
+from msgspec.structs import replace
 
-from scalable.domain.errors import ValueUndecodable
-from scalable.domain.schemas import Schema, SchemaType
+import scalable.wire.avro.decoding  # noqa: F401
+from scalable.domain.errors import ValueUndecodable, ValueUnencodable
+from scalable.domain.names import TopicName
+from scalable.domain.schemas import Schema, SchemaType, SchemaVersion
 from scalable.domain.subscriptions import dead_letters
 from scalable.utils.limited_process import LimitExceeded, run_within
-from scalable.wire.json_messages import MAX_PAGE_BYTES
 from scalable.wire.records.batch import Record
-from scalable.wire.records.header import BatchAttributes
-from scalable.wire.schemas import Decode, build_decoder, to_json
+from scalable.wire.records.header import MAX_UNCOMPRESSED_BYTES, BatchAttributes
+from scalable.wire.schemas import build_encoder, build_formatter
 
-MAX_VALUE_BYTES = 64 * 1024
-"""The largest value to decode with a schema."""
+MAX_CHECKED_BYTES = 64 * 1024
+"""A check of a larger Avro value would use up its time. Only the limits of the process contain it."""
+TEXT_SCHEMAS = frozenset({SchemaType.JSON, SchemaType.STRING})
 MAX_UNZIPPED_BYTES = 1024 * 1024
 GZIP_MAGIC = b"\x1f\x8b\x08"
 MAX_CACHED_SCHEMAS = 32
@@ -41,16 +45,37 @@ class DecodedValue(NamedTuple):
 NOT_ENCODED = DecodedValue()
 TOO_COSTLY = DecodedValue(problem="The value or its schema takes too much time or memory to decode.")
 
-SchemaKey = tuple[str | None, int | None]
-"""The original topic, if the message is a dead letter, and the version."""
+
+class Original(NamedTuple):
+    """What a dead letter tells about the message that failed. `checksum` is that of the value."""
+
+    topic: TopicName
+    version: int | None
+    position: tuple[int, int] | None = None
+    checksum: int = 0
+    stored_at_ms: int = 0
+
+
+SchemaKey = tuple[int | None, Original | None]
+"""A message's version, and its original if that version may be missing or wrong."""
+Format = Callable[[Record], str]
 ReadSchema = Callable[[SchemaKey], Schema | DecodedValue]
 """Returns a schema, or the result for all values that refer to it."""
 
 
-def schema_key(record: Record, attributes: BatchAttributes) -> SchemaKey:
-    if attributes.schema_version is None and (origin := record.properties.get(dead_letters.ORIGINAL_TOPIC)):
-        return origin, dead_letters.original_schema_version(record.properties)
-    return None, attributes.schema_version
+def schema_key(record: Record, attributes: BatchAttributes, stored_at_ms: int) -> SchemaKey:
+    own, properties = attributes.schema_version, record.properties
+    if not properties or (topic := dead_letters.original_topic(properties)) is None:
+        return own, None
+    if (stated := dead_letters.original_schema_version(properties)) is not None:
+        return own, Original(topic, stated)
+    if own is not None and dead_letters.ORIGINAL_TOPIC in properties:
+        return own, None
+    # Pulsar's C++ and Python clients give a dead letter the consumer's schema, instead of the writer's.
+    position = None
+    if entry := dead_letters.original_entry(properties):
+        position, stored_at_ms = (entry.segment_id, entry.offset), entry.timestamp_us // 1_000 or stored_at_ms
+    return own, Original(topic, None, position, zlib.crc32(record.value or b""), stored_at_ms)
 
 
 class ValueDecoder:
@@ -58,53 +83,68 @@ class ValueDecoder:
 
     def __init__(self, read_schema: ReadSchema, *, ignored: Collection[SchemaType] = ()) -> None:
         self._read_schema, self._ignored = read_schema, ignored
-        self._get_decoder = lru_cache(MAX_CACHED_SCHEMAS)(self._build_decoder)
+        self._get_decoder = lru_cache(MAX_CACHED_SCHEMAS)(self._find_decoder)
+        self._has_schemas = lru_cache(MAX_CACHED_SCHEMAS)(
+            lambda topic: isinstance(read_schema((None, Original(topic, 0))), Schema)
+        )
+        self._build = cached(LRUCache(MAX_CACHED_SCHEMAS), key=lambda schema: schema.digest)(_build_decoder)
 
-    def __call__(self, value: bytes, key: SchemaKey) -> DecodedValue:
+    def __call__(self, record: Record, key: SchemaKey) -> DecodedValue:
         """Decompress the value if it is gzip, and apply its schema."""
-        schema = self._get_decoder(key)
+        own, original = key
+        if original and original.version is None and not self._has_schemas(original.topic):
+            key = own, None  # This saves a call of the parent for each dead letter.
+        schema, value = self._get_decoder(key), record.value or b""
         if not value.startswith(GZIP_MAGIC):
-            return _apply(schema, value)
+            return _apply(schema, record)
         try:
             plain = _unzip(value)
         except (ValueError, zlib.error) as error:
-            decoded = _apply(schema, value)  # An encoding can begin with the same bytes.
+            decoded = _apply(schema, record)  # An encoding can begin with the same bytes.
             problem = f"Cannot decompress the value: {error}."
             return decoded if decoded.text is not None else DecodedValue(problem=problem)
-        if (decoded := _apply(schema, plain)).text is not None:
+        if (decoded := _apply(schema, replace(record, value=plain))).text is not None:
             return decoded
         try:
             return DecodedValue(plain.decode(), decoded.problem)
         except UnicodeDecodeError:
             return DecodedValue(problem=decoded.problem or "The value is gzip, but its content is not text.")
 
-    def _build_decoder(self, key: SchemaKey) -> Decode | DecodedValue:
+    def _find_decoder(self, key: SchemaKey) -> Format | DecodedValue:
         schema = self._read_schema(key)
         if isinstance(schema, DecodedValue):
             return schema
-        if schema.type in self._ignored:
-            return NOT_ENCODED
-        try:
-            return run_within(SCHEMA_CPU_SECONDS, lambda: build_decoder(schema))
-        except LimitExceeded:
-            return TOO_COSTLY
-        except ValueUndecodable as error:
-            return DecodedValue(problem=error.reason)
+        return NOT_ENCODED if schema.type in {SchemaType.NONE, *self._ignored} else self._build(schema)
 
 
-def _apply(schema: Decode | DecodedValue, value: bytes) -> DecodedValue:
-    if isinstance(schema, DecodedValue):
-        return schema
-    if len(value) > MAX_VALUE_BYTES:
-        return DecodedValue(problem=f"The server decodes up to {MAX_VALUE_BYTES} bytes. Use the SDK.")
+def _build_decoder(schema: Schema) -> Format | DecodedValue:
+    limits = {"max_bytes": MAX_UNCOMPRESSED_BYTES, "max_checked_bytes": MAX_CHECKED_BYTES}
     try:
-        return DecodedValue(
-            run_within(VALUE_CPU_SECONDS, lambda: to_json(schema(value), max_bytes=MAX_PAGE_BYTES))
-        )
+        return run_within(SCHEMA_CPU_SECONDS, lambda: build_formatter(schema, **limits))
     except LimitExceeded:
         return TOO_COSTLY
     except ValueUndecodable as error:
         return DecodedValue(problem=error.reason)
+
+
+def _apply(schema: Format | DecodedValue, record: Record) -> DecodedValue:
+    if isinstance(schema, DecodedValue):
+        return schema
+    try:
+        if len(record.value or b"") > MAX_CHECKED_BYTES:  # It may use all the time of the call.
+            return DecodedValue(schema(record))
+        return DecodedValue(run_within(VALUE_CPU_SECONDS, lambda: schema(record)))
+    except LimitExceeded:
+        return TOO_COSTLY
+    except ValueUndecodable as error:
+        return TOO_COSTLY if isinstance(error.__cause__, MemoryError) else DecodedValue(problem=error.reason)
+
+
+def is_gzip(value: bytes | None) -> bool:
+    with suppress(ValueError, zlib.error):
+        _unzip(value or b"")
+        return True
+    return False
 
 
 def _unzip(value: bytes) -> bytes:
@@ -116,3 +156,29 @@ def _unzip(value: bytes) -> bytes:
     if not stream.eof or stream.unused_data:
         raise ValueError("it is not exactly one gzip stream")
     return plain
+
+
+class ValueEncoder:
+    """Encodes the values of one topic during one request."""
+
+    def __init__(self, find_schema: Callable[[int | None], SchemaVersion | None]) -> None:
+        self._find_schema, self._room_bytes = find_schema, MAX_UNCOMPRESSED_BYTES
+        self._get_encoder = lru_cache(MAX_CACHED_SCHEMAS)(self._build_encoder)
+
+    def __call__(self, record: Record, version: int | None) -> Record | str:
+        """Return the encoded record, or the problem."""
+        try:
+            encoded = self._get_encoder(version)(record)
+        except ValueUnencodable as error:
+            return error.problem.encode(errors="replace").decode()
+        # A schema's defaults can make a value far larger than its JSON.
+        self._room_bytes -= len(encoded.value or b"") + len(encoded.key or "")
+        return (
+            encoded
+            if self._room_bytes >= 0
+            else f"the request expands to over {MAX_UNCOMPRESSED_BYTES} bytes"
+        )
+
+    def _build_encoder(self, version: int | None) -> Callable[[Record], Record]:
+        found = self._find_schema(version)
+        return build_encoder(found.schema if found else Schema(SchemaType.NONE))

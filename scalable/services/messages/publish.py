@@ -4,10 +4,11 @@ import secrets
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
-from typing import NamedTuple
+from typing import NamedTuple, Self
 
 from django.conf import settings
 from django.db.transaction import atomic
+from msgspec.structs import replace
 
 from scalable.domain.errors import MessageTooLarge, SegmentNotFound, SegmentTerminated
 from scalable.domain.keyspace import KEYSPACE_SIZE, key_hash, segment_hash
@@ -31,6 +32,9 @@ class NewMessage(NamedTuple):
     record: Record
     deliver_at_ms: int = 0
     attributes: BatchAttributes = NO_ATTRIBUTES
+
+    def with_version(self, schema_version: int | None) -> Self:
+        return self._replace(attributes=replace(self.attributes, schema_version=schema_version))
 
     @property
     def size_bytes(self) -> int:

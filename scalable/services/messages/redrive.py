@@ -12,17 +12,17 @@ from abc import ABC, abstractmethod
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from functools import cache, partial
+from functools import cached_property
 from typing import NamedTuple
 
 from django.db import transaction
+from msgspec.structs import replace
 
 from scalable.domain.access import SYSTEM_ROLE, Subject, workers_role
 from scalable.domain.errors import (
     BatchInvalid,
     InvalidParameter,
     PositionInvalid,
-    SchemaNotFound,
     SegmentStoreMissing,
     TooManyRequests,
 )
@@ -33,22 +33,29 @@ from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.metadata import subscriptions as subscription_metadata
 from scalable.metadata import topics
 from scalable.metadata.clock import database_now, milliseconds
+from scalable.metadata.schemas import find as find_schema
 from scalable.metadata.subscriptions import get_incarnation
-from scalable.services import audit, quotas, schemas
+from scalable.services import audit, quotas
 from scalable.services.decoding import Scan
 from scalable.services.messages import appends
+from scalable.services.messages.copies import copy_message, edit_message
+from scalable.services.messages.decoder import schema_key
 from scalable.services.messages.publish import NewMessage, Published, publish
+from scalable.services.messages.values import Encoder, WriterSchemas
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.subscriptions.counting import read_batches, read_common_backlog
 from scalable.services.topics.dead_letters import find_other_writer
 from scalable.storage.registry import get_storage
 from scalable.storage.types import MAX_PENDING_RANGES, AppendRequest, AppendResult, SegmentKey, StoredBatch
-from scalable.wire.records.batch import Record, decode_batch
-from scalable.wire.records.header import BatchAttributes, decode_header
+from scalable.utils.limited_process import cpu_time
+from scalable.wire.json_messages import MessageChanges
+from scalable.wire.records.batch import decode_batch
+from scalable.wire.records.header import decode_header
 
 MAX_MESSAGES = 1_000
 MAX_BYTES = 4 * 1024 * 1024
 """Limits per request, which keep the topic locks short."""
+MAX_CPU_SECONDS = 2.0
 MAX_ATTEMPTS = 50
 MAX_BATCHES_PASSED = MAX_PENDING_RANGES
 """A selected redrive writes a row for each batch that it leaves behind, while it holds the locks."""
@@ -102,10 +109,10 @@ def redrive_selected(
     name: TopicName,
     subscription: str,
     dead_letter_topic: TopicName,
-    selection: Mapping[LetterId, NewMessage | None],
+    selection: Mapping[LetterId, MessageChanges | None],
     subject: Subject | None = None,
 ) -> RedriveResult:
-    """Redrive the selected dead letters, or the edited copies that `selection` maps them to.
+    """Redrive the selected dead letters, with the changes that `selection` maps them to.
 
     Those that an earlier redrive has passed are skipped. Those beyond the limits of a request remain.
 
@@ -137,20 +144,59 @@ class _Route:
         self.origin = subscriptions.find_acknowledging(name=name, subscription=subscription, subject=subject)
         self.incarnation = get_incarnation(source)
         self.cursor = dead_letters.redrive_subscription(name, subscription)
+        self._writers = WriterSchemas(source, subject, origin=name)
 
     def store(self, segment_id: int) -> SegmentKey:
         return SegmentKey(self.incarnation, segment_id)
 
     def carries(self, letter: NewMessage) -> bool:
         properties = letter.record.properties
-        # A message of the maximum size has no space for the properties that name its origin.
-        if dead_letters.ORIGINAL_TOPIC not in properties:
-            return dead_letters.is_default_topic(self.source, self.name, self.subscription)
-        return dead_letters.names_origin(properties, self.name, self.subscription)
+        if dead_letters.names_origin(properties, self.name, self.subscription):
+            # Most of Pulsar's clients name no subscription, but the name of a default topic does.
+            is_stated = properties.keys() & {dead_letters.ORIGINAL_TOPIC, dead_letters.PULSAR_SUBSCRIPTION}
+            return bool(is_stated) or not self._belongs_to_sibling
+        # A message of the maximum size has no space for the properties that name its origin. Pulsar's
+        # clients can name a retry topic, or a topic that has been migrated to another name.
+        return (
+            dead_letters.ORIGINAL_TOPIC not in properties
+            and properties.get(dead_letters.PULSAR_SUBSCRIPTION, self.subscription) == self.subscription
+            and dead_letters.is_default_topic(self.source, self.name, self.subscription)
+        )
 
-    def restore(self, letters: Iterable[NewMessage]) -> list[NewMessage]:
-        find_version = cache(partial(_find_version, source=self.source, target=self.name))
-        return [_restore(each, find_version(each.attributes.schema_version)) for each in letters]
+    @cached_property
+    def _belongs_to_sibling(self) -> bool:
+        names = [each.name for each in subscription_metadata.list_for_topic(self.origin.incarnation)]
+        owners = [each for each in names if dead_letters.is_default_topic(self.source, self.name, each)]
+        return bool(owners) and self.subscription not in owners
+
+    def restore(self, letter_id: LetterId, letter: NewMessage) -> NewMessage:
+        """Give a dead letter the producer name and the schema version of its original."""
+        if not self.carries(letter):
+            return letter
+        record, _, attributes = letter
+        own, original = schema_key(record, attributes, 0)
+        if (
+            original
+            and (own, original.version, original.stored_at_ms) == (None, None, 0)
+            and self._has_schemas
+        ):
+            original = original._replace(stored_at_ms=self._find_time(letter_id))
+        version = self._writers.renumber((own, original), self.name)
+        producer = record.properties.get(dead_letters.ORIGINAL_PRODUCER, attributes.producer_name)
+        return letter._replace(
+            attributes=replace(attributes, producer_name=producer[:MAX_NAME_LENGTH], schema_version=version)
+        )
+
+    @cached_property
+    def _has_schemas(self) -> bool:
+        return find_schema(self.origin.incarnation, 0) is not None
+
+    def _find_time(self, letter_id: LetterId) -> int:
+        positions = {letter_id.segment_id: letter_id.offset}
+        found = get_storage().list_batches(
+            incarnation=self.incarnation, positions=positions, backward=False, limit=1
+        )
+        return found[0].stored_at_us // 1_000 if found else milliseconds(database_now())
 
     def find_done(self, letter_ids: Iterable[LetterId]) -> set[LetterId]:
         """Return those that a redrive or a trim has passed."""
@@ -293,12 +339,12 @@ class _Bulk(_Attempt):
             counts[segment_id] = get_storage().count_unacknowledged(
                 route.store(segment_id), subscription=route.cursor, before=ends[segment_id]
             )
-        page = _take(self._read_letters(), max_messages)
+        page = _take(route, self._read_letters(), max_messages)
         self._page, self._done = list(page), route.find_done(page)
         letters = [letter_id for letter_id in page if letter_id not in self._done]
         self._redriven = [letter_id for letter_id in letters if route.carries(page[letter_id])]
         self._skips_others = self._redriven != letters
-        self._messages = route.restore(page[letter_id] for letter_id in self._redriven)
+        self._messages = [_without_origin(page[letter_id]) for letter_id in self._redriven]
         redriven, remaining = len(self._messages), max(0, sum(counts.values()) - len(letters))
         self._result = RedriveResult(redriven, len(letters) - redriven, remaining, before_ms)
 
@@ -334,14 +380,19 @@ class _Bulk(_Attempt):
 class _Selected(_Attempt):
     """Redrives single dead letters. The cursors keep all others as unacknowledged."""
 
-    def __init__(self, route: _Route, selection: Mapping[LetterId, NewMessage | None]) -> None:
+    def __init__(self, route: _Route, selection: Mapping[LetterId, MessageChanges | None]) -> None:
         self._route = route
         wanted = sorted(selection.keys() - route.find_done(selection))
-        page = _take(self._read_letters(wanted), MAX_MESSAGES)
+        page = _take(route, self._read_letters(wanted), MAX_MESSAGES)
         self._page = self._redriven = list(page)
         self._edited = [letter_id for letter_id in page if selection[letter_id]]
-        restored = zip(page, route.restore(page.values()), strict=True)
-        self._messages = [_edit(letter, selection[letter_id]) for letter_id, letter in restored]
+        with Encoder(route.name) as encoder:
+            self._messages = [
+                _without_origin(
+                    edit_message(letter, changes, encoder) if (changes := selection[at]) else letter
+                )
+                for at, letter in page.items()
+            ]
         self._result = RedriveResult(len(page), len(selection) - len(wanted), len(wanted) - len(page))
 
     def _read_letters(self, wanted: Sequence[LetterId]) -> Iterator[tuple[LetterId, NewMessage]]:
@@ -394,13 +445,13 @@ def _to_ranges(offsets: Iterable[int]) -> Ranges:
     return merge_ranges((offset, offset + 1) for offset in offsets)
 
 
-def _take(letters: Iterable[tuple[LetterId, NewMessage]], max_messages: int) -> Letters:
-    """Return as many dead letters as one request may publish."""
-    page, size_bytes = Letters(), 0
+def _take(route: _Route, letters: Iterable[tuple[LetterId, NewMessage]], max_messages: int) -> Letters:
+    """Restore as many dead letters as one request may publish."""
+    page, size_bytes, deadline = Letters(), 0, cpu_time() + MAX_CPU_SECONDS
     for letter_id, letter in letters:
-        page[letter_id] = letter
+        page[letter_id] = route.restore(letter_id, letter)
         size_bytes += letter.size_bytes + len(letter.record.key or "")
-        if len(page) >= max_messages or size_bytes >= MAX_BYTES:
+        if len(page) >= max_messages or size_bytes >= MAX_BYTES or cpu_time() > deadline:
             break
     return page
 
@@ -412,37 +463,10 @@ def _decode(segment_id: int, batch: StoredBatch, scan: Scan) -> Iterator[tuple[L
     except BatchInvalid as error:
         raise error.stored_at(segment_id, batch.base_offset) from error
     for offset, record in enumerate(records, start=batch.base_offset):
-        yield LetterId(segment_id, offset), NewMessage(record, attributes=attributes)
+        yield LetterId(segment_id, offset), copy_message(record, attributes)
 
 
-def _find_version(version: int | None, source: TopicName, target: TopicName) -> int | None:
-    """Return the target's number for a schema of a Pulsar client's dead-letter topic."""
-    if version is not None:
-        with suppress(SchemaNotFound):
-            schema = schemas.get_schema(topic=source, version=version).schema
-            return schemas.get_version(topic=target, schema=schema)
-    return None
-
-
-def _restore(letter: NewMessage, schema_version: int | None) -> NewMessage:
-    record = letter.record
-    producer = record.properties.get(dead_letters.ORIGINAL_PRODUCER, letter.attributes.producer_name)
-    if (stated := dead_letters.original_schema_version(record.properties)) is not None:
-        schema_version = stated
-    return NewMessage(
-        _without_origin(record), attributes=BatchAttributes(producer[:MAX_NAME_LENGTH], schema_version)
-    )
-
-
-def _edit(restored: NewMessage, copy: NewMessage | None) -> NewMessage:
-    """An edited copy keeps the producer name and the schema version of its dead letter."""
-    if copy is None:
-        return restored
-    return NewMessage(_without_origin(copy.record), copy.deliver_at_ms, restored.attributes)
-
-
-def _without_origin(record: Record) -> Record:
-    properties = {
-        name: value for name, value in record.properties.items() if name not in dead_letters.ORIGIN_PROPERTIES
-    }
-    return Record(record.key, record.value, event_time_ms=record.event_time_ms, properties=properties)
+def _without_origin(letter: NewMessage) -> NewMessage:
+    stated = letter.record.properties
+    kept = {name: value for name, value in stated.items() if name not in dead_letters.ORIGIN_PROPERTIES}
+    return letter._replace(record=replace(letter.record, properties=kept))

@@ -13,8 +13,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from scalable.domain.errors import BatchInvalid
-from scalable.domain.schemas import SchemaType
-from scalable.services.messages.decoder import ReadSchema, ValueDecoder, schema_key
+from scalable.services.messages.decoder import TEXT_SCHEMAS, ReadSchema, ValueDecoder, schema_key
 from scalable.wire.records.batch import Record, decode_batch
 from scalable.wire.records.header import BatchAttributes, decode_header
 
@@ -22,8 +21,6 @@ MAX_ESCAPE_DEPTH = 4
 """JSON in a string of other JSON is escaped once more."""
 MAX_JSON_CHARACTERS = 1024 * 1024
 """Parsed JSON can take thirty times the memory of its text."""
-TEXT_SCHEMAS = frozenset({SchemaType.JSON, SchemaType.STRING})
-"""Their values can be searched as they are."""
 # Numbers stay text, so that long ones are not rounded.
 _parse_json = json.JSONDecoder(parse_int=str, parse_float=str, parse_constant=str).decode
 _parse_string: Callable[[str], str] = json.JSONDecoder(strict=False).decode
@@ -68,7 +65,7 @@ class Matcher:
         self._decode = ValueDecoder(read_schema, ignored=TEXT_SCHEMAS)
 
     def __call__(
-        self, batch: bytes, base_offset: int, offsets: range, count: int, seconds: float
+        self, batch: bytes, base_offset: int, stored_at_ms: int, offsets: range, count: int, seconds: float
     ) -> Matches | None:
         """Stop after `count` matches, or after the time. Return None if the batch is corrupt."""
         try:
@@ -78,7 +75,9 @@ class Matcher:
         deadline, found = monotonic() + seconds, dict[int, Record | None]()
         for offset in offsets:
             record = records[offset - base_offset]
-            if is_match := self._key in (None, record.key) and self._matches(record, attributes):
+            if is_match := self._key in (None, record.key) and self._matches(
+                record, attributes, stored_at_ms
+            ):
                 found[offset] = replace(record, properties=dict(record.properties))
                 count -= 1
             elif is_match is None:
@@ -87,7 +86,7 @@ class Matcher:
                 return Matches(found, offset)
         return Matches(found)
 
-    def _matches(self, record: Record, attributes: BatchAttributes) -> bool | None:
+    def _matches(self, record: Record, attributes: BatchAttributes, stored_at_ms: int) -> bool | None:
         """Return None if there is no match in what can be read."""
         for name, expected in self._search.properties:
             if record.properties.get(name) != expected:
@@ -99,7 +98,7 @@ class Matcher:
             return False
         if record.is_encrypted:
             return None
-        decoded, problem = self._decode(record.value, schema_key(record, attributes))
+        decoded, problem = self._decode(record, schema_key(record, attributes, stored_at_ms))
         value = record.value.decode(errors="replace") if decoded is None else decoded
         is_match = (not needs_text or self._is_in(value)) and self._has_fields(value)
         return None if not is_match and decoded is None and problem else is_match

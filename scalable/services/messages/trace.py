@@ -7,6 +7,7 @@ from uuid import UUID
 
 from msgspec.structs import replace
 
+from scalable.domain.access import Subject
 from scalable.domain.errors import InvalidName, SubscriptionNotFound, TopicDeleted, TopicNotFound
 from scalable.domain.keyspace import bucket_hash, key_hash, segment_hash
 from scalable.domain.names import TopicName
@@ -75,6 +76,8 @@ def trace(
     cursor: str | None = None,
     subscription: str | None = None,
     dead_letter_topic: TopicName | None = None,
+    subject: Subject | None = None,
+    decode: bool = False,
 ) -> Trace:
     """Trace up to `count` messages. Those of open and aborted transactions have no value or properties.
 
@@ -88,7 +91,14 @@ def trace(
     if subscription is not None and not listed:
         raise SubscriptionNotFound(subscription=subscription)
     page = browse(
-        name=name, filters=Filters(key=key), count=count, backward=backward, cursor=cursor, uncommitted=True
+        name=name,
+        filters=Filters(key=key),
+        count=count,
+        backward=backward,
+        cursor=cursor,
+        uncommitted=True,
+        subject=subject,
+        decode=decode,
     )
     page.messages[:] = map(_conceal_uncommitted, page.messages)
     topic, shown = topics.read(name), listed[:MAX_SUBSCRIPTIONS]

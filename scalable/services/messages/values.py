@@ -1,79 +1,201 @@
-"""Find the schemas of browsed messages, and have a child process decode their values."""
+"""Find the schemas of messages, and have a child process decode or encode their values."""
 
-from collections.abc import Iterable, Iterator
-from contextlib import suppress
+import gzip
+import zlib
+from contextlib import ExitStack, suppress
 from dataclasses import astuple
-from functools import lru_cache, partial
+from functools import lru_cache
 
 import msgspec
+from msgspec.structs import replace
 
-from scalable.domain.access import Permission, Scope, Subject
-from scalable.domain.errors import InvalidName, SchemaNotFound, TopicNotFound
+from scalable.domain.access import SYSTEM_ROLE, Permission, Scope, Subject
+from scalable.domain.errors import (
+    BatchInvalid,
+    SchemaNotFound,
+    StoredBatchLost,
+    TopicNotFound,
+    ValueUnencodable,
+)
 from scalable.domain.names import TopicName
-from scalable.domain.schemas import Schema
+from scalable.domain.schemas import Schema, SchemaVersion
+from scalable.metadata.schemas import find_version_at
+from scalable.metadata.subscriptions import get_incarnation
 from scalable.services import schemas
 from scalable.services.access import authorization
 from scalable.services.messages.decoder import (
     GZIP_MAGIC,
     MAX_CACHED_SCHEMAS,
     NOT_ENCODED,
+    TEXT_SCHEMAS,
     TOO_COSTLY,
     DecodedValue,
     SchemaKey,
     ValueDecoder,
+    ValueEncoder,
     schema_key,
 )
+from scalable.services.messages.publish import NewMessage
+from scalable.storage.pulsar import payloads
 from scalable.storage.pulsar.catalog import release_connection
-from scalable.utils.limited_process import LimitedProcess, LimitExceeded, cpu_time
+from scalable.storage.registry import get_storage
+from scalable.storage.types import SegmentKey
+from scalable.utils.limited_process import MAX_CALL_CPU_SECONDS, LimitedProcess, LimitExceeded, cpu_time
 from scalable.wire.json_messages import MAX_PAGE_BYTES
-from scalable.wire.records.batch import Record
-from scalable.wire.records.header import BatchAttributes
+from scalable.wire.records.batch import Record, decode_batch
+from scalable.wire.records.header import BatchAttributes, decode_header
 
 PAGE_CPU_SECONDS = 1.0
 
 
-def read_schema(name: TopicName, subject: Subject | None, key: SchemaKey) -> Schema | DecodedValue:
-    """A dead letter has a schema of its original topic, which applies if the subject may look that up."""
-    origin, version = key
-    try:
-        if not origin:
-            return schemas.get_schema(topic=name, version=version).schema
-        with suppress(InvalidName, TopicNotFound):  # Any producer can name any origin.
-            if _may_look_up(subject, topic := TopicName.resolve(origin)):
-                return schemas.get_schema(topic=topic, version=version).schema
-    except SchemaNotFound as error:
-        if version is not None:
+class WriterSchemas:
+    """Finds the schemas with which a topic's values were written, during one request.
+
+    Any producer can claim that a message is a dead letter of any topic. That topic's schemas therefore apply
+    only if the subject may see them, or if it is the `origin` that the caller has authorized.
+    """
+
+    def __init__(self, name: TopicName, subject: Subject | None, *, origin: TopicName | None = None) -> None:
+        self._name, self._subject, self._origin = name, subject, origin
+        self.read = lru_cache(MAX_CACHED_SCHEMAS)(self._read)
+        self._get_schema = lru_cache(MAX_CACHED_SCHEMAS)(schemas.get_schema)
+        self._read_batch = lru_cache(1)(_read_checksums)
+        self._find_origin = lru_cache(MAX_CACHED_SCHEMAS)(self._authorize)
+        self._numbers: dict[tuple[TopicName, int, TopicName], int | None] = {}
+
+    def _read(self, key: SchemaKey) -> Schema | DecodedValue:
+        try:
+            topic, version = self._locate(key)
+            return NOT_ENCODED if version is None else self._get_schema(topic=topic, version=version).schema
+        except SchemaNotFound as error:
             return DecodedValue(problem=error.reason)
-    finally:
-        release_connection()
-    return NOT_ENCODED
+        finally:
+            release_connection()
+
+    def renumber(self, key: SchemaKey, target: TopicName) -> int | None:
+        """Return the version for a copy in `target`, which gets the schema if it lacks it."""
+        topic, version = self._locate(key)
+        if version is None or topic == target:
+            return version
+        if (wanted := (topic, version, target)) not in self._numbers:
+            self._numbers[wanted], role = None, self._subject.role if self._subject else SYSTEM_ROLE
+            with suppress(SchemaNotFound):  # A producer can state any version.
+                schema = self._get_schema(topic=topic, version=version).schema
+                self._numbers[wanted] = schemas.register_deleted_schema(
+                    topic=target, schema=schema, role=role
+                )
+        return self._numbers[wanted]
+
+    def _locate(self, key: SchemaKey) -> tuple[TopicName, int | None]:
+        own, original = key
+        if original is None:
+            return self._name, own
+        if (incarnation := self._find_origin(original.topic, Permission.LOOKUP)) is None:
+            return self._name, own if original.version is None else None
+        if original.version is not None:
+            return original.topic, original.version
+        # The result would confirm a guess of the original's value.
+        if original.position and self._find_origin(original.topic, Permission.READ):
+            version, checksums = self._read_batch(incarnation, *original.position)
+            if original.checksum in checksums and version is not None:
+                return original.topic, version
+        if own is not None:
+            return self._name, own
+        return original.topic, find_version_at(incarnation, original.stored_at_ms)
+
+    def _authorize(self, topic: TopicName, permission: Permission) -> int | None:
+        """Return the incarnation of an original topic, if it may be used and has ever had a schema."""
+        subject, scope = self._subject, Scope(*astuple(topic))
+        if topic == self._origin or (
+            subject and authorization.has_permission(subject=subject, permission=permission, scope=scope)
+        ):
+            with suppress(TopicNotFound, SchemaNotFound):
+                self._get_schema(topic=topic, version=0)
+                return get_incarnation(topic)
+        return None
 
 
-def _may_look_up(subject: Subject | None, topic: TopicName) -> bool:
-    return subject is not None and authorization.has_permission(
-        subject=subject, permission=Permission.LOOKUP, scope=Scope(*astuple(topic))
-    )
+def _read_checksums(incarnation: int, segment_id: int, offset: int) -> tuple[int | None, set[int]]:
+    """Return the schema version of a batch and the checksums of its values, if it is still stored."""
+    if batch := get_storage().find_batch(SegmentKey(incarnation, segment_id), offset=offset):
+        with suppress(BatchInvalid, StoredBatchLost):
+            entries = payloads.download([batch.location] if batch.location else [])
+            payload = payloads.get_payload(segment_id, batch, entries)
+            checksums = {zlib.crc32(each.value or b"") for each in decode_batch(payload)}
+            return decode_header(payload).attributes.schema_version, checksums
+    return None, set()
 
 
-def decode_values(
-    *, name: TopicName, subject: Subject, messages: Iterable[tuple[Record, BatchAttributes]]
-) -> Iterator[DecodedValue]:
-    """Decode the values of one page. The result is empty for a null, encrypted or plain value."""
-    get_schema = lru_cache(MAX_CACHED_SCHEMAS)(partial(read_schema, name, subject))
-    deadline, remaining_bytes = cpu_time() + PAGE_CPU_SECONDS, MAX_PAGE_BYTES
-    with LimitedProcess(ValueDecoder, get_schema) as decoder:
-        for record, attributes in messages:
-            key = schema_key(record, attributes)
-            if record.value is None or record.is_encrypted:
-                yield NOT_ENCODED
-            elif cpu_time() > deadline or remaining_bytes <= 0:
-                yield DecodedValue(problem="The page is too large to decode. Request fewer messages.")
-            elif get_schema(key) is NOT_ENCODED and not record.value.startswith(GZIP_MAGIC):
-                yield NOT_ENCODED
-            else:
-                try:
-                    decoded = decoder.call(record.value, key)
-                except LimitExceeded:
-                    decoded = TOO_COSTLY
-                remaining_bytes -= len(msgspec.json.encode(decoded.text))
-                yield decoded
+class PageDecoder(ExitStack):
+    """Decodes the values of one page, which must end when the decoder `is_spent`."""
+
+    def __init__(self, writers: WriterSchemas) -> None:
+        super().__init__()
+        self._read_schema = writers.read
+        self._process = self.enter_context(LimitedProcess(ValueDecoder, writers.read))
+        self._cpu_seconds, self._size_bytes = PAGE_CPU_SECONDS, MAX_PAGE_BYTES
+
+    @property
+    def is_spent(self) -> bool:
+        return min(self._cpu_seconds, self._size_bytes) <= 0
+
+    def decode(self, record: Record, attributes: BatchAttributes, stored_at_ms: int) -> DecodedValue:
+        """The result is empty for a null, encrypted or plain value."""
+        if record.value is None or record.is_encrypted:
+            return NOT_ENCODED
+        started_at, key, decoded = cpu_time(), schema_key(record, attributes, stored_at_ms), NOT_ENCODED
+        if self._read_schema(key) is not NOT_ENCODED or record.value.startswith(GZIP_MAGIC):
+            release_connection()
+            try:
+                decoded = self._process.call(record, key)
+            except LimitExceeded:
+                decoded = TOO_COSTLY
+        self._cpu_seconds -= cpu_time() - started_at
+        self._size_bytes -= len(msgspec.json.encode(decoded.text))
+        return decoded
+
+
+class Encoder(ExitStack):
+    """Encodes the values of one request with a topic's schemas."""
+
+    def __init__(self, name: TopicName) -> None:
+        super().__init__()
+        self._name, self._cpu_seconds = name, MAX_CALL_CPU_SECONDS
+        self.find = lru_cache(MAX_CACHED_SCHEMAS)(self._find)
+        self._process = self.enter_context(LimitedProcess(ValueEncoder, self.find))
+
+    def _find(self, version: int | None) -> SchemaVersion | None:
+        """Return the latest version if there is one, or the given one. Raises SchemaNotFound."""
+        try:
+            return schemas.get_schema(topic=self._name, version=version)
+        except SchemaNotFound:
+            if version is None:
+                return None
+            raise
+
+    def is_binary(self, version: int | None) -> bool:
+        found = self.find(version)
+        return found is not None and found.schema.type not in TEXT_SCHEMAS
+
+    def encode(self, message: NewMessage, *, compress: bool = False) -> NewMessage:
+        """Encode a value in JSON with the message's version, or else the latest. Raises ValueUnencodable."""
+        record, version = message.record, message.attributes.schema_version
+        if record.value is not None and (found := self.find(version)):
+            record, version = self._call(record, version), found.version
+        if compress and record.value is not None:
+            record = replace(record, value=gzip.compress(record.value, compresslevel=1))
+        return message._replace(record=record).with_version(version)
+
+    def _call(self, record: Record, version: int | None) -> Record:
+        result: Record | str = (
+            "it takes too much time or memory. Send less at once, or use the CLI or the SDK"
+        )
+        if self._cpu_seconds > 0:
+            release_connection()
+            started_at = cpu_time()
+            with suppress(LimitExceeded):
+                result = self._process.call(record, version)
+            self._cpu_seconds -= cpu_time() - started_at
+        if isinstance(result, str):
+            raise ValueUnencodable(problem=result)
+        return result

@@ -14,7 +14,8 @@ ORDERING_KEY_IS_BASE64 = "pulsar.orderingKeyIsBase64"
 PARTITION_KEY = "pulsar.partitionKey"
 """The key of a message whose ordering key has become the record's key."""
 KEY_IS_BASE64 = "pulsar.keyIsBase64"
-NAMES = frozenset({ENCRYPTION, ORDERING_KEY, ORDERING_KEY_IS_BASE64, PARTITION_KEY, KEY_IS_BASE64})
+KEY_NAMES = frozenset({ORDERING_KEY, ORDERING_KEY_IS_BASE64, PARTITION_KEY, KEY_IS_BASE64})
+NAMES = KEY_NAMES | {ENCRYPTION}
 
 
 def join_keys(partition_key: str | None, ordering_key: bytes) -> tuple[str, dict[str, str]]:

@@ -218,7 +218,7 @@ def test_export_and_import_keep_schemas(command: Command, live_node: LiveNode, t
     assert command("messages", "import", "copy", "-f", str(export)).status == 0
 
     copied = printed(command, "messages", "browse", "copy", "--decode")
-    assert [each["schemaVersion"] for each in copied] == [1, 1, 0, None]
+    assert [each["schemaVersion"] for each in copied] == [1, 1, 0, 0]
     assert [next(iter(json.loads(each["decoded"]))) for each in copied[:3]] == ["item", "item", "product"]
     export.write_text(export.read_text().splitlines()[1])
     assert "line 1 needs schema version 0" in command("messages", "import", "bare", "-f", str(export)).err

@@ -190,7 +190,7 @@ def test_invalid_selection_changes_nothing(monkeypatch: pytest.MonkeyPatch) -> N
     for body in (
         selection(),
         selection(first, first),
-        {"messages": [{"segmentId": 0, "offset": 0, "edited": {}}]},
+        {"messages": [{"segmentId": 0, "offset": 0, "edited": {"value": "", "valueBase64": ""}}]},
     ):
         assert Rest().error("POST", f"{PATH}/redriveSelected", body) == (400, "malformed_body")
     Rest().call("POST", f"{NAMESPACE}/jobs/permissions/both", ["produce"])

@@ -163,6 +163,23 @@ CALLS: dict[str, Call] = {
     "setSchemaStrategy": lambda admin: admin.set_schema_strategy(TOPIC, "BACKWARD"),
     "getNamespaceSchemaStrategy": lambda admin: admin.get_schema_strategy(SCOPE),
     "setNamespaceSchemaStrategy": lambda admin: admin.set_schema_strategy(SCOPE, "BACKWARD"),
+    "getSchemaHistory": lambda admin: admin.get_schema_history(TOPIC),
+    "importSchemaHistory": lambda admin: admin.import_schema_history(
+        TOPIC,
+        {
+            "versions": [
+                {
+                    "version": 0,
+                    "type": "STRING",
+                    "timestamp": 0,
+                    "data": "",
+                    "properties": {},
+                    "deleted": False,
+                }
+            ]
+        },
+    ),
+    "resendMessage": lambda admin: admin.resend_message(TOPIC, 0, 0),
     "deleteSchemas": lambda admin: admin.delete_schemas(TOPIC),
     "listProducers": lambda admin: admin.list_producers(TOPIC),
     "deleteProducer": lambda admin: admin.delete_producer(TOPIC, "p"),

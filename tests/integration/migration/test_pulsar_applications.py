@@ -11,12 +11,11 @@ import pulsar
 import pytest
 
 from scalable.client import Admin
-from scalable.domain.migration import AcceptableKind, parse_source
+from scalable.domain.migration import parse_source
 from scalable.domain.schemas import Schema, SchemaType
 from scalable.services import schemas
-from scalable.services.migration import requests
 from tests.support.classic import connect, create_keys, numbers, receive
-from tests.support.migration import TARGET, Source, advance
+from tests.support.migration import TARGET, Source, migrate
 from tests.support.processes import LiveNode
 from tests.support.waiting import wait_until
 
@@ -41,17 +40,6 @@ def client(live_node: LiveNode) -> Iterator[Any]:
         yield client
 
 
-def migrate(source: Source, *accept: AcceptableKind) -> None:
-    name = parse_source(source.name)
-    requests.start_migration(
-        requests.plan_migration(name=TARGET, source=name, segments=1, modes={}, actor="a")
-    )
-    advance()
-    requests.request_cut_over(name=TARGET, terminate=name, force=False, accept=accept, modes={}, actor="a")
-    migration = advance()
-    assert (migration.details.error, migration.state) == (None, "COMPLETED")
-
-
 def test_messages_keep_all_their_fields(source: Source, client: Any, tmp_path: Path) -> None:
     keys = create_keys(tmp_path)
 
@@ -74,6 +62,9 @@ def test_messages_keep_all_their_fields(source: Source, client: Any, tmp_path: P
             producer.send(b"c", partition_key="same", ordering_key="same")
     before = read(source.client, source.name)
     migrate(source, "unsupported")  # New encrypted batches are refused.
+    version = FIELDS.index("schema_version")
+    for message in before:  # One without a version gets that of its publish time.
+        message[version] = before[0][version]
     assert read(client, TOPIC) == before
 
 

@@ -27,6 +27,7 @@ from scalable.client import (
     Admin,
     Producer,
     QueueConsumer,
+    Serializer,
     StreamConsumer,
     Transaction,
     TransactionClient,
@@ -38,6 +39,7 @@ from scalable.outbox.relay import Relay
 from tests.support import outbox_app
 from tests.support.paths import ROOT
 from tests.support.processes import LiveNode
+from tests.support.schemas import BILL, BILLS
 from tests.support.waiting import TIMEOUT_SECONDS, wait_until
 
 pytestmark = pytest.mark.usefixtures("admin")
@@ -465,3 +467,14 @@ def test_bare_names_use_the_configured_namespace(admin: Admin, monkeypatch: pyte
     outbox.drain()
 
     assert (published("public/shop/orders"), published("public/default/orders")) == (["1"], [])
+
+
+def test_message_with_an_incompatible_schema_is_parked(admin: Admin) -> None:
+    with transaction.atomic():
+        outbox.publish("orders", "a", BILL, serializer=Serializer.avro(BILLS[0]))
+        outbox.publish("orders", "b", 1, serializer=Serializer.avro('"int"'))
+        outbox.publish("orders", "c", BILL, serializer=Serializer.avro(BILLS[1]))
+    with pytest.raises(outbox.OutboxBlocked, match="schema_incompatible"):
+        outbox.drain()
+    stored = admin.browse_messages("orders")["messages"]
+    assert {each["key"]: each["schemaVersion"] for each in stored} == {"a": 0, "c": 1}

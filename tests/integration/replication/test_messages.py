@@ -78,7 +78,7 @@ def test_schema_gets_the_peers_version(
         assert get_schema(topic=TOPIC, version=1).schema == schema
         assert get_schema(topic=TOPIC).version == latest
     stored = {decode_header(batch.payload).attributes for page in pages for batch in page.batches}
-    assert stored == {BatchAttributes(), BatchAttributes("till", 1)}
+    assert stored == {BatchAttributes("", 0), BatchAttributes("till", 1)}
 
 
 def test_shipments_are_bounded_by_records(

@@ -8,10 +8,16 @@ import json
 import re
 from typing import Any
 
+import pulsar
 import pytest
 from playwright.async_api import Locator, Page, Route, expect
+from pulsar.schema import AvroSchema
 
+from tests.support.classic import connect, receive
 from tests.support.console import Console
+from tests.support.processes import LiveNode
+from tests.support.schemas import BILLS
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -120,6 +126,51 @@ async def test_redrive_selected_edited_and_remaining_dead_letters(console: Conso
     await press(dialog, "Redrive")
     await expect(page.get_by_text("Redrove 2 messages, 0 remaining.")).to_be_visible()
     assert values(console) == ["b", "d", "fixed", "a", "e"]
+
+
+async def test_edited_avro_dead_letter_reaches_apaches_typed_consumer(
+    console: Console, live_node: LiveNode
+) -> None:
+    page, failed = console.page, "scalable/public/default/failed"
+    old, new = (AvroSchema(None, json.loads(each)) for each in BILLS[:2])
+    for topic in (TOPIC, failed):
+        console.call("PUT", f"{topic}?numInitialSegments=1")
+    with connect(live_node) as client:
+        producer = client.create_producer("orders", schema=old)
+        client.create_producer("orders", schema=new)
+        policy = pulsar.ConsumerDeadLetterPolicy(1, "failed")
+        consumer = client.subscribe(
+            "orders",
+            "billing",
+            pulsar.ConsumerType.Shared,
+            new,
+            negative_ack_redelivery_delay_ms=100,
+            dead_letter_policy=policy,
+        )
+        producer.send({"price": -50, "discount": 5})
+        for _ in range(2):
+            consumer.negative_acknowledge(*receive(consumer, 1))
+        wait_until(lambda: console.call("GET", f"{failed}/messages")["messages"])
+
+        await console.open_topic("failed", "messages?message=0:0")
+        await press(page, "Edit and resend")
+        value = page.locator("dialog [name=value]")
+        await expect(value).to_have_value('{"price":-50,"discount":5}')
+        await page.fill("dialog [name=subscription]", "billing")
+        await value.fill('{"price":"fifty","discount":5}')
+        await press(page, "Resend")
+        await expect(page.get_by_role("dialog")).to_contain_text("the field price must be an int")
+        await console.screenshot("resend-avro")
+        await value.fill('{"price":50,"discount":5}')
+        await press(page, "Resend")
+        await expect(page.get_by_text("Redrove the edited copy.")).to_be_visible()
+
+        assert receive(consumer, 1)[0].value() == {"tip": 0, "price": 50, "discount": 5}
+
+    console.call("POST", f"{TOPIC}/messages", {"value": "not Avro"})
+    await console.open_topic("orders", "messages")
+    await save(page, "csv")
+    await expect(page.get_by_role("dialog")).to_contain_text("Could not decode 1 message: 0:2.")
 
 
 async def test_hot_key_leads_to_its_trace(working: Console) -> None:

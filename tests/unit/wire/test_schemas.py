@@ -1,15 +1,22 @@
 """Decode values by their schema."""
 
 import json
+from dataclasses import dataclass
+from datetime import UTC, date, datetime
+from enum import Enum
+from typing import Any
 
 import pytest
 from google.protobuf import api_pb2
 from hypothesis import given
 from hypothesis import strategies as st
 
-from scalable.domain.errors import ValueUndecodable
+from scalable.client import Serializer
+from scalable.domain.errors import ValueUndecodable, ValueUnencodable
 from scalable.domain.schemas import Schema, SchemaType
-from scalable.wire.schemas import build_decoder, to_json
+from scalable.wire.avro.decoding import build_avro_decoder
+from scalable.wire.records.batch import Record
+from scalable.wire.schemas import build_decoder, build_encoder, build_formatter, parse_schema
 from tests.support.schemas import ORDER, encode_avro, protobuf_definition, record
 
 PEARS = {"item": "pear", "count": 3, "note": "ripe"}
@@ -41,13 +48,13 @@ def avro_schema(definition: object) -> Schema:
     ids=["avro", "json", "protobuf", "string", "int32", "double", "recursive"],
 )
 def test_value_is_decoded(schema: Schema, value: bytes, expected: object) -> None:
-    assert build_decoder(schema)(value) == expected
+    assert build_decoder(schema)(Record(None, value)) == expected
 
 
 def test_avro_collections_can_have_several_blocks() -> None:
     colours = {"type": "array", "items": {"type": "enum", "name": "Colour", "symbols": ["red", "blue"]}}
     decode = build_decoder(avro_schema({"type": "map", "values": colours}))
-    assert decode(b"\x02\x02a" + b"\x03\x04\x02\x00" + b"\x02\x02" + b"\0\0") == {
+    assert decode(Record(None, b"\x02\x02a" + b"\x03\x04\x02\x00" + b"\x02\x02" + b"\0\0")) == {
         "a": ["blue", "red", "blue"]
     }
 
@@ -55,7 +62,7 @@ def test_avro_collections_can_have_several_blocks() -> None:
 @pytest.mark.parametrize(("value", "text"), [(b"\x02\x00", '"0.00000000"'), (b"\x02\xff", '"-0.00000001"')])
 def test_decimal_is_written_without_an_exponent(value: bytes, text: str) -> None:
     schema = avro_schema({"type": "bytes", "logicalType": "decimal", "precision": 9, "scale": 8})
-    assert to_json(build_decoder(schema)(value), max_bytes=100) == text
+    assert build_formatter(schema, max_bytes=100)(Record(None, value)) == text
 
 
 def nested_nulls(depth: int) -> object:
@@ -77,19 +84,118 @@ def nested_nulls(depth: int) -> object:
         ),
         (Schema(SchemaType.AVRO, ORDER.encode()), encode_avro(ORDER, PEARS) + b"\0", "longer"),
         (Schema(SchemaType.PROTOBUF_NATIVE, b"{}"), b"", "fileDescriptorSet"),
-        (Schema(SchemaType.KEY_VALUE), b"", "not supported"),
+        (Schema(SchemaType.PROTOBUF), b"", "not supported"),
     ],
     ids=["nulls", "doubling", "deep", "decimal", "trailing", "no-files", "unsupported"],
 )
 def test_hostile_input_is_refused(schema: Schema, value: bytes, problem: str) -> None:
     with pytest.raises(ValueUndecodable, match=problem):
-        build_decoder(schema)(value)
+        build_decoder(schema)(Record(None, value))
 
 
 @given(st.binary(max_size=40))
 def test_any_bytes_give_a_record_or_a_named_error(value: bytes) -> None:
     try:
-        decoded = build_decoder(Schema(SchemaType.AVRO, ORDER.encode()))(value)
+        decoded = build_decoder(Schema(SchemaType.AVRO, ORDER.encode()))(Record(None, value))
     except ValueUndecodable:
         return
     assert decoded.keys() == PEARS.keys()
+
+
+PAYMENT = avro_schema(
+    record(
+        "Payment",
+        id=["null", "double", "long"],
+        amount=["null", {"type": "bytes", "logicalType": "decimal", "precision": 38, "scale": 18}],
+        at=["null", {"type": "long", "logicalType": "timestamp-micros"}],
+        day=["null", {"type": "int", "logicalType": "date"}],
+        blob=["null", "bytes"],
+        lines=[
+            "null",
+            {"type": "array", "items": record("shop.Line", count="int", weight=["null", "float"])},
+        ],
+        last=["null", "shop.Line"],
+    )
+)
+
+
+def pair(encoding: str) -> Schema:
+    properties = {"key.schema.type": "INT32", "value.schema.type": "JSON", "kv.encoding.type": encoding}
+    return parse_schema("KEY_VALUE", '{"key": "", "value": "double"}', properties)
+
+
+@pytest.mark.parametrize(
+    ("schema", "text"),
+    [
+        (
+            PAYMENT,
+            '{"id":9007199254740993,"amount":"12345678901234567890.123456789012345678",'
+            '"at":"2024-02-29T01:02:03.000004Z","day":"1969-12-31","blob":"/wA=",'
+            '"lines":[{"count":-1,"weight":NaN}],"last":{"count":0,"weight":1.5}}',
+        ),
+        (Schema(SchemaType.JSON, b'"double"'), "1234567.123456789012345678"),
+        (Schema(SchemaType.STRING), "plain text"),
+        (pair("INLINE"), '{"key":null,"value":10.50}'),
+        (pair("SEPARATED"), '{"key":-2,"value":10.50}'),
+    ],
+    ids=["avro", "json", "string", "inline", "separated"],
+)
+def test_shown_text_is_encoded_and_shown_again_exactly(schema: Schema, text: str) -> None:
+    assert (
+        build_formatter(schema, max_bytes=1_000)(build_encoder(schema)(Record(None, text.encode()))) == text
+    )
+
+
+def test_cells_of_a_csv_file_are_converted() -> None:
+    encode = build_encoder(PAYMENT)
+    assert encode(Record(None, b'{"id": "7", "day": ""}')) == encode(Record(None, b'{"id": 7}'))
+
+
+@pytest.mark.parametrize(
+    ("text", "problem"),
+    [
+        ("text", "not JSON"),
+        ('{"ids": 1}', "ids is not in the schema"),
+        ('{"id": true}', "id must be"),
+        ('{"amount": 1e-19}', "amount must be"),
+        ('{"at": "2024-01-01T00:00:00"}', "time zone"),
+        ('{"lines": [{"count": 1}, {}]}', r"lines\[1\].count is missing"),
+        ('{"last": {"count": 2147483648}}', "last.count must be an int"),
+        ('{"last": {"count": 1.5}}', "last.count must be an int"),
+        ('{"last": {"count": 1, "weight": 1e39}}', "last.weight must be"),
+    ],
+)
+def test_refusal_names_the_field(text: str, problem: str) -> None:
+    with pytest.raises(ValueUnencodable, match=problem):
+        build_encoder(PAYMENT)(Record(None, text.encode()))
+
+
+def test_resolution_renames_records_and_converts_defaults() -> None:
+    written = json.dumps(record("a.Old", first=record("Part", n="int"), second=["null", "Part"]))
+    expected = record("b.New", first=record("Piece", n="long"), second=["null", "Piece"])
+    expected["fields"] += [
+        {"name": "day", "type": {"type": "int", "logicalType": "date"}, "default": 1},
+        {"name": "blob", "type": "bytes", "default": "\u00ff"},
+    ]
+    value = {"first": {"n": 1}, "second": {"n": 2}}
+    resolved = build_avro_decoder(written, json.dumps(expected))(encode_avro(written, value))
+    assert resolved == {**value, "day": date(1970, 1, 2), "blob": b"\xff"}
+
+
+class Colour(Enum):
+    RED = "red"
+
+
+@dataclass
+class Node:
+    at: datetime
+    sizes: dict[str, list[float]]
+    blob: bytes = b"\xff"
+    colour: Colour | None = Colour.RED
+    parent: "Node | None" = None
+
+
+def test_schema_is_derived_from_a_class() -> None:
+    serializer: Any = Serializer.avro(Node)
+    node = Node(datetime.now(UTC), {"a": [1.5]}, parent=Node(datetime.now(UTC), {}, colour=None))
+    assert serializer.decode(serializer.encode(node)) == node

@@ -184,7 +184,7 @@ def test_undecodable_value_does_not_hide_the_others(rest: Rest) -> None:
 
     assert good == ('{"item":"päron","count":3,"note":null}', None)
     assert "Cannot decode" in str(corrupt[1])
-    assert "Use the SDK" in str(large[1])
+    assert "longer than its schema" in str(large[1])
 
 
 def test_decoded_text_is_bounded(rest: Rest) -> None:
@@ -192,16 +192,47 @@ def test_decoded_text_is_bounded(rest: Rest) -> None:
     definition = json.dumps({"type": "array", "items": record("Wide", **{name: "boolean"})})
     register(rest, avro(definition))
 
-    ((decoded, problem),) = browse_decoded(rest, encode_avro(definition, [{name: True}] * 1_000))
+    ((decoded, problem),) = browse_decoded(rest, encode_avro(definition, [{name: True}] * 400))
 
     assert decoded is None
     assert "larger than" in str(problem)
 
 
 def test_problem_does_not_repeat_a_long_schema(rest: Rest) -> None:
-    register(rest, avro(json.dumps("n" * 100_000)))
-    ((_, problem),) = browse_decoded(rest, b"")
-    assert 0 < len(problem or "") < 1_000
+    assert 0 < len(rest.call("POST", SCHEMA, avro(json.dumps("n" * 100_000))).json()["reason"]) < 1_000
+
+
+@pytest.mark.parametrize(
+    ("kind", "definition", "reason"),
+    [
+        ("AVRO", json.dumps(record("A", b=["null", record("B", c="shop.C")])), "the field B.c"),
+        ("JSON", '{"type": "object", "properties": {}}', "Avro's notation"),
+        ("PROTOBUF_NATIVE", 'syntax = "proto3";', "protoc"),
+        ("PROTOBUF_NATIVE", "{}", "fileDescriptorSet"),
+    ],
+)
+def test_unusable_definition_is_explained(rest: Rest, kind: str, definition: str, reason: str) -> None:
+    assert reason in rest.call("POST", SCHEMA, {"type": kind, "schema": definition}).json()["reason"]
+
+
+def test_incompatible_field_is_named(rest: Rest) -> None:
+    def define(kind: str) -> dict[str, Any]:
+        lines = {"type": "array", "items": record("Line", item="string", count=kind)}
+        return avro(json.dumps(record("Event", after=["null", record("Order", lines=["null", lines])])))
+
+    register(rest, define("int"))
+    assert "(after.lines.count: type mismatch" in rest.call("POST", SCHEMA, define("string")).json()["reason"]
+
+
+def test_value_near_the_size_limit_is_decoded(rest: Rest) -> None:
+    definition = json.dumps({"type": "array", "items": json.loads(ORDER)})
+    register(rest, avro(definition))
+    order, count = {"item": "p" * 500, "count": 3, "note": None}, 10_000
+    ((decoded, problem),) = browse_decoded(
+        rest, encode_avro('"int"', count) + encode_avro(ORDER, order) * count + b"\0"
+    )
+    assert problem is None
+    assert json.loads(decoded or "") == [order] * count
 
 
 def test_large_enum_is_decoded_within_the_budget(rest: Rest) -> None:

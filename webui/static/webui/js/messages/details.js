@@ -25,6 +25,7 @@ import { findOrigin, openSelectedRedrive, statedOrigin } from "./redrive.js";
 import { hexDump, isBinary, textPreview, valueBytes, visible } from "./values.js";
 
 const MAX_SHOWN_BYTES = 64_000;
+const MAX_DECODED_CHARACTERS = 1_000_000;
 const MAX_SHOWN_PROPERTIES = 200;
 const MAX_PROPERTY_CHARACTERS = 2000;
 const MAX_EDITED_BYTES = 1_000_000;
@@ -69,7 +70,7 @@ function actions(message, dialog, onSent) {
   }
   const disabledReason = message.encrypted
     ? "An encrypted message cannot be edited."
-    : message.sizeBytes > MAX_EDITED_BYTES && "Use the CLI to edit such a large value.";
+    : Math.max(message.sizeBytes, message.decoded?.length ?? 0) > MAX_EDITED_BYTES && "Use the CLI to edit such a large value.";
   return h(
     "div",
     { class: "row form-buttons" },
@@ -156,7 +157,7 @@ function deadLetterBanner(message) {
   const href = topicUrl(target, "messages", { action: "redrive", subscription, deadLetterTopic: topic.name });
   return banner({
     tone: "warning",
-    text: ["This is a dead letter of subscription ", textPreview(subscription), "."],
+    text: [`This is a dead letter of ${subscription ? "subscription" : "topic"} `, textPreview(subscription || target), "."],
     actions: button("Redrive all…", { href }),
   });
 }
@@ -166,7 +167,8 @@ function valueViewer(message) {
   const raw = isBinary(message)
     ? { Hex, Base64: message.valueBase64 }
     : { JSON: indentJson(message.value), Text: message.value, Hex };
-  const views = { Decoded: message.decoded && (indentJson(message.decoded) ?? message.decoded), ...raw };
+  const decoded = message.decoded?.slice(0, MAX_DECODED_CHARACTERS) ?? null;
+  const views = { Decoded: decoded && (indentJson(decoded) ?? decoded), ...raw };
   const names = Object.keys(views).filter((name) => views[name] !== null);
   const output = scrollable("Value");
   const show = (name) => render(output, codeBlock(visible(views[name]), "value"));
@@ -185,6 +187,8 @@ function valueViewer(message) {
       button("Download", { icon: "download", onclick: () => downloadValue(message) }),
     ),
     message.decodingProblem && banner({ tone: "warning", text: message.decodingProblem }),
+    decoded !== message.decoded &&
+      banner({ text: "Showing the start of the decoded value. A CSV download has all of it." }),
     message.truncated &&
       banner({
         text: `Showing the first ${format.bytes(MAX_SHOWN_BYTES)} of ${format.bytes(message.sizeBytes)}. Download the value to see all of it.`,

@@ -1,13 +1,14 @@
 /** The Download dialog, which saves the messages that match the filters as JSON Lines or CSV. */
 
-import { actionDialog, download, format, toast } from "../kit/index.js";
+import { actionDialog, api, download, format, toast } from "../kit/index.js";
 import { topic } from "../topic/store.js";
 import { addProgress } from "./progress.js";
 import { read, WHOLE_VALUE_BYTES } from "./reader.js";
+import { messageId } from "./values.js";
 
 const DEFAULT_MESSAGES = 10_000;
 const MAX_MESSAGES = 1_000_000;
-// The server decodes a limited amount per page.
+const MAX_NAMED_MESSAGES = 10;
 const PAGE_SIZE = 200;
 // The file stays in the browser's memory until it is saved.
 const MAX_CHARACTERS = 200e6;
@@ -34,6 +35,20 @@ function csvLine(message) {
   const { segmentId, offset, storedAtMs, key, properties } = message;
   const storedAt = new Date(storedAtMs).toISOString();
   return csvRow([segmentId, offset, storedAt, key, message[field], encoding, JSON.stringify(properties)]);
+}
+
+/** Versions are numbered per topic, so an import needs their definitions in the first line. */
+async function withSchemaHistory(line) {
+  const history = await api.get(topic.path("history").replace("scalable/", "schemas/"));
+  return history.versions.length > 0 ? `{"schemaHistory":${JSON.stringify(history)},${line.slice(1)}` : line;
+}
+
+function undecodedError(ids) {
+  const named = ids.slice(0, MAX_NAMED_MESSAGES).join(", ") + (ids.length > MAX_NAMED_MESSAGES ? ", …" : "");
+  return new api.ApiError(400, {
+    reason: `Could not decode ${format.count(ids.length, "message")}: ${named}.`,
+    hint: "The saved file has their values as they are stored. Open one of them to see the reason.",
+  });
 }
 
 /** `cliFilters` has the arguments of the CLI that equal `filters`. */
@@ -64,6 +79,7 @@ export function openDownload(filters, cliFilters) {
 
   async function send({ type, limit }) {
     const lines = [];
+    const undecoded = [];
     let [scanned, characters, mayLackSome] = [0, 0, false];
     let page;
     do {
@@ -72,12 +88,14 @@ export function openDownload(filters, cliFilters) {
         lines.push(line);
         characters += line.length;
       }
+      undecoded.push(...page.messages.filter((each) => each.decodingProblem || each.encrypted).map(messageId));
       scanned += page.scanned;
       mayLackSome ||= page.skipped || page.undecoded > 0;
       const ratio = Math.max(lines.length / limit, scanned / (scanned + page.remaining) || 0);
       showProgress(`Found ${format.count(lines.length, "message")} so far.`, ratio);
       if (!dialog.open) return;
     } while (page.hasMore && lines.length < limit && characters < MAX_CHARACTERS);
+    if (type === "jsonl" && lines.length > 0) lines.push(await withSchemaHistory(lines.pop()));
     download(
       `${topic.shortName}.${type}`,
       new Blob([FORMATS[type].head, ...lines.reverse()]),
@@ -88,6 +106,7 @@ export function openDownload(filters, cliFilters) {
       page.hasMore && "The download reached its limit before the oldest message.",
       mayLackSome && "Some messages could not be read, and may be missing.",
     ].filter(Boolean);
-    toast(notes.join(" "), notes.length > 1 ? "warning" : "success");
+    toast(notes.join(" "), notes.length > 1 || undecoded.length > 0 ? "warning" : "success");
+    if (type === "csv" && undecoded.length > 0) throw undecodedError(undecoded.reverse());
   }
 }

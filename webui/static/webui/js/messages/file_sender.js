@@ -60,7 +60,7 @@ export class FileSender {
 
   async #sendNext() {
     const { messages, idempotencyKey } = this.#pending[0];
-    const body = messages.map(({ key, value }) => ({ key, value }));
+    const body = messages.map(({ key, value }) => ({ key, value, encode: true }));
     try {
       await api.send({
         method: "POST",

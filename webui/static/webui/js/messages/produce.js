@@ -33,7 +33,8 @@ const contentFields = ({ key, type, value } = {}) => [
     type: "textarea",
     rows: 6,
     value,
-    errorCodes: ["message_too_large"],
+    errorCodes: ["message_too_large", "value_unencodable"],
+    help: "If the topic has a schema, it encodes text and JSON. Binary values are stored as they are.",
     when: (values) => values.type !== "null",
     parse: parseValue,
   },
@@ -68,21 +69,20 @@ export function openProduce(onSent) {
 /** Edit a message that has its complete value. The copy of a dead letter is redriven in its place. */
 export function openResend(message, onSent) {
   const origin = findOrigin([message]);
-  const value = message.valueBase64 ?? message.value;
-  const isJson = !isBinary(message) && /^\s*[[{]/.test(value) && indentJson(value) !== null;
-  const type = value === null ? "null" : isBinary(message) ? "binary" : isJson ? "json" : "text";
+  const isDecoded = typeof message.decoded === "string" && message.decoded !== message.value;
+  const isBytes = isBinary(message) && !isDecoded;
+  const value = isDecoded ? message.decoded : (message.valueBase64 ?? message.value);
+  const isJson = !isBytes && /^\s*[[{]/.test(value) && indentJson(value) !== null;
+  const type = value === null ? "null" : isBytes ? "binary" : isJson ? "json" : "text";
 
+  /** Send only what has changed. Form controls normalize line breaks, and cannot tell an empty key from none. */
   function request(values) {
-    // Form controls normalize line breaks, and cannot tell an empty key from none.
-    const edited = {
-      ...toMessage({
-        ...values,
-        key: (values.key ?? "") === (message.key ?? "").replace(/[\r\n]/g, "") ? message.key : values.key,
-        value: values.value && values.value === value?.replace(/\r\n?/g, "\n") ? value : values.value,
-      }),
-      eventTimeMs: message.eventTimeMs,
-    };
-    return origin ? selectedRequest(values, [{ ...message, edited }]) : publishRequest(edited);
+    const { key, properties, ...content } = toMessage(values);
+    const keepsKey = (key ?? "") === (message.key ?? "").replace(/[\r\n]/g, "");
+    const keepsValue = values.type === type && values.value === value?.replace(/\r\n?/g, "\n");
+    const edited = { ...(!keepsKey && { key }), ...(!keepsValue && content), properties };
+    const body = { segmentId: message.segmentId, offset: message.offset, edited };
+    return origin ? selectedRequest(values, [body]) : { method: "POST", path: topic.path("resend"), body };
   }
 
   actionDialog({
@@ -116,7 +116,7 @@ export function openResend(message, onSent) {
 
 const toMessage = ({ key, type, value = null, properties }) => ({
   key,
-  [type === "binary" ? "valueBase64" : "value"]: value,
+  ...(type === "binary" ? { valueBase64: value } : { value, encode: true }),
   properties,
 });
 

@@ -12,10 +12,14 @@ const DESCRIPTION = "Every subscription of the topic receives them as new messag
 
 /** Return the topic and the subscription on which a message says that it failed, or null. */
 export function statedOrigin({ properties }) {
-  const { "original-topic": name = "", "original-subscription": subscription } = properties;
-  return subscription && TOPIC_NAME.test(name)
-    ? { target: name.slice("topic://".length), subscription }
-    : null;
+  const pulsarName = properties.REAL_TOPIC?.replace(/^persistent:/, "topic:").replace(/-partition-\d+$/, "");
+  const name = properties["original-topic"] ?? pulsarName ?? "";
+  if (!TOPIC_NAME.test(name)) return null;
+  const target = name.slice("topic://".length);
+  // Of Pulsar's clients, only Java's names the subscription.
+  const isDefault = topic.name.startsWith(`${target}-`) && topic.name.endsWith("-DLQ");
+  const implied = isDefault ? topic.name.slice(target.length + 1, -"-DLQ".length) : "";
+  return { target, subscription: properties["original-subscription"] ?? properties.REAL_SUBSCRIPTION ?? implied };
 }
 
 /** Return where this topic's dead letters come from, judging by `messages` or else its name, or null. */

@@ -22,7 +22,7 @@ export function openUpload(onSent) {
     submitLabel: "Upload",
     permission: "produce",
     description:
-      "Each CSV row after the header becomes a JSON object. Each JSON line is sent unchanged. The whole file is checked first.",
+      "Each CSV row after the header becomes a JSON object. Each JSON line is one value. The file's syntax is checked first. If the topic has a schema, it encodes the values.",
     fields: [
       {
         name: "file",
@@ -53,7 +53,7 @@ export function openUpload(onSent) {
     request: ({ keyField }) => ({
       method: "POST",
       path: topic.path("messages"),
-      body: [{ key: keyField ? "KEY" : null, value: "RECORD" }],
+      body: [{ key: keyField ? "KEY" : null, value: "RECORD", encode: true }],
     }),
     cli: ({ file, fileFormat, keyField }) => [
       "produce",

@@ -1,0 +1,143 @@
+"""Parse Avro definitions, and derive them from classes."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection, Iterator
+from enum import Enum
+from typing import Any
+
+import fastavro
+import msgspec
+from msgspec import inspect
+
+MAX_EXPANDED_TYPES = 10_000
+RECORDS = ("record", "error")
+
+
+class Definition:
+    """A schema as fastavro takes it. Each of its records also reads those with one of the `aliases`."""
+
+    def __init__(self, text: str, aliases: Collection[str] = ()) -> None:
+        document = json.loads(text)
+        # Pulsar accepts a default of the wrong type, so fastavro must not see the defaults while it parses.
+        for record in find_records(document):
+            record["aliases"] = [*record.get("aliases", ()), *aliases]
+            for field in record["fields"]:
+                if "default" in field:
+                    field["__default"] = field.pop("default")
+        self.named: dict[str, Any] = {}
+        self.root: Any = fastavro.parse_schema(document, self.named)
+        for record in find_records(self.root):
+            for field in record["fields"]:
+                if "__default" in field:
+                    field["default"] = self._read_default(field["type"], field.pop("__default"))
+        self.expanded_types = 0
+        self._count(self.root, ())
+
+    def resolve(self, node: Any) -> tuple[str, Any]:
+        """Return a type's kind, such as `record`, and its attributes. Those of a `union` are its branches."""
+        if isinstance(node, str):
+            if node not in self.named:
+                return node, {}
+            node = self.named[node]
+        return ("union" if isinstance(node, list) else node["type"]), node
+
+    def _read_default(self, node: Any, default: object) -> object:
+        kind, _ = self.resolve(node[0] if node and isinstance(node, list) else node)
+        return (
+            default.encode("latin-1") if kind in {"bytes", "fixed"} and isinstance(default, str) else default
+        )
+
+    def _count(self, node: Any, enclosing: tuple[str, ...]) -> None:
+        """Count each use of a type. A recursive type is not expanded inside itself."""
+        self.expanded_types += 1
+        if self.expanded_types > MAX_EXPANDED_TYPES:
+            raise ValueError(f"the schema expands to more than {MAX_EXPANDED_TYPES} types")
+        kind, node = self.resolve(node)
+        if kind in RECORDS:
+            if node["name"] in enclosing:
+                return
+            enclosing = (*enclosing, node["name"])
+        for child in _children(node):
+            self._count(child, enclosing)
+
+
+def find_records(node: Any) -> Iterator[dict[str, Any]]:
+    """Yield the records that a definition in JSON declares, each before those within it."""
+    if isinstance(node, dict) and node.get("type") in RECORDS:
+        yield node
+    for child in _children(node):
+        yield from find_records(child)
+
+
+def _children(node: Any) -> list[Any]:
+    match node:
+        case list():
+            return node
+        case {"type": "record" | "error", "fields": fields}:
+            return [field["type"] for field in fields]
+        case {"type": "array", "items": child} | {"type": "map", "values": child}:
+            return [child]
+    return []
+
+
+# Classes
+
+_SCALARS: dict[type, object] = {
+    inspect.NoneType: "null",
+    inspect.BoolType: "boolean",
+    inspect.IntType: "long",
+    inspect.FloatType: "double",
+    inspect.StrType: "string",
+    inspect.BytesType: "bytes",
+    inspect.DateType: {"type": "int", "logicalType": "date"},
+    inspect.TimeType: {"type": "long", "logicalType": "time-micros"},
+    inspect.DateTimeType: {"type": "long", "logicalType": "timestamp-micros"},
+    inspect.UUIDType: {"type": "string", "logicalType": "uuid"},
+}
+
+
+def derive_definition(value_type: type) -> Any:
+    """Return the definition of a dataclass or a similar class. Raises TypeError."""
+    return _derive(inspect.type_info(value_type), value_type.__name__, set())
+
+
+def _derive(info: inspect.Type, path: str, declared: set[type]) -> Any:
+    match info:
+        case inspect.ListType():
+            return {"type": "array", "items": _derive(info.item_type, path, declared)}
+        case inspect.DictType(key_type=inspect.StrType()):
+            return {"type": "map", "values": _derive(info.value_type, path, declared)}
+        case inspect.UnionType():
+            return [_derive(each, path, declared) for each in info.types]
+        case inspect.DataclassType() | inspect.StructType() | inspect.TypedDictType() | inspect.EnumType():
+            return info.cls.__name__ if info.cls in declared else _declare(info, declared)
+        case _ if type(info) in _SCALARS:
+            return _SCALARS[type(info)]
+    raise TypeError(f"the type of {path} does not determine an Avro type. Pass a definition and the class")
+
+
+def _declare(info: Any, declared: set[type]) -> dict[str, Any]:
+    declared.add(info.cls)
+    name = info.cls.__name__
+    if isinstance(info, inspect.EnumType):
+        return {"type": "enum", "name": name, "symbols": [each.value for each in info.cls]}
+    return {
+        "type": "record",
+        "name": name,
+        "fields": [_derive_field(each, name, declared) for each in info.fields],
+    }
+
+
+def _derive_field(field: inspect.Field, record: str, declared: set[type]) -> dict[str, Any]:
+    derived = {"name": field.encode_name, "type": _derive(field.type, f"{record}.{field.name}", declared)}
+    # Another factory, such as the current time, could make each process register a new version.
+    default = field.default_factory() if field.default_factory in (list, dict) else field.default
+    if default is None or isinstance(default, int | float | str | bytes | list | dict | Enum):
+        derived["default"] = (
+            default.decode("latin-1") if isinstance(default, bytes) else msgspec.to_builtins(default)
+        )
+    if isinstance(derived["type"], list):  # The type of the default must come first.
+        derived["type"].sort(key=lambda each: (each == "null") != (derived.get("default") is None))
+    return derived
