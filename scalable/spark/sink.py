@@ -55,6 +55,7 @@ COLUMNS: Mapping[str, frozenset[str]] = {
     "properties": frozenset({"map<string,string>"}),
     "event_time": frozenset({"timestamp"}),
     "deliver_at": frozenset({"timestamp"}),
+    "schema_version": frozenset({"bigint", "int"}),
     "topic": frozenset({"string"}),  # As in Kafka's sink, the option overrides it.
     PART: frozenset({"struct<part:int,parts:int>"}),
 }
@@ -336,6 +337,8 @@ def _messages(chunk: pa.RecordBatch, first_sequence: int) -> Iterator[OutgoingMe
         column("event_time", _to_milliseconds, 0),
         range(first_sequence, first_sequence + chunk.num_rows),
         column("deliver_at", lambda times: times.cast(pa.timestamp("us", "UTC")).to_pylist()),
+        repeat(None),
+        column("schema_version", lambda versions: versions.to_pylist()),
     )
 
 
