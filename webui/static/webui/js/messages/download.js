@@ -39,7 +39,7 @@ function csvLine(message) {
 
 /** Versions are numbered per topic, so an import needs their definitions in the first line. */
 async function withSchemaHistory(line) {
-  const history = await api.get(topic.path("history").replace("scalable/", "schemas/"));
+  const history = await api.get(api.path("schemas", topic.name, "history"));
   return history.versions.length > 0 ? `{"schemaHistory":${JSON.stringify(history)},${line.slice(1)}` : line;
 }
 

@@ -15,7 +15,7 @@ WHERE s.deleted
 
 
 class Migration(migrations.Migration):
-    dependencies = [("scalable", "0070_consumer_resets")]
+    dependencies = [("scalable", "0071_pending_messages")]
     operations = [
         migrations.RemoveConstraint("topicschema", "schema_digest_unique"),
         migrations.AddField("topicschema", "deleted_at", models.DateTimeField(null=True)),
