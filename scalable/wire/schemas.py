@@ -76,7 +76,7 @@ def parse_schema(type_name: str, definition: str, properties: Mapping[str, str])
         parts = _read_pair(definition.encode())
     except (msgspec.DecodeError, RecursionError) as error:
         raise SchemaInvalid(problem='a KEY_VALUE definition must be {"key": ..., "value": ...}') from error
-    if not {"key.schema.type", "value.schema.type"} <= properties.keys():
+    if "value.schema.type" not in properties:
         raise SchemaInvalid(problem="KEY_VALUE needs the properties key.schema.type and value.schema.type")
     return Schema(kind, join_parts(*(b"" if each == b'""' else each for each in parts)), properties)
 

@@ -18,6 +18,7 @@ from scalable.pulsar.client import PulsarConfig
 from tests.support.jvm import FAST_OPTIONS
 from tools.sandbox import Sandbox
 
+CLIENT_ARTIFACT = "pulsar-client-tools"
 BROKER_SETTINGS = {
     "statsUpdateFrequencyInSecs": "2",
     "statsUpdateInitialDelayInSecs": "1",
@@ -73,23 +74,29 @@ def start_cluster(sandbox: Sandbox) -> PulsarCluster:
     return PulsarCluster(broker.service_url, broker.admin_url)
 
 
-def java_command(source: Path, *arguments: str) -> list[str]:
+def java_command(source: Path, *arguments: str, artifact: str = CLIENT_ARTIFACT) -> list[str]:
     """Return the command that compiles and runs one source file with Apache's clients and CLI."""
     compiler = shutil.which("javac")
     if compiler is None:
         skip_or_fail("no JDK was found: install version 17 or newer")
     try:
-        libraries = find_libraries(print, artifact="pulsar-client-tools")
+        libraries = find_libraries(print, artifact=artifact)
     except LaunchError as error:
         skip_or_fail(f"{error.message}: {error.hint}")
     java = Path(compiler).resolve().with_name("java")
     return [str(java), *JAVA_OPTIONS, "-cp", str(libraries / "*"), str(source), *arguments]
 
 
-def run_java(source: Path, *arguments: str, timeout_seconds: float = 240) -> str:
+def run_java(
+    source: Path, *arguments: str, timeout_seconds: float = 240, artifact: str = CLIENT_ARTIFACT
+) -> str:
     """Run a Java program to a successful end and return its standard output."""
     result = subprocess.run(
-        java_command(source, *arguments), capture_output=True, text=True, timeout=timeout_seconds, check=False
+        java_command(source, *arguments, artifact=artifact),
+        capture_output=True,
+        text=True,
+        timeout=timeout_seconds,
+        check=False,
     )
     assert result.returncode == 0, f"{result.stdout[-4_000:]}\n{result.stderr[-4_000:]}"
     return result.stdout

@@ -194,10 +194,8 @@ class Paths:
 
     def pulsar_migration(self) -> Result:
         self.admin.delete_topic(ORDERS, force=True)
-        with (
-            migration.new_source(self.fixture("pulsar_cluster")) as source,
-            source.producer(producer_name="till") as producer,
-        ):
+        with migration.new_source(self.fixture("pulsar_cluster")) as source:
+            producer = source.client.create_producer(source.name, producer_name="till")
             path = f"schemas/{parse_source(source.name).path}/schema"
             for definition in (bill("tax", "price"), *BILLS[:2]):
                 source.admin.request(
@@ -213,7 +211,7 @@ class Paths:
                         deliver_at=DUE_MS,
                     )
             producer.close()
-            migration.migrate(source)
+            migration.migrate(source, "retention")
         yield migration.TARGET, 1
 
 
@@ -254,8 +252,8 @@ SLOW = pytest.mark.slow
         pytest.param(Paths.replication, "producer_name deliver_at_ms is_unbatched", "sequence", marks=SLOW),
         pytest.param(
             Paths.pulsar_migration,
-            "producer_name deliver_at_ms is_unbatched",
-            "sequence",
+            f"producer_name deliver_at_ms {BATCHING}",
+            "",
             marks=pytest.mark.pulsar,
         ),
     ],

@@ -213,7 +213,10 @@ def test_pulsar_java_client_interoperates(
         apis.send("k", Api(name="python"))
 
     printed = run_java(
-        Path(__file__).with_name("TypedClient.java"), live_node.binary_url, live_node.admin_token
+        Path(__file__).with_name("TypedClient.java"),
+        live_node.binary_url,
+        live_node.admin_token,
+        artifact="pulsar-broker",  # The client does not bring Protobuf.
     )
 
     assert "read 50 0 python python" in printed
