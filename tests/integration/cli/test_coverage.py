@@ -22,6 +22,8 @@ WITHOUT_COMMAND = {
     "find_oldest_unread",
     "get_checkpoint_at",
     "hold_checkpoint",
+    "publish_messages",  # `produce` uses a producer.
+    "import_schema_history",  # A step of `messages import`.
     # Queue consumers call it.
     "create_dead_letter_topic",
     # Internal APIs for the system role.

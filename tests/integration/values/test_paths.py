@@ -252,8 +252,8 @@ SLOW = pytest.mark.slow
         pytest.param(Paths.replication, "producer_name deliver_at_ms is_unbatched", "sequence", marks=SLOW),
         pytest.param(
             Paths.pulsar_migration,
-            f"producer_name deliver_at_ms {BATCHING}",
-            "",
+            "producer_name deliver_at_ms sequence",
+            "is_unbatched",
             marks=pytest.mark.pulsar,
         ),
     ],

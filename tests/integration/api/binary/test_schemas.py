@@ -55,7 +55,7 @@ def test_consumer_may_widen_a_field_but_a_producer_may_not(
     for command in (producer_command(TOPIC, schema=order("long", kind)), subscribe(order("string", kind))):
         error = client.request(command, commands.Error)
         assert error.error == ServerError.INCOMPATIBLE_SCHEMA
-        assert "/fields/0/type" in error.message
+        assert "(count: type mismatch" in error.message
     assert not admin.list_subscriptions("orders")
 
     client.request(subscribe(order("long", kind)), commands.Success)

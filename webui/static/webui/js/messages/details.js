@@ -70,7 +70,8 @@ function actions(message, dialog, onSent) {
   }
   const disabledReason = message.encrypted
     ? "An encrypted message cannot be edited."
-    : Math.max(message.sizeBytes, message.decoded?.length ?? 0) > MAX_EDITED_BYTES && "Use the CLI to edit such a large value.";
+    : Math.max(message.sizeBytes, message.decoded?.length ?? 0) > MAX_EDITED_BYTES &&
+      "Use the CLI to edit such a large value.";
   return h(
     "div",
     { class: "row form-buttons" },
@@ -157,7 +158,11 @@ function deadLetterBanner(message) {
   const href = topicUrl(target, "messages", { action: "redrive", subscription, deadLetterTopic: topic.name });
   return banner({
     tone: "warning",
-    text: [`This is a dead letter of ${subscription ? "subscription" : "topic"} `, textPreview(subscription || target), "."],
+    text: [
+      `This is a dead letter of ${subscription ? "subscription" : "topic"} `,
+      textPreview(subscription || target),
+      ".",
+    ],
     actions: button("Redrive all…", { href }),
   });
 }

@@ -88,7 +88,9 @@ export function openDownload(filters, cliFilters) {
         lines.push(line);
         characters += line.length;
       }
-      undecoded.push(...page.messages.filter((each) => each.decodingProblem || each.encrypted).map(messageId));
+      undecoded.push(
+        ...page.messages.filter((each) => each.decodingProblem || each.encrypted).map(messageId),
+      );
       scanned += page.scanned;
       mayLackSome ||= page.skipped || page.undecoded > 0;
       const ratio = Math.max(lines.length / limit, scanned / (scanned + page.remaining) || 0);

@@ -19,7 +19,10 @@ export function statedOrigin({ properties }) {
   // Of Pulsar's clients, only Java's names the subscription.
   const isDefault = topic.name.startsWith(`${target}-`) && topic.name.endsWith("-DLQ");
   const implied = isDefault ? topic.name.slice(target.length + 1, -"-DLQ".length) : "";
-  return { target, subscription: properties["original-subscription"] ?? properties.REAL_SUBSCRIPTION ?? implied };
+  return {
+    target,
+    subscription: properties["original-subscription"] ?? properties.REAL_SUBSCRIPTION ?? implied,
+  };
 }
 
 /** Return where this topic's dead letters come from, judging by `messages` or else its name, or null. */
