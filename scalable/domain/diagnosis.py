@@ -11,6 +11,7 @@ from msgspec import to_builtins
 from scalable.domain.load import MINUTE_MS
 from scalable.domain.quotas import QuotaAction, QuotaUsage
 from scalable.domain.stats import LAGGING_MS
+from scalable.domain.subscriptions.jobs import StreamJob
 from scalable.domain.subscriptions.lag import OBSERVATION_MS, Explanation, Lag, Obstacle
 from scalable.domain.subscriptions.pending import MAX_BLOCKED_KEYS, MAX_PENDING_MESSAGES
 
@@ -243,9 +244,10 @@ def describe_lag(resource: Resource, subscription: str, lag: Lag, explanation: E
     reason, fix = _describe_cause(lag, explanation)
     # Round down to minutes. Otherwise every run would rewrite the problem of an idle backlog.
     lag_ms = min(lag.lag_ms, max(LAGGING_MS, lag.threshold_ms, lag.lag_ms // MINUTE_MS * MINUTE_MS))
+    consumers = "" if lag.job else f" and {_count(lag.consumers, 'consumer')}"
     summary = (
         f"Subscription {subscription} is {_duration(lag_ms)} behind, with"
-        f" {_count(lag.backlog, 'unacknowledged message')} and {_count(lag.consumers, 'consumer')}. {reason}"
+        f" {_count(lag.backlog, 'unacknowledged message')}{consumers}. {reason}"
     )
     details = {
         **to_builtins(explanation),
@@ -258,7 +260,22 @@ def describe_lag(resource: Resource, subscription: str, lag: Lag, explanation: E
     return Finding("lag", "warning", resource, summary.strip(), fix, details, subscription, wait_ms=wait_ms)
 
 
+def _describe_job(job: StreamJob) -> tuple[str, str]:
+    subject = f"Its {job.engine.title()} job"
+    if not job.is_running:
+        fix = "Start the job again. If it is retired, delete the subscription to release its messages."
+        return f"{subject} has stopped or cannot reach the server.", fix
+    remedy = {
+        "spark": "raise or remove its limit per trigger, or set minPartitions and add executors",
+        "flink": "check that its checkpoints complete, and raise its parallelism",
+        "beam": "look for a slow or failing step, and add workers",
+    }[job.engine]
+    return f"{subject} is running.", f"If the lag does not shrink, {remedy}."
+
+
 def _describe_cause(lag: Lag, found: Explanation) -> tuple[str, str]:
+    if lag.job:
+        return _describe_job(lag.job)
     if found.obstacle:
         reason, fix = SHARING_OBSTACLES[found.obstacle]
         idle = f"Of those, {found.idle_consumers:,}" if found.idle_consumers else "More consumers"

@@ -3,10 +3,23 @@
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, fields, replace
 from operator import attrgetter, sub
-from typing import Any
+from typing import Any, cast
 
 from django.db import connection, transaction
-from django.db.models import BigIntegerField, Count, Exists, F, Max, OuterRef, Q, QuerySet, Sum, Value
+from django.db.models import (
+    BigIntegerField,
+    Case,
+    Count,
+    Exists,
+    F,
+    Max,
+    OuterRef,
+    Q,
+    QuerySet,
+    Sum,
+    Value,
+    When,
+)
 from django.db.models.fields.json import KeyTextTransform
 from django.db.models.functions import Cast, Coalesce
 
@@ -26,8 +39,10 @@ from scalable.domain.stats import (
 from scalable.domain.subscriptions.assignment import Ownership, SubscriptionType
 from scalable.domain.subscriptions.blocked_keys import PendingCounts
 from scalable.domain.subscriptions.dead_letters import REDRIVE_PREFIX
+from scalable.domain.subscriptions.jobs import INTERVALS_BEHIND, RUNNING_SECONDS, Engine, StreamJob
 from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.metadata import presence, subscriptions
+from scalable.metadata.clock import milliseconds, seconds_from_now
 from scalable.metadata.rows import update_rows
 from scalable.metadata.stats_schedule import next_due_ms
 from scalable.models import (
@@ -153,6 +168,7 @@ _SUMMARY_COLUMNS = {
 }
 _INTERNAL_PREFIXES = (SUBSCRIPTION_PREFIX, REDRIVE_PREFIX)
 """The backlog of these subscriptions is a replication problem or a count of dead letters, and not lag."""
+_HAS_RUNNING_JOB = Q(job_seen_at__gt=seconds_from_now(-RUNNING_SECONDS))
 _LAG_THRESHOLD_SECONDS = Coalesce(
     *(
         Cast(KeyTextTransform("lag_seconds", f"{owner}__thresholds"), BigIntegerField())
@@ -192,6 +208,7 @@ class SubscriptionSummary:
     msg_rate_in: float
     active_segments: int
     thresholds: Thresholds
+    job: StreamJob | None
 
     @property
     def lag_seconds(self) -> float | None:
@@ -207,7 +224,8 @@ class SubscriptionSummary:
 
     @property
     def is_lagging(self) -> bool:
-        return self.thresholds.is_lagging(self.lag_ms or 0) and not self.name.startswith(_INTERNAL_PREFIXES)
+        excess_ms = (self.lag_ms or 0) - (self.job.expected_lag_ms if self.job else 0)
+        return self.thresholds.is_lagging(excess_ms) and not self.name.startswith(_INTERNAL_PREFIXES)
 
 
 @dataclass(frozen=True, slots=True)
@@ -229,10 +247,13 @@ def list_subscriptions(
     column = F(_SUMMARY_COLUMNS[criteria.sort])
     order = column.desc(nulls_last=True) if criteria.descending else column.asc(nulls_first=True)
     rows = _matching(topics, criteria).select_related("topic__namespace", "topic__stats", "stats")
-    rows = rows.order_by(order, "name", "pk")
-    page = list(rows.defer("stats__acknowledged")[offset : offset + limit])
+    rows = rows.order_by(order, "name", "pk").defer("stats__acknowledged")
+    page = list(rows.annotate(is_running=_HAS_RUNNING_JOB)[offset : offset + limit])
     consumers = count_consumers([row.pk for row in page], {row.topic_id for row in page})
-    return [_to_summary(row, consumers.get(row.pk, row.remote_consumers)) for row in page]
+    return [
+        _to_summary(row, consumers.get(row.pk, row.remote_consumers), _to_job(row, row.is_running))
+        for row in page
+    ]
 
 
 def lagging_with_consumers(incarnations: list[int]) -> dict[int, dict[str, float]]:
@@ -282,7 +303,9 @@ def filter_lagging(rows: QuerySet[Subscription]) -> QuerySet[Subscription]:
     for prefix in _INTERNAL_PREFIXES:
         rows = rows.exclude(name__startswith=prefix)
     rows = rows.alias(threshold=_LAG_THRESHOLD_SECONDS)
-    return rows.filter(threshold__gt=0, stats__lag_ms__gte=F("threshold") * 1000)
+    interval_ms = Case(When(_HAS_RUNNING_JOB, "job_interval_ms"), default=0, output_field=BigIntegerField())
+    limit_ms = F("threshold") * 1000 + INTERVALS_BEHIND * interval_ms
+    return rows.filter(threshold__gt=0, stats__lag_ms__gte=limit_ms)
 
 
 def count_consumers(
@@ -297,7 +320,15 @@ def count_consumers(
     return counts
 
 
-def _to_summary(row: Subscription, consumers: int) -> SubscriptionSummary:
+def _to_job(row: Subscription, is_running: bool) -> StreamJob | None:
+    if row.job_seen_at is None:
+        return None
+    return StreamJob(
+        cast("Engine", row.job_engine), milliseconds(row.job_seen_at), row.job_interval_ms, is_running
+    )
+
+
+def _to_summary(row: Subscription, consumers: int, job: StreamJob | None) -> SubscriptionSummary:
     stats: SubscriptionStats | None = getattr(row, "stats", None)
     local = None if is_attached(row.topic.namespace.tenant) else stats  # Pulsar reports only the backlog.
     return SubscriptionSummary(
@@ -317,6 +348,7 @@ def _to_summary(row: Subscription, consumers: int) -> SubscriptionSummary:
         msg_rate_in=row.topic.stats.msg_rate_in if hasattr(row.topic, "stats") else 0,
         active_segments=row.topic.active_segments,
         thresholds=Thresholds.resolve(row.topic.thresholds, row.topic.namespace.thresholds),
+        job=job,
     )
 
 

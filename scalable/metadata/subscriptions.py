@@ -20,6 +20,7 @@ from scalable.domain.segments import Segment as SegmentValue
 from scalable.domain.segments import SegmentState
 from scalable.domain.subscriptions.assignment import Ownership, SubscriptionType
 from scalable.domain.subscriptions.checkpoint import PrunedExtent
+from scalable.domain.subscriptions.jobs import Engine
 from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.domain.topics import Layout
 from scalable.metadata import autoscale
@@ -669,6 +670,15 @@ OF_TOPIC = prepared.Query(f"{_SUBSCRIPTIONS} WHERE topic_id = %(incarnation)s OR
 
 def mark_active(subscription_id: int) -> None:
     prepared.execute(_MARK_ACTIVE, [subscription_id])
+
+
+def record_hold(subscription_id: int, engine: Engine | None, interval_ms: int) -> None:
+    Subscription.objects.filter(pk=subscription_id).update(
+        idle_since=None,
+        job_engine=engine,
+        job_seen_at=ClockTimestamp() if engine else None,
+        job_interval_ms=interval_ms,
+    )
 
 
 def mark_idle(subscription_id: int) -> None:

@@ -14,6 +14,7 @@ class Subscription(models.Model):
     A CHECKPOINT group is a subscription whose cursors follow its last committed checkpoint. Unless
     `holds_pruning` is set, retention may delete messages that the group has not read. Checkpoints from
     before `restored_generation` cannot be committed. `multi_topic` is set once a multi-topic consumer joins.
+    The `job_` columns describe the `StreamJob` that last held the group.
     `remote_consumers` is the consumer count that Pulsar reports for an attached topic. `pairing` is a
     `scalable.domain.replication.Pairing`. It stays when the replication is disabled. `roles` may use the
     subscription. Its database default keeps subscriptions from before that column open to every consumer.
@@ -40,6 +41,9 @@ class Subscription(models.Model):
     missed_messages = models.PositiveBigIntegerField(db_default=0)
     skipped_messages = models.PositiveBigIntegerField(db_default=0)
     remote_consumers = models.PositiveIntegerField(db_default=0, default=0)
+    job_engine = models.CharField(max_length=10, null=True)
+    job_seen_at = models.DateTimeField(null=True)
+    job_interval_ms = models.BigIntegerField(db_default=0)
     idle_since = models.DateTimeField(null=True)
     created_at = models.DateTimeField()
 

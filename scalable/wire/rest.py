@@ -13,6 +13,7 @@ from scalable.domain.quotas import QuotaAction, QuotaLimit
 from scalable.domain.reports import Cause
 from scalable.domain.storage import StorageBackend, StorageSource
 from scalable.domain.subscriptions.blocked_keys import KeyState, WaitReason
+from scalable.domain.subscriptions.jobs import Engine
 from scalable.domain.subscriptions.pending import Bound
 from scalable.domain.trace import MessageState
 from scalable.domain.transactions import AbortReason, TransactionState
@@ -1160,10 +1161,23 @@ class Backlogs(TypedDict):
 # Summaries and history
 
 
+class StreamJob(TypedDict):
+    """The job that holds a subscription. It is `running` if it was seen in the last minute.
+
+    `intervalMs` is the time between its triggers or checkpoints.
+    """
+
+    engine: Engine
+    lastSeenAtMs: int
+    intervalMs: int
+    running: bool
+
+
 class SubscriptionSummary(Diagnosed):
     """A subscription. `lagMs` is the age of its oldest unacknowledged message.
 
-    It is `lagging` from its topic's threshold. The stats are null until the first measurement.
+    It is `lagging` from its topic's threshold, plus two intervals of a running `job`.
+    The stats are null until the first measurement.
     `suggestedConsumers` would handle the incoming rate and clear the backlog in five minutes.
     If `backlogExact` is false, `msgBacklog` is an estimate. `clearsInSeconds` estimates when the backlog
     is gone at the current rates. It is null unless the subscription is lagging and the backlog is shrinking.
@@ -1174,6 +1188,7 @@ class SubscriptionSummary(Diagnosed):
     type: SubscriptionKind
     exclusive: bool
     consumerCount: int
+    job: StreamJob | None
     msgBacklog: int | None
     backlogExact: bool
     lagMs: int | None
@@ -1455,9 +1470,13 @@ class Checkpoint(TypedDict):
 
 
 class OldestUnread(TypedDict):
-    """When the oldest message after a checkpoint was stored, or null if there is none."""
+    """When the oldest message after a checkpoint was stored, or null if there is none.
+
+    It can belong to an open transaction. `nowMs` is the database's time just before the search.
+    """
 
     storedAtMs: int | None
+    nowMs: int
 
 
 class RetentionHold(TypedDict):

@@ -31,6 +31,7 @@ from scalable.domain.errors import (
 )
 from scalable.domain.names import SegmentName, TopicName, validate_part
 from scalable.domain.subscriptions.checkpoint import Checkpoint
+from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.subscriptions import get_incarnation
 from scalable.metadata.timelines import current_timeline
 from scalable.node.delivery import DeliveryStages
@@ -307,7 +308,9 @@ def align_checkpoint(topic: TopicName, body: ReaderCheckpointBody) -> rest.Check
 )
 def find_oldest_unread(topic: TopicName, body: ReaderCheckpointBody) -> rest.OldestUnread:
     """Get the storage time of the oldest message after a checkpoint."""
-    return {"storedAtMs": cursors.find_oldest_unread(name=topic, checkpoint=body.to_checkpoint())}
+    now_ms = milliseconds(database_now())
+    stored_at_ms = cursors.find_oldest_unread(name=topic, checkpoint=body.to_checkpoint())
+    return {"storedAtMs": stored_at_ms, "nowMs": now_ms}
 
 
 class CheckpointAtQuery(Query):

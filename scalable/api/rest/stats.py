@@ -22,6 +22,7 @@ from scalable.domain.names import NamespaceName, SegmentName, TopicName, strip_s
 from scalable.domain.operations import Outcome
 from scalable.domain.stats import Levels, Rates
 from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.domain.subscriptions.jobs import StreamJob
 from scalable.metadata.operations import NewestOperation
 from scalable.metadata.stats import SubscriptionFilter, SubscriptionSummary, Totals
 from scalable.node.forwarding import forward_to_leader
@@ -224,6 +225,7 @@ def serialize_subscription_summary(summary: SubscriptionSummary, status: Status)
         "type": SubscriptionType(summary.type).value,
         "exclusive": summary.exclusive,
         "consumerCount": summary.consumers,
+        "job": _serialize_job(summary.job) if summary.job else None,
         "msgBacklog": summary.backlog,
         "backlogExact": summary.backlog_exact,
         "lagMs": summary.lag_ms,
@@ -232,6 +234,15 @@ def serialize_subscription_summary(summary: SubscriptionSummary, status: Status)
         "msgAckRate": summary.ack_rate,
         "lagging": summary.is_lagging,
         "clearsInSeconds": summary.clears_in_seconds,
+    }
+
+
+def _serialize_job(job: StreamJob) -> rest.StreamJob:
+    return {
+        "engine": job.engine,
+        "lastSeenAtMs": job.seen_at_ms,
+        "intervalMs": job.interval_ms,
+        "running": job.is_running,
     }
 
 

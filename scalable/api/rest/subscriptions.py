@@ -66,6 +66,7 @@ from scalable.domain.names import TopicName, validate_part
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.blocked_keys import BlockedKey
 from scalable.domain.subscriptions.dead_letters import default_topic
+from scalable.domain.subscriptions.jobs import MAX_INTERVAL_MS, Engine
 from scalable.domain.subscriptions.lag import RangeProgress
 from scalable.metadata.presence import ConnectedClient
 from scalable.metadata.subscriptions import SubscriptionRecord
@@ -707,6 +708,16 @@ def release_blocked_key(
 # Readers that store their own checkpoints
 
 
+class HoldBody(ReaderCheckpointBody):
+    """A checkpoint in its JSON form. A job adds its `engine`, and repeats the request every few seconds.
+
+    `intervalMs` is the time between the job's triggers or checkpoints. Twice that does not count as lagging.
+    """
+
+    engine: Engine | None = None
+    interval_ms: Annotated[int, Meta(ge=0, le=MAX_INTERVAL_MS)] = 0
+
+
 @api.put(
     f"{SUBSCRIPTION}/checkpoint",
     Permission.CONSUME,
@@ -714,11 +725,16 @@ def release_blocked_key(
     audit="subscription.create",
 )
 def hold_checkpoint(
-    topic: TopicName, subscription: str, body: ReaderCheckpointBody, subject: Subject
+    topic: TopicName, subscription: str, body: HoldBody, subject: Subject
 ) -> rest.RetentionHold:
     """Retain the messages after a checkpoint, in a CHECKPOINT subscription without consumers."""
     skipped = checkpoints.hold(
-        name=topic, subscription=subscription, checkpoint=body.to_checkpoint(), subject=subject
+        name=topic,
+        subscription=subscription,
+        checkpoint=body.to_checkpoint(),
+        engine=body.engine,
+        interval_ms=body.interval_ms,
+        subject=subject,
     )
     return {"skippedSegmentIds": skipped}
 

@@ -11,6 +11,7 @@ from scalable.domain.errors import InvalidParameter
 from scalable.domain.names import TopicName
 from scalable.domain.strict_json import load_shallow_json
 from scalable.domain.subscriptions.checkpoint import Checkpoint, checkpoint_from_json
+from scalable.domain.subscriptions.jobs import Engine
 from scalable.wire import rest
 
 Kind = Literal["STREAM", "QUEUE", "CHECKPOINT"]
@@ -134,13 +135,23 @@ class SubscriptionAdmin(RestClient):
         """
         return self._result(rest.Assignments, "GET", _path(topic, subscription, "assignments"))
 
-    def hold_checkpoint(self, topic: TopicName | str, subscription: str, checkpoint: Checkpoint) -> list[int]:
+    def hold_checkpoint(
+        self,
+        topic: TopicName | str,
+        subscription: str,
+        checkpoint: Checkpoint,
+        *,
+        engine: Engine | None = None,
+        interval_ms: int = 0,
+    ) -> list[int]:
         """Retain the messages after a checkpoint, for a reader that uses `read_batches`.
 
         Args:
             topic: The topic name.
             subscription: A CHECKPOINT subscription to create or move. Delete it to release the messages.
             checkpoint: The position from which the reader would resume.
+            engine: Shows the reader as a job of this engine, which counts as running for the next minute.
+            interval_ms: The time between the job's triggers or checkpoints, at most a day.
 
         Returns:
             The checkpoint's segments in which unread messages had already been deleted.
@@ -151,7 +162,8 @@ class SubscriptionAdmin(RestClient):
             TopicDeleted: The topic was recreated.
             DatabaseRolledBack: Messages before the checkpoint were lost.
         """
-        body = self._json("PUT", _path(topic, subscription, "checkpoint"), json=checkpoint.to_json())
+        hold = {**checkpoint.to_json(), "engine": engine, "intervalMs": interval_ms}
+        body = self._json("PUT", _path(topic, subscription, "checkpoint"), json=hold)
         return list(body["skippedSegmentIds"])
 
     def get_subscription_replication(

@@ -12,6 +12,7 @@ from scalable.domain.keyspace import bucket_hash
 from scalable.domain.sizing import CATCH_UP_SECONDS
 from scalable.domain.subscriptions.balance import MIN_HOT_MESSAGES
 from scalable.domain.subscriptions.blocked_keys import MANY_KEYS, BlockedKey, PendingCounts
+from scalable.domain.subscriptions.jobs import StreamJob
 from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.domain.subscriptions.pending import Bound
 
@@ -27,6 +28,8 @@ Obstacle = Literal["sole_consumer", "exclusive", "encrypted_batches", "checkpoin
 """What keeps consumers from sharing a segment."""
 Cause = Literal[
     "no_consumers",
+    "stopped_job",
+    "slow_job",
     "disconnected_consumer",
     "blocked_limit",
     "failing_keys",
@@ -147,6 +150,7 @@ class Lag:
     suggested_consumers: int
     capacity: float
     clears_in_seconds: int | None
+    job: StreamJob | None = None
 
     def update(self, known: Explanation | None) -> Explanation:
         """Keep a cause that the key ranges have shown. Otherwise, find one in the current rates."""
@@ -155,6 +159,8 @@ class Lag:
         return replace(self._explain_by_rates(), watch=known.watch if known else None)
 
     def _explain_by_rates(self) -> Explanation:
+        if self.job:
+            return Explanation("slow_job" if self.job.is_running else "stopped_job")
         if not self.consumers:
             return Explanation("no_consumers")
         if self.suggested_consumers > self.consumers:

@@ -22,6 +22,7 @@ from scalable.domain.errors import (
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import Ownership, SubscriptionType
 from scalable.domain.subscriptions.checkpoint import Checkpoint, Resumption, SegmentExtent, Skipped, resume
+from scalable.domain.subscriptions.jobs import Engine
 from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.domain.topics import Layout
 from scalable.metadata import subscriptions, topics
@@ -183,7 +184,13 @@ def join(
 
 @transaction.atomic
 def hold(
-    *, name: TopicName, subscription: str, checkpoint: Checkpoint, subject: Subject | None = None
+    *,
+    name: TopicName,
+    subscription: str,
+    checkpoint: Checkpoint,
+    engine: Engine | None = None,
+    interval_ms: int = 0,
+    subject: Subject | None = None,
 ) -> list[int]:
     """Move a group without consumers to a checkpoint, in either direction. Create it if necessary.
 
@@ -220,7 +227,7 @@ def hold(
     if any(position < floors[key] for key, position in moves.items()):
         subscriptions.clear_checkpoint_positions(locked.subscription_id)
         reconcile_after_seek(locked, segment_ids=set(resumption.positions), ended=resumption.ended)
-    subscriptions.mark_active(locked.subscription_id)
+    subscriptions.record_hold(locked.subscription_id, engine, interval_ms)
     if moves:
         schedule_measurement_on_commit(topic.incarnation)
     return [each.segment_id for each in resumption.skipped if each.segment_id in checkpoint.positions]

@@ -77,6 +77,7 @@ def _to_lag(summary: SubscriptionSummary) -> Lag:
         suggested_consumers=summary.suggested_consumers,
         capacity=summary.consumer_capacity,
         clears_in_seconds=summary.clears_in_seconds,
+        job=None if summary.consumers else summary.job,
     )
 
 

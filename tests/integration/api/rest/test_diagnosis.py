@@ -23,6 +23,7 @@ from scalable.models import (
     Process,
     ReplicationLink,
     Schedule,
+    Subscription,
     Topic,
     TopicStats,
 )
@@ -114,6 +115,26 @@ def subscription_row(rest: Rest) -> tuple[str, bool]:
     (row,) = rest.json("/admin/v2/scalable-subscriptions")["subscriptions"]
     assert rest.json("/admin/v2/scalable-stats")["laggingCount"] == row["lagging"]
     return row["status"], row["lagging"]
+
+
+def test_job_lags_only_after_two_intervals_or_when_it_stops(rest: Rest) -> None:
+    fill(rest, ORDERS, 5)
+    hold = {"incarnation": Topic.objects.get(name="orders").pk, "positions": {}, "engine": "spark"}
+    path = f"{ORDERS}/subscriptions/job/checkpoint"
+    call(rest, "PUT", path, {**hold, "intervalMs": 60_000})
+    age_messages(120)
+    assert (causes(rest), subscription_row(rest)) == ([], ("healthy", False))
+    job = rest.json(f"{ORDERS}/stats/summary")["subscriptions"][0]["job"]
+    assert (job["engine"], job["running"], job["intervalMs"]) == ("spark", True, 60_000)
+
+    Subscription.objects.update(job_seen_at=F("job_seen_at") - timedelta(seconds=61))
+    assert (causes(rest), subscription_row(rest)) == (["stopped_job"], ("lag", True))
+
+    call(rest, "PUT", path, {**hold, "intervalMs": 1_000})
+    (problem,) = diagnose(rest)
+    assert problem["details"]["cause"] == "slow_job"
+    assert problem["summary"].endswith("5 unacknowledged messages. Its Spark job is running.")
+    assert rest.call("PUT", path, {**hold, "engine": "storm"}).status_code == 400
 
 
 @pytest.mark.slow
