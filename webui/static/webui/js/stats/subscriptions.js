@@ -3,6 +3,7 @@
 import { statusPill } from "../diagnosis/problems.js";
 import { format, h, pill, topicUrl } from "../kit/index.js";
 
+const ENGINES = { spark: "Spark", flink: "Flink", beam: "Beam" };
 const TYPES = { STREAM: "Stream", QUEUE: "Queue", CHECKPOINT: "Checkpoint" };
 
 export const subscriptionUrl = ({ topic, name }) => topicUrl(topic, "subscriptions", { subscription: name });
@@ -13,6 +14,14 @@ export const typeLabel = ({ type, exclusive }) => (exclusive ? "Exclusive stream
 export const lagLabel = ({ lagMs, lagging }) =>
   lagging ? pill(format.duration(lagMs), "warning") : format.duration(lagMs);
 
+export const jobLabel = ({ engine }) => `${ENGINES[engine]} job`;
+export const lastSeen = ({ lastSeenAtMs }) => `Seen ${format.relative(lastSeenAtMs)}`;
+
+function readers({ job, consumerCount }) {
+  if (!job || consumerCount > 0) return format.number(consumerCount);
+  return [jobLabel(job), h("p", { class: "muted small" }, lastSeen(job))];
+}
+
 function clearsIn({ lagging, clearsInSeconds }) {
   if (!lagging) return "–";
   return clearsInSeconds === null ? "Not shrinking" : `about ${format.duration(clearsInSeconds * 1000)}`;
@@ -22,7 +31,8 @@ function status(row) {
   if (row.problem) return statusPill(row);
   if (row.msgBacklog === null) return pill("Not measured yet");
   if (row.lagMs === null) return pill("Lag unknown");
-  return statusPill(row) ?? (row.consumerCount > 0 ? pill("Keeping up", "success") : pill("No consumers"));
+  if (row.consumerCount > 0 || row.job?.running) return statusPill(row) ?? pill("Keeping up", "success");
+  return statusPill(row) ?? pill(row.job ? "Job stopped" : "No consumers");
 }
 
 export const subscriptionColumns = {
@@ -45,11 +55,11 @@ export const subscriptionColumns = {
   },
   status: { label: "Status", cell: status },
   type: { label: "Type", cell: typeLabel },
-  consumers: { label: "Consumers", numeric: true, cell: (row) => format.number(row.consumerCount) },
+  consumers: { label: "Consumers", numeric: true, cell: readers },
   suggested: {
     label: "Needed",
     numeric: true,
-    cell: (row) => format.number(row.suggestedConsumers),
+    cell: (row) => (row.job && row.consumerCount === 0 ? "–" : format.number(row.suggestedConsumers)),
   },
   rate: {
     label: "Acknowledged",

@@ -17,7 +17,7 @@ import {
   timeChart,
 } from "../kit/index.js";
 import { HISTORY_INTERVAL_MS, loadHistory, timeAxis, withTimes } from "../stats/history.js";
-import { isReserved, typeLabel } from "../stats/subscriptions.js";
+import { isReserved, jobLabel, lastSeen, typeLabel } from "../stats/subscriptions.js";
 import { watchAnnotations } from "./annotations.js";
 import { showBlockedKeys } from "./blocked_keys.js";
 import { consumerLink, hashShare, showKeyRanges } from "./key_ranges.js";
@@ -38,6 +38,7 @@ const shortList = (items) =>
 const lagChart = timeChart(byId("lag-chart"), { label: "Lag", formatValue: format.duration, heightPx: 170 });
 const backlogChart = timeChart(byId("backlog-chart"), { label: "Backlog", heightPx: 170 });
 byId("subscription-charts").after(watchAnnotations());
+let job;
 const consumers = localTable(byId("consumers"), {
   label: "Consumers",
   prefix: "consumers-",
@@ -62,12 +63,14 @@ const consumers = localTable(byId("consumers"), {
       cell: (row) => [row.address ?? "–", h("p", { class: "muted small" }, row.clientVersion)],
     },
   ],
-  empty: () =>
-    emptyState({
+  empty() {
+    if (job) return emptyState({ icon: "activity", title: `Held by a ${jobLabel(job)}`, text: lastSeen(job) });
+    return emptyState({
       icon: "unplug",
       title: params.get("consumer") ? "This consumer is not connected" : "No consumers connected",
       actions: !config.attached && button("View code samples", { href: topic.url("connect") }),
-    }),
+    });
+  },
 });
 let shownKey;
 let shownStats;
@@ -129,6 +132,7 @@ function showHistory(history) {
 export function showSubscription(summary) {
   const key = summary && `${typeLabel(summary)} ${summary.name}`;
   problem = summary?.problem;
+  job = summary?.job;
   render(byId("subscription-problem"), problem && problemBanner(problem));
   if (key === shownKey) {
     if (shownStats) showStats(summary.name, shownStats);
