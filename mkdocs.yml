@@ -63,6 +63,7 @@ nav:
           - how-to/tracing.md
           - how-to/testing.md
           - how-to/spark-connector.md
+          - how-to/beam.md
       - Manage topics:
           - how-to/manage-topics.md
           - how-to/messages.md
@@ -140,6 +141,7 @@ nav:
           - design/controller.md
           - design/delivery.md
           - design/ordered-delivery.md
+          - design/connectors.md
           - design/stream-reads.md
           - design/commit-timestamps.md
           - design/queues.md

@@ -23,6 +23,8 @@ LOCKS: dict[str, tuple[str, tuple[str, ...]]] = {
     "dev": ("locks/dev.in", ("server", "local")),
 }
 """Maps each lock to its source, and to the locks that are installed with it, whose packages it omits."""
+BEAM_SOURCE = "locks/beam.in"
+"""Locked on its own, together with the client's dependencies."""
 
 
 def lock_path(name: str) -> Path:
@@ -51,6 +53,13 @@ def main(argv: Sequence[str]) -> None:
             needed = entries(_compile(source, "--constraints", versions, "--generate-hashes"))
             header = f"# Generated from {source} by `./run lock`. Do not edit.\n"
             lock_path(name).write_text(header + "".join(each for each in needed if each not in omitted))
+    _lock_beam(argv)
+
+
+def _lock_beam(argv: Sequence[str]) -> None:
+    path = lock_path("beam")
+    text = _compile(BEAM_SOURCE, "pyproject.toml", "--generate-hashes", "--output-file", path, *argv)
+    path.write_text(f"# Generated from {BEAM_SOURCE} by `./run lock`. Do not edit.\n{text}")
 
 
 if __name__ == "__main__":

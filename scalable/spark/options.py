@@ -9,31 +9,31 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
 from difflib import get_close_matches
-from typing import Annotated, Any, Literal, cast
+from typing import Any, ClassVar, Literal, cast
 from uuid import uuid4
 
 import msgspec
 
 from scalable.client.credentials import Token, TokenFile, environment_token
 from scalable.client.names import resolve_topic
+from scalable.client.reading.topics import (
+    DEFAULT_MAX_BYTES,
+    DEFAULT_RETRY_TIMEOUT_SECONDS,
+    Offsets,
+    Position,
+    ReadOptions,
+)
 from scalable.domain.names import TopicName, validate_part
 from scalable.domain.producers import DeduplicationExpiry
 from scalable.domain.strict_json import load_shallow_json
 from scalable.domain.subscriptions.checkpoint import Checkpoint, checkpoint_from_json
 
 FORMAT = "scalable-topic"
-DEFAULT_MAX_MESSAGES = 10_000
-DEFAULT_MAX_BYTES = 4 * 1024 * 1024
-DEFAULT_RETRY_TIMEOUT_SECONDS = 60
+MAX_EPOCH = 2**29 - 1
 DEFAULT_TRANSACTION_TIMEOUT_SECONDS = 300
 PRODUCER_NAME = re.compile(r"[a-zA-Z0-9._:-]{1,100}")
 COMPRESSIONS = ("zstd", "none")
 Compression = Literal["none", "zstd"]
-EARLIEST_OFFSET = -2
-Offsets = dict[int, Annotated[int, msgspec.Meta(ge=EARLIEST_OFFSET)]]
-"""Offsets by segment id, in Kafka's notation: -1 is the end of a segment and -2 is its start."""
-Position = Literal["earliest", "latest"] | int | Checkpoint | Offsets
-"""An int is a storage time in Unix milliseconds."""
 
 _COMMON = ("url", "topic", "token", "tokenFile", "retryTimeoutSeconds")
 _SOURCE = (
@@ -47,7 +47,7 @@ _SOURCE = (
 _SINK = (
     *_COMMON,
     *("checkpointLocation", "queryName"),  # Spark's own options for a stream, which it passes on.
-    *("orderBy", "producer", "compression", "kafka.compression.type"),
+    *("orderBy", "producer", "epoch", "compression", "kafka.compression.type"),
     *("transactional", "transactionTimeoutSeconds"),
 )
 _HINTS = {
@@ -78,7 +78,7 @@ class DriverTokenFile:
 
 
 @dataclass(frozen=True, slots=True)
-class SourceOptions:
+class SourceOptions(ReadOptions):
     """Validated reader options. Spark pickles them and sends them to the executors.
 
     Attributes:
@@ -87,21 +87,20 @@ class SourceOptions:
         max_messages: The limit of a micro-batch: in all if `is_total_limit`, otherwise per segment.
     """
 
+    SKIP_OPTION: ClassVar[str] = "failOnDataLoss=false"
+
     topics: Mapping[TopicName, str]
     is_list: bool
     url: str
-    token: Token
-    retry_timeout_seconds: int
+    token: Token = field(repr=False)
     starting: Mapping[TopicName, Position]
     ending: Mapping[TopicName, Position]
-    max_messages: int
+    max_messages: int | None
     is_total_limit: bool
-    max_bytes: int
     min_partitions: int
     max_partition_messages: int
     hold_retention: bool
     subscription: str | None
-    fail_on_data_loss: bool
 
     @property
     def first_topic(self) -> TopicName:
@@ -121,6 +120,7 @@ class SinkOptions:
     url: str
     token: Token
     producer: str | None
+    epoch: int
     compression: Compression
     order: tuple[str, ...]
     timeout_seconds: int
@@ -153,7 +153,7 @@ def source_options(given: Mapping[str, str]) -> SourceOptions:
         retry_timeout_seconds=_positive_int(options, "retryTimeoutSeconds", DEFAULT_RETRY_TIMEOUT_SECONDS),
         starting=starting,
         ending=ending,
-        max_messages=_positive_int(options, limit, DEFAULT_MAX_MESSAGES),
+        max_messages=_positive_int(options, limit, 1) if limit in options else None,
         is_total_limit=limit == "maxOffsetsPerTrigger",
         max_bytes=_positive_int(options, "maxBytesPerRequest", DEFAULT_MAX_BYTES),
         min_partitions=_positive_int(options, "minPartitions", 1),
@@ -179,7 +179,13 @@ def sink_options(given: Mapping[str, str], *, named_by_query: bool) -> SinkOptio
         raise ValueError(
             f"Invalid producer name {producer!r}. Use 1 to 100 of the characters a-z A-Z 0-9 . _ : -"
         )
+    if "epoch" in options and (named_by_query or producer is None):
+        raise ValueError("epoch applies only to a batch write that sets producer, as in foreachBatch.")
+    epoch = options.get("epoch", "0")
+    if not re.fullmatch(r"[0-9]{1,9}", epoch) or int(epoch) > MAX_EPOCH:
+        raise ValueError(f"epoch must be an integer from 0 to {MAX_EPOCH}, not {epoch!r}.")
     return SinkOptions(
+        epoch=int(epoch),
         topic=resolve_topic(options["topic"]),
         url=_url(options).rstrip("/"),
         token=token,

@@ -7,6 +7,9 @@ This only works if a retry sees the same rows in the same order. `by_key` fixes 
 of cluster size, and is required for streams and for batches that set `producer`. A shuffle does not
 preserve order, so each task sorts its rows: by the `orderBy` columns, then by the rest.
 
+A batch that sets `producer` could be given other rows the next time. Its sequence ids therefore start at a
+digest of the rows, so that the last stored id tells whether they are the same.
+
 An abort does not free sequence ids. A transactional write therefore derives them from the attempt number
 instead of the epoch.
 
@@ -19,11 +22,13 @@ import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import chain, repeat
 from typing import Any
 from uuid import uuid4
 
+import mmh3
+import msgspec
 import pyarrow as pa
 import pyarrow.compute as pc
 from pyspark import TaskContext
@@ -36,7 +41,7 @@ from pyspark.sql.datasource import (
 )
 from pyspark.sql.types import StructType
 
-from scalable.client import AsyncProducer, AsyncTransactionClient, OutgoingMessage
+from scalable.client import Admin, AsyncProducer, AsyncTransactionClient, OutgoingMessage
 from scalable.domain.subscriptions.checkpoint import Checkpoint
 from scalable.spark import transactions
 from scalable.spark.options import SinkOptions
@@ -47,6 +52,8 @@ DEFAULT_PARTS = 8
 MAX_PARTS = 255
 MAX_ROWS = 2**26
 """Row limit per partition and epoch."""
+EPOCH_SEQUENCES = (MAX_PARTS + 1) * MAX_ROWS
+SOURCE_ORDER = ("segment_id", "offset")
 PART = "producer_part"
 """The column in which `by_key` records a row's partition and the partition count."""
 COLUMNS: Mapping[str, frozenset[str]] = {
@@ -99,6 +106,34 @@ class EpochPartition:
         raise ValueError(f"This write started with {parts} parts and cannot resume with {self.parts}.")
 
 
+@dataclass(slots=True)
+class Fingerprint:
+    """Identifies the rows of a named batch's partition, in whatever order they arrive."""
+
+    producer: str
+    digest: int
+    rows: int = 0
+
+    def add(self, table: pa.Table) -> None:
+        columns = (
+            each.cast(pa.int64()) if pa.types.is_timestamp(each.type) else each for each in table.columns
+        )
+        rows = zip(*(each.to_pylist() for each in columns), strict=True)
+        self.digest += sum(map(mmh3.hash128, map(msgspec.msgpack.encode, rows)))
+        self.rows += table.num_rows
+
+    def sequences(self, number: int, size: int) -> range:
+        """Place the rows among the `size` sequence ids that the epoch or attempt with this number has."""
+        first = number * size + self.digest % (size - self.rows + 1)
+        return range(first, first + self.rows)
+
+    def mismatch(self) -> ValueError:
+        return ValueError(
+            f"Producer {self.producer} has already written other rows, or used other parts or a later"
+            " epoch. Give each data set its own producer name, or a higher value of the option epoch."
+        )
+
+
 class _Writer:
     """Validates the write on the driver and carries the options to the executors."""
 
@@ -107,6 +142,7 @@ class _Writer:
     ) -> None:
         _require_append(overwrite)
         _require_columns(schema, options.order)
+        options = replace(options, order=options.order or _default_order(schema.names))
         if repeatable and PART not in schema.names:
             raise ValueError(f"The column {PART} is missing. Call by_key() as the last step before writing.")
         self._options, self._repeatable = options, repeatable
@@ -114,7 +150,9 @@ class _Writer:
         is_single = options.transactional and not repeatable
         self._single_attempt = transactions.begin_single_attempt(options) if is_single else None
 
-    def _write(self, name: str, epoch: int, batches: Iterator[pa.RecordBatch]) -> WriteResult:
+    def _write(
+        self, name: str, epoch: int, batches: Iterator[pa.RecordBatch], *, compare: bool = False
+    ) -> WriteResult:
         options = self._options
         tables = (pa.Table.from_batches([batch]) for batch in batches if batch.num_rows)
         if (first := next(tables, None)) is None:
@@ -122,16 +160,29 @@ class _Writer:
         parts = first[PART][0]["parts"].as_py() if PART in first.column_names else 0
         partition = EpochPartition(epoch, _task().partitionId(), parts)
         keys = _sort_keys(first.column_names, options.order)
-        with sorted_tables(_prepare(chain([first], tables), partition), keys) as rows:
+        fingerprint = Fingerprint(name, digest=mmh3.hash128(f"{parts} {keys}")) if compare else None
+        versions: set[int] = set()
+
+        def inspect(table: pa.Table) -> pa.Table:
+            if fingerprint:
+                fingerprint.add(table.select(keys))
+            if "schema_version" in table.column_names:
+                versions.update(table["schema_version"].unique().drop_null().to_pylist())
+            return table
+
+        with sorted_tables(map(inspect, _prepare(chain([first], tables), partition)), keys) as rows:
+            _require_schemas(options, versions)
             if not options.transactional:
-                return asyncio.run(_send(options, f"{name}-{partition.part}", partition, rows))
+                return asyncio.run(_send(options, f"{name}-{partition.part}", partition, rows, fingerprint))
             attempt = self._single_attempt or transactions.join_attempt(
                 options, name, epoch, self._attempt_key
             )
-            if attempt is None:
-                return WriteResult(0)
-            # The name differs because the two modes number their rows differently.
-            return asyncio.run(_send(options, f"{name}-t{partition.part}", partition, rows, attempt))
+            producer = f"{name}-t{partition.part}"  # The two modes number their rows differently.
+            if attempt is not None:
+                return asyncio.run(_send(options, producer, partition, rows, fingerprint, attempt))
+            if fingerprint:
+                asyncio.run(_require_committed(options, producer, fingerprint))
+            return WriteResult(0)
 
     def _commit(self, messages: Sequence[WriterCommitMessage | None]) -> None:
         results = [message for message in messages if isinstance(message, WriteResult)]
@@ -150,7 +201,9 @@ class TopicWriter(_Writer, DataSourceArrowWriter):
 
     def write(self, iterator: Iterator[pa.RecordBatch]) -> WriteResult:
         """Publish one partition from an executor and wait until it is stored durably."""
-        return self._write(str(self._options.producer), 0, iterator)
+        return self._write(
+            str(self._options.producer), self._options.epoch, iterator, compare=self._repeatable
+        )
 
     def commit(self, messages: list[WriterCommitMessage | None]) -> None:
         self._commit(messages)
@@ -158,7 +211,7 @@ class TopicWriter(_Writer, DataSourceArrowWriter):
     def abort(self, messages: list[WriterCommitMessage | None]) -> None:
         if self._options.transactional:
             name = self._options.producer if self._repeatable else None
-            transactions.abort(self._options, self._transaction_ids(messages), name, 0)
+            transactions.abort(self._options, self._transaction_ids(messages), name, self._options.epoch)
 
 
 class TopicStreamWriter(_Writer, DataSourceStreamArrowWriter):
@@ -218,11 +271,31 @@ def _require_columns(schema: StructType, order: Sequence[str]) -> None:
                 f"The column {name} is missing. Available columns: {', '.join(fields) or 'none'}."
             )
     for name, kind in fields.items():
-        if name in order and name not in COLUMNS:
+        if name in (*order, *SOURCE_ORDER) and name not in COLUMNS:
             continue
-        if kind not in COLUMNS.get(name, frozenset()):
-            expected = " or ".join(sorted(COLUMNS.get(name, ()))) or f"one of {', '.join(COLUMNS)}"
-            raise ValueError(f"The column {name} is {kind}, but must be {expected}.")
+        if name not in COLUMNS:
+            raise ValueError(f"The column {name} is not one of {', '.join(COLUMNS)}. Drop or rename it.")
+        if kind not in COLUMNS[name]:
+            raise ValueError(f"The column {name} is {kind}. Cast it to {' or '.join(sorted(COLUMNS[name]))}.")
+
+
+def _default_order(columns: Sequence[str]) -> tuple[str, ...]:
+    if set(SOURCE_ORDER) <= set(columns):
+        return SOURCE_ORDER
+    if "key" in columns:
+        raise ValueError(
+            "The order of each key's rows is not defined. Keep the source's columns segment_id and offset, or"
+            " name the columns to sort by in the option orderBy. If any order will do, set orderBy to key."
+        )
+    return ()
+
+
+def _require_schemas(options: SinkOptions, versions: set[int]) -> None:
+    """Raise SchemaNotFound for a version that no reader of the topic could decode."""
+    if versions:
+        with Admin(options.url, options.token, retry_timeout_seconds=options.timeout_seconds) as admin:
+            for version in versions:
+                admin.get_schema(options.topic, version)
 
 
 def _task() -> TaskContext:
@@ -240,6 +313,7 @@ def _property(name: str) -> str:
 
 
 def _sort_keys(columns: Sequence[str], order: Sequence[str]) -> list[str]:
+    order = [*order, *(name for name in SOURCE_ORDER if name in columns and name not in order)]
     keys = [*order, *sorted(set(columns) - {PART, *order})]
     return [_PROPERTIES_TEXT if key == "properties" else key for key in keys]
 
@@ -272,6 +346,7 @@ async def _send(
     name: str,
     partition: EpochPartition,
     tables: Iterable[pa.Table],
+    fingerprint: Fingerprint | None = None,
     attempt: Attempt | None = None,
 ) -> WriteResult:
     """Publish all rows and raise the first send error.
@@ -287,7 +362,13 @@ async def _send(
         asyncio.timeout(None) as timeout,
     ):
         transaction = None if attempt is None else client.join(attempt.transaction_id)
-        if partition.parts and attempt is None:
+        if fingerprint:
+            number, size = (attempt.number, MAX_ROWS) if attempt else (partition.epoch, EPOCH_SEQUENCES)
+            sequences = fingerprint.sequences(number, size)
+            if producer.last_sequence >= number * size and producer.last_sequence not in sequences:
+                raise fingerprint.mismatch()
+            first_sequence = sequences.start
+        elif partition.parts and attempt is None:
             partition.require_after(producer.last_sequence)
         for chunk in (chunk for table in tables for chunk in table.to_batches(ROWS_PER_CHUNK)):
             timeout.reschedule(now() + options.timeout_seconds)
@@ -300,6 +381,13 @@ async def _send(
         await producer.flush()
         await asyncio.gather(*receipts)
     return WriteResult(rows, producer.checkpoint(), None if attempt is None else attempt.transaction_id)
+
+
+async def _require_committed(options: SinkOptions, name: str, fingerprint: Fingerprint) -> None:
+    """Raise ValueError unless the producer's last attempt wrote these rows."""
+    async with _open_producer(options, name) as producer:
+        if producer.last_sequence % MAX_ROWS != fingerprint.sequences(0, MAX_ROWS)[-1]:
+            raise fingerprint.mismatch()
 
 
 @asynccontextmanager

@@ -9,9 +9,9 @@ directory. Its subscription only holds back retention.
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
-from dataclasses import replace
+import weakref
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any
 from uuid import uuid4
 
@@ -25,19 +25,29 @@ from pyspark.sql.streaming.datasource import (
 )
 from pyspark.sql.types import StructType
 
-from scalable.domain.errors import ReadOnly
+from scalable.client.reading.planner import Checkpoints, Extents, plan_step
+from scalable.client.reading.slices import (
+    SegmentSlice,
+    divide,
+    group_by_lineage,
+    plan_range,
+    read_slice,
+    slices_between,
+)
+from scalable.client.reading.topics import SourceTopic, TopicExtents
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.checkpoint import Checkpoint
+from scalable.spark.holds import QueryHold
 from scalable.spark.options import FORMAT, SourceOptions, parse_offset, sink_options, source_options
+from scalable.spark.rows import SCHEMA, to_rows
 from scalable.spark.sink import TopicStreamWriter, TopicWriter
-from scalable.spark.slices import SCHEMA, SegmentSlice, divide, read_slice, slices_between
-from scalable.spark.topics import SourceTopic, TopicExtents, get_admin
 
-HOLD_INTERVAL_SECONDS = 5.0
-"""How often a streaming query moves its subscription. This also keeps the subscription from expiring."""
 
-Checkpoints = Mapping[TopicName, Checkpoint]
-Extents = Mapping[TopicName, TopicExtents]
+@dataclass
+class Task(InputPartition):
+    """The slices that one Spark task reads, in order."""
+
+    slices: Sequence[SegmentSlice]
 
 
 class ScalableTopicSource(DataSource):
@@ -63,7 +73,8 @@ class ScalableTopicSource(DataSource):
 
     def streamWriter(self, schema: StructType, overwrite: bool) -> TopicStreamWriter:
         options = sink_options(self.options, named_by_query=True)
-        return TopicStreamWriter(options, schema, overwrite=overwrite, repeatable=True)
+        # Complete mode asks to overwrite. As in Kafka's sink, it appends the whole result each time.
+        return TopicStreamWriter(options, schema, overwrite=False, repeatable=True)
 
 
 class TopicReader(DataSourceReader):
@@ -77,17 +88,13 @@ class TopicReader(DataSourceReader):
 
         Raises DataLoss, TopicChanged, DatabaseRolledBack, or InvalidParameter if a checkpoint is invalid.
         """
-        slices: list[SegmentSlice] = []
-        for name in self._options.topics:
-            topic = SourceTopic(self._options, name)
-            extents = topic.fetch_extents()
-            slices += slices_between(name, topic.find_start(extents), topic.find_end(extents))
-        # Spark would add a default partition to an empty list.
-        return divide(self._options, slices) or [SegmentSlice(self._options.first_topic, 0, 0, 0, 0)]
+        options, slices = self._options, []
+        for name in options.topics:
+            slices += plan_range(SourceTopic(options, name), options.starting[name], options.ending[name])
+        return _divide(options, slices) or [Task([])]  # Spark would add a default partition to an empty list.
 
     def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
-        assert isinstance(partition, SegmentSlice)
-        return read_slice(self._options, partition)
+        return _read(self._options, partition)
 
 
 class TopicStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
@@ -100,7 +107,8 @@ class TopicStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         self._topics = {name: SourceTopic(options, name) for name in options.topics}
         self._target: Extents | None = None
         self._generated_name = f"spark-{uuid4().hex[:12]}"
-        self._hold_due_at = 0.0
+        self._extents: Extents = {}
+        self._hold: QueryHold | None = None
 
     def initialOffset(self) -> dict[str, Any]:
         """Resolve the starting option for a new query.
@@ -114,11 +122,11 @@ class TopicStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         starting = self._options.starting[name]
         if isinstance(starting, int) and starting > time.time() * 1000:
             raise ValueError("A stream cannot start in the future. Set an earlier startingTimestamp.")
-        return self._topics[name].find_start(extents)
+        return self._topics[name].find_start(starting, extents)
 
     def getDefaultReadLimit(self) -> ReadLimit:
-        """Limit the messages per trigger, so that a backlog is read in bounded steps."""
-        return ReadMaxRows(self._options.max_messages)
+        limit = self._options.max_messages
+        return ReadAllAvailable() if limit is None else ReadMaxRows(limit)
 
     def latestOffset(self, start: dict[str, Any], limit: ReadLimit) -> dict[str, Any]:
         """Return the offset at which the next micro-batch ends, and retain the messages from `start`.
@@ -128,80 +136,62 @@ class TopicStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         """
         extents = self._target or self._fetch_extents()
         starts = {name: each for name, each in self._to_checkpoints(start).items() if name in extents}
-        for name, checkpoint in starts.items():
-            self._topics[name].require_same_history(checkpoint, extents[name])
-            self._topics[name].report_pruned(checkpoint, extents[name])  # The executors report other gaps.
         # A topic that was added to `subscribe` needs a start in Spark's log, so this micro-batch is empty.
         added = {name: self._start(name, each) for name, each in extents.items() if name not in starts}
-        ends = starts if added else self._plan(starts, extents, limit)
+        ends = starts if added else self._plan(starts, extents, _max_messages(limit))
         offset = self._to_offset({**ends, **added})
         if not self._options.hold_retention:
             return offset
         subscription = self._options.subscription or start.get("subscription", self._generated_name)
         is_pruned = any(starts[name].positions.keys() - extents[name].segments.keys() for name in starts)
         is_finished = self._target is not None and ends == starts
-        if is_pruned or is_finished or time.monotonic() >= self._hold_due_at:
-            self._hold(subscription, {**starts, **added})
+        held = {**starts, **added}
+        self._open_hold(subscription, held).on_trigger(held, is_urgent=is_pruned or is_finished)
         return {**offset, "subscription": subscription}
 
-    def _plan(self, starts: Checkpoints, extents: Extents, limit: ReadLimit) -> Checkpoints:
-        """Advance all segments to the same time.
+    def _plan(self, starts: Checkpoints, extents: Extents, limit: int | None) -> Checkpoints:
+        if self._options.is_total_limit:
+            return plan_step(self._options, starts, extents, max_messages=limit)
+        return plan_step(self._options, starts, extents, max_segment_messages=limit)
 
-        Otherwise a quiet segment would move the watermark past the backlog of a busy one, or past children
-        that are waiting for their parent.
-        """
-        max_messages = _max_messages(limit)
-        if max_messages is not None and self._options.is_total_limit:
-            max_messages = _fair_share(max_messages, _backlogs(starts, extents))
-        ends = {
-            name: replace(
-                start.advance(extents[name].segments, max_messages=max_messages),
-                timeline=extents[name].timeline,
-            )
-            for name, start in starts.items()
-        }
-        if not (behind := [name for name, end in ends.items() if _is_behind(end, extents[name])]):
-            return ends
-        aligned = {
-            name: replace(ends[name], positions=_not_before(starts[name], end))
-            for name, end in self._align(ends, behind).items()
-        }
-        # If the database clock was set back, a child can look older than its parent.
-        return ends if aligned == starts else aligned
+    def _open_hold(self, subscription: str, checkpoints: Checkpoints) -> QueryHold:
+        if self._hold is None:
+            self._hold = QueryHold(self._options, subscription, checkpoints)
+            weakref.finalize(self, self._hold.close)
+        return self._hold
 
-    def _align(self, ends: Checkpoints, behind: Sequence[TopicName]) -> Checkpoints:
-        """Move the ends back to the millisecond in which the oldest message after them was stored."""
-        admin = get_admin(self._options)
-        if len(ends) == 1:  # This takes one request instead of two.
-            return {name: admin.align_checkpoint(name, end) for name, end in ends.items()}
-        times = (admin.find_oldest_unread(name, ends[name])["storedAtMs"] for name in behind)
-        if (oldest_ms := min(filter(None, times), default=None)) is None:
-            return ends
-        return {name: self._topics[name].cut(end, oldest_ms + 1) for name, end in ends.items()}
-
-    def _hold(self, subscription: str, checkpoints: Checkpoints) -> None:
-        self._hold_due_at = time.monotonic() + HOLD_INTERVAL_SECONDS
-        for name, checkpoint in checkpoints.items():
-            with suppress(ReadOnly):  # A read-only server deletes no messages.
-                get_admin(self._options).hold_checkpoint(name, subscription, checkpoint)
+    def stop(self) -> None:
+        if self._hold is not None:
+            self._hold.close()
 
     def prepareForTriggerAvailableNow(self) -> None:
         """Make the query stop at the topics' current end offsets."""
         self._target = self._fetch_extents()
 
     def partitions(self, start: dict[str, Any], end: dict[str, Any]) -> Sequence[InputPartition]:
-        """Return the slices between the offsets, whichever topics the options name by now."""
-        starts, slices = self._to_checkpoints(start), []
+        """Return the tasks between the offsets, whichever topics the options name by now.
+
+        As in Kafka's connector, one task reads all of a key's messages, unless an option asks for more tasks.
+        """
+        options, starts = self._options, self._to_checkpoints(start)
+        if options.hold_retention and "subscription" in end:  # A restart replays before its first trigger.
+            self._open_hold(options.subscription or end["subscription"], starts)
+        groups: list[list[SegmentSlice]] = []
         for name, checkpoint in self._to_checkpoints(end).items():
-            slices += slices_between(name, starts.get(name, checkpoint), checkpoint)
-        return divide(self._options, slices)
+            if slices := slices_between(name, starts.get(name, checkpoint), checkpoint):
+                extents = self._extents.get(name) or SourceTopic(options, name).fetch_extents()
+                groups += group_by_lineage(slices, extents)
+        largest = max((sum(part.size for part in group) for group in groups), default=0)
+        if len(groups) < options.min_partitions or largest > options.max_partition_messages:
+            return _divide(options, [part for group in groups for part in group])
+        return list(map(Task, groups))
 
     def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
-        assert isinstance(partition, SegmentSlice)
-        return read_slice(self._options, partition)
+        return _read(self._options, partition)
 
     def _fetch_extents(self) -> Extents:
-        return {name: topic.fetch_extents() for name, topic in self._topics.items()}
+        self._extents = {name: topic.fetch_extents() for name, topic in self._topics.items()}
+        return self._extents
 
     def _to_offset(self, checkpoints: Checkpoints) -> dict[str, Any]:
         if not self._options.is_list:
@@ -225,25 +215,14 @@ def _max_messages(limit: ReadLimit) -> int | None:
     raise ValueError(f"The {FORMAT} format does not support the read limit {type(limit).__name__}.")
 
 
-def _backlogs(starts: Checkpoints, extents: Extents) -> Iterator[int]:
-    """Count the messages that each readable segment has after its start."""
-    for name, start in starts.items():
-        for key in start.readable(extents[name].segments):
-            extent = extents[name].segments[key]
-            yield max(0, extent.end_offset - max(start.positions.get(key, 0), extent.start_offset))
+def _divide(options: SourceOptions, slices: Sequence[SegmentSlice]) -> list[Task]:
+    pieces = divide(slices, min_count=options.min_partitions, max_messages=options.max_partition_messages)
+    return [Task([piece]) for piece in pieces]
 
 
-def _fair_share(total: int, backlogs: Iterable[int]) -> int | None:
-    """Return the highest limit per segment that reads at most `total` messages, but at least 1."""
-    waiting = sorted(backlogs, reverse=True)
-    while waiting and waiting[-1] <= total // len(waiting):
-        total -= waiting.pop()
-    return max(1, total // len(waiting)) if waiting else None
-
-
-def _is_behind(end: Checkpoint, extents: TopicExtents) -> bool:
-    return any(end.positions.get(key, 0) < extent.end_offset for key, extent in extents.segments.items())
-
-
-def _not_before(start: Checkpoint, end: Checkpoint) -> dict[int, int]:
-    return {key: max(offset, start.positions.get(key, 0)) for key, offset in end.positions.items()}
+def _read(options: SourceOptions, task: InputPartition) -> Iterator[pa.RecordBatch]:
+    assert isinstance(task, Task)
+    for part in task.slices:
+        spelling = options.topics.get(part.topic, part.topic.path)
+        for rows in to_rows(part, read_slice(options, part)):
+            yield rows.append_column("topic", pa.repeat(spelling, len(rows))) if options.is_list else rows

@@ -1480,8 +1480,9 @@ class OldestUnread(TypedDict):
 
 
 class RetentionHold(TypedDict):
-    """The checkpoint's segments in which unread messages had already been deleted."""
+    """The subscription's position, and the given segments whose unread messages had already been deleted."""
 
+    checkpoint: Checkpoint
     skippedSegmentIds: list[int]
 
 

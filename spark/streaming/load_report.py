@@ -21,10 +21,10 @@ from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql.streaming.query import StreamingQuery
 
 from scalable.client import TokenFile
+from scalable.client.reading.topics import TopicChanged
 from scalable.domain.errors import DatabaseRolledBack, ScalableError
 from scalable.locations import is_s3
 from scalable.spark.options import DriverTokenFile
-from scalable.spark.topics import TopicChanged
 from spark.errors import summarize_error
 from spark.history import History
 from spark.master import UnusableMaster, check_master_and_storage

@@ -19,10 +19,11 @@ from pyspark.sql.datasource import CaseInsensitiveDict
 from pyspark.sql.streaming.datasource import ReadLimit
 from pyspark.sql.types import StructType
 
+from scalable.client.reading.slices import read_slice, slices_between
 from scalable.domain.errors import BatchInvalid
 from scalable.domain.subscriptions.checkpoint import Checkpoint
 from scalable.spark.options import SourceOptions, parse_offset, source_options
-from scalable.spark.slices import read_slice, slices_between
+from scalable.spark.rows import to_rows
 from scalable.spark.source import ScalableTopicSource, TopicStreamReader
 from scalable.wire.load import SampleMessage
 from spark.streaming.completeness import Completeness, Header
@@ -100,7 +101,8 @@ class SampleReader(TopicStreamReader):
         is_recent = 0 <= time.time() - self._planned_at_ms / 1000 < MAX_DEFERRED_SECONDS
         # Spark must catch up in one micro-batch, because the server ignores loads behind its watermark.
         count = sum(end.positions.values()) - sum(start.positions.values())
-        is_small = 0 < count < self._options.max_messages // 2
+        limit = self._options.max_messages
+        is_small = count > 0 and (limit is None or count < limit // 2)
         # After a database restore, the offsets that were read may hold other messages.
         is_same_log = start.timeline == end.timeline and start.positions.keys() <= end.positions.keys()
         if not (is_recent and is_small and is_same_log):
@@ -144,5 +146,5 @@ class SampleReader(TopicStreamReader):
     def _read_values(self, positions: Mapping[int, int], end: Checkpoint) -> Iterator[bytes]:
         options = replace(self._options, max_bytes=READ_BYTES)
         for part in slices_between(options.first_topic, replace(end, positions=positions), end):
-            for batch in read_slice(options, part):
+            for batch in to_rows(part, read_slice(options, part)):
                 yield from batch["value"].to_pylist()

@@ -25,7 +25,7 @@ from scalable.api.rest.common import (
     spend_on_records,
 )
 from scalable.api.rest.router import Router
-from scalable.api.rest.segments import ReaderCheckpointBody
+from scalable.api.rest.segments import ReaderCheckpointBody, serialize_checkpoint
 from scalable.api.rest.waiting import retry_while_in_use
 from scalable.domain.access import MAX_SUBSCRIPTION_ROLES, Permission, Scope, Subject
 from scalable.domain.attached import require_local
@@ -712,8 +712,11 @@ class HoldBody(ReaderCheckpointBody):
     """A checkpoint in its JSON form. A job adds its `engine`, and repeats the request every few seconds.
 
     `intervalMs` is the time between the job's triggers or checkpoints. Twice that does not count as lagging.
+    With `readFrom`, only the messages from these offsets up to the checkpoint are released, and the
+    subscription stops at the first gap. If it is empty, an existing subscription keeps its position.
     """
 
+    read_from: Annotated[dict[SegmentIdText, Identifier], Meta(max_length=1_000)] | None = None
     engine: Engine | None = None
     interval_ms: Annotated[int, Meta(ge=0, le=MAX_INTERVAL_MS)] = 0
 
@@ -728,15 +731,20 @@ def hold_checkpoint(
     topic: TopicName, subscription: str, body: HoldBody, subject: Subject
 ) -> rest.RetentionHold:
     """Retain the messages after a checkpoint, in a CHECKPOINT subscription without consumers."""
-    skipped = checkpoints.hold(
+    firsts = body.read_from
+    held = checkpoints.hold(
         name=topic,
         subscription=subscription,
         checkpoint=body.to_checkpoint(),
+        read_from=None if firsts is None else {int(key): offset for key, offset in firsts.items()},
         engine=body.engine,
         interval_ms=body.interval_ms,
         subject=subject,
     )
-    return {"skippedSegmentIds": skipped}
+    return {
+        "checkpoint": serialize_checkpoint(held.checkpoint),
+        "skippedSegmentIds": [each.segment_id for each in held.skipped],
+    }
 
 
 # Dead letters

@@ -129,5 +129,12 @@ def subscriptions(
 
     rows = fetch_all(fetch_page, limit)
     invocation.output.rows(rows, SUBSCRIPTION_COLUMNS, empty="No subscriptions.")
+    for row in rows:
+        if job := row["job"]:
+            holder = f"{'running' if job['running'] else 'stopped'} {job['engine'].title()} job"
+            seen = format_timestamp(job["lastSeenAtMs"])
+            invocation.output.note(
+                f"{row['topic']}/{row['name']} is held by a {holder}, last seen at {seen}."
+            )
     if estimated := [f"{row['topic']}/{row['name']}" for row in rows if not row["backlogExact"]]:
         invocation.output.note(f"These backlogs are estimates: {', '.join(estimated)}.")

@@ -141,20 +141,20 @@ class SubscriptionAdmin(RestClient):
         subscription: str,
         checkpoint: Checkpoint,
         *,
+        read_from: Mapping[int, int] | None = None,
         engine: Engine | None = None,
         interval_ms: int = 0,
-    ) -> list[int]:
+    ) -> rest.RetentionHold:
         """Retain the messages after a checkpoint, for a reader that uses `read_batches`.
 
         Args:
             topic: The topic name.
             subscription: A CHECKPOINT subscription to create or move. Delete it to release the messages.
             checkpoint: The position from which the reader would resume.
+            read_from: Release only the messages from these offsets up to the checkpoint, by segment id. If it
+                is empty, an existing subscription keeps its position.
             engine: Shows the reader as a job of this engine, which counts as running for the next minute.
             interval_ms: The time between the job's triggers or checkpoints, at most a day.
-
-        Returns:
-            The checkpoint's segments in which unread messages had already been deleted.
 
         Raises:
             SubscriptionTypeMismatch: The existing subscription has an incompatible type.
@@ -162,9 +162,8 @@ class SubscriptionAdmin(RestClient):
             TopicDeleted: The topic was recreated.
             DatabaseRolledBack: Messages before the checkpoint were lost.
         """
-        hold = {**checkpoint.to_json(), "engine": engine, "intervalMs": interval_ms}
-        body = self._json("PUT", _path(topic, subscription, "checkpoint"), json=hold)
-        return list(body["skippedSegmentIds"])
+        hold = {**checkpoint.to_json(), "readFrom": read_from, "engine": engine, "intervalMs": interval_ms}
+        return self._result(rest.RetentionHold, "PUT", _path(topic, subscription, "checkpoint"), json=hold)
 
     def get_subscription_replication(
         self, topic: TopicName | str, subscription: str

@@ -28,6 +28,7 @@ from scalable.domain.topics import Layout
 from scalable.metadata import subscriptions, topics
 from scalable.metadata.stats_schedule import schedule_measurement_on_commit
 from scalable.metadata.subscriptions import SubscriptionRecord
+from scalable.metadata.timelines import current_timeline
 from scalable.metadata.topics import TopicRecord
 from scalable.services import timelines
 from scalable.services.controller.sessions import (
@@ -37,7 +38,13 @@ from scalable.services.controller.sessions import (
     register_consumer,
     require_leader,
 )
-from scalable.services.subscriptions.cursors import Cursor, Move, move_cursors, validate_position
+from scalable.services.subscriptions.cursors import (
+    Cursor,
+    Move,
+    lock_cursors,
+    move_cursors,
+    validate_position,
+)
 from scalable.services.subscriptions.lifecycle import verify_session
 from scalable.services.subscriptions.reconcile import reconcile_after_seek, reconcile_locked
 from scalable.storage.registry import get_storage
@@ -188,13 +195,15 @@ def hold(
     name: TopicName,
     subscription: str,
     checkpoint: Checkpoint,
+    read_from: Mapping[int, int] | None = None,
     engine: Engine | None = None,
     interval_ms: int = 0,
     subject: Subject | None = None,
-) -> list[int]:
+) -> CheckpointResult:
     """Move a group without consumers to a checkpoint, in either direction. Create it if necessary.
 
-    Returns the checkpoint's segments in which unread messages have been deleted.
+    With `read_from`, release only the messages from these offsets up to the checkpoint. If that is empty, an
+    existing group stays where it is.
 
     Raises TopicNotFound, TopicDeleted, InvalidName, SubscriptionTypeMismatch, DatabaseRolledBack,
     SubscriptionForbidden or InvalidParameter.
@@ -206,6 +215,7 @@ def hold(
         incarnation=checkpoint.incarnation,
         positions=checkpoint.positions,
     )
+    move = read_from is None or not (read_from or subscriptions.find(topic.incarnation, subscription))
     group = find_or_create(
         name=name,
         subscription=subscription,
@@ -221,16 +231,31 @@ def hold(
     moves = {
         key: position
         for key, position in resumption.positions.items()
-        if position != floors.get(key, position)
+        if move and position != floors.get(key, position)
     }
     move_cursors(_moves(locked, moves))
     if any(position < floors[key] for key, position in moves.items()):
         subscriptions.clear_checkpoint_positions(locked.subscription_id)
         reconcile_after_seek(locked, segment_ids=set(resumption.positions), ended=resumption.ended)
+    if read_from:
+        lock_cursors(locked, topic.layout)
+        for key in read_from.keys() & floors.keys():
+            if (first := max(read_from[key], floors[key])) < (end := checkpoint.positions.get(key, 0)):
+                moves[key] = _release(locked, key, first, end)
     subscriptions.record_hold(locked.subscription_id, engine, interval_ms)
     if moves:
         schedule_measurement_on_commit(topic.incarnation)
-    return [each.segment_id for each in resumption.skipped if each.segment_id in checkpoint.positions]
+    skipped = tuple(each for each in resumption.skipped if each.segment_id in checkpoint.positions)
+    held = Checkpoint(topic.incarnation, floors | moves, timeline=current_timeline())
+    return CheckpointResult(held, skipped, locked.generation)
+
+
+def _release(group: SubscriptionRecord, segment_id: int, first: int, end: int) -> int:
+    key = SegmentKey(group.incarnation, segment_id)
+    cursor = get_storage().acknowledge_ranges(
+        key, subscription=group.name, generation=None, ranges=((first, end),), max_ahead=None
+    )
+    return cursor.position
 
 
 def _lock_and_resume(

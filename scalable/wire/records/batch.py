@@ -543,7 +543,7 @@ def _unpack_block(
     keys: Sequence[str | None] = (None,) * count if key_lengths is None else columns.texts(key_lengths)
     values = columns.nullable_slices(value_lengths)
     if property_lengths and with_properties:
-        properties = list(map(_unpack_properties, columns.slices(property_lengths)))
+        properties = list(map(unpack_properties, columns.slices(property_lengths)))
     else:
         properties = [_NO_PROPERTIES] * count
         columns.skip_bytes(sum(property_lengths))
@@ -557,7 +557,7 @@ def _check_order(positions: tuple[int, ...], header: BatchHeader) -> None:
         raise BatchInvalid(problem="the record positions in a sub-block are out of order or out of range")
 
 
-def _unpack_properties(packed: bytes) -> Properties:
+def unpack_properties(packed: bytes) -> Properties:
     texts, offset = [], 0
     while offset < len(packed):
         (length,) = struct.unpack_from(">H", packed, offset)

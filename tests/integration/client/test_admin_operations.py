@@ -336,7 +336,6 @@ SPECIAL_BODIES = {
     "importCheckpoint": b'{"checkpoint": {"incarnation": 1, "positions": {}}, "complete": true}',
     "alignCheckpoint": b'{"incarnation": 1, "positions": {}}',
     "checkpointAt": b'{"incarnation": 1, "positions": {}}',
-    "checkpoint": b'{"skippedSegmentIds": []}',
 }
 OPERATIONS: dict[str, tuple[str, str, dict[str, Any]]] = {
     operation["operationId"]: (method.upper(), path, operation)

@@ -103,3 +103,14 @@ async def test_hundreds_of_key_ranges_and_their_blocking_segment_are_shown(conso
     await console.open_topic("orders", "topology")
     await expect(page.get_by_role("button", name="holds up its children")).to_contain_text("#0")
     await console.screenshot("blocking-segment")
+
+
+async def test_job_is_shown_instead_of_consumers(console: Console) -> None:
+    console.call("PUT", ORDERS)
+    console.call("POST", f"{ORDERS}/messages", [{"value": "order"}] * 40)
+    hold = {"incarnation": console.topic("orders")["incarnation"], "positions": {}, "engine": "spark"}
+    console.call("PUT", f"{ORDERS}/subscriptions/hourly/checkpoint", hold)
+    await console.open_topic("orders", "subscriptions?subscription=hourly")
+    await expect(console.page.get_by_role("cell", name="Spark job Seen").first).to_be_visible()
+    await expect(console.page.locator("#consumers")).to_contain_text("Held by a Spark job")
+    await console.screenshot("subscription-job")

@@ -22,9 +22,11 @@ from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey
 from scalable.wire.records.batch import Record, encode_batch
 from tests.support.processes import LiveNode
-from tests.support.services.transactional_writes import abort, send, send_open
+from tests.support.services.aged_topics import split
+from tests.support.services.transactional_writes import abort, commit, send, send_open
 from tests.support.storage import append_batches
 from tests.support.topology import drive, make_topic, read_layout, request
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -79,7 +81,7 @@ def append(topic: TopicRecord, *values: int, segment_id: int = 0) -> int:
 @pytest.fixture
 def source(live_node: LiveNode, monkeypatch: pytest.MonkeyPatch) -> Iterator[Source]:
     with Admin(live_node.url, live_node.admin_token) as admin:
-        monkeypatch.setattr("scalable.spark.topics._shared_admin", lambda *_: admin)
+        monkeypatch.setattr("scalable.client.reading.topics._shared_admin", lambda *_: admin)
         yield Source(live_node)
 
 
@@ -100,7 +102,7 @@ def test_times_select_messages_across_a_split(source: Source, a: TopicRecord) ->
     assert source.batch(topic="a", startingTimestamp=times[1], endingTimestamp=times[3]) == [1, 2]
     assert source.batch(topic="a", endingTimestamp=times[1]) == [0]
     assert source.batch(topic="a", startingTimestamp=datetime.fromtimestamp(times[3] / 1000, UTC)) == [3]
-    assert source.stream({}, topic="a", startingTimestamp=times[1]) == [[1], [2, 3]]
+    assert source.stream({}, topic="a", startingTimestamp=times[1]) == [[1, 2, 3]]
     assert source.batch(topic="a", startingTimestamp="2999-01-01T00:00Z") == []
     with pytest.raises(ValueError, match="cannot start in the future"):
         source.stream({}, topic="a", startingTimestamp="2999-01-01T00:00Z")
@@ -200,3 +202,80 @@ def test_offset_and_columns_of_one_topic_keep_their_format(source: Source, a: To
     assert offset.pop("timeline")
     assert offset == {"incarnation": a.incarnation, "positions": {"0": 2}, "subscription": "spark-1"}
     assert "topic" not in source.make(topic="a").schema()
+
+
+def test_trigger_has_no_limit_by_default(source: Source, a: TopicRecord) -> None:
+    append(a, *range(30_000))
+    assert list(map(len, source.stream({}, topic="a"))) == [30_000]
+
+
+def test_trigger_crosses_splits_and_keeps_each_key_in_one_task(source: Source) -> None:
+    topic = make_topic("a", segments=2)
+    append(topic, 0, 1)
+    split(topic, 0)
+    split(topic, 2)
+    for value, segment_id in enumerate((3, 4, 5, 1), start=2):
+        append(topic, value, segment_id=segment_id)
+    for options, tasks in (
+        ({}, [[0, 1, 2, 3, 4], [5]]),
+        ({"minPartitions": 3}, [[0, 1], [2], [3], [4], [5]]),
+    ):
+        reader = source.make(topic="a", **options).streamReader(StructType())
+        start = reader.initialOffset()
+        parts = reader.partitions(start, reader.latestOffset(start, reader.getDefaultReadLimit()))
+        assert [read(reader, [part]) for part in parts] == tasks
+    assert source.stream({}, topic="a", maxOffsetsPerTrigger=6) == [list(range(6))]
+    limited = source.stream({}, topic="a", maxOffsetsPerTrigger=4)
+    assert [value for batch in limited for value in batch] == list(range(6))
+    assert max(map(len, limited)) <= 4
+
+
+@pytest.mark.parametrize("limit", [{}, {"maxOffsetsPerTrigger": 2}])
+def test_open_transaction_holds_back_other_topics(
+    source: Source, a: TopicRecord, b: TopicRecord, limit: dict[str, int]
+) -> None:
+    offset: dict[str, Any] = {}
+    append(b, 0)
+    transaction = send_open(a, range(1, 2))
+    append(b, 2)
+    assert source.stream(offset, subscribe="a,b", **limit) == [[0]]
+    commit(transaction)
+    assert source.stream(offset, subscribe="a,b", **limit) == [[1, 2]]
+
+
+def test_batch_from_earliest_survives_retention_after_planning(source: Source, a: TopicRecord) -> None:
+    append(a, 0)
+    append(a, 1)
+    earliest, exact = (
+        source.make(topic="a", startingOffsets=start).reader(StructType())
+        for start in ("earliest", {"a": {"0": 0}})
+    )
+    parts, exact_parts = earliest.partitions(), exact.partitions()
+    for offset, left in ((1, [1]), (2, [])):
+        get_storage().trim(SegmentKey(a.incarnation, 0), before_offset=offset, max_batches=9)
+        assert read(earliest, parts) == left
+        with pytest.raises(DataLoss, match="failOnDataLoss=false"):
+            read(exact, exact_parts)
+    split(a, 0)
+    retention.prune_segment(incarnation=a.incarnation, segment_id=0, force=True)
+    assert read(earliest, parts) == []
+
+
+def test_query_is_seen_between_triggers(
+    source: Source, a: TopicRecord, live_node: LiveNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("scalable.spark.holds.RENEW_SECONDS", 0.05)
+    append(a, 0)
+    reader = source.make(topic="a").streamReader(StructType())
+    reader.latestOffset(reader.initialOffset(), reader.getDefaultReadLimit())
+    with Admin(live_node.url, live_node.admin_token) as admin:
+
+        def job() -> Any:
+            return admin.get_stats_summary("a")["subscriptions"][0]["job"]
+
+        first = job()
+        wait_until(lambda: job()["intervalMs"] > first["intervalMs"] + 100, "a renewal")
+        reader.stop()
+        assert job()["lastSeenAtMs"] > first["lastSeenAtMs"]
+    assert (first["engine"], first["running"]) == ("spark", True)
+    assert [each.position for each in get_storage().backlogs(incarnation=a.incarnation)] == [0]

@@ -57,6 +57,7 @@ def options(node: LiveNode, topic: TopicRecord) -> dict[str, Any]:
 
 
 def write(frame: DataFrame, node: LiveNode, topic: TopicRecord, **extra: str) -> None:
+    extra = {"orderBy": "value", **extra}
     frame.write.format("scalable-topic").options(**options(node, topic), **extra).mode("append").save()
 
 
@@ -160,15 +161,16 @@ def test_failed_batch_resumes_with_other_shuffle_settings(
     first: dict[str, str],
     again: dict[str, str],
 ) -> None:
-    """An oversized value in the last partition fails the first run after other rows were stored."""
+    """An oversized value fails the last partition of the first run, after the others were stored."""
     rows = numbered(session, 0, 400)
     parts = by_key(rows).select("key", PART).distinct().collect()
-    last = max(parts, key=lambda row: row[PART]["part"])["key"]
-    failing = rows.unionByName(oversized(session, last))
+    last, last_part = max(parts, key=lambda row: row[PART]["part"])
+    others = [key for key, part in parts if part != last_part]
+    failing = rows.where(rows["key"].isin(others)).unionByName(oversized(session, last))
     with override_settings(session, first), pytest.raises(PythonException, match="MessageTooLarge"):
         write(by_key(failing), live_node, target, producer="import")
     stored = len(read(session, live_node, target))
-    assert 0 < stored <= 400
+    assert 0 < stored < 400
     with override_settings(session, again):
         write(by_key(rows), live_node, target, producer="import")
     assert group_by_key(read(session, live_node, target)) == expected(400)
@@ -179,7 +181,7 @@ def test_changed_partitioning_is_rejected(
 ) -> None:
     frame = numbered(session, 0, 50)
     write(by_key(frame, parts=4), live_node, target, producer="import")
-    with pytest.raises(PythonException, match="started with 4 parts"):
+    with pytest.raises(PythonException, match="other parts"):
         write(by_key(frame, parts=8), live_node, target, producer="import")
     partitioned = by_key(frame)
     for moved in (partitioned.coalesce(1), partitioned.repartition(3), partitioned.orderBy("value")):
@@ -267,7 +269,7 @@ def copy(
     stream = session.readStream.format("scalable-topic").options(**raw_options).load()
     rows = by_key(stream.select("key", "value", "segment_id", "offset"), parts=parts)
     writer = rows.writeStream.format("scalable-topic").options(**options(node, target), **extra)
-    writer = writer.option("orderBy", "segment_id, offset").queryName("copy")
+    writer = writer.queryName("copy")
     writer = writer.option("checkpointLocation", str(checkpoint)).trigger(availableNow=True)
     writer.start().awaitTermination()
 
@@ -306,7 +308,9 @@ def test_missing_task_properties_fail_write(
     """If Spark renamed these properties, a silent default would make every epoch a duplicate."""
     frame = by_key(numbered(session, 0, 5))
     raw_options = {name: str(value) for name, value in options(live_node, target).items()}
-    writer = ScalableTopicSource(raw_options).streamWriter(frame.schema, overwrite=False)
+    writer = ScalableTopicSource({**raw_options, "orderBy": "key"}).streamWriter(
+        frame.schema, overwrite=False
+    )
 
     def outside_of_a_stream(batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         writer.write(batches)
@@ -353,6 +357,7 @@ def test_write_times_out_when_node_is_down(target: TopicRecord, processes: Proce
         ("key bigint, value string", "key is bigint"),
         (f"value string, {PART} int", "producer_part is int"),
         ("value string, colour string", "one of"),
+        ("key string, value string", "set orderBy to key"),
     ],
 )
 @pytest.mark.usefixtures("session")  # The JVM parses the schema.
@@ -372,6 +377,7 @@ def test_invalid_columns_are_rejected(schema: str, message: str) -> None:
     [
         ("token", "", "needs the options"),
         ("compression", "gzip", "compression must be one of"),
+        ("epoch", "1", "sets producer"),
         ("producer", "a b", "Invalid producer name"),
         ("retryTimeoutSeconds", "0", "at least 1"),
         ("kafka.compression.type", "gzip", "compression must be one of"),

@@ -13,7 +13,7 @@ from pyspark.sql.pandas.types import from_arrow_schema
 
 from scalable.client import Admin, TransactionAborted
 from scalable.domain.operations import OperationKind
-from scalable.spark.sink import PART, TopicStreamWriter, WriteResult
+from scalable.spark.sink import PART, TopicStreamWriter, TopicWriter, WriteResult
 from scalable.spark.source import ScalableTopicSource
 from tests.support.client.topic_reader import stored_records
 from tests.support.processes import LiveNode
@@ -34,10 +34,15 @@ class Query:
             "topic": str(self.topic.name),
             "checkpointLocation": str(checkpoint),
             "transactional": "true",
+            "orderBy": "key",
         }
 
     def start_driver(self) -> TopicStreamWriter:
         return ScalableTopicSource(self._options).streamWriter(from_arrow_schema(SCHEMA), overwrite=False)
+
+    def start_batch(self, **options: str) -> TopicWriter:
+        source = ScalableTopicSource({**self._options, "producer": "nightly", **options})
+        return source.writer(from_arrow_schema(SCHEMA), overwrite=False)
 
     def visible(self) -> str:
         return "".join(sorted(str(record.key) for record in stored_records(self.admin, str(self.topic.name))))
@@ -49,7 +54,7 @@ def query(live_node: LiveNode, tmp_path: Path) -> Iterator[Query]:
         yield Query(live_node, admin, tmp_path)
 
 
-def run_task(driver: TopicStreamWriter, part: int, keys: str, *, epoch: int = 0) -> WriteResult:
+def run_task(driver: TopicStreamWriter | TopicWriter, part: int, keys: str, *, epoch: int = 0) -> WriteResult:
     properties = {"sql.streaming.queryId": "query", "streaming.sql.batchId": str(epoch)}
     task = SimpleNamespace(partitionId=lambda: part, getLocalProperty=properties.get)
     rows = [{"key": key, "value": "", PART: {"part": part, "parts": 2}} for key in keys]
@@ -90,3 +95,21 @@ def test_epoch_that_spans_two_attempts_is_not_committed(query: Query) -> None:
         driver.commit([early, run_task(driver, 1, "xy")], 0)
     driver.abort([None, None], 0)
     assert (query.visible(), query.admin.list_transactions(state="OPEN")) == ("", [])
+
+
+@pytest.mark.parametrize("transactional", ["true", "false"])
+def test_named_batch_refuses_other_rows_in_the_same_epoch(query: Query, transactional: str) -> None:
+    def write(keys: str, **options: str) -> None:
+        driver = query.start_batch(transactional=transactional, **options)
+        driver.commit([run_task(driver, 0, keys)])
+
+    write("ab")
+    write("ba")
+    for other in ("a", "cd", "abc"):
+        with pytest.raises(ValueError, match="Producer nightly has already written other rows"):
+            write(other)
+    write("cd", epoch="1")
+    write("cd", epoch="1")
+    with pytest.raises(ValueError, match="epoch"):
+        write("ef")
+    assert query.visible() == "abcd"

@@ -15,6 +15,7 @@ from pyspark.sql.streaming.datasource import ReadAllAvailable
 from pyspark.sql.types import StructType
 
 from scalable.client import Admin, ConnectionLost
+from scalable.client.reading.slices import SegmentSlice
 from scalable.domain.errors import (
     BatchInvalid,
     Forbidden,
@@ -33,8 +34,8 @@ from scalable.services.topics import lifecycle as topics
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.spark import DataLoss, ScalableTopicSource, TopicChanged
 from scalable.spark.options import source_options
-from scalable.spark.slices import ARROW_SCHEMA, SegmentSlice, _arrow_batches, read_slice
-from scalable.spark.source import TopicStreamReader
+from scalable.spark.rows import ARROW_SCHEMA, to_rows
+from scalable.spark.source import Task, TopicStreamReader
 from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey
 from scalable.wire.records.batch import Codec, Record, encode_batch
@@ -178,8 +179,8 @@ def test_children_are_read_after_parents(stream: Stream, topic: TopicRecord) -> 
     low, high = (segment.segment_id for segment in read_layout(topic).active)
     append(topic, "low", segment_id=low)
     append(topic, "high", segment_id=high)
-    batches = [{row["segment_id"] for row in batch} for batch in stream.run(maxMessagesPerSegment=2)]
-    assert batches == [{0}, {0}, {low, high}]
+    batches = [[row["segment_id"] for row in batch] for batch in stream.run(maxMessagesPerSegment=2)]
+    assert batches == [[0, 0], [0, low, high]]
     assert stream.values() == []
 
 
@@ -258,7 +259,9 @@ def test_throttled_read_waits_and_loses_nothing(
     append(topic, "value")
     monkeypatch.setattr(Admin, "read_batches", refuse_once)
     options = source_options({"url": live_node.url, "topic": str(topic.name), "token": live_node.admin_token})
-    (batch,) = read_slice(options, SegmentSlice(topic.name, topic.incarnation, 0, 0, 1, current_timeline()))
+    (batch,) = TopicStreamReader(options).read(
+        Task([SegmentSlice(topic.name, topic.incarnation, 0, 0, 1, current_timeline())])
+    )
     assert batch["value"].to_pylist() == [b"value"]
 
 
@@ -425,7 +428,7 @@ def test_reader_raises_typed_errors(live_node: LiveNode, stream: Stream, topic: 
         make_reader(stream.options, topic=TopicName("public", "default", "missing, 100 %?")).initialOffset()
     system = make_reader(stream.options, token=live_node.system_token)
     with pytest.raises(Forbidden):
-        list(system.read(SegmentSlice(topic.name, topic.incarnation, 0, 0, 1)))
+        list(system.read(Task([SegmentSlice(topic.name, topic.incarnation, 0, 0, 1)])))
     with pytest.raises(Unauthenticated):
         make_reader(stream.options, token="forged").initialOffset()
     with pytest.raises(ConnectionLost):
@@ -440,7 +443,7 @@ def test_reader_fails_over_to_next_node(live_node: LiveNode, stream: Stream, top
 def test_compressed_page_is_decoded_in_steps() -> None:
     part = SegmentSlice(TopicName.resolve("t"), incarnation=1, segment_id=3, first=1, end=9)
     batch = encode_batch([Record("k", bytes(5_000_000))], published_at_ms=1, codec=Codec.ZSTD)
-    steps = [each["offset"].to_pylist() for each in _arrow_batches(part, enumerate([batch] * 9))]
+    steps = [each["offset"].to_pylist() for each in to_rows(part, enumerate([batch] * 9))]
     assert max(map(len, steps)) <= 4
     assert [offset for step in steps for offset in step] == list(range(1, 9))
 
@@ -448,7 +451,7 @@ def test_compressed_page_is_decoded_in_steps() -> None:
 def test_extreme_times_are_null_and_a_corrupt_batch_is_located() -> None:
     part = SegmentSlice(TopicName.resolve("t"), incarnation=1, segment_id=3, first=0, end=9)
     batch = encode_batch([Record("k", b"", event_time_ms=2**62)], published_at_ms=-(2**62))
-    (row,) = next(_arrow_batches(part, [(7, batch)])).to_pylist()
+    (row,) = next(to_rows(part, [(7, batch)])).to_pylist()
     assert (row["event_time"], row["published_at"], row["timestamp"]) == (None, None, None)
     with pytest.raises(BatchInvalid, match="skip-corrupt TOPIC 3 7"):
-        next(_arrow_batches(part, [(7, batch[:-1])]))
+        next(to_rows(part, [(7, batch[:-1])]))

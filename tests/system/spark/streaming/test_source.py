@@ -75,7 +75,7 @@ def admin(live_node: LiveNode, monkeypatch: pytest.MonkeyPatch) -> Iterator[Admi
     """Replaces the clients that the job keeps open for as long as its process runs."""
     with Admin(live_node.url, live_node.system_token) as admin:
         monkeypatch.setattr("spark.streaming.server._connect", lambda *_: admin)
-        monkeypatch.setattr("scalable.spark.topics._shared_admin", lambda *_: admin)
+        monkeypatch.setattr("scalable.client.reading.topics._shared_admin", lambda *_: admin)
         yield admin
 
 

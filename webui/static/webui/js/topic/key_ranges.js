@@ -84,7 +84,7 @@ const table = localTable(byId("drain-state"), {
   empty: () => emptyState({ title: "No key ranges" }),
 });
 
-function describeState(range, stats, details) {
+function describeState(range, stats, details, job) {
   const { segmentId, hashes, owner, nextOwner, msgBacklog, waitsFor, ancestorCount, ancestorBacklog } = range;
   const pending = range.msgPending > 0 && `apart from ${format.count(range.msgPending, "pending message")}`;
   if (range.drained) return { state: "Drained", tone: "", note: pending };
@@ -97,7 +97,7 @@ function describeState(range, stats, details) {
   const note = nextOwner && `moving to ${nextOwner}`;
   if (msgBacklog === range.msgPending) return { state: "Caught up", tone: "success", note: note || pending };
   if (!owner && !stats.segments[segmentId]?.consumerCount)
-    return { state: "Waiting for a consumer", tone: "" };
+    return { state: job ? "Waiting for the job" : "Waiting for a consumer", tone: "" };
   const isCause =
     Object.hasOwn(CAUSES, details?.cause ?? "") &&
     details.segmentId === segmentId &&
@@ -217,11 +217,11 @@ function drawMap(ranges) {
   ];
 }
 
-/** `stats` is the response of GET subscription. `problem` is the subscription's, or null. */
-export function showKeyRanges(stats, problem) {
+/** `stats` is the response of GET subscription. `problem` and `job` are the subscription's, or null. */
+export function showKeyRanges(stats, problem, job) {
   const ranges = stats.keyRanges.map((each) => ({
     ...each,
-    ...describeState(each, stats, problem?.details),
+    ...describeState(each, stats, problem?.details, job),
   }));
   const consumer = params.get("consumer");
   render(byId("range-map"), drawMap(ranges));

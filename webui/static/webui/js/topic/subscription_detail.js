@@ -117,8 +117,8 @@ function showStats(name, stats) {
       ...describeConsumer(each, stats, owned.get(each.consumerName)),
     })),
   );
-  showKeyRanges(stats, problem);
   showBlockedKeys(name, stats);
+  showKeyRanges(stats, problem, job);
   shownStats = stats;
 }
 

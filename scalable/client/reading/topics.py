@@ -5,20 +5,29 @@ from __future__ import annotations
 import logging
 import sys
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cache
 from itertools import count
+from typing import Annotated, ClassVar, Literal
 
-from scalable.client import Admin
+import msgspec
+
+from scalable.client.admin.client import Admin
 from scalable.client.credentials import Token
 from scalable.domain.keyspace import HashRange
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.checkpoint import Checkpoint, Resumption, SegmentExtent, resume
-from scalable.spark.options import EARLIEST_OFFSET, Position, SourceOptions
 from scalable.wire.rest import SegmentNode
 
 REQUEST_TIMEOUT_SECONDS = 10.0
 HISTORY_PAGE_SIZE = 100
+DEFAULT_MAX_BYTES = 4 * 1024 * 1024
+DEFAULT_RETRY_TIMEOUT_SECONDS = 60
+EARLIEST_OFFSET = -2
+Offsets = dict[int, Annotated[int, msgspec.Meta(ge=EARLIEST_OFFSET)]]
+"""Offsets by segment id, in Kafka's notation: -1 is the end of a segment and -2 is its start."""
+Position = Literal["earliest", "latest"] | int | Checkpoint | Offsets
+"""An int is a storage time in Unix milliseconds."""
 
 logger = logging.getLogger(__name__)
 
@@ -28,16 +37,52 @@ class TopicChanged(Exception):
 
 
 class DataLoss(Exception):
-    """Messages were deleted before the query read them. With `failOnDataLoss=false` it skips them instead."""
+    """Messages were deleted before the job read them."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ReadOptions:
+    """How a job reads. Engines pickle this and send it to their workers. `max_bytes` limits one request."""
+
+    SKIP_OPTION: ClassVar[str] = "fail_on_data_loss=False"
+
+    url: str | None
+    token: Token | None = field(repr=False)
+    retry_timeout_seconds: int = DEFAULT_RETRY_TIMEOUT_SECONDS
+    max_bytes: int = DEFAULT_MAX_BYTES
+    fail_on_data_loss: bool = True
 
 
 @dataclass(frozen=True, slots=True)
 class TopicExtents:
-    """The offset range of every segment of a topic."""
+    """The offset range of every segment of a topic. The `pinned` ones end at an open transaction."""
 
     incarnation: int
     segments: Mapping[int, SegmentExtent]
     timeline: int
+    pinned: frozenset[int]
+
+    def first_unread(self, checkpoint: Checkpoint, segment_id: int) -> int:
+        return max(checkpoint.positions.get(segment_id, 0), self.segments[segment_id].start_offset)
+
+    def has_messages_after(self, checkpoint: Checkpoint) -> bool:
+        return bool(self.pinned) or not all(self._is_read(checkpoint, key) for key in self.segments)
+
+    def blocks(self, checkpoint: Checkpoint) -> bool:
+        """Return whether a reader at the checkpoint waits for a transaction."""
+        return any(self._is_read(checkpoint, key) for key in self.pinned)
+
+    def _is_read(self, checkpoint: Checkpoint, segment_id: int) -> bool:
+        return self.first_unread(checkpoint, segment_id) >= self.segments[segment_id].end_offset
+
+    def up_to(self, ends: Mapping[int, int]) -> TopicExtents:
+        """Hide the messages from these offsets on, and all those of the segments without an entry."""
+        shortened = {
+            key: replace(extent, end_offset=ends.get(key, 0), terminated=False)
+            for key, extent in self.segments.items()
+            if ends.get(key, 0) < extent.end_offset
+        }
+        return replace(self, segments={**self.segments, **shortened})
 
     def at(self, positions: Mapping[int, int]) -> Checkpoint:
         return Checkpoint(self.incarnation, positions, timeline=self.timeline)
@@ -50,7 +95,7 @@ class TopicExtents:
 class SourceTopic:
     """One of the topics that a query reads."""
 
-    options: SourceOptions
+    options: ReadOptions
     name: TopicName
 
     def fetch_extents(self) -> TopicExtents:
@@ -64,14 +109,19 @@ class SourceTopic:
             )
             for segment_id, segment in positions["segments"].items()
         }
-        return TopicExtents(positions["incarnation"], segments, positions["timeline"])
+        pinned = (
+            key for key, each in positions["segments"].items() if each["stableOffset"] < each["endOffset"]
+        )
+        return TopicExtents(
+            positions["incarnation"], segments, positions["timeline"], frozenset(map(int, pinned))
+        )
 
-    def find_start(self, extents: TopicExtents) -> Checkpoint:
+    def find_start(self, starting: Position, extents: TopicExtents) -> Checkpoint:
         """Resolve the starting option. Deleted messages count as lost only if its offsets include them.
 
         Raises DataLoss, TopicChanged, DatabaseRolledBack, or InvalidParameter if a checkpoint is invalid.
         """
-        start = self._resolve(self.options.starting[self.name], extents)
+        start = self._resolve(starting, extents)
         resumption = extents.resume(start)
         if start.positions:
             self.report_pruned(start, extents)
@@ -79,9 +129,8 @@ class SourceTopic:
                 self.report_gap(skipped.segment_id, start.positions.get(skipped.segment_id, 0))
         return extents.at(resumption.positions if start.positions or resumption.skipped else {})
 
-    def find_end(self, extents: TopicExtents) -> Checkpoint:
+    def find_end(self, ending: Position, extents: TopicExtents) -> Checkpoint:
         """Resolve the ending option. Raises TopicChanged, DatabaseRolledBack or InvalidParameter."""
-        ending = self.options.ending[self.name]
         positions = extents.resume(self._resolve(ending, extents)).positions
         if isinstance(ending, Checkpoint):
             return extents.at(positions)
@@ -111,6 +160,11 @@ class SourceTopic:
             raise self.changed()
         ends = {key: min(end, limits.positions.get(key, end)) for key, end in checkpoint.positions.items()}
         return replace(checkpoint, positions=ends)
+
+    def check_start(self, checkpoint: Checkpoint, extents: TopicExtents) -> None:
+        """Check that a stream can continue. The reader of a slice reports the gaps within a segment."""
+        self.require_same_history(checkpoint, extents)
+        self.report_pruned(checkpoint, extents)
 
     def require_same_history(self, checkpoint: Checkpoint, extents: TopicExtents) -> None:
         if extents.incarnation != checkpoint.incarnation:
@@ -147,7 +201,7 @@ class SourceTopic:
     def report_gap(self, segment_id: int, offset: int) -> None:
         gap = f"Unread messages from offset {offset} in segment {segment_id} of {self.name} were deleted."
         if self.options.fail_on_data_loss:
-            raise DataLoss(f"{gap} Set failOnDataLoss=false to skip them.")
+            raise DataLoss(f"{gap} Set {self.options.SKIP_OPTION} to skip them.")
         logger.warning("%s Skipping them.", gap)
 
 
@@ -159,13 +213,13 @@ def _resolve_offset(segment_id: int, offset: int, extents: TopicExtents) -> int:
     return extent.start_offset if offset == EARLIEST_OFFSET else extent.end_offset
 
 
-def get_admin(options: SourceOptions) -> Admin:
+def get_admin(options: ReadOptions) -> Admin:
     return _shared_admin(options.url, options.token, options.retry_timeout_seconds)
 
 
 @cache
-def _shared_admin(url: str, token: Token, retry_timeout_seconds: int) -> Admin:
-    """Return this process's client. Readers cannot own one because Spark pickles them."""
+def _shared_admin(url: str | None, token: Token | None, retry_timeout_seconds: int) -> Admin:
+    """Return this process's client. Readers cannot own one because engines pickle them."""
     return Admin(
         url, token, timeout_seconds=REQUEST_TIMEOUT_SECONDS, retry_timeout_seconds=retry_timeout_seconds
     )

@@ -1,0 +1,106 @@
+"""Plan Beam's unbounded read, and release what it has read. See docs/design/connectors.md."""
+
+import logging
+from dataclasses import dataclass, replace
+from typing import NamedTuple
+
+from scalable.client.reading.messages import read_messages
+from scalable.client.reading.planner import plan_step
+from scalable.client.reading.slices import SegmentSlice, slices_between
+from scalable.client.reading.topics import DataLoss, Position, SourceTopic, get_admin
+from scalable.domain.subscriptions.checkpoint import Checkpoint, checkpoint_from_json
+
+SLICE_MESSAGES = 50_000
+MAX_PENDING_MESSAGES = 20 * SLICE_MESSAGES
+"""The planner waits while this many planned messages are not released."""
+TAIL_BYTES = 64 * 1024
+TAIL_GROWTH = 16
+
+logger = logging.getLogger(__name__)
+
+
+class Progress(NamedTuple):
+    """The subscription is at `held`, slices were emitted up to `planned`, and the step ends at `target`.
+
+    `watermark_ms` applies once the whole step has been emitted.
+    """
+
+    held: Checkpoint
+    planned: Checkpoint
+    target: Checkpoint
+    watermark_ms: int | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Stream:
+    topic: SourceTopic
+    subscription: str
+    start: Position
+    max_delay_ms: int
+    advance_when_idle: bool
+
+    def open(self) -> Progress:
+        """Resume from the subscription, or create it at the start."""
+        name, options = self.topic.name, self.topic.options
+        held = self._hold(self.topic.find_start(self.start, self.topic.fetch_extents()), read_from={})
+        # A quota or TTL moves the subscription, so its position shows no gap.
+        if missed := get_admin(options).get_subscription(name, self.subscription)["missedMessages"]:
+            loss = f"{missed} unread messages of subscription {self.subscription} of {name} were deleted."
+            if options.fail_on_data_loss:
+                raise DataLoss(f"{loss} Use a new subscription, or set {options.SKIP_OPTION} to skip them.")
+            logger.warning("%s Skipping them.", loss)
+        return Progress(held, held, held)
+
+    def poll(self, progress: Progress) -> tuple[list[SegmentSlice], Progress]:
+        """Renew the hold, and return the next slices with the progress after them."""
+        if progress.planned == progress.target:
+            progress = self._begin_step(progress)
+        held = self._hold(progress.held, read_from={})
+        if any(offset < progress.held.positions.get(key, 0) for key, offset in held.positions.items()):
+            raise RuntimeError(f"Subscription {self.subscription} was moved back. Restart the pipeline.")
+        positions, target = dict(progress.planned.positions), progress.target
+        pending = sum(max(0, positions.get(key, 0) - offset) for key, offset in held.positions.items())
+        slices: list[SegmentSlice] = []
+        for part in slices_between(self.topic.name, progress.planned, target):
+            for first in range(part.first, part.end, SLICE_MESSAGES):
+                if pending >= MAX_PENDING_MESSAGES:
+                    return slices, progress._replace(held=held, planned=replace(target, positions=positions))
+                slices.append(replace(part, first=first, end=min(first + SLICE_MESSAGES, part.end)))
+                positions[part.segment_id] = slices[-1].end
+                pending += slices[-1].size
+        return slices, progress._replace(held=held, planned=target)
+
+    def release(self, part: SegmentSlice) -> None:
+        """Slices may be released in any order, and more than once."""
+        self._hold(part.checkpoint, {part.segment_id: part.first})
+
+    def _begin_step(self, progress: Progress) -> Progress:
+        name, options, start = self.topic.name, self.topic.options, progress.planned
+        target = plan_step(options, {name: start}, {name: self.topic.fetch_extents()})[name]
+        times_ms = [
+            each for part in slices_between(name, start, target) for each in self._last_times_ms(part)
+        ]
+        if times_ms or self.advance_when_idle:
+            unread = get_admin(options).find_oldest_unread(name, start)
+            if self.advance_when_idle and unread["storedAtMs"] is None:
+                times_ms.append(unread["nowMs"])
+            # One producer with a fast clock must not make all other messages late.
+            times_ms = [min(each, unread["nowMs"]) - self.max_delay_ms for each in times_ms]
+        return progress._replace(target=target, watermark_ms=max(times_ms, default=None))
+
+    def _last_times_ms(self, part: SegmentSlice) -> list[int]:
+        """Return the timestamps of a slice's last few messages. It can end with aborted ones."""
+        options, count = replace(self.topic.options, max_bytes=TAIL_BYTES), 1
+        while True:
+            tail = replace(part, first=max(part.first, part.end - count))
+            times_ms = [message.timestamp_ms for message in read_messages(options, tail)]
+            if times_ms or count >= min(part.size, SLICE_MESSAGES):
+                return times_ms
+            count *= TAIL_GROWTH
+
+    def _hold(self, checkpoint: Checkpoint, read_from: dict[int, int]) -> Checkpoint:
+        admin = get_admin(self.topic.options)
+        hold = admin.hold_checkpoint(
+            self.topic.name, self.subscription, checkpoint, read_from=read_from, engine="beam"
+        )
+        return checkpoint_from_json(hold["checkpoint"])

@@ -1,0 +1,71 @@
+"""Retain a streaming query's unread messages, and show the server that the query is running."""
+
+import logging
+import threading
+import time
+from collections import deque
+from contextlib import suppress
+
+from scalable.client.reading.planner import Checkpoints
+from scalable.client.reading.topics import ReadOptions, get_admin
+from scalable.domain.errors import ReadOnly
+from scalable.domain.subscriptions.jobs import MAX_INTERVAL_MS
+
+MOVE_SECONDS = 5.0
+RENEW_SECONDS = 10.0
+REMEMBERED_TRIGGERS = 3
+
+logger = logging.getLogger(__name__)
+
+
+class QueryHold:
+    """A query's subscription. A thread renews it, because Spark calls a source only once per trigger.
+
+    Spark does not tell a source its trigger interval either, so this class measures it.
+    """
+
+    def __init__(self, options: ReadOptions, subscription: str, checkpoints: Checkpoints) -> None:
+        self._options, self._subscription, self._checkpoints = options, subscription, checkpoints
+        self._triggered_at = time.monotonic()
+        self._moved_at = float("-inf")
+        self._intervals_seconds: deque[float] = deque(maxlen=REMEMBERED_TRIGGERS)
+        self._closed = threading.Event()
+        threading.Thread(target=self._renew, name="scalable-hold", daemon=True).start()
+
+    def on_trigger(self, checkpoints: Checkpoints, *, is_urgent: bool) -> None:
+        """Release the messages before the checkpoints, at most every few seconds unless it is urgent."""
+        now = time.monotonic()
+        self._intervals_seconds.append(now - self._triggered_at)
+        self._triggered_at, self._checkpoints = now, checkpoints
+        if is_urgent or now >= self._moved_at + MOVE_SECONDS:
+            self._moved_at = now
+            self._send(move=True)
+
+    def close(self) -> None:
+        self._closed.set()
+
+    def _renew(self) -> None:
+        while not self._closed.wait(RENEW_SECONDS):
+            if time.monotonic() >= self._moved_at + RENEW_SECONDS:
+                try:
+                    self._send(move=False)
+                except Exception as error:  # If it lasts, the next trigger fails the query with it.
+                    logger.warning("Cannot renew subscription %s: %s", self._subscription, error)
+
+    def _send(self, *, move: bool) -> None:
+        intervals = list(self._intervals_seconds)
+        # Spark aligns triggers to the clock, so only the third ends a whole interval. After that, the
+        # current one does not count, or a query that hangs would never lag.
+        if len(intervals) < REMEMBERED_TRIGGERS:
+            intervals.append(time.monotonic() - self._triggered_at)
+        interval_ms = min(MAX_INTERVAL_MS, round(1000 * max(intervals)))
+        for name, checkpoint in self._checkpoints.items():
+            with suppress(ReadOnly):  # A read-only server deletes no messages.
+                get_admin(self._options).hold_checkpoint(
+                    name,
+                    self._subscription,
+                    checkpoint,
+                    read_from=None if move else {},
+                    engine="spark",
+                    interval_ms=interval_ms,
+                )
