@@ -64,7 +64,8 @@ const consumers = localTable(byId("consumers"), {
     },
   ],
   empty() {
-    if (job) return emptyState({ icon: "activity", title: `Held by a ${jobLabel(job)}`, text: lastSeen(job) });
+    if (job)
+      return emptyState({ icon: "activity", title: `Held by a ${jobLabel(job)}`, text: lastSeen(job) });
     return emptyState({
       icon: "unplug",
       title: params.get("consumer") ? "This consumer is not connected" : "No consumers connected",
