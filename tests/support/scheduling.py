@@ -54,7 +54,7 @@ def _estimate_seconds(item: pytest.Item) -> float:
     fixtures = getattr(item, "fixturenames", ())
     if "spark" in markers or ("slow" in markers and item.nodeid.startswith(INSTALLATIONS)):
         return 60
-    if markers & {"browser", "pulsar"}:
+    if markers & {"browser", "pulsar"} or "flink" in fixtures:
         return 10
     if "processes" in fixtures or "sites" in fixtures:
         return 3 if "slow" in markers else 1

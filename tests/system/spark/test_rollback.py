@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pyarrow as pa
 import pytest
-from django.db import connection, transaction
 from pyspark.sql import SparkSession
 from pyspark.sql.streaming.datasource import ReadAllAvailable
 from pyspark.sql.types import StringType, StructType
@@ -20,6 +19,7 @@ from scalable.spark.source import TopicStreamReader
 from scalable.spark.transactions import RECEIPTS_FILE
 from spark.streaming.load_report import run_queries
 from tests.support.processes import LiveNode, ProcessFactory
+from tests.support.rollback import restart_database
 from tests.support.topology import make_topic
 from tests.system.spark.streaming.reporter import Reporter
 from tests.system.spark.waiting import wait_until
@@ -29,22 +29,6 @@ pytestmark = [
     pytest.mark.django_db(transaction=True),
     pytest.mark.expected_errors(DATABASE_OUTAGE),
 ]
-
-
-def restart_database(*, kept_messages: int) -> None:
-    """Truncate every log, start a new timeline and drop all connections, as a real restart does."""
-    with transaction.atomic(), connection.cursor() as cursor:
-        # No transaction may see both timelines. New connections wait for this lock.
-        cursor.execute("LOCK TABLE scalable_timeline")
-        cursor.execute(
-            "SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity"
-            " WHERE datname = current_database() AND pid <> pg_backend_pid()"
-        )
-        cursor.execute("DELETE FROM segment_batch WHERE base_offset >= %s", [kept_messages])
-        cursor.execute("UPDATE scalable_timeline SET fingerprint = ''")
-        cursor.execute("SELECT scalable_current_timeline()")
-    connection.close()
-    connection.close_pool()  # type: ignore[attr-defined]
 
 
 def test_connector_reports_lost_messages(live_node: LiveNode, tmp_path: Path) -> None:

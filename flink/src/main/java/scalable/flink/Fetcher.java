@@ -1,0 +1,297 @@
+package scalable.flink;
+
+import static java.nio.charset.StandardCharsets.UTF_8;
+
+import java.nio.ByteBuffer;
+import java.util.ArrayDeque;
+import java.util.ArrayList;
+import java.util.Comparator;
+import java.util.HashMap;
+import java.util.HashSet;
+import java.util.List;
+import java.util.Map;
+import java.util.PriorityQueue;
+import java.util.Queue;
+import java.util.Set;
+import java.util.SortedMap;
+import java.util.function.LongSupplier;
+import org.apache.commons.codec.digest.MurmurHash3;
+import org.slf4j.Logger;
+import org.slf4j.LoggerFactory;
+import scalable.flink.Topic.HashRange;
+import scalable.flink.Topic.Page;
+import scalable.flink.Topic.Segment;
+import scalable.flink.Topic.Snapshot;
+
+/** Reads the lanes of one reader in rounds, on a thread of its own. See docs/design/flink.md. */
+final class Fetcher {
+  private static final Logger LOG = LoggerFactory.getLogger(Fetcher.class);
+  private static final long POLL_INTERVAL_MS = 200;
+  private static final int ALL_PAGES_BYTES = 16 << 20;
+  private static final int MAX_PAGE_BYTES = 1 << 20;
+  private static final int CHUNK_BYTES = 1 << 20;
+  private static final int CHUNK_MESSAGES = 1_000;
+  private static final Set<String> SEGMENT_GONE = Set.of("segment_not_found", "segment_store_missing");
+
+  /**
+   * The next messages to emit, if any.
+   *
+   * @param lanes the lanes when the round began
+   * @param positions the round's progress after these messages
+   * @param timeMs the lanes' time after these messages
+   */
+  record Chunk(
+      Queue<TopicMessage> messages, List<Lane> lanes, Map<Long, Long> positions, long timeMs, boolean isIdle) {
+    static final Chunk NO_LANES = new Chunk(new ArrayDeque<>(), List.of(), Map.of(), Lane.NO_TIME, true);
+  }
+
+  interface Output {
+    void put(Chunk chunk) throws InterruptedException;
+  }
+
+  /** Ends a round early, because a segment was pruned or the database restarted. The next round judges that. */
+  private static final class StaleSnapshot extends Exception {
+    private static final long serialVersionUID = 1;
+  }
+
+  private final Options options;
+  private final Topic topic;
+  private final LongSupplier topicTimeMs;
+  private final Output output;
+  private List<Lane> lanes;
+  private long timeMs;
+  private final Map<Long, Long> endOffsets = new HashMap<>();
+  private long grewAtNanos = System.nanoTime();
+
+  /** {@code topicTimeMs} returns the highest timestamp that any reader is known to have read. */
+  Fetcher(Options options, Topic topic, List<Lane> lanes, LongSupplier topicTimeMs, Output output) {
+    this.options = options;
+    this.topic = topic;
+    this.lanes = lanes;
+    this.topicTimeMs = topicTimeMs;
+    this.output = output;
+    timeMs = lanes.stream().mapToLong(Lane::timeMs).min().orElseThrow();
+  }
+
+  void run() throws InterruptedException {
+    while (true) {
+      long startedNanos = System.nanoTime();
+      // Taken before the snapshot, so whatever the round does not read was stored after that message.
+      long seenMs = topicTimeMs.getAsLong();
+      var snapshot = topic.snapshot();
+      topic.verify(lanes.stream().map(Lane::checkpoint).toList(), snapshot);
+      checkPruned(snapshot);
+      lanes = lanes.stream().map(lane -> lane.follow(snapshot)).toList();
+      var round = new Round(snapshot);
+      try {
+        round.read();
+        timeMs = Math.max(timeMs, seenMs);
+        round.flush(isIdle(snapshot));
+      } catch (StaleSnapshot stale) {
+        round.flush(false);
+      }
+      lanes = lanes.stream().map(lane -> lane.advance(round.positions, timeMs)).toList();
+      Thread.sleep(Math.max(0, POLL_INTERVAL_MS - (System.nanoTime() - startedNanos) / 1_000_000));
+    }
+  }
+
+  private boolean isIdle(Snapshot snapshot) {
+    long nowNanos = System.nanoTime();
+    endOffsets.keySet().retainAll(snapshot.segments().keySet());
+    for (var segment : snapshot.segments().values()) {
+      Long end = segment.extent().endOffset();
+      if (!end.equals(endOffsets.put(segment.id(), end))) {
+        grewAtNanos = nowNanos;
+      }
+    }
+    return options.idleTimeout != null && nowNanos - grewAtNanos > options.idleTimeout.toNanos();
+  }
+
+  /** Reports the unread messages of pruned segments, including descendants that a lane has never seen. */
+  private void checkPruned(Snapshot snapshot) throws InterruptedException {
+    var gone = new HashSet<Long>();
+    lanes.forEach(lane -> gone.addAll(lane.checkpoint().positions().keySet()));
+    gone.removeAll(snapshot.segments().keySet());
+    var history = topic.prunedSince(gone);
+    history.keySet().removeAll(snapshot.segments().keySet());
+    var lost = new HashMap<Long, Long>();
+    for (var lane : lanes) {
+      var known = lane.checkpoint().positions().keySet();
+      var ancestors = new ArrayList<HashRange>();
+      for (var segment : history.values()) { // A later segment that overlaps is a descendant.
+        long id = segment.segmentId();
+        var range = segment.hashRange();
+        if (known.contains(id) || lane.overlaps(range) && ancestors.stream().anyMatch(range::overlaps)) {
+          ancestors.add(range);
+          if (lane.position(id) < segment.endOffset()) {
+            lost.merge(id, lane.position(id), Math::min);
+          }
+        }
+      }
+      for (long id : known) {
+        if (gone.contains(id) && !history.containsKey(id)) { // Nothing shows that it was read to its end.
+          lost.merge(id, lane.position(id), Math::min);
+        }
+      }
+    }
+    lost.forEach(this::reportLoss);
+  }
+
+  private void reportLoss(long segmentId, long offset) {
+    String loss =
+        "Unread messages from offset %d in segment %d of %s were deleted."
+            .formatted(offset, segmentId, options.topic);
+    if (options.failOnDataLoss) {
+      throw new ScalableException("data_loss", loss + " Call setFailOnDataLoss(false) to skip them.");
+    }
+    LOG.warn("{} Skipping them.", loss);
+  }
+
+  /** Reads up to the end offsets of one snapshot: parents first, and otherwise by timestamp. */
+  private final class Round {
+    private final Snapshot snapshot;
+    private final SortedMap<Long, Long> positions;
+    private final Lane[] lanesByIndex = new Lane[Lane.COUNT];
+    private final Set<Long> unfinished;
+    private final List<Long> waiting;
+    private final Queue<Cursor> open =
+        new PriorityQueue<>(Comparator.comparingLong(cursor -> cursor.decoded.element().timestampMs()));
+    private final int pageBytes;
+    private Queue<TopicMessage> messages = new ArrayDeque<>();
+    private long messageBytes;
+
+    Round(Snapshot snapshot) {
+      this.snapshot = snapshot;
+      lanes.forEach(lane -> lanesByIndex[lane.index()] = lane);
+      positions = Lane.slowest(lanes, snapshot);
+      unfinished = new HashSet<>(positions.keySet());
+      waiting = new ArrayList<>(positions.keySet());
+      long unread =
+          waiting.stream()
+              .filter(id -> positions.get(id) < snapshot.segments().get(id).extent().endOffset())
+              .count();
+      pageBytes = (int) Math.min(MAX_PAGE_BYTES, ALL_PAGES_BYTES / Math.max(1, unread));
+    }
+
+    void read() throws InterruptedException, StaleSnapshot {
+      openReadable();
+      for (Cursor cursor; (cursor = open.poll()) != null; ) {
+        add(cursor.decoded.remove());
+        if (!enqueue(cursor)) {
+          openReadable();
+        }
+      }
+    }
+
+    private void openReadable() throws InterruptedException, StaleSnapshot {
+      for (var ids = waiting.iterator(); ids.hasNext(); ) { // Parents have lower ids than their children.
+        var segment = snapshot.segments().get(ids.next());
+        if (segment.extent().parentIds().stream().noneMatch(unfinished::contains)) {
+          ids.remove();
+          enqueue(new Cursor(segment));
+        }
+      }
+    }
+
+    /** Returns false if the segment is finished. */
+    private boolean enqueue(Cursor cursor) throws InterruptedException, StaleSnapshot {
+      if (cursor.hasNext()) {
+        return open.add(cursor);
+      }
+      unfinished.remove(cursor.segment.id());
+      return false;
+    }
+
+    private void add(TopicMessage message) throws InterruptedException {
+      messages.add(message);
+      positions.put(message.segmentId, message.offset + 1);
+      timeMs = Math.max(timeMs, message.timestampMs());
+      messageBytes += message.key == null ? 0 : message.key.length();
+      messageBytes += message.value == null ? 0 : message.value.length;
+      message.properties.forEach((name, value) -> messageBytes += name.length() + value.length());
+      if (messages.size() >= CHUNK_MESSAGES || messageBytes >= CHUNK_BYTES) {
+        flush(false);
+      }
+    }
+
+    void flush(boolean isIdle) throws InterruptedException {
+      output.put(new Chunk(messages, lanes, new HashMap<>(positions), timeMs, isIdle));
+      messages = new ArrayDeque<>();
+      messageBytes = 0;
+    }
+
+    /** Holds one page of a segment. It decodes one batch at a time, because they can be compressed. */
+    private final class Cursor {
+      private final Segment segment;
+      private final Queue<TopicMessage> decoded = new ArrayDeque<>();
+      private ByteBuffer batches = ByteBuffer.allocate(0);
+      private long nextOffset;
+
+      Cursor(Segment segment) {
+        this.segment = segment;
+        nextOffset = positions.get(segment.id());
+      }
+
+      boolean hasNext() throws InterruptedException, StaleSnapshot {
+        long end = segment.extent().endOffset();
+        while (decoded.isEmpty()) {
+          if (batches.hasRemaining()) {
+            long baseOffset = batches.getLong();
+            var batch = BatchDecoder.take(batches, batches.getInt());
+            if (baseOffset < end) {
+              decoded.addAll(BatchDecoder.decode(segment.id(), baseOffset, batch));
+              decoded.removeIf(message -> message.offset >= end || !isUnread(message));
+            }
+            continue;
+          }
+          positions.put(segment.id(), Math.min(nextOffset, end));
+          if (nextOffset >= end) {
+            return false;
+          }
+          flush(false); // The request can take long.
+          fetch();
+        }
+        return true;
+      }
+
+      private void fetch() throws InterruptedException, StaleSnapshot {
+        Page page;
+        try {
+          page = topic.read(snapshot.incarnation(), segment.id(), nextOffset, pageBytes);
+        } catch (ScalableException error) {
+          if (SEGMENT_GONE.contains(error.getCode())) {
+            throw new StaleSnapshot();
+          }
+          throw error;
+        }
+        if (page.timeline() != snapshot.timeline()) {
+          throw new StaleSnapshot();
+        }
+        if (page.startOffset() > nextOffset) {
+          reportLoss(segment.id(), nextOffset);
+        }
+        if (page.nextOffset() <= nextOffset) {
+          // A transaction is open. Reading on in other segments would make the messages behind it late.
+          Thread.sleep(POLL_INTERVAL_MS);
+          return;
+        }
+        batches = page.batches();
+        nextOffset = page.nextOffset();
+      }
+
+      private boolean isUnread(TopicMessage message) {
+        var lane = lanesByIndex[laneIndex(message)];
+        return lane != null && message.offset >= lane.position(segment.id());
+      }
+
+      /** Savepoints depend on this rule. Messages without a key take turns among the segment's lanes. */
+      private int laneIndex(TopicMessage message) {
+        if (message.key != null) {
+          return (MurmurHash3.hash32x86(message.key.getBytes(UTF_8)) >>> 16) / Lane.WIDTH;
+        }
+        int first = segment.range().start() / Lane.WIDTH;
+        return first + Math.floorMod(message.offset, segment.range().end() / Lane.WIDTH - first + 1);
+      }
+    }
+  }
+}

@@ -1,0 +1,66 @@
+package scalable.flink;
+
+import java.io.Serializable;
+import java.util.Collection;
+import java.util.HashMap;
+import java.util.Map;
+import java.util.SortedMap;
+import java.util.TreeMap;
+import org.apache.flink.api.connector.source.SourceSplit;
+import scalable.flink.Topic.Checkpoint;
+import scalable.flink.Topic.HashRange;
+import scalable.flink.Topic.Snapshot;
+
+/**
+ * Flink's split: a fixed range of key hashes, and how far its messages have been read.
+ *
+ * @param checkpoint has every known segment that overlaps the lane, or none before a start at the earliest
+ * @param timeMs the timestamp from which the watermark follows
+ */
+record Lane(int index, Checkpoint checkpoint, long timeMs) implements SourceSplit, Serializable {
+  static final int COUNT = 128;
+  static final int WIDTH = 65_536 / COUNT;
+  static final long NO_TIME = Long.MIN_VALUE;
+
+  @Override
+  public String splitId() {
+    return "lane-" + index;
+  }
+
+  boolean overlaps(HashRange range) {
+    return range.start() / WIDTH <= index && index <= range.end() / WIDTH;
+  }
+
+  long position(long segmentId) {
+    return checkpoint.positions().getOrDefault(segmentId, 0L);
+  }
+
+  /** Applies its reader's progress. After a rescale, a lane can be ahead of that. */
+  Lane advance(Map<Long, Long> reached, long reachedMs) {
+    var positions = new HashMap<>(checkpoint.positions());
+    positions.replaceAll((id, position) -> Math.max(position, reached.getOrDefault(id, 0L)));
+    var advanced = new Checkpoint(checkpoint.incarnation(), checkpoint.timeline(), positions);
+    return new Lane(index, advanced, Math.max(timeMs, reachedMs));
+  }
+
+  /** Adds the new segments and drops the pruned ones. */
+  Lane follow(Snapshot snapshot) {
+    var positions = new HashMap<Long, Long>();
+    for (var segment : snapshot.segments().values()) {
+      if (overlaps(segment.range())) {
+        long id = segment.id();
+        positions.put(id, checkpoint.positions().isEmpty() ? segment.extent().startOffset() : position(id));
+      }
+    }
+    return new Lane(index, snapshot.at(positions), timeMs);
+  }
+
+  /** Returns the position of the slowest lane in each segment that one of them overlaps. */
+  static SortedMap<Long, Long> slowest(Collection<Lane> lanes, Snapshot snapshot) {
+    var positions = new TreeMap<Long, Long>();
+    for (var lane : lanes) {
+      lane.follow(snapshot).checkpoint.positions().forEach((id, at) -> positions.merge(id, at, Math::min));
+    }
+    return positions;
+  }
+}

@@ -1,0 +1,133 @@
+package scalable.flink;
+
+import static java.nio.charset.StandardCharsets.UTF_8;
+
+import java.io.Serializable;
+import java.net.URLEncoder;
+import java.nio.ByteBuffer;
+import java.util.Collection;
+import java.util.HashMap;
+import java.util.List;
+import java.util.Map;
+import java.util.Set;
+import java.util.SortedMap;
+import java.util.TreeMap;
+
+/** The REST endpoints of a topic, for one thread. */
+final class Topic {
+  record HashRange(int start, int end) {
+    boolean overlaps(HashRange other) {
+      return start <= other.end && other.start <= end;
+    }
+  }
+
+  record Checkpoint(long incarnation, long timeline, Map<Long, Long> positions) implements Serializable {}
+
+  record Extent(long startOffset, long stableOffset, long endOffset, List<Long> parentIds) {}
+
+  record Segment(long id, HashRange range, Extent extent) {}
+
+  /** The topic's segments at one moment. */
+  record Snapshot(long incarnation, long timeline, Map<Long, Segment> segments) {
+    Checkpoint at(Map<Long, Long> positions) {
+      return new Checkpoint(incarnation, timeline, positions);
+    }
+  }
+
+  /** Each batch is framed by its base offset (u64) and its length (u32). */
+  record Page(ByteBuffer batches, long startOffset, long nextOffset, long timeline) {}
+
+  record Pruned(long segmentId, HashRange hashRange, long endOffset) {}
+
+  private record PrunedPage(List<Pruned> segments, Long nextOffset) {}
+
+  private record Positions(long incarnation, long timeline, Map<Long, Extent> segments) {}
+
+  private record LayoutEntry(HashRange hashRange) {}
+
+  private record Layout(Map<Long, LayoutEntry> segments) {}
+
+  private final String name;
+  private final String path;
+  private final Http http;
+  private Layout layout = new Layout(Map.of());
+  private long layoutTimeline;
+
+  Topic(Options options, int firstNode) {
+    name = options.topic;
+    path = "/admin/v2/scalable/" + encode(name).replace("%2F", "/");
+    http = new Http(options, firstNode);
+  }
+
+  Snapshot snapshot() throws InterruptedException {
+    var found = http.get(path + "/positions", Positions.class);
+    // A restored database can give a segment's id to another range.
+    while (found.timeline != layoutTimeline || !layout.segments.keySet().containsAll(found.segments.keySet())) {
+      layout = http.get(path, Layout.class);
+      layoutTimeline = found.timeline;
+      found = http.get(path + "/positions", Positions.class);
+    }
+    var segments = new HashMap<Long, Segment>();
+    found.segments.forEach(
+        (id, extent) -> segments.put(id, new Segment(id, layout.segments.get(id).hashRange, extent)));
+    return new Snapshot(found.incarnation, found.timeline, segments);
+  }
+
+  /** Throws unless the offsets of the checkpoints still refer to the same messages. */
+  void verify(Collection<Checkpoint> checkpoints, Snapshot snapshot) throws InterruptedException {
+    for (var checkpoint : Set.copyOf(checkpoints)) {
+      if (checkpoint.incarnation != snapshot.incarnation) {
+        throw new ScalableException(
+            "topic_deleted",
+            name + " was deleted and recreated, or the job's state is from another topic."
+                + " Start without that state, or give the source another uid.");
+      }
+      if (checkpoint.timeline != snapshot.timeline) {
+        http.send("POST", path + "/verifyCheckpoint", checkpoint);
+      }
+    }
+  }
+
+  Checkpoint checkpointAt(long storedAtMs) throws InterruptedException {
+    return http.get(path + "/checkpointAt?timestamp=" + storedAtMs, Checkpoint.class);
+  }
+
+  Page read(long incarnation, long segmentId, long offset, int maxBytes) throws InterruptedException {
+    String query = "?incarnation=" + incarnation + "&offset=" + offset + "&maxBytes=" + maxBytes;
+    var response = http.send("GET", path + "/segments/" + segmentId + "/batches" + query, null);
+    var headers = response.headers();
+    return new Page(
+        ByteBuffer.wrap(response.body()),
+        headers.firstValueAsLong("X-Scalable-Start-Offset").orElseThrow(),
+        headers.firstValueAsLong("X-Scalable-Next-Offset").orElseThrow(),
+        headers.firstValueAsLong("X-Scalable-Timeline").orElseThrow());
+  }
+
+  /** Returns at least these segments and those pruned after them, as far as the server remembers. */
+  SortedMap<Long, Pruned> prunedSince(Set<Long> segmentIds) throws InterruptedException {
+    var history = new TreeMap<Long, Pruned>();
+    for (Long offset = 0L; offset != null && !history.keySet().containsAll(segmentIds); ) {
+      var page = http.get(path + "/prunedSegments?offset=" + offset, PrunedPage.class);
+      page.segments.forEach(segment -> history.put(segment.segmentId, segment));
+      offset = page.nextOffset;
+    }
+    return history;
+  }
+
+  void hold(String subscription, Checkpoint checkpoint, long intervalMs) throws InterruptedException {
+    var body = Http.JSON.toJsonTree(checkpoint).getAsJsonObject();
+    body.addProperty("engine", "flink");
+    body.addProperty("intervalMs", intervalMs);
+    try {
+      http.send("PUT", path + "/subscriptions/" + encode(subscription) + "/checkpoint", body);
+    } catch (ScalableException error) {
+      if (!error.getCode().equals("read_only")) { // A read-only server deletes no messages.
+        throw error;
+      }
+    }
+  }
+
+  private static String encode(String name) {
+    return URLEncoder.encode(name, UTF_8).replace("+", "%20");
+  }
+}

@@ -1,0 +1,467 @@
+"""The Flink source on a MiniCluster. Unless a test says otherwise, its role may only consume."""
+
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from django.db import connection
+
+from launch.addresses import LOCAL_ONLY
+from launch.java import java_environment
+from launch.ports import free_port
+from launch.processes.logs import DATABASE_OUTAGE
+from launch.services import web_spec
+from launch.tls import Tls
+from scalable.client import Admin, OutgoingMessage, Producer
+from scalable.metadata.clock import database_now, milliseconds
+from scalable.services import retention
+from scalable.services.operations.requests import request_merge, request_split
+from scalable.storage.registry import get_storage
+from scalable.storage.types import SegmentKey
+from scalable.wire.records.batch import Codec, Record, encode_batch
+from scalable.wire.records.header import BatchAttributes, decode_header
+from tests.support.certificates import LOCAL, Authority
+from tests.support.flight_windows import MAX_DELAY_MS, WINDOW_MS, FlightWindows
+from tests.support.jvm import FAST_OPTIONS
+from tests.support.processes import LiveNode, ProcessFactory
+from tests.support.pulsar import skip_or_fail
+from tests.support.rollback import restart_database
+from tests.support.storage import append_batches
+from tests.support.topology import ACTOR, append, drive, make_topic, read_layout
+from tests.support.waiting import wait_until
+from tests.system.docs.pages import page
+from tools.flink import Cluster, FlinkError, Job, Source, build
+from tools.sandbox import token
+
+pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True), pytest.mark.timeout(900)]
+
+ROLE = "analyst"
+SUBSCRIPTION = "my job/ü"
+RESTARTS = {"restart-strategy.type": "exponential-delay"}
+"""Flink's default for a job with checkpoints. It never gives up."""
+
+
+class Topic:
+    """A topic of one segment, whose values are numbers."""
+
+    def __init__(self, node: LiveNode, name: str = "numbers") -> None:
+        self.node, self.name = node, name
+        self.record = make_topic(name, segments=1)
+
+    def source(self, **calls: object) -> Source:
+        return source(self.node.url, self.name, **calls)
+
+    def send(self, numbers: Iterable[int]) -> None:
+        """Each number is also the event time."""
+        with Producer(self.node.url, self.name, self.node.admin_token) as producer:
+            producer.send_batch(
+                [OutgoingMessage(key_of(number), str(number), event_time_ms=number) for number in numbers]
+            )
+
+    def store(self, *batches: bytes) -> None:
+        append_batches(get_storage(), SegmentKey(self.record.incarnation, 0), batches, producer=None)
+
+    def split(self, segment_id: int, *boundaries: int) -> None:
+        name = self.record.name
+        drive(request_split(name=name, segment_id=segment_id, boundaries=boundaries or None, actor=ACTOR))
+
+    def merge(self, *segment_ids: int) -> None:
+        drive(request_merge(name=self.record.name, segment_ids=segment_ids, actor=ACTOR))
+
+    def sweep(self) -> set[int]:
+        """Delete all messages that no subscription holds, and return the remaining segments."""
+        retention.sweep_topic(incarnation=self.record.incarnation)
+        return set(read_layout(self.record).segments)
+
+
+def source(url: str, topic: str, **calls: object) -> Source:
+    """Describe a source. None leaves out a default call."""
+    defaults = {"setUrl": url, "setTopic": topic, "setToken": token(ROLE), "setSubscription": SUBSCRIPTION}
+    return {name: value for name, value in (defaults | calls).items() if value is not None}
+
+
+def key_of(number: int) -> str | None:
+    return f"k{number % 50}" if number % 50 < 45 else None
+
+
+def numbers(job: Job, *, at_least: int = 0) -> list[int]:
+    wait_until(lambda: len(job.results()) >= at_least, f"{at_least} messages")
+    return [int(bytes(message["value"])) for message in job.results()]
+
+
+def watermark(job: Job) -> int:
+    job.check()
+    return max((time_ms for _, time_ms in job.written("watermark")), default=0)
+
+
+def assert_fails(job: Job, pattern: str) -> None:
+    with pytest.raises(FlinkError, match=pattern):
+        wait_until(job.check, "the job to fail")
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    if shutil.which("mvn") is None:
+        skip_or_fail("Maven was not found. Install it to test the Flink source.")
+    started = Cluster(tmp_path_factory.mktemp("flink"), FAST_OPTIONS)
+    yield started
+    started.kill()
+
+
+@pytest.fixture
+def admin(live_node: LiveNode) -> Iterator[Admin]:
+    with Admin(live_node.url, live_node.admin_token) as client:
+        yield client
+
+
+@pytest.fixture
+def flink(cluster: Cluster, admin: Admin) -> Iterator[Cluster]:
+    admin.grant_on_namespace("public/default", ROLE, ["consume"])
+    cluster.log.write_text("")
+    yield cluster
+    sys.stdout.write(cluster.log.read_text()[-6_000:])
+    cluster.call("cancel")
+
+
+@pytest.fixture
+def topic(live_node: LiveNode) -> Topic:
+    return Topic(live_node)
+
+
+# Order and watermarks
+
+
+@pytest.mark.usefixtures("celery_worker_process")
+def test_flight_windows_are_exact_after_a_kill_and_a_rescale(flink: Cluster, live_node: LiveNode) -> None:
+    jobs: list[Job] = []
+    checkpoints: list[str] = []
+
+    def start(readers: int, restore: str | None) -> None:
+        flights = source(live_node.url, "flights", setMaxOutOfOrderness=MAX_DELAY_MS)
+        jobs.append(
+            flink.submit(flights, kind="windows", readers=readers, restore=restore, windowMs=WINDOW_MS)
+        )
+
+    def closed() -> list[tuple[int, int]]:
+        if jobs[-1].results() and len(jobs) == 1:
+            checkpoints.append(jobs[0].checkpoint())
+        return [window for job in jobs for _, window in job.written("result")]
+
+    def restart() -> None:
+        flink.kill()
+        flink.start()
+        start(5, checkpoints[-1])
+
+    with FlightWindows(live_node.url, live_node.admin_token) as scenario:
+        scenario.write_backlog()
+        start(4, None)
+        scenario.run_live(closed, restart=restart)
+
+
+def test_slow_job_rescales_in_a_backlog_without_loss_or_disorder(flink: Cluster, topic: Topic) -> None:
+    topic.send(range(300))
+    topic.split(0, 10_000, 40_001)  # These bounds are inside lanes.
+    topic.send(range(300, 1_000))
+    topic.merge(1, 2)
+    topic.send(range(1_000, 3_000))
+
+    read: list[int] = []
+    savepoint = None
+    for readers in (2, 5, 1):
+        job = flink.submit(topic.source(), readers=readers, restore=savepoint, sleepMs=5 * readers)
+        numbers(job, at_least=min(100, 3_000 - len(read)))
+        savepoint = job.stop()
+        read += numbers(job)
+    topic.send(range(3_000, 3_100))
+    job = flink.submit(topic.source(), readers=3, restore=savepoint)
+    read += numbers(job, at_least=3_100 - len(read))
+
+    assert sorted(read) == list(range(3_100))
+    keyed = list(filter(key_of, read))
+    assert sorted(keyed, key=lambda each: each % 50) == sorted(keyed, key=lambda each: (each % 50, each))
+    assert {subtask for subtask, _ in job.written("result")} == {0, 1, 2}
+
+
+def test_reader_merges_segments_by_time_for_the_jobs_own_strategy(flink: Cluster, topic: Topic) -> None:
+    topic.split(0)
+    sent = list(filter(key_of, range(1, 500)))
+    topic.send(sent)
+    job = flink.submit(topic.source(), strategyDelayMs=10)
+    assert numbers(job, at_least=len(sent)) == sent
+    wait_until(lambda: watermark(job) == sent[-1] - 11)
+
+
+def test_restored_job_has_its_watermark_without_a_new_message(flink: Cluster, topic: Topic) -> None:
+    topic.send([1_000])
+    first = flink.submit(topic.source(setMaxOutOfOrderness=99))
+    wait_until(lambda: watermark(first) == 900)
+    second = flink.submit(topic.source(setMaxOutOfOrderness=99), restore=first.stop())
+    wait_until(lambda: watermark(second) == 900)
+    assert numbers(second) == []
+
+
+def test_idle_topic_does_not_hold_back_another(flink: Cluster, topic: Topic) -> None:
+    quiet = Topic(topic.node, "quiet")
+    topic.send([1_001])
+    job = flink.submit(
+        topic.source(setMaxOutOfOrderness=0), quiet.source(setMaxOutOfOrderness=0, setIdleTimeout=300)
+    )
+    wait_until(lambda: watermark(job) == 1_000)
+    quiet.send([1_501])
+    numbers(job, at_least=2)
+    topic.send([2_001])
+    wait_until(lambda: watermark(job) == 2_000)
+
+
+def test_job_starts_at_a_time_or_at_the_end(flink: Cluster, topic: Topic, admin: Admin) -> None:
+    topic.send([0])
+    time.sleep(0.002)  # Storage times are compared in milliseconds.
+    time_ms = milliseconds(database_now())
+    topic.send([50])
+    topic.split(0)
+    at_end = flink.submit(topic.source(startFromLatest=True))
+    wait_until(lambda: admin.list_subscriptions(topic.name))
+    at_time = flink.submit(topic.source(startFromTimestamp=time_ms, setSubscription="other"))
+    topic.send([100])
+    assert numbers(at_end, at_least=1) == [100]
+    assert numbers(at_time, at_least=2) == [50, 100]
+
+
+# Decoding
+
+
+@pytest.mark.parametrize("kind", ["messages", "rows"])
+def test_every_batch_version_is_decoded(flink: Cluster, topic: Topic, kind: Any) -> None:
+    keyed = [Record(f"ключ{each}", b"\xff" * each, 7 + each * 2**27, each) for each in range(20)]
+    keyed += [Record("", None, 2**32, -5, {"é": "", "b": "🛫"}), Record("k" * 40_000, b"", 2**32 + 1)]
+    versions: list[dict[str, Any]] = [{}, {"deliver_at_ms": 2**42}]
+    versions += [{"attributes": each} for each in (BatchAttributes("näme"), BatchAttributes("", 0, True))]
+    batches = [
+        (records, encode_batch(records, published_at_ms=9, codec=codec, bucket_starts=[30_000], **version))
+        for records in (keyed, [Record(None, b"a"), Record(None, None)])
+        for codec in Codec
+        for version in versions
+    ]
+    assert {decode_header(batch).version for _, batch in batches} == {1, 2, 3}
+    topic.store(*(batch for _, batch in batches))
+    expected = [
+        (record, decode_header(batch).attributes.schema_version)
+        for records, batch in batches
+        for record in records
+    ]
+
+    job = flink.submit(topic.source(), kind=kind)
+    wait_until(lambda: len(job.results()) == len(expected))
+
+    for offset, found in enumerate(job.results()):
+        value = bytes(each % 256 for each in found["value"]) if "value" in found else None
+        record = Record(found.get("key"), value, found["sequence"], found["eventTimeMs"], found["properties"])
+        assert (record, found.get("schemaVersion")) == expected[offset]
+        assert (found["segmentId"], found["offset"], found["publishedAtMs"]) == (0, offset, 9)
+
+
+def test_schema_gets_values_but_no_ciphertext(flink: Cluster, topic: Topic) -> None:
+    topic.send([1])
+    job = flink.submit(topic.source(), kind="values")
+    assert wait_until(job.results) == ["1"]
+    topic.store(encode_batch([Record(None, b"x", properties={"pulsar.encryption": ""})], published_at_ms=1))
+    assert_fails(job, "(?s)offset 1 of segment 0.*encrypted")
+
+
+def test_damaged_batch_fails_the_job_until_it_is_skipped(flink: Cluster, topic: Topic, admin: Admin) -> None:
+    for value in "123":
+        append(topic.record, 0, value)
+    with connection.cursor() as cursor:
+        cursor.execute(
+            "UPDATE segment_batch SET payload = set_byte(payload, length(payload) - 1, 57)"
+            " WHERE base_offset = 1 AND log_id = (SELECT log_id FROM segment_log WHERE incarnation = %s)",
+            [topic.record.incarnation],
+        )
+    assert_fails(flink.submit(topic.source()), "batch_invalid: .* offset 1 of segment 0: a checksum")
+    admin.skip_corrupt_batch(topic.name, 0, 1)
+    assert numbers(flink.submit(topic.source()), at_least=2) == [1, 3]
+
+
+# Retention and lost data. The tests' retention period is zero.
+
+
+def test_subscription_retains_all_after_the_last_checkpoint(
+    flink: Cluster, topic: Topic, admin: Admin
+) -> None:
+    def summary() -> Any:
+        return admin.get_stats_summary(topic.name)["subscriptions"][0]
+
+    topic.send(range(100))
+    topic.split(0)
+    topic.send(range(100, 200))
+    job = flink.submit(topic.source(), readers=2)
+    numbers(job, at_least=200)
+    assert topic.sweep() == {0, 1, 2}
+    checkpoint = job.checkpoint()
+    topic.send(range(200, 300))
+    topic.merge(1, 2)
+    topic.send(range(300, 400))
+    numbers(job, at_least=400)
+    wait_until(lambda: topic.sweep() == {1, 2, 3}, "the first segment to be pruned")
+    assert summary()["name"] == SUBSCRIPTION
+    assert (summary()["job"]["engine"], summary()["job"]["running"]) == ("flink", True)
+
+    flink.call("cancel")
+    topic.sweep()
+    restored = flink.submit(topic.source(), restore=checkpoint)
+    assert sorted(numbers(restored, at_least=200)) == list(range(200, 400))
+
+
+@pytest.mark.parametrize("lost_segment", ["trimmed", "pruned", "never seen"])
+def test_deleted_messages_fail_the_job(flink: Cluster, topic: Topic, admin: Admin, lost_segment: str) -> None:
+    admin.grant_on_namespace("public/default", ROLE, ["read"])
+    unheld = topic.source(setSubscription=None, withoutSubscription=True)
+    topic.send([1])
+    topic.sweep()  # This is no loss for a job that starts later.
+    topic.send([2])
+    job = flink.submit(unheld)
+    assert numbers(job, at_least=1) == [2]
+    savepoint = job.stop()
+    if lost_segment == "never seen":
+        topic.split(0)
+    topic.send([3])
+    if lost_segment == "never seen":
+        topic.merge(1, 2)
+    if lost_segment == "pruned":
+        topic.split(0)
+    topic.sweep()
+    topic.send([4])
+
+    assert_fails(flink.submit(unheld, restore=savepoint, settings=RESTARTS), "data_loss: .*setFailOnDataLoss")
+    assert numbers(flink.submit({**unheld, "setFailOnDataLoss": False}, restore=savepoint), at_least=1) == [4]
+    assert "were deleted. Skipping them." in flink.log.read_text()
+
+
+def test_deleted_or_recreated_topic_fails_the_job(flink: Cluster, topic: Topic, admin: Admin) -> None:
+    topic.send([1])
+    job = flink.submit(topic.source(), settings=RESTARTS)
+    numbers(job, at_least=1)
+    checkpoint = job.checkpoint()
+    admin.delete_topic(topic.name, force=True)
+    assert_fails(job, "topic_(not_found|deleted): ")
+    Topic(topic.node).send([1, 2])
+    assert_fails(flink.submit(topic.source(), restore=checkpoint, settings=RESTARTS), "deleted and recreated")
+
+
+@pytest.mark.fresh_servers
+@pytest.mark.expected_errors(DATABASE_OUTAGE)
+def test_job_survives_a_database_restart_but_not_a_rollback(flink: Cluster, topic: Topic) -> None:
+    append(topic.record, 0, "1")
+    job = flink.submit(topic.source(), settings=RESTARTS)
+    numbers(job, at_least=1)
+    restart_database(kept_messages=1)
+    append(topic.record, 0, "2")
+    numbers(job, at_least=2)
+    restart_database(kept_messages=1)
+    for value in "34":
+        append(topic.record, 0, value)
+    assert_fails(job, "database_rolled_back: ")
+    assert len(job.written("result")) == 2
+
+
+# Options and connections
+
+
+def test_invalid_options_are_refused(flink: Cluster, topic: Topic) -> None:
+    for name, value, message in (
+        ("setUrl", "pulsar://localhost:6650", "node URL must look like"),
+        ("setTopic", None, "topic is missing"),
+        ("setTopic", "a/b", "tenant/namespace/name"),
+        ("setSubscription", None, "either setSubscription"),
+        ("setTokenFile", "token", "either setToken"),
+        ("setMaxOutOfOrderness", -1, "must not be negative"),
+        ("startFromTimestamp", 2**50, "not in the future"),
+    ):
+        with pytest.raises(FlinkError, match=message):
+            flink.submit(topic.source(**{name: value}))
+
+
+def test_refused_job_is_not_restarted(flink: Cluster, topic: Topic) -> None:
+    for name, value, message in (
+        ("setToken", "wrong", "unauthenticated: "),
+        ("setToken", token("stranger"), "forbidden: "),
+        ("setTopic", "missing", "topic_not_found: "),
+        ("setTlsCa", "missing.pem", "Cannot load the TLS files"),
+    ):
+        assert_fails(flink.submit(topic.source(**{name: value}), settings=RESTARTS), message)
+
+
+def test_restarted_tasks_continue_with_a_rotated_token(flink: Cluster, topic: Topic, tmp_path: Path) -> None:
+    path = tmp_path / "token"
+    path.write_text(f"{token(ROLE)}\n")
+    topic.send(range(100))
+    unheld = topic.source(setToken=None, setTokenFile=path, setSubscription=None, withoutSubscription=True)
+    job = flink.submit(unheld, readers=2, settings=RESTARTS)
+    numbers(job, at_least=100)
+    path.write_text("expired")
+    wait_until(lambda: flink.log.read_text().count("to FAILED") >= 2, "both readers to fail")
+    path.write_text(token(ROLE))
+    # Without a checkpoint, they get their lanes again and start over.
+    assert sorted(numbers(job, at_least=200)) == sorted(2 * [*range(100)])
+
+
+def test_job_uses_mutual_tls_and_fails_over(
+    flink: Cluster,
+    topic: Topic,
+    processes: ProcessFactory,
+    service_environment: dict[str, str],
+    tmp_path: Path,
+) -> None:
+    authority, port = Authority(tmp_path, "authority"), free_port()
+    server, client = authority.issue("node", *LOCAL), authority.issue("job")
+    tls = Tls(server.cert, server.key, authority.file)
+    processes.run(web_spec(port=port, environment=service_environment, tls=tls))
+    url, identity = LOCAL_ONLY.local_url(port, tls), [client.cert, client.key]
+
+    untrusting = topic.source(setUrl=url, setTlsCertificate=identity, setRetryTimeout=0)
+    assert_fails(flink.submit(untrusting), "connection_lost: .*certification path")
+
+    append(topic.record, 0, "1")
+    both = f"{topic.node.url}, {url}/"
+    job = flink.submit(topic.source(setUrl=both, setTlsCa=authority.file, setTlsCertificate=identity))
+    numbers(job, at_least=1)
+    topic.node.process.stop()
+    append(topic.record, 0, "2")
+    assert numbers(job, at_least=2) == [1, 2]
+
+
+@pytest.mark.usefixtures("flink")
+def test_example_of_the_guide(live_node: LiveNode, tmp_path: Path) -> None:
+    code, script = re.findall(r"```\w+\n(.*?)```", page("how-to/flink"), re.DOTALL)[:2]
+    maven, commands = script.split("\n", 1)
+    assert maven == "mvn -f flink package dependency:copy-dependencies"
+    (tmp_path / "flink").symlink_to(build())
+    (tmp_path / "CountFlights.java").write_text(code.replace("http://127.0.0.1:8080", live_node.url))
+    (tmp_path / ".data").mkdir()
+    (tmp_path / ".data/admin-token").write_text(token(ROLE))
+    Topic(live_node, "flights").send([1, 2, 3, 60_000])
+    environment = os.environ | {
+        "PATH": f"{java_environment()['JAVA_HOME']}/bin{os.pathsep}{os.environ['PATH']}",
+        "JAVA_TOOL_OPTIONS": " ".join([*FAST_OPTIONS, f"-Djava.io.tmpdir={tmp_path}"]),
+    }
+    output = tmp_path / "output"
+    with (
+        output.open("w") as file,
+        subprocess.Popen(
+            ["bash", "-ec", commands], cwd=tmp_path, env=environment, stdout=file, start_new_session=True
+        ) as shell,
+    ):
+        try:
+            wait_until(lambda: "\n" in output.read_text() or shell.poll() is not None, "the first window")
+        finally:
+            if shell.poll() is None:
+                os.killpg(shell.pid, signal.SIGKILL)
+    assert output.read_text().endswith("> 3 flights\n")
