@@ -64,6 +64,7 @@ nav:
           - how-to/testing.md
           - how-to/spark-connector.md
           - how-to/beam.md
+          - how-to/flink.md
       - Manage topics:
           - how-to/manage-topics.md
           - how-to/messages.md
@@ -146,6 +147,7 @@ nav:
           - design/commit-timestamps.md
           - design/queues.md
           - design/pulsar-consumers.md
+          - design/flink.md
       - Autoscaling:
           - design/autoscaling.md
           - design/load-pipeline.md

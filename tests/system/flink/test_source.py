@@ -20,7 +20,7 @@ from launch.ports import free_port
 from launch.processes.logs import DATABASE_OUTAGE
 from launch.services import web_spec
 from launch.tls import Tls
-from scalable.client import Admin, OutgoingMessage, Producer
+from scalable.client import Admin, OutgoingMessage, Producer, TransactionClient
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.services import retention
 from scalable.services.operations.requests import request_merge, request_split
@@ -221,6 +221,24 @@ def test_idle_topic_does_not_hold_back_another(flink: Cluster, topic: Topic) -> 
     wait_until(lambda: watermark(job) == 2_000)
 
 
+def test_overlapping_transactions_do_not_stall_a_reader(flink: Cluster, topic: Topic) -> None:
+    job = flink.submit(topic.source(setMaxOutOfOrderness=0), readers=2)
+    url, secret = topic.node.url, topic.node.admin_token
+    with TransactionClient(url, secret) as client, Producer(url, topic.name, secret) as producer:
+        transactions = [client.begin()]
+
+        def open_next_and_commit() -> bool:
+            transactions.append(client.begin())
+            time_ms = 1_000 * len(transactions)
+            producer.send("k", str(time_ms), event_time_ms=time_ms, transaction=transactions[-1])
+            transactions[-2].commit()
+            job.check()
+            return {subtask for subtask, _ in job.written("watermark")} == {0, 1}
+
+        wait_until(open_next_and_commit, "a watermark of the reader without messages")
+        transactions[-1].abort()
+
+
 def test_job_starts_at_a_time_or_at_the_end(flink: Cluster, topic: Topic, admin: Admin) -> None:
     topic.send([0])
     time.sleep(0.002)  # Storage times are compared in milliseconds.
@@ -322,10 +340,15 @@ def test_subscription_retains_all_after_the_last_checkpoint(
 
 @pytest.mark.parametrize("lost_segment", ["trimmed", "pruned", "never seen"])
 def test_deleted_messages_fail_the_job(flink: Cluster, topic: Topic, admin: Admin, lost_segment: str) -> None:
+    def delete_all() -> None:
+        admin.clear_backlog(topic.name, "other")
+        topic.sweep()
+
+    admin.create_subscription(topic.name, "other")
     admin.grant_on_namespace("public/default", ROLE, ["read"])
     unheld = topic.source(setSubscription=None, withoutSubscription=True)
     topic.send([1])
-    topic.sweep()  # This is no loss for a job that starts later.
+    delete_all()  # This is no loss for a job that starts later.
     topic.send([2])
     job = flink.submit(unheld)
     assert numbers(job, at_least=1) == [2]
@@ -337,7 +360,7 @@ def test_deleted_messages_fail_the_job(flink: Cluster, topic: Topic, admin: Admi
         topic.merge(1, 2)
     if lost_segment == "pruned":
         topic.split(0)
-    topic.sweep()
+    delete_all()
     topic.send([4])
 
     assert_fails(flink.submit(unheld, restore=savepoint, settings=RESTARTS), "data_loss: .*setFailOnDataLoss")
@@ -399,7 +422,15 @@ def test_refused_job_is_not_restarted(flink: Cluster, topic: Topic) -> None:
         assert_fails(flink.submit(topic.source(**{name: value}), settings=RESTARTS), message)
 
 
-def test_restarted_tasks_continue_with_a_rotated_token(flink: Cluster, topic: Topic, tmp_path: Path) -> None:
+def test_rate_limit_only_slows_the_job(flink: Cluster, topic: Topic, admin: Admin) -> None:
+    admin.set_limits("public/default", {"deliveryMessagesPerSecond": 100})
+    job, sent = flink.submit(topic.source(setRetryTimeout=0)), 0
+    while "throttled: " not in flink.log.read_text():
+        topic.send(range(sent, sent := sent + 200))
+        assert sorted(numbers(job, at_least=sent)) == list(range(sent))
+
+
+def test_restarted_tasks_use_a_rotated_token(flink: Cluster, topic: Topic, tmp_path: Path) -> None:
     path = tmp_path / "token"
     path.write_text(f"{token(ROLE)}\n")
     topic.send(range(100))
@@ -407,7 +438,8 @@ def test_restarted_tasks_continue_with_a_rotated_token(flink: Cluster, topic: To
     job = flink.submit(unheld, readers=2, settings=RESTARTS)
     numbers(job, at_least=100)
     path.write_text("expired")
-    wait_until(lambda: flink.log.read_text().count("to FAILED") >= 2, "both readers to fail")
+    failed = re.compile(r"\((\d)/2\)#0 .* to FAILED")
+    wait_until(lambda: {*failed.findall(flink.log.read_text())} == {"1", "2"}, "both readers to fail")
     path.write_text(token(ROLE))
     # Without a checkpoint, they get their lanes again and start over.
     assert sorted(numbers(job, at_least=200)) == sorted(2 * [*range(100)])
