@@ -26,7 +26,8 @@ import scalable.flink.Topic.Snapshot;
 /** Reads the lanes of one reader in rounds, on a thread of its own. See docs/design/flink.md. */
 final class Fetcher {
   private static final Logger LOG = LoggerFactory.getLogger(Fetcher.class);
-  private static final long POLL_INTERVAL_MS = 200;
+  private static final long MIN_POLL_INTERVAL_MS = 200;
+  private static final long MAX_JOB_POLLS_PER_SECOND = 100;
   private static final int ALL_PAGES_BYTES = 16 << 20;
   private static final int MAX_PAGE_BYTES = 1 << 20;
   private static final int CHUNK_BYTES = 1 << 20;
@@ -58,6 +59,7 @@ final class Fetcher {
   private final Topic topic;
   private final LongSupplier topicTimeMs;
   private final Output output;
+  private final long pollIntervalMs;
   private List<Lane> lanes;
   private long timeMs;
   private final Map<Long, Long> endOffsets = new HashMap<>();
@@ -70,6 +72,8 @@ final class Fetcher {
     this.lanes = lanes;
     this.topicTimeMs = topicTimeMs;
     this.output = output;
+    int readers = Lane.COUNT / lanes.size();
+    pollIntervalMs = Math.max(MIN_POLL_INTERVAL_MS, 1_000 * readers / MAX_JOB_POLLS_PER_SECOND);
     timeMs = lanes.stream().mapToLong(Lane::timeMs).min().orElseThrow();
   }
 
@@ -91,7 +95,7 @@ final class Fetcher {
         round.flush(false);
       }
       lanes = lanes.stream().map(lane -> lane.advance(round.positions, timeMs)).toList();
-      Thread.sleep(Math.max(0, POLL_INTERVAL_MS - (System.nanoTime() - startedNanos) / 1_000_000));
+      Thread.sleep(Math.max(0, pollIntervalMs - (System.nanoTime() - startedNanos) / 1_000_000));
     }
   }
 
@@ -272,7 +276,7 @@ final class Fetcher {
         }
         if (page.nextOffset() <= nextOffset) {
           // A transaction is open. Reading on in other segments would make the messages behind it late.
-          Thread.sleep(POLL_INTERVAL_MS);
+          Thread.sleep(pollIntervalMs);
           return;
         }
         batches = page.batches();

@@ -50,7 +50,9 @@ final class Http {
     for (long backoffMs = MIN_BACKOFF_MS; ; backoffMs = Math.min(2 * backoffMs, MAX_BACKOFF_MS)) {
       String url = options.urls.get(node);
       try {
-        var response = sendOnce(method, url + path, body);
+        // If every node was too slow, they are busy, and giving up as early again would only add work.
+        var timeout = HEADERS_TIMEOUT.multipliedBy(1 + failures / options.urls.size());
+        var response = sendOnce(method, url + path, body, timeout);
         int status = response.statusCode();
         if (status < 300) {
           return response;
@@ -75,13 +77,13 @@ final class Http {
     }
   }
 
-  private HttpResponse<byte[]> sendOnce(String method, String url, Object body)
+  private HttpResponse<byte[]> sendOnce(String method, String url, Object body, Duration timeout)
       throws IOException, InterruptedException {
     if (client == null) { // The constructor can run on a thread of Flink that must not block.
       var builder = HttpClient.newBuilder().version(HttpClient.Version.HTTP_1_1);
       client = builder.sslContext(Tls.context(options)).build();
     }
-    var request = HttpRequest.newBuilder(URI.create(url)).timeout(HEADERS_TIMEOUT);
+    var request = HttpRequest.newBuilder(URI.create(url)).timeout(timeout);
     if (body != null) {
       request.method(method, BodyPublishers.ofString(JSON.toJson(body)));
       request.header("Content-Type", "application/json");
