@@ -8,8 +8,8 @@ from math import ceil, floor, inf
 from typing import NamedTuple
 
 from scalable.domain.stats import LAGGING_MS
+from scalable.domain.subscriptions.lag import CATCH_UP_SECONDS
 
-CATCH_UP_SECONDS = 300
 TARGET_UTILIZATION = 0.8
 BEHIND_MS = 5_000
 """A consumer is behind if one of its messages has waited this long."""

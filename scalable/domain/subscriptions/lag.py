@@ -9,13 +9,13 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from scalable.domain.keyspace import bucket_hash
-from scalable.domain.sizing import CATCH_UP_SECONDS
 from scalable.domain.subscriptions.balance import MIN_HOT_MESSAGES
 from scalable.domain.subscriptions.blocked_keys import MANY_KEYS, BlockedKey, PendingCounts
 from scalable.domain.subscriptions.jobs import StreamJob
 from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.domain.subscriptions.pending import Bound
 
+CATCH_UP_SECONDS = 300
 OBSERVATION_MS = 8_000
 """A little less than the time between two diagnoses."""
 STUCK_MESSAGES = 5

@@ -60,12 +60,12 @@ def sync(*, subscription_id: int, consumer: str, request: SyncRequest) -> SyncRe
         member = pending.read_member(subscription_id, consumer)
         if member is None or member.epoch != request.member_epoch or member.request_id > request.request_id:
             return SyncResult(SyncResponse(request_id=request.request_id, is_fenced=True))
-        work, positions = _Sync(locked, consumer, request, member.now_ms), {}
+        work, positions = _Sync(locked, consumer, request, member.now_ms), dict[int, int]()
         if member.request_id < request.request_id:
             if lost := work.find_lost():
                 return SyncResult(SyncResponse(request_id=request.request_id, lost=lost))
             pending.write_request_id(subscription_id, consumer, request.request_id)
-            positions = work.store()
+            positions.update(work.store())
         result = work.respond()
     if positions and get_storage().find_ended(incarnation=locked.incarnation, positions=positions):
         reconcile_subscription(subscription_id=subscription_id)
@@ -228,7 +228,7 @@ class _Sync:
         scans = [
             KeyScan(each.key_id, each.held_until, limit + 1) for each, limit in zip(keys, limits, strict=True)
         ]
-        found, claims, batches = _scan(self._locked, scans), [], {}
+        found, claims, batches = _scan(self._locked, scans), [], dict[Location, int]()
         for key, limit in zip(keys, limits, strict=True):
             messages = found.get(key.key_id, [])
             if not messages:

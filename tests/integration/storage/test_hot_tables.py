@@ -145,7 +145,7 @@ class Load:
             # Take the minimum, because a single append may extend the table or split an index page.
             "append": min(_pages(APPEND, {**names, **self._next()}) for _ in range(3)),
             "acknowledge": _pages(ACKNOWLEDGE, {**names, **acknowledge}),
-            "cursor": _pages(CURSORS, {**names, "subscription": "s", "max_ranges": 9}),
+            "cursor": _pages(CURSORS, {**names, "subscription": "s", "max_ranges": 9, "for_owner": False}),
             "read": _pages(READ, {**names, **read}),
         }
 
