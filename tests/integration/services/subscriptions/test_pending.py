@@ -50,7 +50,7 @@ class Consumers(Group):
         self._request_ids = count(1)
 
     def sync(self, consumer: str = "a", *, position: int = 0, **fields: Any) -> SyncResponse:
-        defaults = {
+        defaults: dict[str, Any] = {
             "request_id": next(self._request_ids),
             "member_epoch": self.view(consumer).member_epoch,
             "ranges": [RangeProgress(*key, each, position) for key, each in self.units(consumer).items()],
@@ -60,7 +60,8 @@ class Consumers(Group):
 
     def leave_x_behind(self, holding: Holding, **fields: Any) -> SyncResponse:
         records = [Record((0, offset), self.generation(0), X) for offset in (0, 2, 4)]
-        return self.sync(position=len(KEYS), **{"records": records, "holdings": [holding]} | fields)
+        fields.setdefault("records", records)
+        return self.sync(position=len(KEYS), holdings=[holding], **fields)
 
     def claim(self, consumer: str = "a") -> Sequence[int]:
         claims = self.sync(consumer, max_messages=10, max_retries=10).claims
