@@ -70,6 +70,9 @@ class FailingServices:
     async def lead(self, *_: Any, **__: Any) -> "FailingServices":
         return self
 
+    async def report_disconnected(self, _: object) -> None:
+        return
+
     async def call(self, *_: Any, **__: Any) -> None:
         raise self.error
 
