@@ -10,6 +10,7 @@ import base64
 import json
 import struct
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from decimal import Decimal
 from functools import partial
 from sys import maxsize
@@ -315,3 +316,47 @@ def _build_avro_encoder(schema: Schema) -> Callable[[bytes], bytes]:
         return text
 
     return check if is_json else lambda text: encoder.encode(_parse_exactly(text))
+
+
+# Editing
+
+
+def build_edit_check(schema: Schema) -> Callable[[Record], str | None]:
+    """Return a function that tells what an edit would lose, because a value's JSON form does not show it."""
+    read = _encoding(_build_reader, schema, _build_loss_finder)
+
+    def check(record: Record) -> str | None:
+        with suppress(ValueUndecodable):  # An edit is the way to replace a malformed value.
+            found = _decoding(read, record)
+            loss: str | None = (found["key"] or found["value"]) if isinstance(found, dict) else found
+            return loss
+        return None
+
+    return check
+
+
+def _build_loss_finder(schema: Schema) -> Callable[[bytes], str | None]:
+    if schema.type is SchemaType.PROTOBUF_NATIVE:
+        return partial(_find_unknown_fields, load_protobuf(schema))
+    if schema.type is not SchemaType.AVRO:
+        return lambda _: None
+    from scalable.wire.avro.decoding import read_choices
+    from scalable.wire.avro.definitions import Definition
+
+    if not (definition := Definition(schema.data.decode())).has_choices:
+        return lambda _: None
+    decode, encode = _build_decoder(schema), _build_encoder(schema)
+
+    def find(value: bytes) -> str | None:
+        copy = encode(_JSON.encode(decode(value)).encode())
+        is_same = copy == value or read_choices(definition, copy) == read_choices(definition, value)
+        return None if is_same else "the original's branch of a union"
+
+    return find
+
+
+def _find_unknown_fields(root: Any, value: bytes) -> str | None:
+    message = root.FromString(value)
+    size_bytes = message.ByteSize()
+    message.DiscardUnknownFields()
+    return None if message.ByteSize() == size_bytes else "fields of the original that its schema lacks"

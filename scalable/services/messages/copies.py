@@ -7,7 +7,7 @@ from scalable.domain.access import Subject
 from scalable.domain.errors import InvalidParameter, ValueUnencodable
 from scalable.domain.names import TopicName
 from scalable.services.messages.browse import Filters, browse
-from scalable.services.messages.decoder import is_gzip, schema_key
+from scalable.services.messages.decoder import schema_key
 from scalable.services.messages.publish import NewMessage
 from scalable.services.messages.values import Encoder, WriterSchemas
 from scalable.wire.json_messages import MessageChanges
@@ -38,7 +38,7 @@ def edit_message(copy: NewMessage, changes: MessageChanges, encoder: Encoder) ->
         raise ValueUnencodable(problem="it is encrypted, so only a Pulsar client can send a new one")
     edited = edited._replace(record=replace(record, value=changes.read_value()))
     if changes.encode if changes.encode is not None else changes.value_base64 is UNSET:
-        return encoder.encode(edited, compress=is_gzip(original.value) and not is_gzip(edited.record.value))
+        return encoder.encode(edited, original=original)
     return edited
 
 

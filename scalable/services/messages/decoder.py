@@ -23,7 +23,7 @@ from scalable.domain.subscriptions import dead_letters
 from scalable.utils.limited_process import LimitExceeded, run_within
 from scalable.wire.records.batch import Record
 from scalable.wire.records.header import MAX_UNCOMPRESSED_BYTES, BatchAttributes
-from scalable.wire.schemas import build_encoder, build_formatter
+from scalable.wire.schemas import build_edit_check, build_encoder, build_formatter
 
 MAX_CHECKED_BYTES = 64 * 1024
 """A check of a larger Avro value would use up its time. Only the limits of the process contain it."""
@@ -163,11 +163,20 @@ class ValueEncoder:
 
     def __init__(self, find_schema: Callable[[int | None], SchemaVersion | None]) -> None:
         self._find_schema, self._room_bytes = find_schema, MAX_UNCOMPRESSED_BYTES
-        self._get_encoder = lru_cache(MAX_CACHED_SCHEMAS)(self._build_encoder)
+        self._get_encoder = lru_cache(MAX_CACHED_SCHEMAS)(
+            lambda version: build_encoder(self._get_schema(version))
+        )
+        self._get_check = lru_cache(MAX_CACHED_SCHEMAS)(
+            lambda version: build_edit_check(self._get_schema(version))
+        )
 
-    def __call__(self, record: Record, version: int | None) -> Record | str:
-        """Return the encoded record, or the problem."""
+    def __call__(self, record: Record, version: int | None, original: Record | None) -> Record | str:
+        """Return the encoded record, or the problem. An edited record has an `original`."""
+        if original and is_gzip(original.value):
+            original = replace(original, value=_unzip(original.value or b""))
         try:
+            if original and (loss := self._get_check(version)(original)):
+                return f"an edit in JSON would lose {loss}. Edit its bytes, or publish a new message"
             encoded = self._get_encoder(version)(record)
         except ValueUnencodable as error:
             return error.problem.encode(errors="replace").decode()
@@ -179,6 +188,6 @@ class ValueEncoder:
             else f"the request expands to over {MAX_UNCOMPRESSED_BYTES} bytes"
         )
 
-    def _build_encoder(self, version: int | None) -> Callable[[Record], Record]:
+    def _get_schema(self, version: int | None) -> Schema:
         found = self._find_schema(version)
-        return build_encoder(found.schema if found else Schema(SchemaType.NONE))
+        return found.schema if found else Schema(SchemaType.NONE)

@@ -33,6 +33,7 @@ from scalable.services.messages.decoder import (
     SchemaKey,
     ValueDecoder,
     ValueEncoder,
+    is_gzip,
     schema_key,
 )
 from scalable.services.messages.publish import NewMessage
@@ -177,16 +178,20 @@ class Encoder(ExitStack):
         found = self.find(version)
         return found is not None and found.schema.type not in TEXT_SCHEMAS
 
-    def encode(self, message: NewMessage, *, compress: bool = False) -> NewMessage:
-        """Encode a value in JSON with the message's version, or else the latest. Raises ValueUnencodable."""
+    def encode(self, message: NewMessage, *, original: Record | None = None) -> NewMessage:
+        """Encode a value in JSON with the message's version, or else the latest. Raises ValueUnencodable.
+
+        An edit keeps the compression of its `original`, and is refused if it would lose a hidden part of it.
+        """
         record, version = message.record, message.attributes.schema_version
+        compress = original is not None and is_gzip(original.value) and not is_gzip(record.value)
         if record.value is not None and (found := self.find(version)):
-            record, version = self._call(record, version), found.version
+            record, version = self._call(record, version, original), found.version
         if compress and record.value is not None:
             record = replace(record, value=gzip.compress(record.value, compresslevel=1))
         return message._replace(record=record).with_version(version)
 
-    def _call(self, record: Record, version: int | None) -> Record:
+    def _call(self, record: Record, version: int | None, original: Record | None) -> Record:
         result: Record | str = (
             "it takes too much time or memory. Send less at once, or use the CLI or the SDK"
         )
@@ -194,7 +199,7 @@ class Encoder(ExitStack):
             release_connection()
             started_at = cpu_time()
             with suppress(LimitExceeded):
-                result = self._process.call(record, version)
+                result = self._process.call(record, version, original)
             self._cpu_seconds -= cpu_time() - started_at
         if isinstance(result, str):
             raise ValueUnencodable(problem=result)

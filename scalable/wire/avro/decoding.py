@@ -30,8 +30,9 @@ def build_avro_decoder(
     Only a process whose time and memory are limited may leave larger values unchecked, which is faster.
     """
     writer, reader = Definition(written), None
-    if expected not in (None, written):  # As in Pulsar, a record may change its name.
-        reader = Definition(str(expected), writer.named.keys() - Definition(str(expected)).named.keys()).root
+    if expected not in (None, written):
+        (own := Definition(str(expected))).accept_names(writer)
+        reader = own.root
 
     def decode(value: bytes) -> Any:
         if len(value) <= max_checked_bytes:
@@ -49,10 +50,17 @@ def build_avro_decoder(
     return decode
 
 
+def read_choices(definition: Definition, value: bytes) -> list[int]:
+    """Return the index of each union branch and enum symbol in a value. Raises ValueError."""
+    (checker := _Checker(definition, value)).skip(definition.root)
+    return checker.choices
+
+
 class _Checker:
     def __init__(self, definition: Definition, value: bytes) -> None:
         self._resolve, self._value, self._offset = definition.resolve, value, 0
         self._steps = definition.expanded_types + STEPS_PER_BYTE * len(value)
+        self.choices: list[int] = []
 
     def skip(self, node: Any) -> None:
         self._steps -= 1
@@ -99,6 +107,7 @@ class _Checker:
     def _choose(self, choices: Sequence[Any]) -> Any:
         if not 0 <= (index := self._read_long()) < len(choices):
             raise ValueError(f"a union or an enum has no index {index}")
+        self.choices.append(index)
         return choices[index]
 
     def _read_long(self) -> int:

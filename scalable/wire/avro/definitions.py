@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 from enum import Enum
 from typing import Any
 
@@ -16,13 +16,12 @@ RECORDS = ("record", "error")
 
 
 class Definition:
-    """A schema as fastavro takes it. Each of its records also reads those with one of the `aliases`."""
+    """A schema as fastavro takes it."""
 
-    def __init__(self, text: str, aliases: Collection[str] = ()) -> None:
+    def __init__(self, text: str) -> None:
         document = json.loads(text)
         # Pulsar accepts a default of the wrong type, so fastavro must not see the defaults while it parses.
         for record in find_records(document):
-            record["aliases"] = [*record.get("aliases", ()), *aliases]
             for field in record["fields"]:
                 if "default" in field:
                     field["__default"] = field.pop("default")
@@ -33,7 +32,18 @@ class Definition:
                 if "__default" in field:
                     field["default"] = self._read_default(field["type"], field.pop("__default"))
         self.expanded_types = 0
+        self.has_choices = False
+        """Whether a union has several branches apart from null."""
+        self.alternatives: set[str] = set()
+        """The records that share a union with another record."""
         self._count(self.root, ())
+
+    def accept_names(self, writer: Definition) -> None:
+        """As in Pulsar, a record may change its name, unless the name selects a branch of a union."""
+        aliases = writer.named.keys() - self.named.keys() - writer.alternatives
+        for record in (self.root, *self.named.values()):
+            if self.resolve(record)[0] in RECORDS and record["name"] not in self.alternatives:
+                record["aliases"] = [*record.get("aliases", ()), *aliases]
 
     def resolve(self, node: Any) -> tuple[str, Any]:
         """Return a type's kind, such as `record`, and its attributes. Those of a `union` are its branches."""
@@ -59,6 +69,11 @@ class Definition:
             if node["name"] in enclosing:
                 return
             enclosing = (*enclosing, node["name"])
+        elif kind == "union":
+            branches = [each for each in map(self.resolve, node) if each[0] != "null"]
+            self.has_choices |= len(branches) > 1
+            if len(names := {each["name"] for form, each in branches if form in RECORDS}) > 1:
+                self.alternatives |= names
         for child in _children(node):
             self._count(child, enclosing)
 
@@ -110,6 +125,8 @@ def _derive(info: inspect.Type, path: str, declared: set[type]) -> Any:
         case inspect.DictType(key_type=inspect.StrType()):
             return {"type": "map", "values": _derive(info.value_type, path, declared)}
         case inspect.UnionType():
+            if sum(isinstance(each, inspect.StructType) for each in info.types) > 1:
+                raise TypeError(f"{path} is a union of classes. Give each class its own optional field")
             return [_derive(each, path, declared) for each in info.types]
         case inspect.DataclassType() | inspect.StructType() | inspect.TypedDictType() | inspect.EnumType():
             return info.cls.__name__ if info.cls in declared else _declare(info, declared)

@@ -107,12 +107,25 @@ class AvroEncoder:
 
     def _choose(self, value: object, union: list[Any], path: str) -> object:
         branches = sorted(map(self._definition.resolve, union), key=lambda each: _RANKS.get(each[0], 0))
-        deepest = None
-        for kind, node in branches:
+        meant = (
+            _find_meant(value, branches)
+            if self._definition.alternatives and self._form is not Form.JSON
+            else []
+        )
+        deepest, fitting = None, dict[str, object]()
+        for kind, node in meant or branches:
             try:
-                return node.get("name", kind), self._convert(value, node or kind, path)
+                fitting[node.get("name", kind)] = self._convert(value, node or kind, path)
             except _Mismatch as error:
                 deepest = deepest or (error if error.path != path else None)
+            if fitting and not meant:
+                break
+        if len(fitting) > 1:
+            raise _Mismatch(
+                path, f"could be {' or '.join(fitting)}. Only a class of that name can select one"
+            )
+        if fitting:
+            return fitting.popitem()
         if value == "" and self._form is Form.SHOWN and "null" in union:
             return None
         raise deepest or _Mismatch(path, "must be " + " or ".join(_describe(*each) for each in branches))
@@ -141,6 +154,17 @@ class AvroEncoder:
         ):
             raise ValueError
         return value
+
+
+def _find_meant(value: object, branches: list[tuple[str, Any]]) -> list[tuple[str, Any]]:
+    """Return the records with the name of the value's class, or else those with exactly its fields."""
+    if (fields := _read_fields(value)) is None:
+        return []
+    records = [each for each in branches if each[0] in RECORDS]
+    named = [each for each in records if each[1]["name"].rpartition(".")[2] == type(value).__name__]
+    return named or [
+        each for each in records if {field["name"] for field in each[1]["fields"]} == set(fields)
+    ]
 
 
 def _read_fields(value: Any) -> Mapping[str, Any] | None:

@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 
 from scalable.client import Admin, Producer
-from scalable.domain.errors import Forbidden
+from scalable.domain.errors import Forbidden, ValueUnencodable
 from tests.support.cli import Command
 from tests.support.processes import token
 from tests.support.rest.client import NAMESPACE, Rest
-from tests.support.schemas import BILL, BILLS, ENCODED_BILL, ORDER, record
+from tests.support.schemas import BILL, BILLS, ENCODED_BILL, ORDER, protobuf_definition, record
 
 TOPIC = "orders"
 
@@ -50,6 +50,28 @@ def test_edit_keeps_the_compression_and_needs_the_right_to_read(admin: Admin) ->
     Rest().call("POST", f"{NAMESPACE}/{TOPIC}/permissions/writer", ["produce"])
     with Admin(token=token("writer")) as writer, pytest.raises(Forbidden):
         writer.resend_message(TOPIC, 0, 0)
+
+
+@pytest.mark.parametrize(
+    ("kind", "definition", "plain", "hidden"),
+    [
+        ("PROTOBUF_NATIVE", protobuf_definition(), b"\x0a\x01a", b"\x0a\x01a\x12\x02\x78\x01"),
+        ("AVRO", json.dumps(record("Api", name=["string", "bytes"])), b"\0\x02a", b"\x02\x02a"),
+    ],
+    ids=["unknown field", "union"],
+)
+def test_edit_is_refused_if_it_would_lose_what_is_not_shown(
+    admin: Admin, kind: str, definition: str, plain: bytes, hidden: bytes
+) -> None:
+    admin.register_schema(TOPIC, kind, definition)
+    with Producer(topic=TOPIC) as producer:
+        producer.send_batch([("k", each) for each in (plain, b"\xff", hidden, gzip.compress(hidden))])
+    for offset in (0, 1):
+        admin.resend_message(TOPIC, 0, offset, edited={"value": {"name": "b"}})
+    for offset in (2, 3):
+        with pytest.raises(ValueUnencodable, match="would lose"):
+            admin.resend_message(TOPIC, 0, offset, edited={"value": {"name": "b"}})
+    assert decoded(admin)[4:] == [{"name": "b"}] * 2
 
 
 def test_export_decodes_more_than_one_page_can(admin: Admin, command: Command) -> None:

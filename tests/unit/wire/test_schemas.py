@@ -6,7 +6,9 @@ from datetime import UTC, date, datetime
 from enum import Enum
 from typing import Any
 
+import msgspec
 import pytest
+from fastavro.read import SchemaResolutionError
 from google.protobuf import api_pb2
 from hypothesis import given
 from hypothesis import strategies as st
@@ -180,6 +182,43 @@ def test_resolution_renames_records_and_converts_defaults() -> None:
     value = {"first": {"n": 1}, "second": {"n": 2}}
     resolved = build_avro_decoder(written, json.dumps(expected))(encode_avro(written, value))
     assert resolved == {**value, "day": date(1970, 1, 2), "blob": b"\xff"}
+
+
+PAID = record("Paid", id="long")
+
+
+class Paid(msgspec.Struct, tag=True):
+    id: int
+
+
+class Refunded(Paid):
+    pass
+
+
+def test_record_of_a_union_is_selected_by_its_class_or_fields() -> None:
+    union = [record("Noted", id="long", note=["null", "string"]), PAID]
+    assert Serializer.avro(json.dumps(union)).encode({"id": 0}) == b"\x02\0"
+    encode = Serializer.avro(json.dumps([*union, record("shop.Refunded", id="long")])).encode
+    assert encode(Refunded(0)) == b"\x04\0"
+    with pytest.raises(ValueError, match=r"could be Paid or shop\.Refunded"):
+        encode({"id": 0})
+
+
+def test_class_that_could_not_read_its_own_values_is_refused() -> None:
+    class Event(msgspec.Struct):
+        change: Paid | Refunded
+
+    with pytest.raises(ValueError, match="change is a union of classes"):
+        Serializer.avro(Event)
+
+
+def test_record_of_a_union_is_not_read_as_another() -> None:
+    union = [PAID, record("Refunded", id="long", reason="string")]
+    written, value = json.dumps(record("a.Event", change=union)), b"\x02\x02\x02x"
+    moved = build_avro_decoder(written, json.dumps(record("b.Event", change=union)))
+    assert moved(value) == {"change": {"id": 1, "reason": "x"}}
+    with pytest.raises(SchemaResolutionError):
+        build_avro_decoder(written, json.dumps(record("a.Event", change=[PAID])))(value)
 
 
 class Colour(Enum):
