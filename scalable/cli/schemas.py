@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from functools import cache
+from functools import cache, cached_property
 
 from scalable.cli.input_formats import BadLine, InputMessage, PrintedMessage
 from scalable.cli.invocation import Invocation
@@ -84,14 +84,16 @@ class TargetSchemas:
             old["version"]: new["version"] for old, new in pairs if read_schema(old) == read_schema(new)
         }
 
-    def _register(self, schema: Schema, is_deleted: bool) -> int:
+    @cached_property
+    def _has_own_schema(self) -> bool:
         with self._invocation.admin() as admin:
-            # The consumers of a topic that has a schema must be able to read the messages.
-            deleted = is_deleted and not admin.list_schemas(self._topic, limit=1)
-            return admin.register_schema(
-                self._topic,
-                schema.type.name,
-                format_definition(schema),
-                properties=schema.properties,
-                deleted=deleted,
-            )
+            return bool(admin.list_schemas(self._topic, limit=1))
+
+    def _register(self, schema: Schema, is_deleted: bool) -> int:
+        arguments = self._topic, schema.type.name, format_definition(schema)
+        with self._invocation.admin() as admin:
+            if self._has_own_schema:
+                # A new latest version would also apply to the bytes of the topic's own producers.
+                # An incompatible schema is registered normally, so that the server refuses it with a reason.
+                is_deleted = admin.check_schema(*arguments, properties=schema.properties)
+            return admin.register_schema(*arguments, properties=schema.properties, deleted=is_deleted)

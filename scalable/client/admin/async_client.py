@@ -152,6 +152,7 @@ class AsyncAdmin:
     get_schema = _to_async(Admin.get_schema)
     list_schemas = _to_async(Admin.list_schemas)
     get_schema_history = _to_async(Admin.get_schema_history)
+    check_schema = _to_async(Admin.check_schema)
     import_schema_history = _to_async(Admin.import_schema_history)
     register_schema = _to_async(Admin.register_schema)
     delete_schemas = _to_async(Admin.delete_schemas)

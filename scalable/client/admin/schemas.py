@@ -58,6 +58,23 @@ class SchemaAdmin(RestClient):
         )
         return registered["version"]["version"]
 
+    def check_schema(
+        self,
+        topic: TopicName | str,
+        schema_type: str,
+        definition: str = "",
+        *,
+        properties: Mapping[str, str] | None = None,
+    ) -> bool:
+        """Return whether the topic's strategy allows a schema. The arguments are those of `register_schema`.
+
+        Raises:
+            SchemaInvalid: The type is unknown, or the definition is malformed.
+        """
+        body = {"type": schema_type, "schema": definition, "properties": dict(properties or {})}
+        result = self._result(rest.SchemaCompatibility, "POST", _path(topic, "compatibility"), json=body)
+        return result["compatibility"]
+
     def get_schema_history(self, topic: TopicName | str) -> rest.SchemaHistory:
         """Return all versions of a topic's schema, including the deleted ones."""
         return self._result(rest.SchemaHistory, "GET", _path(topic, "history"))

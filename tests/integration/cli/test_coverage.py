@@ -23,6 +23,7 @@ WITHOUT_COMMAND = {
     "get_checkpoint_at",
     "hold_checkpoint",
     "publish_messages",  # `produce` uses a producer.
+    "check_schema",  # A step of `messages import`.
     "import_schema_history",  # A step of `messages import`.
     # Queue consumers call it.
     "create_dead_letter_topic",

@@ -56,7 +56,7 @@ def test_edit_keeps_the_compression_and_needs_the_right_to_read(admin: Admin) ->
     ("kind", "definition", "plain", "hidden"),
     [
         ("PROTOBUF_NATIVE", protobuf_definition(), b"\x0a\x01a", b"\x0a\x01a\x12\x02\x78\x01"),
-        ("AVRO", json.dumps(record("Api", name=["string", "bytes"])), b"\0\x02a", b"\x02\x02a"),
+        ("AVRO", json.dumps(record("Api", version=["string", "bytes"])), b"\0\x02a", b"\x02\x02a"),
     ],
     ids=["unknown field", "union"],
 )
@@ -67,11 +67,11 @@ def test_edit_is_refused_if_it_would_lose_what_is_not_shown(
     with Producer(topic=TOPIC) as producer:
         producer.send_batch([("k", each) for each in (plain, b"\xff", hidden, gzip.compress(hidden))])
     for offset in (0, 1):
-        admin.resend_message(TOPIC, 0, offset, edited={"value": {"name": "b"}})
+        admin.resend_message(TOPIC, 0, offset, edited={"value": {"version": "b"}})
     for offset in (2, 3):
         with pytest.raises(ValueUnencodable, match="would lose"):
-            admin.resend_message(TOPIC, 0, offset, edited={"value": {"name": "b"}})
-    assert decoded(admin)[4:] == [{"name": "b"}] * 2
+            admin.resend_message(TOPIC, 0, offset, edited={"value": {"version": "b"}})
+    assert decoded(admin)[4:] == [{"version": "b"}] * 2
 
 
 def test_export_decodes_more_than_one_page_can(admin: Admin, command: Command) -> None:
@@ -115,6 +115,9 @@ def test_consumed_message_takes_its_schema_to_another_topic(
     (path := tmp_path / "a").write_text(command("consume", TOPIC, "-s", "s", "-n", "1", "-o", "json").out)
     command("messages", "import", "copy", "-f", str(path))
     assert decoded(admin, "copy") == [BILL]
+    with Producer(topic="copy") as producer:  # The topic's own producers keep their schema.
+        producer.send("k", ENCODED_BILL)
+    assert decoded(admin, "copy")[1] == {"price": 50, "tip": 5}
 
 
 def test_key_field_has_alternatives(admin: Admin, command: Command, tmp_path: Path) -> None:
