@@ -625,9 +625,12 @@ def with_undrained_segments(*, above: int, limit: int) -> list[int]:
 
 
 def list_owned_segments(incarnation: int) -> frozenset[int]:
-    """Return the segments in which a stream consumer owns a key range."""
+    """Return the segments in which a stream subscription that holds pruning has an owner."""
     rows = Assignment.objects.filter(
-        subscription__topic_id=incarnation, subscription__type=SubscriptionType.STREAM, owner__isnull=False
+        subscription__topic_id=incarnation,
+        subscription__type=SubscriptionType.STREAM,
+        subscription__holds_pruning=True,
+        owner__isnull=False,
     )
     return frozenset(rows.values_list("segment_id", flat=True).distinct())
 

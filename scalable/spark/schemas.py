@@ -40,11 +40,9 @@ def decode_value(admin: Admin, topic: TopicName | str, *, version: int | None = 
         ValueError: The schema's type is not AVRO, JSON, PROTOBUF_NATIVE or STRING.
     """
     reader = admin.get_schema(topic, version)
-    writers: list[SchemaInfo] = []
-    while page := admin.list_schemas(topic, offset=len(writers)):
-        writers += page
-    writers = writers or [reader]
-    written = sf.coalesce("schema_version", sf.lit(writers[0]["version"]))
+    writers = admin.get_schema_history(topic)["versions"]  # Dead letters and imports can have deleted ones.
+    first = next((each["version"] for each in writers if not each["deleted"]), reader["version"])
+    written = sf.coalesce("schema_version", sf.lit(first))
     decoded = sf.when(sf.isnull("value"), None)
     for writer in writers:
         if writer["type"] == reader["type"]:

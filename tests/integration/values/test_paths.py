@@ -144,7 +144,9 @@ class Paths:
             "schema_version": [0],
         }
         rows, node = pa.record_batch(columns), self.fixture("live_node")
-        source: Any = ScalableTopicSource({"url": node.url, "token": node.admin_token, "topic": "orders"})
+        source: Any = ScalableTopicSource(
+            {"url": node.url, "token": node.admin_token, "topic": "orders", "orderBy": "key"}
+        )
         writer = source.writer(from_arrow_schema(rows.schema), False)
         writer.commit([writer.write(iter([rows]))])
         yield ORDERS, 2

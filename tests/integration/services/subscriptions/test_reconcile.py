@@ -45,7 +45,7 @@ def test_result_is_independent_of_batch_size(monkeypatch: pytest.MonkeyPatch, ba
     empty = subscribe(leader, "nobody")
     subscriptions.create_subscription(name=topic.name, subscription="queue", kind=SubscriptionType.QUEUE)
     for name in ("b", "cd", "e", "shared", "nobody"):
-        seek.clear_backlog(name=topic.name, subscription=name)
+        seek.seek(name=topic.name, subscription=name, start="latest")
     before = {
         key: subscription_metadata.lock(key).generation for key in (behind, *done.values(), shared, empty)
     }

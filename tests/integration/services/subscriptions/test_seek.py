@@ -192,13 +192,15 @@ def test_seek_keeps_owner_with_new_generation() -> None:
     assert backlog(topic) == {0: 0, 1: 1}
 
 
-def test_clear_backlog_unblocks_children() -> None:
+def test_clear_backlog_unblocks_children_after_the_release() -> None:
     topic = make_topic(segments=1)
     group = Group(topic)
     group.join("a")
     grow(topic)
     assert set(group.owners()) == {0}
     seeking.clear_backlog(name=topic.name, subscription="s")
+    assert group.releasing("a") == [0]
+    group.release_all("a")
     assert set(group.owners()) == {1, 2}
     assert backlog(topic) == {0: 0, 1: 0, 2: 0}
     append_everywhere(topic, "afterwards")

@@ -25,7 +25,9 @@ from scalable.domain.producers import AccessMode, Applicant
 from scalable.domain.replication import Coverage, GapCause
 from scalable.domain.schemas import Schema, SchemaType
 from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.domain.subscriptions.pending import PendingKey
 from scalable.metadata import retention, stats, stats_schedule
+from scalable.metadata.pending import write_keys
 from scalable.metadata.replication import progress, sources
 from scalable.metadata.replication.links import record_gap
 from scalable.models import Namespace, Topic
@@ -41,6 +43,7 @@ from scalable.services.operations import requests as operation_requests
 from scalable.services.schemas import register_schema
 from scalable.services.stats.collector import measure
 from scalable.services.subscriptions import lifecycle as subscriptions
+from scalable.services.subscriptions.reconcile import reconcile_subscriptions
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics import namespaces
 from scalable.services.topics.lifecycle import TopicRecord
@@ -117,6 +120,7 @@ def populate(topic: TopicRecord, node_id: Any) -> None:
     controller.register_consumer(  # The takeover leaves suspects.
         leader=leader, subscription_id=found.subscription_id, consumer="consumer", session_id="next"
     )
+    write_keys(found.subscription_id, [PendingKey(1, 1, due_at_ms=0)])
     produce(topic, segment_id=1)
     consume_as_queue(topic, segment_id=1)
     change_layout(topic)
@@ -169,6 +173,7 @@ def change_layout(topic: TopicRecord) -> None:
     drive(operation_requests.request_rebucket(name=topic.name, segment_id=1, bucket_count=8, actor=ACTOR))
     for state in get_storage().cursors(SegmentKey(topic.incarnation, 0)):
         acknowledge(topic, 1, cursor=state.subscription)
+    reconcile_subscriptions(topic_id=topic.incarnation)
     assert 0 in pruning.prune_topic(incarnation=topic.incarnation)
 
 

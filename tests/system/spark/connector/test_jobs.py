@@ -151,6 +151,10 @@ def test_avro_values_keep_their_meaning_when_the_schema_changes(
     assert decoded == [{"price": 50, "discount": 0}, {"price": 3, "discount": 50}]
     with pytest.raises(SparkRuntimeException, match=f"Cannot decode schema version {new}"):
         written.select(outdated).collect()
+    admin.delete_schemas("orders")
+    assert [
+        row[0].asDict() for row in written.select(decode_value(admin, "orders", version=new)).collect()
+    ] == decoded
 
 
 @pytest.mark.usefixtures("formats")
