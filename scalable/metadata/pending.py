@@ -124,6 +124,15 @@ def list_delayed_retries(subscription_id: int) -> list[PendingKey]:
     return _select(f"SELECT {_COLUMNS} FROM {_KEYS} AND {_AWAITS_RETRY}", id=subscription_id)
 
 
+def list_retrying_subscriptions(incarnation: int) -> list[int]:
+    """Return the ids of a topic's subscriptions that have `list_delayed_retries`."""
+    statement = (
+        "SELECT s.id FROM scalable_subscription s WHERE s.topic_id = %s AND EXISTS ("
+        f"SELECT FROM scalable_pendingkey k WHERE k.subscription_id = s.id AND {_AWAITS_RETRY})"
+    )
+    return [each for (each,) in prepared.execute(statement, [incarnation], prepare=False)]
+
+
 def list_claimable(
     subscription_id: int,
     consumer: str,

@@ -45,6 +45,7 @@ from scalable.services.retention import (
 )
 from scalable.services.subscriptions.backlog import read_backlog
 from scalable.services.subscriptions.cursors import delete_cursors
+from scalable.services.subscriptions.pending import end_evicted_retry_delays
 from scalable.services.subscriptions.reconcile import reconcile_subscriptions
 from scalable.storage.postgres import disk
 from scalable.storage.pulsar import payloads
@@ -626,9 +627,10 @@ def _evict(
     counter: str,
     max_rounds: int = MAX_EVICTION_ROUNDS,
 ) -> None:
+    has_dropped = False
     for _ in range(max_rounds):
         if not (expected := plan(quota_metadata.read(incarnation))):
-            return
+            break
         with payloads.retain():
             if is_configured():  # Counting reads messages. The transaction cannot wait for Pulsar.
                 count_divided_losses(incarnation, expected)
@@ -644,6 +646,9 @@ def _evict(
                 "Deleted %d unacknowledged messages of %s (%s)", unacknowledged, topic.name, counter
             )
             reconcile_subscriptions(topic_id=incarnation)  # A sealed segment may now be drained.
+            has_dropped = True
+    if has_dropped:
+        end_evicted_retry_delays(incarnation)
 
 
 # Subscription expiry

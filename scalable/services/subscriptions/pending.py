@@ -267,6 +267,18 @@ def _scan(subscription: SubscriptionRecord, scans: Sequence[KeyScan]) -> Mapping
     )
 
 
+# Evictions
+
+
+def end_evicted_retry_delays(incarnation: int) -> None:
+    """Let the keys continue whose failed messages were evicted, or their later ones would expire too."""
+    for subscription_id in pending.list_retrying_subscriptions(incarnation):
+        with transaction.atomic():
+            for locked in subscriptions.lock_many([subscription_id]):
+                cursors = get_storage().backlogs(incarnation=incarnation, subscription=locked.name)
+                end_retry_delays(locked, {each.segment_id: ((0, each.start_offset),) for each in cursors})
+
+
 # Changes from outside
 #
 # The caller holds the subscription lock.

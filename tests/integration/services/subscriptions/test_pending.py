@@ -20,7 +20,7 @@ from scalable.domain.subscriptions.pending import (
 )
 from scalable.metadata import pending as metadata
 from scalable.models import PendingKey, Topic
-from scalable.services import retention
+from scalable.services import quotas, retention
 from scalable.services.controller import sessions
 from scalable.services.subscriptions import key_ranges, pending, seek
 from scalable.services.subscriptions.reconcile import change_assignment, reconcile_subscription
@@ -28,6 +28,7 @@ from scalable.storage.registry import get_storage
 from scalable.wire.records import batch
 from tests.support.services.aged_topics import split
 from tests.support.services.consumer_group import Group
+from tests.support.services.pending import block_keys
 from tests.support.services.subscriptions import backlog
 from tests.support.storage import append_batches
 from tests.support.topology import make_topic
@@ -146,6 +147,19 @@ def test_holder_keeps_the_key_of_an_evicted_message(group: Consumers) -> None:
     assert non_null(group.sync("b", wants_keys=True).keys).foreign == [X]
     group.sync("a", holdings=[Holding(X, None)], acknowledged=[(X, (0, 0))])
     assert not PendingKey.objects.exists()
+
+
+def test_retry_delay_ends_when_the_failed_message_expires(group: Consumers) -> None:
+    with connection.cursor() as cursor:
+        cursor.execute("UPDATE segment_batch SET appended_at = appended_at - interval '1 hour'")
+    payload = batch.encode_batch([batch.Record(key, b"") for key in "xw"], published_at_ms=0)
+    append_batches(get_storage(), group.key(0), [payload], producer=None)
+    block_keys(group, ["x", "w"])
+    Topic.objects.update(quota={"message_ttl_seconds": 60})
+    assert group.sync(request_id=2, max_messages=10, max_retries=10).claims == []
+    quotas.expire_messages(group.topic.incarnation)
+    (claim,) = group.sync(request_id=3, max_messages=10, max_retries=10).claims
+    assert (claim.locations, claim.attempt) == ([(0, 5)], None)
 
 
 def test_evicted_segment_drains_only_after_its_owner_has_released_it(group: Consumers) -> None:
