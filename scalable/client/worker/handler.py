@@ -25,6 +25,7 @@ from scalable.client.errors import HandlerStuck
 from scalable.client.greenlets import new_queue
 from scalable.client.worker.databases import Databases, find_databases
 from scalable.client.worker.executors import Jobs, current_jobs, track_jobs
+from scalable.domain.errors import TransactionConflict
 
 POLL_SECONDS = 0.02
 CANCELLATION_SECONDS = 5.0
@@ -74,6 +75,8 @@ class Failure(NamedTuple):
 
     reason: str
     delay_seconds: float | None = None
+    is_conflict: bool = False
+    """Whether its transaction lost an input, as it does when that of another handler aborts."""
 
 
 def report_failure(message: BaseMessage, error: BaseException) -> Failure:
@@ -82,7 +85,8 @@ def report_failure(message: BaseMessage, error: BaseException) -> Failure:
         logger.info("The handler rejected %s: %s", describe(message), error.reason)
         return Failure(error.reason, error.delay_seconds)
     logger.error("Could not handle %s", describe(message), exc_info=error)
-    return Failure("".join(traceback.format_exception_only(error)).strip())
+    reason = "".join(traceback.format_exception_only(error)).strip()
+    return Failure(reason, is_conflict=isinstance(error, TransactionConflict))
 
 
 def describe(message: BaseMessage) -> str:

@@ -16,6 +16,7 @@ from scalable.client.consumer.message import Message
 from scalable.client.consumer.queue.consumer import NegativeAckBackoff
 from scalable.client.errors import DeserializationError
 from scalable.client.serializers import deserialize
+from scalable.client.transactions.work import aborts
 from scalable.client.worker.dead_letters import DeadLetters
 from scalable.client.worker.dispatch import BaseDispatcher, StreamConsumers, needs_operator
 from scalable.client.worker.handler import Failure, Handler, describe, identify, report_failure
@@ -30,6 +31,7 @@ SLOW_KEY_SECONDS = 1.0
 """A key whose messages start within this time is never paused. Waiting is cheaper than setting more aside."""
 SATURATED_SECONDS = 5.0
 """When every handler has run this long, idle workers take over the other keys."""
+MAX_ABORTED_ATTEMPTS = 10_000
 CRASHED = Failure("The worker's process ended while the handler ran")
 _NO_ATTEMPT = LastAttempt()
 
@@ -77,6 +79,8 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
             self._control.callbacks.call_in_worker = handler.call_back
         self._running = self._running_retries = 0
         self._unfinished: dict[_Key, Entry] = {}
+        self._aborted: OrderedDict[Hashable, LastAttempt] = OrderedDict()
+        """The failures that the server may have missed, because an abort took their messages away."""
         self._next_alone: _Key | None = None
         """The key that waits for the running handlers to end."""
         self._runs_alone = False
@@ -213,7 +217,10 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         entry = key.queue.entries[0]
         is_suspect, last = entry.stream.queue.take_history(entry.message)
         key.is_suspect = is_suspect and self._dead_letters is not None
-        if last is None:
+        aborted = self._aborted.pop(_identify_in_epoch(entry), None) if self._aborted else None
+        if aborted and aborted.failures > (last.failures if last else 0):
+            self._retry_after_abort(key, aborted)
+        elif last is None:
             self._ready[key] = None
         else:
             key.retry = LastAttempt(
@@ -278,7 +285,7 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         self._changed.set()
 
     async def _handle(self, key: _Key, entry: Entry) -> None:
-        started_at = monotonic()
+        started_at, last_abort = monotonic(), aborts.last
         try:
             failure = await self._call(entry.message)
         except asyncio.CancelledError:
@@ -294,7 +301,9 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
             self._retries_yield_until = max(self._retries_yield_until, 2 * monotonic() - started_at)
         key.retry = _plan_retry(key.retry, failure)
         key.queue.add(entry, first=True)
-        if not self._give_up_if_exhausted(key):
+        if aborts.last != last_abort and not failure.is_conflict:
+            self._retry_after_abort(key, key.retry)
+        elif not self._give_up_if_exhausted(key):
             self._retry_later(key, key.retry)
 
     async def _call(self, message: Message) -> Failure | None:
@@ -311,6 +320,15 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         else:
             key.queue.pop()
         self._schedule(key)
+
+    def _retry_after_abort(self, key: _Key, retry: LastAttempt) -> None:
+        """Even a dead letter waits for the next delivery, because the abort voids its acknowledgement."""
+        if self._dead_letters is not None and retry.failures >= self._dead_letters.max_deliveries:
+            retry = retry._replace(due_at=monotonic())
+        self._aborted[_identify_in_epoch(key.queue.entries[0])] = retry
+        if len(self._aborted) > MAX_ABORTED_ATTEMPTS:
+            self._aborted.popitem(last=False)
+        self._retry_later(key, retry)
 
     def _finish(self, key: _Key, message: Any) -> None:
         self._consumer.acknowledge_individually(message)
@@ -340,6 +358,11 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         else:  # Acknowledge last, so that a crash can duplicate the message but never lose it.
             self._finish(key, key.queue.pop().message)
         self._changed.set()
+
+
+def _identify_in_epoch(entry: Entry) -> Hashable:
+    """A seek changes the epoch, and so starts the count again."""
+    return identify(entry.message), entry.stream.queue.pending.member_epoch
 
 
 def _is_unfinished(entry: Entry) -> bool:

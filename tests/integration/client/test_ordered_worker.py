@@ -17,6 +17,7 @@ from scalable.client import (
     Admin,
     AsyncMultiTopicStreamConsumer,
     AsyncStreamConsumer,
+    AsyncTransactionClient,
     DeadLetterFailed,
     Message,
     Reject,
@@ -363,6 +364,24 @@ async def test_key_continues_after_a_dead_letter_that_can_be_traced_and_redriven
     assert str(admin.trace_key(topic, "k")).count("dead_lettered") == 2
     assert admin.redrive(topic, "group")["redriven"] == 2
     assert backlog(admin, topic) == 2
+
+
+async def test_attempts_count_when_the_transaction_of_the_handler_aborts(
+    live_node: LiveNode, admin: Admin, topic: str
+) -> None:
+    await publish(live_node, topic, [("bad", "0"), ("good", "1")])
+    consumer, journal = member(live_node, topic, "a"), Journal({"bad"}, delay_seconds=0)
+    async with AsyncTransactionClient(live_node.url, live_node.admin_token) as client:
+
+        async def handle(message: Message[bytes]) -> None:
+            async with client.transaction() as transaction:
+                consumer.acknowledge_individually(message, transaction=transaction)
+                await journal.handle(message)
+
+        async with running(consumer, handle, max_deliveries=3):
+            await eventually(lambda: journal.count > 0 and backlog(admin, topic) == 0)
+    letters = admin.browse_messages(f"{topic}-group-DLQ")["messages"]
+    assert (journal.failures, [each["value"] for each in letters]) == ({"bad": 3}, ["0"])
 
 
 async def test_message_stays_if_the_worker_may_not_store_its_dead_letter(
