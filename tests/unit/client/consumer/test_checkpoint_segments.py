@@ -32,6 +32,7 @@ class OfflineConsumer(AsyncCheckpointConsumer):
 
     def __init__(self) -> None:
         super().__init__("http://node", TOPIC, "token", group="group")
+        self._lease_end = float("inf")
         self.fetcher = StreamFetcher(
             NodeRoute(self._address.url, lambda: self._address),
             self._membership,
