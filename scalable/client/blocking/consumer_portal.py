@@ -25,7 +25,7 @@ from typing import Any, ParamSpec, TypeVar
 from scalable.client.blocking.portal import MAX_WAIT_SECONDS, Portal, require_application_thread
 from scalable.client.connection import ConnectionLost
 from scalable.client.consumer.base import BaseConsumer, ConsumerControl
-from scalable.client.consumer.key_callbacks import NESTED_RECEIVE, KeyCallbacks
+from scalable.client.consumer.key_callbacks import NESTED_RECEIVE, KeyCallbacks, watch_exceptions
 from scalable.client.errors import DeserializationError
 from scalable.client.fork import current_process, require_process
 from scalable.client.greenlets import new_queue
@@ -122,6 +122,7 @@ class ConsumerPortal(Portal):
         self._requests: deque[_Request] = deque()
         self._deferred: deque[tuple[Callable[[Any], object], Any]] = deque()
         self._snapshot_messages = 0
+        self._is_failing = watch_exceptions()
         self._timer: asyncio.TimerHandle | None = None
         self._is_busy = self._is_answering = self._is_settled = False
         self._needs_wakeup = True
@@ -233,7 +234,7 @@ class ConsumerPortal(Portal):
 
         try:
             if callbacks and self._process == current_process():
-                self._call_unless_closed(partial(callbacks.revoke_all, is_lost=sys.exception() is not None))
+                self._call_unless_closed(partial(callbacks.revoke_all, is_lost=self._is_failing()))
                 self._run_callbacks(callbacks)
         finally:
             super().close(invoke)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
-import sys
 import uuid
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
@@ -260,7 +259,7 @@ class BaseConsumer(ABC, Generic[MessageT]):
     async def _revoke_keys(self) -> None:
         """Call this at the start of `close`, while `on_revoked` can still acknowledge."""
         if self._callbacks:
-            await self._callbacks.close(sys.exception())
+            await self._callbacks.close()
 
     def _next_message(self) -> MessageT | None:
         """Take the next prefetched message, if a subclass can do that faster than `_peek` and `_take`."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import sys
 from collections.abc import Awaitable, Callable, Iterable
 from typing import NamedTuple, Protocol
 
@@ -72,6 +73,12 @@ async def call_in_loop(callback: KeyCallback, keys: KeySet) -> None:
         await result
 
 
+def watch_exceptions() -> Callable[[], bool]:
+    """Return a test for whether an exception is being handled that is newer than this call."""
+    earlier = sys.exception()
+    return lambda: sys.exception() not in (None, earlier)
+
+
 class KeyCallbacks:
     """The callbacks of one consumer. They run one at a time, for all of its topics."""
 
@@ -87,6 +94,7 @@ class KeyCallbacks:
         self.is_closing = False
         self._lock = asyncio.Lock()
         self._caller: object = None
+        self._is_failing = watch_exceptions()
 
     def next_notice(self) -> Notice | None:
         while self.due:
@@ -115,9 +123,9 @@ class KeyCallbacks:
         for source in self.sources:
             source.revoke_all(is_lost=is_lost)
 
-    async def close(self, error: BaseException | None) -> None:
-        """Revoke all keys, once. An `error` may have interrupted a message, which must not be flushed."""
+    async def close(self) -> None:
+        """Revoke all keys, once. An exception may have interrupted a message, which must not be flushed."""
         if not self.is_closing:
-            self.revoke_all(is_lost=error is not None and self.call_in_worker is None)
+            self.revoke_all(is_lost=self._is_failing() and self.call_in_worker is None)
             if self._caller is not asyncio.current_task():
                 await self.run()

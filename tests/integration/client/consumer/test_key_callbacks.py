@@ -224,3 +224,16 @@ async def test_failing_callback_stops_the_worker(live_node: LiveNode, topic: str
     with pytest.raises(LookupError) as raised:
         await Worker(consumer_of(live_node, topic, on_assigned=fail), print).run_async()
     assert raised.value.args != (threading.current_thread(),)
+
+
+def test_consumer_within_an_exception_handler_closes_normally(live_node: LiveNode, topic: str) -> None:
+    asyncio.run(fill(live_node, topic, 0, 1))
+    revoked: list[KeySet] = []
+    try:
+        raise LookupError("handled before the consumer starts")
+    except LookupError:
+        with StreamConsumer(
+            live_node.url, topic, "group", live_node.admin_token, on_revoked=revoked.append
+        ) as consumer:
+            consumer.receive(60)
+    assert [each.is_lost for each in revoked] == [False]
