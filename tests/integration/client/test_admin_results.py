@@ -6,7 +6,13 @@ from scalable.api.rest.urls import ENDPOINTS
 from scalable.client import Admin
 from scalable.wire import rest
 
-CONVERTED_RESULT = {"import_checkpoint", "align_checkpoint", "get_checkpoint_at", "register_schema"}
+CONVERTED_RESULT = {
+    "import_checkpoint",
+    "align_checkpoint",
+    "get_checkpoint_at",
+    "register_schema",
+    "check_schema",
+}
 
 
 def snake_case(name: str) -> str:

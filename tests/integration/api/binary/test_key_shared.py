@@ -275,7 +275,10 @@ def test_skipped_message_of_a_finished_segment_is_not_sent_again(
 
     def redeliver() -> list[int]:
         consumer.redeliver_unacknowledged_messages()
-        return numbers(receive(consumer, 2))
+        received: list[int] = []
+        while 2 not in received:  # The client keeps its queue, so a leftover would shift the next round.
+            received += numbers(receive(consumer, 1))
+        return received
 
     wait_until(lambda: redeliver() == [1, 2], "only the other messages")
 
