@@ -165,12 +165,14 @@ def lock_to_delete(name: TopicName) -> TopicRecord:
     A cascading delete ignores the lock order. Without these locks it could deadlock, or miss rows that
     concurrent transactions add.
     """
-    topic = _lock(name, "UPDATE")
-    for statement in (
-        "SELECT 1 FROM scalable_controllerlease WHERE topic_id = %s FOR UPDATE",
-        "SELECT 1 FROM scalable_subscription WHERE topic_id = %s ORDER BY id FOR UPDATE",
-    ):
-        prepared.execute(statement, [topic.incarnation])
+    # The holder of a later lock checks its foreign keys when it commits. The first round lets it do so.
+    for strength in ("NO KEY UPDATE", "UPDATE"):
+        topic = _lock(name, strength)
+        for statement in (
+            f"SELECT 1 FROM scalable_controllerlease WHERE topic_id = %s FOR {strength}",
+            f"SELECT 1 FROM scalable_subscription WHERE topic_id = %s ORDER BY id FOR {strength}",
+        ):
+            prepared.execute(statement, [topic.incarnation])
     return topic
 
 

@@ -1,10 +1,14 @@
 """Concurrent layout changes, subscription changes, appends and deletions on one topic."""
 
+from threading import Event
+
 import pytest
+from django.db import transaction
 
 from scalable.domain.errors import ScalableError, SubscriptionNotFound, TopicNotFound
 from scalable.domain.operations import Outcome
 from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.metadata.subscriptions import increment_generations, list_assignable_ids
 from scalable.services import load
 from scalable.services.operations import executor
 from scalable.services.operations import requests as operation_requests
@@ -15,6 +19,7 @@ from scalable.services.topics import lifecycle as topics
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey
+from tests.support.locks import wait_for_lock_waiters
 from tests.support.services.consumer_group import Group
 from tests.support.topology import ACTOR, append, make_topic, read_all, read_layout, store_ids
 from tests.system.faults.races import ROUNDS, concurrently, publish, split_and_merge
@@ -133,6 +138,29 @@ def test_subscription_deletion_races_with_consumers() -> None:
             run(join_and_leave, group, f"consumer {number}")
         run(reconcile_repeatedly, topic)
         run(delete_subscription, topic)
+
+
+def test_topic_deletion_waits_for_the_commit_of_a_subscription_change() -> None:
+    """PostgreSQL checks the foreign keys of a row again if one transaction updates it twice."""
+    topic = make_topic("doomed")
+    Group(topic).join("a")
+    changed = Event()
+
+    @transaction.atomic
+    def change() -> None:
+        for _ in range(2):
+            increment_generations(list_assignable_ids(topic.incarnation))
+        changed.set()
+        wait_for_lock_waiters()
+
+    def delete() -> None:
+        assert changed.wait(60)
+        topics.delete_topic(name=topic.name, force=True, actor=ACTOR)
+
+    with concurrently() as run:
+        run(change)
+        run(delete)
+    assert store_ids(topic) == set()
 
 
 @pytest.mark.slow
