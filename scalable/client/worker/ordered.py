@@ -8,7 +8,7 @@ from collections.abc import Collection, Hashable
 from dataclasses import dataclass
 from enum import Enum, auto
 from time import monotonic
-from typing import Any
+from typing import Any, TypeVar
 
 from scalable.client.connection import logger, race, requested_delay_seconds
 from scalable.client.consumer.base import LastAttempt
@@ -23,6 +23,8 @@ from scalable.client.worker.handler import Failure, Handler, describe, identify,
 from scalable.client.worker.waiting import Budget, Entry, KeyQueue
 from scalable.domain.errors import DeadLetterFailed
 from scalable.domain.keyspace import key_hash
+
+T = TypeVar("T")
 
 REVIEW_SECONDS = 0.2
 """How often the waiting messages are checked for a seek or a handover."""
@@ -81,6 +83,8 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         self._unfinished: dict[_Key, Entry] = {}
         self._aborted: OrderedDict[Hashable, LastAttempt] = OrderedDict()
         """The failures that the server may have missed, because an abort took their messages away."""
+        self._published: OrderedDict[Hashable, None] = OrderedDict()
+        """The messages that an abort took away while their dead letters were being stored."""
         self._next_alone: _Key | None = None
         """The key that waits for the running handlers to end."""
         self._runs_alone = False
@@ -325,9 +329,7 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         """Even a dead letter waits for the next delivery, because the abort voids its acknowledgement."""
         if self._dead_letters is not None and retry.failures >= self._dead_letters.max_deliveries:
             retry = retry._replace(due_at=monotonic())
-        self._aborted[_identify_in_epoch(key.queue.entries[0])] = retry
-        if len(self._aborted) > MAX_ABORTED_ATTEMPTS:
-            self._aborted.popitem(last=False)
+        _remember(self._aborted, _identify_in_epoch(key.queue.entries[0]), retry)
         self._retry_later(key, retry)
 
     def _finish(self, key: _Key, message: Any) -> None:
@@ -345,9 +347,13 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         return True
 
     async def _dead_letter(self, key: _Key, letters: DeadLetters, retry: LastAttempt) -> None:
-        message = key.queue.entries[0].message
+        entry = key.queue.entries[0]
+        message, identity = entry.message, _identify_in_epoch(entry)
         try:
-            await letters.publish(message, retry.error)
+            if identity in self._published:
+                del self._published[identity]
+            else:
+                await letters.publish(message, retry.error)
         except DeadLetterFailed as error:
             logger.error("Could not dead-letter %s: %s", describe(message), error)
             if needs_operator(error):
@@ -356,8 +362,16 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
             delay_seconds = requested_delay_seconds(cause) if isinstance(cause, Exception) else None
             self._retry_later(key, _plan_retry(retry, Failure(retry.error, delay_seconds or None)))
         else:  # Acknowledge last, so that a crash can duplicate the message but never lose it.
+            if not _is_unfinished(entry):
+                _remember(self._published, identity, None)
             self._finish(key, key.queue.pop().message)
         self._changed.set()
+
+
+def _remember(recent: OrderedDict[Hashable, T], identity: Hashable, value: T) -> None:
+    recent[identity] = value
+    if len(recent) > MAX_ABORTED_ATTEMPTS:
+        recent.popitem(last=False)
 
 
 def _identify_in_epoch(entry: Entry) -> Hashable:

@@ -384,6 +384,26 @@ async def test_attempts_count_when_the_transaction_of_the_handler_aborts(
     assert (journal.failures, [each["value"] for each in letters]) == ({"bad": 3}, ["0"])
 
 
+async def test_abort_of_another_handler_does_not_repeat_a_dead_letter(
+    live_node: LiveNode, admin: Admin, topic: str
+) -> None:
+    bad = [f"bad-{number}" for number in range(6)]
+    await publish(live_node, topic, [(key, "0") for key in bad])
+    consumer, journal = member(live_node, topic, "a"), Journal(set(bad), delay_seconds=0)
+    async with AsyncTransactionClient(live_node.url, live_node.admin_token) as client:
+
+        async def handle(message: Message[bytes]) -> None:
+            async with client.transaction() as transaction:
+                consumer.acknowledge_individually(message, transaction=transaction)
+                await journal.handle(message)
+
+        async with running(consumer, handle, max_deliveries=2, concurrency=3):
+            await eventually(lambda: bool(journal.failures) and backlog(admin, topic) == 0)
+    assert (
+        sorted(each["key"] or "" for each in admin.browse_messages(f"{topic}-group-DLQ")["messages"]) == bad
+    )
+
+
 async def test_message_stays_if_the_worker_may_not_store_its_dead_letter(
     live_node: LiveNode, admin: Admin, topic: str
 ) -> None:
