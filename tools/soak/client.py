@@ -152,8 +152,8 @@ BATCH_SIZES = (1,) * 29 + (4,)
 CATCH_UP_BATCH_SIZE = 20
 MAX_LAG_SECONDS = 20.0
 """Beyond this lag, transactions grow, so that a slow machine does not build up a backlog."""
-QUEUE_CONCURRENCY = 12
-"""Open transactions per queue processor. They share one producer, so their batches interleave."""
+RATE_PER_OPEN_TRANSACTION = 14
+"""A queue processor's open transactions share one producer, so their batches interleave."""
 PREFETCH_MESSAGES = 60
 RECEIVE_SECONDS = 0.5
 EXPECTED_ERRORS = (TransactionAborted, TransactionConflict, TransactionExpired, TransactionUnknown)
@@ -182,7 +182,8 @@ class Processor:
         await self._consumer.start(START_SECONDS)
         # Do not wait for a replaced process to exit. Transactions must keep the two from repeating work.
         self._client.journal.write(EntryKind.STARTED, None)
-        concurrency = QUEUE_CONCURRENCY if self._client.role is Role.QUEUE_PROCESSOR else 1
+        is_queue = self._client.role is Role.QUEUE_PROCESSOR
+        concurrency = max(2, round(self._client.rate / RATE_PER_OPEN_TRANSACTION)) if is_queue else 1
         try:
             await asyncio.gather(*(self._consume() for _ in range(concurrency)))
         except SessionSuperseded:

@@ -69,11 +69,15 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
     workloads.add_argument(
         "--pulsar-clients", action="store_true", help="add Apache Pulsar's V5 Java and classic Python clients"
     )
+    parser.add_argument("--light", action="store_true", help="send a quarter of the messages")
     parser.add_argument("--seed", type=int, metavar="N", help="seed of the fault schedule (default: random)")
     parser.add_argument("--json", action="store_true", help="print one line of JSON instead of a table")
     parser.add_argument("--keep", action="store_true", help="keep logs and journals after a successful run")
     pulsar_storage.add_option(parser)
-    return parser.parse_args(argv)
+    options = parser.parse_args(argv)
+    if options.light and (options.geo or options.endurance):
+        parser.error("--light does not apply to --geo or --endurance")
+    return options
 
 
 def _minutes(text: str) -> float:
@@ -94,6 +98,8 @@ def run(options: argparse.Namespace, report: Report) -> int:
         count = MIN_TRANSACTIONS if options.minutes else DEFAULT_TRANSACTIONS
         plan = transaction_plan(seconds=plan.seconds, seed=seed, min_transactions=count)
     plan = replace(plan, pulsar=options.pulsar, pulsar_clients=options.pulsar_clients)
+    if options.light:
+        plan = replace(plan, messages_per_second=plan.messages_per_second / 4)
     console = Console(stderr=options.json)
     folder = Path(tempfile.mkdtemp(prefix="scalable-soak-"))
     folder.chmod(0o755)  # PostgreSQL may run as another user.

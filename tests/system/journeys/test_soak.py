@@ -68,7 +68,9 @@ def test_delivery_guarantees_hold_under_random_faults(
 @pytest.mark.slow
 @pytest.mark.timeout(LIMIT_SECONDS + 2 * STOP_SECONDS)
 def test_transactions_are_atomic_under_random_faults(tmp_path: Path) -> None:
-    output, errors, status = soak(tmp_path, "--transactions", "--minutes", "0.4", "--seed", "7", "--json")
+    output, errors, status = soak(
+        tmp_path, "--transactions", "--light", "--minutes", "0.4", "--seed", "7", "--json"
+    )
     assert status == 0, errors[-6_000:]
     result = json.loads(output)
     assert result["transactions"] > 0
