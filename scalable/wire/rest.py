@@ -1656,6 +1656,7 @@ class SubscriptionReplication(TypedDict):
 
     `exchangedAtMs` is the last exchange with any peer, to within five seconds. `conflict` explains
     why a peer ignores the subscription. `originStreams` counts the source segments with stored progress.
+    That is `truncated` if the acknowledgements here have too many gaps, so a failover would repeat some.
     """
 
     replicated: bool
@@ -1663,6 +1664,7 @@ class SubscriptionReplication(TypedDict):
     exchangedAtMs: int | None
     conflict: str | None
     originStreams: int
+    truncated: bool
 
 
 class ImportedCheckpoint(TypedDict):

@@ -323,6 +323,7 @@ def get_subscription_replication(topic: TopicName, subscription: str) -> rest.Su
         "exchangedAtMs": status.exchanged_at_ms,
         "conflict": status.conflict,
         "originStreams": status.origin_streams,
+        "truncated": status.truncated,
     }
 
 

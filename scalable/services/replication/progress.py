@@ -394,15 +394,37 @@ def cover_deleted(topic: TopicStreams, subscription: SubscriptionRecord) -> None
         progress_metadata.write_pairing(subscription.subscription_id, replace(pairing, exclusive=True))
 
 
-def _read_cursors(
-    topic: TopicStreams, subscription: SubscriptionRecord
-) -> tuple[dict[int, CursorBacklog], dict[int, Ranges], dict[int, dict[Hashes, Ranges]]]:
-    """Return each segment's slowest cursor, the offsets that all have passed, and those of each part."""
+def is_truncated(subscription: SubscriptionRecord) -> bool:
+    """Return whether a segment's acknowledgements have more gaps than the progress can describe."""
+    topic, limit = TopicStreams(subscription.incarnation), _get_max_runs(subscription)
+    for segment_id, rows in _list_cursors(topic, subscription).items():
+        room = limit - len(rows)
+        if sum(map(len, _read_passed(topic, rows, limit).values())) > room:
+            key = SegmentKey(topic.incarnation, segment_id)
+            cursors = get_storage().read_blocked_hashes(key, subscription=subscription.name)
+            has_other_gaps = sum(row.set_aside for row in rows) < room
+            if has_other_gaps or sum(len(blocked) for _, _, blocked in cursors) > MAX_BLOCKED_HASHES:
+                return True
+    return False
+
+
+def _get_max_runs(subscription: SubscriptionRecord) -> int:
+    return MAX_ACKNOWLEDGED_RANGES if subscription.type is SubscriptionType.QUEUE else MAX_RANGES
+
+
+def _list_cursors(topic: TopicStreams, subscription: SubscriptionRecord) -> dict[int, list[CursorBacklog]]:
     segments, by_id = topic.layout.segments, defaultdict(list)
     for row in get_storage().backlogs(incarnation=topic.incarnation, subscription=subscription.name):
         if row.segment_id in segments:
             by_id[row.segment_id].append(row)
-    limit = MAX_ACKNOWLEDGED_RANGES if subscription.type is SubscriptionType.QUEUE else MAX_RANGES
+    return by_id
+
+
+def _read_cursors(
+    topic: TopicStreams, subscription: SubscriptionRecord
+) -> tuple[dict[int, CursorBacklog], dict[int, Ranges], dict[int, dict[Hashes, Ranges]]]:
+    """Return each segment's slowest cursor, the offsets that all have passed, and those of each part."""
+    by_id, limit = _list_cursors(topic, subscription), _get_max_runs(subscription)
     passed = {key: _read_passed(topic, rows, limit) for key, rows in by_id.items()}
     parts = passed | {
         key: _read_parts(SegmentKey(topic.incarnation, key), subscription.name, passed[key])

@@ -33,7 +33,7 @@ from scalable.metadata.stats_schedule import schedule_measurement_on_commit
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.services.replication import progress as replication_progress
 from scalable.services.replication.inbound import authorize_source
-from scalable.services.replication.progress import TopicStreams, collect, cover_deleted
+from scalable.services.replication.progress import TopicStreams, collect, cover_deleted, is_truncated
 from scalable.services.subscriptions import lifecycle, roles
 from scalable.services.subscriptions.reconcile import reconcile_subscription
 from scalable.storage.registry import get_storage
@@ -60,6 +60,7 @@ class ReplicationStatus(NamedTuple):
     exchanged_at_ms: int | None = None
     conflict: str | None = None
     origin_streams: int = 0
+    truncated: bool = False
 
 
 def read_status(*, name: TopicName, subscription: str) -> ReplicationStatus:
@@ -74,7 +75,12 @@ def read_status(*, name: TopicName, subscription: str) -> ReplicationStatus:
         return ReplicationStatus()
     streams = progress_metadata.count_streams(found.subscription_id)
     return ReplicationStatus(
-        True, state.created_by_peer, state.exchanged_at_ms, state.conflict or None, streams
+        True,
+        state.created_by_peer,
+        state.exchanged_at_ms,
+        state.conflict or None,
+        streams,
+        is_truncated(found),
     )
 
 

@@ -10,7 +10,7 @@ from django.db import connection
 
 from scalable import replicator
 from scalable.client import Admin, Checkpoint
-from scalable.domain.replication import Coverage
+from scalable.domain.replication import MAX_RANGES, Coverage
 from scalable.domain.subscriptions.key_ranges import message_hash
 from scalable.metadata import subscriptions as subscription_metadata
 from scalable.metadata.replication import progress as progress_metadata
@@ -332,10 +332,16 @@ def test_blocked_keys_repeat_no_other_key(
         left, delivered = Counter(each for each in sent if each.key in blocked), deliver(standby)
         assert delivered == left if max_hashes > len(blocked) else left < delivered
         assert delivered.total() < 0.8 * len(sent)
+        if at_source:
+            assert admin(east).get_subscription_replication(TOPIC, "s")["truncated"] == (delivered != left)
 
 
 @pytest.mark.slow
-def test_gaps_of_a_stuck_key_repeat_no_other_key(east: Site, west: Site, link: Link) -> None:
+@pytest.mark.parametrize("max_ranges", [MAX_RANGES, 128])
+def test_gaps_of_a_stuck_key_repeat_no_other_key_unless_that_is_reported(
+    east: Site, west: Site, link: Link, monkeypatch: pytest.MonkeyPatch, max_ranges: int
+) -> None:
+    monkeypatch.setattr(progress, "MAX_RANGES", max_ranges)
     subscribe(east)
     topic, stuck, gaps = east.topic, message_hash("stuck", 0), 200
     neighbour = next(key for n in range(10_000) if message_hash(key := str(n), 0) >> 10 == stuck >> 10)
@@ -353,7 +359,9 @@ def test_gaps_of_a_stuck_key_repeat_no_other_key(east: Site, west: Site, link: L
             )
     link.drain()
     run(link)
-    assert deliver(west) == {Message("stuck", b""): gaps}
+    delivered, status = deliver(west), admin(east).get_subscription_replication(TOPIC, "s")
+    assert delivered.pop(Message("stuck", b"")) == gaps
+    assert bool(delivered) == status["truncated"] == (gaps > max_ranges)
 
 
 def test_seek_between_the_key_ranges_replays_those_that_were_ahead(east: Site, link: Link) -> None:

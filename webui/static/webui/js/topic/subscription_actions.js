@@ -202,7 +202,7 @@ function openRoles(name, current) {
   });
 }
 
-function openReplication(name, { replicated, createdByPeer, exchangedAtMs, conflict }) {
+function openReplication(name, { replicated, createdByPeer, exchangedAtMs, conflict, truncated }) {
   actionDialog({
     title: `Replication of ${name}`,
     submitLabel: "Save",
@@ -211,6 +211,7 @@ function openReplication(name, { replicated, createdByPeer, exchangedAtMs, confl
       "Created by": createdByPeer ? "A peer" : "This installation",
       "Last exchange": exchangedAtMs ? format.relative(exchangedAtMs) : "Never",
       ...(conflict && { Conflict: conflict }),
+      ...(truncated && { Progress: "Too many gaps. A failover would repeat acknowledged messages." }),
     }),
     fields: [
       {
