@@ -69,7 +69,7 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
     workloads.add_argument(
         "--pulsar-clients", action="store_true", help="add Apache Pulsar's V5 Java and classic Python clients"
     )
-    parser.add_argument("--light", action="store_true", help="send a quarter of the messages")
+    parser.add_argument("--light", action="store_true", help="use a quarter of the load")
     parser.add_argument("--seed", type=int, metavar="N", help="seed of the fault schedule (default: random)")
     parser.add_argument("--json", action="store_true", help="print one line of JSON instead of a table")
     parser.add_argument("--keep", action="store_true", help="keep logs and journals after a successful run")
@@ -99,7 +99,11 @@ def run(options: argparse.Namespace, report: Report) -> int:
         plan = transaction_plan(seconds=plan.seconds, seed=seed, min_transactions=count)
     plan = replace(plan, pulsar=options.pulsar, pulsar_clients=options.pulsar_clients)
     if options.light:
-        plan = replace(plan, messages_per_second=plan.messages_per_second / 4)
+        plan = replace(
+            plan,
+            messages_per_second=plan.messages_per_second / 4,
+            min_transactions=plan.min_transactions // 4,
+        )
     console = Console(stderr=options.json)
     folder = Path(tempfile.mkdtemp(prefix="scalable-soak-"))
     folder.chmod(0o755)  # PostgreSQL may run as another user.

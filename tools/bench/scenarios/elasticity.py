@@ -26,7 +26,8 @@ That is the part `joins`. The others vary the application, and run once. `--part
   skew, the busiest key has 13 %. The limit is an even share of the work, or that key's if it is larger.
 * **`key-shared`.** Seven consumers join one that has run for six seconds, and the time starts. They clear 160
   messages of 2 s, or 8,000 of 20 ms that they acknowledge every ten seconds. The four runs are side by side,
-  and are given up after 120 seconds.
+  and are given up after 120 seconds. Timed commits are slower here than on Pulsar, because a new consumer's
+  queue grows slowly until it acknowledges.
 * **`moves`.** Four consumers are half busy with 300 keys for five minutes, beside the other light parts.
 """
 
