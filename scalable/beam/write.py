@@ -3,10 +3,13 @@
 from typing import Any
 
 import apache_beam as beam
+from msgspec.structs import replace
 
-from scalable.client import OutgoingMessage, Producer
+from scalable.client import Admin, OutgoingMessage, Producer
 from scalable.client.credentials import Token
 from scalable.client.names import resolve_topic
+from scalable.client.schemas import copy_schema
+from scalable.domain.names import TopicName
 
 BATCH_MESSAGES = 5_000
 BATCH_BYTES = 4 * 1024 * 1024
@@ -21,24 +24,27 @@ class WriteToTopic(beam.PTransform):
         topic: The topic name.
         url: As in `ReadFromTopic`.
         token: As in `ReadFromTopic`.
+        schema_topic: The topic that the messages' `schema_version` refers to. Required if one is set.
     """
 
-    def __init__(self, topic: str, *, url: str | None = None, token: Token | None = None) -> None:
+    def __init__(self, topic: str, *, url: str | None = None, token: Token | None = None, schema_topic: str | None = None) -> None:
         super().__init__()
-        self._write = _Write(url, str(resolve_topic(topic)), token)
+        source = None if schema_topic is None else resolve_topic(schema_topic)
+        self._write = _Write(url, resolve_topic(topic), token, source)
 
     def expand(self, messages: Any) -> Any:
         return messages | beam.ParDo(self._write)
 
 
 class _Write(beam.DoFn):
-    def __init__(self, url: str | None, topic: str, token: Token | None) -> None:
-        self._target = url, topic, token
+    def __init__(self, url: str | None, topic: TopicName, token: Token | None, schema_topic: TopicName | None) -> None:
+        self._target, self._schema_topic = (url, topic, token), schema_topic
         self._producer: Producer | None = None
 
     def start_bundle(self) -> None:
         self._messages: list[OutgoingMessage[Any]] = []
         self._size_bytes = 0
+        self._versions: dict[int, int] = {}
 
     def process(self, element: Any) -> None:
         if isinstance(element, tuple) and len(element) == 2:
@@ -47,6 +53,8 @@ class _Write(beam.DoFn):
             raise TypeError(
                 "WriteToTopic takes an OutgoingMessage or a (key, value) pair, with bytes or text."
             )
+        if element.schema_version is not None:
+            element = replace(element, schema_version=self._renumber(element.schema_version))
         self._messages.append(element)
         self._size_bytes += len(element.value or b"")
         if len(self._messages) >= BATCH_MESSAGES or self._size_bytes >= BATCH_BYTES:
@@ -59,6 +67,18 @@ class _Write(beam.DoFn):
     def teardown(self) -> None:
         if self._producer is not None:
             self._producer.close()
+
+    def _renumber(self, version: int) -> int:
+        if self._schema_topic is None:
+            raise ValueError(
+                "Each topic numbers its own schemas. Give WriteToTopic the topic that schema_version"
+                " refers to, as schema_topic."
+            )
+        if version not in self._versions:
+            url, topic, token = self._target
+            with Admin(url, token) as admin:
+                self._versions[version] = copy_schema(admin, self._schema_topic, version, topic)
+        return self._versions[version]
 
     def _send(self) -> None:
         if self._producer is None:

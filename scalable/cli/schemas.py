@@ -8,6 +8,7 @@ from functools import cache, cached_property
 
 from scalable.cli.input_formats import BadLine, InputMessage, PrintedMessage
 from scalable.cli.invocation import Invocation
+from scalable.client.schemas import register_copied_schema
 from scalable.domain.errors import SchemaHistoryExists, SchemaNotFound, ValueUnencodable
 from scalable.domain.names import TopicName
 from scalable.domain.schemas import Schema
@@ -93,7 +94,5 @@ class TargetSchemas:
         arguments = self._topic, schema.type.name, format_definition(schema)
         with self._invocation.admin() as admin:
             if self._has_own_schema:
-                # A new latest version would also apply to the bytes of the topic's own producers.
-                # An incompatible schema is registered normally, so that the server refuses it with a reason.
-                is_deleted = admin.check_schema(*arguments, properties=schema.properties)
+                return register_copied_schema(admin, self._topic, schema)
             return admin.register_schema(*arguments, properties=schema.properties, deleted=is_deleted)

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from functools import lru_cache
 from typing import Any
 
 from scalable.client.admin.client import Admin
 from scalable.client.connection import ServiceAddress
 from scalable.client.names import resolve_topic
-from scalable.domain.errors import SchemaNotFound
+from scalable.domain.errors import SchemaHistoryExists, SchemaNotFound
 from scalable.domain.names import TopicName
 from scalable.domain.schemas import Schema
 from scalable.wire.records.batch import Record
@@ -90,3 +91,29 @@ def register_schema(
         return admin.register_schema(
             topic, schema.type.name, format_definition(schema), properties=schema.properties, deleted=deleted
         )
+
+
+def copy_schema(admin: Admin, source: TopicName, version: int, target: TopicName) -> int:
+    """Return the target's number for a version of the source's schema, and add the schema as an import does.
+
+    Raises TopicNotFound, SchemaNotFound, SchemaIncompatible or SchemaLimitExceeded.
+    """
+    schema = fetch_schema(admin, source, version)
+    if source == target:
+        return version
+    if not (stored := admin.get_schema_history(target)["versions"]):
+        with suppress(SchemaHistoryExists):
+            admin.import_schema_history(target, admin.get_schema_history(source))
+        stored = admin.get_schema_history(target)["versions"]
+    for each in reversed(stored):
+        if read_schema(each) == schema:
+            return each["version"]
+    return register_copied_schema(admin, target, schema)
+
+
+def register_copied_schema(admin: Admin, topic: TopicName, schema: Schema) -> int:
+    """Add a deleted version. A new latest one would also apply to the bytes of the topic's own producers."""
+    arguments = topic, schema.type.name, format_definition(schema)
+    # An incompatible schema is registered normally, so that the server refuses it with a reason.
+    is_compatible = admin.check_schema(*arguments, properties=schema.properties)
+    return admin.register_schema(*arguments, properties=schema.properties, deleted=is_compatible)

@@ -112,13 +112,15 @@ class SinkOptions:
     """Validated writer options.
 
     Attributes:
+        namespace: The namespace of the short topic names in the rows.
         producer: The start of the producer names, by which the server recognizes a repeated write. It is None
             only for a streaming query without the `producer` option, which uses `spark-<query id>`.
     """
 
     topic: TopicName
+    namespace: str
     url: str
-    token: Token
+    token: Token = field(repr=False)
     producer: str | None
     epoch: int
     compression: Compression
@@ -187,6 +189,7 @@ def sink_options(given: Mapping[str, str], *, named_by_query: bool) -> SinkOptio
     return SinkOptions(
         epoch=int(epoch),
         topic=resolve_topic(options["topic"]),
+        namespace=os.environ.get("SCALABLE_NAMESPACE") or "public/default",
         url=_url(options).rstrip("/"),
         token=token,
         producer=producer or (None if named_by_query else f"spark-{uuid4()}"),

@@ -42,6 +42,8 @@ from pyspark.sql.datasource import (
 from pyspark.sql.types import StructType
 
 from scalable.client import Admin, AsyncProducer, AsyncTransactionClient, OutgoingMessage
+from scalable.client.names import resolve_topic
+from scalable.client.schemas import copy_schema
 from scalable.domain.subscriptions.checkpoint import Checkpoint
 from scalable.spark import transactions
 from scalable.spark.options import SinkOptions
@@ -63,11 +65,16 @@ COLUMNS: Mapping[str, frozenset[str]] = {
     "event_time": frozenset({"timestamp"}),
     "deliver_at": frozenset({"timestamp"}),
     "schema_version": frozenset({"bigint", "int"}),
+    "schema_topic": frozenset({"string"}),
     "topic": frozenset({"string"}),  # As in Kafka's sink, the option overrides it.
     PART: frozenset({"struct<part:int,parts:int>"}),
 }
 ROWS_PER_CHUNK = 1_000
 _PROPERTIES_TEXT = " properties"
+_NO_SCHEMA_TOPIC = (
+    "Each topic numbers its own schemas. Name the topic that schema_version refers to in the column"
+    " schema_topic. To use the target's latest schema, drop schema_version."
+)
 _QUERY = "sql.streaming.queryId"
 _EPOCH = "streaming.sql.batchId"
 
@@ -134,6 +141,36 @@ class Fingerprint:
         )
 
 
+class _SchemaVersions:
+    """The target's numbers for the schemas of a task's rows."""
+
+    def __init__(self, options: SinkOptions) -> None:
+        self._options = options
+        self._known: dict[tuple[str | None, int], int] = {}
+
+    def renumber(self, table: pa.Table) -> pa.Table:
+        topics, versions = table["schema_topic"], table["schema_version"]
+        renumbered = versions
+        for pair in table.group_by(["schema_topic", "schema_version"]).aggregate([]).to_pylist():
+            topic, version = key = pair["schema_topic"], pair["schema_version"]
+            if version is None:
+                continue
+            if key not in self._known:
+                self._known[key] = self._copy(topic, version)
+            matches = pc.and_(pc.equal(topics, topic), pc.equal(versions, version))
+            renumbered = pc.if_else(matches, pa.scalar(self._known[key], versions.type), renumbered)
+        return table.set_column(table.column_names.index("schema_version"), "schema_version", renumbered)
+
+    def _copy(self, topic: str | None, version: int) -> int:
+        if topic is None:
+            raise ValueError(_NO_SCHEMA_TOPIC)
+        options = self._options
+        # An executor need not have the driver's SCALABLE_NAMESPACE.
+        source = resolve_topic(topic if "/" in topic else f"{options.namespace}/{topic}")
+        with Admin(options.url, options.token, retry_timeout_seconds=options.timeout_seconds) as admin:
+            return copy_schema(admin, source, version, options.topic)
+
+
 class _Writer:
     """Validates the write on the driver and carries the options to the executors."""
 
@@ -161,17 +198,14 @@ class _Writer:
         partition = EpochPartition(epoch, _task().partitionId(), parts)
         keys = _sort_keys(first.column_names, options.order)
         fingerprint = Fingerprint(name, digest=mmh3.hash128(f"{parts} {keys}")) if compare else None
-        versions: set[int] = set()
+        versions = _SchemaVersions(options)
 
         def inspect(table: pa.Table) -> pa.Table:
             if fingerprint:
                 fingerprint.add(table.select(keys))
-            if "schema_version" in table.column_names:
-                versions.update(table["schema_version"].unique().drop_null().to_pylist())
-            return table
+            return versions.renumber(table) if "schema_version" in table.column_names else table
 
         with sorted_tables(map(inspect, _prepare(chain([first], tables), partition)), keys) as rows:
-            _require_schemas(options, versions)
             if not options.transactional:
                 return asyncio.run(_send(options, f"{name}-{partition.part}", partition, rows, fingerprint))
             attempt = self._single_attempt or transactions.join_attempt(
@@ -270,6 +304,8 @@ def _require_columns(schema: StructType, order: Sequence[str]) -> None:
             raise ValueError(
                 f"The column {name} is missing. Available columns: {', '.join(fields) or 'none'}."
             )
+    if "schema_version" in fields and "schema_topic" not in fields:
+        raise ValueError(_NO_SCHEMA_TOPIC)
     for name, kind in fields.items():
         if name in (*order, *SOURCE_ORDER) and name not in COLUMNS:
             continue
@@ -288,14 +324,6 @@ def _default_order(columns: Sequence[str]) -> tuple[str, ...]:
             " name the columns to sort by in the option orderBy. If any order will do, set orderBy to key."
         )
     return ()
-
-
-def _require_schemas(options: SinkOptions, versions: set[int]) -> None:
-    """Raise SchemaNotFound for a version that no reader of the topic could decode."""
-    if versions:
-        with Admin(options.url, options.token, retry_timeout_seconds=options.timeout_seconds) as admin:
-            for version in versions:
-                admin.get_schema(options.topic, version)
 
 
 def _task() -> TaskContext:

@@ -142,14 +142,17 @@ class Paths:
             "event_time": pa.array([EVENT_MS * 1_000], timestamp),
             "deliver_at": pa.array([DUE], timestamp),
             "schema_version": [0],
+            "schema_topic": ["orders"],
         }
+        self.admin.create_topic(COPY)
+        register(1, COPY)
         rows, node = pa.record_batch(columns), self.fixture("live_node")
         source: Any = ScalableTopicSource(
-            {"url": node.url, "token": node.admin_token, "topic": "orders", "orderBy": "key"}
+            {"url": node.url, "token": node.admin_token, "topic": "copy", "orderBy": "key"}
         )
         writer = source.writer(from_arrow_schema(rows.schema), False)
         writer.commit([writer.write(iter([rows]))])
-        yield ORDERS, 2
+        yield COPY, 1
 
     def resend(self) -> Result:
         self.run("messages", "resend", ORDERS, "0:0")

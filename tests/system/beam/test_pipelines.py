@@ -14,6 +14,7 @@ from scalable.services import retention
 from tests.support.client.topic_reader import stored_records
 from tests.support.flight_windows import FlightWindows
 from tests.support.processes import LiveNode, ProcessFactory
+from tests.support.schemas import BILLS
 from tests.support.waiting import wait_until
 from tests.system.docs.pages import ROOT, page
 from tools.beam import beam_python, start_prism
@@ -40,10 +41,11 @@ def copy(each):
     while os.path.exists(os.environ["PAUSE_FILE"]):
         open(os.environ["PAUSE_FILE"], "w").write("paused")
         time.sleep(1)
-    return OutgoingMessage(each.key, each.value, each.properties, each.event_time_ms)
+    version = each.schema_version
+    return OutgoingMessage(each.key, each.value, each.properties, each.event_time_ms, schema_version=version)
 
 with beam.Pipeline(options=PipelineOptions()) as pipeline:
-    pipeline | ReadFromTopic("flights", {}) | beam.Map(copy) | WriteToTopic("counts")
+    pipeline | ReadFromTopic("flights", {}) | beam.Map(copy) | WriteToTopic("counts", schema_topic="flights")
 """
 
 
@@ -151,6 +153,8 @@ def test_pipeline_that_is_killed_during_a_split_loses_nothing(
 def test_bounded_read_copies_all_fields_and_ends(runner: Runner, live_node: LiveNode) -> None:
     sent = [("a", b"\xff", {"from": "JFK"}, 5), (None, b"", {}, 2**62), ("b", None, {}, 0)]
     runner.admin.create_topic("flights", initial_segments=2)
+    runner.admin.register_schema("flights", "AVRO", BILLS[0])
+    runner.admin.register_schema("counts", "AVRO", BILLS[1])
     with Producer(live_node.url, "flights", live_node.admin_token) as producer:
         producer.send_batch([OutgoingMessage(*fields) for fields in sent])
     assert runner.start(COPY.format('end="latest"')).wait(300) == 0, runner.process.log.tail(40)
@@ -159,3 +163,5 @@ def test_bounded_read_copies_all_fields_and_ends(runner: Runner, live_node: Live
         for each in stored_records(runner.admin, "counts")
     ]
     assert sorted(copies, key=str) == sorted(sent, key=str)
+    (version,) = {each["schemaVersion"] for each in runner.admin.browse_messages("counts")["messages"]}
+    assert runner.admin.get_schema("counts", version)["data"] == BILLS[0]

@@ -144,6 +144,7 @@ def test_avro_values_keep_their_meaning_when_the_schema_changes(
     new = admin.register_schema("orders", "AVRO", record("price", "discount"))
     options = {"url": live_node.url, "token": live_node.admin_token, "topic": "orders"}
     written = session.sql(f"FROM VALUES (X'0664', {old}), (X'0664', {new}) AS rows (value, schema_version)")
+    written = written.selectExpr("*", "'orders' AS schema_topic")
     written.coalesce(1).write.format("scalable-topic").options(**options).mode("append").save()
 
     orders = session.read.format("scalable-topic").options(**options).load()

@@ -357,6 +357,7 @@ def test_write_times_out_when_node_is_down(target: TopicRecord, processes: Proce
         ("key bigint, value string", "key is bigint"),
         (f"value string, {PART} int", "producer_part is int"),
         ("value string, colour string", "one of"),
+        ("value binary, schema_version int", "in the column schema_topic"),
         ("key string, value string", "set orderBy to key"),
     ],
 )
