@@ -2,6 +2,9 @@
 
 The streaming offset is a `Checkpoint`, or one per topic, so a query resumes from Spark's checkpoint
 directory. Its subscription only holds back retention.
+
+Spark does not store the initial offset, and asks for it again to replay the first micro-batch. That would then
+have other rows, so the first offset also records its start, as `initial`.
 """
 
 # ruff: noqa: N802 - PySpark names the methods
@@ -11,7 +14,7 @@ from __future__ import annotations
 import time
 import weakref
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 from uuid import uuid4
 
@@ -109,6 +112,8 @@ class TopicStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         self._generated_name = f"spark-{uuid4().hex[:12]}"
         self._extents: Extents = {}
         self._hold: QueryHold | None = None
+        self._initial: dict[str, Any] | None = None
+        self._is_new_query = False
 
     def initialOffset(self) -> dict[str, Any]:
         """Resolve the starting option for a new query.
@@ -116,7 +121,8 @@ class TopicStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         Raises DataLoss, TopicChanged, DatabaseRolledBack, or InvalidParameter if a checkpoint is invalid.
         """
         extents = self._fetch_extents()
-        return self._to_offset({name: self._start(name, each) for name, each in extents.items()})
+        self._initial = self._to_offset({name: self._start(name, each) for name, each in extents.items()})
+        return self._initial
 
     def _start(self, name: TopicName, extents: TopicExtents) -> Checkpoint:
         starting = self._options.starting[name]
@@ -140,6 +146,10 @@ class TopicStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         added = {name: self._start(name, each) for name, each in extents.items() if name not in starts}
         ends = starts if added else self._plan(starts, extents, _max_messages(limit))
         offset = self._to_offset({**ends, **added})
+        if start == self._initial and ends != starts:
+            offset["initial"], self._is_new_query = start, True
+        elif "initial" in start and ends == starts:  # Any change would start a micro-batch.
+            offset["initial"] = start["initial"]
         if not self._options.hold_retention:
             return offset
         subscription = self._options.subscription or start.get("subscription", self._generated_name)
@@ -173,12 +183,15 @@ class TopicStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
 
         As in Kafka's connector, one task reads all of a key's messages, unless an option asks for more tasks.
         """
-        options, starts = self._options, self._to_checkpoints(start)
+        is_first = "initial" in end and "initial" not in start
+        options, starts = self._options, self._to_checkpoints(end["initial"] if is_first else start)
         if options.hold_retention and "subscription" in end:  # A restart replays before its first trigger.
             self._open_hold(options.subscription or end["subscription"], starts)
         groups: list[list[SegmentSlice]] = []
         for name, checkpoint in self._to_checkpoints(end).items():
             if slices := slices_between(name, starts.get(name, checkpoint), checkpoint):
+                if is_first and self._is_new_query and options.starting[name] == "earliest":
+                    slices = [replace(part, from_earliest=True) for part in slices]
                 extents = self._extents.get(name) or SourceTopic(options, name).fetch_extents()
                 groups += group_by_lineage(slices, extents)
         largest = max((sum(part.size for part in group) for group in groups), default=0)

@@ -261,6 +261,20 @@ def test_batch_from_earliest_survives_retention_after_planning(source: Source, a
     assert read(earliest, parts) == []
 
 
+def test_first_micro_batch_skips_deleted_messages_unless_it_is_replayed(source: Source, a: TopicRecord) -> None:
+    """The sink would take the next rows for those that it has already stored."""
+    append(a, 0)
+    append(a, 1)
+    new, restarted = (source.make(topic="a").streamReader(StructType()) for _ in range(2))
+    end = new.latestOffset(new.initialOffset(), new.getDefaultReadLimit())
+    parts = new.partitions(new.initialOffset(), end)
+    get_storage().trim(SegmentKey(a.incarnation, 0), before_offset=1, max_batches=9)
+    assert read(new, parts) == [1]
+    with pytest.raises(DataLoss, match="from offset 0 in segment 0"):
+        read(restarted, restarted.partitions(restarted.initialOffset(), end))
+    assert new.latestOffset(end, new.getDefaultReadLimit()) == end
+
+
 def test_query_is_seen_between_triggers(
     source: Source, a: TopicRecord, live_node: LiveNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -267,7 +267,7 @@ def test_throttled_read_waits_and_loses_nothing(
 
 def test_gaps_are_reported(live_node: LiveNode, topic: TopicRecord) -> None:
     options = {"url": live_node.url, "topic": topic.name, "token": live_node.admin_token}
-    reader = make_reader(options, subscription="job")
+    reader = make_reader(options, subscription="job", starting='{"flights": {"0": 1}}')
     for value in "abc":
         append(topic, value)
     get_storage().trim(SegmentKey(topic.incarnation, 0), before_offset=1, max_batches=9)
