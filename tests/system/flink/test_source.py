@@ -208,6 +208,16 @@ def test_restored_job_has_its_watermark_without_a_new_message(flink: Cluster, to
     assert numbers(second) == []
 
 
+def test_future_timestamp_closes_no_future_window(flink: Cluster, topic: Topic) -> None:
+    wrong = [Record(None, b"0", event_time_ms=2**50)]
+    topic.store(encode_batch(wrong, published_at_ms=1_001))
+    job = flink.submit(topic.source(setMaxOutOfOrderness=0))
+    assert wait_until(lambda: watermark(job)) == 1_000
+    topic.store(encode_batch(wrong, published_at_ms=2**50))
+    wait_until(lambda: watermark(job) > 1_000)
+    assert watermark(job) <= time.time() * 1000
+
+
 def test_idle_topic_does_not_hold_back_another(flink: Cluster, topic: Topic) -> None:
     quiet = Topic(topic.node, "quiet")
     topic.send([1_001])

@@ -154,12 +154,13 @@ final class Fetcher {
   /** Reads up to the end offsets of one snapshot: parents first, and otherwise by timestamp. */
   private final class Round {
     private final Snapshot snapshot;
+    private final long startedAtMs = System.currentTimeMillis();
     private final SortedMap<Long, Long> positions;
     private final Lane[] lanesByIndex = new Lane[Lane.COUNT];
     private final Set<Long> unfinished;
     private final List<Long> waiting;
     private final Queue<Cursor> open =
-        new PriorityQueue<>(Comparator.comparingLong(cursor -> cursor.decoded.element().timestampMs()));
+        new PriorityQueue<>(Comparator.comparingLong(cursor -> cappedTimeMs(cursor.decoded.element())));
     private final int pageBytes;
     private Queue<TopicMessage> messages = new ArrayDeque<>();
     private long messageBytes;
@@ -206,10 +207,15 @@ final class Fetcher {
       return false;
     }
 
+    /** Checkpoints keep the time, so one timestamp in the future would make all later messages late. */
+    private long cappedTimeMs(TopicMessage message) {
+      return Math.min(message.timestampMs(), Math.min(message.publishedAtMs, startedAtMs));
+    }
+
     private void add(TopicMessage message) throws InterruptedException {
       messages.add(message);
       positions.put(message.segmentId, message.offset + 1);
-      timeMs = Math.max(timeMs, message.timestampMs());
+      timeMs = Math.max(timeMs, cappedTimeMs(message));
       messageBytes += message.key == null ? 0 : message.key.length();
       messageBytes += message.value == null ? 0 : message.value.length;
       message.properties.forEach((name, value) -> messageBytes += name.length() + value.length());
