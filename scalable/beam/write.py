@@ -27,7 +27,14 @@ class WriteToTopic(beam.PTransform):
         schema_topic: The topic that the messages' `schema_version` refers to. Required if one is set.
     """
 
-    def __init__(self, topic: str, *, url: str | None = None, token: Token | None = None, schema_topic: str | None = None) -> None:
+    def __init__(
+        self,
+        topic: str,
+        *,
+        url: str | None = None,
+        token: Token | None = None,
+        schema_topic: str | None = None,
+    ) -> None:
         super().__init__()
         source = None if schema_topic is None else resolve_topic(schema_topic)
         self._write = _Write(url, resolve_topic(topic), token, source)
@@ -37,7 +44,9 @@ class WriteToTopic(beam.PTransform):
 
 
 class _Write(beam.DoFn):
-    def __init__(self, url: str | None, topic: TopicName, token: Token | None, schema_topic: TopicName | None) -> None:
+    def __init__(
+        self, url: str | None, topic: TopicName, token: Token | None, schema_topic: TopicName | None
+    ) -> None:
         self._target, self._schema_topic = (url, topic, token), schema_topic
         self._producer: Producer | None = None
 

@@ -12,7 +12,12 @@ from tests.support.processes import LiveNode, ProcessFactory
 
 Server = TypeVar("Server", LiveNode, ManagedProcess)
 SHARED_FIXTURES = ("live_node", "celery_worker_process")
-SHARING_DIRECTORIES = ("tests/integration/", "tests/system/browser/", "tests/system/flink/")
+SHARING_DIRECTORIES = (
+    "tests/integration/",
+    "tests/system/browser/",
+    "tests/system/flink/",
+    "tests/system/spark/connector/",
+)
 INSTALLATION_MODELS = (
     *("auth.User", "sessions.Session", "scalable.Grant", "scalable.MappedRole", "scalable.ServiceToken"),
     *("scalable.TokenCutoff", "scalable.TopicTombstone", "scalable.Peer", "scalable.Webhook"),

@@ -142,7 +142,7 @@ def topic(live_node: LiveNode) -> Topic:
 @pytest.mark.usefixtures("celery_worker_process")
 def test_flight_windows_are_exact_after_a_kill_and_a_rescale(flink: Cluster, live_node: LiveNode) -> None:
     jobs: list[Job] = []
-    checkpoints: list[str] = []
+    checkpoints: dict[int, str] = {}
 
     def start(readers: int, restore: str | None) -> None:
         flights = source(live_node.url, "flights", setMaxOutOfOrderness=MAX_DELAY_MS)
@@ -151,14 +151,14 @@ def test_flight_windows_are_exact_after_a_kill_and_a_rescale(flink: Cluster, liv
         )
 
     def closed() -> list[tuple[int, int]]:
-        if jobs[-1].results() and len(jobs) == 1:
-            checkpoints.append(jobs[0].checkpoint())
+        if (count := len(jobs[-1].results())) and len(jobs) == 1 and count not in checkpoints:
+            checkpoints[count] = jobs[0].checkpoint()
         return [window for job in jobs for _, window in job.written("result")]
 
     def restart() -> None:
         flink.kill()
         flink.start()
-        start(5, checkpoints[-1])
+        start(5, checkpoints[max(checkpoints)])
 
     with FlightWindows(live_node.url, live_node.admin_token) as scenario:
         scenario.write_backlog()

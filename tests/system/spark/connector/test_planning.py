@@ -15,8 +15,8 @@ from scalable.domain.errors import InvalidParameter
 from scalable.domain.operations import OperationKind
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.services import retention
-from scalable.services.topics.lifecycle import TopicRecord
-from scalable.spark import DataLoss, ScalableTopicSource
+from scalable.services.topics.lifecycle import TopicRecord, delete_topic
+from scalable.spark import DataLoss, ScalableTopicSource, TopicChanged
 from scalable.spark.source import TopicReader, TopicStreamReader
 from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey
@@ -25,10 +25,10 @@ from tests.support.processes import LiveNode
 from tests.support.services.aged_topics import split
 from tests.support.services.transactional_writes import abort, commit, send, send_open
 from tests.support.storage import append_batches
-from tests.support.topology import drive, make_topic, read_layout, request
+from tests.support.topology import ACTOR, drive, make_topic, read_layout, request
 from tests.support.waiting import wait_until
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.slow, pytest.mark.django_db(transaction=True)]
 
 
 class Source:
@@ -120,6 +120,44 @@ def test_offsets_are_given_as_in_kafka(source: Source, a: TopicRecord, b: TopicR
     for offset in (0, -1):
         with pytest.raises(InvalidParameter, match="no segment with this ID"):
             source.batch(topic="a", startingOffsets={"a": {"0": 0, "7": offset}})
+
+
+def test_stream_and_batch_interpret_checkpoint_alike(source: Source, a: TopicRecord) -> None:
+    """A checkpoint that lists a child but not its parent implies that the parent was fully read."""
+    append(a, 0, 1)
+    split(a, 0)
+    append(a, 2, 3, segment_id=1)
+    append(a, 4, 5, segment_id=2)
+    for positions, unread in (
+        ({1: 1, 2: 0}, [3, 4, 5]),
+        ({1: 2}, [4, 5]),
+        ({0: 1}, [1, 2, 3, 4, 5]),
+        ({0: 2, 2: 1}, [2, 3, 5]),
+        ({}, [0, 1, 2, 3, 4, 5]),
+    ):
+        checkpoint = {"incarnation": a.incarnation, "positions": positions}
+        assert source.batch(topic="a", starting=checkpoint) == unread
+        assert source.stream({}, topic="a", starting=checkpoint) == [unread]
+        assert sorted(source.batch(topic="a", ending=checkpoint) + unread) == list(range(6))
+
+
+def test_query_fails_on_recreated_topic(source: Source, a: TopicRecord) -> None:
+    offset: dict[str, Any] = {}
+    source.stream(offset, topic="a")
+    delete_topic(name=a.name, actor=ACTOR)
+    make_topic("a", segments=1)
+    with pytest.raises(TopicChanged, match="deleted and recreated"):
+        source.stream(offset, topic="a")
+
+
+def test_read_limit_splits_record_batches(source: Source, a: TopicRecord) -> None:
+    append(a, 0, 1, 2)
+    append(a, 3, 4)
+    assert source.stream({}, topic="a", maxMessagesPerSegment=2, maxBytesPerRequest=1) == [
+        [0, 1],
+        [2, 3],
+        [4],
+    ]
 
 
 def test_deleted_messages_fail_only_a_query_that_asks_for_them(source: Source, a: TopicRecord) -> None:
@@ -261,7 +299,9 @@ def test_batch_from_earliest_survives_retention_after_planning(source: Source, a
     assert read(earliest, parts) == []
 
 
-def test_first_micro_batch_skips_deleted_messages_unless_it_is_replayed(source: Source, a: TopicRecord) -> None:
+def test_first_micro_batch_skips_deleted_messages_unless_it_is_replayed(
+    source: Source, a: TopicRecord
+) -> None:
     """The sink would take the next rows for those that it has already stored."""
     append(a, 0)
     append(a, 1)

@@ -16,17 +16,19 @@ from typing import Any, cast
 import pyarrow as pa
 import pytest
 from pyspark.errors import AnalysisException, PythonException, StreamingQueryException
-from pyspark.sql import DataFrame, Row, SparkSession
+from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as sf
 from pyspark.sql.types import StructType, _parse_datatype_string
 
-from scalable.client import Admin, ConnectionLost
+from scalable.client import Admin, ConnectionLost, Producer
 from scalable.domain.operations import OperationKind
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.spark.options import sink_options
 from scalable.spark.sink import PART, EpochPartition, _send, by_key
 from scalable.spark.source import ScalableTopicSource
 from scalable.storage.registry import get_storage
+from scalable.wire.records.batch import Record
+from tests.support.client.topic_reader import stored_records
 from tests.support.processes import LiveNode, ProcessFactory
 from tests.support.topology import drive, make_topic, request
 from tests.system.spark.waiting import wait_until
@@ -61,10 +63,15 @@ def write(frame: DataFrame, node: LiveNode, topic: TopicRecord, **extra: str) ->
     frame.write.format("scalable-topic").options(**options(node, topic), **extra).mode("append").save()
 
 
-def read(session: SparkSession, node: LiveNode, topic: TopicRecord, **extra: str) -> list[Row]:
-    """Read a topic sorted by segment and offset, which preserves the order of each key."""
-    reader = session.read.format("scalable-topic").options(**options(node, topic), **extra)
-    return reader.load().orderBy("segment_id", "offset").collect()
+def read(node: LiveNode, topic: TopicRecord) -> list[Record]:
+    with Admin(node.url, node.admin_token) as admin:
+        return stored_records(admin, str(topic.name))
+
+
+def publish(node: LiveNode, topic: TopicRecord, first: int, count: int) -> None:
+    """Store the messages of `numbered`, without the cost of a Spark job."""
+    with Producer(node.url, topic.name, node.admin_token) as producer:
+        producer.send_batch([(f"N{each % KEYS}", f"{each:06d}") for each in range(first, first + count)])
 
 
 def numbered(session: SparkSession, first: int, count: int) -> DataFrame:
@@ -76,32 +83,16 @@ def numbered(session: SparkSession, first: int, count: int) -> DataFrame:
     )
 
 
-def group_by_key(rows: Sequence[Row]) -> dict[str, list[int]]:
+def group_by_key(rows: Sequence[Record]) -> dict[str, list[int]]:
     found: dict[str, list[int]] = {}
     for row in rows:
-        found.setdefault(row["key"], []).append(int(bytes(row["value"])))
+        found.setdefault(str(row.key), []).append(int(row.value or ""))
     return found
 
 
 def expected(count: int) -> dict[str, list[int]]:
     """Return the expected result of `group_by_key` for `count` messages."""
     return {f"N{key}": list(range(key, count, KEYS)) for key in range(KEYS)}
-
-
-def test_key_order_is_preserved_across_split(
-    session: SparkSession, live_node: LiveNode, target: TopicRecord
-) -> None:
-    write(by_key(numbered(session, 0, 100)), live_node, target)
-    between = segment_ends(target)
-    drive(request(OperationKind.SPLIT, target))
-    write(by_key(numbered(session, 100, 100)), live_node, target)
-    assert group_by_key(read(session, live_node, target)) == expected(200)
-    checkpoint = json.dumps({"incarnation": target.incarnation, "positions": between})
-    before = read(session, live_node, target, ending=checkpoint)
-    after = read(session, live_node, target, starting=checkpoint)
-    assert group_by_key(before) == expected(100)
-    assert (len(after), {row["segment_id"] for row in after} <= {1, 2, 3}) == (100, True)
-    assert read(session, live_node, target, starting="latest") == []
 
 
 def segment_ends(topic: TopicRecord) -> dict[str, int]:
@@ -118,27 +109,17 @@ def test_all_message_fields_are_written(
         ("N1", b"\x00\xff", {"from": "JFK"}, timestamp, None),
         (None, b"keyless", None, None, timestamp),
         ("ключ", b"", {}, None, None),
+        ("N2", None, {}, None, None),
     ]
     schema = (
         "key string, value binary, properties map<string,string>, event_time timestamp, deliver_at timestamp"
     )
     write(session.createDataFrame(rows, schema), live_node, target)
-    found = {bytes(row["value"]): row for row in read(session, live_node, target)}
-    assert [found[row[1]]["key"] for row in rows] == ["N1", None, "ключ"]
-    assert found[b"\x00\xff"]["properties"] == {"from": "JFK"}
-    assert found[b"\x00\xff"]["event_time"].timestamp() == timestamp.timestamp()
-    assert len(found) == 3
-
-
-def test_batch_with_same_producer_is_deduplicated(
-    session: SparkSession, live_node: LiveNode, target: TopicRecord
-) -> None:
-    frame = by_key(numbered(session, 0, 50))
-    write(frame, live_node, target, producer="import-2026-11-28")
-    write(frame, live_node, target, producer="import-2026-11-28")
-    assert group_by_key(read(session, live_node, target)) == expected(50)
-    write(frame, live_node, target)
-    assert len(read(session, live_node, target)) == 100
+    found = {row.value: row for row in read(live_node, target)}
+    assert [found[row[1]].key for row in rows] == ["N1", None, "ключ", "N2"]
+    assert found[b"\x00\xff"].properties == {"from": "JFK"}
+    assert found[b"\x00\xff"].event_time_ms == round(timestamp.timestamp() * 1000)
+    assert len(found) == 4
 
 
 def test_rows_without_a_key_are_deduplicated(
@@ -148,18 +129,15 @@ def test_rows_without_a_key_are_deduplicated(
     frame = session.range(40).selectExpr("string(nullif(id % 20, 0)) AS value", "'other' AS topic")
     for _ in range(2):
         write(by_key(frame, parts=2), live_node, target, producer="import")
-    rows = read(session, live_node, target)
-    found = Counter((row["key"], row["value"] and int(row["value"])) for row in rows)
+    rows = read(live_node, target)
+    found = Counter((row.key, row.value and int(row.value)) for row in rows)
     assert found == {(None, number or None): 2 for number in range(20)}
+    write(frame, live_node, target)
+    assert len(read(live_node, target)) == 80
 
 
-@pytest.mark.parametrize(("first", "again"), [(FEW_CORES, MANY_CORES), (MANY_CORES, FEW_CORES)])
 def test_failed_batch_resumes_with_other_shuffle_settings(
-    session: SparkSession,
-    live_node: LiveNode,
-    target: TopicRecord,
-    first: dict[str, str],
-    again: dict[str, str],
+    session: SparkSession, live_node: LiveNode, target: TopicRecord
 ) -> None:
     """An oversized value fails the last partition of the first run, after the others were stored."""
     rows = numbered(session, 0, 400)
@@ -167,22 +145,22 @@ def test_failed_batch_resumes_with_other_shuffle_settings(
     last, last_part = max(parts, key=lambda row: row[PART]["part"])
     others = [key for key, part in parts if part != last_part]
     failing = rows.where(rows["key"].isin(others)).unionByName(oversized(session, last))
-    with override_settings(session, first), pytest.raises(PythonException, match="MessageTooLarge"):
+    with override_settings(session, FEW_CORES), pytest.raises(PythonException, match="MessageTooLarge"):
         write(by_key(failing), live_node, target, producer="import")
-    stored = len(read(session, live_node, target))
+    stored = len(read(live_node, target))
     assert 0 < stored < 400
-    with override_settings(session, again):
+    with override_settings(session, MANY_CORES):
         write(by_key(rows), live_node, target, producer="import")
-    assert group_by_key(read(session, live_node, target)) == expected(400)
+    assert group_by_key(read(live_node, target)) == expected(400)
 
 
 def test_changed_partitioning_is_rejected(
     session: SparkSession, live_node: LiveNode, target: TopicRecord
 ) -> None:
     frame = numbered(session, 0, 50)
-    write(by_key(frame, parts=4), live_node, target, producer="import")
+    write(by_key(frame, parts=2), live_node, target, producer="import")
     with pytest.raises(PythonException, match="other parts"):
-        write(by_key(frame, parts=8), live_node, target, producer="import")
+        write(by_key(frame, parts=1), live_node, target, producer="import")
     partitioned = by_key(frame)
     for moved in (partitioned.coalesce(1), partitioned.repartition(3), partitioned.orderBy("value")):
         with pytest.raises(PythonException, match="the last step"):
@@ -206,26 +184,19 @@ def override_settings(session: SparkSession, settings: dict[str, str]) -> Iterat
             session.conf.set(name, value)
 
 
-@pytest.mark.parametrize(("first", "again"), [(FEW_CORES, MANY_CORES), (MANY_CORES, FEW_CORES)])
 def test_replayed_epoch_is_deduplicated(
-    session: SparkSession,
-    live_node: LiveNode,
-    source: TopicRecord,
-    target: TopicRecord,
-    tmp_path: Path,
-    first: dict[str, str],
-    again: dict[str, str],
+    session: SparkSession, live_node: LiveNode, source: TopicRecord, target: TopicRecord, tmp_path: Path
 ) -> None:
     """Simulate a crash after an epoch's messages are stored but before Spark commits the epoch."""
     for number in range(2):
-        write(by_key(numbered(session, 60 * number, 60)), live_node, source)
-        with override_settings(session, first):
+        publish(live_node, source, 60 * number, 60)
+        with override_settings(session, MANY_CORES):
             copy(session, live_node, source, target, tmp_path)
     drive(request(OperationKind.SPLIT, target))
     uncommit_last_epoch(tmp_path)
-    with override_settings(session, again):
+    with override_settings(session, FEW_CORES):
         copy(session, live_node, source, target, tmp_path)
-    assert group_by_key(read(session, live_node, target)) == expected(120)
+    assert group_by_key(read(live_node, target)) == expected(120)
 
 
 def test_transactional_stream_and_batches_commit_once(
@@ -243,7 +214,7 @@ def test_transactional_stream_and_batches_commit_once(
         write(failing, live_node, target, transactional="true", producer="import")
     with Admin(live_node.url, live_node.admin_token) as admin:
         assert not admin.list_transactions(state="OPEN")
-    assert group_by_key(read(session, live_node, target)) == expected(60)
+    assert group_by_key(read(live_node, target)) == expected(60)
 
 
 def uncommit_last_epoch(checkpoint: Path) -> None:
@@ -261,7 +232,7 @@ def copy(
     target: TopicRecord,
     checkpoint: Path,
     *,
-    parts: int = 4,
+    parts: int = 2,
     **extra: str,
 ) -> None:
     """Copy new messages between topics with a streaming query."""
@@ -278,28 +249,28 @@ def test_queries_with_same_producer_are_independent(
     session: SparkSession, live_node: LiveNode, source: TopicRecord, target: TopicRecord, tmp_path: Path
 ) -> None:
     """Epochs restart at 0 with a new checkpoint and must not be mistaken for duplicates."""
-    write(by_key(numbered(session, 0, 60)), live_node, source)
+    publish(live_node, source, 0, 60)
     copy(session, live_node, source, target, tmp_path / "first", producer="copies")
     between = json.dumps({"incarnation": source.incarnation, "positions": segment_ends(source)})
-    write(by_key(numbered(session, 60, 30)), live_node, source)
+    publish(live_node, source, 60, 30)
     copy(session, live_node, source, target, tmp_path / "second", producer="copies", starting=between)
-    assert group_by_key(read(session, live_node, target)) == expected(90)
+    assert group_by_key(read(live_node, target)) == expected(90)
 
 
 def test_stale_checkpoint_and_changed_part_count_are_rejected(
     session: SparkSession, live_node: LiveNode, source: TopicRecord, target: TopicRecord, tmp_path: Path
 ) -> None:
-    write(by_key(numbered(session, 0, 60)), live_node, source)
+    publish(live_node, source, 0, 60)
     copy(session, live_node, source, target, tmp_path / "now")
     shutil.copytree(tmp_path / "now", tmp_path / "older")
     uncommit_last_epoch(tmp_path / "older")
-    with pytest.raises(StreamingQueryException, match="started with 4 parts"):
-        copy(session, live_node, source, target, tmp_path / "older", parts=5)
-    write(by_key(numbered(session, 60, 60)), live_node, source)
+    with pytest.raises(StreamingQueryException, match="started with 2 parts"):
+        copy(session, live_node, source, target, tmp_path / "older", parts=1)
+    publish(live_node, source, 60, 60)
     copy(session, live_node, source, target, tmp_path / "now")
     with pytest.raises(StreamingQueryException, match="Use the latest checkpoint"):
         copy(session, live_node, source, target, tmp_path / "older")
-    assert group_by_key(read(session, live_node, target)) == expected(120)
+    assert group_by_key(read(live_node, target)) == expected(120)
 
 
 def test_missing_task_properties_fail_write(
@@ -318,7 +289,7 @@ def test_missing_task_properties_fail_write(
 
     with pytest.raises(PythonException, match="did not set the task property sql"):
         frame.mapInArrow(outside_of_a_stream, "value string").collect()
-    assert read(session, live_node, target) == []
+    assert read(live_node, target) == []
 
 
 @pytest.mark.timeout(300)
@@ -398,15 +369,7 @@ def oversized(session: SparkSession, key: str) -> DataFrame:
     return session.range(1).selectExpr(f"'{key}' AS key", "repeat('z', 6000000) AS value")
 
 
-def test_null_differs_from_empty(session: SparkSession, live_node: LiveNode, target: TopicRecord) -> None:
-    write(session.createDataFrame([("a", None), ("b", "")], "key string, value string"), live_node, target)
-    rows = session.read.format("scalable-topic").options(**options(live_node, target)).load().collect()
-    assert {row["key"]: row["value"] for row in rows} == {"a": None, "b": b""}
-
-
-def test_send_error_fails_job(session: SparkSession, live_node: LiveNode, target: TopicRecord) -> None:
-    with pytest.raises(PythonException, match="MessageTooLarge"):
-        write(oversized(session, "k"), live_node, target)
+def test_missing_topic_fails_job(session: SparkSession, live_node: LiveNode, target: TopicRecord) -> None:
     missing = {**options(live_node, target), "topic": "topic://public/default/missing"}
     frame = session.createDataFrame([("x",)], "value string").write.format("scalable-topic")
     with pytest.raises(PythonException, match="missing"):

@@ -17,7 +17,9 @@ from tools.sandbox import token
 pytestmark = pytest.mark.slow
 
 
-def test_rows_of_several_topics_keep_their_schemas(live_node: LiveNode, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rows_of_several_topics_keep_their_schemas(
+    live_node: LiveNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def write(*origins: tuple[str | None, int | None]) -> None:
         rows = pa.RecordBatch.from_pylist(
             [

@@ -19,6 +19,8 @@ from tests.support.client.topic_reader import stored_records
 from tests.support.processes import LiveNode
 from tests.support.topology import drive, make_topic, request
 
+pytestmark = pytest.mark.slow
+
 SCHEMA = pa.schema(
     {"key": pa.string(), "value": pa.string(), PART: pa.struct({"part": pa.int32(), "parts": pa.int32()})}
 )
