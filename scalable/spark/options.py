@@ -207,7 +207,7 @@ def sink_options(given: Mapping[str, str], *, named_by_query: bool) -> SinkOptio
 
 
 def parse_offset(offset: object) -> Checkpoint:
-    """Parse a streaming offset, which is a checkpoint that may also have the query's subscription and start."""
+    """Parse a streaming offset: a checkpoint that may also have the query's subscription and start."""
     if isinstance(offset, Mapping):
         offset = {name: value for name, value in offset.items() if name not in {"subscription", "initial"}}
     return checkpoint_from_json(offset)

@@ -3,8 +3,8 @@
 The streaming offset is a `Checkpoint`, or one per topic, so a query resumes from Spark's checkpoint
 directory. Its subscription only holds back retention.
 
-Spark does not store the initial offset, and asks for it again to replay the first micro-batch. That would then
-have other rows, so the first offset also records its start, as `initial`.
+Spark does not store the initial offset, and asks for it again to replay the first micro-batch. That could
+then have other rows, so the first offset also records its start, as `initial`.
 """
 
 # ruff: noqa: N802 - PySpark names the methods
