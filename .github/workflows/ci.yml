@@ -19,11 +19,14 @@ jobs:
       fail-fast: false
       matrix:
         part: [default, spark, pulsar, other]
+        python: ["3.11"]
+        include:
+          - {part: default, python: "3.14"}
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version: ${{ matrix.python }}
       - run: .ci/run ${{ matrix.part }}
 
   image:
