@@ -106,6 +106,7 @@ nav:
       - concepts/load-pipeline.md
   - Reference:
       - reference/glossary.md
+      - reference/stability.md
       - Write applications:
           - reference/sdk.md
           - reference/outbox.md

@@ -43,6 +43,7 @@ from scalable.metadata.replication import links, peers, progress
 from scalable.metadata.replication.links import LinkLease
 from scalable.metadata.replication.peers import get_installation, read_signing_key
 from scalable.metadata.timelines import current_timeline
+from scalable.metadata.versions import BUILD
 from scalable.node.executor import drop
 from scalable.services import cluster
 from scalable.services.replication import outbound
@@ -404,7 +405,8 @@ class Replicator:
     def __init__(self, *, process_name: str = "") -> None:
         self._process_name = process_name or socket.gethostname()
         self._is_start_recorded = False
-        self._name = f"{socket.gethostname()}-{os.getpid()}-{secrets.token_hex(3)}"
+        # `migrate` reads the build from the leases.
+        self._name = f"{socket.gethostname()}-{os.getpid()}-{secrets.token_hex(3)}@{BUILD}"
         self._links: dict[LinkLease, LinkReplicator] = {}
         self._due_at: dict[LinkLease, float] = {}
         """The time of the next step of each link that is not running."""

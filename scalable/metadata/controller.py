@@ -26,9 +26,9 @@ from psycopg.types.json import Jsonb
 from scalable.domain.errors import TermSuperseded, TopicNotFound
 from scalable.domain.names import TopicName
 from scalable.domain.usage import NodeUsage
-from scalable.domain.versions import VERSION
 from scalable.metadata.clock import ClockTimestamp, milliseconds, optional_milliseconds
 from scalable.metadata.subscriptions import INCARNATION, NODE_IS_ALIVE
+from scalable.metadata.versions import BUILD
 from scalable.models import ControllerLease, Node
 from scalable.utils import prepared
 
@@ -79,9 +79,7 @@ def write_heartbeat(
     node_id: uuid.UUID, url: str, binary_urls: BinaryUrls = NO_LISTENER, usage: NodeUsage | None = None
 ) -> None:
     """Record a heartbeat, registering the node if it is new."""
-    row = Node(
-        id=node_id, url=url, started_at=ClockTimestamp(), heartbeat_at=ClockTimestamp(), version=VERSION
-    )
+    row = Node(id=node_id, url=url, started_at=ClockTimestamp(), heartbeat_at=ClockTimestamp(), version=BUILD)
     row.binary_url, row.binary_tls_url = binary_urls
     row.usage = msgspec.to_builtins(usage)
     Node.objects.bulk_create(
