@@ -84,8 +84,8 @@ def _describe_members(owner: type[Any]) -> Iterator[str]:
     for base in owner.__mro__:
         if base.__module__.partition(".")[0] == owner.__module__.partition(".")[0]:
             names.update(vars(base), inspect.get_annotations(base))
-            if inspect.isfunction(base.__init__):
-                code = dis.get_instructions(base.__init__)
+            if inspect.isfunction(constructor := vars(base).get("__init__")):
+                code = dis.get_instructions(constructor)
                 names.update(each.argval for each in code if each.opname == "STORE_ATTR")
     if owner in (client.Admin, client.AsyncAdmin):
         names -= PROVISIONAL_METHODS

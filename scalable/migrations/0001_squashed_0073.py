@@ -973,7 +973,7 @@ class Migration(migrations.Migration):
                 ),
                 ("name", models.CharField(max_length=40, unique=True)),
                 ("admin_url", models.CharField(max_length=500, unique=True)),
-                ("token", scalable.models.credentials.CredentialField(null=True)),
+                ("token", scalable.models.credentials.CredentialField(null=True)),  # type: ignore[misc]
                 ("ca_certificate", models.TextField(default="")),
                 ("namespaces", ArrayField(base_field=models.TextField(), default=list, size=None)),
                 ("mode", models.CharField(max_length=7)),
