@@ -250,7 +250,7 @@ class ControllerSession(SubscriptionSession):
             if held is not None:
                 self.sink.push(_committed_frame(0, held))
             return group
-        return await node.call(
+        find = partial(
             session_service.find_or_create,
             name=self.topic,
             subscription=self.subscription_name,
@@ -263,6 +263,9 @@ class ControllerSession(SubscriptionSession):
             subscription_id=self._known_subscription_id,
             subject=self.subject,
         )
+        if self._known_subscription_id is None:
+            return await node.call(find)
+        return await node.coalesced.grouped.call(led.leader.incarnation, find)
 
     def _track_session(
         self, led: LedTopic, joining: asyncio.Future[tuple[SubscriptionRecord, CheckpointResult | None]]
