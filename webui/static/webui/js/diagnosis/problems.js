@@ -7,6 +7,7 @@ import { lagNote } from "./lag.js";
 
 const LABELS = {
   service: "Service unhealthy",
+  loss: "Messages lost",
   quota: "Quota",
   transaction: "Blocked",
   autoscaling: "Invalid policy",
