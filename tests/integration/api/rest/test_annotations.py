@@ -66,6 +66,7 @@ def test_periods_without_load_data_or_with_a_paused_autoscaler_are_marked(rest: 
 
 def test_automatic_split_without_load_data_is_not_marked_as_no_autoscaling(rest: Rest) -> None:
     rest.call("PUT", ORDERS)
+    evaluate_topic(incarnation=Topic.objects.get(name="orders").pk)
     rest.call("POST", f"{ORDERS}/autoScalePolicy", {"schedules": [ALWAYS]})
     evaluate_topic(incarnation=Topic.objects.get(name="orders").pk)
     assert Operation.objects.exists()
