@@ -102,7 +102,7 @@ def collect_stats(*, seconds: float = WORK_SECONDS) -> int:
         count += len(batch)
         if time.monotonic() >= deadline:
             break
-    stats.record_run(started_at_ms)
+    stats.record_run(milliseconds(database_now()))
     return count
 
 

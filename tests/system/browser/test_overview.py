@@ -69,7 +69,7 @@ async def test_chart_history_and_find_lagging_subscription(console: Console) -> 
     await expect(page.locator("#subscriptions tbody tr")).to_have_text([re.compile("billing.*Lagging.*900")])
     await console.check_accessibility()
     await expect(page.get_by_role("columnheader", name="Suggested")).to_be_visible()
-    await expect(page.locator("main")).to_contain_text("clear the backlog in five minutes, with 20% to spare")
+    await expect(page.locator("main")).to_contain_text("catch up in 5 minutes, at 80% load")
     await page.keyboard.press("Control+k")
     await page.keyboard.type("bill")
     await page.get_by_role("dialog").get_by_text("billing").click()

@@ -133,9 +133,11 @@ def test_full_external_disk_is_reported_until_it_has_space(volume: Path, externa
             StreamConsumer(url, "orders", "reader", token) as consumer,
         ):
             producer.send("key", PAYLOAD)
+            consumer.acknowledge(consumer.receive(timeout_seconds=60))
+            consumer.flush()
             with filler.open("wb") as file:
                 os.posix_fallocate(file.fileno(), 0, shutil.disk_usage(volume).free - 3 * 2**20)
-            stored = 1 + fill(producer)
+            stored = fill(producer)
             published = httpx.post(
                 f"{url}/admin/v2/scalable/public/default/orders/messages",
                 json=[{"value": PAYLOAD.hex()}],

@@ -73,7 +73,8 @@ function openAcknowledgeLoss(topic) {
   actionDialog({
     title: "Acknowledge lost messages",
     submitLabel: "Acknowledge",
-    description: "This ends the problem and its alert, but restores nothing. The audit log keeps the offsets.",
+    description:
+      "This ends the problem and its alert, but restores nothing. The audit log keeps the offsets.",
     request: () => ({ method: "POST", path: api.path("scalable", topic, "acknowledgeLoss") }),
     cli: () => ["topics", "acknowledge-loss", topic],
     successMessage: "Acknowledged the loss.",

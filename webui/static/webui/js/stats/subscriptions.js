@@ -62,7 +62,9 @@ export const subscriptionColumns = {
     label: "Suggested",
     numeric: true,
     cell: (row) =>
-      row.lagMs === null || (row.job && row.consumerCount === 0) ? "–" : format.number(row.suggestedConsumers),
+      row.lagMs === null || (row.job && row.consumerCount === 0)
+        ? "–"
+        : format.number(row.suggestedConsumers),
   },
   rate: {
     label: "Acknowledged",

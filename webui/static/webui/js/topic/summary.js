@@ -86,7 +86,7 @@ function largestBacklog({ subscriptions, blockedBy }, history) {
   }
   if (!largest?.msgBacklog) return { note: largest ? "All subscriptions caught up" : "No subscriptions" };
   const trend = history?.subscriptions[largest.name]?.msgBacklog ?? [];
-  const growing = largest.lagging && largest.msgBacklog > trend.at(-3) ? ", growing" : "";
+  const growing = largest.lagging && largest.msgBacklog > (trend.at(-3) ?? Infinity) ? ", growing" : "";
   const note =
     largest.lagMs === null
       ? largest.name
