@@ -67,7 +67,7 @@ def test_name_alone_gives_no_built_in_role_or_user(settings: Settings, name: str
 
 
 def test_id_token_gives_no_access(settings: Settings) -> None:
-    assert authenticate(token=provider_token(nonce="n"))  # The API has an audience of its own.
+    assert authenticate(token=provider_token(nonce="n")).role  # The API has an audience of its own.
     settings.SCALABLE_OIDC_CLIENT_ID = AUDIENCE
     for claim, value in {"typ": "ID", "token_use": "id", "nonce": "n", "at_hash": "h"}.items():
         with pytest.raises(Unauthenticated, match="is an ID token"):
@@ -75,7 +75,7 @@ def test_id_token_gives_no_access(settings: Settings) -> None:
     # Keycloak's access token, without and with an audience mapper.
     with pytest.raises(Unauthenticated, match="Audience"):
         authenticate(token=provider_token(typ="Bearer", aud="account"))
-    assert authenticate(token=provider_token(typ="Bearer", nonce="n", aud=["account", AUDIENCE]))
+    assert authenticate(token=provider_token(typ="Bearer", nonce="n", aud=["account", AUDIENCE])).role
 
 
 def test_claims_are_configurable(settings: Settings) -> None:

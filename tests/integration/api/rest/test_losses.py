@@ -40,7 +40,7 @@ def seen(rest: Rest) -> Checkpoint:
     return checkpoint
 
 
-def claim(role: str, seen: Checkpoint, topic: str = ORDERS, **changes: object) -> int:
+def claim(role: str, seen: Checkpoint, topic: str = ORDERS, **changes: object) -> Any:
     return Rest(role).call("POST", f"{topic}/verifyCheckpoint", {**seen.to_json(), **changes}).status_code
 
 
