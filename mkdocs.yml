@@ -183,4 +183,5 @@ nav:
       - design/testing.md
       - design/launcher.md
       - development/soak.md
+      - development/pulsar-tests.md
       - development/hot-tables.md
