@@ -28,6 +28,11 @@ jobs:
         with:
           python-version: ${{ matrix.python }}
       - run: .ci/run ${{ matrix.part }}
+      - uses: actions/upload-artifact@v4
+        if: always()
+        with:
+          name: tests-${{ matrix.part }}
+          path: build/tests/
 
   image:
     runs-on: ubuntu-24.04
