@@ -23,7 +23,7 @@ _RESULT = re.compile(r"^RESULT (\w+) (\S+) (.*)$", re.MULTILINE)
 
 
 class Result(NamedTuple):
-    """`outcome` is PASSED, FAILED, or SKIPPED for a test that needs the objects inside Apache's broker."""
+    """`outcome` is PASSED or FAILED."""
 
     outcome: str
     detail: str
@@ -55,7 +55,9 @@ class Suite:
             "javac", *options, "-proc:none", "-d", str(directory), *map(str, sorted(SOURCES.glob("*.java")))
         )
 
-    def run(self, node: LiveNode, names: Iterable[str], *, threads: int) -> dict[str, Result]:
+    def run(
+        self, node: LiveNode, names: Iterable[str], *, threads: int, excluded: Iterable[str] = ()
+    ) -> dict[str, Result]:
         """Run classes or single tests in one JVM, and return the results by `Class.method`."""
         output = self._run(
             "java",
@@ -65,6 +67,7 @@ class Suite:
             *(option for option in BROKER_OPTIONS if option.startswith("--add-opens")),
             *("-Dlog4j2.configurationFile=none", "-Dlog4j2.level=WARN"),
             *("RunSuite", str(threads), *names),
+            EXCLUDED_TESTS=" ".join(excluded),
             SERVICE_URL=node.binary_url,
             ADMIN_URL=node.url,
             ADMIN_TOKEN=node.admin_token,

@@ -32,19 +32,18 @@ def test_only_the_expected_tests_fail(processes: ProcessFactory, tmp_path: Path)
     processes.worker(concurrency=2, **SETTINGS)
     processes.beat(**SETTINGS)
 
-    results = suite.run(
-        node, [name for name in suite.classes if name not in EXPECTED["left_out"]], threads=THREADS
-    )
-    assert len(results) == EXPECTED["total"]
-    excused = {*EXPECTED["failures"], *EXPECTED["needs_broker"]}
+    excluded = set(EXPECTED["needs_broker"])
     if not os.environ.get("APACHE_V5_STRICT"):
-        excused.update(EXPECTED["speed_dependent"])
+        excluded.update(EXPECTED["speed_dependent"])
+    classes = [name for name in suite.classes if name not in EXPECTED["left_out"]]
+    results = suite.run(node, classes, threads=THREADS, excluded=excluded)
+    assert len(results) == EXPECTED["total"] - len(excluded)
 
     def find_unexpected() -> dict[str, str]:
         return {
             name: result.detail
             for name, result in sorted(results.items())
-            if result.outcome != "PASSED" and name not in excused
+            if result.outcome != "PASSED" and name not in EXPECTED["failures"]
         }
 
     for _ in range(REPEATS):

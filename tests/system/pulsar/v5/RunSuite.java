@@ -1,21 +1,25 @@
+import java.lang.reflect.Constructor;
+import java.lang.reflect.Method;
 import java.time.Duration;
 import java.util.ArrayList;
 import java.util.LinkedHashMap;
 import java.util.List;
 import java.util.Map;
 import org.awaitility.Awaitility;
+import org.testng.IAnnotationTransformer;
 import org.testng.ITestListener;
 import org.testng.ITestResult;
-import org.testng.SkipException;
 import org.testng.TestNG;
+import org.testng.annotations.ITestAnnotation;
 import org.testng.xml.XmlClass;
 import org.testng.xml.XmlInclude;
 import org.testng.xml.XmlSuite;
 import org.testng.xml.XmlTest;
 
 /** Run Apache's V5 tests and print a line for each. The arguments are a thread count, then Class or Class.method. */
-public class RunSuite implements ITestListener {
+public class RunSuite implements IAnnotationTransformer, ITestListener {
     private static final String PACKAGE = "org.apache.pulsar.client.api.v5.";
+    private static final List<String> EXCLUDED = List.of(System.getenv("EXCLUDED_TESTS").split(" "));
 
     public static void main(String[] arguments) {
         Awaitility.setDefaultTimeout(Duration.ofSeconds(60));
@@ -40,26 +44,25 @@ public class RunSuite implements ITestListener {
     }
 
     @Override
+    public void transform(ITestAnnotation test, Class type, Constructor constructor, Method method) {
+        if (method != null && EXCLUDED.contains(method.getDeclaringClass().getSimpleName() + "." + method.getName())) {
+            test.setEnabled(false);
+        }
+    }
+
+    @Override
     public void onTestSuccess(ITestResult result) {
         print("PASSED", result);
     }
 
     @Override
     public void onTestFailure(ITestResult result) {
-        print(needsBroker(result) ? "SKIPPED" : "FAILED", result);
+        print("FAILED", result);
     }
 
     @Override
     public void onTestSkipped(ITestResult result) {
-        print(needsBroker(result) ? "SKIPPED" : "FAILED", result);
-    }
-
-    private static boolean needsBroker(ITestResult result) {
-        Throwable error = result.getThrowable();
-        while (error != null && !(error instanceof SkipException)) {
-            error = error.getCause();
-        }
-        return error != null;
+        print("FAILED", result);
     }
 
     private static void print(String outcome, ITestResult result) {
