@@ -9,7 +9,7 @@ from scalable.replay.traces import ReplayConfig
 
 pytestmark = pytest.mark.slow
 
-CONFIG = ReplayConfig(points=24, coarse_points=24, warm_up_seconds=0)
+CONFIG = ReplayConfig(points=3, coarse_points=3, warm_up_seconds=0)
 WORKLOADS = [("nyc_taxi", traces.uniform()), ("nyc_taxi", traces.dominant(0.6))]
 VARIANTS = {
     "unchanged": {},

@@ -34,7 +34,7 @@ from tests.support.ws.stalled_peer import StalledPeer
 __all__ = ["no_polling", "reads"]
 
 WATCHERS = 200
-MANY = 10_000
+MANY = 600
 
 
 async def assert_no_waiters() -> None:

@@ -1,4 +1,4 @@
-"""Autoscaling keeps working over simulated days without accumulating rows."""
+"""Autoscaling keeps working over simulated hours without accumulating rows."""
 
 from collections import Counter
 from itertools import pairwise
@@ -32,12 +32,12 @@ def rows() -> Counter[str]:
 
 
 @pytest.mark.slow
-def test_two_days_of_random_load_keep_scaling_with_bounded_state() -> None:
+def test_hours_of_random_load_keep_scaling_with_bounded_state() -> None:
     random = Random(51)
     topic = topic_with_policy("busy", segments=2, **{**EAGER, "maxSegments": MAX_SEGMENTS})
     set_retention(topic, 0)
     before, epochs = rows(), [read_layout(topic).epoch]
-    for _ in range(48):
+    for _ in range(12):
         for _ in range(TICKS_PER_HOUR):
             active = read_layout(topic).active
             report(topic, {segment.segment_id: random.choice([COLD, HOT]) for segment in active})

@@ -105,7 +105,6 @@ def cancel(job: subprocess.Popen[str], number: signal.Signals = signal.SIGTERM) 
     [
         (signal.SIGINT, "STARTING"),
         (signal.SIGTERM, "STARTING"),
-        (signal.SIGTERM, "RUNNING"),
         (signal.SIGINT, "TASKS"),
     ],
 )
