@@ -16,7 +16,7 @@ SCRIPTS = ". ../examples ../tests"
 STEPS = {
     "format": ["ruff format --check --quiet .", f"biome format {SCRIPTS}"],
     "lint": ["ruff check --quiet .", f"biome check --formatter-enabled=false --error-on-warnings {SCRIPTS}"],
-    "types": ["mypy", "tsc"],
+    "types": ["mypy", "tsc", "tsc --project tsconfig.pages.json"],
     "imports": ["lint-imports --no-logo"],
     # `makemigrations` warns when no database is running, but this check does not need one.
     "migrations": ["python -W ignore::RuntimeWarning manage.py makemigrations --check --dry-run"],

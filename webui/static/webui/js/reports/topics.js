@@ -158,6 +158,7 @@ export function mountTopic() {
     // That minute stays if it has the peak which the report names.
     const peak = topic.points.toSorted((a, b) => b.peakLoad - a.peakLoad)[0];
     if (times.length > 2 && createdAtMs - toMs < HISTORY_DELAY_MS && peak?.atMs !== times.at(-1)) times.pop();
+    /** @returns {import("../kit/charts.js").Series["points"]} */
     const line = (name) => times.map((atMs) => [atMs, byTime.get(atMs)?.[name] ?? null]);
     const zoom = timeRange();
     const range = zoom.isFixed ? zoom : { fromMs, toMs: Math.max(times.at(-1), fromMs + stepMs) };

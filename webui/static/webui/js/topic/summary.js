@@ -10,6 +10,7 @@ const PROBLEM_LIMIT = 20;
 
 /** @param {Promise<import("./dag/view.js").TopologyView>} topology */
 export function mountSummary(topology) {
+  /** @type {object} */
   const data = {};
   const update = (name) => (value) => {
     data[name] = value;

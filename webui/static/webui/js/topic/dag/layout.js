@@ -23,6 +23,9 @@ const MAX_PARTITIONS = 8;
 const MAX_GROUPS = 12;
 
 /**
+ * @param {object} lineage
+ * @param {{epoch: number, focus: {start: number, end: number}, selected?: object, maxLeaves: number,
+ *   generations: number, relatives?: number}} view
  * @returns {{nodes: GraphNode[], edges: {from: GraphNode, to: GraphNode}[], columns: number, rows: number}}
  */
 export function layOut(
