@@ -50,6 +50,7 @@ export function layOut(
   const nodeBySegment = new Map(leaves.flatMap((node) => node.members.map((member) => [member, node])));
   const targets = (segment) =>
     [...new Set(lineage.children(segment).map((child) => nodeBySegment.get(child)))].filter(Boolean);
+  /** @type {object[]} */
   const ancestors = [];
   const folded = [];
   const partitions = inView.filter(
