@@ -115,5 +115,5 @@ class DatabasePair:
 
     def _run(self, program: str, *arguments: str) -> None:
         spec = self._specs[0]
-        argv = Path(spec.argv[0]).with_name(program), *arguments
+        argv = str(Path(spec.argv[0]).with_name(program)), *arguments
         subprocess.run(argv, cwd="/", user=spec.user, group=spec.group, stdout=subprocess.DEVNULL, check=True)

@@ -59,6 +59,7 @@ def measure(bench: Bench) -> Iterator[Comparison]:
             yield from cost_rows("second", f"{count:,} idle consumers", [added], **targets)
         bench.report(f"  restarting under {many:,} consumers, without the periodic tasks")
         alone = restart(node, (small, rest), topics)
+        del alone["node_mb"]
         yield from cost_rows("restart without periodic tasks", f"{many:,} consumers", [alone])
         bench.processes.beat()
         for count, repeats in ((many, bench.size(3, quick=1)), (few, 1)):
