@@ -65,6 +65,7 @@ T = TypeVar("T")
 
 SILENCE_TIMEOUT_SECONDS = 30.0
 """The longest silence. It applies to each write and each read, not to the whole request."""
+TCP_NOTSENT_LOWAT = getattr(socket, "TCP_NOTSENT_LOWAT", 25)  # conda-forge's Python for Linux lacks the name.
 MAX_UNSENT_BYTES = 64 * 1024
 """The kernel would otherwise accept megabytes at once, and their transfer would look like silence."""
 CONNECT_TIMEOUT_SECONDS = 5.0
@@ -133,7 +134,7 @@ def _http_client(peer: PeerConnection) -> httpx.Client:
         transport=httpx.HTTPTransport(
             verify=peer.ssl_context(),
             limits=httpx.Limits(keepalive_expiry=2),  # A node closes an idle connection after five seconds.
-            socket_options=[(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, MAX_UNSENT_BYTES)],
+            socket_options=[(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT, MAX_UNSENT_BYTES)],
             trust_env=False,
         ),
         timeout=httpx.Timeout(SILENCE_TIMEOUT_SECONDS, connect=CONNECT_TIMEOUT_SECONDS),
