@@ -89,7 +89,6 @@ nav:
           - how-to/problems.md
           - how-to/cluster-health.md
           - how-to/notifications.md
-          - how-to/high-availability.md
           - how-to/backup-and-restore.md
       - Run in several regions:
           - how-to/geo-replication.md
@@ -107,7 +106,6 @@ nav:
       - concepts/load-pipeline.md
   - Reference:
       - reference/glossary.md
-      - reference/stability.md
       - Write applications:
           - reference/sdk.md
           - reference/outbox.md

@@ -1,6 +1,5 @@
 """The `scalable-topics-server` command, which is `manage.py` for an installed server."""
 
-import gc
 import logging
 import os
 import sys
@@ -29,8 +28,6 @@ def main() -> None:
         if not str(error).startswith("Cannot connect"):
             raise
         sys.exit(f"{str(error).splitlines()[0]}. Check DATABASE_URL.")
-    finally:
-        gc.freeze()  # Otherwise Python scans all modules for garbage before it exits.
 
 
 if __name__ == "__main__":

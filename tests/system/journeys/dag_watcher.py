@@ -9,7 +9,6 @@ from pathlib import Path
 import httpx
 from playwright.sync_api import Page, sync_playwright
 
-from tests.support import plain_http
 from tests.support.chromium import ARGUMENTS, CHROMIUM
 
 POLL_INTERVAL_MS = 300
@@ -39,7 +38,7 @@ def watch_topic(process: subprocess.Popen[str], *, url: str, path: str, data_dir
         return history
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=CHROMIUM, args=ARGUMENTS)
-        page = browser.new_page(reduced_motion="reduce")
+        page = browser.new_page()
         page.goto(f"{url}/topics/{path}/topology")
         page.fill("[name=username]", "admin")
         page.fill("[name=password]", (data_directory / "admin-password").read_text().strip())
@@ -58,7 +57,7 @@ def _wait_for_topic(process: subprocess.Popen[str], url: str, data_directory: Pa
     while process.poll() is None:
         try:
             token = (data_directory / "admin-token").read_text().strip()
-            if plain_http.get(url, headers={"Authorization": f"Bearer {token}"}).is_success:
+            if httpx.get(url, headers={"Authorization": f"Bearer {token}"}).is_success:
                 return True
         except (OSError, httpx.TransportError):
             pass

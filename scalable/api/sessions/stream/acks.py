@@ -48,8 +48,7 @@ class OwnershipVerifier:
         if not claims:
             return []
         try:
-            outcomes = await node.coalesced.grouped.call(
-                self.subscription.incarnation,
+            outcomes = await node.call(
                 subscriptions.verify_ownership,
                 subscription=self.subscription,
                 consumer=self.consumer,

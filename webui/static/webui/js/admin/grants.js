@@ -43,10 +43,7 @@ export const grantButtons = (grant) => [
   }),
 ];
 
-/**
- * Open the grant dialog. A role or scope that is passed cannot be changed.
- * @param {{role?: string, scope?: string, actions?: string[]}} [grant]
- */
+/** Open the grant dialog. A role or scope that is passed cannot be changed. */
 export function openGrant({ role, scope, actions = [] } = {}) {
   const dialog = actionDialog({
     title: "Grant permissions",

@@ -23,9 +23,7 @@ export class Scan {
    * @param {(scan: Scan) => void} options.onChange
    */
   constructor({ read, wanted, cursor = null, onChange }) {
-    this.wanted = wanted;
-    this.cursor = cursor;
-    this.firstCursor = cursor;
+    Object.assign(this, { wanted, cursor, firstCursor: cursor });
     this.#read = read;
     this.#onChange = onChange;
   }

@@ -150,8 +150,7 @@ function show(specification) {
   params.subscribe(["operation"], showEndpoint);
   showIndex();
   showEndpoint();
-  byId("endpoints").scrollTop =
-    /** @type {?HTMLElement} */ (byId("endpoints").querySelector("[aria-current]"))?.offsetTop ?? 0;
+  byId("endpoints").scrollTop = byId("endpoints").querySelector("[aria-current]")?.offsetTop ?? 0;
 }
 
 bindFilters(byId("filters"));
