@@ -206,9 +206,7 @@ class Processor:
             is_behind = time.time() - messages[-1].published_at_ms / 1000 > MAX_LAG_SECONDS
             if self._client.role is Role.STREAM_PROCESSOR:
                 await asyncio.sleep(len(messages) / self._client.rate)
-            if not await self._process(messages):
-                is_behind = False  # A large transaction could time out forever.
-            elif random.random() < REPEAT_PROBABILITY:
+            if await self._process(messages) and random.random() < REPEAT_PROBABILITY:
                 await self._process(messages)  # A second commit of the same input must fail.
 
     async def _process(self, messages: Sequence[Any]) -> bool:

@@ -281,9 +281,11 @@ async def _until(done: Callable[[], bool], seconds: float) -> bool:
     with suppress(TimeoutError):
         async with asyncio.timeout(seconds):
             while True:
+                started_at = time.thread_time()
                 if done():
                     return True
-                await asyncio.sleep(POLL_INTERVAL_SECONDS)
+                # Comparing long journals would otherwise take a core from the servers.
+                await asyncio.sleep(max(POLL_INTERVAL_SECONDS, 10 * (time.thread_time() - started_at)))
     return False
 
 
