@@ -142,7 +142,7 @@ class KeySharedConsumer(StreamConsumer):
         self._pending.give_back_moved()
 
     def on_acquired(self, cursor: Cursor) -> None:
-        self._pending.load_keys()
+        self._pending.load_keys(cursor)
 
     def on_draining(self, cursor: Cursor) -> None:
         if self._leaving is None or self._leaving.done():

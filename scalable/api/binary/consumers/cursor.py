@@ -36,6 +36,7 @@ class Cursor:
         foreign_holds: The offsets of other ranges that transactions held at a division. Every part inherits
             such a hold, and would fail its commit by passing them.
         extra_permits: What the next read may add, for the messages that were set aside.
+        loaded_in: The id of the request whose response has the range's blocked keys.
     """
 
     key: KeyRange
@@ -51,6 +52,7 @@ class Cursor:
     parked: list[DeliveredEntry] = field(default_factory=list)
     foreign_holds: frozenset[int] = frozenset()
     extra_permits: int = 0
+    loaded_in: int = 0
     _passed: int = 0
     _ahead: deque[DeliveredEntry] = field(default_factory=deque)
 
@@ -95,7 +97,10 @@ class Cursor:
 
     def divide(self, keys: Sequence[KeyRange]) -> list[Cursor]:
         """Pass the entries to cursors for the sorted parts of the range."""
-        parts = [Cursor(key, self.generation, end=self.end, requested=self.requested) for key in keys]
+        parts = [
+            Cursor(key, self.generation, end=self.end, requested=self.requested, loaded_in=self.loaded_in)
+            for key in keys
+        ]
         starts = [key.hashes[0] for key in keys]
         for entry in self.entries.values():
             assert entry.hash16 is not None

@@ -45,7 +45,6 @@ class PendingEntries:
         self._changed, self._syncing = asyncio.Event(), asyncio.Lock()
         self.rule = PendingMessages(self._changed.set)
         self._segments: Mapping[int, HashRange] = {}
-        self._keys_id = 0
         self._withheld: list[Ack] = []
         self._passed: dict[Cursor, int] = {}
 
@@ -60,9 +59,9 @@ class PendingEntries:
             layout = await node.call(read_layout, self._subscription.incarnation)
             self._segments = {key: each.hash_range for key, each in layout.segments.items()}
 
-    def load_keys(self) -> None:
-        """Admit nothing until the blocked keys of a new range are known."""
-        self._keys_id = self.rule.load_keys()
+    def load_keys(self, cursor: Cursor) -> None:
+        """Admit nothing from a new range until its blocked keys are known."""
+        cursor.loaded_in = self.rule.load_keys()
 
     # Entries
 
@@ -90,7 +89,7 @@ class PendingEntries:
         return verdict is Verdict.DELIVER
 
     def _decide(self, cursor: Cursor, entry: DeliveredEntry, *, is_delayed: bool) -> Verdict:
-        if cursor.parked or cursor.state is not State.READING or self.rule.confirmed_id < self._keys_id:
+        if cursor.parked or cursor.state is not State.READING or self.rule.confirmed_id < cursor.loaded_in:
             return Verdict.WAIT
         if is_delayed:
             return Verdict.SET_ASIDE if self.rule.can_record else Verdict.WAIT
