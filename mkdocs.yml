@@ -89,6 +89,7 @@ nav:
           - how-to/problems.md
           - how-to/cluster-health.md
           - how-to/notifications.md
+          - how-to/high-availability.md
           - how-to/backup-and-restore.md
       - Run in several regions:
           - how-to/geo-replication.md
@@ -106,6 +107,7 @@ nav:
       - concepts/load-pipeline.md
   - Reference:
       - reference/glossary.md
+      - reference/stability.md
       - Write applications:
           - reference/sdk.md
           - reference/outbox.md

@@ -1,4 +1,4 @@
-"""`./run check`: check formatting, lint, types, import contracts, migrations and the documentation."""
+"""`./run check`: check formatting, lint, types, imports, migrations, compatibility and the documentation."""
 
 import argparse
 import subprocess
@@ -16,13 +16,11 @@ SCRIPTS = ". ../examples ../tests"
 STEPS = {
     "format": ["ruff format --check --quiet .", f"biome format {SCRIPTS}"],
     "lint": ["ruff check --quiet .", f"biome check --formatter-enabled=false --error-on-warnings {SCRIPTS}"],
-    "types": ["mypy", "tsc"],
+    "types": ["mypy", "tsc", "tsc --project tsconfig.pages.json"],
     "imports": ["lint-imports --no-logo"],
     # `makemigrations` warns when no database is running, but this check does not need one.
-    "migrations": [
-        "python -W ignore::RuntimeWarning manage.py makemigrations --check --dry-run",
-        "python -m tools.releases",
-    ],
+    "migrations": ["python -W ignore::RuntimeWarning manage.py makemigrations --check --dry-run"],
+    "compatibility": ["python -m tools.releases"],
     "docs": ["mkdocs build --strict"],
 }
 FIXES = ["ruff check --fix-only --quiet .", "ruff format --quiet .", f"biome check --write {SCRIPTS}"]

@@ -15,12 +15,13 @@ from launch.processes.logs import (
     find_errors,
 )
 from launch.processes.orphans import serialize_processes, stop_orphans
-from launch.processes.process import LaunchError, ManagedProcess, ProcessSpec, Watchdog
+from launch.processes.process import PROGRESS_SECONDS, LaunchError, ManagedProcess, ProcessSpec, Watchdog
 
 FIRST_DELAY_SECONDS = 0.5
 MAX_DELAY_SECONDS = 30.0
 STEADY_SECONDS = 60.0
 SEARCHED_LINES = 500
+MAX_PROGRESS_CHARACTERS = 200
 
 Report = Callable[[str], None]
 
@@ -104,19 +105,26 @@ class Supervisor:
 
     def await_ready(self, process: ManagedProcess, *, label: str) -> None:
         """Wait until a launched process is ready and report its startup time."""
-        self._report(f"{label} ready after {process.wait_ready():.1f} s")
+        seconds = process.wait_ready(lambda: self._show_progress(process, label))
+        self._report(f"{label} ready after {seconds:.1f} s")
 
-    def run(self, spec: ProcessSpec, *, label: str, timeout_seconds: float = 120) -> None:
-        """Run a one-off process to completion. Raise LaunchError if it fails."""
+    def run(self, spec: ProcessSpec, *, label: str) -> None:
+        """Run a one-off process, which must limit its own waits. Raise LaunchError if it fails."""
         process = self._spawn(spec, keep=False)
         try:
-            status = process.wait(timeout_seconds)
+            while (status := process.wait(PROGRESS_SECONDS)) is None:
+                self._show_progress(process, label)
         finally:
             process.stop()
         if status != 0:
-            problem = "timed out" if status is None else f"exited with status {status}"
+            problem = f"exited with status {status}"
             raise LaunchError(f"{label} {problem}", f"see {process.log.path}:\n{process.log.tail()}")
         self._report(f"{label} done in {time.monotonic() - process.started_monotonic:.1f} s")
+
+    def _show_progress(self, process: ManagedProcess, label: str) -> None:
+        seconds = time.monotonic() - process.started_monotonic
+        output = process.log.last_line[:MAX_PROGRESS_CHARACTERS] or "starting"
+        self._report(f"waiting for {label} ({seconds:.0f} s): {output}")
 
     def _spawn(self, spec: ProcessSpec, *, keep: bool = True) -> ManagedProcess:
         log = RotatingLog(self.directory.logs / f"{spec.name}.log", name=spec.name, echo=self._echo)

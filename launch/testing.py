@@ -30,6 +30,8 @@ def pytest_arguments(argv: Sequence[str]) -> list[str]:
         # Most tests wait for other processes, so one worker per core would leave the cores idle.
         workers = min((os.cpu_count() or 1) + 1, MAX_WORKERS)
         arguments += ["-n", str(workers), "--dist", "loadfile"]
+        tier = "extended" if options.extended else "all" if options.all else "default"
+        arguments.append(f"--junit-xml=build/tests/{tier}.xml")
     return [*arguments, *others]
 
 

@@ -1,5 +1,6 @@
 """The `scalable-topics-server` command, which is `manage.py` for an installed server."""
 
+import gc
 import logging
 import os
 import sys
@@ -28,6 +29,8 @@ def main() -> None:
         if not str(error).startswith("Cannot connect"):
             raise
         sys.exit(f"{str(error).splitlines()[0]}. Check DATABASE_URL.")
+    finally:
+        gc.freeze()  # Otherwise Python scans all modules for garbage before it exits.
 
 
 if __name__ == "__main__":

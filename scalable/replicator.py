@@ -43,6 +43,7 @@ from scalable.metadata.replication import links, peers, progress
 from scalable.metadata.replication.links import LinkLease
 from scalable.metadata.replication.peers import get_installation, read_signing_key
 from scalable.metadata.timelines import current_timeline
+from scalable.metadata.versions import BUILD
 from scalable.node.executor import drop
 from scalable.services import cluster
 from scalable.services.replication import outbound
@@ -64,6 +65,7 @@ T = TypeVar("T")
 
 SILENCE_TIMEOUT_SECONDS = 30.0
 """The longest silence. It applies to each write and each read, not to the whole request."""
+TCP_NOTSENT_LOWAT = getattr(socket, "TCP_NOTSENT_LOWAT", 25)  # conda-forge's Python for Linux lacks the name.
 MAX_UNSENT_BYTES = 64 * 1024
 """The kernel would otherwise accept megabytes at once, and their transfer would look like silence."""
 CONNECT_TIMEOUT_SECONDS = 5.0
@@ -132,7 +134,7 @@ def _http_client(peer: PeerConnection) -> httpx.Client:
         transport=httpx.HTTPTransport(
             verify=peer.ssl_context(),
             limits=httpx.Limits(keepalive_expiry=2),  # A node closes an idle connection after five seconds.
-            socket_options=[(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, MAX_UNSENT_BYTES)],
+            socket_options=[(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT, MAX_UNSENT_BYTES)],
             trust_env=False,
         ),
         timeout=httpx.Timeout(SILENCE_TIMEOUT_SECONDS, connect=CONNECT_TIMEOUT_SECONDS),
@@ -404,7 +406,8 @@ class Replicator:
     def __init__(self, *, process_name: str = "") -> None:
         self._process_name = process_name or socket.gethostname()
         self._is_start_recorded = False
-        self._name = f"{socket.gethostname()}-{os.getpid()}-{secrets.token_hex(3)}"
+        # `migrate` reads the build from the leases.
+        self._name = f"{socket.gethostname()}-{os.getpid()}-{secrets.token_hex(3)}@{BUILD}"
         self._links: dict[LinkLease, LinkReplicator] = {}
         self._due_at: dict[LinkLease, float] = {}
         """The time of the next step of each link that is not running."""

@@ -45,10 +45,12 @@ def readyz(request: HttpRequest) -> HttpResponse:
     """Return 200 if the node can write its heartbeat, or 503 if it cannot.
 
     A pub/sub outage is reported in the body but does not fail the probe, because nodes fall back to
-    polling.
+    polling. Neither does a full disk, because consumers must still reach the node.
     """
     reason = node.not_ready_reason
     parts = {"database": reason, "pubsub": pubsub.status.error}
+    if node.usage.is_disk_full:
+        parts["disk"] = "full"
     lines = ["ready" if reason is None else f"not ready: {reason}"]
     lines += [f"{part}: {state or 'ok'}" for part, state in parts.items()]
     body = "\n".join(lines) + "\n"

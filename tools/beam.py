@@ -1,7 +1,6 @@
 """Install Beam and its Prism runner into the cache, for the extended tests and the benchmarks."""
 
 import hashlib
-import os
 import re
 import shutil
 import subprocess
@@ -10,12 +9,11 @@ from pathlib import Path
 
 from launch.ports import free_port
 from launch.processes.process import ProcessSpec
-from launch.programs import install
 from launch.template import cached_template
+from tools.go import build_program
 from tools.lock import lock_path
 from tools.sandbox import ProcessFactory
 
-GO_PACKAGE = "go-nocgo==1.26.3"
 PRISM_MODULE = "github.com/apache/beam/sdks/v2/go/cmd/prism"
 
 
@@ -37,14 +35,7 @@ def beam_python() -> Path:
 def prism() -> Path:
     """Return the runner's program. The first call builds it, which takes minutes."""
     (version,) = re.findall(r"^apache-beam==(\S+)", lock_path("beam").read_text(), re.MULTILINE)
-
-    def build(directory: Path) -> None:
-        go = shutil.which("go") or install("go", GO_PACKAGE, alternative="install Go") / "bin" / "go"
-        environment = {**os.environ, "GOBIN": str(directory)}
-        subprocess.run([go, "install", f"{PRISM_MODULE}@v{version}"], env=environment, check=True)
-
-    with cached_template("prism", version, build) as directory:
-        return directory / "prism"
+    return build_program(PRISM_MODULE, version)
 
 
 def start_prism(processes: ProcessFactory) -> list[str]:

@@ -26,6 +26,7 @@ from scalable.domain.autoscale.decision import GuardCode
 from scalable.domain.autoscale.policy import ATTRIBUTES, AutoScalePolicy, resolve
 from scalable.domain.errors import BY_CODE
 from scalable.domain.jobs import OPTIONS
+from tools import interface
 
 if TYPE_CHECKING:
     from scalable.api.core.endpoint import Endpoint
@@ -115,6 +116,14 @@ def audit_actions() -> Rows:
                     actions.add(action)
     for subject, names in groupby(sorted(actions), key=lambda name: name.partition(".")[0]):
         yield subject.capitalize(), _code(*names)
+
+
+@table
+def provisional() -> Rows:
+    yield "Interface", "Provisional parts"
+    yield "Sections of the REST API", ", ".join(interface.PROVISIONAL_SECTIONS)
+    yield "SDK classes", _code(*interface.PROVISIONAL_EXPORTS)
+    yield "`Admin` and `AsyncAdmin` methods", _code(*sorted(interface.PROVISIONAL_METHODS))
 
 
 @table

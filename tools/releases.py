@@ -1,6 +1,7 @@
-"""Check that the last release can run on the schema of this code. See docs/design/upgrades.md.
+"""Check that this code breaks neither the processes nor the applications of the last release.
 
 `./run check` runs this module. `python -m tools.releases --record` makes this code the last release.
+See docs/design/upgrades.md.
 """
 
 import argparse
@@ -8,18 +9,18 @@ import json
 import os
 import sys
 from collections.abc import Collection, Iterator, Mapping
-from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import django
 from django.core.management import call_command
 from django.db import connection
+from django.db.migrations.loader import MigrationLoader
 
 from scalable.domain.versions import OLDEST_COMPATIBLE_VERSION, VERSION, is_older
+from tools import interface
 from tools.sandbox import Sandbox
 
-RECORD = Path(__file__).parents[1] / "scalable/migrations/last_release.json"
-REMEDY = 'See "Change the schema" in .github/CONTRIBUTING.md.'
+REMEDY = 'See "Change the schema" and "Change the interface" in .github/CONTRIBUTING.md.'
 ROW_TYPE_PREFIXES = ("segment_", "transaction_", "scalable_timeline")
 """The SQL functions use the row types of these tables. A new column fails the calls that are running."""
 
@@ -123,7 +124,7 @@ def report(problems: Mapping[str, str], *, version: str, accepted: Collection[st
     for name in refused:
         print(f"{name} {problems[name]}.")
     if refused:
-        print(f"Version {version} could fail on this schema during a rolling upgrade. {REMEDY}")
+        print(f"These changes could break the processes or applications of version {version}. {REMEDY}")
     return 1 if refused else 0
 
 
@@ -136,38 +137,64 @@ def main() -> int:
     try:
         os.environ.update(sandbox.environment())
         django.setup()
-        return _record() if options.record else _check(sandbox)
+        return record(sandbox) if options.record else check(sandbox)
     finally:
         sandbox.stop()
 
 
-def _describe_code() -> tuple[str, dict[str, str]]:
-    """Return the last migration, and the signatures of the SQL functions."""
-    from scalable.metadata import schema  # These modules need `django.setup`.
-    from scalable.services.versions import find_last_migration
+def record(sandbox: Sandbox) -> int:
+    """Replace the last release by this code, if it has a later version and passes the check."""
+    from scalable.metadata import schema, versions  # These modules need `django.setup`.
 
-    return find_last_migration(), schema.list_signatures(schema.read_source())
-
-
-def _record() -> int:
-    migration, functions = _describe_code()
-    record = {"version": VERSION, "migration": migration, "accepted": {}, "functions": functions}
-    RECORD.write_text(json.dumps(record, indent=2) + "\n")
+    previous = json.loads(versions.LAST_RELEASE.read_text())["version"]
+    if not is_older(previous, VERSION):
+        print(f"Version {previous} is already recorded. Set a later one in scalable/domain/versions.py.")
+        return 1
+    if status := check(sandbox):
+        return status
+    interface.write(interface.RELEASED)
+    released = {
+        "version": VERSION,
+        "checksum": versions.hash_schema(),
+        "migration": versions.find_last_migration(),
+        "accepted": {},
+        "functions": schema.list_signatures(schema.read_source()),
+    }
+    versions.LAST_RELEASE.write_text(json.dumps(released, indent=2) + "\n")
     return 0
 
 
-def _check(sandbox: Sandbox) -> int:
-    released, (migration, functions) = json.loads(RECORD.read_text()), _describe_code()
-    if is_older(released["version"], OLDEST_COMPATIBLE_VERSION):
-        return 0  # The upgrade needs a full stop, so that release never runs on this schema.
-    problems = dict(compare_functions(released["functions"], functions))
-    if migration != released["migration"]:
+def check(sandbox: Sandbox) -> int:
+    from scalable.metadata import versions
+
+    released = json.loads(versions.LAST_RELEASE.read_text())
+    version, problems = released["version"], dict[str, str]()
+    if is_older(version, OLDEST_COMPATIBLE_VERSION):
+        print(f"The schema is not compared, because the upgrade from {version} needs a full stop.")
+    else:
+        problems.update(_compare_schema(released, sandbox))
+    if is_older(version, interface.STABLE_SINCE):
+        print(f"The interface is not compared, because {version} had no stable one.")
+    else:
+        interface.write(sandbox.directory / "interface")
+        problems.update(interface.compare(interface.RELEASED, sandbox.directory / "interface"))
+    return report(problems, version=version, accepted=released["accepted"])
+
+
+def _compare_schema(released: Mapping[str, Any], sandbox: Sandbox) -> Iterator[tuple[str, str]]:
+    from scalable.metadata import schema, versions
+
+    yield from compare_functions(released["functions"], schema.list_signatures(schema.read_source()))
+    if versions.find_last_migration() != released["migration"]:
+        # Django cannot migrate an empty database to a migration that has been squashed.
+        found = MigrationLoader(None).disk_migrations
+        squashed = {each.replaces[-1]: key for key, each in found.items() if each.replaces}
+        target = ("scalable", released["migration"])
         sandbox.start()
-        call_command("migrate", "scalable", released["migration"], verbosity=0)
+        call_command("migrate", *squashed.get(target, target), verbosity=0)
         old = read_catalog()
         call_command("migrate", "scalable", verbosity=0)
-        problems.update(compare_tables(old, read_catalog()))
-    return report(problems, version=released["version"], accepted=released["accepted"])
+        yield from compare_tables(old, read_catalog())
 
 
 if __name__ == "__main__":

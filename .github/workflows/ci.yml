@@ -19,12 +19,20 @@ jobs:
       fail-fast: false
       matrix:
         part: [default, spark, pulsar, other]
+        python: ["3.11"]
+        include:
+          - {part: default, python: "3.14"}
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version: ${{ matrix.python }}
       - run: .ci/run ${{ matrix.part }}
+      - uses: actions/upload-artifact@v4
+        if: always()
+        with:
+          name: tests-${{ matrix.part }}
+          path: build/tests/
 
   image:
     runs-on: ubuntu-24.04

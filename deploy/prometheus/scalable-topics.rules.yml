@@ -44,6 +44,13 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'A subscription has dead letters{{ with $labels.resource }}: {{ $labels.subject }} of {{ . }}{{ end }}'
+      - alert: ScalableMessagesLost
+        expr: |
+          max by (resource) (scalable_problem_start_timestamp_seconds{kind="loss"})
+            or on () max(scalable_problems{kind="loss"}) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: 'A client reports that a failover or restore lost messages{{ with $labels.resource }} of {{ . }}{{ end }}'
       - alert: ScalableDiagnosisStale
         expr: max(scalable_diagnosis_stale) == 1
         for: 5m
@@ -163,11 +170,11 @@ groups:
         annotations:
           summary: "A stored batch is missing or corrupt in Pulsar"
       - alert: ScalableDiskFull
-        expr: max(scalable_disk_available_bytes) == 0
+        expr: max(scalable_unhealthy_components{kind="disk"}) > 0
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "The disk is almost full and producers are rejected"
+          summary: "The database's disk is full and producers are rejected"
       - alert: ScalableDiskFilling
         expr: max(scalable_disk_available_bytes) < max(scalable_storage_bytes) / 4
         for: 5m

@@ -106,3 +106,22 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning}
             exp_annotations: {summary: The load pipeline is 6m 0s behind. Load-based scaling is paused.}
+
+  - name: an external disk fills, and a failover loses messages
+    interval: 1m
+    input_series:
+      - {series: 'scalable_unhealthy_components{kind="disk"}', values: 0 1 1}
+      - {series: 'scalable_problems{kind="loss",severity="critical"}', values: 0 0 1}
+      - {series: 'scalable_problem_start_timestamp_seconds{kind="loss",resource="acme/shop/orders"}', values: _ _ 1}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: ScalableMessagesLost, exp_alerts: []}
+      - eval_time: 2m
+        alertname: ScalableDiskFull
+        exp_alerts:
+          - exp_labels: {severity: critical}
+            exp_annotations: {summary: "The database's disk is full and producers are rejected"}
+      - eval_time: 2m
+        alertname: ScalableMessagesLost
+        exp_alerts:
+          - exp_labels: {severity: critical, resource: acme/shop/orders}
+            exp_annotations: {summary: A client reports that a failover or restore lost messages of acme/shop/orders}

@@ -65,6 +65,7 @@ class RotatingLog:
         self._limit = limit_bytes
         self._echo = echo
         self._partial = b""
+        self._last = b""
         self._lock = threading.Lock()
         path.parent.mkdir(parents=True, exist_ok=True)
 
@@ -91,6 +92,7 @@ class RotatingLog:
                 self._partial = b""
 
     def _append(self, lines: list[bytes]) -> None:
+        self._last = lines[-1]
         stamp = datetime.now(UTC).strftime("%H:%M:%S.%f")[:-3]
         prefix = f"{stamp} {self._name:<8}| ".encode()
         text = b"".join((line if line.startswith(JSON_PREFIX) else prefix + line) + b"\n" for line in lines)
@@ -100,6 +102,11 @@ class RotatingLog:
             file.write(text)
         if self._echo:
             print(text.decode(errors="replace"), end="", flush=True)
+
+    @property
+    def last_line(self) -> str:
+        """The latest output, even if its line is incomplete."""
+        return (self._partial or self._last).decode(errors="replace").strip()
 
     def tail(self, line_count: int = 8) -> str:
         if not self.path.exists():

@@ -16,6 +16,7 @@ from launch.processes import watchdog as watchdog_script
 from launch.processes.logs import RotatingLog
 
 READY_POLL_SECONDS = 0.03
+PROGRESS_SECONDS = 10.0
 OUTPUT_DRAIN_SECONDS = 2
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -214,13 +215,14 @@ class ManagedProcess:
         if self._on_exit is not None:
             self._on_exit(self)
 
-    def wait_ready(self) -> float:
+    def wait_ready(self, show_progress: Callable[[], None] = lambda: None) -> float:
         """Wait for the readiness probe and return the startup time in seconds.
 
         Raises LaunchError if the child exits or times out.
         """
         spec = self.spec
         deadline = self.started_monotonic + spec.ready_timeout_seconds
+        shown_at = time.monotonic()
         while spec.ready is not None and not spec.ready():
             if self.returncode is not None:
                 self.drain_output()
@@ -231,6 +233,9 @@ class ManagedProcess:
                 raise LaunchError(
                     f"{spec.name} was not ready within {spec.ready_timeout_seconds:g} s", self._log_hint()
                 )
+            if time.monotonic() - shown_at > PROGRESS_SECONDS:
+                shown_at = time.monotonic()
+                show_progress()
             time.sleep(READY_POLL_SECONDS)
         return time.monotonic() - self.started_monotonic
 

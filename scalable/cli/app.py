@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import signal
 import sys
@@ -15,9 +16,12 @@ def main() -> None:
     interruptible = signal.getsignal(signal.SIGINT) is signal.default_int_handler
     if interruptible:
         signal.signal(signal.SIGINT, _exit_interrupted)
+    gc.disable()  # The modules live as long as the process, so the collector need not scan them.
     from scalable.cli.root import run  # Slow, so imported after the handler is set.
     from scalable.cli.streams import drop_unwritten, wrap_streams
 
+    gc.freeze()
+    gc.enable()
     wrap_streams()
     try:
         if interruptible:

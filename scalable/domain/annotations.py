@@ -10,14 +10,17 @@ from scalable.domain.autoscale.decision import GuardCode
 from scalable.domain.autoscale.policy import AutoScalePolicy
 from scalable.domain.keyspace import HashRange
 
-Kind = Literal["SPLIT", "MERGE", "REBUCKET", "POLICY", "WINDOW", "NO_AUTOSCALING"]
+Kind = Literal["SPLIT", "MERGE", "REBUCKET", "POLICY", "WINDOW", "NO_AUTOSCALING", "LIMITED_AUTOSCALING"]
 
 MAX_LISTED = 3
-OUTAGES = {
-    GuardCode.POLICY_INVALID: "No autoscaling: the policy was invalid",
-    GuardCode.CLUSTER_STALE: "No autoscaling: the data from Pulsar was stale",
-    GuardCode.LOAD_UNKNOWN: "No autoscaling by load: there was no recent load report",
-    GuardCode.MAX_SEGMENTS: "No splits: the topic was at its segment limit",
+OUTAGES: dict[GuardCode, tuple[Kind, str]] = {
+    GuardCode.POLICY_INVALID: ("NO_AUTOSCALING", "No autoscaling: the policy was invalid"),
+    GuardCode.CLUSTER_STALE: ("NO_AUTOSCALING", "No autoscaling: the data from Pulsar was stale"),
+    GuardCode.LOAD_UNKNOWN: (
+        "LIMITED_AUTOSCALING",
+        "No recent load report: only the other rules could scale",
+    ),
+    GuardCode.MAX_SEGMENTS: ("LIMITED_AUTOSCALING", "The segment limit prevented further splits"),
 }
 
 
@@ -103,12 +106,13 @@ def scaling_windows(periods: Sequence[PolicyPeriod], from_ms: int, to_ms: int) -
 
 
 def outages(decisions: Sequence[tuple[int, str]], now_ms: int) -> Iterator[Annotation]:
-    """Find the periods in which a guard stopped the autoscaler, given each decision's time and key."""
+    """Find the periods in which a guard held the autoscaler back, given each decision's time and key."""
     for (from_ms, key), (to_ms, _) in pairwise([*decisions, (now_ms, "")]):
         guards = {part.partition(":")[0] for part in key.split("|")[3:]}
-        text = next((text for guard, text in OUTAGES.items() if guard in guards), None)
-        if text and GuardCode.DISABLED not in guards:
-            yield Annotation("NO_AUTOSCALING", from_ms, to_ms, text)
+        outage = next((each for guard, each in OUTAGES.items() if guard in guards), None)
+        if outage and GuardCode.DISABLED not in guards:
+            kind, text = outage
+            yield Annotation(kind, from_ms, to_ms, text)
 
 
 def pauses(changes: Sequence[tuple[int, bool]], now_ms: int) -> Iterator[Annotation]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple, get_args
 
@@ -14,9 +14,11 @@ from scalable.domain.stats import LAGGING_MS
 from scalable.domain.subscriptions.jobs import StreamJob
 from scalable.domain.subscriptions.lag import OBSERVATION_MS, Explanation, Lag, Obstacle
 from scalable.domain.subscriptions.pending import MAX_BLOCKED_KEYS, MAX_PENDING_MESSAGES
+from scalable.domain.timelines import MAX_LOST_RANGES, LostRange
 
 ProblemKind = Literal[
     "service",
+    "loss",
     "quota",
     "transaction",
     "autoscaling",
@@ -159,6 +161,7 @@ class Finding(NamedTuple):
 
 # The sentences of each kind
 
+NAMED_RANGES = 3
 LOAD_WORDS = {
     "msgRateIn": ("receives", "messages"),
     "bytesRateIn": ("receives", "bytes"),
@@ -328,7 +331,7 @@ def _describe_cause(lag: Lag, found: Explanation) -> tuple[str, str]:
             "More consumers cannot share a key. Make its handler faster, or spread it over several keys.",
         ),
         "too_few_consumers": (
-            f"It needs {_count(lag.suggested_consumers, 'consumer')}.",
+            f"It needs {_count(lag.suggested_consumers, 'consumer')} to catch up soon.",
             f"Add {_count(lag.suggested_consumers - lag.consumers, 'consumer')}.",
         ),
         "catching_up": (
@@ -425,6 +428,15 @@ def describe_link(resource: Resource, peer: str, *, state: str, lag_ms: int, mis
         summary = f"Replication to {peer} is {_duration(lag_ms)} behind."
         fix = "Check that a replicator is running, and that it can reach the peer."
     return Finding("replication", severity, resource, summary, fix, {"cause": cause, "peer": peer}, peer)
+
+
+def describe_loss(resource: Resource, ranges: Sequence[LostRange]) -> Finding:
+    named = ", ".join(map(str, ranges[:NAMED_RANGES]))
+    more = f" and {_count(len(ranges) - NAMED_RANGES, 'other range')}" if ranges[NAMED_RANGES:] else ""
+    summary = f"A client saw messages that a database failover or restore has lost: at least {named}{more}."
+    fix = "Send the lost messages again, restart the clients that stopped, and then acknowledge the loss."
+    details = {"cause": "rolled_back", "ranges": [each.to_json() for each in ranges[:MAX_LOST_RANGES]]}
+    return Finding("loss", "critical", resource, summary, fix, details)
 
 
 def describe_missing_schemas(resource: Resource) -> Finding:

@@ -1322,7 +1322,7 @@ class DiskFull(ScalableError):
 
     code = "disk_full"
     http_status = 507
-    message_template = "The server is not accepting messages because its disk is almost full."
+    message_template = "The server is not accepting messages because its disk is full or almost full."
     hint_template = (
         "Consume backlogs, delete unused topics or subscriptions, or free disk space. "
         "Then resend the rejected messages."

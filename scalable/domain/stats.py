@@ -12,6 +12,8 @@ REPORT_DELAY_MS = 2_000
 RATE_WINDOW_MS = 30_000
 LAGGING_MS = 30_000
 """A subscription is lagging if its oldest unacknowledged message is at least this old."""
+MIN_GAP_MS = 60_000
+"""A longer pause between two runs of the collector leaves a gap in the history."""
 HOUR_MS = 3_600_000
 RETENTION_BY_STEP_MS = {STEP_MS: HOUR_MS, 300_000: 24 * HOUR_MS, HOUR_MS: 7 * 24 * HOUR_MS}
 MAX_WINDOW_MS = max(RETENTION_BY_STEP_MS.values())

@@ -4,9 +4,14 @@ A timeline is one uninterrupted run of the database. Counters are the values of 
 such as end offsets and the epoch. See docs/design/timelines.md.
 """
 
-from collections.abc import Mapping
+import re
+from collections.abc import Iterable, Mapping
+from typing import NamedTuple
 
 Counters = Mapping[str, int]
+
+MAX_LOST_RANGES = 100
+_OFFSET_NAME = re.compile("offset:(0|[1-9][0-9]{0,17})")
 
 
 def offset_counters(positions: Mapping[int, int]) -> dict[str, int]:
@@ -37,3 +42,38 @@ def find_loss(observed: Counters, *, kept: Counters, current: Counters) -> str |
         if name not in kept and name in current:
             return f"{name} now refers to different data"
     return None
+
+
+class LostRange(NamedTuple):
+    """Offsets whose messages are gone, including the last one. Later ones may be gone too."""
+
+    segment_id: int
+    first_offset: int
+    last_offset: int
+
+    def __str__(self) -> str:
+        return f"{self.segment_id}:{self.first_offset} to {self.segment_id}:{self.last_offset}"
+
+    def to_json(self) -> dict[str, int]:
+        return {
+            "segmentId": self.segment_id,
+            "firstOffset": self.first_offset,
+            "lastOffset": self.last_offset,
+        }
+
+
+def find_lost_ranges(observed: Counters, *, kept: Counters) -> list[LostRange]:
+    """Return the offsets that a client has seen beyond the kept ends. `observed` can have any names."""
+    ranges = []
+    for name, end in observed.items():
+        if match := _OFFSET_NAME.fullmatch(name):
+            segment_id, first = int(match[1]), kept.get(name, 0)
+            is_pruned = name not in kept and segment_id < kept.get("segments", 0)
+            if end > first and not is_pruned:
+                ranges.append(LostRange(segment_id, first, end - 1))
+    return ranges
+
+
+def merge_lost_ranges(ranges: Iterable[LostRange]) -> list[LostRange]:
+    """Keep the longest range of each segment. Those of one rollback have the same start."""
+    return list({each.segment_id: each for each in sorted(ranges)}.values())[:MAX_LOST_RANGES]

@@ -45,6 +45,7 @@ class NodeUsage:
     rates: Rates
     is_saturated: bool
     database: DatabaseRates | None
+    is_disk_full: bool = False
 
 
 class Saturation:

@@ -12,5 +12,16 @@ def is_older(version: str, other: str) -> bool:
     return _parse(version) < _parse(other)
 
 
+def can_migrate_beside(running: str, build: str) -> bool:
+    """Return whether a process of the build `running` keeps working when `build` migrates the database.
+
+    A build with an unreleased schema has a suffix, as in `0.4.0+1a2b3c4d`. No later schema is checked
+    against it.
+    """
+    return running == build or (
+        "+" not in running and is_older(running, build) and not is_older(running, OLDEST_COMPATIBLE_VERSION)
+    )
+
+
 def _parse(version: str) -> tuple[int, ...]:
     return tuple(map(int, re.findall(r"[0-9]{1,9}", version)[:3]))

@@ -54,6 +54,7 @@ class AuditRecord:
     request_id: str
     outcome: str
     address: str
+    actor_name: str | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

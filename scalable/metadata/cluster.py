@@ -8,8 +8,8 @@ from django.db.models import F
 
 from scalable.domain.errors import ScheduleNotFound
 from scalable.domain.usage import DatabaseCounters
-from scalable.domain.versions import VERSION
 from scalable.metadata.clock import ClockTimestamp, milliseconds, optional_milliseconds, seconds_from_now
+from scalable.metadata.versions import BUILD
 from scalable.models import Heartbeat, LoadWatermark, Process, Schedule
 from scalable.utils import prepared
 from scalable.wire.rest import ProcessKind
@@ -22,7 +22,7 @@ HeartbeatKind = Literal["worker", "beat"]
 
 
 def write_heartbeat(kind: HeartbeatKind, name: str) -> None:
-    row = Heartbeat(kind=kind, name=name, seen_at=ClockTimestamp(), version=VERSION)
+    row = Heartbeat(kind=kind, name=name, seen_at=ClockTimestamp(), version=BUILD)
     Heartbeat.objects.bulk_create(
         [row], update_conflicts=True, unique_fields=["kind", "name"], update_fields=["seen_at", "version"]
     )

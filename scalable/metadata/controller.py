@@ -26,11 +26,11 @@ from psycopg.types.json import Jsonb
 from scalable.domain.errors import TermSuperseded, TopicNotFound
 from scalable.domain.names import TopicName
 from scalable.domain.usage import NodeUsage
-from scalable.domain.versions import VERSION
 from scalable.metadata.clock import ClockTimestamp, milliseconds, optional_milliseconds
 from scalable.metadata.subscriptions import INCARNATION, NODE_IS_ALIVE
+from scalable.metadata.versions import BUILD
 from scalable.models import ControllerLease, Node
-from scalable.utils import prepared
+from scalable.utils import lookups, prepared
 
 # Nodes
 
@@ -79,9 +79,7 @@ def write_heartbeat(
     node_id: uuid.UUID, url: str, binary_urls: BinaryUrls = NO_LISTENER, usage: NodeUsage | None = None
 ) -> None:
     """Record a heartbeat, registering the node if it is new."""
-    row = Node(
-        id=node_id, url=url, started_at=ClockTimestamp(), heartbeat_at=ClockTimestamp(), version=VERSION
-    )
+    row = Node(id=node_id, url=url, started_at=ClockTimestamp(), heartbeat_at=ClockTimestamp(), version=BUILD)
     row.binary_url, row.binary_tls_url = binary_urls
     row.usage = msgspec.to_builtins(usage)
     Node.objects.bulk_create(
@@ -154,6 +152,19 @@ SELECT lease.term, lease.node_id, node.url, coalesce({NODE_IS_ALIVE}, false)
 _ACQUIRE_LEASE = f"""
 SELECT * FROM ({INCARNATION}) AS topic, scalable_acquire_lease(topic.id, %s, make_interval(secs => %s))
 """
+# It has no row unless it can lock what a takeover writes. OFFSET keeps that check before the function.
+_TRY_ACQUIRE_LEASE = f"""
+SELECT topic.id, acquired.* FROM (
+    SELECT id FROM ({INCARNATION}) AS named
+     WHERE EXISTS (SELECT FROM scalable_topic t JOIN scalable_controllerlease l ON l.topic_id = t.id
+                    WHERE t.id = named.id FOR NO KEY UPDATE SKIP LOCKED) OFFSET 0
+) AS topic, scalable_acquire_lease(topic.id, %s, make_interval(secs => %s)) AS acquired
+"""
+_LIVE_LEASE = f"""
+SELECT lease.topic_id, lease.term, node.id, node.url, NULL::bigint
+  FROM scalable_controllerlease AS lease JOIN scalable_node AS node ON node.id = lease.node_id
+ WHERE lease.topic_id = ({INCARNATION}) AND {NODE_IS_ALIVE % {"node_timeout_seconds": "%s"}}
+"""
 _REQUIRE_LEASE = """
 SELECT 1 FROM scalable_controllerlease WHERE topic_id = %s AND node_id = %s AND term = %s FOR NO KEY UPDATE
 """
@@ -194,8 +205,11 @@ def acquire_lease(
 
     Returns the topic's incarnation, its lease, and its new revision if the leader has changed.
     """
-    values = [name.tenant, name.namespace, name.name, node_id, float(timeout_seconds)]
-    for incarnation, term, holder, url, revision in prepared.execute(_ACQUIRE_LEASE, values):
+    path, seconds = [name.tenant, name.namespace, name.name], float(timeout_seconds)
+    values, rows = [*path, node_id, seconds], []
+    if lookups.is_grouped():
+        rows = lookups.look_up(_LIVE_LEASE, [*path, seconds]) or lookups.look_up(_TRY_ACQUIRE_LEASE, values)
+    for incarnation, term, holder, url, revision in rows or prepared.execute(_ACQUIRE_LEASE, values):
         return (
             incarnation,
             ControllerLeaseRecord(term, holder, url, alive=True) if holder else NO_LEASE,

@@ -1,12 +1,13 @@
 """Queries for role mappings and the users of the identity provider."""
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 from django.contrib.auth.hashers import make_password
 from django.contrib.auth.models import User
 from django.contrib.sessions.models import Session
 from django.db.models import Q
 
+from scalable.domain.access import find_username, user_role
 from scalable.domain.identity import EXTERNAL_USER_PREFIX, ExternalName, MappingKind, RoleMapping
 from scalable.metadata.clock import ClockTimestamp
 from scalable.models.identity import ExternalProfile, MappedRole
@@ -82,6 +83,12 @@ def find_profile(user_id: int) -> tuple[User, str, list[str]] | None:
     """Return an active external user with the display name and groups of the last login."""
     row = ExternalProfile.objects.select_related("user").filter(user=user_id, user__is_active=True).first()
     return None if row is None else (row.user, row.display_name, row.groups)
+
+
+def read_display_names(roles: Iterable[str]) -> dict[str, str]:
+    """Return the names of the external users among these roles, by role."""
+    rows = ExternalProfile.objects.filter(user__username__in=set(filter(None, map(find_username, roles))))
+    return {user_role(key): name for key, name in rows.values_list("user__username", "display_name")}
 
 
 def delete_expired_sessions(*, limit: int) -> None:

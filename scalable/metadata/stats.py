@@ -29,6 +29,9 @@ from scalable.domain.replication import SUBSCRIPTION_PREFIX
 from scalable.domain.sizing import BEHIND_MS, Consumption, Sizing, estimate_clear_seconds, update_sizing
 from scalable.domain.stats import (
     LAGGING_MS,
+    MAX_WINDOW_MS,
+    MIN_GAP_MS,
+    RATE_WINDOW_MS,
     RETENTION_BY_STEP_MS,
     Levels,
     Measurement,
@@ -47,6 +50,7 @@ from scalable.metadata.rows import update_rows
 from scalable.metadata.stats_schedule import next_due_ms
 from scalable.models import (
     ConsumerRegistration,
+    StatsGap,
     Subscription,
     SubscriptionDelta,
     SubscriptionStats,
@@ -79,6 +83,31 @@ _EXPIRE_HISTORY = """
 DELETE FROM {table} WHERE ctid = ANY(ARRAY(
     SELECT ctid FROM {table} WHERE step_ms = %s AND start_ms < %s LIMIT %s FOR UPDATE SKIP LOCKED))
 """
+_NO_END = 2**63 - 1
+_RECORD_RUN = """
+WITH expired AS (DELETE FROM scalable_statsgap WHERE to_ms < %(expired_ms)s),
+ended AS (
+    INSERT INTO scalable_statsgap (from_ms, to_ms)
+    SELECT from_ms, %(now_ms)s FROM scalable_statsgap WHERE to_ms = %(no_end)s AND from_ms < %(late_ms)s
+    ON CONFLICT DO NOTHING
+)
+INSERT INTO scalable_statsgap (from_ms, to_ms) VALUES (%(now_ms)s, %(no_end)s)
+ON CONFLICT (to_ms) DO UPDATE SET from_ms = excluded.from_ms
+"""
+
+
+def record_run(now_ms: int) -> None:
+    """Store the time of the collector's run, and the gap since the previous one if that was long."""
+    times = {"now_ms": now_ms, "late_ms": now_ms - MIN_GAP_MS, "expired_ms": now_ms - MAX_WINDOW_MS}
+    with connection.cursor() as cursor:
+        cursor.execute(_RECORD_RUN, {**times, "no_end": _NO_END})
+
+
+def find_unmeasured(steps: range, now_ms: int) -> set[int]:
+    """Return the steps that lie wholly in a gap between the collector's runs."""
+    rows = StatsGap.objects.filter(to_ms__gt=steps.start, from_ms__lt=min(steps.stop, now_ms - MIN_GAP_MS))
+    gaps = rows.filter(from_ms__lt=F("to_ms") - steps.step).values_list("from_ms", "to_ms")
+    return {start for from_ms, to_ms in gaps for start in steps if from_ms < start <= to_ms - steps.step}
 
 
 def add_history(
@@ -209,6 +238,8 @@ class SubscriptionSummary:
     active_segments: int
     thresholds: Thresholds
     job: StreamJob | None
+    is_stalled: bool
+    failing_keys: int
 
     @property
     def lag_seconds(self) -> float | None:
@@ -216,11 +247,17 @@ class SubscriptionSummary:
 
     @property
     def clears_in_seconds(self) -> int | None:
-        if not self.is_lagging:
+        if not self.is_lagging or self._is_held_up:
             return None
         return estimate_clear_seconds(
             backlog=self.backlog or 0, ack_rate=self.ack_rate or 0, msg_rate_in=self.msg_rate_in
         )
+
+    @property
+    def _is_held_up(self) -> bool:
+        """Whether the oldest message stays while others pass it. Their rate says nothing about its end."""
+        newer_messages = self.msg_rate_in * min(self.lag_ms or 0, RATE_WINDOW_MS) / 1000
+        return self.is_stalled and (self.failing_keys > 0 or (self.backlog or 0) < newer_messages)
 
     @property
     def is_lagging(self) -> bool:
@@ -349,6 +386,8 @@ def _to_summary(row: Subscription, consumers: int, job: StreamJob | None) -> Sub
         active_segments=row.topic.active_segments,
         thresholds=Thresholds.resolve(row.topic.thresholds, row.topic.namespace.thresholds),
         job=job,
+        is_stalled=bool(local and local.stalled_since_ms),
+        failing_keys=local.failing_keys if local else 0,
     )
 
 

@@ -28,7 +28,7 @@ from scalable.metadata.clock import ClockTimestamp, Milliseconds, milliseconds
 from scalable.metadata.segments import LAYOUT_SEGMENTS, parse_segments, read_segments
 from scalable.metadata.stats_schedule import schedule_measurement_on_commit
 from scalable.models import Assignment, ConsumerRegistration, PrunedSegment, Segment, Subscription, Topic
-from scalable.utils import prepared
+from scalable.utils import lookups, prepared
 
 _MARK_ACTIVE = "UPDATE scalable_subscription SET idle_since = NULL WHERE id = %s AND idle_since IS NOT NULL"
 _INCREMENT_GENERATIONS = """
@@ -108,6 +108,7 @@ INCARNATION = """
 SELECT id FROM scalable_topic
  WHERE namespace_id = (SELECT id FROM scalable_namespace WHERE tenant = %s AND name = %s) AND name = %s
 """
+_BY_NAME = f"{_SUBSCRIPTIONS} WHERE topic_id = ({INCARNATION}) AND name = %s"
 _ROLES = """
 SELECT wanted.*, s.roles
   FROM unnest(%s::text[], %s::text[], %s::text[], %s::text[]) AS wanted (tenant, namespace, topic, name)
@@ -195,7 +196,7 @@ class SegmentInTopic(NamedTuple):
 
 def get_incarnation(name: TopicName) -> int:
     """Return a topic's incarnation or raise TopicNotFound."""
-    for (incarnation,) in prepared.execute(INCARNATION, [name.tenant, name.namespace, name.name]):
+    for (incarnation,) in lookups.look_up(INCARNATION, [name.tenant, name.namespace, name.name]):
         return int(incarnation)
     raise TopicNotFound(topic=str(name))
 
@@ -232,10 +233,8 @@ def find(incarnation: int, name: str) -> SubscriptionRecord | None:
 
 
 def find_by_name(topic: TopicName, name: str) -> SubscriptionRecord | None:
-    found = _select(
-        f"topic_id = ({INCARNATION}) AND name = %s", topic.tenant, topic.namespace, topic.name, name
-    )
-    return next(iter(found), None)
+    rows = lookups.look_up(_BY_NAME, [topic.tenant, topic.namespace, topic.name, name])
+    return next(iter(_to_records(rows)), None)
 
 
 def get(subscription_id: int) -> SubscriptionRecord:
@@ -420,18 +419,18 @@ def consumer_records(subscription_id: int) -> list[ConsumerRecord]:
 
 def registrations(incarnation: int) -> list[Registration]:
     """Return every consumer of a topic."""
-    rows = prepared.execute(_REGISTRATIONS, {"incarnation": incarnation})
+    rows = lookups.look_up(_REGISTRATIONS, {"incarnation": incarnation})
     return sorted(Registration(key, name, is_disconnected) for key, name, _, is_disconnected in rows)
 
 
 def session_ids(subscription_id: int, names: Collection[str]) -> dict[str, str]:
     """Return the session id of each of these consumers that is registered."""
-    return dict(prepared.execute(_SESSION_IDS, [subscription_id, list(names)]))
+    return dict(lookups.look_up(_SESSION_IDS, [subscription_id, list(names)]))
 
 
 def read_sessions(subscription_id: int, names: Collection[str]) -> tuple[dict[str, str], str | None, bool]:
     """Return the `session_ids`, that of any one consumer, and whether that is a `sole_consumer`."""
-    sessions, sample = prepared.execute_together(
+    sessions, sample = lookups.look_up_together(
         (_SESSION_IDS, [subscription_id, list(names)]), (_ANY_SESSION, [subscription_id])
     )
     session_id, is_sole = sample[0] if sample else (None, False)
@@ -483,7 +482,7 @@ def ownerships_with_session(
     subscription_id: int, segment_ids: Collection[int], consumer: str
 ) -> tuple[Ownerships, str | None]:
     """Return the key ranges of some segments and a consumer's session id, from one snapshot."""
-    rows, sessions = prepared.execute_together(
+    rows, sessions = lookups.look_up_together(
         (_SEGMENT_OWNERSHIPS, [[subscription_id], list(segment_ids)]),
         (_SESSION_IDS, [subscription_id, [consumer]]),
     )
@@ -491,7 +490,7 @@ def ownerships_with_session(
 
 
 def ownerships_by_subscription(subscription_ids: Collection[int]) -> dict[int, Ownerships]:
-    rows = _by_subscription(subscription_ids, prepared.execute(_OWNERSHIPS, [list(subscription_ids)]))
+    rows = _by_subscription(subscription_ids, lookups.look_up(_OWNERSHIPS, [list(subscription_ids)]))
     return {key: _to_ownerships(each) for key, each in rows.items()}
 
 
@@ -499,7 +498,7 @@ def read_to_assign(
     incarnation: int, subscription_ids: list[int]
 ) -> tuple[Layout, dict[int, Ownerships], dict[int, dict[str, bool]]]:
     """Return a topic's layout, and the key ranges and consumers by subscription id. Raises TopicNotFound."""
-    layout, owned, members = prepared.execute_together(
+    layout, owned, members = lookups.look_up_together(
         (_LAYOUT, [incarnation]), (_OWNERSHIPS, [subscription_ids]), (_CONSUMERS, [subscription_ids])
     )
     return (
@@ -638,7 +637,7 @@ def list_owned_segments(incarnation: int) -> frozenset[int]:
 def assignment_version(subscription_id: int, *, node_timeout_seconds: float) -> AssignmentVersion:
     """Return the current version of a subscription's assignments, or raise SubscriptionNotFound."""
     values = {"id": subscription_id, "node_timeout_seconds": node_timeout_seconds}
-    for term, node_id, generation, epoch, urls in prepared.execute(_ASSIGNMENT_VERSION, values):
+    for term, node_id, generation, epoch, urls in lookups.look_up(_ASSIGNMENT_VERSION, values):
         return AssignmentVersion(term, node_id, generation, epoch, frozenset(urls))
     raise SubscriptionNotFound(subscription=f"#{subscription_id}")
 
@@ -784,7 +783,7 @@ class AssignmentSnapshot:
 def read_assignment(subscription_id: int, *, node_timeout_seconds: float) -> AssignmentSnapshot:
     """Return a consistent snapshot of the assignments, or raise SubscriptionNotFound."""
     values = {"id": subscription_id, "node_timeout_seconds": node_timeout_seconds}
-    [(rows, members, has_pending, urls, grace_seconds)] = prepared.execute(_ASSIGNMENT, values)
+    [(rows, members, has_pending, urls, grace_seconds)] = lookups.look_up(_ASSIGNMENT, values)
     if not rows:
         raise SubscriptionNotFound(subscription=f"#{subscription_id}")
     term, node_id, incarnation, epoch, name, kind, generation, restored, exclusive = rows[0][:9]

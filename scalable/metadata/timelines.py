@@ -78,9 +78,15 @@ def read_end(timeline: int, incarnation: int) -> TimelineEnd | None:
 
 def read_common_end(timeline: int, incarnation: int) -> TimelineEnd | None:
     """Like `read_end`. For a timeline that began after the restored backup, return the end of the backup."""
+    common = find_common_timeline(timeline)
+    return None if common is None else read_end(common, incarnation)
+
+
+def find_common_timeline(timeline: int) -> int | None:
+    """Return the timeline itself if the database knows it, or else the last ended one before it."""
     with connections[DEFAULT_DB_ALIAS].cursor() as cursor:
         cursor.execute(
             "SELECT max(id) FROM scalable_timeline WHERE id = %s OR id < %s AND has_ends", [timeline] * 2
         )
         ((common,),) = cursor.fetchall()
-    return None if common is None else read_end(common, incarnation)
+    return None if common is None else int(common)

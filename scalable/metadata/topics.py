@@ -29,7 +29,7 @@ from scalable.metadata.segments import LAYOUT_SEGMENTS, insert_segments, parse_s
 from scalable.models import KnownConsumer, Namespace, Operation, Topic, TopicStats, TopicTombstone
 from scalable.models import Segment as SegmentRow
 from scalable.models import Topic as TopicRow
-from scalable.utils import prepared
+from scalable.utils import lookups, prepared
 
 # Reading and locking
 
@@ -115,7 +115,7 @@ def read_incarnation(incarnation: int) -> TopicRecord:
 
 
 def find_name(incarnation: int) -> TopicName | None:
-    rows = prepared.execute(_NAME, [incarnation])
+    rows = lookups.look_up(_NAME, [incarnation])
     return TopicName(*rows[0]) if rows else None
 
 

@@ -3,17 +3,49 @@
 The reads also work before `migrate`, when the tables or their columns may be missing.
 """
 
+import hashlib
+import json
+import pkgutil
+from pathlib import Path
 from typing import NamedTuple
 
 from django.db import connection
 
+from scalable import migrations
 from scalable.domain.versions import OLDEST_COMPATIBLE_VERSION, VERSION, is_older
+from scalable.metadata import schema
 from scalable.models import Release
 
+LAST_RELEASE = Path(migrations.__file__).with_name("last_release.json")
+_RECENT = "clock_timestamp() - make_interval(secs => %(seconds)s)"
 _RUNNING = {
-    "scalable_node": "SELECT url, to_jsonb(t) FROM scalable_node t WHERE heartbeat_at",
-    "scalable_heartbeat": "SELECT name, to_jsonb(t) FROM scalable_heartbeat t WHERE seen_at",
+    "scalable_node": f"SELECT url, to_jsonb(t) ->> 'version' FROM {{}} t WHERE heartbeat_at > {_RECENT}",
+    "scalable_heartbeat": f"SELECT name, to_jsonb(t) ->> 'version' FROM {{}} t WHERE seen_at > {_RECENT}",
+    "scalable_replicationlink": (
+        "SELECT 'replicator ' || split_part(owner, '@', 1), split_part(owner, '@', 2)"
+        " FROM {} WHERE lease_expires_at > clock_timestamp()"
+    ),
 }
+
+
+def find_last_migration() -> str:
+    return max(module.name for module in pkgutil.iter_modules(migrations.__path__))
+
+
+def hash_schema() -> str:
+    """Return a checksum that changes with each new migration and each edit of the SQL functions."""
+    return hashlib.sha256((find_last_migration() + schema.read_source()).encode()).hexdigest()[:8]
+
+
+def name_build() -> str:
+    """Return the version. Unless the schema is that of its release, append `+` and the schema's checksum."""
+    released, checksum = json.loads(LAST_RELEASE.read_text()), hash_schema()
+    is_released = released["version"] == VERSION and released["checksum"] == checksum
+    return VERSION if is_released else f"{VERSION}+{checksum}"
+
+
+BUILD = name_build()
+"""Read once, because an update can replace the files of a running process."""
 
 
 class ReleaseRecord(NamedTuple):
@@ -42,18 +74,14 @@ def delete_release() -> None:
         Release.objects.filter(version=VERSION).delete()
 
 
-def read_running(*, within_seconds: float) -> dict[str, str]:
-    """Return the versions of the nodes, workers and beat with a recent heartbeat, by name."""
-    found = {}
+def read_running(*, within_seconds: float) -> set[tuple[str, str]]:
+    """Return the name and build of each process that has a recent heartbeat or leases a replication link."""
+    found: set[tuple[str, str]] = set()
     with connection.cursor() as cursor:
         for table, query in _RUNNING.items():
             if _has_table(table):
-                cursor.execute(
-                    f"SELECT name, coalesce(row ->> 'version', '')"
-                    f" FROM ({query} > clock_timestamp() - make_interval(secs => %s)) AS found (name, row)",
-                    [within_seconds],
-                )
-                found.update(cursor.fetchall())
+                cursor.execute(query.format(table), {"seconds": within_seconds})
+                found.update((name, build or "") for name, build in cursor.fetchall())
     return found
 
 

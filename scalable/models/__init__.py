@@ -21,6 +21,7 @@ from scalable.models.load import (
     ReporterLease,
     SegmentLoad,
 )
+from scalable.models.losses import MessageLoss
 from scalable.models.migration import MigrationPage, TopicMigration
 from scalable.models.operations import Operation, OperationClaim
 from scalable.models.producers import ProducerLease
@@ -36,7 +37,7 @@ from scalable.models.replication import (
 )
 from scalable.models.reports import DailyReport, TopicReport
 from scalable.models.schemas import TopicSchema
-from scalable.models.stats import SubscriptionDelta, SubscriptionStats, TopicDelta, TopicStats
+from scalable.models.stats import StatsGap, SubscriptionDelta, SubscriptionStats, TopicDelta, TopicStats
 from scalable.models.subscriptions import (
     Assignment,
     ConsumerRegistration,
@@ -79,6 +80,7 @@ __all__ = [
     "LoadWatermark",
     "LoginLink",
     "MappedRole",
+    "MessageLoss",
     "MigrationPage",
     "Namespace",
     "Node",
@@ -106,6 +108,7 @@ __all__ = [
     "SegmentSuspects",
     "ServiceToken",
     "SparkJob",
+    "StatsGap",
     "Subscription",
     "SubscriptionDelta",
     "SubscriptionReplication",

@@ -94,3 +94,13 @@ class SubscriptionDelta(models.Model):
 
     def __str__(self) -> str:
         return f"Subscription #{self.subscription_id} at {self.start_ms}"
+
+
+class StatsGap(models.Model):
+    """A period in which the collector did not run. One row has no real end, and starts at the last run."""
+
+    to_ms = models.BigIntegerField(primary_key=True)
+    from_ms = models.BigIntegerField()
+
+    def __str__(self) -> str:
+        return f"No stats from {self.from_ms} to {self.to_ms}"

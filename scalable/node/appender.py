@@ -18,7 +18,7 @@ from django.conf import settings
 from django.db import DEFAULT_DB_ALIAS, OperationalError
 from prometheus_client import Counter, Histogram
 
-from scalable.domain.errors import Unavailable
+from scalable.domain.errors import DiskFull, Unavailable
 from scalable.domain.names import TopicName
 from scalable.metadata.engine.deadlines import SHORT_STATEMENT_SECONDS
 from scalable.node import fairness, lanes, pubsub
@@ -29,6 +29,7 @@ from scalable.node.notifier import notifier, segment_key
 from scalable.node.tail_cache import tail_cache
 from scalable.services import quotas
 from scalable.services.messages import appends
+from scalable.storage.postgres import disk
 from scalable.storage.postgres.appends import Refusal
 from scalable.storage.postgres.optimistic import OptimisticAppends
 from scalable.storage.pulsar.payloads import upload_async
@@ -247,7 +248,16 @@ class Appender:
                     appends.admit_and_append_group, group[0].name, requests, wait=key.wait
                 )
         except Exception as error:
+            if key.wait and disk.detect_full(error):
+                return await self._reject_for_disk(requests, key.wait)
             return [error] * len(group)
+
+    async def _reject_for_disk(self, requests: Sequence[AppendRequest], wait: LockWait) -> Sequence[Outcome]:
+        quotas.rejections["disk"] += len(requests)
+        try:
+            return await self._call(appends.reject_new, requests, DiskFull(), wait=wait)
+        except Exception as error:
+            return [error] * len(requests)
 
     def _finish(self, key: LaneKey, group: Sequence[PendingAppend], outcomes: Sequence[Outcome]) -> None:
         for pending, outcome in zip(group, outcomes, strict=True):

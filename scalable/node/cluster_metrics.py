@@ -148,7 +148,7 @@ def lag_metrics() -> Iterator[Metric]:
         "scalable_subscription_lag_seconds", "Age of the oldest unacknowledged message.", labels=LAG_LABELS
     )
     suggested = GaugeMetricFamily(
-        "scalable_subscription_suggested_consumers", "Consumers needed to keep up.", labels=LAG_LABELS
+        "scalable_subscription_suggested_consumers", "Consumers to keep up and catch up.", labels=LAG_LABELS
     )
     pending = {
         name: GaugeMetricFamily(f"scalable_subscription_{name}", text, labels=LAG_LABELS)

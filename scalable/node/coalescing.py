@@ -4,8 +4,12 @@ Only the calls of one caller are combined. A shared call would wait in another c
 """
 
 import asyncio
+import logging
 from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
-from typing import Generic, TypeVar
+from functools import partial
+from typing import Any, Generic, ParamSpec, TypeVar
+
+from django.db import DataError
 
 from scalable.domain.errors import ScalableError
 from scalable.domain.subscriptions.assignment import Owned
@@ -19,12 +23,19 @@ from scalable.services.controller.assignment import Assignments, Release, Releas
 from scalable.services.controller.sessions import ConsumerSession, Leader
 from scalable.services.messages import streams
 from scalable.services.subscriptions import lifecycle as subscriptions
+from scalable.utils.lookups import Returned, run_group
 
+P = ParamSpec("P")
 K = TypeVar("K", bound=Hashable)
 T = TypeVar("T")
 R = TypeVar("R")
 
+logger = logging.getLogger(__name__)
+
 MAX_BATCH_SIZE = 1_000
+PAUSE_SECONDS = 0.005
+"""For each topic of a group beyond the second, the next group waits this long for the rest of the burst."""
+MAX_PAUSE_SECONDS = 0.05
 
 
 class ReadCoalescer(Generic[K, T]):
@@ -64,11 +75,15 @@ class ReadCoalescer(Generic[K, T]):
 class WriteBatcher(Generic[K, T, R]):
     """Runs one write per key and caller at a time, and collects new values for the next write.
 
-    `write` must return one result per value, in order.
+    `write` must return one result per value, in order. `pause` gives the seconds to wait after a batch.
     """
 
-    def __init__(self, write: Callable[[K, Sequence[T]], Awaitable[Sequence[R]]]) -> None:
-        self._write = write
+    def __init__(
+        self,
+        write: Callable[[K, Sequence[T]], Awaitable[Sequence[R]]],
+        pause: Callable[[Sequence[T]], float] = lambda _: 0,
+    ) -> None:
+        self._write, self._pause = write, pause
         self._waiting: dict[tuple[Caller, K], list[tuple[T, asyncio.Future[R]]]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
 
@@ -90,6 +105,8 @@ class WriteBatcher(Generic[K, T, R]):
             while waiting := self._waiting[line]:
                 self._waiting[line] = waiting[MAX_BATCH_SIZE:]
                 await self._write_batch(line[1], waiting[:MAX_BATCH_SIZE])
+                if seconds := self._pause([value for value, _ in waiting]):
+                    await asyncio.sleep(seconds)
         finally:
             for _, future in self._waiting.pop(line):  # Only non-empty during shutdown.
                 future.cancel()
@@ -111,11 +128,47 @@ class WriteBatcher(Generic[K, T, R]):
                 future.set_result(result)
 
 
+_GroupedCall = tuple[Hashable, Callable[[], Any]]
+
+
+class GroupedCalls:
+    """Runs a caller's waiting service calls as one, in which they share their lookups. See `run_group`."""
+
+    def __init__(self, call: Call) -> None:
+        self._call = call
+        self._batcher = WriteBatcher(self._run, _choose_pause)
+
+    async def call(
+        self, topic: Hashable, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
+    ) -> T:
+        """Like `Node.call`. `topic` is any value that tells the call's topic from the others."""
+        outcome: Returned[T] | Exception | None
+        outcome = await self._batcher.write(None, (topic, partial(function, *args, **kwargs)))
+        if isinstance(outcome, Exception):
+            raise outcome
+        return await self._call(function, *args, **kwargs) if outcome is None else outcome.value
+
+    async def _run(
+        self, _: None, group: Sequence[_GroupedCall]
+    ) -> Sequence[Returned[Any] | Exception | None]:
+        try:
+            return await self._call(run_group, [call for _, call in group])
+        except DataError as error:  # Alone, only the call with the invalid parameter fails.
+            logger.info("Could not run a group of calls. Running them separately: %s", error)
+            return [None] * len(group)
+
+
+def _choose_pause(group: Sequence[_GroupedCall]) -> float:
+    """The consumers of one topic cause no pause, because their handovers wait for these calls."""
+    return min(max(0, len({topic for topic, _ in group}) - 2) * PAUSE_SECONDS, MAX_PAUSE_SECONDS)
+
+
 class CoalescedServices:
     """Service calls that are coalesced across the sockets of a node. Not thread-safe."""
 
     def __init__(self, call: Call) -> None:
         self._call = call
+        self.grouped = GroupedCalls(call)
         self._existence: ReadCoalescer[int, bool] = ReadCoalescer()
         self._owned: ReadCoalescer[int, Owned] = ReadCoalescer()
         self._versions: ReadCoalescer[tuple[Leader, int], AssignmentVersion] = ReadCoalescer()
@@ -126,14 +179,16 @@ class CoalescedServices:
 
     async def topic_exists(self, incarnation: int) -> bool:
         return await self._existence.read(
-            incarnation, lambda: self._call(streams.topic_exists, incarnation=incarnation)
+            incarnation, lambda: self.grouped.call(incarnation, streams.topic_exists, incarnation=incarnation)
         )
 
     async def owned(self, subscription: SubscriptionRecord) -> Owned:
         """Return the owners of a subscription's segments. Raises SubscriptionNotFound."""
         return await self._owned.read(
             subscription.subscription_id,
-            lambda: self._call(subscriptions.owned, subscription=subscription),
+            lambda: self.grouped.call(
+                subscription.incarnation, subscriptions.owned, subscription=subscription
+            ),
         )
 
     async def version(self, leader: Leader, subscription_id: int) -> AssignmentVersion:
@@ -141,7 +196,9 @@ class CoalescedServices:
         read = assignment.assignment_version
         return await self._versions.read(
             (leader, subscription_id),
-            lambda: self._call(read, leader=leader, subscription_id=subscription_id),
+            lambda: self.grouped.call(
+                leader.incarnation, read, leader=leader, subscription_id=subscription_id
+            ),
         )
 
     async def assignments(self, leader: Leader, subscription_id: int) -> Assignments:
@@ -149,7 +206,9 @@ class CoalescedServices:
         read = assignment.assignments
         return await self._assignments.read(
             (leader, subscription_id),
-            lambda: self._call(read, leader=leader, subscription_id=subscription_id),
+            lambda: self.grouped.call(
+                leader.incarnation, read, leader=leader, subscription_id=subscription_id
+            ),
         )
 
     async def placement(self, incarnation: int, node_urls: frozenset[str]) -> Mapping[int, str]:
@@ -175,12 +234,15 @@ class CoalescedServices:
         self, key: tuple[Leader, int], sessions: Sequence[ConsumerSession]
     ) -> Sequence[ScalableError | None]:
         leader, subscription_id = key
-        return await self._call(
+        register = partial(
             session_service.register_consumers,
             leader=leader,
             subscription_id=subscription_id,
             sessions=sessions,
         )
+        if all(session.reconnecting for session in sessions):
+            return await self.grouped.call(leader.incarnation, register)
+        return await self._call(register)
 
     async def _release_all(
         self, key: tuple[Leader, int], releases: Sequence[Release]

@@ -23,7 +23,7 @@ from scalable.domain.errors import (
     TopicNotFound,
 )
 from scalable.domain.names import TopicName
-from scalable.node.coalescing import WriteBatcher
+from scalable.node.coalescing import GroupedCalls, WriteBatcher
 from scalable.node.executor import Call
 from scalable.node.fairness import add_count
 from scalable.services.controller import sessions
@@ -100,6 +100,7 @@ class SessionTracker:
 
     def __init__(self, *, call: Call, clock: Callable[[], float]) -> None:
         self._call = call
+        self._grouped = GroupedCalls(call)
         self._clock = clock
         self._led: dict[int, LedTopic] = {}
         self._expected: dict[tuple[TopicName, str], int] = {}
@@ -116,7 +117,7 @@ class SessionTracker:
 
     async def lead(self, name: TopicName, *, node_id: uuid.UUID) -> LedTopic:
         """Acquire or confirm the leadership of a topic. Raises NotLeader or TopicNotFound."""
-        leadership = await self._call(sessions.acquire_leadership, name=name, node_id=node_id)
+        leadership = await self._grouped.call(name, sessions.acquire_leadership, name=name, node_id=node_id)
         if not leadership.is_local:
             error = NotLeader(topic=str(name), url=leadership.url)
             self._step_down(leadership.incarnation, error)
@@ -274,8 +275,8 @@ class SessionTracker:
         """
         await self._drop_lost_leaderships(node_id)
         self._leads_until = alive_until
-        for name in await self._call(sessions.orphaned_topics):
-            await self._adopt(name, node_id)
+        if orphans := await self._call(sessions.orphaned_topics):
+            await asyncio.gather(*(self._adopt(name, node_id) for name in orphans))
         grace_seconds = await self._read_grace_periods()
         for led in list(self._led.values()):
             seconds = grace_seconds.get(led.leader.incarnation)
@@ -319,7 +320,8 @@ class SessionTracker:
 
     async def _load_topic(self, leader: Leader) -> LedTopic:
         led = LedTopic(leader, last_used_at=self._clock())
-        for each in await self._call(sessions.registrations, incarnation=leader.incarnation):
+        found = await self._grouped.call(leader.topic, sessions.registrations, incarnation=leader.incarnation)
+        for each in found:
             session = led.sessions[each.subscription_id, each.name] = Session(disconnected_at=self._clock())
             if each.is_disconnected:
                 led.reported[each.subscription_id] = None

@@ -14,6 +14,7 @@ from scalable.metadata.cluster import read_database_counters
 from scalable.node.connections import connection_registry
 from scalable.node.executor import Call
 from scalable.node.sampling import sampler
+from scalable.storage.postgres import disk
 
 PROBE_SECONDS = 0.25
 
@@ -33,6 +34,7 @@ class UsageMeter:
         self.database_counters: DatabaseCounters | None = None
         self._database_rates: DatabaseRates | None = None
         self._saturation = Saturation()
+        self.is_disk_full = False
 
     async def measure_node(self, window_seconds: float = WINDOW_SECONDS) -> None:
         """Watch the node for one window."""
@@ -49,6 +51,7 @@ class UsageMeter:
             rates=Traffic(*map(sub, astuple(sampler.totals), totals)).rates(round(elapsed_seconds * 1000)),
             is_saturated=self._saturation.update(cpu_ratio=cpu_ratio, loop_delay_ms=loop_delay_ms),
             database=self._database_rates,
+            is_disk_full=self.is_disk_full,
         )
 
     async def measure_database(self, call: Call) -> None:
@@ -59,6 +62,7 @@ class UsageMeter:
             self.database_counters = self._database_rates = None
             raise
         self._database_rates = self.database_counters.rates_since(earlier) if earlier else None
+        self.is_disk_full = disk.suspected_full.is_set() and await call(disk.probe_full)
 
 
 async def _measure_delay_seconds() -> float:

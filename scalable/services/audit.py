@@ -6,7 +6,7 @@ import json
 import logging
 import threading
 from collections import Counter
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from functools import partial
 from time import monotonic
@@ -23,6 +23,7 @@ from scalable.metadata import audit as audit_metadata
 from scalable.metadata import limits as limit_metadata
 from scalable.metadata.audit import AuditFilter, AuditRecord, Json
 from scalable.metadata.clock import database_now
+from scalable.metadata.identity import read_display_names
 from scalable.services import idempotency
 from scalable.utils import log_context
 
@@ -93,7 +94,9 @@ def record_denied(*, action: str, target: str, outcome: str, actor: str = "") ->
 
 def list_events(*, wanted: AuditFilter, limit: int, offset: int = 0) -> list[AuditRecord]:
     """Return matching events, newest first."""
-    return audit_metadata.page(wanted, limit=limit, offset=offset)
+    events = audit_metadata.page(wanted, limit=limit, offset=offset)
+    names = read_display_names(event.actor for event in events)
+    return [replace(event, actor_name=names.get(event.actor)) for event in events]
 
 
 def delete_expired() -> int:
@@ -126,9 +129,13 @@ ALWAYS_ALLOWED = frozenset(
         "subscription.delete",
         "subscription.expire",
         "topic.delete",
+        "topic.loss",
     }
 )
-"""These remove access or free resources. Only an operator can repeat one without creating something first."""
+"""These remove access, free resources or report a loss.
+
+Only an operator can repeat one without another change.
+"""
 
 
 @dataclass(slots=True)

@@ -218,6 +218,10 @@ OUTAGES: dict[ComponentKind, str] = {
     "pulsar": "Topics that store messages in Pulsar may fail. Check the cluster and the PULSAR_* settings.",
     "disk": "Producers are rejected. Consume backlogs, delete unused topics or enlarge the disk.",
 }
+DISK_EXHAUSTED = (
+    "PostgreSQL cannot extend its files, so producers are rejected and other writes can fail."
+    " Enlarge the disk. Deleting messages may not free space in time."
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -281,10 +285,12 @@ def check_health() -> Health:
     ]
     if storage.is_pulsar_used():
         components.append(_check_pulsar(now_ms))
+    usages = [node.usage for node in nodes.nodes if node.usage and nodes.is_alive(node)]
     space = disk.measure() if disk.is_monitored() else None
     if space is not None and not space.available_bytes():
         components.append(Component("disk", "Disk", "full", now_ms, OUTAGES["disk"]))
-    usages = [node.usage for node in nodes.nodes if node.usage and nodes.is_alive(node)]
+    elif any(usage.is_disk_full for usage in usages):
+        components.append(Component("disk", "Disk", "full", now_ms, DISK_EXHAUSTED))
     return Health(
         _excuse_starting(components, nodes, now_ms),
         autoscale.last_run_at_ms if autoscale else None,

@@ -51,6 +51,7 @@ def run_on_timeline(timeline: int, work: Callable[[], T]) -> T:
 
 
 def _require_timeline(timeline: int) -> None:
-    if timeline_metadata.current_timeline() != timeline:
-        connection.errors_occurred = True  # Reconnect, in case this connection is to a former primary.
+    if (current := timeline_metadata.current_timeline()) != timeline:
+        # An older timeline may be that of a former primary. On a newer one, it is the caller that is behind.
+        connection.errors_occurred |= current < timeline
         raise OperationalError(f"The database is no longer on timeline {timeline}.")

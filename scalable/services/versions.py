@@ -1,22 +1,15 @@
 """Keep versions apart that cannot share a database. See docs/design/upgrades.md."""
 
-import pkgutil
-
 from django.core.management.base import CommandError
 from django.db import connection
 
-from scalable import migrations
-from scalable.domain.versions import OLDEST_COMPATIBLE_VERSION, VERSION, is_older
+from scalable.domain.versions import VERSION, can_migrate_beside, is_older
 from scalable.metadata import versions
 from scalable.services.cluster import HEARTBEAT_TIMEOUT_MS
 from scalable.utils.servers import await_servers, retry_during_outage
 
 RUNNING_SECONDS = HEARTBEAT_TIMEOUT_MS / 1_000
 """A process counts as running for this long after its last heartbeat."""
-
-
-def find_last_migration() -> str:
-    return max(module.name for module in pkgutil.iter_modules(migrations.__path__))
 
 
 def prepare_process(*, needs_valkey: bool) -> None:
@@ -36,7 +29,8 @@ def require_usable_database() -> None:
             f"The database has been upgraded to version {release.version}, which version {VERSION} cannot"
             f" use. Install version {release.oldest_compatible_version} or later."
         )
-    if (release and is_older(release.version, VERSION)) or not versions.is_applied(find_last_migration()):
+    is_migrated = versions.is_applied(versions.find_last_migration())
+    if (release and is_older(release.version, VERSION)) or not is_migrated:
         raise CommandError(
             f"The database is not ready for version {VERSION}. Run `scalable-topics-server migrate` first."
         )
@@ -52,6 +46,9 @@ def is_database_newer() -> bool:
 
 
 def list_incompatible_processes() -> list[str]:
-    """Return the running processes that could not go on after a migration to this version."""
-    running = versions.read_running(within_seconds=RUNNING_SECONDS)
-    return sorted(name for name, version in running.items() if is_older(version, OLDEST_COMPATIBLE_VERSION))
+    """Describe the running processes that a migration to this build could break."""
+    return sorted(
+        f"{name} ({build or 'unknown version'})"
+        for name, build in versions.read_running(within_seconds=RUNNING_SECONDS)
+        if not can_migrate_beside(build, versions.BUILD)
+    )

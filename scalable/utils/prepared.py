@@ -88,12 +88,6 @@ def as_columns(*statements: str) -> str:
     return ", ".join(f"ARRAY(SELECT r FROM ({statement.strip()}) r)" for statement in statements)
 
 
-def execute_together(*queries: tuple[str, Sequence[Any]]) -> Sequence[list[Row]]:
-    """Run queries with positional parameters in one round trip and snapshot. Return the rows of each."""
-    columns = as_columns(*(statement for statement, _ in queries))
-    return execute(f"SELECT {columns}", [value for _, values in queries for value in values])[0]
-
-
 class Results:
     """The results of queries that ran as columns. `results[query]` is what the query alone would return."""
 

@@ -212,7 +212,7 @@ class ScalingWindowPage(Page):
 class Annotation(TypedDict):
     """A period in a topic's history, or an instant if `toMs` is null. A period in progress ends now."""
 
-    kind: Literal["SPLIT", "MERGE", "REBUCKET", "POLICY", "WINDOW", "NO_AUTOSCALING"]
+    kind: Literal["SPLIT", "MERGE", "REBUCKET", "POLICY", "WINDOW", "NO_AUTOSCALING", "LIMITED_AUTOSCALING"]
     fromMs: int
     toMs: int | None
     text: str
@@ -1178,9 +1178,10 @@ class SubscriptionSummary(Diagnosed):
 
     It is `lagging` from its topic's threshold, plus two intervals of a running `job`.
     The stats are null until the first measurement.
-    `suggestedConsumers` would handle the incoming rate and clear the backlog in five minutes.
+    `suggestedConsumers` would handle the incoming rate and clear the backlog in five minutes, at 80% load.
     If `backlogExact` is false, `msgBacklog` is an estimate. `clearsInSeconds` estimates when the backlog
     is gone at the current rates. It is null unless the subscription is lagging and the backlog is shrinking.
+    It is also null if a key, a consumer or a transaction holds up the backlog.
     """
 
     name: str
@@ -1206,13 +1207,18 @@ class SubscriptionSummaryPage(Page):
     total: int
 
 
-class Measurement(TypedDict):
-    """Rates per second, the backlog of all subscriptions, and the size in bytes and segments."""
+class TrafficRates(TypedDict):
+    """Stored and delivered messages and bytes per second."""
 
     msgRateIn: float | None
     byteRateIn: float | None
     msgRateOut: float | None
     byteRateOut: float | None
+
+
+class Measurement(TrafficRates):
+    """Rates per second, the backlog of all subscriptions, and the size in bytes and segments."""
+
     msgBacklog: int
     storageSize: int
     activeSegments: int
@@ -1246,17 +1252,23 @@ class ClusterStats(Measurement):
     measuredAtMs: int | None
 
 
-class StatsPoint(Measurement):
-    """The step that ends at `timeMs`. Its rates are null until the nodes have reported them."""
+class StatsPoint(TrafficRates):
+    """The step that ends at `timeMs`. Its rates are null until the nodes have reported them.
+
+    Values that were not measured are null too, for example while the server was off.
+    """
 
     timeMs: int
+    msgBacklog: int | None
+    storageSize: int | None
+    activeSegments: int | None
 
 
 class SubscriptionHistory(TypedDict):
     """A subscription's backlog and lag at each point of the topic's history."""
 
-    msgBacklog: list[int]
-    lagMs: list[int]
+    msgBacklog: list[int | None]
+    lagMs: list[int | None]
 
 
 class StatsHistory(TypedDict):
@@ -1870,6 +1882,7 @@ class User(TypedDict):
     """A console user. Grants refer to `role`. Only an active user can log in.
 
     An `external` user logs in through the identity provider, which sent `groups` at the last login.
+    Those give the user `mappedRoles`. `superuser` is also true if one of these is a superuser role.
     """
 
     username: str
@@ -1877,6 +1890,7 @@ class User(TypedDict):
     displayName: str
     external: bool
     groups: list[str]
+    mappedRoles: list[str]
     superuser: bool
     active: bool
     createdAtMs: int
@@ -1909,11 +1923,13 @@ class AuditEvent(TypedDict):
     """A change or a denied attempt. `outcome` is `done` or an error code.
 
     `address` is the client's IP address, or empty for the server's own actions.
+    `actorName` is the current name of a user of the identity provider, and null for other actors.
     """
 
     eventId: int
     atMs: int
     actor: str
+    actorName: str | None
     action: str
     target: str
     before: Any
@@ -2201,6 +2217,7 @@ class TopicReport(ReportMeasures):
     """A topic's day. `keys` is empty unless the caller may read the topic.
 
     `minutes` is the time with traffic. `skew` is the busiest segment's rate divided by the mean.
+    It is null if the segments changed in every minute with incoming messages.
     `splitThresholds` are those of the topic's policy when the report was created.
     """
 

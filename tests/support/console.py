@@ -8,6 +8,7 @@ from typing import Any
 from urllib.parse import quote, urlsplit
 
 from axe_playwright_python.async_playwright import Axe
+from axe_playwright_python.base import AxeResults
 from django.conf import settings
 from django.contrib.auth import get_user_model
 from django.db import connections
@@ -21,6 +22,8 @@ from tools.sandbox import SECRET_KEY
 DESKTOP = ViewportSize(width=1440, height=1000)
 PHONE = ViewportSize(width=390, height=844)
 PASSWORD = "a password for one test"
+RUN_AXE = "options => axe.run(options).then(({violations}) => ({violations}))"
+"""`Axe.run` would load the library for each theme, and also copy the passed checks out of the browser."""
 
 
 @dataclass(frozen=True)
@@ -57,11 +60,12 @@ class Console:
 
     async def check_accessibility(self) -> None:
         """Fail on serious axe-core violations in either theme, or if the page overflows a phone."""
+        await self.page.evaluate(Axe().axe_script)
         for scheme in ("dark", "light"):
             # The themes differ only in their colours.
             rules = {"runOnly": ["color-contrast", "link-in-text-block"]} if scheme == "light" else {}
             await self.page.emulate_media(color_scheme=scheme)
-            results = await Axe().run(self.page, options={"resultTypes": ["violations"], **rules})
+            results = AxeResults(await self.page.evaluate(RUN_AXE, {"resultTypes": ["violations"], **rules}))
             impacts = {violation["impact"] for violation in results.response["violations"]}
             assert not impacts & {"serious", "critical"}, results.generate_report()
         await self.page.set_viewport_size(PHONE)

@@ -38,7 +38,7 @@ def spark_options(*, share_classes: bool) -> str:
     if not share_classes:
         return shlex.join(FAST_OPTIONS)
     java = Path(java_environment()["JAVA_HOME"], "bin", "java")
-    jars = Path(str(distribution("pyspark").locate_file("pyspark/jars")))
+    jars = Path(str(distribution("pyspark").locate_file("pyspark/jars"))).resolve()
     identity = repr([SAMPLE_JOB, *((path, path.stat().st_mtime) for path in (java, jars))])
     fingerprint = hashlib.sha256(identity.encode()).hexdigest()[:16]
     with cached_template("spark-classes", fingerprint, partial(_archive_classes, java)) as directory:

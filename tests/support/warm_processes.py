@@ -16,6 +16,7 @@ from launch.processes.logs import RotatingLog
 from launch.processes.process import ROOT, ManagedProcess, ProcessSpec, Watchdog
 from tests.support.databases import MigratedSandbox
 
+SYS_PIDFD_OPEN = 434
 PR_SET_CHILD_SUBREAPER = 36
 """The prctl option that makes this process the parent of its orphaned descendants."""
 MODULES = frozenset({"uvicorn", "scalable"})
@@ -79,6 +80,14 @@ def _set_subreaper(on: bool) -> None:
         raise OSError(ctypes.get_errno(), "prctl")
 
 
+def _open_pidfd(pid: int) -> int:
+    """Portable builds of Python, such as conda-forge's, have no `os.pidfd_open`."""
+    descriptor: int = ctypes.CDLL(None, use_errno=True).syscall(SYS_PIDFD_OPEN, pid, 0)
+    if descriptor < 0:
+        raise OSError(ctypes.get_errno(), "pidfd_open")
+    return descriptor
+
+
 class WarmChild:
     """The `subprocess.Popen` interface for an adopted child."""
 
@@ -98,7 +107,7 @@ class WarmChild:
     def wait(self, timeout: float | None = None) -> int:
         while (code := self.poll()) is None:
             try:
-                ended = os.pidfd_open(self.pid)
+                ended = _open_pidfd(self.pid)
             except ProcessLookupError:  # another thread has reaped the child
                 continue
             try:

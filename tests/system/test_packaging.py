@@ -37,6 +37,7 @@ SERVER = ROOT / "deploy" / "server"
 NEWEST_PYTHON = ("python==3.15.0", "python_abi 3.15.* *_cp315")
 NEWEST_DJANGO = "6.1.4"
 GUIDE = ROOT / "docs" / "how-to" / "testing.md"
+INSTALL_GUIDE = GUIDE.with_name("install.md")
 CLONE = "/path/to/scalable-topics"
 OWN_MODULES_TEST = """
 import launch, spark, tasks, webui
@@ -199,6 +200,15 @@ def test_each_product_file_is_in_exactly_one_wheel(client_wheel: Path, server_wh
         if path.is_file() and "__pycache__" not in path.parts
     } | {name for name in server if name.startswith("launch/")} | {"scalable_topics_server.py"}
     assert "launch/commands.py" not in server
+
+
+@pytest.mark.timeout(900)
+def test_wheel_build_of_the_guide_refuses_a_python_that_is_too_new(tmp_path: Path) -> None:
+    (script,) = re.findall(r"```sh\n(python3 -m venv build.+?)```", INSTALL_GUIDE.read_text(), re.DOTALL)
+    script = re.sub(r"(?<= )(build|wheels)\b", rf"{tmp_path}/\1", script)
+    path = f"{install_program('python', *NEWEST_PYTHON) / 'bin'}{os.pathsep}{os.environ['PATH']}"
+    with pytest.raises(AssertionError, match="'scalable-topics-server' requires a different Python"):
+        run("sh", "-c", script, cwd=ROOT, PATH=path)
 
 
 def test_wheels_allow_the_locked_versions() -> None:

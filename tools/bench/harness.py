@@ -47,7 +47,7 @@ class Bench:
         self.environment = environment
         self.database_url = environment["DATABASE_URL"]
         self.redis_url = environment["REDIS_URL"]
-        self.directory = sandbox.directory
+        self.sandbox, self.directory = sandbox, sandbox.directory
         self.processes = ProcessFactory(sandbox, environment)
         self.quick = quick
         self.rounds = self.size(ROUNDS, quick=1)

@@ -26,7 +26,7 @@ from scalable.domain.errors import (
 from scalable.node import callers, fairness, memory, metrics
 from scalable.node.connections import Credentials, identify
 from scalable.node.runtime import node
-from scalable.node.watch.topics import verify_timeline
+from scalable.node.watch.topics import require_settled_timeline
 from scalable.pulsar.protocol import commands, frames
 from scalable.pulsar.protocol.protobuf import Message
 from scalable.services.access import authorization
@@ -279,7 +279,7 @@ class Connection(Lifetime):
             raise FrameInvalid(problem="the first command must be CONNECT")
         if command.proxy_to_broker_url or command.original_principal or command.original_auth_data:
             raise Unauthenticated(problem="Pulsar's proxy is not supported; connect to the nodes directly")
-        await verify_timeline(None, None)
+        require_settled_timeline()
         self._can_refresh = command.feature_flags.supports_auth_refresh
         self.client_version = "".join(
             filter(str.isprintable, command.client_version[:MAX_CLIENT_VERSION_LENGTH])

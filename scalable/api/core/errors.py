@@ -28,6 +28,7 @@ from scalable.domain.errors import (
     Unavailable,
     UnknownPath,
 )
+from scalable.storage.postgres import disk
 
 logger = logging.getLogger(__name__)
 
@@ -47,7 +48,9 @@ def internal_error(error: BaseException) -> Internal | Unavailable:
     """Log an unexpected error. Return an error for the client that reveals only a log reference."""
     reference = uuid.uuid4().hex
     if is_transient(error):  # No traceback: an outage causes hundreds of these.
-        logger.warning("The database is unavailable or timed out, reference %s: %s", reference, error)
+        # Only appends get DiskFull. A consumer must keep retrying, because acknowledgements free space.
+        state = "has no disk space" if disk.detect_full(error) else "is unavailable or timed out"
+        logger.warning("The database %s, reference %s: %s", state, reference, error)
         return Unavailable(reference=reference)
     logger.error("Unexpected error, reference %s", reference, exc_info=error)
     return Internal(reference=reference)

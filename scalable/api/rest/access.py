@@ -354,13 +354,15 @@ def list_users(query: ListUsersQuery) -> rest.UserPage:
 
 
 def serialize_user(user: UserRecord) -> rest.User:
+    rights = users.resolve_rights(user)
     return {
         "username": user.username,
         "role": user_role(user.username),
         "displayName": user.display_name,
         "external": is_external_user(user.username),
         "groups": list(user.groups),
-        "superuser": user.superuser,
+        "mappedRoles": sorted({mapping.role for mapping in rights.mappings}),
+        "superuser": rights.superuser,
         "active": user.active,
         "createdAtMs": user.created_at_ms,
         "lastLoginAtMs": user.last_login_at_ms,

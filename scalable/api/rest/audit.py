@@ -45,6 +45,7 @@ def serialize_event(event: AuditRecord) -> rest.AuditEvent:
         "eventId": event.event_id,
         "atMs": event.at_ms,
         "actor": event.actor,
+        "actorName": event.actor_name,
         "action": event.action,
         "target": event.target,
         "before": event.before,

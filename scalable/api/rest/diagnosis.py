@@ -11,7 +11,8 @@ from scalable.api.rest.router import Options, Router
 from scalable.domain.access import Permission, Subject
 from scalable.domain.diagnosis import KINDS, OFF, Problem, ProblemKind
 from scalable.domain.errors import TopicNotFound
-from scalable.domain.names import SettingScope
+from scalable.domain.names import SettingScope, TopicName
+from scalable.services import losses
 from scalable.services.diagnosis import reports, thresholds
 from scalable.services.diagnosis.reports import Status
 from scalable.services.quotas import to_json
@@ -60,6 +61,14 @@ def serialize_problem(problem: Problem) -> rest.Problem:
 
 def serialize_status(status: Status) -> rest.Diagnosed:
     return {"status": status.name, "problem": serialize_problem(status.problem) if status.problem else None}
+
+
+@api.post(
+    f"{TOPIC}/acknowledgeLoss", Permission.ADMIN, errors=[TopicNotFound], audit="topic.acknowledge_loss"
+)
+def acknowledge_loss(topic: TopicName) -> None:
+    """End the problem about the messages that a database failover or restore has lost."""
+    losses.acknowledge(name=topic)
 
 
 @api.get(THRESHOLDS, Permission.LOOKUP, errors=[TopicNotFound], namespace_too=True)

@@ -10,7 +10,7 @@ from scalable.api.core.parsing import Body, Query
 from scalable.api.rest.common import MAX_BIGINT, TOPIC, Identifier, SegmentIdText, TimeMs
 from scalable.api.rest.openapi import BINARY_TYPE
 from scalable.api.rest.router import BinaryResponse, Router
-from scalable.domain.access import Permission
+from scalable.domain.access import Permission, Subject
 from scalable.domain.errors import (
     CursorInUse,
     DatabaseRolledBack,
@@ -31,12 +31,13 @@ from scalable.domain.errors import (
 )
 from scalable.domain.names import SegmentName, TopicName, validate_part
 from scalable.domain.subscriptions.checkpoint import Checkpoint
+from scalable.domain.timelines import offset_counters
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.subscriptions import get_incarnation
 from scalable.metadata.timelines import current_timeline
 from scalable.node.delivery import DeliveryStages
+from scalable.services import losses
 from scalable.services import segments as segment_service
-from scalable.services import timelines
 from scalable.services.messages import streams
 from scalable.services.subscriptions import cursors
 from scalable.storage.types import StoredBatch
@@ -207,11 +208,15 @@ class VerifyCheckpointBody(Body):
     read_only=True,
     tag="Messages",
 )
-def verify_checkpoint(topic: TopicName, body: VerifyCheckpointBody) -> None:
+def verify_checkpoint(topic: TopicName, body: VerifyCheckpointBody, subject: Subject) -> None:
     """Check that no database restore or failover has lost messages before a checkpoint."""
     positions = {int(segment_id): offset for segment_id, offset in body.positions.items()}
-    timelines.verify_positions(
-        name=topic, timeline=body.timeline, incarnation=body.incarnation, positions=positions
+    losses.verify_and_report(
+        subject=subject,
+        name=topic,
+        timeline=body.timeline,
+        incarnation=body.incarnation,
+        counters=offset_counters(positions),
     )
 
 

@@ -205,12 +205,18 @@ def _serialize_subscriptions(summaries: Sequence[SubscriptionSummary]) -> list[r
     return [serialize_subscription_summary(each, statuses[each.topic, each.name]) for each in summaries]
 
 
-def _serialize_measurement(rates: Rates | None, levels: Levels) -> rest.Measurement:
+def _serialize_rates(rates: Rates | None) -> rest.TrafficRates:
     return {
         "msgRateIn": rates.msg_rate_in if rates else None,
         "byteRateIn": rates.byte_rate_in if rates else None,
         "msgRateOut": rates.msg_rate_out if rates else None,
         "byteRateOut": rates.byte_rate_out if rates else None,
+    }
+
+
+def _serialize_measurement(rates: Rates, levels: Levels) -> rest.Measurement:
+    return {
+        **_serialize_rates(rates),
         "msgBacklog": levels.backlog,
         "storageSize": levels.storage_bytes,
         "activeSegments": levels.active_segments,
@@ -233,7 +239,7 @@ def serialize_subscription_summary(summary: SubscriptionSummary, status: Status)
         "suggestedConsumers": summary.suggested_consumers,
         "msgAckRate": summary.ack_rate,
         "lagging": summary.is_lagging,
-        "clearsInSeconds": summary.clears_in_seconds,
+        "clearsInSeconds": summary.clears_in_seconds if status.is_predictable else None,
     }
 
 
@@ -262,14 +268,25 @@ def get_stats_history(topic: TopicName, query: StatsHistoryQuery) -> rest.StatsH
 
 
 def serialize_history(history: History) -> rest.StatsHistory:
+    def column(pairs: Sequence[Sequence[int]], index: int) -> list[int | None]:
+        return [
+            pair[index] if point.levels else None for point, pair in zip(history.points, pairs, strict=True)
+        ]
+
     return {
         "stepMs": history.step_ms,
         "points": [
-            {"timeMs": point.time_ms, **_serialize_measurement(point.rates, point.levels)}
-            for point in history.points
+            {
+                "timeMs": time_ms,
+                **_serialize_rates(rates),
+                "msgBacklog": levels.backlog if levels else None,
+                "storageSize": levels.storage_bytes if levels else None,
+                "activeSegments": levels.active_segments if levels else None,
+            }
+            for time_ms, rates, levels in history.points
         ],
         "subscriptions": {
-            name: {"msgBacklog": [backlog for backlog, _ in pairs], "lagMs": [lag_ms for _, lag_ms in pairs]}
+            name: {"msgBacklog": column(pairs, 0), "lagMs": column(pairs, 1)}
             for name, pairs in history.subscriptions.items()
         },
     }
@@ -372,11 +389,12 @@ def get_backlogs(topic: TopicName, query: BacklogsQuery) -> rest.Backlogs:
     stats = subscription_stats.topic_stats(name=topic)
     incarnation = stats.topic.incarnation
     lagging = {} if query.segment_id is None else collector.lagging_subscriptions(incarnation=incarnation)
-    return serialize_backlogs(stats, query.segment_id, lagging)
+    summaries = _serialize_subscriptions(list(lagging.values())) if lagging else []
+    return serialize_backlogs(stats, query.segment_id, {each["name"]: each for each in summaries})
 
 
 def serialize_backlogs(
-    stats: TopicStats, selected_id: int | None, lagging: Mapping[str, SubscriptionSummary]
+    stats: TopicStats, selected_id: int | None, lagging: Mapping[str, rest.SubscriptionSummary]
 ) -> rest.Backlogs:
     owners = defaultdict(list)
     for subscription in stats.subscriptions:
@@ -417,7 +435,7 @@ def serialize_backlogs(
 
 
 def _serialize_subscription_backlog(
-    stats: SubscriptionStats, segment_id: int, lagging: SubscriptionSummary | None
+    stats: SubscriptionStats, segment_id: int, lagging: rest.SubscriptionSummary | None
 ) -> rest.SubscriptionBacklog:
     lagging = lagging if stats.backlog.messages else None  # It has caught up since it was measured.
     waits = stats.backlog.waits.get(segment_id, ())
@@ -430,7 +448,7 @@ def _serialize_subscription_backlog(
         "ancestorBacklog": stats.backlog.count_ancestor_messages(segment_id),
         "ancestorCount": len(stats.backlog.blockers.get(segment_id, ())),
         "lagging": lagging is not None,
-        "clearsInSeconds": lagging.clears_in_seconds if lagging else None,
+        "clearsInSeconds": lagging["clearsInSeconds"] if lagging else None,
     }
 
 

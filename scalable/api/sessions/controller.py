@@ -30,11 +30,13 @@ from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.checkpoint import Checkpoint
 from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.domain.subscriptions.pending import SyncRequest
+from scalable.domain.timelines import offset_counters
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.node.leader import LedTopic
 from scalable.node.metrics import CONSUMER_STALLS
 from scalable.node.notifier import nodes_key, notifier, subscription_key, topic_key
 from scalable.node.runtime import SESSIONS_SECONDS, node
+from scalable.services import losses
 from scalable.services.controller import checkpoints
 from scalable.services.controller import sessions as session_service
 from scalable.services.controller.assignment import AssignmentRecord, OwnedSegment, Release
@@ -232,13 +234,14 @@ class ControllerSession(SubscriptionSession):
         """
         kind = SubscriptionType(frame.kind)
         if kind is SubscriptionType.CHECKPOINT and frame.checkpoint is not None:
+            checkpoint = _parse_checkpoint(frame.checkpoint)
             joining = asyncio.ensure_future(
                 node.call(
                     checkpoints.join,
                     leader=led.leader,
                     subscription=self.subscription_name,
                     consumer=self.consumer,
-                    checkpoint=_parse_checkpoint(frame.checkpoint),
+                    checkpoint=checkpoint,
                     session_id=self.session_id,
                     subscription_id=self._known_subscription_id,
                     subject=self.subject,
@@ -246,11 +249,15 @@ class ControllerSession(SubscriptionSession):
             )
             # Track the session even after a disconnect, so that the registration can expire.
             joining.add_done_callback(partial(self._track_session, led))
-            group, held = await asyncio.shield(joining)
+            try:
+                group, held = await asyncio.shield(joining)
+            except DatabaseRolledBack:
+                await self._report_loss(checkpoint)
+                raise
             if held is not None:
                 self.sink.push(_committed_frame(0, held))
             return group
-        return await node.call(
+        find = partial(
             session_service.find_or_create,
             name=self.topic,
             subscription=self.subscription_name,
@@ -263,6 +270,9 @@ class ControllerSession(SubscriptionSession):
             subscription_id=self._known_subscription_id,
             subject=self.subject,
         )
+        if self._known_subscription_id is None:
+            return await node.call(find)
+        return await node.coalesced.grouped.call(led.leader.incarnation, find)
 
     def _track_session(
         self, led: LedTopic, joining: asyncio.Future[tuple[SubscriptionRecord, CheckpointResult | None]]
@@ -342,9 +352,21 @@ class ControllerSession(SubscriptionSession):
                 session=self._session,
             )
         except (InvalidParameter, PositionInvalid, CheckpointSuperseded, DatabaseRolledBack) as error:
+            if isinstance(error, DatabaseRolledBack):
+                await self._report_loss(checkpoint)
             self.send_error(error, request_id=frame.request_id)
         else:
             self.sink.push(_committed_frame(frame.request_id, held))
+
+    async def _report_loss(self, checkpoint: Checkpoint) -> None:
+        await node.call(
+            losses.report,
+            subject=self.subject,
+            name=self.topic,
+            timeline=checkpoint.timeline,
+            incarnation=checkpoint.incarnation,
+            counters=offset_counters(checkpoint.positions),
+        )
 
     @property
     def _registered(self) -> tuple[LedTopic, SubscriptionRecord]:

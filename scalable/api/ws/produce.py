@@ -252,7 +252,7 @@ class SharedProducer:
     async def _open(self) -> None:
         request, session = self._request, self._session
         await session.authorize()
-        await verify_timeline(session.topic, request.observed)
+        await verify_timeline(session.subject, session.topic, request.observed)
         if request.primary and request.incarnation is None:
             await node.call(find_incarnation, name=session.topic, recreate=True)
         last_sequence = await session.open(

@@ -304,7 +304,7 @@ def revoke_token(
 
 # The `users` commands
 
-USER_COLUMNS = ("username", "role", "superuser", "active", "last login")
+USER_COLUMNS = ("username", "displayName", "role", "mappedRoles", "superuser", "active", "last login")
 MAX_LINE_LENGTH = 4096
 
 username_argument = click.argument("username")

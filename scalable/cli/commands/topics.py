@@ -317,6 +317,15 @@ def positions(invocation: Invocation, admin: Admin, topic: TopicName) -> None:
     invocation.output.document(admin.get_positions(topic))
 
 
+@topics.command("acknowledge-loss")
+@topic_argument
+@with_admin
+def acknowledge_loss(invocation: Invocation, admin: Admin, topic: TopicName) -> None:
+    """End the problem about lost messages."""
+    admin.acknowledge_loss(topic)
+    invocation.output.done(f"Acknowledged the lost messages of {topic}", topic=str(topic))
+
+
 @topics.command("verify-checkpoint")
 @topic_argument
 @click.argument("checkpoint")

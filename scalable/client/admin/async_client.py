@@ -237,6 +237,7 @@ class AsyncAdmin:
     set_attachment_mode = _to_async(Admin.set_attachment_mode)
     list_audit_events = _to_async(Admin.list_audit_events)
     get_diagnosis = _to_async(Admin.get_diagnosis)
+    acknowledge_loss = _to_async(Admin.acknowledge_loss)
     get_thresholds = _to_async(Admin.get_thresholds)
     set_thresholds = _to_async(Admin.set_thresholds)
     remove_thresholds = _to_async(Admin.remove_thresholds)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from scalable.client.admin.http import Json, RestClient, scope_path
+from scalable.client.admin.http import Json, RestClient, scope_path, topic_path
 from scalable.domain.diagnosis import ProblemKind
 from scalable.domain.names import SettingScope, TopicName
 from scalable.wire import rest
@@ -40,6 +40,10 @@ class DiagnosisAdmin(RestClient):
         if kind:
             params["kind"] = kind
         return self._result(rest.Diagnosis, "GET", "/admin/v2/scalable-problems", params=params)
+
+    def acknowledge_loss(self, topic: TopicName | str) -> None:
+        """End a topic's `loss` problem, if it has one. It returns if a client reports further offsets."""
+        self._call("POST", topic_path(topic, "acknowledgeLoss"))
 
     def get_thresholds(self, scope: SettingScope | str) -> rest.ThresholdSettings:
         """Return the `thresholds` that a topic or a `NamespaceName` sets, and the `effective` ones."""

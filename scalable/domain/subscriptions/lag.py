@@ -42,6 +42,10 @@ Cause = Literal[
     "catching_up",
     "slow_consumers",
 ]
+PREDICTABLE_CAUSES: frozenset[Cause] = frozenset(
+    {"slow_job", "idle_consumers", "too_few_consumers", "catching_up", "slow_consumers"}
+)
+"""With any other cause, a subscription's total rates do not tell when its lag ends."""
 
 
 class RangeProgress(NamedTuple):

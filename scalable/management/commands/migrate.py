@@ -27,6 +27,10 @@ MAX_WAIT_SECONDS = 600
 TABLE_BUSY = """\
 A table has been in use for too long. End the long transactions in pg_stat_activity, or wait for the backup.
 Then run this command again. The migrations that have finished are kept."""
+PROCESSES_RUNNING = """\
+Migrating to {build} could break these running processes: {names}.
+Only an earlier release from {oldest} on can keep running. A version with a + is not a release.
+Stop all server processes, and run this command again. Nothing has been changed."""
 PRE_RELEASE_MIGRATION = ("scalable", "0001_initial")
 INCOMPATIBLE_DATABASE = """\
 This database was created by a pre-release version of Scalable Topics and cannot be upgraded.
@@ -64,11 +68,14 @@ class Command(migrate.Command):
     def _wait_for_old_processes(self) -> None:
         """Wait as long as the last heartbeat of a process that was killed makes it look alive."""
         deadline = time.monotonic() + versions.RUNNING_SECONDS + RETRY_SECONDS
+        if names := versions.list_incompatible_processes():
+            self.stdout.write(f"Checking whether these processes have stopped: {', '.join(names)}.")
         while names := versions.list_incompatible_processes():
             if time.monotonic() > deadline:
                 raise CommandError(
-                    f"These processes are older than version {OLDEST_COMPATIBLE_VERSION}: {', '.join(names)}."
-                    " Stop them, and run this command again. Nothing has been changed."
+                    PROCESSES_RUNNING.format(
+                        build=version_metadata.BUILD, names=", ".join(names), oldest=OLDEST_COMPATIBLE_VERSION
+                    )
                 )
             time.sleep(RETRY_SECONDS)
 
@@ -92,7 +99,7 @@ class Command(migrate.Command):
         if disk.is_monitored():
             disk.install_extension()
         # The functions are written for the latest tables.
-        if not version_metadata.is_applied(versions.find_last_migration()):
+        if not version_metadata.is_applied(version_metadata.find_last_migration()):
             version_metadata.delete_release()
             return
         if install_functions(connection) and options["verbosity"]:

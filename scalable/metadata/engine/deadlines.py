@@ -10,9 +10,11 @@ from __future__ import annotations
 import logging
 import selectors
 import threading
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from datetime import datetime
+from functools import partial
 from math import inf
 from time import monotonic
 from typing import Any, Self, TypeVar
@@ -21,6 +23,7 @@ import psycopg
 from django.conf import settings
 from psycopg.abc import PQGen
 
+from scalable.metadata.engine.hosts import Host, connect_to_any, list_candidates
 from scalable.wire.transport import SendMonitor
 
 T = TypeVar("T")
@@ -30,6 +33,8 @@ logger = logging.getLogger(__name__)
 GRACE_SECONDS = 1.0
 """How long a response may be in transit. Also the deadline after another connection was found silent."""
 PROBE_SECONDS = 10.0
+SEARCH_SECONDS = 2.0
+"""After this much silence, and then this often, a process checks whether another host is the primary."""
 MAX_REFUSED_PROBES = 6
 """A server at `max_connections` refuses the probe, although it may be working on the statement."""
 MAX_DEADLINE_FACTOR = 4
@@ -68,7 +73,13 @@ class Server:
     is_verified: bool = False
     acquired_at: float = -inf
     silent_at: float = -inf
+    primary: Host | None = None
+    """The host that last accepted a connection, if the URL asks for the primary."""
+    failovers: int = 0
+    _primary_start: datetime | None = None
+    _search_at: float = -inf
     _factor: int = 1
+    _lock: threading.Lock = field(default_factory=threading.Lock)
 
     @property
     def silence_seconds(self) -> float:
@@ -81,6 +92,35 @@ class Server:
         self.silent_at = monotonic()
         if is_new:
             self._factor = min(2 * self._factor, MAX_DEADLINE_FACTOR)
+
+    def record_primary(self, host: Host, server_start: datetime) -> int:
+        """Note where a new connection has found the primary, and return the number of failovers."""
+        with self._lock:
+            # Two hosts with the same start time are two routes to one server.
+            if self._primary_start not in (None, server_start):
+                # This empties the pool, which would otherwise pause after each dead connection that it finds.
+                self.record_silence(is_new=False)
+                if host != self.primary:
+                    logger.warning("The database's primary is now %s. Replacing the connections", host)
+                    self.failovers += 1
+            self.primary, self._primary_start = host, server_start
+            return self.failovers
+
+    def search(self, connect: Callable[[], WatchedConnection]) -> None:
+        """Open a connection in the background, only to learn which host is the primary."""
+
+        def run() -> None:
+            next_at = monotonic() + SEARCH_SECONDS
+            try:
+                with suppress(psycopg.Error):  # It is kept in `connect_error`.
+                    connect().close()
+            finally:
+                self._search_at = next_at
+
+        with self._lock:
+            if monotonic() >= self._search_at:
+                self._search_at = inf
+                threading.Thread(target=run, name="primary search", daemon=True).start()
 
 
 _servers: dict[tuple[str, str], Server] = {}
@@ -138,35 +178,51 @@ class WatchedConnection(psycopg.Connection[Any]):
     session: dict[str, Any] | None = None
     """The server process, or None behind a pooler."""
     heard_at = inf
+    reconnect: Callable[[], WatchedConnection] | None = None
+    """Connects to whichever host is the primary by then. None unless the URL asks for the primary."""
+    _failovers = inf
 
     @classmethod
     def connect(cls, conninfo: str = "", **parameters: Any) -> Self:
         server = get_server(parameters)
         try:
-            connection = super().connect(conninfo, **parameters)
+            connect = partial(super().connect, conninfo, **parameters)
+            hosts = list_candidates(parameters, server.primary)
+            host, connection = connect_to_any(hosts, connect) if hosts else (None, connect())
             connection.server, info = server, connection.info
             address = {"host": info.host, "port": info.port, "hostaddr": info.hostaddr}
             connection.parameters = {**parameters, **address, "target_session_attrs": "any"}
-            connection._identify()
+            server_start = connection._identify()
         except psycopg.Error as error:
             server.connect_error = str(error)
             raise
         server.connect_error = None
+        if host is not None:
+            connection.reconnect = partial(cls.connect, conninfo, **parameters)
+            connection._failovers = server.record_primary(host, server_start)
+            connection.heard_at = monotonic()
         return connection
 
     @property
+    def is_superseded(self) -> bool:
+        """Whether another host has become the primary since this connection was opened."""
+        return self._failovers < self.server.failovers
+
+    @property
     def is_suspect(self) -> bool:
-        """Whether another connection was found silent since this one last responded."""
-        return self.heard_at < self.server.silent_at
+        """Whether another connection was found silent since this one last responded, or it is superseded."""
+        return self.heard_at < self.server.silent_at or self.is_superseded
 
     def wait(self, gen: PQGen[T], *args: Any, **kwargs: Any) -> T:
         """Psycopg passes every exchange with the server through this method."""
         return super().wait(self._watch(gen), *args, **kwargs)
 
-    def _identify(self) -> None:
+    def _identify(self) -> datetime:
+        server_start: datetime
         ((pid, server_start, now),) = self.execute(_IDENTIFY).fetchall()
         if pid == self.info.backend_pid:  # A pooler reports a made-up process id.
             self.session = {"pid": pid, "server_start": server_start, "now": now}
+        return server_start
 
     def _watch(self, operation: PQGen[T]) -> PQGen[T]:
         """Psycopg resumes this ten times per second. `ready` is false if nothing has happened."""
@@ -202,6 +258,10 @@ class Silence:
         connection = self._connection
         if self._sending.has_advanced():
             self._began_at = self._checked_at = connection.heard_at = monotonic()
+        if connection.is_superseded:
+            return True
+        if connection.reconnect and monotonic() - self._began_at >= SEARCH_SECONDS:
+            connection.server.search(connection.reconnect)
         is_hurried = connection.is_suspect and self._checked_at == self._began_at
         return monotonic() - self._checked_at >= (GRACE_SECONDS if is_hurried else self._period_seconds)
 
@@ -210,13 +270,16 @@ class Silence:
         connection = self._connection
         if problem := self._find_problem():
             connection.close()
-            connection.server.record_silence(is_new=not connection.is_suspect)
+            if not connection.is_superseded:  # Otherwise this would discard those to the new primary.
+                connection.server.record_silence(is_new=not connection.is_suspect)
             message = f"The database did not respond for {monotonic() - self._began_at:.0f} s, and {problem}."
             logger.warning("%s Replacing the connections", message)
             raise ConnectionSilent(f"{message} The statement may still have taken effect.")
         self._checked_at = monotonic()
 
     def _find_problem(self) -> str | None:
+        if self._connection.is_superseded:
+            return "another host has become the primary"
         try:
             with _Probe.connect(**self._connection.parameters) as probe:
                 problem = self._ask(probe)

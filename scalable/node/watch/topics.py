@@ -11,13 +11,14 @@ from typing import Protocol
 import msgspec
 from django.conf import settings
 
+from scalable.domain.access import Subject
 from scalable.domain.errors import FrameInvalid, Unavailable
 from scalable.domain.names import TopicName
 from scalable.node.coalescing import ReadCoalescer
 from scalable.node.fairness import shared_context
 from scalable.node.notifier import activity_key, nodes_key, notifier, topic_key, topology_key
 from scalable.node.runtime import node
-from scalable.services import timelines
+from scalable.services import losses
 from scalable.services.topics import watch as watch_service
 from scalable.services.topics.watch import Topology
 from scalable.wire.frames import encode
@@ -177,16 +178,21 @@ async def wait_for_deletion(incarnation: int) -> None:
             await watch.wait()
 
 
-async def verify_timeline(topic: TopicName | None, observed: Observed | None) -> None:
-    """Raise DatabaseRolledBack if the database has lost something that the client saw of the topic."""
+def require_settled_timeline() -> None:
     if node.changing_timeline:
         raise Unavailable(reference=f"timeline {node.timeline}")
+
+
+async def verify_timeline(subject: Subject, topic: TopicName | None, observed: Observed | None) -> None:
+    """Raise DatabaseRolledBack if the database has lost something that the client saw of the topic."""
+    require_settled_timeline()
     if observed is None or observed.timeline == node.timeline:
         return
     if topic is None:
         raise FrameInvalid(problem="only the endpoints of a topic accept observed")
     await node.call(
-        timelines.verify_counters,
+        losses.verify_and_report,
+        subject=subject,
         name=topic,
         timeline=observed.timeline,
         incarnation=observed.incarnation,

@@ -119,6 +119,8 @@ def _verify(token: str, trust: _Trust) -> Claims:
             return _verify_local(token, trust)
         if issuer and issuer == settings.SCALABLE_OIDC_ISSUER:
             payload = decode_from_provider(token, trust.provider_keys, settings.SCALABLE_OIDC_AUDIENCE)
+            if _is_id_token(unverified["header"], payload):
+                raise Unauthenticated(problem="the token is an ID token; send the provider's access token")
             return _token_claims(
                 payload, user_role(read_username(payload)), group_names(read_groups(payload))
             )
@@ -202,6 +204,20 @@ def decode_from_provider(token: str, keys: KeySet, audience: str) -> dict[str, A
         audience=audience,
         leeway=CLOCK_SKEW_SECONDS,
     )
+
+
+def _is_id_token(header: Mapping[str, Any], payload: Mapping[str, Any]) -> bool:
+    """An ID token only proves a login to the console, but by default it has the same audience as the API.
+
+    No standard claim marks one. Keycloak states the type in `typ`, and Cognito in `token_use`.
+    """
+    stated = {str(each).lower() for each in (header.get("typ"), payload.get("typ"), payload.get("token_use"))}
+    if "id" in stated:
+        return True
+    if stated & {"at+jwt", "application/at+jwt", "bearer", "access"}:
+        return False
+    shares_audience = settings.SCALABLE_OIDC_AUDIENCE == settings.SCALABLE_OIDC_CLIENT_ID
+    return shares_audience and not {"nonce", "at_hash", "c_hash"}.isdisjoint(payload)
 
 
 def read_username(payload: Mapping[str, Any]) -> str:

@@ -13,7 +13,7 @@ from django.contrib.auth.password_validation import validate_password
 from django.core.exceptions import ValidationError
 from django.db import transaction
 
-from scalable.domain.access import SYSTEM_ROLE, user_role
+from scalable.domain.access import SYSTEM_ROLE, Subject, user_role
 from scalable.domain.errors import (
     AccessQuotaExceeded,
     ExternalUser,
@@ -29,6 +29,7 @@ from scalable.metadata import access, idempotency, identity, subscriptions
 from scalable.metadata.access import UserRecord
 from scalable.services import audit
 from scalable.services.access import authorization, grants, tenants, tokens
+from scalable.services.access.identity import Claims, group_names
 from scalable.storage.registry import get_storage
 
 # Users
@@ -157,6 +158,12 @@ def delete_user(*, username: str, actor: str) -> None:
 def list_users(*, search: str = "", limit: int, offset: int = 0) -> tuple[list[UserRecord], int]:
     """Return a page of the users whose name contains `search`, ordered by name, and their total."""
     return access.list_users(search=search, limit=limit, offset=offset)
+
+
+def resolve_rights(user: UserRecord) -> Subject:
+    """Return the roles that the current mappings give to the groups of a user's last login."""
+    subject = authorization.build_subject(Claims(user_role(user.username), group_names(list(user.groups))))
+    return replace(subject, superuser=subject.superuser or user.superuser)
 
 
 def _prevent_lockout(username: str, actor: str) -> None:

@@ -17,7 +17,7 @@ from scalable.domain.load import METRICS
 from scalable.domain.quotas import RECLAIM_TO_FRACTION, Quota, QuotaUsage
 from scalable.domain.ranges import count_offsets
 from scalable.domain.subscriptions.dead_letters import select_handlers
-from scalable.metadata import autoscale, load, migration
+from scalable.metadata import autoscale, load, losses, migration
 from scalable.metadata import diagnosis as facts
 from scalable.metadata import limits as limit_metadata
 from scalable.metadata.diagnosis import HotSegment
@@ -89,6 +89,7 @@ DROPPING_FRACTION = RECLAIM_TO_FRACTION - 0.15
 def find_topic_problems(*, now_ms: int, overloaded: Collection[int | None]) -> Iterator[Finding]:
     """`overloaded` are the topics that already have an overload problem."""
     yield from _find_scaling_problems(now_ms, overloaded)
+    yield from _find_losses()
     yield from _find_blocks()
     yield from _find_dead_letters()
     yield from _find_full_topics()
@@ -174,6 +175,12 @@ def _find_recent_obstacle(explanation: Mapping[str, Any]) -> str | None:
         if is_long_wait or code in {GuardCode.OPERATION_FAILED, GuardCode.OPERATION_ABORTED}:
             return code
     return None
+
+
+def _find_losses() -> Iterator[Finding]:
+    ranges = losses.read_unacknowledged()
+    for key, topic in facts.read_topics(ranges).items():
+        yield diagnosis.describe_loss(topic.resource, ranges[key])
 
 
 def _find_blocks() -> Iterator[Finding]:

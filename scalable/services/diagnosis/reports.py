@@ -9,6 +9,7 @@ from django.conf import settings
 
 from scalable.domain.access import Permission, Subject
 from scalable.domain.diagnosis import Problem, ProblemKind, Severity
+from scalable.domain.subscriptions.lag import PREDICTABLE_CAUSES
 from scalable.metadata import diagnosis as problem_metadata
 from scalable.metadata.access import TopicSelector
 from scalable.services import cluster
@@ -118,6 +119,11 @@ class Status(NamedTuple):
         if self.problem:
             return self.problem.kind
         return "healthy" if self.is_current else "unknown"
+
+    @property
+    def is_predictable(self) -> bool:
+        """Whether nothing is known to keep a subscription's backlog from clearing at its current rates."""
+        return self.problem is None or self.problem.details["cause"] in PREDICTABLE_CAUSES
 
 
 def read_topic_statuses(paths: Collection[str]) -> dict[str, Status]:

@@ -29,6 +29,7 @@ from scalable.metadata import subscriptions, topics, watch
 from scalable.metadata.subscriptions import get_incarnation
 from scalable.services import audit, quotas
 from scalable.services.topics.watch import segment_frame
+from scalable.storage.postgres import disk
 from scalable.storage.pulsar import payloads
 from scalable.storage.registry import get_storage
 from scalable.storage.types import (
@@ -80,10 +81,16 @@ def append(name: TopicName, request: AppendRequest, *, admitted: bool = False) -
     TopicDeleted, BatchInvalid, BatchPartlyDuplicate, QuotaExceeded, DiskFull, PulsarUnavailable or a
     transaction error.
     """
-    outcome = None if admitted else admit_and_append_group(name, [request], wait="fully")[0]
-    if outcome is None or isinstance(outcome, UploadRequired):
-        uploaded = request if name.tenant == SYSTEM_TENANT else upload(request)
-        (outcome,) = append_group([uploaded], wait="fully")
+    try:
+        outcome = None if admitted else admit_and_append_group(name, [request], wait="fully")[0]
+        if outcome is None or isinstance(outcome, UploadRequired):
+            uploaded = request if name.tenant == SYSTEM_TENANT else upload(request)
+            (outcome,) = append_group([uploaded], wait="fully")
+    except Error as error:
+        if disk.detect_full(error):
+            quotas.rejections["disk"] += 1
+            raise DiskFull from error
+        raise
     if isinstance(outcome, Unexplained):
         (outcome,) = explain([Rejection(name, request.incarnation, outcome)])
     if isinstance(outcome, Exception):
@@ -118,15 +125,22 @@ def admit_and_append_group(
     except TopicNotFound:
         return [TopicDeleted(topic=str(name)) for _ in requests]
     except (QuotaExceeded, DiskFull) as error:
-        # A retry of stored batches needs no space. Rejecting it would report them as not stored.
-        retries = list(map(_is_retry, requests))
-        repeated = iter(append_group([*compress(requests, retries)], wait=wait) if any(retries) else ())
-        return [next(repeated) if is_retry else error for is_retry in retries]
+        return reject_new(requests, error, wait=wait)
     # The request that crosses a limit is the last one that this measurement admits.
     ends = accumulate(sum(len(batch.payload) for batch in request.batches) for request in requests)
     admitted = requests[: bisect_left([*ends], free_bytes) + 1]
     outcomes = [UploadRequired() for _ in admitted] if in_pulsar else append_group(admitted, wait=wait)
     return [*outcomes, *(AdmissionDeferred() for _ in requests[len(admitted) :])]
+
+
+def reject_new(
+    requests: Sequence[AppendRequest], error: ScalableError, *, wait: LockWait
+) -> list[AppendOutcome]:
+    """Answer requests for which there is no space."""
+    # A retry of stored batches needs no space. Rejecting it would report them as not stored.
+    retries = list(map(_is_retry, requests))
+    repeated = iter(append_group([*compress(requests, retries)], wait=wait) if any(retries) else ())
+    return [next(repeated) if is_retry else error for is_retry in retries]
 
 
 def explain(rejections: Sequence[Rejection]) -> list[Exception]:

@@ -102,6 +102,7 @@ def collect_stats(*, seconds: float = WORK_SECONDS) -> int:
         count += len(batch)
         if time.monotonic() >= deadline:
             break
+    stats.record_run(milliseconds(database_now()))
     return count
 
 
@@ -266,12 +267,13 @@ MAX_HISTORY_SUBSCRIPTIONS = 6
 class Point(NamedTuple):
     """One point of a chart: the mean rates during a time step, and the topics' size at its end.
 
-    `rates` is None until the nodes have reported their traffic for the step.
+    `rates` is None until the nodes have reported their traffic for the step. If the collector did not run
+    during the step, `levels` is None, and so is `rates` unless a node reported some.
     """
 
     time_ms: int
     rates: Rates | None
-    levels: Levels
+    levels: Levels | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -321,13 +323,16 @@ def _select_subscriptions(incarnation: int, name: str | None) -> dict[str, int]:
 
 def _read_points(topics: stats.Topics, steps: range, now_ms: int) -> list[Point]:
     traffic = stats.sum_traffic(topics, steps, by="start_ms")
+    unmeasured = stats.find_unmeasured(steps, now_ms)
     points: list[Point] = []
     for start_ms, levels in zip(steps, stats.read_levels(topics, steps), strict=True):
         if points or any(levels) or start_ms in traffic:  # Omit the steps before the first data.
             end_ms = start_ms + steps.step
             reported_ms = min(end_ms, reported_until_ms(now_ms)) - start_ms
-            rates = traffic.get(start_ms, Traffic()).rates(reported_ms) if reported_ms > 0 else None
-            points.append(Point(min(end_ms, now_ms), rates, levels))
+            is_measured = start_ms not in unmeasured
+            counts = traffic.get(start_ms, Traffic() if is_measured else None)
+            rates = counts.rates(reported_ms) if counts and reported_ms > 0 else None
+            points.append(Point(min(end_ms, now_ms), rates, levels if is_measured else None))
     return points
 
 

@@ -1,11 +1,14 @@
-"""Measure and free space on the database's volume, which SCALABLE_DATABASE_VOLUME names."""
+"""Measure and free space on the volume in SCALABLE_DATABASE_VOLUME, and notice when any disk is full."""
 
 import math
 import shutil
+import threading
+import uuid
 from dataclasses import replace
 
+import psycopg
 from django.conf import settings
-from django.db import connection
+from django.db import OperationalError, connection, transaction
 
 from scalable.domain.quotas import DiskSpace
 
@@ -131,3 +134,34 @@ def _measure_files() -> DiskSpace:
         cursor.execute(_WAL)
         wal_bytes, max_wal_bytes = cursor.fetchone()
     return DiskSpace(shutil.disk_usage(settings.SCALABLE_DATABASE_VOLUME).free, wal_bytes, max_wal_bytes)
+
+
+# A disk that cannot be measured
+
+PROBE_KIB = 8_192
+_PROBE = "CREATE UNLOGGED TABLE scalable_probe_{} AS SELECT repeat('x', 1024) FROM generate_series(1, {})"
+
+suspected_full = threading.Event()
+"""Set from a statement of this process that found no space, until a probe finds some."""
+
+
+def detect_full(error: BaseException) -> bool:
+    """Return whether PostgreSQL refused a statement for lack of space, and remember it if so."""
+    is_full = any(isinstance(each, psycopg.errors.DiskFull) for each in (error, error.__cause__))
+    if is_full:
+        suspected_full.set()
+    return is_full
+
+
+def probe_full() -> bool:
+    """Return whether the database cannot grow. The rollback frees the probe's space at once."""
+    try:
+        with transaction.atomic(), connection.cursor() as cursor:
+            cursor.execute(_PROBE.format(uuid.uuid4().hex, PROBE_KIB))
+            transaction.set_rollback(True)
+    except OperationalError as error:
+        if detect_full(error):
+            return True
+        raise
+    suspected_full.clear()
+    return False

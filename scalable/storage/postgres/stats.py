@@ -15,7 +15,7 @@ from scalable.storage.types import (
     SegmentLag,
     SegmentStats,
 )
-from scalable.utils import prepared
+from scalable.utils import lookups, prepared
 from scalable.utils.prepared import Query
 
 _Row = TypeVar("_Row")
@@ -177,7 +177,8 @@ class StorageStats(PostgresBase):
 
     def backlogs(self, *, incarnation: int, subscription: str | None = None) -> Sequence[CursorBacklog]:
         """Return the backlog of each of a topic's cursors, sorted by segment, subscription and hash."""
-        return BACKLOGS(incarnation=incarnation, subscription=subscription)
+        values = {"incarnation": incarnation, "subscription": subscription}
+        return BACKLOGS.parse(lookups.look_up(BACKLOGS.statement, values))
 
     def usage(self, *, incarnation: int, subscription: str | None = None) -> Sequence[CursorUsage]:
         """Return byte backlogs and claim counts for the same cursors as `backlogs`."""

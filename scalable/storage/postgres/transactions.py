@@ -26,7 +26,7 @@ from scalable.storage.types import (
     TransactionRecord,
     TransactionStats,
 )
-from scalable.utils import prepared
+from scalable.utils import lookups, prepared
 from scalable.utils.prepared import Row
 
 # Name the columns, because a later version can add some while this one runs.
@@ -279,7 +279,7 @@ class HoldStore(PostgresBase):
         A missing store has None instead of its cursors. `starts` must not be empty.
         """
         columns = zip(*((key.segment_id, *key.hashes, low) for key, low in starts), strict=True)
-        rows, held = prepared.execute_together(
+        rows, held = lookups.look_up_together(
             (_CURSORS_WITHIN, [*map(list, columns), incarnation, subscription, max_ranges]),
             (_INHERITED_HOLDS, [subscription_id]),
         )

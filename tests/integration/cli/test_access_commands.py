@@ -12,7 +12,7 @@ from django.contrib.auth.models import User
 from django.utils import timezone
 
 from scalable.models.audit import AuditEvent
-from scalable.services.access import authorization
+from scalable.services.access import authorization, external_users
 from tests.support.cli import Command
 
 
@@ -187,3 +187,17 @@ def test_audit_tokens_and_nodes_require_superuser(command: Command) -> None:
     for arguments in (("audit", "list"), ("audit", "export"), ("tokens", "list"), ("nodes", "list")):
         rejected = command("--token", token, "-o", "json", *arguments)
         assert (rejected.status, rejected.error["code"], rejected.out) == (4, "forbidden", "")
+
+
+def test_single_sign_on_user_is_listed_with_name_and_effective_rights(command: Command) -> None:
+    def list_rights() -> tuple[bool, list[str]]:
+        (user,) = command("-o", "json", "users", "list", "--search", "Grace").body
+        return user["superuser"], user["mappedRoles"]
+
+    command("mappings", "set", "group", "platform", "admin")
+    external_users.log_in(username="oidc:363a", display_name="Grace", groups=["platform", "staff"])
+    assert list_rights() == (True, ["admin"])
+    assert "Grace" in command("users", "list").out
+    assert "Grace" in command("audit", "list", "--actor", "user:oidc:363a").out
+    command("mappings", "remove", "group", "platform")
+    assert list_rights() == (False, [])

@@ -26,6 +26,7 @@ def test_inspect_split_and_consume(transactional_db: None, command: Command) -> 
             producer.send("k", f"order-{sequence}", sequence=sequence)
         checkpoint = producer.checkpoint()
 
+    assert "Acknowledged" in run("topics acknowledge-loss busy").err
     assert "No rollback" in run(f"topics verify-checkpoint busy {checkpoint.to_text()}").err
     lost = replace(checkpoint, timeline=checkpoint.timeline + 1).to_text()
     assert "database_rolled_back" in command("-o", "json", "topics", "verify-checkpoint", "busy", lost).err

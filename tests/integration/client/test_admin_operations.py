@@ -124,6 +124,7 @@ CALLS: dict[str, Call] = {
     "removeNamespaceLimits": lambda admin: admin.remove_limits(NAMESPACE),
     "getDiagnosis": lambda admin: admin.get_diagnosis(topic=TOPIC, kind="lag"),
     "getThresholds": lambda admin: admin.get_thresholds(TOPIC),
+    "acknowledgeLoss": lambda admin: admin.acknowledge_loss(TOPIC),
     "setThresholds": lambda admin: admin.set_thresholds(TOPIC, lag_seconds=60),
     "removeThresholds": lambda admin: admin.remove_thresholds(TOPIC),
     "getNamespaceThresholds": lambda admin: admin.get_thresholds(NamespaceName.parse(NAMESPACE)),

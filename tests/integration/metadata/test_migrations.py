@@ -7,6 +7,8 @@ from typing import Any
 import pytest
 from django.core.management import CommandError, call_command
 from django.db import ProgrammingError, connection
+from django.db.migrations.executor import MigrationExecutor
+from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.recorder import MigrationRecorder
 from django.test.utils import CaptureQueriesContext
 
@@ -15,6 +17,7 @@ from scalable.models import Topic
 from scalable.storage.registry import get_storage
 from scalable.wire.records.batch import Record, encode_batch
 from tests.support.storage import append_batches, new_store, read_all
+from tools.releases import read_catalog
 
 pytestmark = pytest.mark.django_db
 
@@ -41,10 +44,12 @@ def test_migrations_match_models() -> None:
 
 
 @pytest.mark.slow
-def test_migrations_are_reversible() -> None:
-    triggers = fetch_value(TRIGGERS)
+def test_replaced_migrations_lead_to_the_schema_of_the_squashed_one() -> None:
+    triggers, catalog = fetch_value(TRIGGERS), read_catalog()
     call_command("migrate", "scalable", "zero", verbosity=0)
-    call_command("migrate", "scalable", "0003", verbosity=0)
+    executor = MigrationExecutor(connection)
+    executor.loader = MigrationLoader(connection, replace_migrations=False)
+    executor.migrate([("scalable", "0003_initial_data")])
     # The test never commits, and deferred checks of the initial data would block later schema changes.
     connection.check_constraints()
     fetch_value(
@@ -53,6 +58,7 @@ def test_migrations_are_reversible() -> None:
     )
     call_command("migrate", verbosity=0)
     assert fetch_value(TRIGGERS) == triggers
+    assert read_catalog() == catalog
     assert str(Topic.objects.get()) == "system/load/samples"
     ends = fetch_value("SELECT array_agg(end_offset ORDER BY segment_id) FROM segment_log")
     assert ends == [3, *[None] * 8], "existing samples stay readable in the sealed parent"

@@ -5,6 +5,7 @@ import signal
 import pytest
 
 from scalable.metadata.replication import links
+from scalable.services.versions import list_incompatible_processes
 from tests.support.replication import Site, by_key
 from tests.support.topology import make_topic
 from tests.support.waiting import wait_until
@@ -26,6 +27,7 @@ def test_links_are_shared_evenly_and_then_stay(east: Site, west: Site) -> None:
         links.release_leases("a")
         poll("bc")
         assert sorted(map(len, poll("bc"))) == [3, 4]
+        assert "replicator b (unknown version)" in list_incompatible_processes()
 
 
 @pytest.mark.slow
@@ -51,6 +53,8 @@ def test_replicator_takes_over_from_a_paused_or_killed_one(east: Site, west: Sit
     second.kill_group()
     replicate_more()
     wait_until(lambda: f"-{first.pid}-" in link.row.owner)
+    with east:
+        assert list_incompatible_processes() == []
     first.send_signal(signal.SIGTERM)
     assert first.wait(60) == 0
     assert (west.messages(), link.gaps, link.row.owner) == (by_key(sent), {}, "")

@@ -1,5 +1,6 @@
 """Which versions may share a database, and which schema changes the previous version survives."""
 
+import json
 from io import StringIO
 from pathlib import Path
 
@@ -10,9 +11,11 @@ from django.db import connection
 from scalable.domain.versions import VERSION
 from scalable.management.commands import migrate
 from scalable.metadata import schema
+from scalable.metadata import versions as version_metadata
 from scalable.models import Heartbeat, Release
 from scalable.services import cluster, versions
-from tools import releases
+from tools import interface, releases
+from tools.sandbox import Sandbox
 
 pytestmark = pytest.mark.django_db
 
@@ -38,7 +41,7 @@ def test_process_needs_a_migrated_database() -> None:
         versions.require_usable_database()
     call_command("migrate", verbosity=0)
     versions.require_usable_database()
-    execute(f"DELETE FROM django_migrations WHERE name = '{versions.find_last_migration()}'")
+    execute(f"DELETE FROM django_migrations WHERE name = '{version_metadata.find_last_migration()}'")
     with pytest.raises(CommandError, match="migrate` first"):
         versions.require_usable_database()
 
@@ -55,14 +58,60 @@ def test_earlier_version_leaves_a_newer_database_as_it_is(extra_sql: Path) -> No
             refused()
 
 
-def test_migrate_refuses_to_break_a_running_process(extra_sql: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(
+    ("running", "build", "is_refused"),
+    [
+        ("0.0.9", VERSION, True),
+        (f"{VERSION}+aaaa", f"{VERSION}+bbbb", True),
+        (f"{VERSION}+aaaa", VERSION, True),
+        (f"{VERSION}+aaaa", "90.0.0", True),
+        (VERSION, f"{VERSION}+bbbb", True),
+        (f"{VERSION}+aaaa", f"{VERSION}+aaaa", False),
+        (VERSION, "90.0.0", False),
+    ],
+)
+def test_migrate_refuses_to_break_a_running_process(
+    extra_sql: Path, monkeypatch: pytest.MonkeyPatch, running: str, build: str, is_refused: bool
+) -> None:
     monkeypatch.setattr(migrate, "RETRY_SECONDS", -versions.RUNNING_SECONDS - 1)
-    cluster.record_heartbeat("worker", "current")
+    monkeypatch.setattr(version_metadata, "BUILD", build)
     cluster.record_heartbeat("worker", "old")
-    Heartbeat.objects.filter(name="old").update(version="0.0.9")
-    with pytest.raises(CommandError, match=r"older than version [\d.]+: old\. "):
-        call_command("migrate", verbosity=0)
-    assert execute("SELECT to_regproc('example')") == [(None,)]
+    Heartbeat.objects.update(version=running)
+    if is_refused:
+        with pytest.raises(CommandError, match="Stop all server processes") as caught:
+            call_command("migrate", verbosity=0)
+        assert f"old ({running})" in str(caught.value)
+        assert execute("SELECT to_regproc('example')") == [(None,)]
+    else:
+        assert versions.list_incompatible_processes() == []
+
+
+@pytest.fixture
+def last_release(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    path = tmp_path / "last_release.json"
+    path.write_text(json.dumps({"version": "0.0.9", "accepted": {}}))
+    monkeypatch.setattr(version_metadata, "LAST_RELEASE", path)
+    monkeypatch.setattr(interface, "RELEASED", tmp_path / "released")
+    return path
+
+
+@pytest.mark.slow
+def test_recording_needs_a_new_version_and_a_passing_check(
+    last_release: Path, extra_sql: Path, sandbox: Sandbox, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    unrecorded = version_metadata.name_build()
+    assert unrecorded.startswith(f"{VERSION}+")
+    assert releases.record(sandbox) == 0
+    assert (releases.check(sandbox), version_metadata.name_build()) == (0, VERSION)
+    recorded = last_release.read_text()
+
+    extra_sql.write_text("CREATE FUNCTION example() RETURNS integer RETURN 2;")
+    assert version_metadata.name_build() not in (VERSION, unrecorded)
+    assert releases.record(sandbox) == 1
+    monkeypatch.setattr(releases, "VERSION", "90.0.0")
+    extra_sql.write_text("CREATE FUNCTION example() RETURNS text RETURN 2;")
+    assert releases.record(sandbox) == 1
+    assert last_release.read_text() == recorded
 
 
 def test_functions_are_replaced_without_locking_tables(extra_sql: Path) -> None:

@@ -26,7 +26,7 @@ from scalable.client import connection
 from scalable.client.worker import handler, worker
 from scalable.domain.errors import ScalableError
 from scalable.metadata import pending
-from scalable.node.coalescing import CoalescedServices
+from scalable.node.coalescing import CoalescedServices, GroupedCalls
 from scalable.node.delivery import PageRead
 from scalable.node.leader import SessionTracker
 from scalable.node.notifier import Watch, notifier, subscription_key
@@ -93,6 +93,7 @@ class Cluster:
             (node, "call", self._call),
             (node, "leader", SessionTracker(call=self._call, clock=self.loop.time)),
             (node, "coalesced", CoalescedServices(self._call)),
+            (GroupedCalls, "call", lambda _, __, *call, **options: self._call(*call, **options)),
             (node, "cursors", SimpleNamespace(try_write=_skip)),
             (lifetime, "Metered", lambda work: work),
             (base.SubscriptionSession, "_watch_topic", _skip),

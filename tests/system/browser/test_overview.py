@@ -10,7 +10,8 @@ from django.db import connection, transaction
 from playwright.async_api import expect
 
 from scalable.domain.stats import Levels, Measurement, Rates, SubscriptionLevels, Traffic
-from scalable.metadata import stats
+from scalable.domain.timelines import LostRange
+from scalable.metadata import losses, stats
 from scalable.models import Subscription
 from scalable.services.diagnosis.runs import diagnose
 from scalable.services.stats.collector import collect_stats, record_traffic
@@ -27,7 +28,7 @@ def record_history() -> None:
     now_ms = round(time.time() * 1000)
     with transaction.atomic(), connection.cursor() as cursor:
         cursor.execute("UPDATE segment_batch SET appended_at = appended_at - interval '5 minutes'")
-        for step in range(1, 30):
+        for step in (*range(1, 10), *range(20, 30)):  # The server is off in between.
             at_ms, count = (
                 now_ms - (30 - step) * 10_000,
                 round(90_000 + 1_500 * step + 9_000 * math.sin(step / 2)),
@@ -35,6 +36,7 @@ def record_history() -> None:
             record_traffic(
                 traffic={billing.topic_id: Traffic(count, count * 400, count * 2, count * 800)}, at_ms=at_ms
             )
+            stats.record_run(at_ms)
             progress = {billing.pk: SubscriptionLevels(step**2, step * 10_000, {})}
             stats.store_measurements(
                 {billing.topic_id: Measurement(Rates(), Levels(step**2, step * 400, 1), progress)},
@@ -58,12 +60,16 @@ async def test_chart_history_and_find_lagging_subscription(console: Console) -> 
     await expect(page.get_by_role("img", name="Backlog. Total: 900")).to_be_visible()
     await page.get_by_role("button", name="Bytes").click()
     await expect(page.get_by_role("img", name=re.compile("Throughput. In: .*B.s"))).to_be_visible()
+    trend = page.locator(".kpi", has_text="Backlog").locator(".sparkline path").last
+    await expect(trend).to_have_attribute("d", re.compile("M.*M"))
     await console.screenshot("overview")
     await console.check_accessibility()
 
     await console.open("/subscriptions?lagging=true")
     await expect(page.locator("#subscriptions tbody tr")).to_have_text([re.compile("billing.*Lagging.*900")])
     await console.check_accessibility()
+    await expect(page.get_by_role("columnheader", name="Suggested")).to_be_visible()
+    await expect(page.locator("main")).to_contain_text("catch up in 5 minutes, at 80% load")
     await page.keyboard.press("Control+k")
     await page.keyboard.type("bill")
     await page.get_by_role("dialog").get_by_text("billing").click()
@@ -80,6 +86,21 @@ async def test_chart_history_and_find_lagging_subscription(console: Console) -> 
     await expect(page.get_by_role("img", name="Backlog. audit: 0. billing: 900")).to_be_visible()
     await console.screenshot("topic-overview")
     await console.check_accessibility()
+
+
+async def test_lost_messages_are_shown_until_acknowledged(console: Console) -> None:
+    page = console.page
+    console.call("PUT", ORDERS)
+    await run_sync(losses.write, console.topic("orders")["incarnation"], 1, [LostRange(0, 100, 119)])
+    await run_sync(diagnose)
+    await console.open_topic("orders")
+    await expect(page.locator("#diagnosis")).to_contain_text("at least 0:100 to 0:119")
+    await console.screenshot("lost-messages")
+    await page.get_by_role("button", name="Acknowledge…").click()
+    await page.get_by_role("dialog").get_by_role("button", name="Acknowledge", exact=True).click()
+    await expect(page.get_by_text("Acknowledged the loss.")).to_be_visible()
+    await run_sync(diagnose)
+    assert console.call("GET", "scalable-problems?kind=loss")["problems"] == []
 
 
 async def test_banner_explains_blocked_split_and_fixes_it(console: Console) -> None:

@@ -92,3 +92,16 @@ async def test_tenant_sees_its_own_topic_without_keys(console: Console) -> None:
     await expect(page.locator("#topic-facts")).to_contain_text("Keys require the read permission")
     await page.get_by_role("button", name="Previous day").click()
     await expect(page.locator("#no-report")).to_contain_text("No report for Tuesday, March 4")
+
+
+async def test_peak_of_the_last_minute_is_shown_although_the_segments_changed(console: Console) -> None:
+    def record() -> None:
+        to_ms = int(time.time() // 60) * 60_000
+        points = tuple(Point(to_ms - n * 60_000, 9, 9, 9, 1, load) for n, load in ((3, 1), (2, 1), (1, 2.94)))
+        orders = topic_day(ORDERS, create_topic(ORDERS), points=points, peak_load=2.94, skew=None)
+        store_report(date(2025, 3, 5), orders, fromMs=to_ms - 180_000, toMs=to_ms, createdAtMs=to_ms)
+
+    await run_sync(record)
+    await console.open("/reports")
+    await expect(console.page.locator("#topic-facts")).to_contain_text("Busiest segmentUp to 294%")
+    await expect(console.page.get_by_role("img", name="Busiest segment: 294%")).to_be_visible()

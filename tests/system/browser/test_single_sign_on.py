@@ -106,8 +106,10 @@ async def test_user_logs_in_and_gets_the_permissions_of_the_groups(
     provider.set_account("u-1", preferred_username="ada", groups=["operators"])
     earlier = await page.context.cookies(console.node.url)
     await log_in(console, "u-1", "/access")
-    await expect(page.locator("#list")).to_contain_text("In operators")
+    await expect(page.locator("#list tr", has_text="In operators")).to_contain_text("Superuser")
     await console.screenshot("external-users")
+    await console.open("/audit")
+    await expect(page.get_by_role("button", name="ada (user:oidc:u-1)").first).to_be_visible()
     cookie = "; ".join(f"{each['name']}={each['value']}" for each in earlier)
     stale = await asyncio.to_thread(
         httpx.get, f"{console.node.url}/admin/v2/identity", headers={"Cookie": cookie}, timeout=60

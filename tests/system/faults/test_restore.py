@@ -216,6 +216,8 @@ async def test_clients_report_a_rollback(
 
         with pytest.raises(DatabaseRolledBack):
             await app.producer.send("key", b"rejected")
+        (event,) = app.admin.list_audit_events(action="topic.loss", target=app.topic)
+        assert event["after"] == {"ranges": [{"segmentId": 0, "firstOffset": 1, "lastOffset": 1}]}
         with pytest.raises(DatabaseRolledBack):
             await app.watch.wait_for(lambda _: False, WAIT_SECONDS)
         for consumer in app.consumers:

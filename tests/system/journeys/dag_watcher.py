@@ -9,6 +9,7 @@ from pathlib import Path
 import httpx
 from playwright.sync_api import Page, sync_playwright
 
+from tests.support import plain_http
 from tests.support.chromium import ARGUMENTS, CHROMIUM
 
 POLL_INTERVAL_MS = 300
@@ -38,7 +39,7 @@ def watch_topic(process: subprocess.Popen[str], *, url: str, path: str, data_dir
         return history
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=CHROMIUM, args=ARGUMENTS)
-        page = browser.new_page()
+        page = browser.new_page(reduced_motion="reduce")
         page.goto(f"{url}/topics/{path}/topology")
         page.fill("[name=username]", "admin")
         page.fill("[name=password]", (data_directory / "admin-password").read_text().strip())
@@ -57,7 +58,7 @@ def _wait_for_topic(process: subprocess.Popen[str], url: str, data_directory: Pa
     while process.poll() is None:
         try:
             token = (data_directory / "admin-token").read_text().strip()
-            if httpx.get(url, headers={"Authorization": f"Bearer {token}"}).is_success:
+            if plain_http.get(url, headers={"Authorization": f"Bearer {token}"}).is_success:
                 return True
         except (OSError, httpx.TransportError):
             pass

@@ -17,7 +17,7 @@ from launch.processes.process import ROOT
 from tests.support.certificates import LOCAL, Authority
 from tests.support.children import user_environment
 from tests.support.chromium import CHROMIUM
-from tests.support.launched import START_SECONDS, Launched, fill_from_template, launched
+from tests.support.launched import START_SECONDS, Launched, launched
 from tests.support.waiting import wait_until
 from tests.system.journeys.dag_watcher import watch_topic
 
@@ -84,9 +84,12 @@ def test_demo_scales_topic_and_updates_console(tmp_path: Path) -> None:
         assert "split" in seen.origins
 
 
-def test_short_demo_waits_for_its_own_load_report(launched: Launched) -> None:
+def test_short_demo_with_mutual_tls_waits_for_its_own_load_report(launched: Launched) -> None:
     """Spark is already running for the second run, which finishes publishing before any report."""
-    launched.start(without="--no-demo")
+    authority = Authority(launched.folder, "authority")
+    node = authority.issue("node", *LOCAL)
+    files = ("--tls-cert", str(node.cert), "--tls-key", str(node.key), "--tls-client-ca", str(authority.file))
+    launched.start(*files, without="--no-demo")
     for events in (FEW_EVENTS, FEWER_EVENTS):
         with (launched.data / "progress").open("w+") as progress:
             run = start_demo(launched.data, progress, events=events)
@@ -94,6 +97,7 @@ def test_short_demo_waits_for_its_own_load_report(launched: Launched) -> None:
             assert run.returncode == 0, (launched.data / "progress").read_text()[-4_000:]
         result = json.loads(output)
         assert result["produced"] == result["consumed"] == events
+        assert (result["lost"], result["duplicated"], result["out_of_order"]) == (0, 0, 0)
         assert result["load_reports"] >= 1
 
 
@@ -104,18 +108,3 @@ def test_sample_traffic_follows_a_failed_demo(launched: Launched) -> None:
     output = launched.output.read_text()
     assert output.index("is already running") < output.index("sample traffic started")
     assert output.count("login-link") == 1
-
-
-def test_demo_works_with_mutual_tls(tmp_path: Path) -> None:
-    authority = Authority(tmp_path, "authority")
-    node = authority.issue("node", *LOCAL)
-    files = ("--tls-cert", str(node.cert), "--tls-key", str(node.key), "--tls-client-ca", str(authority.file))
-    data = tmp_path / "data"
-    fill_from_template(data)
-    with (data / "progress").open("w+") as progress:
-        port = free_port()
-        run = start_demo(data, progress, "--port", str(port), *files, events=FEW_EVENTS)
-        result = wait_for_result(run, data)
-    assert result["produced"] == result["consumed"] == FEW_EVENTS
-    assert (result["lost"], result["duplicated"], result["out_of_order"]) == (0, 0, 0)
-    assert result["load_reports"] >= 1

@@ -1,5 +1,6 @@
 """An upgrade to the next version, with a migration, while applications run."""
 
+import json
 import os
 import shutil
 import subprocess
@@ -16,10 +17,12 @@ from uuid import uuid4
 
 import pytest
 
-from launch.processes.process import ROOT, ManagedProcess
+from launch.ports import free_port
+from launch.processes.process import ROOT, ManagedProcess, ProcessSpec
+from launch.services import web_spec, worker_spec
 from scalable.client import Admin, Producer, QueueConsumer, StreamConsumer, TransactionClient
 from scalable.domain.versions import VERSION
-from scalable.services.versions import find_last_migration
+from scalable.metadata.versions import find_last_migration, hash_schema
 from tests.support.databases import MigratedSandbox
 from tests.support.waiting import wait_until
 from tools.sandbox import ProcessFactory, Sandbox, token
@@ -54,6 +57,15 @@ def servers(sandbox: Sandbox, environment: dict[str, str]) -> Iterator[ProcessFa
     factory.stop()
     for process in factory.processes:
         sys.stdout.write(f"\n{process.log.path.name}:\n{process.log.tail(60)}\n")
+
+
+@pytest.fixture
+def release(tmp_path: Path) -> Path:
+    """A copy of the code, recorded as a release."""
+    package = shutil.copytree(ROOT / "scalable", tmp_path / "release/scalable")
+    record = {"version": VERSION, "checksum": hash_schema()}
+    (package / "migrations/last_release.json").write_text(json.dumps(record))
+    return package.parent
 
 
 @pytest.fixture
@@ -143,19 +155,22 @@ def run_command(*arguments: str, directory: Path, environment: dict[str, str]) -
 
 
 def test_applications_notice_no_upgrade(
-    environment: dict[str, str], servers: ProcessFactory, next_release: Path
+    environment: dict[str, str], servers: ProcessFactory, release: Path, next_release: Path
 ) -> None:
+    def start(spec: ProcessSpec) -> ManagedProcess:
+        # `env` keeps the fork server, which has the repository's code, from starting the process.
+        return servers.run(replace(spec, argv=("env", f"PYTHONPATH={ROOT}", *spec.argv), directory=release))
+
     def upgrade(process: ManagedProcess) -> None:
         process.stop()
-        # `env` keeps the fork server, which has the old code, from starting the process.
-        argv = ("env", f"PYTHONPATH={ROOT}", *process.spec.argv)
-        servers.run(replace(process.spec, argv=argv, directory=next_release))
+        servers.run(replace(process.spec, directory=next_release))
 
     def run_next(*arguments: str) -> tuple[int, str]:
         return run_command(*arguments, directory=next_release, environment=environment)
 
-    nodes, worker = [servers.node(), servers.node()], servers.worker()
-    urls = [node.url for node in nodes]
+    nodes = [start(web_spec(port=free_port(), environment=environment)) for _ in range(2)]
+    worker = start(worker_spec(environment=environment, name="upgraded"))
+    urls = [node.spec.environment["SCALABLE_NODE_URL"] for node in nodes]
     with Admin(urls, TOKEN) as admin, ThreadPoolExecutor(4) as pool:
         admin.create_topic(TOPIC, initial_segments=4)
         applications = Applications(urls, pool)
@@ -165,7 +180,7 @@ def test_applications_notice_no_upgrade(
             assert (status, "Run `scalable-topics-server migrate` first" in output) == (1, True), output
             status, output = run_next("migrate")
             assert (status, "Applying scalable.9999_" in output) == (0, True), output
-            for segment_id, process in enumerate((*(node.process for node in nodes), worker)):
+            for segment_id, process in enumerate((*nodes, worker)):
                 applications.wait_for_progress()
                 admin.split(TOPIC, segment_id)
                 upgrade(process)
@@ -189,5 +204,17 @@ def test_applications_notice_no_upgrade(
         for consumer in applications.consumers:
             consumer.result()
         assert applications.streamed == applications.sent
-        assert [node["version"] for node in admin.list_nodes()] == [NEXT_VERSION] * 2
+        assert [node["version"].partition("+")[0] for node in admin.list_nodes()] == [NEXT_VERSION] * 2
         assert admin.get_health()["restarts"] == []
+
+
+def test_changed_clone_cannot_migrate_beside_a_node_of_the_same_version(
+    environment: dict[str, str], servers: ProcessFactory, next_release: Path
+) -> None:
+    shutil.copy(ROOT / "scalable/domain/versions.py", next_release / "scalable/domain")
+    node = servers.node()
+    status, output = run_command("migrate", directory=next_release, environment=environment)
+    assert (status, node.url in output, "Applying" in output) == (1, True, False), output
+    node.process.stop()
+    status, output = run_command("migrate", directory=next_release, environment=environment)
+    assert (status, "Applying scalable.9999_" in output) == (0, True), output

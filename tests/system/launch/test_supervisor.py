@@ -69,6 +69,25 @@ def test_failed_step_is_reported_with_log(supervisor: Supervisor) -> None:
     assert "no such column" in caught.value.hint
 
 
+def test_slow_step_shows_its_progress_until_it_ends(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def report(line: str) -> None:
+        if line.startswith("waiting for migration") and line.endswith(": Applying 55..."):
+            shown.touch()
+
+    shown = tmp_path / "shown"
+    script = (
+        "import os, time; print('Applying 55...', end='', flush=True)\n"
+        f"while not os.path.exists({str(shown)!r}): time.sleep(0.01)"
+    )
+    monkeypatch.setattr("launch.supervisor.PROGRESS_SECONDS", 0.01)
+    supervisor = Supervisor(DataDirectory(tmp_path / "data"), report=report)
+    try:
+        supervisor.run(spec(script, name="prepare"), label="migration")
+    finally:
+        supervisor.stop()
+    assert shown.exists()
+
+
 def test_second_instance_in_same_directory_is_rejected(supervisor: Supervisor, tmp_path: Path) -> None:
     script = (
         "import sys; from pathlib import Path\n"

@@ -6,7 +6,8 @@ Each stream consumer has a topic of its own. They share one process and one role
   are paused, because their work on new topics would hide the difference. `many-topics` measures them.
 * **Restart.** The node is stopped, and each topic gets a message. A round lasts from the start of the new
   process until every consumer has acknowledged its message and the node has calmed down, because a consumer
-  can read before it has registered again. The larger fleet has three rounds.
+  can read before it has registered again. The larger fleet has three rounds. Their costs include the
+  periodic tasks that run meanwhile, so an earlier round shows the costs without them.
 """
 
 import time
@@ -56,13 +57,18 @@ def measure(bench: Bench) -> Iterator[Comparison]:
             added = {cost: max(0, value - empty[cost]) for cost, value in idle_costs(bench, node).items()}
             targets = {"statements": ("<= 20", "<= 2")} if count == many else {}
             yield from cost_rows("second", f"{count:,} idle consumers", [added], **targets)
+        bench.report(f"  restarting under {many:,} consumers, without the periodic tasks")
+        alone = restart(node, (small, rest), topics)
+        del alone["node_mb"]
+        yield from cost_rows("restart without periodic tasks", f"{many:,} consumers", [alone])
         bench.processes.beat()
         for count, repeats in ((many, bench.size(3, quick=1)), (few, 1)):
             bench.report(f"  restarting under {count:,} consumers")
             rounds = [restart(node, (small, rest), topics[:count]) for _ in range(repeats)]
             seconds = [each["seconds"] for each in rounds]
             yield Comparison(label=f"Time to resume, {count:,} consumers", unit="s", product=seconds)
-            yield from cost_rows("restart", f"{count:,} consumers", rounds)
+            targets = {"statements": ("<= 5000", "<= 500")} if count == many else {}
+            yield from cost_rows("restart", f"{count:,} consumers", rounds, **targets)
             rest.leave()
 
 

@@ -48,7 +48,8 @@ class OwnershipVerifier:
         if not claims:
             return []
         try:
-            outcomes = await node.call(
+            outcomes = await node.coalesced.grouped.call(
+                self.subscription.incarnation,
                 subscriptions.verify_ownership,
                 subscription=self.subscription,
                 consumer=self.consumer,

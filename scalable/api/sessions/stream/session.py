@@ -51,7 +51,9 @@ class StreamSession(SubscriptionSession):
 
     async def open(self, hello: Hello) -> None:
         consumer = validate_part(hello.consumer or "", "consumer")
-        self.subscription = await node.call(self._find_subscription, consumer, hello)
+        self.subscription = await node.coalesced.grouped.call(
+            hello.incarnation, self._find_subscription, consumer, hello
+        )
         self._ownership = OwnershipVerifier(self.subscription, consumer, hello.session_id)
         self._acks = Acknowledgements(self._ownership, push=self.sink.push, send_error=self._reject_ack)
         self.dispatcher = Dispatcher(

@@ -270,7 +270,7 @@ class Socket(Lifetime, AsyncWebsocketConsumer):
 
     async def _verify_timeline(self, hello: Hello) -> None:
         has_topic = "topic" in self.scope["url_route"]["kwargs"]
-        await verify_timeline(self.topic if has_topic else None, hello.observed)
+        await verify_timeline(self.subject, self.topic if has_topic else None, hello.observed)
 
     async def _write_frames(self) -> None:
         while True:

@@ -66,6 +66,18 @@ def test_name_alone_gives_no_built_in_role_or_user(settings: Settings, name: str
     assert not authenticate(token=provider_token(name, groups=[name])).superuser
 
 
+def test_id_token_gives_no_access(settings: Settings) -> None:
+    assert authenticate(token=provider_token(nonce="n")).role  # The API has an audience of its own.
+    settings.SCALABLE_OIDC_CLIENT_ID = AUDIENCE
+    for claim, value in {"typ": "ID", "token_use": "id", "nonce": "n", "at_hash": "h"}.items():
+        with pytest.raises(Unauthenticated, match="is an ID token"):
+            authenticate(token=provider_token(**{claim: value}))
+    # Keycloak's access token, without and with an audience mapper.
+    with pytest.raises(Unauthenticated, match="Audience"):
+        authenticate(token=provider_token(typ="Bearer", aud="account"))
+    assert authenticate(token=provider_token(typ="Bearer", nonce="n", aud=["account", AUDIENCE])).role
+
+
 def test_claims_are_configurable(settings: Settings) -> None:
     settings.SCALABLE_TOKEN_ROLE_CLAIM, settings.SCALABLE_OIDC_GROUPS_CLAIM = "app", "realm.roles"
     settings.SCALABLE_OIDC_USER_CLAIM = "email"

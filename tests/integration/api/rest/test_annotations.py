@@ -4,7 +4,7 @@ from typing import Any
 
 from scalable.domain.autoscale.policy import Schedule
 from scalable.metadata.clock import database_now, milliseconds
-from scalable.models import Topic
+from scalable.models import Operation, Topic
 from scalable.services import audit
 from tests.support.rest.client import NAMESPACE, Rest, complete_operation
 from tests.support.scaling import evaluate_at_rate, evaluate_topic
@@ -59,12 +59,18 @@ def test_periods_without_load_data_or_with_a_paused_autoscaler_are_marked(rest: 
     audit.record("schedule.pause", "schedule://autoscale-tick")
     before_ms = milliseconds(database_now())
     outage, pause = annotations(rest)
-    assert (outage["text"], outage["toMs"]) == (
-        "No autoscaling by load: there was no recent load report",
-        recovered_ms,
-    )
+    assert (outage["kind"], outage["toMs"]) == ("LIMITED_AUTOSCALING", recovered_ms)
     assert "paused" in pause["text"]
     assert pause["toMs"] >= before_ms
+
+
+def test_automatic_split_without_load_data_is_not_marked_as_no_autoscaling(rest: Rest) -> None:
+    rest.call("PUT", ORDERS)
+    evaluate_topic(incarnation=Topic.objects.get(name="orders").pk)
+    rest.call("POST", f"{ORDERS}/autoScalePolicy", {"schedules": [ALWAYS]})
+    evaluate_topic(incarnation=Topic.objects.get(name="orders").pk)
+    assert Operation.objects.exists()
+    assert {each["kind"] for each in annotations(rest)} == {"POLICY", "WINDOW", "LIMITED_AUTOSCALING"}
 
 
 def test_windows_cover_a_day_on_which_the_clocks_go_back() -> None:

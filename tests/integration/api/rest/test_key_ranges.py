@@ -13,7 +13,7 @@ from scalable.domain.subscriptions import blocked_keys
 from scalable.domain.subscriptions.key_ranges import message_hash
 from scalable.metadata import topics
 from scalable.metadata.clock import database_now
-from scalable.models import AuditEvent, ConsumerRegistration, Node, TopicStats
+from scalable.models import AuditEvent, ConsumerRegistration, Node, SubscriptionStats, TopicStats
 from scalable.node.cluster_metrics import lag_metrics
 from scalable.services.controller.sessions import V5_PREFIX, report_disconnected
 from scalable.services.decoding import MESSAGE_COUNT_FIELD
@@ -241,6 +241,18 @@ def test_failing_key_is_listed_retried_and_skipped_after_a_split(rest: Rest) -> 
     rest.call("POST", SKIP)
     (key,) = rest.json(BLOCKED)["keys"]
     assert (key["state"], key["attempts"], key["message"]["offset"]) == ("ready", 0, 43)
+
+
+def test_blocked_key_has_no_clear_time_although_other_keys_are_acknowledged(rest: Rest) -> None:
+    block_keys(start(rest), [KEYS[3]])
+    diagnose(rest, at_seconds=0)
+    assert diagnose(rest, at_seconds=10)["cause"] == "failing_message"
+    SubscriptionStats.objects.update(ack_rate=5)
+    for _ in range(2):
+        for path in (f"{ORDERS}/stats/summary", f"{ORDERS}/backlogs?segmentId=0"):
+            (found,) = rest.json(path)["subscriptions"]
+            assert (found["lagging"], found["clearsInSeconds"]) == (True, None)
+        SubscriptionStats.objects.update(failing_keys=0)  # The diagnosis alone is enough.
 
 
 def test_many_failing_keys_are_a_cause_that_needs_no_consumers(

@@ -15,6 +15,8 @@ from scalable.models import Subscription, SubscriptionDelta, Topic, TopicDelta
 from scalable.node import cluster_metrics
 from scalable.services.stats import collector
 from scalable.services.stats.collector import collect_stats, record_traffic
+from scalable.storage.registry import get_storage
+from scalable.storage.types import SegmentKey
 from tests.support.rest.client import NAMESPACE, Rest, complete_operation
 
 ORDERS = f"{NAMESPACE}/orders"
@@ -110,7 +112,7 @@ def test_idle_topics_cost_no_history_and_no_queries_of_their_own(rest: Rest, adv
     advance(8 * 86_400)
     collect_stats()
     assert not TopicDelta.objects.exists()
-    assert set(column(rest.json("/admin/v2/scalable-stats/history")["points"], "activeSegments")) == {5}
+    assert set(column(rest.json("/admin/v2/scalable-stats/history")["points"], "activeSegments")) == {None, 5}
     now_ms = advance(600)
     assert collect_stats() == 0
     record_traffic(traffic={Topic.objects.get(name="a").pk: Traffic(1)}, at_ms=now_ms)
@@ -137,6 +139,37 @@ def test_lag_of_an_idle_backlog_grows_without_new_history(rest: Rest, advance: A
     rest.call("POST", f"{ORDERS}/subscriptions/billing/skip-all")
     collect_stats()
     assert chart() == [0, 20_000, 30_000, 40_000, -lags_ms[0]]
+
+
+def test_history_has_a_gap_while_nothing_was_measured(rest: Rest, advance: Advance) -> None:
+    key = fill(rest, "orders", 3)
+    for seconds in (0, 20):  # A late run leaves no gap.
+        advance(seconds)
+        collect_stats()
+    record_traffic(traffic={key: Traffic(50)}, at_ms=advance(10))  # A node outlives the worker.
+    advance(70)
+    assert column(rest.json(f"{ORDERS}/stats/history")["points"], "msgBacklog") == [3] * 3 + [None] * 8
+    collect_stats()
+    advance(15)
+    found, backlogs = rest.json(f"{ORDERS}/stats/history"), [3] * 3 + [None] * 7 + [3] * 2
+    assert (
+        column(found["points"], "msgBacklog") == found["subscriptions"]["billing"]["msgBacklog"] == backlogs
+    )
+    assert column(found["points"], "msgRateIn") == [0, 0, 0, 5, *[None] * 6, 0, None]
+    assert rest.json("/admin/v2/scalable-stats/history")["points"] == found["points"]
+
+
+def test_job_that_newer_ones_pass_has_no_clear_time(rest: Rest, advance: Advance) -> None:
+    key = fill(rest, "orders", 40, "type=QUEUE")
+    record_traffic(traffic={key: Traffic(39)}, at_ms=advance(0))
+    collect_stats()
+    get_storage().acknowledge_ranges(
+        SegmentKey(key, 0), subscription="billing", generation=None, ranges=[(1, 40)]
+    )
+    advance(20)
+    collect_stats()
+    (billing,) = rest.json("/admin/v2/scalable-subscriptions")["subscriptions"]
+    assert (billing["lagging"], billing["msgAckRate"], billing["clearsInSeconds"]) == (True, 1.95, None)
 
 
 def test_idle_backlogs_take_turns(rest: Rest, advance: Advance, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -207,7 +240,10 @@ def test_past_range_uses_the_finest_retained_steps(rest: Rest, advance: Advance)
     for path in (f"{ORDERS}/stats/history", "/admin/v2/scalable-stats/history"):
         history = rest.json(f"{path}?windowSeconds=120&toMs={incident_ms + 360_000}")
         assert history["stepMs"] == 300_000
-        assert [(each["msgRateIn"], each["msgBacklog"]) for each in history["points"]] == [(10, 40), (0, 40)]
+        assert [(each["msgRateIn"], each["msgBacklog"]) for each in history["points"]] == [
+            (10, 40),
+            (None, None),
+        ]
         assert rest.json(f"{path}?toMs=0")["points"] == []
 
 

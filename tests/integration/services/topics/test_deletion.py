@@ -26,7 +26,8 @@ from scalable.domain.replication import Coverage, GapCause
 from scalable.domain.schemas import Schema, SchemaType
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.pending import PendingKey
-from scalable.metadata import retention, stats, stats_schedule
+from scalable.domain.timelines import LostRange
+from scalable.metadata import losses, retention, stats, stats_schedule
 from scalable.metadata.pending import write_keys
 from scalable.metadata.replication import progress, sources
 from scalable.metadata.replication.links import record_gap
@@ -65,6 +66,7 @@ KEPT = {
     "scalable_peer",
     "scalable_dailyreport",
     "scalable_quotastamp",
+    "scalable_statsgap",
     "scalable_problem",  # The next diagnosis ends a deleted topic's problems.
     "scalable_timelineend",
     "scalable_auditevent",
@@ -125,6 +127,7 @@ def populate(topic: TopicRecord, node_id: Any) -> None:
     consume_as_queue(topic, segment_id=1)
     change_layout(topic)
     record_gap(add_link(topic), GapCause.DROPPED, detail="")
+    losses.write(topic.incarnation, 1, [LostRange(0, 0, 0)])
     report(topic)
     # A day has one report, so each topic gets its own day.
     store_report(

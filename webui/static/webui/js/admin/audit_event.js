@@ -4,6 +4,9 @@ import { codeBlock, facts, format, h, openDialog, pill } from "../kit/index.js";
 
 export const outcomePill = ({ outcome }) => pill(outcome, outcome === "done" ? "success" : "danger");
 
+/** Users can often choose their name at the provider, so the role stays visible. */
+export const actorLabel = ({ actor, actorName }) => (actorName ? `${actorName} (${actor})` : actor);
+
 export function openDetails(event) {
   const state = (title, value) =>
     value !== null &&
@@ -15,7 +18,7 @@ export function openDetails(event) {
       { class: "form" },
       facts({
         Time: format.dateTime(event.atMs),
-        Actor: event.actor,
+        Actor: actorLabel(event),
         "Client address": event.address || "–",
         Target: event.target,
         Outcome: outcomePill(event),

@@ -43,7 +43,10 @@ export const grantButtons = (grant) => [
   }),
 ];
 
-/** Open the grant dialog. A role or scope that is passed cannot be changed. */
+/**
+ * Open the grant dialog. A role or scope that is passed cannot be changed.
+ * @param {{role?: string, scope?: string, actions?: string[]}} [grant]
+ */
 export function openGrant({ role, scope, actions = [] } = {}) {
   const dialog = actionDialog({
     title: "Grant permissions",

@@ -172,6 +172,7 @@ export async function copySettings(source, target) {
 /**
  * Return the scope's own value (null if inherited), the value in effect, and whether that is the server's
  * default.
+ * @param {{name: string, resource: string, choices?: object}} setting @param {object} response
  */
 function readSetting({ name, resource, choices }, response) {
   if (resource === "thresholds") {
@@ -220,6 +221,7 @@ function openEditor(scope, setting, { own, value }) {
   const inherit = scopeLevel(scope) === "topic" ? "Inherit from the namespace" : "Use the server's default";
   const modes = { ...(choices ?? { custom: "Set a value" }), ...(unlimited && { unlimited }), inherit };
 
+  /** @param {Record<string, any>} values */
   function chosen({ mode, [name]: typed }) {
     if (mode === "inherit") return null;
     return mode === "unlimited" ? UNLIMITED : (typed ?? mode);
@@ -254,6 +256,10 @@ function openEditor(scope, setting, { own, value }) {
   });
 }
 
+/**
+ * @param {string} scope @param {{name: string, resource: string, disabled?: any}} setting
+ * @param {any} value
+ */
 function toRequest(scope, { name, resource, disabled }, value) {
   const path = scopePath(scope, resource);
   // Deleting a shared resource would remove all its settings.

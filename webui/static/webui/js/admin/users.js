@@ -18,7 +18,7 @@ import {
 import { openGrant } from "./grants.js";
 import { KEEP_ISSUED_FIELD } from "./tokens.js";
 
-const SHOWN_GROUPS = 3;
+const SHOWN_NAMES = 3;
 const PASSWORD_FIELD = {
   name: "password",
   label: "Password",
@@ -78,16 +78,23 @@ export function showUsers(element) {
   });
 }
 
-function accessCell({ superuser, role, groups }) {
-  if (groups.length)
-    return h(
-      "a",
-      { href: pageUrl("access", { tab: "mappings" }), title: groups.join(", ") },
-      `In ${groups.slice(0, SHOWN_GROUPS).join(", ")}${groups.length > SHOWN_GROUPS ? ", …" : ""}`,
+const abbreviate = (names) => names.slice(0, SHOWN_NAMES).join(", ") + (names[SHOWN_NAMES] ? ", …" : "");
+
+function accessCell({ superuser, role, groups, mappedRoles }) {
+  const mapped = (label, names) =>
+    names.length > 0 &&
+    h(
+      "p",
+      { class: "small", title: names.join(", ") },
+      h("a", { href: pageUrl("access", { tab: "mappings" }) }, `${label} ${abbreviate(names)}`),
     );
-  return superuser
-    ? pill("Superuser", "warning")
-    : h("a", { href: pageUrl("access", { tab: "grants", search: role }) }, "View grants");
+  return [
+    superuser
+      ? pill("Superuser", "warning")
+      : h("a", { href: pageUrl("access", { tab: "grants", search: role }) }, "View grants"),
+    mapped("In", groups),
+    mapped("Roles:", mappedRoles),
+  ];
 }
 
 function userMenu(user) {

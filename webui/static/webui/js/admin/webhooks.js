@@ -11,6 +11,7 @@ export const KINDS = {
   autoscaling: "Invalid policies",
   transaction: "Blocking transactions",
   dead_letters: "Dead letters",
+  loss: "Lost messages",
   quota: "Quotas",
   replication: "Replication",
   migration: "Migrations",

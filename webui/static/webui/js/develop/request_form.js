@@ -85,6 +85,7 @@ export function requestForm({ method, path, parameters = [], requestBody }, sche
   ];
 }
 
+/** @returns {import("../kit/fields.js").Field} */
 function parameterField({ name, in: location, description, schema: reference }, schemas) {
   const schema = resolve(reference, schemas);
   const field = {

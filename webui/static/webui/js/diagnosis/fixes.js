@@ -13,6 +13,7 @@ const change = (label, scope, onclick) =>
 
 const FIXES = {
   lag: lagFixes,
+  loss: ({ topic }) => change("Acknowledge…", topic, () => openAcknowledgeLoss(topic)),
   overload: (problem) => [
     link("Simulate a policy", topicUrl(problem.topic, "autoscaling", { action: "simulate" })),
     overloadFix(problem),
@@ -65,6 +66,18 @@ export function openAbortTransaction({ transactionId, owner }) {
     request: () => ({ method: "POST", path: api.path("transactions", transactionId, "abort") }),
     cli: () => ["transactions", "abort", transactionId],
     successMessage: "Aborted the transaction.",
+  });
+}
+
+function openAcknowledgeLoss(topic) {
+  actionDialog({
+    title: "Acknowledge lost messages",
+    submitLabel: "Acknowledge",
+    description:
+      "This ends the problem and its alert, but restores nothing. The audit log keeps the offsets.",
+    request: () => ({ method: "POST", path: api.path("scalable", topic, "acknowledgeLoss") }),
+    cli: () => ["topics", "acknowledge-loss", topic],
+    successMessage: "Acknowledged the loss.",
   });
 }
 

@@ -7,6 +7,7 @@ import { lagNote } from "./lag.js";
 
 const LABELS = {
   service: "Service unhealthy",
+  loss: "Messages lost",
   quota: "Quota",
   transaction: "Blocked",
   autoscaling: "Invalid policy",
@@ -29,6 +30,7 @@ export function statusPill({ status, problem }) {
 
 /**
  * Show a problem with the buttons that fix it.
+ * @param {object} problem
  * @param {{showResource?: boolean, note?: any}} options `note` follows the fix.
  */
 export function problemBanner(problem, { showResource = false, note } = {}) {

@@ -16,6 +16,7 @@ export const ANNOTATION_KINDS = {
   POLICY: { label: "Policy change", color: "text", shape: "square" },
   WINDOW: { label: "Scaling window", color: "success", shape: "band" },
   NO_AUTOSCALING: { label: "No autoscaling", color: "warning", shape: "hatched" },
+  LIMITED_AUTOSCALING: { label: "Limited autoscaling", color: "muted", shape: "hatched" },
 };
 
 /** Dispatches "change" when `items` is replaced. */

@@ -28,20 +28,26 @@ export function color(token, opacity = 1) {
   return `rgba(${red}, ${green}, ${blue}, ${opacity})`;
 }
 
-/** A small trend line that starts at zero. Missing values are skipped. */
+/** A small trend line that starts at zero. Missing values leave a gap. */
 export function sparkline(values, tone = "") {
   const known = values.filter(Number.isFinite);
   if (known.length < 2) return null;
   const max = Math.max(...known) || 1;
-  const points = known
-    .map((value, index) => `${(index / (known.length - 1)) * 78},${31 - (value / max) * 29}`)
-    .join(" ");
+  const stepPx = 78 / values.findLastIndex(Number.isFinite);
+  let [line, area] = ["", ""];
+  for (const [index, value] of values.entries()) {
+    if (!Number.isFinite(value)) continue;
+    const [x, y] = [index * stepPx, 31 - (value / max) * 29];
+    const [isFirst, isLast] = [index - 1, index + 1].map((other) => !Number.isFinite(values[other]));
+    line += `${isFirst ? "M" : "L"}${x},${y}`;
+    area += `${isFirst ? `M${x},32` : ""}L${x},${y}${isLast ? "V32z" : ""}`;
+  }
   return svg(
     "svg",
     { class: `sparkline ${tone}`, viewBox: "0 0 78 32", preserveAspectRatio: "none", "aria-hidden": true },
-    svg("polygon", { points: `0,32 ${points} 78,32`, fill: "currentColor", opacity: 0.1 }),
-    svg("polyline", {
-      points,
+    svg("path", { d: area, fill: "currentColor", opacity: 0.1 }),
+    svg("path", {
+      d: line,
       fill: "none",
       stroke: "currentColor",
       "stroke-width": 1.6,

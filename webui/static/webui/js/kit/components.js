@@ -146,7 +146,7 @@ export function codeBlock(text, label = "code", content = text) {
 /** Like `codeBlock`, with syntax highlighting. */
 export const codeSample = (code, label) => codeBlock(code, label, highlight(code));
 
-/** @param {{tone?: string, title?: any, text: any, actions?: any}} options */
+/** @param {{tone?: string, title?: any, text?: any, actions?: any}} options */
 export function banner({ tone = "accent", title, text, actions }) {
   return h(
     "div",

@@ -1,14 +1,17 @@
 /**
- * Form fields.
- * Options that are not listed here become attributes, such as `required`, `min` and `placeholder`.
+ * Form fields. An `Attribute` is passed on to the control.
  *
- * @typedef {object} Field
+ * @typedef {FieldOptions & Partial<Record<Attribute, any>>} Field
+ * @typedef {"accept"|"autocomplete"|"inputmode"|"max"|"maxlength"|"min"|"onchange"|"oninput"|"pattern"
+ *   |"placeholder"|"readonly"|"required"|"rows"|"step"|"title"|`data-${string}`} Attribute
+ *
+ * @typedef {object} FieldOptions
  * @property {string} name Use the API's name, so that server errors appear beside the field.
  * @property {any} label Text or nodes.
  * @property {string} [type] An input type, "textarea", "select" or "checkboxes".
  *   An empty number has the value null.
  * @property {any} [value] The initial value. An array for "checkboxes".
- * @property {string} [help]
+ * @property {any} [help] Text or nodes.
  * @property {string} [group] The heading of the fieldset that contains the field.
  * @property {Record<string, string>} [options] Values and labels for "select" and "checkboxes".
  * @property {string[]} [suggestions] Completions for a text input.

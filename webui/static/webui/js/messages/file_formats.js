@@ -36,7 +36,9 @@ export async function readKeyFields(file, fileFormat) {
       : [];
   };
   const { value: first } = await readRecords(file, fileFormat).next();
-  return paths(first?.fields, []).filter(Boolean).slice(0, MAX_KEY_FIELDS);
+  return paths(first ? first.fields : undefined, [])
+    .filter(Boolean)
+    .slice(0, MAX_KEY_FIELDS);
 }
 
 function findKey(line, fields, keyField) {

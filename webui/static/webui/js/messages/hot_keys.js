@@ -37,7 +37,7 @@ async function load(segmentId, known) {
   );
   samples.set(segmentId, { ...result, requestedAtMs: Date.now() });
   for (const element of document.querySelectorAll(`[data-hot-keys="${segmentId}"]`))
-    render(element, VIEWS[element.dataset.view](result));
+    render(element, VIEWS[element.getAttribute("data-view")](result));
 }
 
 const keyLink = (key) =>

@@ -12,6 +12,7 @@ function reportStored({ messageIds: [{ segmentId, offset }] }) {
   toast(`Stored in segment ${segmentId} at offset ${offset}.`);
 }
 
+/** @param {{key?: string, type?: string, value?: string}} [message] */
 const contentFields = ({ key, type, value } = {}) => [
   {
     name: "key",

@@ -23,7 +23,9 @@ export class Scan {
    * @param {(scan: Scan) => void} options.onChange
    */
   constructor({ read, wanted, cursor = null, onChange }) {
-    Object.assign(this, { wanted, cursor, firstCursor: cursor });
+    this.wanted = wanted;
+    this.cursor = cursor;
+    this.firstCursor = cursor;
     this.#read = read;
     this.#onChange = onChange;
   }

@@ -1,6 +1,6 @@
 /** The audit log, with filters and the details of each event. */
 
-import { openDetails, outcomePill } from "../admin/audit_event.js";
+import { actorLabel, openDetails, outcomePill } from "../admin/audit_event.js";
 import {
   api,
   bindFilters,
@@ -43,7 +43,7 @@ const filterColumn = (label, name, content = (event) => event[name]) => ({
 
 const columns = [
   { label: "Time", cell: (event) => h("span", { class: "muted nowrap" }, format.dateTime(event.atMs)) },
-  filterColumn("Actor", "actor"),
+  filterColumn("Actor", "actor", actorLabel),
   filterColumn("Action", "action", (event) => h("b", {}, event.action)),
   filterColumn("Target", "target"),
   filterColumn("Outcome", "outcome", outcomePill),

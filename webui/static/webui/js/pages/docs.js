@@ -150,7 +150,8 @@ function show(specification) {
   params.subscribe(["operation"], showEndpoint);
   showIndex();
   showEndpoint();
-  byId("endpoints").scrollTop = byId("endpoints").querySelector("[aria-current]")?.offsetTop ?? 0;
+  byId("endpoints").scrollTop =
+    /** @type {?HTMLElement} */ (byId("endpoints").querySelector("[aria-current]"))?.offsetTop ?? 0;
 }
 
 bindFilters(byId("filters"));

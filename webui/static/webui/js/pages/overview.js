@@ -51,7 +51,7 @@ function show() {
 
 /** Show the first few rows of a list, and link to the rest. */
 function ranking(element, resource, sort, options) {
-  byId(`all-${resource}`).href = pageUrl(resource, { namespace, sort: `-${sort}` });
+  byId(`all-${resource}`).setAttribute("href", pageUrl(resource, { namespace, sort: `-${sort}` }));
   const load = async () => ({
     rows: (await api.get(`scalable-${resource}`, { namespace, sort, descending: true, limit: TOP_COUNT }))[
       resource
@@ -64,7 +64,7 @@ render(byId("actions"), createTopicButton());
 if (!can("lookup")) showNoAccess();
 mountAttention(byId("attention"));
 mountRecentScaling(byId("recent-scaling"));
-byId("all-operations").href = pageUrl("operations", { namespace });
+byId("all-operations").setAttribute("href", pageUrl("operations", { namespace }));
 poll({
   element: byId("totals"),
   load: () => api.get("scalable-stats", { namespace }),

@@ -87,8 +87,8 @@ function show(latest) {
   // Setting the value would interrupt a user who is typing a date.
   if (document.activeElement !== byId("day")) Object.assign(byId("day"), { value: day, max: today });
   shown = latest;
-  byId("previous-day").disabled = false;
-  byId("next-day").disabled = day >= today;
+  byId("previous-day").toggleAttribute("disabled", false);
+  byId("next-day").toggleAttribute("disabled", day >= today);
   byId("report").hidden = !topic;
   byId("no-report").hidden = Boolean(topic);
   byId("trend-card").hidden = reports.length === 0;
@@ -119,7 +119,8 @@ const mountTable = () =>
     empty: () => emptyState({ title: "No topics" }),
   });
 
-byId("day").onchange = ({ target }) => target.validity.valid && selectDay(target.value);
+const dayInput = /** @type {HTMLInputElement} */ (byId("day"));
+dayInput.onchange = () => dayInput.validity.valid && selectDay(dayInput.value);
 byId("previous-day").onclick = () => selectDay(addDays(shown.day, -1));
 byId("next-day").onclick = () => selectDay(addDays(shown.day, 1));
 poll({ element: byId("reports"), load, show, dependsOn: ["day", "topic", "range"], intervalMs: INTERVAL_MS });

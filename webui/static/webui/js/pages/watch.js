@@ -28,7 +28,7 @@ const MAX_SUGGESTIONS = 20;
 const MAX_NAMED_SEGMENTS = 6;
 const TONES = { snapshot: "accent", delta: "success", error: "danger", topic_deleted: "danger" };
 
-const form = byId("choose-topic");
+const form = /** @type {HTMLFormElement} */ (byId("choose-topic"));
 const field = createField({
   name: "topic",
   label: "Topic",
@@ -52,7 +52,7 @@ function parseTopic(text) {
 }
 
 async function suggest() {
-  const input = form.elements.topic;
+  const input = form.topic;
   const query = {
     namespace: config.namespace,
     search: input.value.split("/").at(-1),
@@ -199,7 +199,7 @@ params.subscribe(["frames"], show);
 live.addEventListener("refresh", show);
 if (params.get("topic")) form.requestSubmit();
 const [firstTopic] = await suggest();
-if (firstTopic && !form.elements.topic.value) {
-  form.elements.topic.value = firstTopic;
+if (firstTopic && !form.topic.value) {
+  form.topic.value = firstTopic;
   form.requestSubmit();
 }

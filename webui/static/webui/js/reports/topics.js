@@ -124,7 +124,8 @@ function topicFacts(topic) {
       "Peak rate": format.rate(topic.peakRate),
       "Splits at": `${format.rate(topic.splitThresholds.msgRateIn)} per segment`,
       Segments: between(format.number(topic.fewestSegments), format.number(topic.mostSegments)),
-      "Busiest segment": topic.skew ? `${format.number(topic.skew)}× the mean` : "–",
+      "Busiest segment": `Up to ${format.percent(topic.peakLoad)} of its threshold`,
+      Imbalance: topic.skew ? `${format.number(topic.skew)}× the mean` : "Not measured",
       "Time with traffic": formatMinutes(topic.minutes),
       "Time overloaded": formatMinutes(topic.overloadedMinutes),
       "Segment-hours": `${format.number(topic.segmentHours)} of ${format.number(topic.segmentHours + topic.savedHours)} at peak size`,
@@ -154,7 +155,10 @@ export function mountTopic() {
       (_, step) => fromMs + step * stepMs,
     );
     // A sealed segment's minute reaches the history before the others', which would look like a drop.
-    if (times.length > 2 && createdAtMs - toMs < HISTORY_DELAY_MS) times.pop();
+    // That minute stays if it has the peak which the report names.
+    const peak = topic.points.toSorted((a, b) => b.peakLoad - a.peakLoad)[0];
+    if (times.length > 2 && createdAtMs - toMs < HISTORY_DELAY_MS && peak?.atMs !== times.at(-1)) times.pop();
+    /** @returns {import("../kit/charts.js").Series["points"]} */
     const line = (name) => times.map((atMs) => [atMs, byTime.get(atMs)?.[name] ?? null]);
     const zoom = timeRange();
     const range = zoom.isFixed ? zoom : { fromMs, toMs: Math.max(times.at(-1), fromMs + stepMs) };

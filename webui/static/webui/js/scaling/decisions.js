@@ -58,6 +58,9 @@ function openDecision({ atMs, explanation }) {
  * Mount a table of the decisions of the page's topic or namespace. Other options are those of `remoteTable`.
  * `criteria()` returns the search parameters.
  * `editField(name)` opens a policy field without leaving the page.
+ * @param {Element} element
+ * @param {Omit<import("../kit/table.js").TableOptions, "columns"|"key">
+ *   & {criteria: () => object, editField?: (name: string) => void, timeLabel?: string}} options
  */
 export function decisionTable(element, { criteria, editField, timeLabel = "Time", ...options }) {
   function actions(decision) {

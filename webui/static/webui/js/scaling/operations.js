@@ -44,6 +44,11 @@ function statusPill({ outcome, phase, attempts, error }) {
   return pill(attempts === 0 ? TIMINGS.PLANNED : TIMINGS.COMMITTED, "accent");
 }
 
+/**
+ * @param {object} operation @param {string} label
+ * @param {Partial<import("../kit/forms.js").Action> & {consequence: string, headers?: Record<string, string>,
+ *   cliOptions?: string[], disabledReason?: string}} action
+ */
 function actionButton(
   operation,
   label,
@@ -129,7 +134,10 @@ export function openOperation(operationId) {
   });
 }
 
-/** Fill the scaling/operations.html card with the operations of the page's topic or namespace. */
+/**
+ * Fill the scaling/operations.html card with the operations of the page's topic or namespace.
+ * @param {{pageSize?: number}} [options]
+ */
 export function mountOperations({ pageSize } = {}) {
   const filters = bindFilters(byId("operation-filters"));
   const columns = [

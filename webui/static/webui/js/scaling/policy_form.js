@@ -29,7 +29,7 @@ const REFRESH_INTERVAL_MS = 10_000;
 /**
  * Mount the form.
  * `onPreview` receives `{saved, override, ...preview}` after each validation, or null if that failed.
- * @param {Element} element @param {PolicyTarget} target
+ * @param {Element} element @param {PolicyTarget} target @param {(draft: ?object) => void} [onPreview]
  * @returns {{focus: (name: string) => Promise<void>, propose: (changes: string[][]) => Promise<void>}}
  */
 export function mountPolicyForm(element, target, onPreview = () => {}) {
@@ -74,6 +74,7 @@ export function mountPolicyForm(element, target, onPreview = () => {}) {
       }),
     ),
   );
+  /** @type {PromiseWithResolvers<void>} */
   const loaded = Promise.withResolvers();
   const load = async () => (await api.get(target.path)) ?? {};
   let saved = {};
@@ -120,6 +121,7 @@ export function mountPolicyForm(element, target, onPreview = () => {}) {
       const set = names.filter((name) => name in override).length;
       render(count, set > 0 && `${set} set`);
     }
+    /** @type {{policy?: object, error?: Error}} */
     const { error, ...preview } = await target.preview(override).catch((error) => ({ error }));
     const draft = error ? null : { saved, override, ...preview };
     if (validation !== latestValidation) return draft;

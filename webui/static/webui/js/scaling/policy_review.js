@@ -9,6 +9,8 @@ export const changedFields = (before, after) =>
 /**
  * Compare the draft with the `current` effective policy, including the fields that change through the
  * profile.
+ * @param {import("./policy_form.js").PolicyTarget} target
+ * @param {{saved: object, override: object, policy?: object}} draft @param {object} current
  */
 export function reviewPolicy({ name, path }, { saved, override, policy: proposed }, current) {
   const changed = new Set([

@@ -23,6 +23,7 @@ export function mountRecentScaling(element) {
     const latest = [...Map.groupBy(operations, topicName).values()]
       .slice(0, MAX_TOPICS)
       .map(([first]) => first);
+    /** @returns {Promise<[operationId: any, lineage: any]>} */
     const entry = async (operation) => [
       operation.operationId,
       lineages.get(operation.operationId) ?? (await loadLineage(operation)),

@@ -59,7 +59,8 @@ export function schedulesField() {
       "div",
       { class: "policy-fields schedule" },
       Object.entries(INPUTS).map(
-        ([key, options]) => createField({ ...options, value: schedule[key], "data-property": key }).element,
+        ([key, options]) =>
+          createField({ ...options, name: undefined, value: schedule[key], "data-property": key }).element,
       ),
       button("Remove schedule", {
         variant: "quiet",
@@ -96,6 +97,7 @@ export function schedulesField() {
     element: control,
     control,
     parse: JSON.parse,
+    /** @param {import("../kit/api.js").ApiError} error */
     matches: ({ fields = {} }) =>
       fields.field === "schedules" || fields.violations?.some((text) => text.startsWith("schedules")),
     showInherited: (text) => render(inherited, control.value === "" && `Inherited: ${text}`),

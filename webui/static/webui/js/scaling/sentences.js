@@ -34,7 +34,7 @@ const FIELDS = {
  * Describe a decision's `explanation`.
  * `text` gives the cause, `brief` its main sentence, and `notes` everything else.
  * @returns {{title: string, text: string, brief: string, notes: string[], icon: string,
- *   tone?: string, field?: string}}
+ *   tone: string, field?: string}}
  */
 export function describeDecision(decision) {
   const { title, reasons, notes, guard, untilMs } = decision.summary;

@@ -5,7 +5,7 @@ import { api, config, format, h, poll, render } from "../kit/index.js";
 
 const REFRESH_INTERVAL_MS = 30_000;
 const BADGES = {
-  Topics: { kinds: ["quota", "migration", "dead_letters"], word: "to check", size: "topicCount" },
+  Topics: { kinds: ["loss", "quota", "migration", "dead_letters"], word: "to check", size: "topicCount" },
   Subscriptions: { kinds: ["lag"], word: "lagging", size: "subscriptionCount" },
   Transactions: { kinds: ["transaction"], word: "blocking" },
   Autoscaler: { kinds: ["overload", "autoscaling"], word: "blocked" },

@@ -7,7 +7,7 @@ const endMs = Date.now() + Number(notice.dataset.seconds) * 1000;
 
 function tick() {
   const seconds = Math.ceil((endMs - Date.now()) / 1000);
-  document.getElementById("enter").disabled = seconds > 0;
+  document.getElementById("enter").toggleAttribute("disabled", seconds > 0);
   if (seconds > 0) {
     document.getElementById("left").textContent = count(seconds, "second");
     setTimeout(tick, 1000);

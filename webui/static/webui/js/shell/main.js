@@ -21,13 +21,13 @@ function showLiveStatus() {
   Object.assign(byId("live"), { hidden: !text, className: text ? `pill ${tone}` : "" });
   byId("live").dataset.status = live.status ?? "";
   render(byId("live"), h("span", { class: "dot" }), text);
-  byId("pause").ariaPressed = live.paused;
+  byId("pause").ariaPressed = String(live.paused);
 }
 
 mountTimeRange();
 
 // On a phone, the tabs scroll sideways.
-const currentTab = document.querySelector(".tabs [aria-current]");
+const currentTab = /** @type {?HTMLElement} */ (document.querySelector(".tabs [aria-current]"));
 if (currentTab) {
   const tabs = currentTab.parentElement;
   const centre = () =>

@@ -21,7 +21,7 @@ import {
 const ZOOM_FACTOR = 2;
 
 export function mountTimeRange() {
-  const select = byId("time-range");
+  const select = /** @type {HTMLSelectElement} */ (byId("time-range"));
   select?.addEventListener("change", () => params.set({ range: select.value }));
   byId("choose-range")?.addEventListener("click", openRangeDialog);
   function show() {
@@ -39,13 +39,15 @@ export function mountTimeRange() {
 }
 
 function updateLinks() {
-  for (const link of document.querySelectorAll("a[data-page]")) {
+  for (const link of /** @type {NodeListOf<HTMLAnchorElement>} */ (
+    document.querySelectorAll("a[data-page]")
+  )) {
     const url = new URL(link.href);
     for (const name of ["range", "tz"]) {
       if (params.get(name)) url.searchParams.set(name, params.get(name));
       else url.searchParams.delete(name);
     }
-    link.href = url;
+    link.href = url.href;
   }
 }
 

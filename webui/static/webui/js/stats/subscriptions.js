@@ -24,14 +24,16 @@ function readers({ job, consumerCount }) {
 
 function clearsIn({ lagging, clearsInSeconds }) {
   if (!lagging) return "–";
-  return clearsInSeconds === null ? "Not shrinking" : `about ${format.duration(clearsInSeconds * 1000)}`;
+  return clearsInSeconds === null ? "No estimate" : `about ${format.duration(clearsInSeconds * 1000)}`;
 }
 
 function status(row) {
   if (row.problem) return statusPill(row);
   if (row.msgBacklog === null) return pill("Not measured yet");
   if (row.lagMs === null) return pill("Lag unknown");
-  if (row.consumerCount > 0 || row.job?.running) return statusPill(row) ?? pill("Keeping up", "success");
+  // A lag becomes a problem only once its cause is known.
+  const progress = row.lagging ? pill("Lagging", "warning") : pill("Keeping up", "success");
+  if (row.consumerCount > 0 || row.job?.running) return statusPill(row) ?? progress;
   return statusPill(row) ?? pill(row.job ? "Job stopped" : "No consumers");
 }
 
@@ -57,9 +59,12 @@ export const subscriptionColumns = {
   type: { label: "Type", cell: typeLabel },
   consumers: { label: "Consumers", numeric: true, cell: readers },
   suggested: {
-    label: "Needed",
+    label: "Suggested",
     numeric: true,
-    cell: (row) => (row.job && row.consumerCount === 0 ? "–" : format.number(row.suggestedConsumers)),
+    cell: (row) =>
+      row.lagMs === null || (row.job && row.consumerCount === 0)
+        ? "–"
+        : format.number(row.suggestedConsumers),
   },
   rate: {
     label: "Acknowledged",

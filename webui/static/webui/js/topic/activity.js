@@ -1,6 +1,6 @@
 /** A topic's activity tab: its operations and audit events. */
 
-import { openDetails, outcomePill } from "../admin/audit_event.js";
+import { actorLabel, openDetails, outcomePill } from "../admin/audit_event.js";
 import {
   api,
   button,
@@ -21,7 +21,7 @@ const PAGE_SIZE = 10;
 const columns = [
   { label: "Action", cell: (event) => h("b", {}, event.action) },
   { label: "Target", cell: (event) => event.target.replace("topic://", "") },
-  { label: "Actor", cell: (event) => event.actor },
+  { label: "Actor", cell: actorLabel },
   { label: "Outcome", cell: outcomePill },
   { label: "Time", numeric: true, cell: (event) => timestamp(event.atMs) },
   {

@@ -85,7 +85,7 @@ decorate(
   (page) => `${page.subscriptions.length}${page.nextOffset ? "+" : ""}`,
 );
 
-const currentTab = document.querySelector(".tabs [aria-current]");
+const currentTab = /** @type {?HTMLElement} */ (document.querySelector(".tabs [aria-current]"));
 currentTab.parentElement.scrollLeft = currentTab.offsetLeft - innerWidth / 2;
 
 topic.subscribe((state) => {

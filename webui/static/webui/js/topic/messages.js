@@ -39,7 +39,7 @@ const TAIL_INTERVAL_MS = 1000;
 // A page stays still while the user reads it.
 const BROWSE_INTERVAL_MS = 24 * 3_600_000;
 
-const form = byId("filters");
+const form = /** @type {HTMLFormElement} */ (byId("filters"));
 const filterNames = [...bindFilters(form), ...["from", "to"].map(bindTime)];
 const noFilters = Object.fromEntries(filterNames.map((name) => [name, null]));
 const mode = () => Object.keys(MODES).find((name) => name === params.get("mode")) ?? "newest";
@@ -88,7 +88,7 @@ const table = localTable(byId("messages"), {
  * Show a parameter in the chosen zone. The URL holds milliseconds, so that a shared link works in any time zone.
  */
 function bindTime(name) {
-  const input = byId(name);
+  const input = /** @type {HTMLInputElement} */ (byId(name));
   function show() {
     if (input === document.activeElement) return;
     input.value = format.inputTime(params.integer(name, NaN));
@@ -103,7 +103,7 @@ function bindTime(name) {
 }
 
 function showFilterError() {
-  const invalid = form.querySelector("input:invalid");
+  const invalid = /** @type {?HTMLInputElement} */ (form.querySelector("input:invalid"));
   const isReversed = params.integer("from", 0) >= params.integer("to", Infinity);
   render(
     byId("filter-error"),
@@ -285,7 +285,7 @@ function start() {
   };
   const query = { ...filters, order: mode() === "oldest" ? "oldest" : "newest", count: PAGE_SIZE };
   const isTail = mode() === "tail";
-  Object.assign(form.elements.offset, {
+  Object.assign(form.elements.namedItem("offset"), {
     disabled: segmentId === null,
     title: segmentId === null ? "Enter a segment first." : "",
   });

@@ -132,6 +132,7 @@ export function openCreateSubscription(exists) {
 
 export function subscriptionButtons({ name, type, exclusive }, replication) {
   if (isReserved(name)) return button("Manage replication", { icon: "globe", href: pageUrl("replication") });
+  /** @type {import("../kit/components.js").ButtonOptions} */
   const move = {
     permission: "consume",
     disabledReason: type === "CHECKPOINT" && "The application sets the position of a checkpoint group.",
@@ -305,6 +306,10 @@ function openClear(name) {
   });
 }
 
+/**
+ * @param {string} name @param {string} endpoint
+ * @param {Partial<import("../kit/forms.js").Action> & {title: string, query?: Function}} action
+ */
 function openMove(name, endpoint, { query, ...action }) {
   const request = (values, preview) => ({
     method: "POST",

@@ -10,6 +10,7 @@ const PROBLEM_LIMIT = 20;
 
 /** @param {Promise<import("./dag/view.js").TopologyView>} topology */
 export function mountSummary(topology) {
+  /** @type {object} */
   const data = {};
   const update = (name) => (value) => {
     data[name] = value;
@@ -86,7 +87,7 @@ function largestBacklog({ subscriptions, blockedBy }, history) {
   }
   if (!largest?.msgBacklog) return { note: largest ? "All subscriptions caught up" : "No subscriptions" };
   const trend = history?.subscriptions[largest.name]?.msgBacklog ?? [];
-  const growing = largest.lagging && largest.msgBacklog > trend.at(-3) ? ", growing" : "";
+  const growing = largest.lagging && largest.msgBacklog > (trend.at(-3) ?? Infinity) ? ", growing" : "";
   const note =
     largest.lagMs === null
       ? largest.name

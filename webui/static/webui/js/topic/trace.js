@@ -49,7 +49,7 @@ const STATES = {
   ],
 };
 
-const form = byId("trace-form");
+const form = /** @type {HTMLFormElement} */ (byId("trace-form"));
 const FIELDS = ["key", "subscription", "deadLetterTopic"];
 let polling, scan;
 

@@ -10,7 +10,7 @@
  * @property {Map<number, object>} segments By id. Stays the same object if a delta changes no segment.
  * @property {object[]} active The active segments in hash order.
  * @property {{operations: object[], decision: ?object, loads: object, loadKnown: boolean,
- *   policy: object}} detail
+ *   policy: object, attachment?: object}} detail
  */
 
 import { api, encodeName, pageUrl } from "../kit/index.js";

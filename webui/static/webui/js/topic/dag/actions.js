@@ -184,10 +184,16 @@ function rebucket(segment) {
   });
 }
 
-/** Open a dialog whose request applies only to the epoch that the user has previewed. */
+/**
+ * Open a dialog whose request applies only to the epoch that the user has previewed.
+ * @param {string} verb
+ * @param {Partial<import("../../kit/forms.js").Action>
+ *   & {segment: object, prepare?: Function, change: Function, options: Function}} action
+ */
 function changeLayout(verb, { segment, prepare, change, options, ...action }) {
   let { epoch } = topic.state;
   let wasRejected = false;
+  /** @param {object} values @param {{expectedEpoch: number}|{preview: true}} query */
   const request = (values, query = { expectedEpoch: epoch }) => ({
     method: "POST",
     ...change(values),

@@ -23,6 +23,9 @@ const MAX_PARTITIONS = 8;
 const MAX_GROUPS = 12;
 
 /**
+ * @param {object} lineage
+ * @param {{epoch: number, focus: {start: number, end: number}, selected?: object, maxLeaves: number,
+ *   generations: number, relatives?: number}} view
  * @returns {{nodes: GraphNode[], edges: {from: GraphNode, to: GraphNode}[], columns: number, rows: number}}
  */
 export function layOut(
@@ -47,6 +50,7 @@ export function layOut(
   const nodeBySegment = new Map(leaves.flatMap((node) => node.members.map((member) => [member, node])));
   const targets = (segment) =>
     [...new Set(lineage.children(segment).map((child) => nodeBySegment.get(child)))].filter(Boolean);
+  /** @type {object[]} */
   const ancestors = [];
   const folded = [];
   const partitions = inView.filter(

@@ -233,7 +233,7 @@ function loadPill({ ratio, isUpperBound }, isPeak) {
 
 function describeEstimate({ lagging, clearsInSeconds }) {
   if (!lagging) return null;
-  if (clearsInSeconds === null) return " The subscription is lagging and not catching up.";
+  if (clearsInSeconds === null) return " The subscription is lagging.";
   return ` The subscription catches up in about ${format.duration(clearsInSeconds * 1000)}.`;
 }
 

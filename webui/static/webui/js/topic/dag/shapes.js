@@ -74,6 +74,7 @@ export function drawNode(node, reading, { highlighted, ...attributes }, size = S
   );
 }
 
+/** @param {object} node @param {import("./overlays.js").Reading} reading */
 function describe(node, { value, note, brief, isBlocking }) {
   const { kind, members } = node;
   const name = `Segment ${members[0].segmentId}`;
@@ -91,6 +92,7 @@ function describe(node, { value, note, brief, isBlocking }) {
   return [...parts[kind], isBlocking && "holds up its children"].filter(Boolean).join(", ");
 }
 
+/** @param {object} node @param {import("./overlays.js").Reading} reading */
 function smallContent(node, { brief, isBlocking }, size) {
   if (node.kind === "folded")
     return [
@@ -141,6 +143,7 @@ function wideContent(node, reading, size) {
 
 const baseline = (size) => size.node / 2 + 4;
 
+/** @param {object} node @param {import("./overlays.js").Reading} reading */
 function smallLine({ kind, members }, { isBlocking }, size) {
   const [y, hasRoom] = [baseline(size), size !== SIZES.narrow];
   if (kind === "folded")
@@ -173,7 +176,7 @@ function wideLine(node, reading, size) {
 /** Return a drawing as an SVG document that needs no stylesheet. */
 export function exportSvg(scene, { width, height }, background) {
   function copy(element) {
-    if (!(element instanceof Element)) return element.data;
+    if (!(element instanceof SVGElement)) return element.data;
     const style = getComputedStyle(element);
     const geometry = [...element.attributes].filter(({ name }) =>
       /^(d|dx|x|y|rx|width|height|points)$/.test(name),

@@ -1,0 +1,81 @@
+"""Find the primary among the hosts of a URL, without waiting for those that are silent.
+
+Psycopg tries one host after another, so a silent host adds its timeout to every connection. Here the attempts
+overlap, as in Happy Eyeballs (RFC 8305). See docs/design/deadlines.md.
+"""
+
+import os
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import FIRST_COMPLETED, Future, wait
+from threading import Thread
+from time import monotonic
+from typing import Any, TypeVar
+
+import psycopg
+from psycopg.conninfo import conninfo_attempts
+
+C = TypeVar("C", bound=psycopg.Connection[Any])
+Host = dict[str, Any]
+"""The connection parameters that select one address."""
+
+HEAD_START_SECONDS = 1.0
+"""How long the first host has before the others are tried too."""
+RETRY_SECONDS = 0.5
+
+
+def list_candidates(parameters: Mapping[str, Any], last_primary: Host | None) -> list[Host]:
+    """Return the hosts to try, in order. There are none unless the URL asks for the primary."""
+    wanted = parameters.get("target_session_attrs", os.environ.get("PGTARGETSESSIONATTRS"))
+    if wanted not in {"read-write", "primary"}:
+        return []
+    hosts: list[Host] = [
+        {key: attempt[key] for key in ("host", "hostaddr", "port") if key in attempt}
+        for attempt in conninfo_attempts(parameters)
+    ]
+    if parameters.get("load_balance_hosts") != "random":
+        hosts.sort(key=lambda host: host != last_primary)
+    return hosts
+
+
+def connect_to_any(hosts: Sequence[Host], connect: Callable[..., C]) -> tuple[Host, C]:
+    """Return the first connection that succeeds. Raises OperationalError once each host has failed.
+
+    Until then, the hosts that have refused are asked again, because one may have been promoted.
+    """
+    running = {_start(connect, hosts[0]): 0}
+    errors: dict[int, psycopg.OperationalError] = {}
+    due_at = monotonic() + HEAD_START_SECONDS
+    try:
+        while len(errors) < len(hosts):
+            if not running or monotonic() >= due_at:
+                for index in set(range(len(hosts))) - set(running.values() if running else errors):
+                    running[_start(connect, hosts[index])] = index
+                due_at = monotonic() + RETRY_SECONDS
+            for attempt in wait(running, due_at - monotonic(), FIRST_COMPLETED).done:
+                index = running.pop(attempt)
+                try:
+                    return hosts[index], attempt.result()
+                except psycopg.OperationalError as error:
+                    errors[index] = error
+    finally:
+        for attempt in running:
+            attempt.add_done_callback(_discard)
+    reasons = (f"{host.get('host')}: {errors[index]}" for index, host in enumerate(hosts))
+    raise psycopg.OperationalError("\n- ".join(["No database host accepts writes.", *reasons]))
+
+
+def _start(connect: Callable[..., C], host: Host) -> Future[C]:
+    def run() -> None:
+        try:
+            attempt.set_result(connect(**host))
+        except Exception as error:
+            attempt.set_exception(error)
+
+    attempt: Future[C] = Future()
+    Thread(target=run, name="database login", daemon=True).start()  # An executor would delay the exit.
+    return attempt
+
+
+def _discard(attempt: Future[C]) -> None:
+    if attempt.exception() is None:
+        attempt.result().close()

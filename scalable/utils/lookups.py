@@ -1,0 +1,134 @@
+"""Let many calls of ordinary services share their statements. See docs/design/controller.md.
+
+`run_group` runs each call until it reaches a `look_up` that has no answer yet. It then executes each distinct
+statement once, joined to the parameters of all the calls that wait for it, and starts those calls again.
+A call that needs any other statement is handed back, so a group cannot repeat a write or wait for a row lock.
+"""
+
+import re
+import threading
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import lru_cache
+from itertools import count
+from typing import Generic, NamedTuple, NoReturn, TypeVar
+from uuid import UUID
+
+import msgspec
+from django.db import DEFAULT_DB_ALIAS, connections
+
+from scalable.utils import prepared
+from scalable.utils.prepared import Row, Values
+
+T = TypeVar("T")
+
+_SQL_TYPES: Mapping[type, str] = {int: "bigint", float: "float8", str: "text", UUID: "uuid"}
+_PLACEHOLDER = re.compile(r"%(?:\((\w+)\))?s")
+
+
+class Returned(NamedTuple, Generic[T]):
+    value: T
+
+
+class _Unanswered(BaseException):
+    """Interrupts a call at a lookup. No service may catch it, so it is not an Exception."""
+
+
+class _HandedBack(BaseException):
+    """Interrupts a call that must run alone."""
+
+
+class _Group(threading.local):
+    answers: dict[tuple[str, bytes], list[Row]] | None = None
+    """The running call's rows, by statement and encoded parameters."""
+
+
+_group = _Group()
+
+
+def is_grouped() -> bool:
+    return _group.answers is not None
+
+
+def look_up(statement: str, values: Values) -> list[Row]:
+    """Like `prepared.execute`, for a SELECT that never waits for a row lock."""
+    if _group.answers is None or connections[DEFAULT_DB_ALIAS].in_atomic_block:
+        return prepared.execute(statement, values)
+    pairs = values.items() if isinstance(values, Mapping) else enumerate(values)
+    row = {f"p_{name}": value for name, value in pairs}
+    encoded = msgspec.json.encode(row)
+    if (rows := _group.answers.get((statement, encoded))) is None:
+        columns = ", ".join(f"{name} {_find_type(value)}" for name, value in row.items())
+        raise _Unanswered(statement, columns, encoded)
+    return rows
+
+
+def look_up_together(*queries: tuple[str, Sequence[object]]) -> Sequence[list[Row]]:
+    """Run lookups with positional parameters in one round trip and snapshot. Return the rows of each."""
+    columns = prepared.as_columns(*(statement for statement, _ in queries))
+    return look_up(f"SELECT {columns}", [value for _, values in queries for value in values])[0]
+
+
+def run_group(calls: Sequence[Callable[[], T]]) -> list[Returned[T] | Exception | None]:
+    """Return each call's result or error, or None if it must run alone. Raises Django's database errors.
+
+    A call runs several times, so it must have no effect outside the database before its last statement.
+    """
+    connection = connections[DEFAULT_DB_ALIAS]
+    connection.ensure_connection()
+    outcomes: list[Returned[T] | Exception | None] = [None] * len(calls)
+    # Each call has its own answers, so that none is older than the call's previous one.
+    answers: list[dict[tuple[str, bytes], list[Row]]] = [{} for _ in calls]
+    ready = list(range(len(calls)))
+    while ready:
+        waiting: dict[tuple[str, str], dict[int, bytes]] = defaultdict(dict)
+        with connection.execute_wrapper(_hand_back):
+            for index in ready:
+                _group.answers = answers[index]
+                try:
+                    outcomes[index] = Returned(calls[index]())
+                except _Unanswered as lookup:
+                    statement, columns, encoded = lookup.args
+                    waiting[statement, columns][index] = encoded
+                except _HandedBack:
+                    pass
+                except Exception as error:
+                    outcomes[index] = error
+                finally:
+                    _group.answers = None
+        for (statement, columns), parameters in waiting.items():
+            for index, rows in _execute(statement, columns, parameters):
+                answers[index][statement, parameters[index]] = rows
+        ready = [index for parameters in waiting.values() for index in parameters]
+    return outcomes
+
+
+def _hand_back(*_: object) -> NoReturn:
+    raise _HandedBack
+
+
+def _find_type(value: object) -> str:
+    if isinstance(value, list) and value:
+        return f"{_find_type(value[0])}[]"
+    return _SQL_TYPES.get(type(value)) or _hand_back()
+
+
+def _execute(
+    statement: str, columns: str, parameters: Mapping[int, bytes]
+) -> Iterator[tuple[int, list[Row]]]:
+    table, indexes = f"[{b','.join(parameters.values()).decode()}]", list(parameters)
+    for number, rows in prepared.execute(_for_each_row(statement, columns), [table]):
+        yield indexes[number - 1], rows
+
+
+@lru_cache(maxsize=256)
+def _for_each_row(statement: str, columns: str) -> str:
+    """Turn a statement into a subquery that takes its parameters from each row of a JSON array."""
+    positions = count()
+    subquery = _PLACEHOLDER.sub(lambda found: f"lookup.p_{found[1] or next(positions)}", statement)
+    # The planner expects ten rows from `unnest`. The hundred of `json_to_recordset` could switch on its JIT.
+    return f"""
+SELECT lookup_number, {prepared.as_columns(subquery)}
+  FROM unnest(ARRAY(SELECT json_array_elements(%s::json))) WITH ORDINALITY AS e (lookup_row, lookup_number),
+       json_to_record(lookup_row) AS lookup ({columns})
+"""
