@@ -7,8 +7,9 @@ This only works if a retry sees the same rows in the same order. `by_key` fixes 
 of cluster size, and is required for streams and for batches that set `producer`. A shuffle does not
 preserve order, so each task sorts its rows: by the `orderBy` columns, then by the rest.
 
-A batch that sets `producer` could be given other rows the next time. Its sequence ids therefore start at a
-digest of the rows, so that the last stored id tells whether they are the same.
+A repeated write could be given other rows. Its sequence ids therefore start at a digest of the rows, so that
+the last stored id tells whether they are the same. If not, a batch fails. A stream must get past the epoch,
+so it stores all of the new rows.
 
 An abort does not free sequence ids. A transactional write therefore derives them from the attempt number
 instead of the epoch.
@@ -19,6 +20,7 @@ Columns and options are listed in docs/how-to/spark-connector.md.
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -50,11 +52,13 @@ from scalable.spark.options import SinkOptions
 from scalable.spark.sorting import sorted_tables
 from scalable.spark.transactions import Attempt, verify_receipts
 
+logger = logging.getLogger(__name__)
+
 DEFAULT_PARTS = 8
 MAX_PARTS = 255
 MAX_ROWS = 2**26
 """Row limit per partition and epoch."""
-EPOCH_SEQUENCES = (MAX_PARTS + 1) * MAX_ROWS
+EPOCH_SEQUENCES = 2**34
 SOURCE_ORDER = ("segment_id", "offset")
 PART = "producer_part"
 """The column in which `by_key` records a row's partition and the partition count."""
@@ -88,34 +92,9 @@ class WriteResult(WriterCommitMessage):
     transaction_id: str | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class EpochPartition:
-    """One partition of one epoch. `parts` is the partition count, or 0 if `by_key` was not used."""
-
-    epoch: int
-    part: int
-    parts: int
-
-    @property
-    def first_sequence(self) -> int:
-        """The first row's sequence id. It encodes the epoch and the partition count."""
-        return (self.epoch * (MAX_PARTS + 1) + self.parts) * MAX_ROWS
-
-    def require_after(self, last_sequence: int) -> None:
-        """Raise ValueError if the last stored message has a later epoch or another partition count."""
-        epoch, parts = divmod(last_sequence // MAX_ROWS, MAX_PARTS + 1)
-        if last_sequence < 0 or epoch < self.epoch or (epoch, parts) == (self.epoch, self.parts):
-            return
-        if epoch > self.epoch:
-            raise ValueError(
-                f"Cannot write epoch {self.epoch} after epoch {epoch}. Use the latest checkpoint."
-            )
-        raise ValueError(f"This write started with {parts} parts and cannot resume with {self.parts}.")
-
-
 @dataclass(slots=True)
 class Fingerprint:
-    """Identifies the rows of a named batch's partition, in whatever order they arrive."""
+    """Identifies the rows of a partition, in whatever order they arrive."""
 
     producer: str
     digest: int
@@ -134,11 +113,16 @@ class Fingerprint:
         first = number * size + self.digest % (size - self.rows + 1)
         return range(first, first + self.rows)
 
-    def mismatch(self) -> ValueError:
-        return ValueError(
-            f"Producer {self.producer} has already written other rows, or used other parts or a later"
-            " epoch. Give each data set its own producer name, or a higher value of the option epoch."
+
+class OtherRows(ValueError):
+    """A producer's epoch was started with other rows. None of the new ones has been sent."""
+
+    def __init__(self, fingerprint: Fingerprint) -> None:
+        super().__init__(
+            f"Producer {fingerprint.producer} has already written other rows, or used other parts."
+            " Give each data set its own producer name, or a higher value of the option epoch."
         )
+        self.digest = fingerprint.digest
 
 
 class _SchemaVersions:
@@ -188,14 +172,14 @@ class _Writer:
         self._single_attempt = transactions.begin_single_attempt(options) if is_single else None
 
     def _write(
-        self, name: str, epoch: int, batches: Iterator[pa.RecordBatch], *, compare: bool = False
+        self, name: str, epoch: int, batches: Iterator[pa.RecordBatch], *, compare: bool
     ) -> WriteResult:
         options = self._options
         tables = (pa.Table.from_batches([batch]) for batch in batches if batch.num_rows)
         if (first := next(tables, None)) is None:
             return WriteResult(0)
         parts = first[PART][0]["parts"].as_py() if PART in first.column_names else 0
-        partition = EpochPartition(epoch, _task().partitionId(), parts)
+        part = _task().partitionId()
         keys = _sort_keys(first.column_names, options.order)
         fingerprint = Fingerprint(name, digest=mmh3.hash128(f"{parts} {keys}")) if compare else None
         versions = _SchemaVersions(options)
@@ -205,18 +189,23 @@ class _Writer:
                 fingerprint.add(table.select(keys))
             return versions.renumber(table) if "schema_version" in table.column_names else table
 
-        with sorted_tables(map(inspect, _prepare(chain([first], tables), partition)), keys) as rows:
+        with sorted_tables(map(inspect, _prepare(chain([first], tables), part, parts)), keys) as rows:
             if not options.transactional:
-                return asyncio.run(_send(options, f"{name}-{partition.part}", partition, rows, fingerprint))
+                return self._publish(f"{name}-{part}", epoch, rows, fingerprint)
             attempt = self._single_attempt or transactions.join_attempt(
                 options, name, epoch, self._attempt_key
             )
-            producer = f"{name}-t{partition.part}"  # The two modes number their rows differently.
+            producer = f"{name}-t{part}"  # The two modes number their rows differently.
             if attempt is not None:
-                return asyncio.run(_send(options, producer, partition, rows, fingerprint, attempt))
+                return asyncio.run(_send(options, producer, epoch, rows, fingerprint, attempt))
             if fingerprint:
                 asyncio.run(_require_committed(options, producer, fingerprint))
             return WriteResult(0)
+
+    def _publish(
+        self, producer: str, epoch: int, rows: Iterator[pa.Table], fingerprint: Fingerprint | None
+    ) -> WriteResult:
+        return asyncio.run(_send(self._options, producer, epoch, rows, fingerprint))
 
     def _commit(self, messages: Sequence[WriterCommitMessage | None]) -> None:
         results = [message for message in messages if isinstance(message, WriteResult)]
@@ -256,7 +245,17 @@ class TopicStreamWriter(_Writer, DataSourceStreamArrowWriter):
 
     def write(self, iterator: Iterator[pa.RecordBatch]) -> WriteResult:
         """Publish one partition of an epoch from an executor and wait until it is stored durably."""
-        return self._write(self._name(_property(_QUERY)), int(_property(_EPOCH)), iterator)
+        name, epoch = self._name(_property(_QUERY)), int(_property(_EPOCH))
+        return self._write(name, epoch, iterator, compare=not self._options.transactional)
+
+    def _publish(
+        self, producer: str, epoch: int, rows: Iterator[pa.Table], fingerprint: Fingerprint | None
+    ) -> WriteResult:
+        try:
+            return super()._publish(producer, epoch, rows, fingerprint)
+        except OtherRows as error:
+            logger.warning("Epoch %d of %s now has other rows, so some may be stored twice.", epoch, producer)
+            return super()._publish(f"{producer}-{error.digest:x}", epoch, rows, fingerprint)
 
     def commit(self, messages: list[WriterCommitMessage | None], batchId: int) -> None:  # noqa: N803
         self._commit(messages)
@@ -346,15 +345,15 @@ def _sort_keys(columns: Sequence[str], order: Sequence[str]) -> list[str]:
     return [_PROPERTIES_TEXT if key == "properties" else key for key in keys]
 
 
-def _prepare(tables: Iterable[pa.Table], partition: EpochPartition) -> Iterator[pa.Table]:
+def _prepare(tables: Iterable[pa.Table], part: int, parts: int) -> Iterator[pa.Table]:
     """Make the tables sortable. Raises ValueError if the partition is too large or was reshuffled."""
     rows = 0
     for table in tables:
         rows += table.num_rows
-        if partition.parts:
+        if parts:
             fields = table[PART].combine_chunks()
             found = [pc.unique(fields.field(name)).to_pylist() for name in ("part", "parts")]
-            if found != [[partition.part], [partition.parts]]:
+            if found != [[part], [parts]]:
                 raise ValueError(
                     "Rows were repartitioned after by_key(). Call it as the last step before writing."
                 )
@@ -372,7 +371,7 @@ def _prepare(tables: Iterable[pa.Table], partition: EpochPartition) -> Iterator[
 async def _send(
     options: SinkOptions,
     name: str,
-    partition: EpochPartition,
+    epoch: int,
     tables: Iterable[pa.Table],
     fingerprint: Fingerprint | None = None,
     attempt: Attempt | None = None,
@@ -381,7 +380,8 @@ async def _send(
 
     The timeout applies separately to connecting, to each wait for buffer space and to the final flush.
     """
-    first_sequence = partition.first_sequence if attempt is None else attempt.number * MAX_ROWS
+    number, size = (attempt.number, MAX_ROWS) if attempt else (epoch, EPOCH_SEQUENCES)
+    first_sequence = number * size
     receipts: deque[asyncio.Future[Any]] = deque()
     rows, now = 0, asyncio.get_running_loop().time
     async with (
@@ -391,13 +391,15 @@ async def _send(
     ):
         transaction = None if attempt is None else client.join(attempt.transaction_id)
         if fingerprint:
-            number, size = (attempt.number, MAX_ROWS) if attempt else (partition.epoch, EPOCH_SEQUENCES)
+            if not attempt and (latest := producer.last_sequence // size) > epoch:
+                raise ValueError(
+                    f"Cannot write epoch {epoch} after epoch {latest}. Use the latest checkpoint, or in a"
+                    " batch a higher value of the option epoch."
+                )
             sequences = fingerprint.sequences(number, size)
-            if producer.last_sequence >= number * size and producer.last_sequence not in sequences:
-                raise fingerprint.mismatch()
+            if producer.last_sequence >= first_sequence and producer.last_sequence not in sequences:
+                raise OtherRows(fingerprint)
             first_sequence = sequences.start
-        elif partition.parts and attempt is None:
-            partition.require_after(producer.last_sequence)
         for chunk in (chunk for table in tables for chunk in table.to_batches(ROWS_PER_CHUNK)):
             timeout.reschedule(now() + options.timeout_seconds)
             messages = _messages(chunk, first_sequence + rows)
@@ -415,7 +417,7 @@ async def _require_committed(options: SinkOptions, name: str, fingerprint: Finge
     """Raise ValueError unless the producer's last attempt wrote these rows."""
     async with _open_producer(options, name) as producer:
         if producer.last_sequence % MAX_ROWS != fingerprint.sequences(0, MAX_ROWS)[-1]:
-            raise fingerprint.mismatch()
+            raise OtherRows(fingerprint)
 
 
 @asynccontextmanager

@@ -14,7 +14,7 @@ from pyspark.sql.types import StringType, StructType
 from launch.processes.logs import DATABASE_OUTAGE
 from scalable.client import DatabaseRolledBack
 from scalable.spark.options import sink_options, source_options
-from scalable.spark.sink import EpochPartition, TopicStreamWriter, _send
+from scalable.spark.sink import TopicStreamWriter, _send
 from scalable.spark.source import TopicStreamReader
 from scalable.spark.transactions import RECEIPTS_FILE
 from spark.streaming.load_report import run_queries
@@ -44,7 +44,7 @@ def test_connector_reports_lost_messages(live_node: LiveNode, tmp_path: Path) ->
     reader = TopicStreamReader(source_options(options))
 
     def write(epoch: int) -> None:
-        result = asyncio.run(_send(sink, "sink", EpochPartition(epoch, 0, 1), [pa.table({"value": ["row"]})]))
+        result = asyncio.run(_send(sink, "sink", epoch, [pa.table({"value": ["row"]})]))
         writer.commit([result], epoch)
 
     write(0)

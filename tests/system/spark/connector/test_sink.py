@@ -24,7 +24,7 @@ from scalable.client import Admin, ConnectionLost, Producer
 from scalable.domain.operations import OperationKind
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.spark.options import sink_options
-from scalable.spark.sink import PART, EpochPartition, _send, by_key
+from scalable.spark.sink import PART, _send, by_key
 from scalable.spark.source import ScalableTopicSource
 from scalable.storage.registry import get_storage
 from scalable.wire.records.batch import Record
@@ -257,15 +257,13 @@ def test_queries_with_same_producer_are_independent(
     assert group_by_key(read(live_node, target)) == expected(90)
 
 
-def test_stale_checkpoint_and_changed_part_count_are_rejected(
+def test_stale_checkpoint_is_rejected(
     session: SparkSession, live_node: LiveNode, source: TopicRecord, target: TopicRecord, tmp_path: Path
 ) -> None:
     publish(live_node, source, 0, 60)
     copy(session, live_node, source, target, tmp_path / "now")
     shutil.copytree(tmp_path / "now", tmp_path / "older")
     uncommit_last_epoch(tmp_path / "older")
-    with pytest.raises(StreamingQueryException, match="started with 2 parts"):
-        copy(session, live_node, source, target, tmp_path / "older", parts=1)
     publish(live_node, source, 60, 60)
     copy(session, live_node, source, target, tmp_path / "now")
     with pytest.raises(StreamingQueryException, match="Use the latest checkpoint"):
@@ -306,16 +304,14 @@ def test_write_times_out_when_node_is_down(target: TopicRecord, processes: Proce
     values = [f"{number:06d}".ljust(4_096, "x") for number in range(20_000)]
     table = pa.table({"key": [str(number % KEYS) for number in range(len(values))], "value": values})
     with ThreadPoolExecutor(1) as thread:
-        sending = thread.submit(
-            lambda: asyncio.run(_send(parsed, "import-0", EpochPartition(0, 0, 0), [table]))
-        )
+        sending = thread.submit(lambda: asyncio.run(_send(parsed, "import-0", 0, [table])))
         wait_until(lambda: any(segment_ends(target).values()), "the first message")
         node.process.send_signal(signal.SIGKILL)
         with pytest.raises(TimeoutError, match="accepted no message for 2 s"):
             sending.result(60)
         began = time.monotonic()
         with pytest.raises(ConnectionLost):
-            asyncio.run(_send(parsed, "import-0", EpochPartition(0, 0, 0), [table]))
+            asyncio.run(_send(parsed, "import-0", 0, [table]))
         assert time.monotonic() - began < 45  # The default timeout is 60 s.
 
 

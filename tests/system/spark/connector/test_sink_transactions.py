@@ -39,8 +39,9 @@ class Query:
             "orderBy": "key",
         }
 
-    def start_driver(self) -> TopicStreamWriter:
-        return ScalableTopicSource(self._options).streamWriter(from_arrow_schema(SCHEMA), overwrite=False)
+    def start_driver(self, **options: str) -> TopicStreamWriter:
+        source = ScalableTopicSource({**self._options, **options})
+        return source.streamWriter(from_arrow_schema(SCHEMA), overwrite=False)
 
     def start_batch(self, **options: str) -> TopicWriter:
         source = ScalableTopicSource({**self._options, "producer": "nightly", **options})
@@ -115,3 +116,15 @@ def test_named_batch_refuses_other_rows_in_the_same_epoch(query: Query, transact
     with pytest.raises(ValueError, match="epoch"):
         write("ef")
     assert query.visible() == "abcd"
+
+
+@pytest.mark.parametrize("replayed", ["c", "cd", "0ab"])
+def test_stream_without_transactions_loses_no_row_of_a_replay_that_differs(
+    query: Query, caplog: pytest.LogCaptureFixture, replayed: str
+) -> None:
+    driver = query.start_driver(transactional="false")
+    for keys in ("ab", "ba", replayed, replayed):
+        run_task(driver, 0, keys)
+    run_task(driver, 0, "z", epoch=1)
+    assert query.visible() == "".join(sorted(f"ab{replayed}z"))
+    assert "some may be stored twice" in caplog.text
