@@ -88,6 +88,10 @@ MAX_RANGES_PER_CONSUMER = 4
 """Limits the unfinished ranges of each segment."""
 MAX_INHERITED_RANGES = 256
 """If a range for each consumer in each child of a split would be more than this, the children start whole."""
+MAX_UNFINISHED_ANCESTORS = 4
+"""How far hashes may run ahead of work that their consumer could help with."""
+MAX_STRAGGLING_HASHES = KEYSPACE_SIZE // 16
+"""A segment with no more than these unfinished probably waits for a few hot keys, where nobody can help."""
 
 
 @dataclass(kw_only=True)
@@ -192,9 +196,19 @@ class AssignmentPlan:
         self.drained.update(keys)
         undrained = self.owned.keys() - self.drained
         blocked = find_blocked_hashes(self.layout, undrained)
+        shareable = {
+            segment_id
+            for segment_id, rest in by_segment(undrained).items()
+            if sum(key.size for key in rest) > MAX_STRAGGLING_HASHES
+        }
         for key in sorted(undrained):
             parts = key.divide(edge for span in blocked[key.segment_id] for edge in span)
-            if parts[1:] and self._inherits_cuts(key) and len(parts) - 1 <= self._count_room(key.segment_id):
+            if (
+                parts[1:]
+                and len(shareable & self.layout.ancestors(key.segment_id)) <= MAX_UNFINISHED_ANCESTORS
+                and self._inherits_cuts(key)
+                and len(parts) - 1 <= self._count_room(key.segment_id)
+            ):
                 self.divide(key, parts)
 
     def _inherits_cuts(self, key: KeyRange) -> bool:

@@ -16,7 +16,7 @@ from scalable.metadata import pending
 from scalable.services.controller import assignment, sessions
 from tests.support.simulation.journal import Check, Violation
 from tests.support.simulation.run import simulate
-from tests.support.simulation.scenario import Scenario
+from tests.support.simulation.scenario import Scenario, Style
 from tests.support.simulation.stores import SqlStore
 
 
@@ -46,6 +46,15 @@ def test_seed_replays_exactly(seed: int) -> None:
         return [step for step in map(str, simulate(Scenario.draw(seed)).steps) if "session_id" not in step]
 
     assert list_steps() == list_steps()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("style", ["each", "worker"])
+def test_ranges_without_keys_do_not_divide_all_of_a_deep_backlog(style: Style) -> None:
+    scenario = replace(
+        JOIN_DURING_A_BATCH, style=style, keys="few", consumers=4, backlog=1, backlog_changes=20, failing=0
+    )
+    assert simulate(scenario).most_divided_segments <= 16  # Of 31.
 
 
 # Faults that the simulation must notice

@@ -94,7 +94,7 @@ class Simulation:
         self.scenario, self.store = scenario, store
         self.loop, self.journal = VirtualLoop(), Journal()
         self.steps: list[tuple[object, ...]] = []
-        self.seek_generation = 0
+        self.seek_generation = self.most_divided_segments = 0
         # With numbers of its own for the delays, a change to the protocol leaves the workload as it is.
         self._random, self._durations, delays = (Random(f"{scenario.seed}-{each}") for each in range(3))
         self.cluster = Cluster(self.loop, store, delays, scenario.max_delay_seconds)
@@ -126,7 +126,10 @@ class Simulation:
     async def run(self) -> None:
         scenario = self.scenario
         backlog = round(scenario.messages * scenario.backlog)
-        self._publish(backlog)
+        for change in range(scenario.backlog_changes + 1):
+            if change:
+                self._reshape(2 - change % 2)
+            self._publish(backlog // (scenario.backlog_changes + 1))
         for _ in range(scenario.consumers):
             self._join()
         last_at = max([scenario.seconds, *(at for at, _ in scenario.events)]) + 1
@@ -310,6 +313,8 @@ class Simulation:
         members = {each.name: each for each in self._list_members()}
         self._most_members = max(self._most_members, len(members), 1)
         counts = Counter(key.segment_id for key in stored.owned.keys() - stored.drained_ranges)
+        divided = {key.segment_id for key in stored.owned.keys() - stored.drained_ranges if not key.is_whole}
+        self.most_divided_segments = max(self.most_divided_segments, len(divided))
         if max(counts.values(), default=0) > RANGES_PER_CONSUMER * self._most_members:
             self.loop.errors.append(
                 Violation(Check.RANGE_COUNT, f"{self._most_members} consumers have {counts}")

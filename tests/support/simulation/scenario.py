@@ -39,6 +39,7 @@ class Scenario:
         retry_seconds: The delay that a failing handler asks for, or None for the default backoff.
         max_delay_seconds: For each frame, notification and service call.
         has_tight_bounds: Whether a few messages reach the limits that normally take thousands.
+        backlog_changes: The number of splits and merges, in turn, that the backlog spans.
     """
 
     seed: int
@@ -60,6 +61,7 @@ class Scenario:
     has_callbacks: bool
     seconds: float
     events: tuple[tuple[float, Event], ...]
+    backlog_changes: int = 0
 
     @classmethod
     def draw(cls, seed: int) -> Self:
