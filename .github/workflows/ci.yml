@@ -31,7 +31,7 @@ jobs:
       - uses: actions/upload-artifact@v4
         if: always()
         with:
-          name: tests-${{ matrix.part }}
+          name: tests-${{ matrix.part }}-${{ matrix.python }}
           path: build/tests/
 
   image:

@@ -5,7 +5,7 @@ from collections.abc import Collection, Mapping
 from django.db import connection
 
 from scalable.domain.segments import Segment
-from scalable.metadata.clock import ClockTimestamp, seconds_from_now, to_datetime
+from scalable.metadata.clock import ClockTimestamp, to_datetime
 from scalable.metadata.segments import all_parents
 from scalable.models import (
     Assignment,
@@ -37,6 +37,19 @@ WHERE id = ANY(ARRAY(
 ))
 RETURNING id, idle_sweeps
 """
+_TRIM_ONLY = """
+SELECT t.id, t.retention_seconds, n.retention_seconds
+FROM scalable_topic t JOIN scalable_namespace n ON n.id = t.namespace_id
+WHERE t.id = ANY(%s) AND t.sealed_segments = 0
+  AND NOT EXISTS (SELECT FROM scalable_operation WHERE topic_id = t.id OFFSET %s)
+"""
+_WRITE_IDLE_SWEEPS = """
+UPDATE scalable_topic SET idle_sweeps = %s, next_sweep_at = clock_timestamp() + make_interval(secs => %s)
+WHERE id = ANY(ARRAY(
+    SELECT id FROM scalable_topic WHERE id = ANY(%s) AND next_sweep_at IS NOT NULL
+    FOR NO KEY UPDATE SKIP LOCKED
+))
+"""
 _TRIM_HISTORY = """
 DELETE FROM scalable_prunedsegment WHERE topic_id = %(topic)s AND id <= (
     SELECT id FROM scalable_prunedsegment WHERE topic_id = %(topic)s ORDER BY id DESC OFFSET %(keep)s LIMIT 1
@@ -54,18 +67,28 @@ def take_due(*, limit: int, interval_seconds: float) -> dict[int, int]:
         return dict(cursor.fetchall())
 
 
+def find_trim_only(incarnations: Collection[int]) -> list[tuple[int, int | None, int | None]]:
+    """Return the topics without sealed segments or excess operations.
+
+    Each has its incarnation, and the retention overrides of the topic and of its namespace in seconds.
+    """
+    with connection.cursor() as cursor:
+        cursor.execute(_TRIM_ONLY, [list(incarnations), MAX_FINISHED_OPERATIONS])
+        return list(cursor.fetchall())
+
+
 def sweep_soon(incarnation: int) -> None:
     """Make a topic due for the next sweep."""
     Topic.objects.filter(pk=incarnation).update(next_sweep_at=None)
 
 
-def write_idle_sweeps(incarnation: int, count: int, *, pause_seconds: float) -> None:
+def write_idle_sweeps(incarnations: Collection[int], count: int, *, pause_seconds: float) -> None:
     """Record the number of consecutive idle sweeps and schedule the next sweep.
 
-    Do nothing if an immediate sweep was requested in the meantime.
+    Skip a topic that is locked, or for which an immediate sweep was requested in the meantime.
     """
-    rows = Topic.objects.filter(pk=incarnation).exclude(next_sweep_at=None)
-    rows.update(idle_sweeps=count, next_sweep_at=seconds_from_now(pause_seconds))
+    with connection.cursor() as cursor:
+        cursor.execute(_WRITE_IDLE_SWEEPS, [count, pause_seconds, list(incarnations)])
 
 
 def delete_segment_state(incarnation: int, segment_ids: Collection[int]) -> list[int]:

@@ -6,7 +6,7 @@ Seeks and new subscriptions take the same lock, so they cannot race with a delet
 
 import logging
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -31,6 +31,7 @@ from scalable.domain.retention import (
     is_past_retention,
     pause_seconds,
     prune_oldest,
+    resolve,
 )
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.topics import Layout, Segment
@@ -157,7 +158,6 @@ class Constraints:
 class RetentionState:
     """A topic's layout and retention constraints, read without a lock."""
 
-    incarnation: int
     layout: Layout
     constraints: Constraints
 
@@ -171,12 +171,32 @@ def sweep_due_topics(*, seconds: float = 0) -> list[int]:
     swept: list[int] = []
     deadline = time.monotonic() + seconds
     while due := retention_metadata.take_due(limit=TOPICS_PER_BATCH, interval_seconds=_interval_seconds()):
-        for incarnation, idle_sweeps in due.items():
+        for incarnation, idle_sweeps in _skip_unexpired(due).items():
             _try_to_sweep(incarnation, idle_sweeps)
         swept += due
         if time.monotonic() >= deadline:
             break
     return swept
+
+
+def _skip_unexpired(due: Mapping[int, int]) -> dict[int, int]:
+    """Reschedule the topics in which nothing is old enough to delete, all together. Return the others."""
+    periods = {
+        key: resolve(own, inherited, settings.SCALABLE_RETENTION_SECONDS).value
+        for key, own, inherited in retention_metadata.find_trim_only(due)
+    }
+    now_ms = milliseconds(database_now())
+    expired = get_storage().find_topics_stored_before(
+        {key: now_ms - seconds * 1000 for key, seconds in periods.items() if seconds > 0}
+    )
+    others = dict(due)
+    skipped: dict[tuple[int, int], list[int]] = defaultdict(list)
+    for key, seconds in periods.items():
+        if seconds != 0 and key not in expired:
+            skipped[others.pop(key), seconds].append(key)
+    for (idle_sweeps, seconds), keys in skipped.items():
+        _reschedule(keys, idle_sweeps + 1, retention_seconds=seconds)
+    return others
 
 
 def sweep_topic(*, incarnation: int, idle_sweeps: int = 0) -> None:
@@ -195,7 +215,8 @@ def sweep_topic(*, incarnation: int, idle_sweeps: int = 0) -> None:
     else:
         has_sealed = len(state.layout.active) < len(state.layout.segments)
         is_busy = has_sealed or (trimmed > 0 and not _is_trickle(state))
-        _reschedule(state, 0 if is_busy else idle_sweeps + 1, before=idle_sweeps)
+        if (count := 0 if is_busy else idle_sweeps + 1) != idle_sweeps:
+            _reschedule([incarnation], count, retention_seconds=state.constraints.retention_seconds)
 
 
 def _is_trickle(state: RetentionState) -> bool:
@@ -221,16 +242,12 @@ def _try_to_sweep(incarnation: int, idle_sweeps: int) -> None:
             logger.exception("Retention sweep of topic %s failed", incarnation)
 
 
-def _reschedule(state: RetentionState, idle_sweeps: int, *, before: int) -> None:
-    if idle_sweeps == before:
-        return
+def _reschedule(incarnations: Sequence[int], idle_sweeps: int, *, retention_seconds: int) -> None:
     pause = pause_seconds(
-        idle_sweeps=idle_sweeps,
-        interval_seconds=_interval_seconds(),
-        retention_seconds=state.constraints.retention_seconds,
+        idle_sweeps=idle_sweeps, interval_seconds=_interval_seconds(), retention_seconds=retention_seconds
     )
     retention_metadata.write_idle_sweeps(
-        state.incarnation, min(idle_sweeps, MAX_PAUSE_INTERVALS), pause_seconds=pause
+        incarnations, min(idle_sweeps, MAX_PAUSE_INTERVALS), pause_seconds=pause
     )
 
 
@@ -432,7 +449,7 @@ def find_settled(topic: TopicRecord) -> frozenset[int]:
 
 
 def _read_state(incarnation: int) -> RetentionState:
-    return RetentionState(incarnation, subscriptions.read_layout(incarnation), read_constraints(incarnation))
+    return RetentionState(subscriptions.read_layout(incarnation), read_constraints(incarnation))
 
 
 def read_constraints(incarnation: int) -> Constraints:

@@ -105,7 +105,30 @@ def test_idle_sweep_uses_few_queries_and_no_locks() -> None:
     with CaptureQueriesContext(connection) as queries:
         pruning.sweep_topic(incarnation=topic.incarnation)
     assert len(queries) <= 10, [query["sql"][:80] for query in queries.captured_queries]
-    assert not any("FOR NO KEY UPDATE" in query["sql"] for query in queries.captured_queries)
+    *reads, reschedule = [query["sql"] for query in queries.captured_queries]
+    assert not any("FOR NO KEY UPDATE" in each for each in reads)
+    assert "SKIP LOCKED" in reschedule
+
+
+def test_topics_with_nothing_expired_share_their_queries(
+    settings: Settings, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    settings.SCALABLE_RETENTION_SECONDS = 86_400
+    made = [make_topic(f"young-{number}", segments=1) for number in range(6)]
+    keys = [topic.incarnation for topic in made]
+    for topic in made:
+        append(topic, 0, "first")
+    set_retention(made[0], 3_600)
+    set_retention(made[1], -1)
+    Topic.objects.exclude(pk__in=keys).update(next_sweep_at=to_datetime(32_503_680_000_000))
+    with CaptureQueriesContext(connection) as queries:
+        assert sorted(pruning.sweep_due_topics()) == keys
+    assert len(queries) <= 7
+
+    monkeypatch.setattr(pruning, "database_now", lambda: database_now() + timedelta(hours=2))
+    Topic.objects.update(next_sweep_at=None)
+    pruning.sweep_due_topics()
+    assert [get_storage().stats(SegmentKey(key, 0)).start_offset for key in keys] == [1, 0, 0, 0, 0, 0]
 
 
 def test_tick_continues_within_its_time_budget(settings: Settings, monkeypatch: pytest.MonkeyPatch) -> None:
