@@ -19,14 +19,15 @@ from uuid import UUID
 
 import fastavro
 import msgspec
+from fastavro.read import LOGICAL_READERS
 
 from scalable.wire.avro.definitions import RECORDS, Definition
 
 _TYPES: dict[str, Any] = {
     "null": None,
-    "boolean": bool,
     "enum": str,
     "string": str,
+    "boolean": bool,
     "int": Annotated[int, msgspec.Meta(ge=-(2**31), le=2**31 - 1)],
     "long": Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)],
     "double": float,
@@ -149,6 +150,8 @@ class AvroEncoder:
         )
         if kind == "float":
             struct.pack("<f", value)  # It raises OverflowError.
+        if kind in {"int", "long"} and (read := LOGICAL_READERS.get(f"{kind}-{logical}")):
+            read(value, node, None)  # A date such as 20240101 counts days, and would fail in each consumer.
         if (kind == "enum" and value not in node["symbols"]) or (
             kind == "fixed" and len(value) != node["size"]
         ):

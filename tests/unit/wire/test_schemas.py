@@ -172,6 +172,24 @@ def test_refusal_names_the_field(text: str, problem: str) -> None:
         build_encoder(PAYMENT)(Record(None, text.encode()))
 
 
+@pytest.mark.parametrize(
+    ("kind", "logical", "number"),
+    [("int", "date", 20240101), ("long", "timestamp-millis", 17 * 10**14), ("int", "time-millis", 10**8)],
+)
+def test_number_that_cannot_be_read_as_a_time_is_refused(kind: str, logical: str, number: int) -> None:
+    encode = build_encoder(avro_schema(record("Event", at={"type": kind, "logicalType": logical})))
+    assert encode(Record(None, b'{"at":1}')).value == b"\x02"
+    with pytest.raises(ValueUnencodable, match="the field at must be a"):
+        encode(Record(None, b'{"at":%d}' % number))
+
+
+@pytest.mark.parametrize("value", ["true", "1", True, 1])
+def test_union_keeps_the_type_of_a_json_value(value: object) -> None:
+    schema = avro_schema(["boolean", "long", "string"])
+    encoded = build_encoder(schema)(Record(None, json.dumps(value).encode()))
+    assert build_formatter(schema, max_bytes=100)(encoded) == json.dumps(value)
+
+
 def test_resolution_renames_records_and_converts_defaults() -> None:
     written = json.dumps(record("a.Old", first=record("Part", n="int"), second=["null", "Part"]))
     expected = record("b.New", first=record("Piece", n="long"), second=["null", "Piece"])
