@@ -166,6 +166,11 @@ class _Writer:
         options = replace(options, order=options.order or _default_order(schema.names))
         if repeatable and PART not in schema.names:
             raise ValueError(f"The column {PART} is missing. Call by_key() as the last step before writing.")
+        if "key" in schema.names and options.order != ("key",) and PART not in schema.names:
+            raise ValueError(
+                "A key's rows can be in several tasks, which write at the same time. Call by_key() as the"
+                " last step before writing. If any order will do, set orderBy to key."
+            )
         self._options, self._repeatable = options, repeatable
         self._attempt_key = uuid4().hex
         is_single = options.transactional and not repeatable
@@ -271,7 +276,7 @@ class TopicStreamWriter(_Writer, DataSourceStreamArrowWriter):
 
 
 def by_key(frame: DataFrame, *, parts: int = DEFAULT_PARTS) -> DataFrame:
-    """Partition rows by key so that a repeated write can be deduplicated.
+    """Partition rows by key so that each key stays in order and a repeated write can be deduplicated.
 
     Call this as the last step before writing.
 

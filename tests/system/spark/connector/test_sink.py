@@ -114,7 +114,7 @@ def test_all_message_fields_are_written(
     schema = (
         "key string, value binary, properties map<string,string>, event_time timestamp, deliver_at timestamp"
     )
-    write(session.createDataFrame(rows, schema), live_node, target)
+    write(session.createDataFrame(rows, schema), live_node, target, orderBy="key")
     found = {row.value: row for row in read(live_node, target)}
     assert [found[row[1]].key for row in rows] == ["N1", None, "ключ", "N2"]
     assert found[b"\x00\xff"].properties == {"from": "JFK"}
@@ -338,6 +338,17 @@ def test_invalid_columns_are_rejected(schema: str, message: str) -> None:
         ScalableTopicSource(raw_options).writer(columns, overwrite=False)
     with pytest.raises(ValueError, match=message):
         ScalableTopicSource(raw_options).streamWriter(columns, overwrite=False)
+
+
+@pytest.mark.parametrize("order", [{}, {"orderBy": "offset"}])
+def test_ordered_batch_needs_each_key_in_one_task(order: dict[str, str]) -> None:
+    """A batch reads a segment and its children in different tasks."""
+    raw_options = {"url": "http://127.0.0.1:1", "topic": "copy", "token": "t"}
+    columns = StructType().add("key", "string").add("value", "string")
+    columns.add("segment_id", "long").add("offset", "long")
+    with pytest.raises(ValueError, match="Call by_key"):
+        ScalableTopicSource(raw_options | order).writer(columns, overwrite=False)
+    ScalableTopicSource(raw_options | {"orderBy": "key"}).writer(columns, overwrite=False)
 
 
 @pytest.mark.parametrize(
