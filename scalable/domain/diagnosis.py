@@ -258,7 +258,7 @@ def describe_lag(resource: Resource, subscription: str, lag: Lag, explanation: E
         "msgBacklog": lag.backlog,
         "suggestedConsumers": lag.suggested_consumers,
     }
-    # Only a second run can tell a stuck message from a slow consumer, and webhooks hear of a problem once.
+    # Only a second run can tell whether the consumer advances, and webhooks hear of a problem once.
     wait_ms = min(OBSERVATION_MS, lag.threshold_ms) if explanation.watch else 0
     return Finding("lag", "warning", resource, summary.strip(), fix, details, subscription, wait_ms=wait_ms)
 
@@ -283,9 +283,7 @@ def _describe_cause(lag: Lag, found: Explanation) -> tuple[str, str]:
         reason, fix = SHARING_OBSTACLES[found.obstacle]
         idle = f"Of those, {found.idle_consumers:,}" if found.idle_consumers else "More consumers"
         return f"{idle} cannot help, because {reason}.", fix
-    by_count = (
-        "If it waits for more messages, make it acknowledge after a timeout. " if found.is_awaited else ""
-    )
+    if_batching = "make it acknowledge after a timeout" if found.is_awaited else "raise the lag threshold"
     awaited = " A handover or a later segment waits for its acknowledgement." if found.is_awaited else ""
     keys, owner = (
         _count(found.keys or 0, "key"),
@@ -322,9 +320,10 @@ def _describe_cause(lag: Lag, found: Explanation) -> tuple[str, str]:
             "If it waits for more messages, make it acknowledge after a timeout. Restart it if it hangs.",
         ),
         "stuck_message": (
-            f"Message {found.segment_id}:{found.offset} is stuck in consumer {found.consumer}.{awaited}",
-            f"Read the consumer's log. {by_count}"
-            "Restart it if it hangs, or skip the message if that keeps failing.",
+            f"Consumer {found.consumer} has not acknowledged message"
+            f" {found.segment_id}:{found.offset}.{awaited}",
+            f"Read the consumer's log. If it is filling a batch or just slow, {if_batching}."
+            " Restart it if it hangs. Skip the message only if it keeps failing.",
         ),
         "hot_key": (
             f"One key has more messages than {owner} can handle.",

@@ -18,8 +18,8 @@ from scalable.domain.subscriptions.pending import Bound
 CATCH_UP_SECONDS = 300
 OBSERVATION_MS = 8_000
 """A little less than the time between two diagnoses."""
-STUCK_MESSAGES = 5
-"""A message is stuck if its consumer normally handles this many in the same time."""
+STANDSTILL_MESSAGES = 5
+"""A position stands still if its consumer normally handles this many messages in the same time."""
 PAUSE_THRESHOLDS = 2
 """A consumer that was seen working may pause for this many lag thresholds."""
 HOT_SHARE = 0.5
@@ -215,7 +215,7 @@ class Lag:
             return Explanation("held_keys", consumer=holder, keys=blockage.awaited.get(holder, 1))
         # While many keys catch up, a held message may only wait for its turn.
         has_turn = key.stored.is_paused or blockage.counts.blocked_keys < MANY_KEYS
-        if holder and has_turn and self._is_stuck(watch):
+        if holder and has_turn and self._stands_still(watch):
             return blame("stuck_message", retained_bytes=oldest.retained_bytes)
         is_hot = not key.is_exact or key.messages > max(MIN_HOT_MESSAGES, HOT_SHARE * self.backlog)
         return blame("hot_key") if is_hot else None
@@ -243,7 +243,7 @@ class Lag:
         first = min(keys, key=lambda key: key.offset, default=None)
         busiest = max(keys, key=lambda key: key.share, default=None)
         # The cursors of a checkpoint group move only when its application commits.
-        if first and obstacle != "checkpoint_group" and self._is_stuck(watch):
+        if first and obstacle != "checkpoint_group" and self._stands_still(watch):
             is_parent = any(oldest.key.segment_id in each.blockers and not each.owner for each in ranges)
             found = replace(
                 _blame("stuck_message", oldest, first),
@@ -258,8 +258,9 @@ class Lag:
             found = self._explain_by_rates()
         return replace(found, watch=watch)
 
-    def _is_stuck(self, watch: Watch) -> bool:
-        usual_ms = 1000 * STUCK_MESSAGES / self.capacity if self.capacity else 0
+    def _stands_still(self, watch: Watch) -> bool:
+        """This does not tell why: a consumer that hangs and one that fills a batch look the same."""
+        usual_ms = 1000 * STANDSTILL_MESSAGES / self.capacity if self.capacity else 0
         patience_ms = min(self.threshold_ms, max(OBSERVATION_MS, usual_ms))
         if watch.has_moved:
             patience_ms = PAUSE_THRESHOLDS * self.threshold_ms

@@ -102,6 +102,15 @@ def test_stuck_message_is_named_and_skipped(rest: Rest, monkeypatch: pytest.Monk
     assert diagnose(rest, at_seconds=30) is None
 
 
+def test_silent_consumer_is_not_declared_stuck(rest: Rest) -> None:
+    start(rest)
+    diagnose(rest, at_seconds=0)
+    diagnose(rest, at_seconds=120)
+    problems = str(rest.json("/admin/v2/scalable-problems?kind=lag"))
+    assert "Consumer a has not acknowledged message 0:0." in problems
+    assert "If it is filling a batch or just slow, raise the lag threshold." in problems
+
+
 def test_consumer_that_holds_up_a_split_is_advised_to_acknowledge_sooner(rest: Rest) -> None:
     start(rest)
     diagnose(rest, at_seconds=0)

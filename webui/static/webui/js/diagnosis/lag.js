@@ -9,25 +9,26 @@ const messageId = ({ segmentId, offset }) => `${segmentId}:${offset}`;
 export function lagFixes(problem) {
   const { topic, subscription, details } = problem;
   const link = (label, tab, query, variant) => button(label, { variant, href: topicUrl(topic, tab, query) });
-  const change = (label, onclick) =>
-    button(label, { variant: "primary", permission: "consume", scope: topic, onclick });
+  const change = (label, onclick, variant = "primary") =>
+    button(label, { variant, permission: "consume", scope: topic, onclick });
   const isOpen = config.topic === topic && params.get("subscription") === subscription;
   const manage = !isOpen && link("Manage subscription", "subscriptions", { subscription });
   const consumer = link("View consumer", "subscriptions", { subscription, consumer: details.consumer });
   const message = can("read", topic) && link("View message", "messages", { message: messageId(details) });
   const blocked =
     !isOpen && can("read", topic) && link("View blocked keys", "subscriptions", { subscription });
-  const skip = change("Skip message…", () => openSkipMessage(topic, subscription, details));
+  const skip = (variant) =>
+    change("Skip message…", () => openSkipMessage(topic, subscription, details), variant);
   switch (details.cause) {
     case "blocked_limit":
     case "failing_keys":
       return [blocked, change("Retry all now…", () => openRetryKeys(topic, subscription))];
     case "failing_message":
-      return [message, blocked, skip];
+      return [message, blocked, skip()];
     case "held_keys":
       return [blocked, consumer];
-    case "stuck_message":
-      return [message, consumer, skip];
+    case "stuck_message": // The consumer may be healthy, so a skip is not the recommended fix.
+      return [message, consumer, skip("")];
     case "disconnected_consumer":
       return [consumer];
     case "hot_key":

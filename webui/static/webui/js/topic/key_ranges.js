@@ -25,10 +25,10 @@ const LEGEND = {
   success: "Caught up",
   accent: "Reading",
   warning: "Blocked",
-  danger: "Stuck or hot key",
+  danger: "Unacknowledged or hot key",
   "": "Not being read",
 };
-const CAUSES = { stuck_message: "Stuck", hot_key: "Hot key" };
+const CAUSES = { stuck_message: "Unacknowledged", hot_key: "Hot key" };
 
 const size = ({ hashes }) => hashes.end - hashes.start + 1;
 export const hashShare = (range) => size(range) / HASHES;
