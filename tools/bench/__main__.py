@@ -22,8 +22,8 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
         "--part",
         action="append",
         default=[],
-        choices=catalog.ELASTICITY_PARTS,
-        help="run only these parts of `elasticity`",
+        choices=catalog.ORDERED_DELIVERY_PARTS,
+        help="run only these parts of `ordered-delivery`",
     )
     mode = parser.add_mutually_exclusive_group()
     mode.add_argument("--list", action="store_true", help="list the scenarios")
@@ -35,8 +35,8 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
         options.names = catalog.select(options.names or ["scaling"])
     except ValueError as error:
         parser.error(str(error))
-    if options.part and (options.publish or options.names != ["elasticity"]):
-        parser.error("--part is only for `elasticity`, and cannot be published")
+    if options.part and (options.publish or options.names != ["ordered-delivery"]):
+        parser.error("--part is only for `ordered-delivery`, and cannot be published")
     return options
 
 

@@ -7,8 +7,9 @@ from pathlib import Path
 DIRECTORY = Path(__file__).with_name("scenarios")
 PULSAR = ("latency", "throughput", "rest")
 SIDE_BY_SIDE = (*PULSAR, "per-message", "peers")
-ELASTICITY_PARTS = ("joins", "failures", "outage", "pending", "backlogs", "key-shared", "moves")
+ORDERED_DELIVERY_PARTS = ("failures", "outage", "pending", "backlogs", "key-shared", "moves")
 GROUPS = {
+    "elasticity": ("elasticity", "ordered-delivery"),
     "pulsar": PULSAR,
     "scaling": ("steady-state", "segments", "producers", "quiet-topic", "two-nodes", "idle"),
     "fleet": (
@@ -27,12 +28,13 @@ GROUPS = {
 def names() -> list[str]:
     """Return all scenario names in the order of the documentation."""
     found = sorted(path.stem.replace("_", "-") for path in DIRECTORY.glob("[!_]*.py"))
-    return list(dict.fromkeys(["elasticity", *SIDE_BY_SIDE, *GROUPS["fleet"], *GROUPS["scaling"], *found]))
+    first = (*GROUPS["elasticity"], *SIDE_BY_SIDE, *GROUPS["fleet"], *GROUPS["scaling"])
+    return list(dict.fromkeys([*first, *found]))
 
 
 def select(words: Sequence[str]) -> list[str]:
     """Expand the groups and `all`. Raise ValueError for an unknown name."""
-    known = {**GROUPS, "all": names(), **{name: [name] for name in names()}}
+    known = {**{name: [name] for name in names()}, **GROUPS, "all": names()}
     if unknown := [word for word in words if word not in known]:
         raise ValueError(f"unknown scenario {unknown[0]!r}; choose from {', '.join(known)}")
     return list(dict.fromkeys(name for word in words for name in known[word]))

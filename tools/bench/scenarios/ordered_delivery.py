@@ -1,19 +1,43 @@
-"""Ordered consumers whose application is slow, batches or partly fails. `elasticity` describes the method."""
+"""Ordered consumers whose application is slow, batches or partly fails.
+
+Topics and clients have their defaults, and the autoscaler runs. Each part runs once. `--part` selects some.
+
+* **`failures`.** Four consumers get 40 messages a second on 6,000 keys for a minute, with a split, a merge
+  and a join. Four such groups run side by side: healthy workers, workers for which 600 keys fail, consumers
+  that commit about every 25 seconds, and consumers that pause for 12. A message counts as handled until ten
+  seconds after the last one was sent. **`outage`** starts with a message for each of 50,000 failing keys.
+* **`pending`.** One worker with an empty handler clears 100,000 messages on 1,000 keys, which have all failed
+  or not. The time starts with the first success.
+* **`backlogs`.** Eight or 64 consumers connect to 30 seconds of work, at 200 ms a message on 1,000 keys. With
+  skew, the busiest key has 13 %. The limit is an even share of the work, or that key's if it is larger.
+* **`key-shared`.** Seven consumers join one that has run for six seconds, and the time starts. They clear 160
+  messages of 2 s, or 8,000 of 20 ms that they acknowledge every ten seconds. The four runs are side by side,
+  and are given up after 120 seconds.
+* **`moves`.** Four consumers are half busy with 300 keys for five minutes, beside the other light parts.
+"""
 
 import asyncio
+import logging
 import random
+import time
 from collections import Counter
-from collections.abc import AsyncIterator, Coroutine, Iterable, Sequence
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import ExitStack, asynccontextmanager, suppress
+from dataclasses import replace
+from functools import partial
 from math import inf
+from threading import Event
 from time import perf_counter
 from typing import Any
 
 from scalable.client import AsyncAdmin, AsyncProducer, AsyncStreamConsumer, Message, Reject, Worker
 from tools.bench.harness import Bench
+from tools.bench.messages import MessageSource
 from tools.bench.results import Comparison
-from tools.bench.scaling_out import POLL_SECONDS, Call, count_faults
+from tools.bench.scaling_out import KEY_COUNT, POLL_SECONDS, Call, System, count_faults
 from tools.bench.side_by_side.rounds import unique_name
+from tools.bench.systems import KeyShared, start_key_shared
 from tools.bench.traffic import SUBSCRIPTION
 from tools.sandbox import LiveNode
 
@@ -23,6 +47,7 @@ HEALTHY_KEYS = 5_400
 SEND_MESSAGES = 1_000
 GRACE_SECONDS = 10
 LIMIT_SECONDS = 180
+KEY_SHARED_LIMIT_SECONDS = 120
 RETRY_SECONDS = 5
 
 
@@ -314,3 +339,80 @@ async def measure_moves(bench: Bench, node: LiveNode) -> list[Comparison]:
     percent = 100 * sum(count > 1 for count in owners.values()) / len(owners)
     label = f"Keys that move in {seconds} steady seconds"
     return [Comparison(label=label, unit="%", product=[percent], required="<= 5", goal="<= 0")]
+
+
+def clear_with_joiners(system: System, topic: str, count: int, handler_seconds: float) -> float:
+    """Return the seconds from the join until all messages are handled, at most the limit."""
+    source, handled, finished = MessageSource(), set(), Event()
+
+    def handle(value: bytes) -> None:
+        time.sleep(handler_seconds)
+        handled.add(value)
+        if len(handled) == count:
+            finished.set()
+
+    with ThreadPoolExecutor(8) as threads:
+        with system.producer(topic) as send:
+            for number in range(count):
+                send(*source.one(number % KEY_COUNT))
+        consume = partial(system.consume, topic, handle, finished)
+        futures = [threads.submit(consume)]
+        time.sleep(6)
+        joined_at = time.monotonic()
+        futures += [threads.submit(consume) for _ in range(7)]
+        finished.wait(KEY_SHARED_LIMIT_SECONDS)
+        seconds = time.monotonic() - joined_at
+        finished.set()
+        for future in futures:
+            future.result()
+    return min(seconds, KEY_SHARED_LIMIT_SECONDS)
+
+
+def measure_key_shared(bench: Bench, systems: tuple[KeyShared, KeyShared]) -> Iterator[Comparison]:
+    slow, batching = bench.size((160, 8_000), quick=(16, 1_000))
+    with ExitStack() as topics, ThreadPoolExecutor(4) as threads:
+
+        def start(system: System, count: int, handler_seconds: float) -> Future[float]:
+            topic = topics.enter_context(system.topic())
+            return threads.submit(clear_with_joiners, system, topic, count, handler_seconds)
+
+        cases = {
+            "2 s handlers": [start(each, slow, 2) for each in systems],
+            "timed commits": [start(replace(each, commit_seconds=10), batching, 0.02) for each in systems],
+        }
+    for case, futures in cases.items():
+        seconds = [future.result() for future in futures]
+        given_up = [
+            each.name
+            for each, taken in zip(systems, seconds, strict=True)
+            if taken == KEY_SHARED_LIMIT_SECONDS
+        ]
+        yield Comparison(
+            label=f"Time to clear a backlog, Key_Shared with {case}",
+            unit="s",
+            sides=(systems[0].name, systems[1].name),
+            baseline=seconds[:1],
+            product=seconds[1:],
+            required="<= 1.2",
+            goal="<= 0.5",
+            note=" ".join(f"{name} did not finish." for name in given_up),
+        )
+
+
+def run(bench: Bench) -> Iterator[Comparison]:
+    node = bench.node()
+    bench.start_background_tasks()
+    logging.getLogger("scalable.client").setLevel(logging.CRITICAL)  # Handlers fail on purpose.
+
+    def measure(part: str, function: Callable[[Bench, LiveNode], Any]) -> list[Comparison]:
+        return asyncio.run(function(bench, node)) if bench.begin(part) else []
+
+    with ThreadPoolExecutor(1) as thread:
+        moves = thread.submit(measure, "moves", measure_moves)
+        yield from measure("failures", measure_failures)
+        yield from measure("backlogs", measure_backlogs)
+        if bench.begin("key-shared"):
+            yield from measure_key_shared(bench, start_key_shared(bench, node))
+        yield from moves.result()
+    yield from measure("pending", measure_pending)
+    yield from measure("outage", measure_outage)
