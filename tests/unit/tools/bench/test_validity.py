@@ -79,7 +79,7 @@ def test_p99_needs_500_samples() -> None:
 
 @pytest.mark.parametrize(
     ("argv", "error"),
-    [(["--quick", "--publish"], "not allowed with"), (["7"], "choose from pulsar, scaling")],
+    [(["--quick", "--publish"], "not allowed with"), (["7"], "unknown scenario '7'; choose from")],
 )
 def test_invalid_arguments_are_refused(
     argv: list[str], error: str, capsys: pytest.CaptureFixture[str]
