@@ -254,9 +254,12 @@ async def test_consumer_continues_without_leader(processes: ProcessFactory) -> N
         admin.create_topic(TOPIC, initial_segments=2)
     urls, token = [leader.url, other.url], leader.admin_token
     async with AsyncStreamConsumer(urls, TOPIC, "s", token, name="a") as consumer:
-        leader.process.send_signal(signal.SIGKILL)
-        leader.process.wait(30)
         async with AsyncProducer(other.url, TOPIC, token) as producer:
+            # The consumer's lease follows its assignment. A received message proves that it has both.
+            await producer.send("first", b"")
+            consumer.acknowledge(await consumer.receive(timeout_seconds=60))
+            leader.process.send_signal(signal.SIGKILL)
+            leader.process.wait(30)
             for number in range(20):
                 await producer.send(f"key-{number}", b"")
         for _ in range(20):

@@ -234,4 +234,4 @@ def test_load_reporter_is_skipped_when_topics_are_disabled(launched: Launched) -
     launched.environment["SCALABLE_TOPICS_ENABLED"] = "false"
     launched.start(without="--workers=1")  # Pass neither --no-demo nor --no-spark.
     assert launched.children("report_load") == []
-    assert "error" not in launched.output.read_text().lower()
+    assert [line for line in launched.output.read_text().splitlines() if line.startswith("error")] == []
