@@ -20,8 +20,8 @@ from tools.go import build_program
 STABLE_SINCE = "0.3.0"
 RELEASED = Path(__file__).with_name("last_release")
 SDK_FILE, REST_FILE = "sdk.txt", "openapi.json"
-OASDIFF = ("github.com/oasdiff/oasdiff", "1.39.0", "-gcflags=all=-N -l -dwarf=false", "-ldflags=-s")
-"""Built when the stable REST API first differs from the release. The options shorten the build."""
+OASDIFF = ("github.com/oasdiff/oasdiff", "1.39.0")
+"""Built when the stable REST API first differs from the release."""
 
 PROVISIONAL_SECTIONS = (
     *("Migrations", "Load", "Problems", "Nodes", "Jobs", "Webhooks", "Attached Pulsar clusters"),

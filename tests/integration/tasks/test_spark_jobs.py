@@ -1,7 +1,6 @@
 """Workers run Spark jobs as subprocesses and record their outcomes."""
 
 from collections.abc import Iterator
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
@@ -13,12 +12,11 @@ from launch.java import java_environment
 from scalable.domain.jobs import Counts, JobKind, JobState
 from scalable.services import jobs as services
 from tasks import jobs, spark_jobs
-from tests.system.spark.recorded import DAY, minute, record
+from tests.system.spark.recorded import minute, record
 
 pytestmark = [
     pytest.mark.spark,
     pytest.mark.slow,
-    pytest.mark.timeout(1_200),  # Allows for two jobs on a slow machine.
     pytest.mark.django_db(transaction=True),
 ]
 
@@ -33,22 +31,16 @@ def data(tmp_path: Path, settings: Settings, monkeypatch: pytest.MonkeyPatch) ->
     return tmp_path
 
 
-def test_daily_task_compacts_and_reports(data: Path) -> None:
-    rows = [minute("public/default/a", 0, number, 10.0) for number in range(4)]
-    record(Path(services.history_location()), rows[:2], rows[2:])
+def test_daily_task_queues_compaction_and_report_once(data: Path) -> None:
+    """The tests in tests/system/spark/batch run both jobs with these default options."""
+    record(Path(services.history_location()), [minute("public/default/a", 0, 0, 10.0)])
     jobs.daily_load_report()
-    assert datetime.now(UTC).date() > DAY
-    queued = services.list_jobs(kind=None, state=None, limit=10, offset=0)
-    assert {job.state for job in queued} == {JobState.QUEUED}
     jobs.daily_load_report()  # Simulate a redelivery.
-    for job in reversed(queued):
-        jobs.run_spark_job(job.job_id)
-    report, compaction = services.list_jobs(kind=None, state=None, limit=10, offset=0)
-    assert {report.state, compaction.state} == {JobState.SUCCEEDED}, (report, compaction)
-    assert {report.actor, compaction.actor} == {"beat"}
-    assert compaction.result == {"days": 1, "files": 2, "unreadable": []}
-    assert report.result is not None
-    assert report.result["notice"].endswith(f"The latest day in the history is {DAY}.")
+    queued = services.list_jobs(kind=None, state=JobState.QUEUED, limit=10, offset=0)
+    assert [(job.kind, job.actor) for job in queued] == [
+        (JobKind.DAILY_REPORT, "beat"),
+        (JobKind.COMPACT, "beat"),
+    ]
 
 
 def test_failed_job_records_error(data: Path, monkeypatch: pytest.MonkeyPatch) -> None:
