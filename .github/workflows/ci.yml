@@ -5,7 +5,8 @@ on:
     branches: [main]
   pull_request:
   schedule:
-    - cron: "17 5 * * 1" # Advisories also appear while the code does not change.
+    - cron: "17 5 * * *"
+  workflow_dispatch:
 
 permissions:
   contents: read
@@ -32,6 +33,22 @@ jobs:
         if: always()
         with:
           name: tests-${{ matrix.part }}-${{ matrix.python }}
+          path: build/tests/
+
+  nightly:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+      - run: .ci/run nightly
+      - uses: actions/upload-artifact@v4
+        if: always()
+        with:
+          name: tests-nightly
           path: build/tests/
 
   image:

@@ -203,6 +203,7 @@ def test_each_product_file_is_in_exactly_one_wheel(client_wheel: Path, server_wh
 
 
 @pytest.mark.timeout(900)
+@pytest.mark.nightly
 def test_wheel_build_of_the_guide_refuses_a_python_that_is_too_new(tmp_path: Path) -> None:
     (script,) = re.findall(r"```sh\n(python3 -m venv build.+?)```", INSTALL_GUIDE.read_text(), re.DOTALL)
     script = re.sub(r"(?<= )(build|wheels)\b", rf"{tmp_path}/\1", script)
@@ -232,6 +233,7 @@ def test_client_wheel_is_small_and_works_on_its_lowest_versions(
 
 @pytest.mark.timeout(900)
 @pytest.mark.usefixtures("celery_worker_process")
+@pytest.mark.nightly
 def test_client_wheel_works_on_the_newest_python(
     application_programs: Path, live_node: LiveNode, tmp_path: Path
 ) -> None:
@@ -239,6 +241,7 @@ def test_client_wheel_works_on_the_newest_python(
 
 
 @pytest.mark.timeout(900)
+@pytest.mark.nightly
 def test_server_wheel_runs_on_its_lowest_versions_in_the_shell_of_an_application(
     server_programs: Path, processes: ProcessFactory, service_environment: dict[str, str], tmp_path: Path
 ) -> None:
@@ -265,6 +268,7 @@ def test_server_wheel_runs_on_its_lowest_versions_in_the_shell_of_an_application
 
 
 @pytest.mark.timeout(900)
+@pytest.mark.nightly
 def test_application_on_the_newest_django_passes_its_tests_by_following_the_guide(
     application_programs: Path, server_programs: Path, tmp_path: Path
 ) -> None:

@@ -83,6 +83,7 @@ async def attach(console: Console, admin_url: str, namespace: str) -> None:
     await page.get_by_role("link", name="orders").click()
 
 
+@pytest.mark.nightly
 async def test_autoscaler_splits_a_native_topic(
     console: Console,
     pulsar_cluster: PulsarCluster,

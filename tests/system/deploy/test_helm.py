@@ -205,6 +205,7 @@ class Kubelet:
 
 @pytest.mark.spark
 @pytest.mark.timeout(900)
+@pytest.mark.nightly
 def test_rendered_containers_form_an_installation(
     processes: ProcessFactory,
     service_environment: dict[str, str],

@@ -216,6 +216,7 @@ def one_off(word: str) -> str:
 
 @pytest.mark.spark
 @pytest.mark.timeout(900)
+@pytest.mark.nightly
 async def test_documented_installation_reports_load_and_survives_rolling_restart(
     installation: Installation,
 ) -> None:

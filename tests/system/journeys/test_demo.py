@@ -84,6 +84,7 @@ def test_demo_scales_topic_and_updates_console(tmp_path: Path) -> None:
         assert "split" in seen.origins
 
 
+@pytest.mark.nightly
 def test_short_demo_with_mutual_tls_waits_for_its_own_load_report(launched: Launched) -> None:
     """Spark is already running for the second run, which finishes publishing before any report."""
     authority = Authority(launched.folder, "authority")

@@ -42,6 +42,7 @@ async def test_layout_change_is_retried_after_a_lock_timeout() -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
+@pytest.mark.nightly
 def test_demo_moves_consumers_between_diverging_installations() -> None:
     command = [sys.executable, "-m", "launch", "demo", "--geo", "--json", "--events", "1001"]
     run = subprocess.run(

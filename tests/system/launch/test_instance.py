@@ -109,6 +109,7 @@ def test_invalid_process_count_is_rejected(
 
 
 @pytest.mark.fresh_servers  # A copied database would give one instance a head start.
+@pytest.mark.nightly
 def test_two_instances_start_concurrently(launched: Launched, tmp_path: Path) -> None:
     (tmp_path / "second").mkdir()
     second = Launched(tmp_path / "second")

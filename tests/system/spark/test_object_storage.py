@@ -21,7 +21,12 @@ from tests.system.spark.cluster import Cluster
 from tests.system.spark.store import STORAGE, Store, start_store
 from tests.system.spark.waiting import WAIT_SECONDS, wait_until
 
-pytestmark = [pytest.mark.spark, pytest.mark.timeout(1500), pytest.mark.django_db(transaction=True)]
+pytestmark = [
+    pytest.mark.spark,
+    pytest.mark.nightly,
+    pytest.mark.timeout(1500),
+    pytest.mark.django_db(transaction=True),
+]
 
 TOPIC = "public/default/flights"
 POLICY = {

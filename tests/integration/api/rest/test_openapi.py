@@ -131,7 +131,11 @@ def test_all_tags_are_declared() -> None:
 @pytest.mark.timeout(RUN_SECONDS + 60)
 @pytest.mark.parametrize(
     ("role", "phases", "paths"),
-    [("admin", "coverage,fuzzing", "."), ("system", "coverage", "/segments/|/scalable-load/")],
+    [
+        ("admin", "fuzzing", "."),
+        pytest.param("admin", "coverage", ".", marks=pytest.mark.nightly),
+        ("system", "coverage", "/segments/|/scalable-load/"),
+    ],
 )
 def test_fuzzed_requests_conform_to_schema(
     processes: ProcessFactory, tmp_path: Path, role: str, phases: str, paths: str

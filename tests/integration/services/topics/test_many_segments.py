@@ -61,6 +61,7 @@ def test_created_topic_matches_stored_topic() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.nightly
 def test_topic_supports_one_segment_per_hash() -> None:
     topic = make_topic("whole", segments=65_536)
     with connection.cursor() as cursor:

@@ -241,6 +241,7 @@ if sys.orig_argv[-1].endswith("source_runner") and not os.path.exists(__file__ +
 
 @pytest.mark.slow
 @pytest.mark.expected_errors(r"^spark")
+@pytest.mark.nightly
 def test_job_compacts_its_checkpoint_and_resumes_from_a_snapshot(
     session: SparkSession, reporter: Reporter, topic: TopicRecord, tmp_path: Path
 ) -> None:
