@@ -23,6 +23,7 @@ from scalable.services.controller.assignment import Assignments, Release, Releas
 from scalable.services.controller.sessions import ConsumerSession, Leader
 from scalable.services.messages import streams
 from scalable.services.subscriptions import lifecycle as subscriptions
+from scalable.utils.futures import wait_for_result
 from scalable.utils.lookups import Returned, run_group
 
 P = ParamSpec("P")
@@ -57,7 +58,7 @@ class ReadCoalescer(Generic[K, T]):
             self._waiting[line] = waiting
             # Retrieve the exception so that asyncio does not log it when all callers were cancelled.
             waiting.add_done_callback(lambda task: task.cancelled() or task.exception())
-        return await asyncio.shield(waiting)
+        return await wait_for_result(waiting)
 
     async def _read(
         self, line: tuple[Caller, K], read: Callable[[], Awaitable[T]], before: asyncio.Task[T] | None

@@ -22,6 +22,7 @@ from scalable.metadata.engine.deadlines import (
     WatchedConnection,
     limit_statements,
 )
+from scalable.utils.futures import wait_for_result
 
 POLL_SECONDS = 0.1
 """How often a waiting statement checks its deadline."""
@@ -50,7 +51,7 @@ class LoopConnection:
         """Raises a psycopg error if the database is unreachable, read-only or on another timeline."""
         connecting = asyncio.ensure_future(asyncio.to_thread(_connect, timeline))
         try:
-            return cls(await asyncio.shield(connecting), timeline)
+            return cls(await wait_for_result(connecting), timeline)
         except asyncio.CancelledError:
             connecting.add_done_callback(_discard)
             raise

@@ -28,6 +28,7 @@ from scalable.node.executor import Call
 from scalable.node.fairness import add_count
 from scalable.services.controller import sessions
 from scalable.services.controller.sessions import Leader
+from scalable.utils.futures import wait_for_result
 
 logger = logging.getLogger(__name__)
 
@@ -418,7 +419,7 @@ async def _run_to_completion(work: Coroutine[Any, Any, None]) -> None:
     """Await `work` even if cancelled. Its thread keeps writing, so the lock must stay held."""
     task = asyncio.ensure_future(work)
     try:
-        await asyncio.shield(task)
+        await wait_for_result(task)
     except asyncio.CancelledError:
         task.add_done_callback(_log_unless_refused)
         await asyncio.wait({task})

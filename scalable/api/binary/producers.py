@@ -51,6 +51,7 @@ from scalable.services.messages import ordered, streams
 from scalable.services.topics.dead_letters import create_initial_subscription
 from scalable.storage.postgres.disk import TOAST_THRESHOLD_BYTES
 from scalable.storage.types import AppendResult
+from scalable.utils.futures import wait_for_result
 
 MAX_REQUEST_BATCHES = 512
 ENTRY_ERRORS = (
@@ -218,7 +219,7 @@ class Producer:
             await self.close()
 
     async def close(self) -> None:
-        await asyncio.shield(self._start_closing())
+        await wait_for_result(self._start_closing())
 
     def _start_closing(self) -> asyncio.Task[None]:
         self._stop()

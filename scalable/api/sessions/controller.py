@@ -44,6 +44,7 @@ from scalable.services.controller.checkpoints import CheckpointResult
 from scalable.services.controller.sessions import ConsumerSession, Leader
 from scalable.services.subscriptions.cursors import AtPositions, AtTime, Start
 from scalable.services.subscriptions.lifecycle import find_assigned
+from scalable.utils.futures import wait_for_result
 from scalable.wire.frames import (
     AssignedSegment,
     Assignment,
@@ -250,7 +251,7 @@ class ControllerSession(SubscriptionSession):
             # Track the session even after a disconnect, so that the registration can expire.
             joining.add_done_callback(partial(self._track_session, led))
             try:
-                group, held = await asyncio.shield(joining)
+                group, held = await wait_for_result(joining)
             except DatabaseRolledBack:
                 await self._report_loss(checkpoint)
                 raise

@@ -201,11 +201,12 @@ class AsyncProducer(Generic[SentT]):
         self._detach_from_parent()
         require_new("producer", started=self._task is not None, ended=self._closing)
         self._loop = asyncio.get_running_loop()
-        self._welcomed = self._loop.create_future()
+        welcomed = self._welcomed = self._loop.create_future()
         self._task = asyncio.create_task(self._run(), name=f"producer {self.name}")
         try:
             async with self._backoff.within(timeout_seconds):
-                await asyncio.shield(self._welcomed)
+                await asyncio.wait([welcomed])  # After a timeout, `shield` would log the error too.
+                welcomed.result()
             if self._needs_version:  # Only now, because connecting can create the topic.
                 async with (backoff := Backoff()).within(timeout_seconds):
                     await run_with_retries(self._register_schema, backoff=backoff, label=self._label)

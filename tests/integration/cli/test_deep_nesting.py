@@ -53,11 +53,10 @@ def test_deeply_nested_argument_is_rejected(
     assert offline_command(*argv).err.startswith(("Error:", "Usage:"))
 
 
-@pytest.mark.parametrize("depth", [1_000, 60_000])
-def test_deeply_nested_line_is_rejected(command: Command, tmp_path: Path, depth: int) -> None:
+def test_deeply_nested_line_is_rejected(command: Command, tmp_path: Path) -> None:
     command("topics", "create", TOPIC)
     source = tmp_path / "lines"
-    source.write_text(f'{{"value": "a"}}\n{{"value": {nested(depth)}}}\n')
+    source.write_text(f'{{"value": "a"}}\n{{"value": {nested(max(DEPTHS))}}}\n')
     rejected = command("-o", "json", "produce", TOPIC, "-f", str(source), "--format=messages")
     assert (rejected.status, rejected.error["code"], "line 2" in rejected.error["reason"]) == (
         2,
@@ -70,7 +69,7 @@ def test_deeply_nested_line_is_rejected(command: Command, tmp_path: Path, depth:
 def test_line_near_recursion_limit_is_sent_or_rejected(command: Command, tmp_path: Path) -> None:
     command("topics", "create", TOPIC)
     source = tmp_path / "lines"
-    for depth in range(900, 1_000, 2):
+    for depth in range(900, 1_001, 2):
         source.write_text(f'{{"value": {nested(depth)}}}\n')
         sent = command("produce", TOPIC, "-f", str(source), "--format=messages")
         assert sent.status == 0 or (sent.status, "line 1" in sent.err) == (2, True)

@@ -32,6 +32,7 @@ from scalable.node.runtime import node
 from scalable.services.messages import queues
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.storage.types import ClaimAck
+from scalable.utils.futures import wait_for_result
 from scalable.wire.frames import (
     MAX_ATTACHED,
     MAX_RANGES,
@@ -214,7 +215,7 @@ class QueueSession(SubscriptionSession):
 
     async def _close_attachment(self, attachment: Attachment, *, confirm: bool) -> None:
         # Finish writing pending acknowledgements before returning the remaining claims.
-        await asyncio.shield(self.spawn_detached(self.flush()))
+        await wait_for_result(self.spawn_detached(self.flush()))
         await self._reader.return_claims(attachment)
         self._leaving.discard(attachment)
         if confirm:
