@@ -1,5 +1,6 @@
 """Shared fixtures: real servers, product processes and the test database."""
 
+import faulthandler
 import fcntl
 import gc
 import itertools
@@ -17,6 +18,7 @@ from django.db import connection, transaction
 from django.db.backends.utils import CursorWrapper
 from django.test import TransactionTestCase
 from pytest_django import DjangoDbBlocker
+from pytest_timeout import Settings as TimeoutSettings
 from xdist.remote import Producer
 
 from launch.processes.process import ManagedProcess
@@ -31,6 +33,7 @@ from tests.support.warm_processes import WarmSandbox
 
 SANDBOX = pytest.StashKey[WarmSandbox]()
 FAILED = pytest.StashKey[bool]()
+UNCAPTURED_STDERR = pytest.StashKey[int]()
 shared_servers = SharedServers()
 sweep_cases: defaultdict[str, Iterator[int]] = defaultdict(itertools.count)
 SWEEP_STEP = 10
@@ -58,6 +61,7 @@ def pytest_configure(config: pytest.Config) -> None:
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         # A background job ignores SIGINT and its children inherit that, but some tests send SIGINT.
         signal.signal(signal.SIGINT, signal.default_int_handler)
+    config.stash[UNCAPTURED_STDERR] = os.dup(2)
     config.pluginmanager.register(migrations)
     sandbox = WarmSandbox()
     environment = sandbox.environment()
@@ -141,6 +145,18 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Producer) -> Longest
         return None
     config.option.loadscopereorder = False
     return LongestFirstScheduling(config, log)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_timeout_set_timer(item: pytest.Item, settings: TimeoutSettings) -> None:
+    """A frozen interpreter never handles the timeout's signal. Print its stacks and end it."""
+    stderr = item.config.stash[UNCAPTURED_STDERR]
+    faulthandler.dump_traceback_later(2 * settings.timeout, file=stderr, exit=True)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_timeout_cancel_timer() -> None:
+    faulthandler.cancel_dump_traceback_later()
 
 
 @pytest.fixture(autouse=True)

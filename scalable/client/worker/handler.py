@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import inspect
 import sys
 import threading
@@ -290,5 +291,12 @@ def _resolve(future: asyncio.Future[_Outcome], outcome: _Outcome) -> None:
 
 
 def _format_stack(thread_id: int) -> str:
-    frame = sys._current_frames().get(thread_id)  # noqa: SLF001 - documented, despite its name
+    # Python 3.11 can deadlock if it collects garbage here: https://github.com/python/cpython/issues/106883
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        frame = sys._current_frames().get(thread_id)  # noqa: SLF001 - documented, despite its name
+    finally:
+        if was_enabled:
+            gc.enable()
     return "" if frame is None else ". It is at:\n" + "".join(traceback.format_stack(frame)).rstrip()

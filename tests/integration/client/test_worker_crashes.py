@@ -131,6 +131,30 @@ with Worker(AsyncStreamConsumer(**source), handle, time_limit_seconds=1):
     assert run(code) == (1, ["hang"])
 
 
+def test_stuck_thread_is_reported_during_garbage_collection(
+    live_node: LiveNode, topic: str, run: Run
+) -> None:
+    asyncio.run(publish(live_node, topic, [("k", "hang")]))
+    code = """
+import gc
+
+def leave_garbage(event, arguments):
+    if event == "sys._current_frames":
+        gc.collect()
+        cycle = [threading.local()]
+        cycle.append(cycle)
+        gc.set_threshold(gc.get_count()[0] + 3)
+
+sys.addaudithook(leave_garbage)
+with contextlib.suppress(HandlerStuck):
+    for _ in range(10):
+        threading.Thread(target=hang, daemon=True).start()
+    Worker(AsyncStreamConsumer(**source), handle, time_limit_seconds=1).run()
+assert gc.isenabled()
+"""
+    assert run(code) == (0, ["hang"])
+
+
 def test_thread_that_outlasts_the_shutdown_ends_a_process_that_carries_on(
     live_node: LiveNode, topic: str, run: Run
 ) -> None:
