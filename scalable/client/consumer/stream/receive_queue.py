@@ -536,14 +536,15 @@ class StreamReceiveQueue:
             callback()
 
     @property
-    def _is_screening(self) -> bool:
+    def is_screening(self) -> bool:
+        """Whether pending messages affect what comes next. If so, `peek` can set messages aside."""
         return bool(self.held.buffer or self.pending.blocked or self.pending.bound)
 
     def peek(self, limit: int) -> list[Message]:
         """Return the messages that `next_messages` would, and leave them in the buffer."""
         if self.held.buffer:
             return list(islice(self.held.buffer.values(), limit))
-        if self._is_screening:
+        if self.is_screening:
             return list(islice(chain.from_iterable(map(self._screen, list(self._rotation))), limit))
         return list(islice(chain.from_iterable(owned.buffer for owned in self._rotation), limit))
 
@@ -576,7 +577,7 @@ class StreamReceiveQueue:
             self.held.take(len(messages))
             if not self.held.buffer:
                 self.on_sync_due()
-        elif self._is_screening:
+        elif self.is_screening:
             for message in messages:
                 owned = self._find_owned(message)
                 assert owned is not None
@@ -607,7 +608,7 @@ class StreamReceiveQueue:
     def next_messages(self, limit: int) -> list[Message]:
         """Return up to `limit` prefetched messages. Each range in turn gives as many as it has."""
         messages: list[Message] = []
-        if self._is_screening:
+        if self.is_screening:
             self.take(messages := self.peek(limit))
             return messages
         while self._rotation and len(messages) < limit:
