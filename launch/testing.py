@@ -34,6 +34,7 @@ def pytest_arguments(argv: Sequence[str]) -> list[str]:
         # Most tests wait for other processes, so one worker per core would leave the cores idle.
         workers = min((os.cpu_count() or 1) + 1, MAX_WORKERS)
         arguments += ["-n", str(workers), "--dist", "loadfile"]
+        arguments.append("--max-worker-restart=0")  # A new worker would repeat the test that crashed.
         arguments.append(f"--junit-xml=build/tests/{tier}.xml")
     return [*arguments, *others]
 
