@@ -2,9 +2,9 @@
 
 import re
 
-VERSION = "0.3.0"
+VERSION = "0.4.0"
 OLDEST_COMPATIBLE_VERSION = "0.3.0"
-"""Usually the first release of the previous minor version. Version 0.2 cannot read pending messages."""
+"""Usually the first release of the previous minor version."""
 
 
 def is_older(version: str, other: str) -> bool:
