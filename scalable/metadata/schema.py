@@ -41,6 +41,7 @@ SQL_FILES = (
     _PACKAGE / "storage/postgres/sql/poll.sql",
     _PACKAGE / "models/sql/timelines.sql",
     _PACKAGE / "models/sql/controller.sql",
+    _PACKAGE / "models/sql/layouts.sql",
 )
 
 _INSTALL_LOCK = 0x5CA1AB1E

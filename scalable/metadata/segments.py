@@ -36,13 +36,13 @@ _INSERT = f"""
 INSERT INTO scalable_segment (topic_id, {_INSERT_COLUMNS})
 SELECT %s, {_INSERT_COLUMNS} FROM json_populate_recordset(NULL::scalable_segment, %s::json)
 """
-LAYOUT_SEGMENTS = f"""(
+SEGMENTS_AS_JSON = f"""
 SELECT coalesce(json_agg(json_build_array(
            {", ".join(_COLUMNS)},
            (extract(epoch FROM created_at) * 1000)::bigint, (extract(epoch FROM sealed_at) * 1000)::bigint
        )), '[]')
-  FROM scalable_segment WHERE topic_id = topic.id
-)"""
+"""
+LAYOUT_SEGMENTS = f"({SEGMENTS_AS_JSON} FROM scalable_segment WHERE topic_id = topic.id)"
 """A subquery for all segments of the row named `topic`. Pass its value to `parse_segments`."""
 _INSERT_BATCH_SIZE = 1_000
 _STATES = {state.value: state for state in SegmentState}

@@ -25,7 +25,7 @@ from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.domain.topics import Layout
 from scalable.metadata import autoscale
 from scalable.metadata.clock import ClockTimestamp, Milliseconds, milliseconds
-from scalable.metadata.segments import LAYOUT_SEGMENTS, parse_segments, read_segments
+from scalable.metadata.segments import LAYOUT_SEGMENTS, SEGMENTS_AS_JSON, parse_segments, read_segments
 from scalable.metadata.stats_schedule import schedule_measurement_on_commit
 from scalable.models import Assignment, ConsumerRegistration, PrunedSegment, Segment, Subscription, Topic
 from scalable.utils import lookups, prepared
@@ -117,6 +117,10 @@ SELECT wanted.*, s.roles
   JOIN scalable_subscription s ON s.topic_id = t.id AND s.name = wanted.name
 """
 _LAYOUT = f"SELECT epoch, next_segment_id, {LAYOUT_SEGMENTS} FROM scalable_topic AS topic WHERE id = %s"
+_PARTIAL_LAYOUT = f"""
+SELECT epoch, next_segment_id, ({SEGMENTS_AS_JSON} FROM scalable_find_segments(topic.id, %s::bigint[], %s))
+  FROM scalable_topic AS topic WHERE id = %s
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -207,9 +211,18 @@ def session_graces(incarnations: Collection[int]) -> list[tuple[int, float | Non
     return list(rows.values_list("pk", "session_grace_seconds", "namespace__session_grace_seconds"))
 
 
-def read_layout(incarnation: int) -> Layout:
-    """Return a topic's layout without locking, or raise TopicNotFound."""
-    return _to_layout(incarnation, prepared.execute(_LAYOUT, [incarnation]))
+def read_layout(
+    incarnation: int, segment_ids: Collection[int] | None = None, *, with_active: bool = False
+) -> Layout:
+    """Return a topic's layout without locking, or raise TopicNotFound.
+
+    With `segment_ids`, the layout is partial: it has those that exist, and all active segments if
+    `with_active` is set. Its edges can lead to absent segments, so never check, change or store it.
+    """
+    if segment_ids is None:
+        return _to_layout(incarnation, prepared.execute(_LAYOUT, [incarnation]))
+    rows = prepared.execute(_PARTIAL_LAYOUT, [list(segment_ids), with_active, incarnation])
+    return _to_layout(incarnation, rows)
 
 
 def _to_layout(incarnation: int, rows: list[prepared.Row]) -> Layout:

@@ -133,14 +133,17 @@ CROSS JOIN LATERAL (
     WHERE log_id = l.log_id AND base_offset <= at ORDER BY base_offset DESC LIMIT 1) AS b
 """
 _OF_TOPICS = "SELECT id, found.* FROM unnest(%(incarnations)s::bigint[]) AS id, {function}(id, NULL) AS found"
+_OF_SEGMENTS = """
+SELECT * FROM segment_cursor_backlogs(%(incarnation)s::bigint, %(subscription)s::text, %(ids)s::bigint[])
+"""
 _OF_SUBSCRIPTIONS = """
 SELECT id, found.*
-FROM unnest(%s::bigint[], %s::text[]) AS wanted (id, name), segment_backlogs(id, name) AS found
+FROM unnest(%s::bigint[], %s::text[]) AS wanted (id, name), segment_cursor_backlogs(id, name) AS found
 """
 
 SIZES: Query[dict[int, int]] = Query("SELECT * FROM segment_sizes(%(incarnation)s::bigint)", dict)
 BACKLOGS = Query(
-    "SELECT * FROM segment_backlogs(%(incarnation)s::bigint, %(subscription)s::text)",
+    "SELECT * FROM segment_cursor_backlogs(%(incarnation)s::bigint, %(subscription)s::text)",
     lambda rows: [CursorBacklog(*row) for row in rows],
 )
 USAGE = Query(
@@ -175,10 +178,17 @@ class StorageStats(PostgresBase):
         parameters = {"incarnations": None if incarnations is None else list(incarnations)}
         return dict(prepared.run(_TOPIC_SIZES, parameters, prepare=False).fetchall())
 
-    def backlogs(self, *, incarnation: int, subscription: str | None = None) -> Sequence[CursorBacklog]:
-        """Return the backlog of each of a topic's cursors, sorted by segment, subscription and hash."""
-        values = {"incarnation": incarnation, "subscription": subscription}
-        return BACKLOGS.parse(lookups.look_up(BACKLOGS.statement, values))
+    def backlogs(
+        self, *, incarnation: int, subscription: str | None = None, segment_ids: Collection[int] | None = None
+    ) -> Sequence[CursorBacklog]:
+        """Return the backlog of each of a topic's cursors, sorted by segment, subscription and hash.
+
+        Without `segment_ids`, the cost grows with the number of retained segments.
+        """
+        values: dict[str, object] = {"incarnation": incarnation, "subscription": subscription}
+        if segment_ids is None:
+            return BACKLOGS.parse(lookups.look_up(BACKLOGS.statement, values))
+        return BACKLOGS.parse(lookups.look_up(_OF_SEGMENTS, values | {"ids": sorted(segment_ids)}))
 
     def usage(self, *, incarnation: int, subscription: str | None = None) -> Sequence[CursorUsage]:
         """Return byte backlogs and claim counts for the same cursors as `backlogs`."""
@@ -205,7 +215,7 @@ class StorageStats(PostgresBase):
 
     def backlogs_by_topic(self, *, incarnations: Sequence[int]) -> Mapping[int, Sequence[CursorBacklog]]:
         """Return `backlogs` for many topics."""
-        return self._read_topics("segment_backlogs", CursorBacklog, incarnations)
+        return self._read_topics("segment_cursor_backlogs", CursorBacklog, incarnations)
 
     def backlogs_by_subscription(
         self, keys: Sequence[tuple[int, str]]

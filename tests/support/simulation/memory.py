@@ -144,8 +144,9 @@ class Storage:
         keys = (each[0] for each in starts)
         return [self.cursors(SegmentKey(ID, at), within=hashes, for_owner=True) for at, hashes in keys], ()
 
-    def backlogs(self, **_: Any) -> list[CursorBacklog]:
-        return [self._measure(key, self._cursors[key]) for key in sorted(self._cursors)]
+    def backlogs(self, *, segment_ids: Collection[int] | None = None, **_: Any) -> list[CursorBacklog]:
+        keys = (key for key in self._cursors if segment_ids is None or key.segment_id in segment_ids)
+        return [self._measure(key, self._cursors[key]) for key in sorted(keys)]
 
     def _measure(self, key: KeyRange, cursor: Cursor) -> CursorBacklog:
         log, position = self.logs[key.segment_id], min([cursor.position, *cursor.set_aside])
@@ -353,8 +354,15 @@ class Subscriptions:
         is_divided = not all(key.is_whole for key in self._stored.owned)
         return [self._record for each in consumer_counts.values() if each > 1 or is_divided]
 
-    def read_layout(self, _: int) -> Layout:
-        return self.layout
+    def read_layout(
+        self, _: int, segment_ids: Collection[int] | None = None, *, with_active: bool = False
+    ) -> Layout:
+        segments = {
+            key: each
+            for key, each in self.layout.segments.items()
+            if segment_ids is None or key in segment_ids or (with_active and each.is_active)
+        }
+        return replace(self.layout, segments=segments)
 
     def increment_generations(self, _: object) -> None:
         self._record = replace(self._record, generation=self._record.generation + 1)

@@ -609,15 +609,15 @@ BEGIN
 END
 $$;
 
--- Return the backlogs of a topic's cursors, or of one subscription's cursors.
-CREATE FUNCTION segment_backlogs(p_incarnation bigint, p_subscription text)
+-- Return the backlogs of a topic's cursors. A subscription or a list of segments selects among them.
+CREATE FUNCTION segment_cursor_backlogs(p_incarnation bigint, p_subscription text, p_segment_ids bigint[] DEFAULT NULL)
 RETURNS TABLE (
     segment bigint, cursor_name text, cursor_position bigint, acknowledged bigint, log_start bigint, log_end bigint,
     terminated boolean, stable_offset bigint, aborted bigint, next_offset bigint, frontier bigint, first_offset bigint,
     missed_from bigint, first_hash integer, last_hash integer, set_aside integer, passed bigint
 )
 LANGUAGE plpgsql STABLE
-SET enable_seqscan = off SET enable_bitmapscan = off SET plan_cache_mode = force_generic_plan AS $$
+SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off SET plan_cache_mode = force_generic_plan AS $$
 BEGIN
     RETURN QUERY
     SELECT l.segment_id, c.subscription::text, at.position, at.frontier - at.position - at.pending,
@@ -628,7 +628,11 @@ BEGIN
            at.frontier, CASE WHEN l.kept_bytes > 0 THEN segment_first_offset(l) ELSE l.start_offset END, at.missed_from,
            c.hash_start, c.hash_end, at.set_aside,
            CASE WHEN bounds.has_aborted AND at.set_aside > 0 THEN segment_pass_aborted(l.log_id, at.passed) ELSE at.passed END
-    FROM segment_log l
+    FROM (
+        SELECT segment_id FROM segment_log WHERE p_segment_ids IS NULL AND incarnation = p_incarnation
+        UNION SELECT unnest(p_segment_ids)) AS wanted
+    CROSS JOIN LATERAL (
+        SELECT * FROM segment_log WHERE incarnation = p_incarnation AND segment_id = wanted.segment_id OFFSET 0) AS l
     CROSS JOIN LATERAL (
         SELECT segment_end_offset(l) AS log_end,
                (SELECT min(p.first_offset) FROM transaction_participant p WHERE p.log_id = l.log_id) AS pin,
@@ -637,8 +641,7 @@ BEGIN
     -- OFFSET 0 forces one index lookup per log, however small the tables were when this was planned.
     CROSS JOIN LATERAL (SELECT * FROM segment_cursor WHERE log_id = l.log_id OFFSET 0) AS c
     CROSS JOIN LATERAL segment_current_position(c.cursor_id) AS at
-    WHERE l.incarnation = p_incarnation
-      AND (p_subscription IS NULL OR c.subscription = p_subscription)
+    WHERE p_subscription IS NULL OR c.subscription = p_subscription
     ORDER BY l.segment_id, c.subscription, c.hash_start;
 END
 $$;

@@ -10,7 +10,7 @@ BEGIN
 END
 $$;
 
--- Return the byte backlogs of the same cursors as segment_backlogs. The size of the pending messages is
+-- Return the byte backlogs of the same cursors as segment_cursor_backlogs. The size of the pending messages is
 -- extrapolated from the first 1,000 ranges.
 CREATE FUNCTION segment_usage(p_incarnation bigint, p_subscription text)
 RETURNS TABLE (
