@@ -59,17 +59,18 @@ def create_cursors(subscription: SubscriptionRecord, layout: Layout, positions: 
 
     Raises SegmentStoreMissing.
     """
-    for segment_id in sorted(layout.segments):
-        key = SegmentKey(subscription.incarnation, segment_id)
-        get_storage().create_cursor(key, subscription=subscription.name, position=positions.get(segment_id))
+    get_storage().create_cursors(
+        incarnation=subscription.incarnation,
+        subscription=subscription.name,
+        positions={segment_id: positions.get(segment_id) for segment_id in layout.segments},
+    )
 
 
 def delete_cursors(subscription: SubscriptionRecord, layout: Layout) -> None:
     lock_cursors(subscription, layout)
-    for segment_id in layout.segments:
-        get_storage().delete_cursor(
-            SegmentKey(subscription.incarnation, segment_id), subscription=subscription.name
-        )
+    get_storage().delete_cursors(
+        incarnation=subscription.incarnation, subscription=subscription.name, segment_ids=layout.segments
+    )
 
 
 def move_cursors(moves: Mapping[Cursor, Move]) -> None:

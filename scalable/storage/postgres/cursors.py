@@ -31,16 +31,19 @@ MAX_GROUPED_RANGES = 8_192
 """The most pending ranges that a group of acknowledgements may have to add or remove."""
 
 # FOR KEY SHARE blocks deletion of the log but not appends.
-_CREATE_CURSOR = """
+_CREATE_CURSORS = """
 WITH log AS MATERIALIZED (
-    SELECT l FROM segment_log l
-    WHERE l.incarnation = %(incarnation)s AND l.segment_id = %(segment_id)s FOR KEY SHARE
+    SELECT l, l.segment_id FROM segment_log l
+    WHERE l.incarnation = %(incarnation)s AND l.segment_id = ANY (%(segment_ids)s::bigint[])
+    ORDER BY l.segment_id FOR KEY SHARE
 )
-SELECT segment_add_cursors(log.l, ARRAY[%(subscription)s::text], %(position)s::bigint) FROM log
+SELECT segment_id, segment_add_cursors(
+    log.l, ARRAY[%(subscription)s::text], (%(positions)s::jsonb ->> segment_id::text)::bigint)
+FROM log
 """
-_DELETE_CURSOR = """
+_DELETE_CURSORS = """
 SELECT segment_delete_cursors(log_id, %(subscription)s::text) FROM segment_log
-WHERE incarnation = %(incarnation)s AND segment_id = %(segment_id)s
+WHERE incarnation = %(incarnation)s AND segment_id = ANY (%(segment_ids)s::bigint[])
 """
 ADVANCE_GENERATIONS = """
 SELECT segment_advance_generations(
@@ -103,15 +106,34 @@ SELECT rejected, cursor_position, cursor_incarnation, cursor_generation FROM seg
 class CursorStore(PostgresBase):
     """A store, a subscription and the `hashes` of a key range identify a cursor."""
 
+    def create_cursors(
+        self, *, incarnation: int, subscription: str, positions: Mapping[int, int | None]
+    ) -> None:
+        """Create the missing cursors, by segment id. A position of None is the earliest retained offset."""
+        parameters = {
+            "incarnation": incarnation,
+            "subscription": subscription,
+            "segment_ids": list(positions),
+            "positions": to_json(positions),
+        }
+        found = {row[0] for row in prepared.run(_CREATE_CURSORS, parameters, prepare=False)}
+        if missing := positions.keys() - found:
+            raise SegmentStoreMissing(segment_id=min(missing))
+
     def create_cursor(self, key: SegmentKey, *, subscription: str, position: int | None) -> None:
-        """Create a cursor unless it exists. A `position` of None means the earliest retained offset."""
-        parameters = {**key_parameters(key), "subscription": subscription, "position": position}
-        if prepared.run(_CREATE_CURSOR, parameters, prepare=True).fetchone() is None:
-            raise SegmentStoreMissing(segment_id=key.segment_id)
+        """A shorthand for `create_cursors`."""
+        positions = {key.segment_id: position}
+        self.create_cursors(incarnation=key.incarnation, subscription=subscription, positions=positions)
+
+    def delete_cursors(self, *, incarnation: int, subscription: str, segment_ids: Iterable[int]) -> None:
+        """Delete a subscription's cursors in these stores, if there are any."""
+        parameters = {"incarnation": incarnation, "subscription": subscription, "segment_ids": [*segment_ids]}
+        prepared.run(_DELETE_CURSORS, parameters, prepare=False)
 
     def delete_cursor(self, key: SegmentKey, *, subscription: str) -> None:
-        """Delete a subscription's cursors in a store, if there are any."""
-        prepared.run(_DELETE_CURSOR, {**key_parameters(key), "subscription": subscription}, prepare=True)
+        """A shorthand for `delete_cursors`."""
+        segment_ids = [key.segment_id]
+        self.delete_cursors(incarnation=key.incarnation, subscription=subscription, segment_ids=segment_ids)
 
     def cursors(
         self,

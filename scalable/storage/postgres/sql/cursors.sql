@@ -37,7 +37,7 @@ $$;
 -- Delete a subscription's cursors, or all cursors of the log if p_subscription is NULL. The first DELETE waits for
 -- concurrent writers, so the later ones see their rows.
 CREATE FUNCTION segment_delete_cursors(p_log_id bigint, p_subscription text) RETURNS void
-LANGUAGE plpgsql VOLATILE AS $$
+LANGUAGE plpgsql VOLATILE SET enable_seqscan = off AS $$
 DECLARE
     cursor_ids bigint[];
 BEGIN

@@ -281,22 +281,6 @@ def test_a_subscription_keeps_its_type() -> None:
         Group(topic).join("a")
 
 
-def test_cursor_failure_rolls_back_subscription(monkeypatch: pytest.MonkeyPatch) -> None:
-    topic = make_topic(segments=3)
-    storage = get_storage()
-    create_cursor = storage.create_cursor
-
-    def fail_at_the_last(key, *, subscription, position):  # type: ignore[no-untyped-def]
-        if key.segment_id == 2:
-            raise ConnectionError("injected failure")
-        create_cursor(key, subscription=subscription, position=position)
-
-    monkeypatch.setattr(storage, "create_cursor", fail_at_the_last)
-    with pytest.raises(ConnectionError):
-        subscriptions.create_subscription(name=topic.name, subscription="s", kind=SubscriptionType.STREAM)
-    assert subscriptions.list_subscriptions(name=topic.name) == []
-
-
 def test_recreated_subscription_rejects_old_acks() -> None:
     topic = make_topic(segments=1)
     group = Group(topic)

@@ -20,7 +20,7 @@ from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.subscriptions import peek
 from scalable.services.subscriptions.cursors import AtPositions, Start
 from scalable.services.topics.lifecycle import TopicRecord
-from scalable.storage.registry import SegmentStorage, get_storage, override_storage
+from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey
 from tests.support.services.consumer_group import Group
 from tests.support.services.subscriptions import (
@@ -85,22 +85,13 @@ def test_existing_subscription_is_unchanged() -> None:
     assert cursor_names(topic) == {0: ["s"], 1: ["s"]}
 
 
-class FailingStorage(SegmentStorage):
-    """Storage that fails to create cursors in segment 2."""
-
-    def create_cursor(self, key: SegmentKey, *, subscription: str, position: int | None) -> None:
-        if key.segment_id == 2:
-            raise SegmentStoreMissing(segment_id=2)
-        super().create_cursor(key, subscription=subscription, position=position)
-
-
 def test_cursor_failure_rolls_back_creation() -> None:
-    with override_storage(FailingStorage()):
-        topic = make_topic(segments=4)
-        with pytest.raises(SegmentStoreMissing):
-            create(topic)
-        assert not Subscription.objects.filter(topic_id=topic.incarnation).exists()
-        assert cursor_names(topic) == {0: [], 1: [], 2: [], 3: []}
+    topic = make_topic(segments=2)
+    get_storage().delete(incarnation=topic.incarnation, segment_ids=[1])
+    with pytest.raises(SegmentStoreMissing):
+        create(topic)
+    assert not Subscription.objects.filter(topic_id=topic.incarnation).exists()
+    assert get_storage().backlogs(incarnation=topic.incarnation) == []
 
 
 def test_idle_subscription_retains_messages_across_split() -> None:
