@@ -742,10 +742,10 @@ _IN_TOPIC = """
 subscription_id = ANY(ARRAY(SELECT id FROM scalable_subscription WHERE topic_id = %(incarnation)s))
 """
 _DRAINED = """
-SELECT subscription_id, array_agg(segment_id) FROM scalable_assignment
- WHERE drained AND subscription_id = ANY(ARRAY(
-       SELECT id FROM scalable_subscription WHERE topic_id = %(incarnation)s AND type = '{type}'))
- GROUP BY 1
+SELECT subscription_id, array_agg(segment_id) FROM (
+    SELECT subscription_id, segment_id FROM scalable_assignment WHERE {condition}
+     GROUP BY 1, 2 HAVING bool_and(drained)
+) AS segments GROUP BY 1
 """
 _REGISTRATIONS = f"""
 SELECT subscription_id, name, created_at, is_disconnected FROM scalable_consumerregistration
@@ -882,11 +882,17 @@ def checkpoint_positions(subscription_id: int) -> dict[int, int]:
     return {segment_id: position or 0 for segment_id, position in rows.values_list("segment_id", "position")}
 
 
-ENDED_SEGMENTS = prepared.Query(
-    _DRAINED.format(type=SubscriptionType.CHECKPOINT.value),
+DRAINED_SEGMENTS = prepared.Query(
+    _DRAINED.format(condition=_IN_TOPIC),
     lambda rows: {key: frozenset(segment_ids) for key, segment_ids in rows},
 )
-"""The segments that each of a topic's checkpoint groups has read to the end, by subscription id."""
+"""The segments that each of a topic's subscriptions has drained, by subscription id."""
+
+
+def read_drained(subscription_ids: Collection[int]) -> dict[int, frozenset[int]]:
+    """Return the `DRAINED_SEGMENTS` of some subscriptions."""
+    statement = _DRAINED.format(condition="subscription_id = ANY(%s::bigint[])")
+    return DRAINED_SEGMENTS.parse(prepared.execute(statement, [list(subscription_ids)]))
 
 
 def write_checkpoint_position(subscription_id: int, segment_id: int, position: int) -> None:

@@ -22,6 +22,7 @@ from scalable.domain.names import NamespaceName, SegmentName, TopicName, strip_s
 from scalable.domain.operations import Outcome
 from scalable.domain.stats import Levels, Rates
 from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.domain.subscriptions.backlog import NO_BLOCKERS
 from scalable.domain.subscriptions.jobs import StreamJob
 from scalable.metadata.operations import NewestOperation
 from scalable.metadata.stats import SubscriptionFilter, SubscriptionSummary, Totals
@@ -403,13 +404,7 @@ def serialize_backlogs(
                 owners[key].append(consumer.name)
     queue_consumers = [consumer.name for each in stats.subscriptions for consumer in each.queue_consumers]
     pending = [each.backlog.pending for each in stats.subscriptions]
-    blocking = {
-        ancestor
-        for each in stats.subscriptions
-        for key, ancestors in each.backlog.blockers.items()
-        if each.backlog.segments[key].messages
-        for ancestor in ancestors
-    }
+    blocking = {key for each in stats.subscriptions for key in each.backlog.find_blocking()}
     return {
         "storageSize": stats.storage_bytes,
         "totals": {each.subscription.name: each.backlog.messages for each in stats.subscriptions},
@@ -438,15 +433,15 @@ def _serialize_subscription_backlog(
     stats: SubscriptionStats, segment_id: int, lagging: rest.SubscriptionSummary | None
 ) -> rest.SubscriptionBacklog:
     lagging = lagging if stats.backlog.messages else None  # It has caught up since it was measured.
-    waits = stats.backlog.waits.get(segment_id, ())
+    blockers = stats.backlog.blockers.get(segment_id, NO_BLOCKERS)
     owners = [each.name for each in stats.consumers if segment_id in each.segment_ids]
     return {
         "name": stats.subscription.name,
         "msgBacklog": stats.backlog.segments[segment_id].messages,
         "consumers": owners + [each.name for each in stats.queue_consumers],
-        "waitsFor": [wait.segment_id for wait in waits],
-        "ancestorBacklog": stats.backlog.count_ancestor_messages(segment_id),
-        "ancestorCount": len(stats.backlog.blockers.get(segment_id, ())),
+        "waitsFor": list(blockers.oldest_ids),
+        "ancestorBacklog": blockers.messages,
+        "ancestorCount": blockers.segments,
         "lagging": lagging is not None,
         "clearsInSeconds": lagging["clearsInSeconds"] if lagging else None,
     }

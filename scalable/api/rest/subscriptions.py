@@ -1,7 +1,7 @@
 """Create, inspect, seek and delete subscriptions, and redrive their dead letters."""
 
 from base64 import b64encode
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import astuple
 from functools import partial
@@ -64,6 +64,7 @@ from scalable.domain.errors import (
 )
 from scalable.domain.names import TopicName, validate_part
 from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.domain.subscriptions.backlog import NO_BLOCKERS
 from scalable.domain.subscriptions.blocked_keys import BlockedKey
 from scalable.domain.subscriptions.dead_letters import default_topic
 from scalable.domain.subscriptions.jobs import MAX_INTERVAL_MS, Engine
@@ -85,7 +86,6 @@ from scalable.services.stats.subscriptions import Assignments, SubscriptionStats
 from scalable.services.subscriptions import key_ranges, lifecycle
 from scalable.services.subscriptions import peek as peek_service
 from scalable.services.subscriptions import seek as seek_service
-from scalable.services.subscriptions.backlog import WAITS_LIMIT
 from scalable.services.subscriptions.cursors import AtPositions, AtTime, Start
 from scalable.services.subscriptions.peek import PeekedMessage, PeekResult
 from scalable.services.subscriptions.seek import SeekResult
@@ -273,9 +273,9 @@ def _serialize_progress(progress: RangeProgress) -> rest.KeyRangeStats:
         "lagMs": progress.lag_ms,
         "retainedBytes": progress.retained_bytes,
         "drained": progress.is_drained,
-        "waitsFor": list(progress.blockers[:WAITS_LIMIT]),
-        "ancestorCount": len(progress.blockers),
-        "ancestorBacklog": progress.ancestor_messages,
+        "waitsFor": list(progress.blockers.oldest_ids),
+        "ancestorCount": progress.blockers.segments,
+        "ancestorBacklog": progress.blockers.messages - progress.blockers.set_aside,
     }
 
 
@@ -384,6 +384,12 @@ def _unacked(stats: SubscriptionStats) -> int | None:
 
 def _serialize_segments(stats: SubscriptionStats) -> dict[str, rest.SubscriptionSegment]:
     consumers = Counter(segment_id for each in stats.consumers for segment_id in each.segment_ids)
+    blockers = defaultdict(lambda: NO_BLOCKERS, stats.backlog.blockers)
+    # Most segments list the same few ancestors, and share their entries.
+    ancestors: dict[int, rest.BlockingAncestor] = {
+        key: {"segmentId": key, "unackedMessages": stats.backlog.segments[key].messages}
+        for key in {key for each in blockers.values() for key in each.oldest_ids}
+    }
     return {
         str(key): {
             "msgBacklog": backlog.messages,
@@ -392,12 +398,9 @@ def _serialize_segments(stats: SubscriptionStats) -> dict[str, rest.Subscription
             "position": backlog.position,
             "endOffset": backlog.end_offset,
             "consumerCount": consumers[key] + len(stats.queue_consumers),
-            "waitsFor": [
-                {"segmentId": wait.segment_id, "unackedMessages": wait.unacknowledged}
-                for wait in stats.backlog.waits.get(key, ())
-            ],
-            "ancestorBacklog": stats.backlog.count_ancestor_messages(key),
-            "ancestorCount": len(stats.backlog.blockers.get(key, ())),
+            "waitsFor": [ancestors[each] for each in blockers[key].oldest_ids],
+            "ancestorBacklog": blockers[key].messages,
+            "ancestorCount": blockers[key].segments,
         }
         for key, backlog in stats.backlog.segments.items()
     }

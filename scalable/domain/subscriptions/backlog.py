@@ -2,22 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+import math
+from bisect import bisect_left
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple
 
-from scalable.domain.subscriptions.assignment import assignable
-from scalable.domain.topics import Layout
+from scalable.domain.topics import Layout, Segment
+
+WAITS_LIMIT = 20
 
 # Backlogs
 #
 # In these functions, `pending` maps segment IDs to their number of unacknowledged messages.
-
-
-class BlockingAncestor(NamedTuple):
-    """An undrained ancestor that blocks a segment."""
-
-    segment_id: int
-    unacknowledged: int
 
 
 def drained_segments(layout: Layout, pending: Mapping[int, int]) -> frozenset[int]:
@@ -33,20 +30,21 @@ def next_messages(layout: Layout, pending: Mapping[int, int], count: int) -> dic
     Segments that are readable at the same time contribute equally. A child contributes only after all of
     its ancestors are exhausted.
     """
+    generations: dict[float, dict[int, int]] = defaultdict(dict)
+    drained_in: dict[int, float] = {}
+    for key, segment in sorted(layout.segments.items()):  # Parents have lower ids than their children.
+        generation = max((drained_in[parent] for parent in segment.parent_ids), default=0)
+        drained_in[key] = generation + bool(pending[key]) if key in pending else math.inf
+        if pending.get(key) and generation < math.inf:
+            generations[generation][key] = pending[key]
     taken: dict[int, int] = {}
-    drained = set(drained_segments(layout, pending))
-    while count > 0:
-        readable = {
-            key: pending[key]
-            for key in assignable(layout, drained)
-            if pending.get(key) and key not in taken  # An exhausted active segment stays assignable.
-        }
-        if not readable:
+    for _, readable in sorted(generations.items()):
+        if count <= 0:
             break
-        shares = even_shares(readable, count)
+        in_range_order = sorted(readable, key=lambda key: layout.segments[key].hash_range)
+        shares = even_shares({key: readable[key] for key in in_range_order}, count)
         taken |= shares
         count -= sum(shares.values())
-        drained |= readable.keys()
     return taken
 
 
@@ -61,17 +59,6 @@ def even_shares(amounts: Mapping[int, int], count: int) -> dict[int, int]:
     return {key: shares[key] for key in amounts if shares[key]}
 
 
-def blocking_ancestors(layout: Layout, drained: Collection[int]) -> dict[int, frozenset[int]]:
-    """Map each blocked segment to its undrained ancestors."""
-    finished = {key for key in drained if key in layout.segments and not layout.segments[key].is_active}
-    blockers: dict[int, frozenset[int]] = {}
-    for segment_id in sorted(layout.segments):
-        parents = [key for key in layout.segments[segment_id].parent_ids if key in layout.segments]
-        undrained = frozenset(parents) - finished
-        blockers[segment_id] = undrained.union(*(blockers[key] for key in parents))
-    return {segment_id: ancestors for segment_id, ancestors in blockers.items() if ancestors}
-
-
 def position_after(position: int, acknowledged: Iterable[tuple[int, int]], count: int) -> int:
     """Return the position after the next `count` messages, not counting the `acknowledged` ranges."""
     for first, end in sorted(acknowledged):
@@ -82,3 +69,78 @@ def position_after(position: int, acknowledged: Iterable[tuple[int, int]], count
             break
         position, count = end, count - between
     return position + count
+
+
+# Blocking ancestors
+#
+# Far behind, each of N segments waits for most of the earlier ones. Listing those would take N² memory, so
+# they are only summed up.
+
+
+class Blockers(NamedTuple):
+    """The totals of some undrained segments, and the ids of the oldest `WAITS_LIMIT`.
+
+    `messages` includes those that are `set_aside`. A caller that must know exactly which of a few segments
+    are included gives each a bit of `marks`.
+    """
+
+    segments: int = 0
+    oldest_ids: tuple[int, ...] = ()
+    messages: int = 0
+    set_aside: int = 0
+    marks: int = 0
+
+
+NO_BLOCKERS = Blockers()
+
+
+def sum_blockers(parts: Iterable[Blockers]) -> Blockers:
+    """Add up totals that have no segment in common."""
+    found = [each for each in parts if each != NO_BLOCKERS]
+    if len(found) <= 1:
+        return found[0] if found else NO_BLOCKERS
+    segments, ids, messages, set_aside, marks = zip(*found, strict=True)
+    oldest_ids = tuple(sorted(key for keys in ids for key in keys)[:WAITS_LIMIT])
+    return Blockers(sum(segments), oldest_ids, sum(messages), sum(set_aside), sum(marks))
+
+
+def sum_earlier(
+    segments: Iterable[Segment], own: Mapping[int, Blockers]
+) -> Iterator[tuple[Segment, Blockers]]:
+    """Yield each segment with the sum of `own` over the earlier ones that lead to it through overlaps.
+
+    What a segment leads to always covers one range of hashes. So each piece of the hash space keeps two sums:
+    of the segments that cover it, and of those whose range begins with it. Adding the first piece's `covering`
+    to the other pieces' `beginning` counts each segment once.
+    """
+    starts, covering, beginning = [0], [NO_BLOCKERS], [NO_BLOCKERS]
+
+    def cut(start: int) -> int:
+        index = bisect_left(starts, start)
+        if starts[index : index + 1] != [start]:
+            starts.insert(index, start)
+            covering.insert(index, covering[index - 1])
+            beginning.insert(index, NO_BLOCKERS)
+        return index
+
+    for segment in segments:
+        low, high = cut(segment.hash_range.start), cut(segment.hash_range.end + 1)
+        earlier = sum_blockers([covering[low], *beginning[low + 1 : high]])
+        yield segment, earlier
+        added = own.get(segment.segment_id, NO_BLOCKERS)
+        del starts[low + 1 : high]
+        covering[low:high] = [sum_blockers([earlier, added])]
+        beginning[low:high] = [sum_blockers([*beginning[low:high], added])]
+
+
+def blocking_ancestors(undrained: Iterable[Segment], own: Mapping[int, Blockers]) -> dict[int, Blockers]:
+    """Sum up what each blocked segment waits for, by the rule of `find_blocked_hashes`.
+
+    `undrained` is in id order. Those without an entry in `own` have nothing left to acknowledge, but their
+    descendants wait for whatever they wait for.
+    """
+    return {
+        segment.segment_id: earlier
+        for segment, earlier in sum_earlier(undrained, own)
+        if segment.parent_ids and earlier != NO_BLOCKERS  # Migrated partitions overlap, but do not wait.
+    }

@@ -9,6 +9,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from scalable.domain.keyspace import bucket_hash
+from scalable.domain.subscriptions.backlog import Blockers
 from scalable.domain.subscriptions.balance import MIN_HOT_MESSAGES
 from scalable.domain.subscriptions.blocked_keys import MANY_KEYS, BlockedKey, PendingCounts
 from scalable.domain.subscriptions.jobs import StreamJob
@@ -52,7 +53,6 @@ class RangeProgress(NamedTuple):
     """A key range's owner and backlog. `position` and `lag_ms` describe the oldest of its `messages`.
 
     Those do not include the pending ones, which it has `set_aside`.
-    `blockers` are the ids of the segments that it waits for, and `ancestor_messages` their backlog.
     """
 
     key: KeyRange
@@ -64,8 +64,8 @@ class RangeProgress(NamedTuple):
     lag_ms: int | None
     retained_bytes: int | None
     is_drained: bool
-    blockers: Sequence[int]
-    ancestor_messages: int
+    is_sealed: bool
+    blockers: Blockers
 
 
 class WaitingKey(NamedTuple):
@@ -244,11 +244,10 @@ class Lag:
         busiest = max(keys, key=lambda key: key.share, default=None)
         # The cursors of a checkpoint group move only when its application commits.
         if first and obstacle != "checkpoint_group" and self._stands_still(watch):
-            is_parent = any(oldest.key.segment_id in each.blockers and not each.owner for each in ranges)
             found = replace(
                 _blame("stuck_message", oldest, first),
                 retained_bytes=oldest.retained_bytes,
-                is_awaited=is_parent or oldest.next_owner is not None,
+                is_awaited=oldest.is_sealed or oldest.next_owner is not None,
             )
         elif busiest and obstacle != "encrypted_batches" and self._is_hot(oldest, busiest, has_idle=idle > 0):
             found = _blame("hot_key", oldest, busiest)

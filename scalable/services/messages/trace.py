@@ -182,7 +182,7 @@ class _Deliveries:
         if (key := self._pending.get(subscription.name)) and (found := self._describe_pending(key, location)):
             return found
         unit = KeyRange(location[0], (self._bucket_hash, self._bucket_hash))
-        if self._backlogs[subscription.name].find_blockers(unit):
+        if self._backlogs[subscription.name].find_blockers(unit).segments:
             return Delivery("waiting_for_parent")
         return Delivery("unacknowledged", consumer=self._find_owner(subscription, location[0]))
 

@@ -5,6 +5,7 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import astuple, dataclass, field, replace
+from functools import cache
 from typing import NamedTuple
 
 from django.db import transaction
@@ -27,7 +28,7 @@ from scalable.domain.stats import (
     reported_until_ms,
 )
 from scalable.domain.subscriptions.assignment import SubscriptionType
-from scalable.domain.subscriptions.backlog import blocking_ancestors, drained_segments
+from scalable.domain.subscriptions.backlog import drained_segments
 from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.domain.topics import Layout
 from scalable.metadata import access, attached, presence, stats, stats_schedule, subscriptions
@@ -68,12 +69,11 @@ class DividedCounter:
         deadline = time.monotonic() + TENANT_SCAN_SECONDS - self._seconds[tenant]
         scan, backlogs = Scan(elapsed_seconds=deadline - time.monotonic()), {}
         with suppress(TopicNotFound, SegmentStoreMissing):
+            read_layout = cache(subscriptions.read_layout)
             for record in records:
                 if scan.is_spent or (started_at := time.monotonic()) >= deadline:
                     break
-                backlogs[record.subscription_id] = read_backlog(
-                    record, subscriptions.read_layout(incarnation), scan
-                )
+                backlogs[record.subscription_id] = read_backlog(record, read_layout(incarnation), scan)
                 self._seconds[tenant] += time.monotonic() - started_at
         return backlogs
 
@@ -239,9 +239,10 @@ def to_backlog(remote: RemoteSubscription, layout: Layout) -> Backlog:
         for key, count in pending.items()
     }
     if remote.type is not SubscriptionType.STREAM:
-        return Backlog(segments, {})
-    waits = blocking_ancestors(layout, drained)
-    return Backlog(segments, {key: waits[key] for key in waits if key in pending and key not in drained})
+        return Backlog(segments)
+    return Backlog(
+        segments, [each for _, each in sorted(layout.segments.items())], frozenset(pending) - drained
+    )
 
 
 def to_usage(remote: RemoteSubscription) -> dict[int, SegmentUsage]:

@@ -7,7 +7,8 @@ from django.conf import settings
 
 from scalable.domain.payload_tables import PayloadTable
 from scalable.domain.quotas import DiskSpace, QuotaUsage
-from scalable.domain.subscriptions.assignment import SubscriptionType, assignable
+from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.domain.subscriptions.key_ranges import KeyRange, find_readable
 from scalable.metadata import metrics as metric_metadata
 from scalable.metadata import quotas, subscriptions, topics
 from scalable.metadata.metrics import ClusterCounters, SubscriptionLag, Totals
@@ -16,7 +17,7 @@ from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.metadata.topics import TopicRecord
 from scalable.services.decoding import Scan
 from scalable.services.quotas import TopicUsage, measure_topics
-from scalable.services.subscriptions.backlog import build_backlogs
+from scalable.services.subscriptions.backlog import count_backlogs
 from scalable.storage.postgres import disk, payload_tables
 from scalable.storage.registry import get_storage
 
@@ -34,7 +35,6 @@ __all__ = [
 ]
 
 SUBSCRIPTIONS_PER_TOPIC = 20
-MAX_LAYOUT_SEGMENTS = 4_096
 SCAN_SECONDS = 1.0
 """How long a scrape reads the keys of divided segments. The remaining backlogs are estimates."""
 
@@ -99,27 +99,27 @@ def read_metrics() -> ClusterMetrics:
 
 def _read_subscriptions(incarnations: Sequence[int]) -> dict[int, list[SubscriptionMetrics]]:
     """Measure the first subscriptions of each topic. Only divided backlogs need queries of their own."""
-    found = [
-        each for each in topics.read_many(incarnations) if len(each.layout.segments) <= MAX_LAYOUT_SEGMENTS
-    ]
+    found = topics.read_many(incarnations)
     selected: dict[int, list[SubscriptionRecord]] = {topic.incarnation: [] for topic in found}
     for record in sorted(subscriptions.list_for_topics(selected), key=lambda each: each.name):
         if len(selected[record.incarnation]) < SUBSCRIPTIONS_PER_TOPIC:
             selected[record.incarnation].append(record)
     ids = [record.subscription_id for records in selected.values() for record in records]
-    consumers, owned = metric_metadata.count_registrations(ids), subscriptions.ownerships_by_subscription(ids)
+    consumers, drained = metric_metadata.count_registrations(ids), subscriptions.read_drained(ids)
     cursors = get_storage().backlogs_by_topic(incarnations=list(selected))
     scan = Scan(elapsed_seconds=SCAN_SECONDS)
 
     def measure(topic: TopicRecord) -> Iterator[SubscriptionMetrics]:
         records = selected[topic.incarnation]
-        # Ended segments decide what blocks a backlog, but not its size.
-        backlogs = build_backlogs(topic, records, cursors[topic.incarnation], ended={}, scan=scan)
-        for record, backlog in zip(records, backlogs, strict=True):
+        names = {record.name for record in records}
+        rows = [each for each in cursors[topic.incarnation] if each.subscription in names]
+        backlogs = count_backlogs(topic.incarnation, topic.layout, rows, scan)
+        for record in records:
             key, is_queue = record.subscription_id, record.type is SubscriptionType.QUEUE
-            readable = topic.layout.active if is_queue else assignable(topic.layout, owned[key].drained)
+            undrained = map(KeyRange, topic.layout.segments.keys() - drained.get(key, ()))
+            readable = topic.layout.active if is_queue else find_readable(topic.layout, list(undrained))
             yield SubscriptionMetrics(
-                record.name, record.type.value, consumers.get(key, 0), len(readable), backlog.messages
+                record.name, record.type.value, consumers.get(key, 0), len(readable), backlogs[record.name]
             )
 
     return {topic.incarnation: list(measure(topic)) for topic in found}

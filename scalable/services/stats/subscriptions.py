@@ -11,6 +11,7 @@ from scalable.domain.autoscale.policy import EffectivePolicy
 from scalable.domain.errors import SubscriptionNotFound
 from scalable.domain.names import TopicName, validate_part
 from scalable.domain.subscriptions.assignment import Ownership, SubscriptionType
+from scalable.domain.subscriptions.backlog import NO_BLOCKERS
 from scalable.domain.subscriptions.key_ranges import count_spare_divisions
 from scalable.domain.subscriptions.lag import RangeProgress
 from scalable.metadata import attached, controller, load, operations, presence, topics
@@ -49,7 +50,7 @@ _TOPIC_QUERIES = (
     presence.CONSUMERS,
     subscription_metadata.OF_TOPIC,
     subscription_metadata.CONSUMERS,
-    subscription_metadata.ENDED_SEGMENTS,
+    subscription_metadata.DRAINED_SEGMENTS,
     storage_stats.BACKLOGS,
     storage_stats.USAGE,
     storage_stats.SIZES,
@@ -120,7 +121,7 @@ def topic_stats(*, name: TopicName) -> TopicStats:
     lease, clients = read[controller.LEASE], read[presence.CONSUMERS]
     sizes, usages = read[storage_stats.SIZES], by_cursor(read[storage_stats.USAGE])
     backlogs = build_backlogs(
-        topic, found, read[storage_stats.BACKLOGS], read[subscription_metadata.ENDED_SEGMENTS]
+        topic, found, read[storage_stats.BACKLOGS], read[subscription_metadata.DRAINED_SEGMENTS]
     )
     policy = resolve_auto_scale_policy(topic=topic.auto_scale_policy, namespace=topic.namespace_policy)
     watermark_ms = read[load.NEWEST_WATERMARK_MS]
@@ -207,7 +208,7 @@ def read_progress(subscription: SubscriptionRecord, backlog: Backlog) -> list[Ra
     now_ms, found = milliseconds(database_now()), []
     for each in chain.from_iterable(segment.ranges for segment in backlog.segments.values()):
         ownership, head = owned.get(each.key, Ownership()), heads.get(each.key)
-        blockers = [] if ownership.owner or each.is_drained else backlog.find_blockers(each.key)
+        blockers = NO_BLOCKERS if ownership.owner or each.is_drained else backlog.find_blockers(each.key)
         due_at_ms = head.deliver_at_ms if head and subscription.has_deferred else 0
         found.append(
             RangeProgress(
@@ -220,8 +221,8 @@ def read_progress(subscription: SubscriptionRecord, backlog: Backlog) -> list[Ra
                 lag_ms=max(0, now_ms - max(head.stored_at_ms, due_at_ms)) if head else None,
                 retained_bytes=head.retained_bytes if head else None,
                 is_drained=each.is_drained,
-                blockers=sorted({blocker.key.segment_id for blocker in blockers}),
-                ancestor_messages=sum(blocker.messages - blocker.set_aside for blocker in blockers),
+                is_sealed=not backlog.segments[each.key.segment_id].segment.is_active,
+                blockers=blockers,
             )
         )
     return found

@@ -3,7 +3,8 @@
 One query reads the cursors and end offsets of a whole topic. Only divided segments need more.
 """
 
-from collections.abc import Mapping, Sequence
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -11,7 +12,14 @@ from functools import cached_property
 from scalable.domain.errors import SegmentStoreMissing
 from scalable.domain.ranges import clip_ranges
 from scalable.domain.subscriptions.assignment import SubscriptionType
-from scalable.domain.subscriptions.backlog import BlockingAncestor, blocking_ancestors, drained_segments
+from scalable.domain.subscriptions.backlog import (
+    NO_BLOCKERS,
+    Blockers,
+    blocking_ancestors,
+    drained_segments,
+    sum_blockers,
+    sum_earlier,
+)
 from scalable.domain.subscriptions.key_ranges import Hashes, KeyRange
 from scalable.domain.topics import Layout, Segment
 from scalable.metadata import subscriptions as subscription_metadata
@@ -21,9 +29,6 @@ from scalable.services.decoding import Scan
 from scalable.services.subscriptions.counting import DividedCount, RangeBacklog, Unacknowledged
 from scalable.storage.registry import get_storage
 from scalable.storage.types import CursorBacklog, CursorUsage, Head
-
-WAITS_LIMIT = 20
-
 
 Usages = Mapping[tuple[int, str, Hashes], CursorUsage]
 
@@ -59,42 +64,64 @@ class SegmentBacklog:
     def stable_offset(self) -> int:
         return self.cursors[0].stable_offset
 
+    def as_blocker(self, ranges: Sequence[RangeBacklog]) -> Blockers:
+        """Return what some of the ranges add to the wait of a descendant."""
+        messages, set_aside = sum(each.messages for each in ranges), sum(each.set_aside for each in ranges)
+        return Blockers(1, (self.segment.segment_id,), messages, set_aside) if ranges else NO_BLOCKERS
+
 
 @dataclass(frozen=True)
 class Backlog:
-    """A subscription's backlog by segment id. `blockers` has the ancestors that block any of its keys.
+    """A subscription's backlog by segment id. The other fields are empty for a queue, which keeps no order.
 
-    `held_back` has the segments that wait for an open transaction in an ancestor.
+    Attributes:
+        undrained: The segments that are not recorded as drained, in id order.
+        unfinished: The ids of those with something left to acknowledge. The others only wait for an ancestor.
+        held_back: The segments that wait for an open transaction in an ancestor.
     """
 
     segments: Mapping[int, SegmentBacklog]
-    blockers: Mapping[int, frozenset[int]]
+    undrained: Sequence[Segment] = ()
+    unfinished: frozenset[int] = frozenset()
     held_back: frozenset[int] = frozenset()
 
     @cached_property
-    def waits(self) -> dict[int, tuple[BlockingAncestor, ...]]:
-        """The oldest `WAITS_LIMIT` blockers of each segment."""
-        pending = self.pending
-        return {
-            segment_id: tuple(
-                BlockingAncestor(key, pending.get(key, 0)) for key in sorted(keys)[:WAITS_LIMIT]
-            )
-            for segment_id, keys in self.blockers.items()
-        }
+    def blockers(self) -> dict[int, Blockers]:
+        """For each blocked segment, the ancestors that block any of its keys."""
+        return self._sum_ancestors({})
 
-    def find_blockers(self, key: KeyRange) -> list[RangeBacklog]:
-        """Return the undrained ranges of ancestors that a range waits for, oldest segment first."""
-        return [
-            each
-            for segment_id in sorted(self.segments.keys() & self.blockers.get(key.segment_id, ()))
-            for each in self.segments[segment_id].ranges
-            if each.key.is_whole or (not each.is_drained and clip_ranges((each.key.span,), *key.span))
-        ]
+    def find_blockers(self, key: KeyRange) -> Blockers:
+        """Sum up the undrained ranges of ancestors that a range waits for."""
+        if key.is_whole or not self._divided:
+            return self.blockers.get(key.segment_id, NO_BLOCKERS)
+        found = [whole := self._whole_blockers.get(key.segment_id, NO_BLOCKERS)]
+        for bit, ancestor in enumerate(self._divided):
+            if whole.marks >> bit & 1:
+                sharing = (each for each in ancestor.ranges if clip_ranges((each.key.span,), *key.span))
+                found.append(ancestor.as_blocker([each for each in sharing if not each.is_drained]))
+        return sum_blockers(found)
 
-    def count_ancestor_messages(self, segment_id: int) -> int:
-        """Count the unacknowledged messages in all the ancestors that block a segment."""
-        keys = self.blockers.get(segment_id, ())
-        return sum(self.segments[key].messages for key in keys if key in self.segments)
+    def find_blocking(self) -> set[int]:
+        """Return the segments that a descendant's messages wait for."""
+        waiting = {key: Blockers(1) for key in self.blockers if self.segments[key].messages}
+        found = sum_earlier(reversed(self.undrained), waiting)
+        return {segment.segment_id for segment, later in found if later.segments} & self.unfinished
+
+    @cached_property
+    def _divided(self) -> list[SegmentBacklog]:
+        return [self.segments[key] for key in self.unfinished if len(self.segments[key].ranges) > 1]
+
+    @cached_property
+    def _whole_blockers(self) -> dict[int, Blockers]:
+        """Like `blockers`, but the `_divided` ancestors are only marked. `MAX_DIVISIONS` bounds their number."""
+        return self._sum_ancestors(
+            {each.segment.segment_id: Blockers(marks=1 << bit) for bit, each in enumerate(self._divided)}
+        )
+
+    def _sum_ancestors(self, overrides: dict[int, Blockers]) -> dict[int, Blockers]:
+        own = {key: self.segments[key].as_blocker(self.segments[key].ranges) for key in self.unfinished}
+        found = blocking_ancestors(self.undrained, own | overrides)
+        return {key: blockers for key, blockers in found.items() if key in self.unfinished}
 
     @property
     def messages(self) -> int:
@@ -126,7 +153,7 @@ class Backlog:
 def read_backlog(subscription: SubscriptionRecord, layout: Layout, scan: Scan | None = None) -> Backlog:
     """Pass a `scan` to share one budget between several calls."""
     rows = get_storage().backlogs(incarnation=subscription.incarnation, subscription=subscription.name)
-    return _backlog(subscription, layout, index_backlogs(rows), _ended([subscription]), scan or Scan())
+    return _backlog(subscription, layout, index_backlogs(rows), _read_drained([subscription]), scan or Scan())
 
 
 def read_backlogs(
@@ -134,26 +161,24 @@ def read_backlogs(
 ) -> list[Backlog]:
     """Return the backlogs of several subscriptions of one topic, in the same order."""
     rows = get_storage().backlogs(incarnation=topic.incarnation)
-    return build_backlogs(topic, subscriptions, rows, _ended(subscriptions), scan)
+    return build_backlogs(topic, subscriptions, rows, _read_drained(subscriptions), scan)
 
 
 def build_backlogs(
     topic: TopicRecord,
     subscriptions: Sequence[SubscriptionRecord],
     rows: Sequence[CursorBacklog],
-    ended: Mapping[int, frozenset[int]],
+    drained: Mapping[int, frozenset[int]],
     scan: Scan | None = None,
 ) -> list[Backlog]:
-    """Like `read_backlogs`, for a caller that has read the cursors and the `ENDED_SEGMENTS`."""
+    """Like `read_backlogs`, for a caller that has read the cursors and the `DRAINED_SEGMENTS`."""
     indexed, scan = index_backlogs(rows), scan or Scan()
-    return [_backlog(subscription, topic.layout, indexed, ended, scan) for subscription in subscriptions]
+    return [_backlog(subscription, topic.layout, indexed, drained, scan) for subscription in subscriptions]
 
 
-def _ended(subscriptions: Sequence[SubscriptionRecord]) -> Mapping[int, frozenset[int]]:
-    """Return the fully read segments of each CHECKPOINT group. The subscriptions belong to one topic."""
-    if all(subscription.type is not SubscriptionType.CHECKPOINT for subscription in subscriptions):
-        return {}
-    return subscription_metadata.ENDED_SEGMENTS(incarnation=subscriptions[0].incarnation)
+def _read_drained(subscriptions: Iterable[SubscriptionRecord]) -> Mapping[int, frozenset[int]]:
+    keys = [each.subscription_id for each in subscriptions if each.type is not SubscriptionType.QUEUE]
+    return subscription_metadata.read_drained(keys) if keys else {}
 
 
 def index_backlogs(rows: Sequence[CursorBacklog]) -> dict[tuple[int, str], list[CursorBacklog]]:
@@ -168,7 +193,7 @@ def _backlog(
     subscription: SubscriptionRecord,
     layout: Layout,
     rows: Mapping[tuple[int, str], Sequence[CursorBacklog]],
-    ended: Mapping[int, frozenset[int]],
+    drained: Mapping[int, frozenset[int]],
     scan: Scan,
 ) -> Backlog:
     segments = {}
@@ -178,17 +203,32 @@ def _backlog(
                 segments[segment_id] = _segment_backlog(
                     subscription.incarnation, segment, tuple(cursors), scan
                 )
+    if subscription.type is SubscriptionType.QUEUE:
+        return Backlog(segments)
     pending = {key: segment.messages for key, segment in segments.items()}
     pinned = {key for key, segment in segments.items() if segment.stable_offset < segment.end_offset}
     passed = {key for key, segment in segments.items() if all(each.is_drained for each in segment.ranges)}
-    drained = (drained_segments(layout, pending) | passed) - pinned
+    finished = (drained_segments(layout, pending) | passed) - pinned
+    recorded = drained.get(subscription.subscription_id, frozenset())
     if subscription.type is SubscriptionType.CHECKPOINT:  # Its cursors follow commits, not reads.
-        drained = ended.get(subscription.subscription_id, frozenset())
-    ordered = subscription.type is not SubscriptionType.QUEUE
-    waiting = blocking_ancestors(layout, drained) if ordered else {}
-    blockers = {key: waiting[key] for key in waiting if key in pending and key not in drained}
-    held_back = frozenset(child for key in pinned if ordered for child in layout.descendants(key))
-    return Backlog(segments, blockers, held_back)
+        finished = recorded
+    undrained = [each.segment for key, each in segments.items() if key not in recorded or key not in finished]
+    held_back = frozenset(child for key in pinned for child in layout.descendants(key))
+    return Backlog(segments, undrained, frozenset(segments) - finished, held_back)
+
+
+def count_backlogs(
+    incarnation: int, layout: Layout, rows: Sequence[CursorBacklog], scan: Scan
+) -> Counter[str]:
+    """Count the unacknowledged messages of some cursors, by subscription."""
+    counts: Counter[str] = Counter()
+    for (key, subscription), cursors in index_backlogs(rows).items():
+        if key in layout.segments and any(each.backlog for each in cursors):
+            with suppress(SegmentStoreMissing):
+                counts[subscription] += _segment_backlog(
+                    incarnation, layout.segments[key], tuple(cursors), scan
+                ).messages
+    return counts
 
 
 def _segment_backlog(
@@ -210,12 +250,9 @@ def count_divided(
     incarnation: int, ends: Mapping[int, int], *, subscription: str | None = None
 ) -> dict[tuple[int, str], int]:
     """Count the backlog below a stable offset in the divided segments of `ends`, by id and subscription."""
-    rows, scan = get_storage().backlogs(incarnation=incarnation, subscription=subscription), Scan()
-    below = [
-        replace(row, stable_offset=ends[row.segment_id])
-        for row in rows
-        if row.segment_id in ends and not row.key_range.is_whole
-    ]
+    rows = get_storage().backlogs(incarnation=incarnation, subscription=subscription, segment_ids=ends)
+    scan = Scan()
+    below = [replace(row, stable_offset=ends[row.segment_id]) for row in rows if not row.key_range.is_whole]
     return {
         key: DividedCount(Unacknowledged(incarnation, cursors), scan).messages
         for key, cursors in index_backlogs(below).items()

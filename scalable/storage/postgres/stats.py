@@ -132,7 +132,13 @@ CROSS JOIN LATERAL (
     SELECT base_offset, appended_at, deliver_at_ms FROM segment_batch
     WHERE log_id = l.log_id AND base_offset <= at ORDER BY base_offset DESC LIMIT 1) AS b
 """
-_OF_TOPICS = "SELECT id, found.* FROM unnest(%(incarnations)s::bigint[]) AS id, {function}(id, NULL) AS found"
+_BACKLOGS_OF_TOPICS = """
+SELECT id, found.* FROM unnest(%(incarnations)s::bigint[]) AS id, segment_cursor_backlogs(id, NULL) AS found
+WHERE cursor_position < log_end OR (first_hash, last_hash) <> (0, 65535)
+"""
+_USAGE_OF_TOPICS = """
+SELECT id, found.* FROM unnest(%(incarnations)s::bigint[]) AS id, segment_usage(id, NULL) AS found
+"""
 _OF_SEGMENTS = """
 SELECT * FROM segment_cursor_backlogs(%(incarnation)s::bigint, %(subscription)s::text, %(ids)s::bigint[])
 """
@@ -214,8 +220,8 @@ class StorageStats(PostgresBase):
         return {(row[0], row[1]): Head(*row[2:]) for row in prepared.run(_HEADS, parameters, prepare=False)}
 
     def backlogs_by_topic(self, *, incarnations: Sequence[int]) -> Mapping[int, Sequence[CursorBacklog]]:
-        """Return `backlogs` for many topics."""
-        return self._read_topics("segment_cursor_backlogs", CursorBacklog, incarnations)
+        """Return `backlogs` for many topics, except those of undivided segments that are fully acknowledged."""
+        return self._read_topics(_BACKLOGS_OF_TOPICS, CursorBacklog, incarnations)
 
     def backlogs_by_subscription(
         self, keys: Sequence[tuple[int, str]]
@@ -230,13 +236,12 @@ class StorageStats(PostgresBase):
 
     def usage_by_topic(self, *, incarnations: Sequence[int]) -> Mapping[int, Sequence[CursorUsage]]:
         """Return `usage` for many topics."""
-        return self._read_topics("segment_usage", CursorUsage, incarnations)
+        return self._read_topics(_USAGE_OF_TOPICS, CursorUsage, incarnations)
 
     def _read_topics(
-        self, function: str, build: Callable[..., _Row], incarnations: Sequence[int]
+        self, statement: str, build: Callable[..., _Row], incarnations: Sequence[int]
     ) -> dict[int, list[_Row]]:
         found: dict[int, list[_Row]] = {key: [] for key in incarnations}
-        statement = _OF_TOPICS.format(function=function)
         for key, *values in prepared.run(statement, {"incarnations": list(found)}, prepare=False):
             found[key].append(build(*values))
         return found

@@ -50,10 +50,10 @@ def backlog(topic: TopicRecord, name: str = "s") -> dict[int, int]:
 
 def waits(topic: TopicRecord, name: str = "s") -> dict[int, list[tuple[int, int]]]:
     """Return (ancestor id, unacknowledged count) pairs for each blocked segment."""
-    found = subscription_stats.subscription_stats(name=topic.name, subscription=name).backlog.waits
+    found = subscription_stats.subscription_stats(name=topic.name, subscription=name).backlog
     return {
-        key: [(record.segment_id, record.unacknowledged) for record in waited]
-        for key, waited in found.items()
+        key: [(each, found.segments[each].messages) for each in blockers.oldest_ids]
+        for key, blockers in found.blockers.items()
     }
 
 

@@ -54,7 +54,7 @@ def test_concurrent_seeks_keep_positions_consistent() -> None:
     assert stats.backlog.messages == len(accepted)
     drain_in_order(group)
     stats = subscription_stats.subscription_stats(name=topic.name, subscription="s")
-    assert (stats.backlog.messages, stats.backlog.waits) == (0, {})
+    assert (stats.backlog.messages, stats.backlog.blockers) == (0, {})
 
 
 def drain_in_order(group: Group) -> None:

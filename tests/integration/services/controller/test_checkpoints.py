@@ -100,7 +100,7 @@ def test_children_wait_for_end_report_not_commit() -> None:
 
     def waiting() -> set[int]:
         found = subscription_stats.subscription_stats(name=group.topic.name, subscription="s")
-        return set(found.backlog.waits)
+        return set(found.backlog.blockers)
 
     group.commit(s0=3)
     assert waiting() == {1, 2} == set(assignment.membership(subscription_id=group.subscription_id).waits)

@@ -82,8 +82,8 @@ def test_key_a_million_offsets_back_is_estimated_but_skipped_exactly() -> None:
 def test_only_the_stuck_key_waits_for_the_parent(rest: Rest) -> None:
     split_and_publish(group := stuck_group())
     backlog = read(group)
-    blockers = [[each.key for each in backlog.find_blockers(part.key)] for part in backlog.segments[1].ranges]
-    assert blockers == [[], [STUCK], []]
+    blockers = [backlog.find_blockers(part.key).oldest_ids for part in backlog.segments[1].ranges]
+    assert blockers == [(), (STUCK.segment_id,), ()]
     for key, expected in (
         ("key-7", {"unacknowledged", "waiting_for_parent"}),
         ("key-8", {"acknowledged", "unacknowledged"}),

@@ -187,7 +187,7 @@ def test_pinned_parent_is_kept_and_holds_back_its_descendants(topic: TopicRecord
     assert retention.prune_topic(incarnation=topic.incarnation) == ()
     assert get_storage().trim(SegmentKey(topic.incarnation, 0), before_offset=2, max_batches=9) == 0
     record = create_subscription(name=topic.name, subscription="s", kind=SubscriptionType.STREAM)
-    assert [ancestor.segment_id for ancestor in read_backlog(record, read_layout(topic)).waits[3]] == [0]
+    assert read_backlog(record, read_layout(topic)).blockers[3].oldest_ids == (0,)
     values, cursor = browse_values(topic)
     assert values == peek_offsets(topic) == []
     commit(running)

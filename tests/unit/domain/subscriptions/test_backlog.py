@@ -5,6 +5,8 @@ import random
 import pytest
 
 from scalable.domain.subscriptions.backlog import (
+    WAITS_LIMIT,
+    Blockers,
     blocking_ancestors,
     drained_segments,
     even_shares,
@@ -12,6 +14,7 @@ from scalable.domain.subscriptions.backlog import (
     position_after,
 )
 from scalable.domain.topics import Layout
+from tests.support.layouts import initial, random_step
 
 
 def build_layout() -> Layout:
@@ -51,17 +54,30 @@ def test_shares_sum_to_count_and_respect_amounts() -> None:
         assert all(0 < share <= amounts[key] for key, share in shares.items())
 
 
-def test_blocked_segment_lists_undrained_ancestors() -> None:
-    pending = {0: 0, 1: 7, 2: 10, 3: 0, 4: 50}
-    drained = drained_segments(build_layout(), pending)
-    assert drained == {0, 3}
-    assert blocking_ancestors(build_layout(), drained) == {4: {2}}
-    assert blocking_ancestors(build_layout(), ()) == {2: {0}, 3: {0}, 4: {0, 2, 3}}
+@pytest.mark.parametrize("drained_share", [0, 0.1, 0.6])
+@pytest.mark.parametrize("seed", range(10))
+def test_blockers_count_each_ancestor_once(seed: int, drained_share: float) -> None:
+    rng, layout = random.Random(seed), initial(5)
+    for step in range(60):
+        layout = random_step(layout, rng, step)
+    undrained = [each for _, each in sorted(layout.segments.items()) if rng.random() >= drained_share]
+    pending = {each.segment_id: rng.randrange(1, 100) for each in undrained if rng.random() < 0.8}
+    awaited: dict[int, set[int]] = {}
+    for segment in undrained:
+        sharing = {key for key in awaited if layout.get(key).hash_range.overlaps(segment.hash_range)}
+        awaited[segment.segment_id] = sharing.union(*(awaited[key] for key in sharing)) & pending.keys()
+
+    found = blocking_ancestors(undrained, {key: Blockers(1, (key,), count) for key, count in pending.items()})
+
+    assert found == {
+        key: Blockers(len(keys), tuple(sorted(keys)[:WAITS_LIMIT]), sum(pending[each] for each in keys))
+        for key, keys in awaited.items()
+        if keys
+    }
 
 
 def test_active_segments_are_never_drained() -> None:
-    assert blocking_ancestors(build_layout(), {0, 1, 2, 3, 4}) == {}
-    assert drained_segments(build_layout(), {1: 0, 4: 0}) == frozenset()
+    assert drained_segments(build_layout(), {0: 0, 1: 0, 2: 10, 3: 0, 4: 0}) == {0, 3}
 
 
 @pytest.mark.parametrize(
