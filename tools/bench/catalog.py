@@ -11,6 +11,7 @@ ORDERED_DELIVERY_PARTS = ("failures", "outage", "pending", "backlogs", "key-shar
 GROUPS = {
     "elasticity": ("elasticity", "ordered-delivery"),
     "pulsar": PULSAR,
+    "growth": ("old-topics",),
     "scaling": ("steady-state", "segments", "producers", "quiet-topic", "two-nodes", "idle"),
     "fleet": (
         "idle-consumers",
@@ -28,7 +29,7 @@ GROUPS = {
 def names() -> list[str]:
     """Return all scenario names in the order of the documentation."""
     found = sorted(path.stem.replace("_", "-") for path in DIRECTORY.glob("[!_]*.py"))
-    first = (*GROUPS["elasticity"], *SIDE_BY_SIDE, *GROUPS["fleet"], *GROUPS["scaling"])
+    first = (*GROUPS["elasticity"], *SIDE_BY_SIDE, *GROUPS["growth"], *GROUPS["fleet"], *GROUPS["scaling"])
     return list(dict.fromkeys([*first, *found]))
 
 

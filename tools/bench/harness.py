@@ -151,15 +151,17 @@ class CostMeter:
     def measure(self, units: float) -> Iterator[dict[str, float]]:
         """Yield a dict that receives the block's costs.
 
-        `seconds`, `statements`, `wal_bytes` and the CPU times `<name>_ms` are per unit. `<name>_mb` is a
-        process's resident memory at the end.
+        `seconds`, `statements`, their `rows`, `wal_bytes` and the CPU times `<name>_ms` are per unit.
+        `<name>_mb` is a process's resident memory at the end.
         """
         costs: dict[str, float] = {}
-        statements, before, started = count_statements(), self._counters(), perf_counter()
+        statements, rows = count_statements(), _sum_statements("rows")
+        before, started = self._counters(), perf_counter()
         yield costs
         costs["seconds"] = (perf_counter() - started) / units
         costs |= {name: (value - before[name]) / units for name, value in self._counters().items()}
         costs["statements"] = (count_statements() - statements) / units
+        costs["rows"] = (_sum_statements("rows") - rows) / units
         costs |= {f"{name}_mb": each.memory_info().rss / 1e6 for name, each in self._processes.items()}
 
     def _counters(self) -> dict[str, float]:
@@ -187,10 +189,14 @@ def _find_postmaster() -> psutil.Process:
 
 def count_statements() -> int:
     """Return how many statements clients have sent, including `BEGIN` and `COMMIT`."""
+    return _sum_statements("calls")
+
+
+def _sum_statements(column: str) -> int:
     execute("CREATE EXTENSION IF NOT EXISTS pg_stat_statements")
     # PostgreSQL lists its own checks of deferred foreign keys too.
     ignored = "pg_stat_statements|FOR KEY SHARE OF x$"
-    return select(f"sum(calls) FROM pg_stat_statements WHERE toplevel AND query !~ '{ignored}'")
+    return select(f"sum({column}) FROM pg_stat_statements WHERE toplevel AND query !~ '{ignored}'")
 
 
 def execute(statement: str) -> None:
