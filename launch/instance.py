@@ -101,6 +101,8 @@ class Instance:
         self._disposable = disposable
         self._services: RunningServices | None = None
         self._listeners: dict[str, dict[str, str]] = {}
+        self.environment: dict[str, str] = {}
+        """The variables with which a process can use the running instance's servers."""
         self.new_password: str | None = None
         self.login_token: str | None = None
         self.can_change_topics: bool = (
@@ -158,7 +160,7 @@ class Instance:
 
     @property
     def database_url(self) -> str:
-        return self._database_url
+        return self.environment["DATABASE_URL"]
 
     def prepare(self) -> None:
         """Create the database, the secrets and the tokens, without running a node."""
@@ -226,7 +228,7 @@ class Instance:
         self._listeners = {name: self._choose_listener(name, saved_ports) for name in self.nodes}
         os.environ.update(self._tls.environment() if self._tls else {})  # The launcher is also a client.
         self._directory.write_json("ports.json", {**saved_ports, **ports})
-        self._database_url = environment["DATABASE_URL"]
+        self.environment = {**SETTINGS, **environment}
         node_environment = {**environment, "SCALABLE_NODE_URL": public_urls[0]}
         if not self._disposable:
             self._prepare(node_environment)

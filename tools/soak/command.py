@@ -40,6 +40,8 @@ DEFAULT_TRANSACTIONS = 20_000
 MIN_TRANSACTIONS = 200
 """Enough for even the shortest run to include aborts. A slow machine builds up a backlog until then."""
 MAX_MINUTES = 24 * 60.0
+INSPECTED_SEGMENTS_PER_SECOND = 300
+"""An inspection reads the whole layout and the full stats, so a larger topic is inspected less often."""
 MUST_BE_ZERO = (
     "lost",
     "reordered",
@@ -69,6 +71,9 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
     workloads.add_argument(
         "--pulsar-clients", action="store_true", help="add Apache Pulsar's V5 Java and classic Python clients"
     )
+    parser.add_argument(
+        "--segments", type=int, default=0, metavar="N", help="start on a topic that retains N segments"
+    )
     parser.add_argument("--light", action="store_true", help="use a quarter of the load")
     parser.add_argument("--seed", type=int, metavar="N", help="seed of the fault schedule (default: random)")
     parser.add_argument("--json", action="store_true", help="print one line of JSON instead of a table")
@@ -77,6 +82,12 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
     options = parser.parse_args(argv)
     if options.light and (options.geo or options.endurance):
         parser.error("--light does not apply to --geo or --endurance")
+    if options.segments < 0 or (
+        options.segments and (options.geo or options.endurance or options.transactions)
+    ):
+        parser.error(
+            "--segments must be positive, and does not apply to --geo, --endurance or --transactions"
+        )
     return options
 
 
@@ -98,6 +109,9 @@ def run(options: argparse.Namespace, report: Report) -> int:
         count = MIN_TRANSACTIONS if options.minutes else DEFAULT_TRANSACTIONS
         plan = transaction_plan(seconds=plan.seconds, seed=seed, min_transactions=count)
     plan = replace(plan, pulsar=options.pulsar, pulsar_clients=options.pulsar_clients)
+    if options.segments:
+        interval_seconds = plan.inspection_interval_seconds + options.segments / INSPECTED_SEGMENTS_PER_SECOND
+        plan = replace(plan, segments=options.segments, inspection_interval_seconds=interval_seconds)
     if options.light:
         plan = replace(
             plan,

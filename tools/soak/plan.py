@@ -86,6 +86,8 @@ class SoakPlan:
     seed: int
     pulsar: bool = False
     pulsar_clients: bool = False
+    segments: int = 0
+    """The number of segments that the topic retains at the start, or 0 for a new topic."""
     transactions: bool = False
     min_transactions: int = 0
     """The faults continue beyond `seconds` until this many transactions have committed."""
@@ -113,6 +115,17 @@ class SoakPlan:
             return self.messages_per_second / sum(self.clients[each] for each in self.producers)
         postings = 2 * len(PROCESSORS) if self.transactions and role in CONSUMERS else 1
         return self.messages_per_second * postings / self.clients[role] / HANDLER_LOAD
+
+    @property
+    def initial_segments(self) -> int:
+        if self.segments:
+            return MAX_ACTIVE_SEGMENTS
+        return 3 if self.transactions else 1
+
+    @property
+    def retention_seconds(self) -> int:
+        """As short as possible, so that pruning and trimming race with the faults."""
+        return RESEND_SECONDS if self.pulsar_clients else 0
 
     @property
     def producers(self) -> list[Role]:

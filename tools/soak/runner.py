@@ -20,13 +20,13 @@ from scalable.client.admin.subscriptions import Kind
 from tools.soak import ledger, pulsar_clients, verification
 from tools.soak.client_pool import ClientPool
 from tools.soak.faults import ApplicationFaults, BrokerKiller, Interrupter, Killer, LayoutChanger
+from tools.soak.history import History
 from tools.soak.invariants import Inspector
 from tools.soak.journal import Journal
 from tools.soak.plan import (
     CONSUMERS,
     DRAIN_SECONDS,
     PROCESSORS,
-    RESEND_SECONDS,
     STALL_SECONDS,
     Role,
     SoakPlan,
@@ -37,6 +37,7 @@ from tools.soak.verification import DeliveryReport, MessageKey, sent
 
 POLL_INTERVAL_SECONDS = 0.2
 WAIT_SECONDS = 60.0
+START_SECONDS = 180.0
 LAYOUT_CHANGE_SECONDS = 180.0
 """Extra time without faults for a slow machine to complete at least one split and one merge."""
 EXTRA_SECONDS = 1_800.0
@@ -84,6 +85,8 @@ class Soak:
         self.broker_killer = BrokerKiller(plan, instance, self._admin, faults)
         self.layout_changer = LayoutChanger(plan, self._admin)
         self.inspector = Inspector(plan, self._admin)
+        self._history = History(plan, instance, self._admin)
+        self._pruned: dict[str, int] = {}
         self.phase = "starting"
         self.reports: dict[Role, DeliveryReport] = {}
         self.produced: set[MessageKey] = set()
@@ -106,6 +109,8 @@ class Soak:
         """Run all phases. Raise LaunchError if a split or merge never finishes."""
         try:
             await asyncio.to_thread(self._set_up)
+            if self.plan.segments:
+                await self._rewind()
             await self._work()
             await self._finish()
         finally:
@@ -114,13 +119,30 @@ class Soak:
 
     def _set_up(self) -> None:
         for topic in self.plan.topics:
-            self._admin.create_topic(topic, initial_segments=3 if self.plan.transactions else 1)
-            # Pruning and trimming must race with the faults.
-            self._admin.set_retention(topic, RESEND_SECONDS if self.plan.pulsar_clients else 0)
+            self._admin.create_topic(topic, initial_segments=self.plan.initial_segments)
+            self._admin.set_retention(topic, self.plan.retention_seconds)
             self._admin.set_policy(topic, {"enabled": False})
+        if self.plan.segments:
+            self._history.create()
         for role, topic in self.plan.subscriptions.items():
             exclusive = role is Role.STREAM and self.plan.pulsar_clients  # There, Key_Shared shares.
-            self._admin.create_subscription(topic, role, kind=KINDS[role], exclusive=exclusive)
+            self._admin.create_subscription(
+                topic,
+                role,
+                kind=KINDS[role],
+                exclusive=exclusive,
+                initial_position="latest" if role in self._history.rewound_roles else "earliest",
+            )
+
+    async def _rewind(self) -> None:
+        """Seek backward once every subscription receives live messages."""
+        self.phase = "rewinding"
+        self.clients.restart_due()
+        roles = self._history.rewound_roles
+        if not await _until(lambda: all(map(self.received, roles)), START_SECONDS):
+            silent = ", ".join(role for role in roles if not self.received(role))
+            raise LaunchError(f"these subscriptions received nothing at the end of the old topic: {silent}")
+        await asyncio.to_thread(self._history.rewind)
 
     async def _work(self) -> None:
         """Inject faults for the planned duration, then drain the topic."""
@@ -168,7 +190,9 @@ class Soak:
         self.phase = "draining"
         for role in self.plan.producers:
             await asyncio.to_thread(self.clients.stop, role)
-        self.produced = verification.sent(self.clients.journals(*self.plan.producers))
+        self.produced = (
+            verification.sent(self.clients.journals(*self.plan.producers)) | self._history.messages
+        )
         self._expected = ledger.expected_postings(self.produced) if self.plan.transactions else self.produced
         await _until(_Drain(self._missing), DRAIN_SECONDS)
         if self._missing():
@@ -176,6 +200,8 @@ class Soak:
             stats = [await asyncio.to_thread(self._admin.get_stats, topic) for topic in self.plan.topics]
             (self._folder / "stats.json").write_text(json.dumps(stats, indent=1))
         await self._wait_for_operations()
+        if self.plan.segments:
+            self._pruned = {"old_segments_pruned": await asyncio.to_thread(self._history.count_pruned)}
 
     def _missing(self) -> int:
         """Count the unprocessed messages across all subscriptions."""
@@ -205,7 +231,7 @@ class Soak:
         expected = {allowances.renumber(*each) for each in self._expected}
         for role in CONSUMERS:
             journals = [allowances.apply(each) for each in self.clients.journals(role)]
-            self.reports[role] = VERIFIERS[role](expected, journals)
+            self.reports[role] = VERIFIERS[role](expected, self._history.drop_repeats(role, journals))
         for role in self.plan.pulsar_consumers:
             journals = [allowances.apply(each) for each in self.clients.journals(role)]
             self.reports[role] = pulsar_clients.verify(role, expected, journals)
@@ -230,6 +256,7 @@ class Soak:
             "splits": self.layout_changer.splits,
             "merges": self.layout_changer.merges,
             **self.broker_killer.counts,
+            **self._pruned,
             **self._allowed,
             **(self._ledger.counts() if self.plan.transactions else {}),
         }
@@ -256,7 +283,7 @@ class Soak:
         result = self.result() | self.application_faults.counts
         return found + [
             f"{name} is 0, so the run is inconclusive"
-            for name in (*MUST_BE_POSITIVE, *self.broker_killer.counts)
+            for name in (*MUST_BE_POSITIVE, *self.broker_killer.counts, *self._pruned)
             if not result[name]
         ]
 

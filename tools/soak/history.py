@@ -1,0 +1,77 @@
+"""Start the soak test on an old topic, and send its connected consumers back through the history.
+
+The subscriptions start at the end, and retention keeps everything until they have been rewound. The old
+messages then arrive for the first time, so they are verified like any others while retention prunes them.
+"""
+
+import multiprocessing
+import os
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from concurrent.futures import ProcessPoolExecutor
+
+import django
+
+from launch.instance import Instance
+from scalable.client import Admin
+from tools.soak.journal import Entry, EntryKind
+from tools.soak.plan import TOPIC, Role, SoakPlan
+from tools.soak.verification import MessageKey, merged
+
+
+class History:
+    """The segments and `messages` that the topic has before the clients start. There may be none."""
+
+    def __init__(self, plan: SoakPlan, instance: Instance, admin: Admin) -> None:
+        self._plan, self._instance, self._admin = plan, instance, admin
+        self.messages: set[MessageKey] = set()
+        self.rewound_roles = [
+            role for role in plan.subscriptions if plan.segments and role is not Role.CHECKPOINT
+        ]
+        """A checkpoint consumer keeps its own position, so it starts at the beginning instead."""
+        self._rewound_below: Mapping[int, int] = {}
+
+    def create(self) -> None:
+        self._admin.set_retention(TOPIC, -1)
+        with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as process:
+            self.messages = process.submit(_create, self._instance.environment, self._plan.segments).result()
+
+    def rewind(self) -> None:
+        for role in self.rewound_roles:
+            self._admin.seek(TOPIC, role, 1)
+        self._rewound_below = self._admin.get_checkpoint_at(TOPIC, time.time_ns() // 1_000_000 + 1).positions
+        self._admin.set_retention(TOPIC, self._plan.retention_seconds)
+
+    def count_pruned(self) -> int:
+        retained = self._admin.get_topic(TOPIC)["segments"]
+        return sum(str(segment_id) not in retained for segment_id in range(self._plan.segments))
+
+    def drop_repeats(self, role: Role, journals: Sequence[Sequence[Entry]]) -> Sequence[Sequence[Entry]]:
+        """Keep only the first delivery of each live message that an SDK subscription's seek went back over."""
+        return [list(self._drop_repeats(merged(journals)))] if role in self.rewound_roles else journals
+
+    def _drop_repeats(self, lines: Sequence[Entry]) -> Iterator[Entry]:
+        seen: set[tuple[int, int]] = set()
+        for line in lines:
+            if line.kind is EntryKind.RECEIVED:
+                key, number, segment_id, offset = line.data
+                if (segment_id, offset) in seen:
+                    continue
+                if offset < self._rewound_below.get(segment_id, 0) and (key, number) not in self.messages:
+                    seen.add((segment_id, offset))
+            yield line
+
+
+def _create(environment: Mapping[str, str], segments: int) -> set[MessageKey]:
+    os.environ.update(environment)
+    django.setup()
+    from tools.old_topic import add_history  # It needs `django.setup`.
+
+    messages: set[MessageKey] = set()
+
+    def make_value(key: str, number: int) -> bytes:
+        messages.add((key, number))
+        return f"{key}:{number}".encode()
+
+    add_history(TOPIC, segments=segments, make_value=make_value)
+    return messages
