@@ -165,6 +165,11 @@ class Subject:
         """The roles whose permissions the caller has. Only `role` appears in the audit log."""
         return frozenset((self.role, *(mapping.role for mapping in self.mappings)))
 
+    @property
+    def identity(self) -> tuple[str, bool, bool, frozenset[RoleMapping]]:
+        """What stays the same when the caller renews its token."""
+        return self.role, self.superuser, self.system, self.mappings
+
 
 def allowed(subject: Subject, permission: Permission, scope: Scope, grants: Grants) -> bool:
     """Return whether `subject` has `permission` in `scope`, based on its role's `grants`."""

@@ -9,7 +9,8 @@ from uuid import UUID, uuid4
 from django.contrib.auth import SESSION_KEY, get_user_model
 from django.contrib.auth.models import User
 from django.contrib.sessions.models import Session
-from django.db.models import Q, QuerySet, Value
+from django.db import connection
+from django.db.models import Exists, OuterRef, Q, QuerySet, Value
 from django.db.models.functions import Concat
 
 from scalable.domain.access import SYSTEM_TENANT, Grants, Permission, Scope, Subject, user_role
@@ -301,6 +302,8 @@ class TokenRecord:
     created_at_ms: int
     expires_at_ms: int | None
     revoked_at_ms: int | None
+    issuer: str
+    issuer_mappings: tuple[str, ...]
 
 
 def insert_token(
@@ -333,6 +336,10 @@ def token_exists(token_id: str) -> bool:
     return ServiceToken.objects.filter(token_id=token_id).exists()
 
 
+def is_token_revoked(token_id: str) -> bool:
+    return ServiceToken.objects.filter(token_id=token_id, revoked_at__isnull=False).exists()
+
+
 def count_tokens() -> int:
     return ServiceToken.objects.count()
 
@@ -361,31 +368,76 @@ def lock_tokens(
 ) -> list[TokenRecord]:
     """Lock and return the tokens that match any argument."""
     matches = Q(token_id__in=list(token_ids)) | Q(role__in=list(roles)) | Q(issuer__in=list(issuers))
-    rows = ServiceToken.objects.select_for_update().filter(matches)
-    return [_token_record(row) for row in rows.order_by("pk")]
+    return _lock_tokens(ServiceToken.objects.filter(matches))
 
 
 def lock_mapped_tokens(name: ExternalName) -> list[TokenRecord]:
     """Lock and return the tokens whose issuer was a superuser through the mapping of this name."""
-    rows = ServiceToken.objects.select_for_update().filter(issuer_mappings__contains=_mapping_keys([name]))
-    return [_token_record(row) for row in rows.order_by("pk")]
+    return _lock_tokens(ServiceToken.objects.filter(issuer_mappings__contains=_mapping_keys([name])))
 
 
 def lock_tokens_of_lost_names(issuer: str, *, kept: Iterable[ExternalName]) -> list[TokenRecord]:
     """Lock and return the tokens that a user issued through the mapping of a name that is not `kept`."""
-    rows = ServiceToken.objects.select_for_update().filter(issuer=issuer)
-    rows = rows.exclude(issuer_mappings__contained_by=_mapping_keys(kept))
-    return [_token_record(row) for row in rows.order_by("pk")]
+    rows = ServiceToken.objects.filter(issuer=issuer)
+    return _lock_tokens(rows.exclude(issuer_mappings__contained_by=_mapping_keys(kept)))
+
+
+def lock_permanent_tokens(*, role: str, created_by: str) -> list[TokenRecord]:
+    """Lock and return the unrevoked tokens that have neither an expiry nor an issuer."""
+    rows = ServiceToken.objects.filter(role=role, created_by=created_by)
+    return _lock_tokens(rows.filter(issuer="", expires_at=None, revoked_at=None))
+
+
+def _lock_tokens(rows: QuerySet[ServiceToken]) -> list[TokenRecord]:
+    """Lock and return tokens, oldest first. Only one transaction at a time can hold any.
+
+    Row locks are not enough. A revocation descends from issuer to token, and a concurrent rotation could
+    move a token up to a level that the revocation has already read.
+    """
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT pg_advisory_xact_lock('scalable_servicetoken'::regclass::integer, 0)")
+    return [_token_record(row) for row in rows.select_for_update().order_by("pk")]
 
 
 def _mapping_keys(names: Iterable[ExternalName]) -> list[str]:
     return sorted(f"{kind}/{name}" for kind, name in names)
 
 
-def replace_issuer(issuers: Collection[str], new_issuer: str) -> None:
-    """Without a new issuer, the tokens no longer depend on a mapping either."""
-    detached: dict[str, list[str]] = {} if new_issuer else {"issuer_mappings": []}
-    ServiceToken.objects.filter(issuer__in=list(issuers)).update(issuer=new_issuer, **detached)
+def replace_issuer(issuer: str, new_issuer: str) -> None:
+    ServiceToken.objects.filter(issuer=issuer).update(issuer=new_issuer)
+
+
+def bypass_token(token_id: str) -> None:
+    """Let the tokens that this one issued inherit its issuer and mappings."""
+    _bypass(_bypassable_tokens().filter(token_id=token_id))
+
+
+def bypass_role_tokens(role: str) -> None:
+    """Like `bypass_token` for all tokens of a user. What they issued no longer ends with that user."""
+    _bypass(ServiceToken.objects.filter(role=role))
+
+
+def _bypassable_tokens() -> QuerySet[ServiceToken]:
+    """Exclude the tokens through which a user's deactivation finds others.
+
+    What a `user:NAME` token issues for another role ends with that token's issuer and with the user, but
+    could inherit only one of them. And the id of an external token is any text, even a user's role.
+    """
+    for_others = ServiceToken.objects.filter(issuer=OuterRef("token_id")).exclude(role=OuterRef("role"))
+    rows = ServiceToken.objects.exclude(Exists(for_others), role__startswith=user_role(""))
+    return rows.exclude(token_id__startswith=user_role(""))
+
+
+def _bypass(rows: QuerySet[ServiceToken]) -> None:
+    origins = {each.token_id: (each.issuer, each.issuer_mappings) for each in _lock_tokens(rows)}
+    # A token is younger than its issuer, so one pass resolves a chain of bypassed tokens.
+    for token in _lock_tokens(ServiceToken.objects.filter(issuer__in=rows.values("token_id"))):
+        issuer, inherited = origins[token.issuer]
+        names = sorted({*inherited, *token.issuer_mappings})
+        if token.token_id in origins:
+            origins[token.token_id] = issuer, tuple(names)
+        else:
+            ServiceToken.objects.filter(token_id=token.token_id).update(issuer=issuer, issuer_mappings=names)
 
 
 def cut_off_tokens(role: str) -> None:
@@ -394,9 +446,9 @@ def cut_off_tokens(role: str) -> None:
 
 
 def delete_expired_tokens(*, before: datetime) -> int:
-    """Delete tokens that expired before `before` and return the count. Must run in a transaction."""
-    rows = ServiceToken.objects.filter(expires_at__lt=before)
-    list(rows.select_for_update().order_by("pk").values_list("pk"))  # Lock in a consistent order.
+    """Bypass and delete tokens that expired before `before`, and return the count. Needs a transaction."""
+    rows = _bypassable_tokens().filter(expires_at__lt=before)
+    _bypass(rows)
     return rows.delete()[0]
 
 
@@ -408,6 +460,8 @@ def _token_record(row: ServiceToken) -> TokenRecord:
         milliseconds(row.created_at),
         optional_milliseconds(row.expires_at),
         optional_milliseconds(row.revoked_at),
+        row.issuer,
+        tuple(row.issuer_mappings),
     )
 
 

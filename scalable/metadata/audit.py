@@ -35,8 +35,9 @@ SELECT value FROM found WHERE value IS NOT NULL LIMIT %s
 """
 
 _INSERT = """
-INSERT INTO scalable_auditevent (at, actor, action, target, before, after, request_id, outcome, address)
-VALUES (clock_timestamp(), %s, %s, %s, %s, %s, %s, %s, %s)
+INSERT INTO scalable_auditevent
+    (at, actor, action, target, before, after, request_id, outcome, address, token_id)
+VALUES (clock_timestamp(), %s, %s, %s, %s, %s, %s, %s, %s, %s)
 """
 
 
@@ -54,6 +55,7 @@ class AuditRecord:
     request_id: str
     outcome: str
     address: str
+    token_id: str
     actor_name: str | None = None
 
 
@@ -80,13 +82,14 @@ def insert(
     request_id: str,
     outcome: str,
     address: str = "",
+    token_id: str = "",
 ) -> None:
-    """Append an event, truncating the actor, action, target and address to fit their columns."""
+    """Append an event, truncating its texts to fit their columns."""
     target = target.replace("\x00", "%00")  # PostgreSQL text cannot contain NUL.
     target = target.encode(errors="replace")[:MAX_TARGET_BYTES].decode(errors="ignore")
     values = (None if value is None else Jsonb(value) for value in (before, after))
-    columns = [actor[:300], action[:64], target[:1024], *values, request_id, outcome, address[:64]]
-    prepared.execute(_INSERT, columns)
+    columns = [actor[:300], action[:64], target[:1024], *values, request_id, outcome]
+    prepared.execute(_INSERT, [*columns, address[:64], token_id[:64]])
 
 
 def page(criteria: AuditFilter, *, limit: int, offset: int = 0) -> list[AuditRecord]:
@@ -143,4 +146,5 @@ def _to_record(row: AuditEvent) -> AuditRecord:
         row.request_id,
         row.outcome,
         row.address,
+        row.token_id,
     )

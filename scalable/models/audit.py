@@ -19,6 +19,7 @@ class AuditEvent(models.Model):
     request_id = models.CharField(max_length=64, default="", blank=True)
     outcome = models.CharField(max_length=64)
     address = models.CharField(max_length=64, db_default="", blank=True)
+    token_id = models.CharField(max_length=64, db_default="", blank=True)
 
     class Meta:
         indexes = [

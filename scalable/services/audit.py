@@ -64,6 +64,7 @@ def record(
         request_id=context.request_id,
         outcome=DONE,
         address=context.address,
+        token_id=context.token_id,
     )
 
 
@@ -85,6 +86,7 @@ def record_denied(*, action: str, target: str, outcome: str, actor: str = "") ->
                 request_id=context.request_id,
                 outcome=outcome,
                 address=context.address,
+                token_id=context.token_id,
             )
     except Error:
         logger.warning(

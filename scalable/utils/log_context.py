@@ -22,6 +22,8 @@ class LogContext:
     actor: str = ""
     address: str = ""
     """The client's IP address."""
+    token_id: str = ""
+    """The `jti` claim of the actor's token."""
 
 
 _current: ContextVar[LogContext] = ContextVar("scalable_log_context", default=LogContext())  # noqa: B039  (it is frozen)
@@ -44,9 +46,9 @@ def bind(
         _current.reset(token)
 
 
-def set_actor(actor: str) -> None:
+def set_actor(actor: str, token_id: str) -> None:
     """Set the actor for the rest of the current request."""
-    _current.set(replace(_current.get(), actor=actor))
+    _current.set(replace(_current.get(), actor=actor, token_id=token_id))
 
 
 def clear() -> None:

@@ -1816,7 +1816,11 @@ class IssuedToken(TypedDict):
 
 
 class TokenInfo(TypedDict):
-    """The metadata of an issued token."""
+    """The metadata of an issued token.
+
+    The token is revoked with its `issuer`, which is a token's id, a role or empty, and with each of the
+    `issuerMappings`, which have the form `KIND/NAME`. Nodes before 0.4 omit both.
+    """
 
     id: str
     role: str
@@ -1824,6 +1828,8 @@ class TokenInfo(TypedDict):
     createdAtMs: int
     expiresAtMs: int | None
     revokedAtMs: int | None
+    issuer: NotRequired[str]
+    issuerMappings: NotRequired[list[str]]
 
 
 class TokenPage(Page):
@@ -1924,6 +1930,7 @@ class AuditEvent(TypedDict):
 
     `address` is the client's IP address, or empty for the server's own actions.
     `actorName` is the current name of a user of the identity provider, and null for other actors.
+    `tokenId` is the id of the token that the actor used, or empty. Nodes before 0.4 omit it.
     """
 
     eventId: int
@@ -1937,6 +1944,7 @@ class AuditEvent(TypedDict):
     requestId: str
     outcome: str
     address: str
+    tokenId: NotRequired[str]
 
 
 class AuditEventPage(Page):

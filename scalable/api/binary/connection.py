@@ -3,7 +3,6 @@
 import asyncio
 import time
 from collections.abc import Coroutine, Sequence
-from dataclasses import replace
 from typing import Any, Protocol, TypeVar
 
 from django.conf import settings
@@ -258,6 +257,7 @@ class Connection(Lifetime):
 
     async def _run_request(self, command: Message, work: Coroutine[Any, Any, None]) -> None:
         fairness.set_refusable(not isinstance(command, NEVER_REFUSED))
+        log_context.set_actor(self.subject.role, self.subject.token_id)  # The token may have been renewed.
         try:
             await work
         except Exception as error:
@@ -290,7 +290,7 @@ class Connection(Lifetime):
             if self.is_cpp:
                 await self._refuse_first_request(error)
             raise
-        log_context.set_actor(self.subject.role)
+        log_context.set_actor(self.subject.role, self.subject.token_id)
         self._is_authenticated = True
         self._writer.reservation = memory.outgoing.reservation()
         self.call_later("alive", PING_SECONDS, self._keep_alive)
@@ -344,7 +344,7 @@ class Connection(Lifetime):
     async def refresh(self, response: commands.AuthData) -> None:
         """Replace the token. Refuse another identity, because resources keep theirs."""
         old, new = self.subject, await self._identify(response.auth_method_name, response.auth_data)
-        if replace(new, token_id=old.token_id, expires_at_seconds=old.expires_at_seconds) != old:
+        if new.identity != old.identity:
             raise Unauthenticated(problem="the new token has another identity")
         await self._admit(new)
 

@@ -135,7 +135,7 @@ class HasPermission(BasePermission):
         endpoint = endpoints.get("GET" if request.method == "HEAD" else str(request.method))
         if endpoint is None:
             raise MethodNotAllowed(str(request.method))
-        log_context.set_actor(subject.role)
+        log_context.set_actor(subject.role, subject.token_id)
         getattr(request._request, "scope", {})[ACTOR_KEY] = subject.role
         authorization.require(
             subject=subject,

@@ -306,13 +306,15 @@ def serialize_token(record: TokenRecord) -> rest.TokenInfo:
         "createdAtMs": record.created_at_ms,
         "expiresAtMs": record.expires_at_ms,
         "revokedAtMs": record.revoked_at_ms,
+        "issuer": record.issuer,
+        "issuerMappings": list(record.issuer_mappings),
     }
 
 
 class RevokeQuery(Query):
     """`role` is required to revoke a token that this server has no record of.
 
-    `keepIssued` keeps the tokens that were issued with this one.
+    `keepIssued` keeps the tokens that were issued with this one. They inherit its issuer and mappings.
     """
 
     role: str = ""

@@ -53,4 +53,5 @@ def serialize_event(event: AuditRecord) -> rest.AuditEvent:
         "requestId": event.request_id,
         "outcome": event.outcome,
         "address": event.address,
+        "tokenId": event.token_id,
     }

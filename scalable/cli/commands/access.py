@@ -198,7 +198,7 @@ def revoke_permissions(invocation: Invocation, admin: Admin, scope: Scope, role:
 
 # The `tokens` commands
 
-TOKEN_COLUMNS = ("id", "role", "created by", "created", "expires", "revoked")
+TOKEN_COLUMNS = ("id", "role", "created by", "origin", "created", "expires", "revoked")
 keep_issued_option = click.option(
     "--keep-issued", is_flag=True, help="Keep the tokens that it issued for others, instead of revoking them."
 )
@@ -256,6 +256,7 @@ def _row(token: rest.TokenInfo) -> dict[str, Any]:
     return {
         **token,
         "created by": token["createdBy"],
+        "origin": ", ".join(filter(None, [token.get("issuer"), *token.get("issuerMappings", ())])),
         "created": format_timestamp(token["createdAtMs"]),
         "expires": format_timestamp(token["expiresAtMs"]),
         "revoked": format_timestamp(token["revokedAtMs"]),
@@ -267,7 +268,10 @@ def _row(token: rest.TokenInfo) -> dict[str, Any]:
 @click.option("--ttl", type=DURATION, help="Lifetime, such as 30d. By default the new token does not expire.")
 @with_admin
 def rotate_token(invocation: Invocation, admin: Admin, path: str, ttl: float | None) -> None:
-    """Replace the token in a file and revoke the old one. Tokens that the old one issued remain valid."""
+    """Replace the token in a file and revoke the old one.
+
+    Tokens that the old one issued remain valid, and inherit its issuer.
+    """
     old_claims = _read_claims(path)
     issued = admin.mint_token(old_claims["sub"], ttl_seconds=ttl)
     replace_private_file(path, issued["token"] + "\n")

@@ -20,7 +20,7 @@ from scalable.cli.params import (
 from scalable.client import Admin
 from scalable.wire import rest
 
-COLUMNS = ("at", "actor", "actorName", "action", "target", "outcome", "address")
+COLUMNS = ("at", "actor", "actorName", "tokenId", "action", "target", "outcome", "address")
 Command = TypeVar("Command", bound=Callable[..., Any])
 
 

@@ -145,7 +145,8 @@ class AccessAdmin(RestClient):
         Args:
             token_id: The `id` of the token.
             role: The token's role. Required if the token was signed externally.
-            keep_issued: Keep the tokens that were issued with this one. By default they are revoked too.
+            keep_issued: Keep the tokens that were issued with this one. They inherit its issuer and
+                mappings. By default they are revoked too.
 
         Raises:
             TokenNotFound: The token does not exist.

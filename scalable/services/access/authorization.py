@@ -231,6 +231,9 @@ def check_current(*, subject: Subject, known: AccessRules) -> None:
     A token that has merely expired passes, because its holder is expected to renew it.
     """
     check_revoked(subject=subject, known=known)
+    has_expired = subject.expires_at_seconds is not None and subject.expires_at_seconds <= time.time()
+    if has_expired and access.is_token_revoked(subject.token_id):  # The rules omit expired tokens.
+        raise Unauthenticated(problem="the token was revoked")
     username = find_username(subject.role)
     if username and subject.superuser and subject.roles.isdisjoint(settings.SCALABLE_SUPERUSER_ROLES):
         user = access.find_user(username)

@@ -65,9 +65,20 @@ def issue_token(
             issuer_mappings=mapped,
             expires_at=None if expires_at is None else to_datetime(expires_at * 1000),
         )
-        audit.record(
-            "token.issue", f"tokens/{token_id}", actor=actor, after={"role": role, "expiresAt": expires_at}
-        )
+        after = {"role": role, "expiresAt": expires_at, "issuer": issuer_name}
+        audit.record("token.issue", f"tokens/{token_id}", actor=actor, after=after)
+    return _sign(token_id, role, expires_at)
+
+
+def reuse_token(*, role: str, actor: str) -> IssuedToken:
+    """Sign the actor's permanent token for a role again. Issue one if there is none, or it was revoked."""
+    with transaction.atomic():
+        if found := access.lock_permanent_tokens(role=role, created_by=actor):
+            return _sign(found[0].token_id, role, None)
+        return issue_token(role=role, actor=actor, enforce_quota=False)
+
+
+def _sign(token_id: str, role: str, expires_at: int | None) -> IssuedToken:
     claims = {"sub": role, "jti": token_id, **({} if expires_at is None else {"exp": expires_at})}
     return IssuedToken(
         token_id, role, authorization.sign(claims), None if expires_at is None else expires_at * 1000
@@ -116,6 +127,7 @@ def revoke_token(
 ) -> TokenRecord:
     """Revoke a token and, unless `keep_issued` is set, those issued with it. Their connections then close.
 
+    With `keep_issued`, those tokens inherit this one's issuer and mappings.
     Pass `role` to revoke a token from an external issuer. That revocation is kept indefinitely. The caller's
     own token is kept, so that a new token can revoke the one that issued it.
 
@@ -130,7 +142,7 @@ def revoke_token(
         access.lock_tokens(token_ids=[token_id])
         issued = lock_issued(issuers=[token_id], except_id=caller_token_id)
         if keep_issued:
-            access.replace_issuer([token_id], "")
+            access.bypass_token(token_id)
         else:
             revoke_locked(issued, actor=actor)
         return _revoke(token_id, actor)
@@ -160,7 +172,8 @@ def revoke_locked(records: Iterable[TokenRecord], *, actor: str) -> None:
 def _revoke(token_id: str, actor: str) -> TokenRecord:
     revoked, is_new = access.revoke_token(token_id)
     if is_new:
-        audit.record("token.revoke", f"tokens/{token_id}", actor=actor, before={"role": revoked.role})
+        before = {"role": revoked.role, "issuer": revoked.issuer}
+        audit.record("token.revoke", f"tokens/{token_id}", actor=actor, before=before)
         authorization.publish_rules_change()
     return revoked
 

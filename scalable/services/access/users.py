@@ -106,10 +106,11 @@ def apply_status(*, before: UserRecord, after: UserRecord, keep_issued: bool = F
     role, is_deactivated = user_role(after.username), before.active and not after.active
     if is_deactivated or (before.superuser and not after.superuser):
         own = access.lock_tokens(roles=[role] if is_deactivated else [])
-        issuers = [role, *(token.token_id for token in own)]
-        issued = tokens.lock_issued(issuers=issuers)
+        issued = tokens.lock_issued(issuers=[role, *(token.token_id for token in own)])
         if keep_issued:
-            access.replace_issuer(issuers, "")
+            if is_deactivated:
+                access.bypass_role_tokens(role)
+            access.replace_issuer(role, "")  # A user has no issuer to inherit.
         tokens.revoke_locked(own if keep_issued else own + issued, actor=actor)
     if before.active != after.active:
         # A reactivation does this too, because a login may have been in progress during the deactivation.
@@ -230,7 +231,7 @@ def _replace_roles(replacements: Mapping[str, str | None], actor: str) -> None:
         authorization.publish_rules_change()
         for role, new_role in sorted(replacements.items()):
             access.cut_off_tokens(role)
-            access.replace_issuer([role], new_role or "")
+            access.replace_issuer(role, new_role or "")
             get_storage().transfer_producers(role, new_role=new_role)
         # Idempotency keys come last in the lock order.
         for role, new_role in sorted(replacements.items()):

@@ -210,7 +210,7 @@ class Socket(Lifetime, AsyncWebsocketConsumer):
         try:
             credentials = await authenticate(self.scope, permission=self.permission)
             self.admit(credentials)
-            log_context.set_actor(self.subject.role)
+            log_context.set_actor(self.subject.role, self.subject.token_id)
             check_path(self.scope, route["kwargs"])
             self.parse_path()
         except Exception as error:

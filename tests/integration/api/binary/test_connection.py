@@ -110,13 +110,15 @@ def test_client_is_asked_for_a_new_token_until_it_expires(live_node: LiveNode) -
         assert {type(each) for each in client.read_to_end()} <= {commands.AuthChallenge}
 
 
-def test_new_token_replaces_the_old_one(live_node: LiveNode) -> None:
+@pytest.mark.parametrize("role", ["bob", "user:oidc:bob"])
+def test_new_token_replaces_the_old_one(live_node: LiveNode, role: str) -> None:
     with (
         Admin(live_node.url, live_node.admin_token) as admin,
-        RawClient(live_node.binary_url, "bob") as client,
+        RawClient(live_node.binary_url, role) as client,
     ):
-        issued = admin.mint_token("bob")
+        issued = admin.mint_token(role)
         respond(client, issued["token"])
+        client.request(commands.Lookup(topic="orders", request_id=1), commands.LookupResponse)
         client.request(commands.Ping(), commands.Pong)
 
         admin.revoke_token(issued["id"])

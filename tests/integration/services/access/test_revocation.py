@@ -1,10 +1,12 @@
 """A revocation also ends the work and the tokens that came from the revoked access."""
 
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from uuid import UUID
 
 import pytest
 from django.contrib.auth.models import User
+from django.db import connections, transaction
 from django.test import Client
 
 from scalable.domain.access import Scope, Subject
@@ -15,12 +17,13 @@ from scalable.metadata.migration import MigrationDetails
 from scalable.node.notifier import notifier
 from scalable.services import jobs, transactions
 from scalable.services.access import grants, tokens, users
-from scalable.services.access.authorization import authenticate, sign
+from scalable.services.access.authorization import authenticate, check_current, rules, sign
 from scalable.services.jobs import JobAction
 from scalable.services.migration import requests as migrations
 from scalable.services.migration.requests import Plan
 from scalable.services.migration.runner import advance_migrations
 from scalable.services.subscriptions import lifecycle
+from tests.support.locks import wait_for_lock_waiters
 from tests.support.rest.client import NAMESPACE, Rest, drive
 from tests.support.services.aged_topics import subscribe
 from tests.support.services.transactions import OWNER, hold_first_message, write
@@ -115,6 +118,54 @@ def test_revocation_includes_the_tokens_issued_with_a_token(keep: bool) -> None:
     _, sibling = issue(Rest())
     assert Rest().call("DELETE", f"{TOKENS}/{parent_id}?keepIssued={str(keep).lower()}").status_code == 204
     assert list(map(is_valid, (parent, child, grandchild, sibling))) == [False, keep, keep, True]
+
+
+def test_list_and_audit_log_show_the_origin_of_a_rotated_token() -> None:
+    root_id, root = issue(Rest())
+    old_id, old = issue(root)
+    new_id, new = issue(old)
+    new.call("DELETE", f"{TOKENS}/{old_id}?keepIssued=true")
+    listed = root.call("GET", TOKENS).json()["tokens"][0]
+    assert (listed["id"], listed["issuer"], listed["issuerMappings"]) == (new_id, root_id, [])
+    revoked, issued, *_ = root.call("GET", "/admin/v2/audit").json()["events"]
+    assert (issued["tokenId"], issued["after"]["issuer"]) == (old_id, old_id)
+    assert (revoked["tokenId"], revoked["before"]["issuer"]) == (new_id, root_id)
+
+
+def test_denied_request_is_audited_with_its_token() -> None:
+    token_id, app = issue(Rest(), "app")
+    app.call("POST", TOKENS, {"role": "admin"})
+    event = Rest().call("GET", "/admin/v2/audit").json()["events"][0]
+    assert (event["outcome"], event["tokenId"]) == ("forbidden", token_id)
+
+
+def test_revocation_finds_a_token_that_is_being_rotated() -> None:
+    root_id, root = issue(Rest())
+    old_id, old = issue(root)
+    _, new = issue(old)
+    with ThreadPoolExecutor(1) as pool, transaction.atomic():
+        tokens.revoke_token(token_id=old_id, keep_issued=True, actor=ACTOR)
+        revocation = pool.submit(tokens.revoke_token, token_id=root_id, actor=ACTOR)
+        pool.submit(connections.close_all)
+        wait_for_lock_waiters()
+    revocation.result()
+    assert not is_valid(new)
+
+
+def test_user_cannot_detach_tokens_by_revoking_her_role_as_an_id(vera: Client) -> None:
+    issued = Rest(token=vera.post(TOKENS, {"role": "admin"}, "application/json").json()["token"])
+    assert vera.delete(f"{TOKENS}/user:vera?role=any&keepIssued=true").status_code == 204
+    Rest().call("POST", VERA, {"active": False})
+    assert not is_valid(issued)
+
+
+def test_work_of_an_expired_token_ends_only_with_its_revocation() -> None:
+    token_id = tokens.issue_token(role="app", ttl_seconds=-60, actor=ACTOR).token_id
+    subject = Subject("app", token_id=token_id, expires_at_seconds=1)
+    check_current(subject=subject, known=rules.refresh())
+    tokens.revoke_token(token_id=token_id, actor=ACTOR)
+    with pytest.raises(Unauthenticated, match="revoked"):
+        check_current(subject=subject, known=rules.refresh())
 
 
 def test_new_token_survives_revoking_its_issuer() -> None:

@@ -19,6 +19,7 @@ export function openDetails(event) {
       facts({
         Time: format.dateTime(event.atMs),
         Actor: actorLabel(event),
+        "Token ID": event.tokenId || "–",
         "Client address": event.address || "–",
         Target: event.target,
         Outcome: outcomePill(event),

@@ -33,7 +33,7 @@ export function showTokens(element) {
       },
       { label: "ID", cell: (token) => h("code", { class: "nowrap" }, token.id) },
       { label: "Status", cell: statusPill },
-      { label: "Created by", cell: (token) => token.createdBy },
+      { label: "Created by", cell: origin },
       { label: "Created", cell: (token) => timestamp(token.createdAtMs) },
       { label: "Expires", cell: (token) => (token.expiresAtMs ? timestamp(token.expiresAtMs) : "Never") },
       {
@@ -63,6 +63,11 @@ export const KEEP_ISSUED_FIELD = {
   type: "checkbox",
   help: "Otherwise they are revoked too, and the applications that use them stop.",
 };
+
+function origin({ createdBy, issuer, issuerMappings = [] }) {
+  const sources = [issuer, ...issuerMappings].filter(Boolean).join(", ");
+  return h("div", {}, createdBy, sources && h("div", { class: "muted" }, `Origin: ${sources}`));
+}
 
 function statusPill(token) {
   if (token.revokedAtMs) return pill("Revoked", "danger");
