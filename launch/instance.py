@@ -83,7 +83,7 @@ class Instance:
         self._tls = tls
         self._addresses = addresses
         self._reservations = PortReservations(addresses.host)
-        for warning in configured["SCALABLE_IGNORED_NAMES"]:
+        for warning in configured["SCALABLE_SETTING_WARNINGS"]:
             report(f"warning: {warning}")
         self._settings = {
             **_resolve_file_settings(),

@@ -21,10 +21,9 @@ class ScalableConfig(AppConfig):
         from scalable.services.access import authorization
 
         register(checks.check_secrets, Tags.security, deploy=True)
-        register(checks.check_lengths, Tags.security, deploy=True)
         register(checks.check_issuer, Tags.security, deploy=True)
         register(checks.check_encryption, Tags.security, deploy=True)
-        register(checks.check_names, Tags.security)
+        register(checks.check_variables, Tags.security)
         connection_created.connect(timelines.handle_connection_created)
         events.add_listener(authorization.handle_event)
         events.add_listener(pubsub.publish)

@@ -6,8 +6,6 @@ from django.conf import settings
 from django.core.checks import CheckMessage
 from django.core.checks import Warning as CheckWarning
 
-MIN_SECRET_BYTES = 32
-
 
 def check_secrets(app_configs: Any, **options: Any) -> list[CheckMessage]:
     """Warn about missing secrets. Processes would reject each other's tokens and sessions."""
@@ -24,14 +22,6 @@ def check_secrets(app_configs: Any, **options: Any) -> list[CheckMessage]:
         for number, (name, configured) in enumerate(names.items(), start=1)
         if not configured
     ]
-
-
-def check_lengths(app_configs: Any, **options: Any) -> list[CheckMessage]:
-    """Warn about a token secret that is short enough to brute-force (RFC 7518, section 3.2)."""
-    if len(settings.SCALABLE_TOKEN_SECRET.encode()) >= MIN_SECRET_BYTES:
-        return []
-    message = f"SCALABLE_TOKEN_SECRET is shorter than {MIN_SECRET_BYTES} bytes and could be guessed."
-    return [CheckWarning(message, hint="Generate one with `openssl rand -hex 32`.", id="scalable.W005")]
 
 
 def check_issuer(app_configs: Any, **options: Any) -> list[CheckMessage]:
@@ -56,9 +46,9 @@ def check_encryption(app_configs: Any, **options: Any) -> list[CheckMessage]:
     return [CheckWarning("SCALABLE_NODE_URL is not an https address.", hint=hint, id="scalable.W003")]
 
 
-def check_names(app_configs: Any, **options: Any) -> list[CheckMessage]:
-    """Warn about unknown environment variables, because a typo can disable a security setting."""
+def check_variables(app_configs: Any, **options: Any) -> list[CheckMessage]:
+    """Warn about weak values and unknown names. A typo can disable a security setting."""
     hint = "Correct or remove the variable."
     return [
-        CheckWarning(message, hint=hint, id="scalable.W004") for message in settings.SCALABLE_IGNORED_NAMES
+        CheckWarning(message, hint=hint, id="scalable.W004") for message in settings.SCALABLE_SETTING_WARNINGS
     ]

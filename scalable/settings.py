@@ -202,7 +202,14 @@ SECRET_KEY_FALLBACKS = list(filter(None, [env.secret("SCALABLE_SECRET_KEY_FALLBA
 """A second key that is accepted while you
 [rotate the secret key](docs/how-to/access-control.md#rotate-the-secret-key)."""
 _token_secret = env.secret("SCALABLE_TOKEN_SECRET")
-"""Signs tokens (HS256). Random if unset."""
+"""Signs tokens (HS256), and needs at least 32 bytes. Random if unset."""
+_MIN_SECRET_BYTES = 32  # RFC 7518, section 3.2. Whoever has one token can test guesses offline.
+if 0 < len(_token_secret.encode()) < _MIN_SECRET_BYTES:
+    raise EnvError(
+        f"SCALABLE_TOKEN_SECRET is shorter than {_MIN_SECRET_BYTES} bytes and could be guessed. "
+        "Generate one with `openssl rand -hex 32`. To keep the existing tokens valid while you replace them, "
+        "move the old secret to SCALABLE_TOKEN_SECRET_FALLBACK."
+    )
 SCALABLE_TOKEN_SECRET = _token_secret or secrets.token_urlsafe(48)
 SCALABLE_TOKEN_SECRET_CONFIGURED = bool(_token_secret)
 SCALABLE_TOKEN_SECRET_FALLBACK = env.secret("SCALABLE_TOKEN_SECRET_FALLBACK")
@@ -779,4 +786,9 @@ LOGGING = {
 }
 
 # This must come last, after every setting has been read.
-SCALABLE_IGNORED_NAMES = env.find_unknown(os.environ, POLICY_PREFIX, {*SETTINGS, CHANGE_THRESHOLD_SETTING})
+SCALABLE_SETTING_WARNINGS = env.find_unknown(os.environ, POLICY_PREFIX, {*SETTINGS, CHANGE_THRESHOLD_SETTING})
+if 0 < len(SCALABLE_TOKEN_SECRET_FALLBACK.encode()) < _MIN_SECRET_BYTES:
+    SCALABLE_SETTING_WARNINGS.append(
+        f"SCALABLE_TOKEN_SECRET_FALLBACK is shorter than {_MIN_SECRET_BYTES} bytes and could be guessed. "
+        "Replace the tokens that it signed, and then remove it."
+    )

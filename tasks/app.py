@@ -53,7 +53,7 @@ app.conf.beat_scheduler = "tasks.monitoring:ReportingScheduler"
 @worker_init.connect
 @beat_init.connect
 def _warn_about_unknown_settings(**_: Any) -> None:
-    for warning in settings.SCALABLE_IGNORED_NAMES:
+    for warning in settings.SCALABLE_SETTING_WARNINGS:
         logger.warning(warning)
 
 

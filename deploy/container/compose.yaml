@@ -1,6 +1,7 @@
 # Example deployment with one node at http://127.0.0.1:8080 and pulsar://127.0.0.1:6650. See docs/how-to/deployment.md.
 #   docker compose -f deploy/container/compose.yaml --env-file secrets.env up --build
-# In secrets.env, set DATABASE_PASSWORD, REDIS_PASSWORD, SECRET_KEY and TOKEN_SECRET to long alphanumeric values.
+# In secrets.env, set DATABASE_PASSWORD, REDIS_PASSWORD, SECRET_KEY and TOKEN_SECRET to values from `openssl rand -hex 32`.
+# It needs Docker Engine 26 and Compose 2.26, or later.
 name: scalable-topics
 
 x-servers: &servers
@@ -71,10 +72,20 @@ services:
     environment: *servers
     command: [scalable-topics-server, replicate]
     depends_on: *prepared
+  load-report-token:
+    <<: *product
+    restart: "no"
+    environment: *servers
+    command: [scalable-topics-server, mint_token, system, --shared, --file=/srv/scalable-topics/spark/system-token]
+    depends_on: *prepared
   load-report:
     <<: *product
-    command: [scalable-topics-server, report_load, --url, "http://node:8080"]
+    command: [scalable-topics-server, report_load, --url, "http://node:8080", --token-file=/srv/scalable-topics/spark/system-token]
+    # Spark sees only its own folder. The rest of the volume has the admin's token and password.
+    volumes:
+      - {type: volume, source: data, target: /srv/scalable-topics/spark, volume: {subpath: spark, nocopy: true}}
     depends_on:
+      load-report-token: {condition: service_completed_successfully}
       node: {condition: service_healthy}
 
 volumes:

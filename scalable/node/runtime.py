@@ -113,7 +113,7 @@ class Node:
 
     async def start(self) -> None:
         """Register the node in the database and start its background tasks."""
-        for warning in settings.SCALABLE_IGNORED_NAMES:
+        for warning in settings.SCALABLE_SETTING_WARNINGS:
             logger.warning(warning)
         self.id = uuid.uuid4()
         self.leader = SessionTracker(call=self.call, clock=time.monotonic)

@@ -250,7 +250,7 @@ def test_known_settings_cause_no_warning(monkeypatch: pytest.MonkeyPatch) -> Non
     names = [
         name for name in (*declared_settings(), *CLIENT_VARIABLES) if name.lower().startswith("scalable")
     ]
-    script = "from scalable import settings; print(settings.SCALABLE_IGNORED_NAMES)"
+    script = "from scalable import settings; print(settings.SCALABLE_SETTING_WARNINGS)"
     environment = {**os.environ, **dict.fromkeys(names, "")}
     run = subprocess.run(
         [sys.executable, "-c", script], cwd=ROOT, env=environment, capture_output=True, text=True, check=True
@@ -289,7 +289,7 @@ def ignored(monkeypatch: pytest.MonkeyPatch, **environment: str) -> list[str]:
     """Return the unknown-setting warnings for these variables."""
     for name in [each for each in os.environ if each.lower().startswith("scalable")]:
         monkeypatch.delenv(name)
-    reported = load(monkeypatch, **environment)["SCALABLE_IGNORED_NAMES"]
+    reported = load(monkeypatch, **environment)["SCALABLE_SETTING_WARNINGS"]
     assert isinstance(reported, list)
     return reported
 
@@ -320,3 +320,12 @@ def test_prepared_statements_are_opt_in_behind_a_pooler(
     databases = load(monkeypatch, **environment)["DATABASES"]
     assert isinstance(databases, dict)
     assert (databases["default"]["OPTIONS"]["prepare_threshold"] is not None) == enabled
+
+
+def test_weak_token_secret_is_accepted_only_as_the_fallback(monkeypatch: pytest.MonkeyPatch) -> None:
+    weak, strong = "w" * 31, "s" * 32
+    with pytest.raises(EnvError, match=r"openssl rand.*SCALABLE_TOKEN_SECRET_FALLBACK"):
+        load(monkeypatch, SCALABLE_TOKEN_SECRET=weak)
+    loaded = load(monkeypatch, SCALABLE_TOKEN_SECRET=strong, SCALABLE_TOKEN_SECRET_FALLBACK=weak)
+    (warning,) = loaded["SCALABLE_SETTING_WARNINGS"]
+    assert warning.startswith("SCALABLE_TOKEN_SECRET_FALLBACK is shorter than 32 bytes")

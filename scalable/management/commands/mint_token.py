@@ -1,4 +1,4 @@
-"""`manage.py mint_token ROLE [--ttl-seconds N] [--file PATH]` prints or saves a bearer token.
+"""`manage.py mint_token ROLE [--ttl-seconds N] [--file PATH [--shared]]` prints or saves a bearer token.
 
 If DATABASE_URL is set, the token is also recorded, so it appears in the token list.
 """
@@ -11,6 +11,7 @@ from django.core.management.base import BaseCommand, CommandError, CommandParser
 
 from scalable.management.commands.prepare import write_token
 from scalable.services.access import authorization, tokens
+from scalable.utils.files import write_private_file
 
 ACTOR = "manage.py mint_token"
 
@@ -25,11 +26,22 @@ class Command(BaseCommand):
         lifetime.add_argument(
             "--file", type=Path, help="Save the token here, unless the file has a valid one."
         )
+        parser.add_argument(
+            "--shared",
+            action="store_true",
+            help="With --file, save the same token on every call, until it is revoked.",
+        )
 
     def handle(self, *args: Any, **options: Any) -> str:
         if not settings.SCALABLE_TOKEN_SECRET_CONFIGURED:
             raise CommandError("SCALABLE_TOKEN_SECRET is not set. Set it to the secret that the nodes use.")
         role, ttl_seconds = options["role"], options["ttl_seconds"]
+        if options["shared"]:
+            if not options["file"]:
+                raise CommandError("--shared needs --file.")
+            issued = tokens.reuse_token(role=role, actor=f"{ACTOR} --shared")
+            write_private_file(options["file"], issued.token + "\n")
+            return ""
         if options["file"]:
             write_token(options["file"], role=role, actor=ACTOR)
             return ""

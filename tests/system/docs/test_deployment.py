@@ -41,7 +41,9 @@ def test_systemd_units_match_guide(process: str) -> None:
     started = " ".join(pages.parse_arguments(unit["ExecStart"]))
     assert started.replace("%i", "1") == page
     unit_text = (pages.UNITS / next(pages.UNITS.glob(f"scalable-topics-{process}*")).name).read_text()
-    assert ("servers.env" in unit_text) == ("servers.env" in pages.find_block(process))
+    assert ("File=/etc/scalable-topics/servers.env" in unit_text) == (
+        "servers.env" in pages.find_block(process)
+    )
 
 
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="systemd is not installed")
@@ -70,7 +72,13 @@ def test_compose_commands_match_guide(process: str) -> None:
 
 
 def test_load_reporter_container_has_no_server_credentials() -> None:
-    assert "environment" not in pages.read_compose_service("load-report")
+    reporter = pages.read_compose_service("load-report")
+    assert "environment" not in reporter
+    (mount,) = reporter["volumes"]
+    assert mount["target"] == f"/srv/scalable-topics/{mount['volume']['subpath']}"
+    token_file = f"{mount['target']}/system-token"
+    assert f"--token-file={token_file}" in reporter["command"]
+    assert f"--file={token_file}" in pages.read_compose_service("load-report-token")["command"]
 
 
 def test_image_sources_exist_and_are_not_ignored() -> None:

@@ -3,6 +3,7 @@
 from pathlib import Path
 
 import pytest
+from django.core.management import call_command
 from pytest_django.fixtures import Settings
 
 from scalable.domain.errors import AccessQuotaExceeded
@@ -67,3 +68,17 @@ def test_token_quota_does_not_block_startup(directory: Path, settings: Settings)
         tokens.issue_token(role="somebody", actor="test")
     write_tokens(directory)
     assert authorization.authenticate(token=read(directory)["admin"]).superuser
+
+
+def test_pods_share_one_token_until_it_is_revoked(tmp_path: Path, settings: Settings) -> None:
+    def start_pod(name: str) -> str:
+        call_command("mint_token", "system", "--shared", f"--file={tmp_path / name}")
+        return authorization.authenticate(token=(tmp_path / name).read_text().strip()).token_id
+
+    settings.SCALABLE_TOKEN_SECRET_CONFIGURED = True
+    first = start_pod("first")
+    settings.SCALABLE_TOKEN_SECRET = "the next secret, which is longer than 32 bytes"
+    assert start_pod("second") == first
+    assert ServiceToken.objects.count() == 1
+    tokens.revoke_token(token_id=first, actor="test")
+    assert start_pod("second") == start_pod("third") != first

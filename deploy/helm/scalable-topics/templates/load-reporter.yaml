@@ -12,9 +12,10 @@ spec:
   template:
     {{- include "topics.pod" $component | nindent 4 }}
       # The reporter uses only the REST API. It gets a token, but not the servers' URLs or the signing keys.
+      # All its pods share one token, so a replaced pod leaves none behind.
       initContainers:
         - name: token
-          command: [scalable-topics-server, mint_token, system, --file=/srv/scalable-topics/system-token]
+          command: [scalable-topics-server, mint_token, system, --shared, --file=/srv/scalable-topics/system-token]
           {{- include "topics.serverContainer" $component | nindent 10 }}
           resources: {{ toJson .Values.loadReporter.resources }}
       containers:

@@ -49,13 +49,7 @@ def test_deployment_check_reports_missing_settings(settings: Settings) -> None:
     found = [*checks.check_secrets(None), *checks.check_encryption(None)]
     assert [each.id for each in found] == ["scalable.W001", "scalable.W002", "scalable.W003"]
     registered = registry.registry.get_checks(include_deployment_checks=True)
-    assert {checks.check_secrets, checks.check_lengths, checks.check_encryption} <= set(registered)
-
-
-@pytest.mark.parametrize(("length", "found"), [(1, ["scalable.W005"]), (31, ["scalable.W005"]), (32, [])])
-def test_deployment_check_reports_short_secret(settings: Settings, length: int, found: list[str]) -> None:
-    settings.SCALABLE_TOKEN_SECRET = "x" * length
-    assert [each.id for each in checks.check_lengths(None)] == found
+    assert {checks.check_secrets, checks.check_encryption} <= set(registered)
 
 
 @pytest.mark.slow
