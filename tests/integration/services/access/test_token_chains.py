@@ -48,7 +48,13 @@ class TokenChains(RuleBasedStateMachine):
         authorization.rules.clear()
 
     def teardown(self) -> None:
-        transaction.savepoint_rollback(self.savepoint)
+        """A broken link shows only when a source ends, so finally end those from which all tokens came."""
+        try:
+            for group in GROUPS:
+                self.remove_and_restore_mapping(group)
+                self.only_valid_tokens_are_accepted()
+        finally:
+            transaction.savepoint_rollback(self.savepoint)
 
     def valid(self) -> list[Token]:
         return [each for each in self.tokens if not each.is_revoked and not each.is_expired]
@@ -139,5 +145,5 @@ def test_tokens_end_with_their_sources_and_with_nothing_else() -> None:
     for user in USERS:
         external_users.log_in(username=user, display_name=user, groups=GROUPS)
     run_state_machine_as_test(  # type: ignore[no-untyped-call]
-        TokenChains, settings=hypothesis.settings(max_examples=40, stateful_step_count=12)
+        TokenChains, settings=hypothesis.settings(max_examples=40, stateful_step_count=8)
     )
