@@ -239,6 +239,7 @@ class PeerState:
     replica: ReplicaState
     source: SourceState
     sign: Callable[[SourceState], str]
+    cursors: LinkCursors
     answered_at: float
     scale: int = 1
 
@@ -261,7 +262,6 @@ class LinkReplicator:
 
     def __init__(self, lease: LinkLease) -> None:
         self.lease = lease
-        self._cursors = LinkCursors(lease)
         self._status = LinkStatus(lease)
         self._exchange = ProgressExchange(lease.incarnation)
         self._exchange_at = 0.0
@@ -309,7 +309,7 @@ class LinkReplicator:
         )
         sign = partial(outbound.sign, read_signing_key(), registered.lineage_id)
         source = run_on_timeline(current_timeline(), lambda: outbound.resume_link(self.lease, replica, sign))
-        state = PeerState(peer, lineage_id, replica, source, sign, time.monotonic())
+        state = PeerState(peer, lineage_id, replica, source, sign, LinkCursors(self.lease), time.monotonic())
         # The peer creates its subscriptions, and drops progress from before a restore, ahead of any shipment.
         self._exchange_progress(state)
         # This changes the version, which fences every request from before that is still in flight.
@@ -334,7 +334,7 @@ class LinkReplicator:
             return 0.0
         confirmed = Confirmed(state.replica.created_at_ms, outbound.reached)
         run_on_timeline(
-            timeline, lambda: self._cursors.confirm(confirmed, cursors, messages=outbound.messages)
+            timeline, lambda: state.cursors.confirm(confirmed, cursors, messages=outbound.messages)
         )
         self._report(outbound)
         state.resize(outbound, time.monotonic() - started_at)
@@ -345,16 +345,18 @@ class LinkReplicator:
 
     def _read(self, state: PeerState) -> tuple[dict[int, CursorBacklog], Outbound]:
         # Read the layout first. The end offset of a segment that it shows as sealed is then final.
-        topic = topics.read_incarnation(self.lease.incarnation)
-        cursors = self._cursors.read()
+        incarnation, reached = self.lease.incarnation, state.source.progress
+        layout = topics.read_unfinished(incarnation, reached.finished, only_readable=True).layout
+        cursors = state.cursors.read(layout.segments)
         self._rejected = {
             key: error
             for key, error in self._rejected.items()
             if key in cursors and cursors[key].next_offset <= error.offset
         }
         return cursors, read_outbound(
-            topic,
-            state.source.progress,
+            incarnation,
+            layout,
+            reached,
             cursors,
             stops={key: error.offset for key, error in self._rejected.items()},
             max_request_bytes=state.replica.max_request_bytes,

@@ -277,7 +277,8 @@ def apply_delta(topology: Topology, frame: Delta) -> Topology:
     if (frame.incarnation, frame.base_revision) != (topology.incarnation, topology.revision):
         raise RevisionGap(f"delta is based on revision {frame.base_revision}, expected {topology.revision}")
     changed = {segment.segmentId: segment for segment in frame.segments}
-    kept = {key: value for key, value in topology.segments.items() if key not in set(frame.removed)}
+    removed = set(frame.removed)
+    kept = {key: value for key, value in topology.segments.items() if key not in removed}
     return Topology(
         incarnation=frame.incarnation,
         epoch=frame.epoch,

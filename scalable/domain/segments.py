@@ -199,11 +199,14 @@ def place_segments(segments: Collection[Segment], nodes: Collection[str], *, see
 
     The nodes' numbers of active segments differ by at most one. Segments of similar width are divided
     separately, so that no node collects the wide ones. Use a different `seed` for each topic.
+
+    A sealed segment has no quota, so its node does not depend on the others. Pass all active segments, and
+    only the sealed ones of interest.
     """
     if len(nodes) <= 1:
         return {segment.segment_id: node for node in nodes for segment in segments}
     sealed = [segment for segment in segments if not segment.is_active]
-    placement = _fill(sealed, dict.fromkeys(nodes, math.ceil(len(sealed) / len(nodes))), seed)
+    placement = _fill(sealed, dict.fromkeys(nodes, len(sealed)), seed)
     counts, widths = Counter[str](), Counter[str]()
     for width, group in _group_active_by_width(segments):
         share, extra = divmod(len(group), len(nodes))

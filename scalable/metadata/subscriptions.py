@@ -1,5 +1,6 @@
 """Queries for subscriptions, their consumers and their assignments."""
 
+import json
 import uuid
 from collections import defaultdict
 from collections.abc import Collection, Mapping
@@ -917,6 +918,14 @@ def record_restore(subscription_id: int) -> int:
         restored_generation=F("assignment_generation") + 1,
     )
     return rows.values_list("restored_generation", flat=True).get()
+
+
+def has_pruned_after(incarnation: int, positions: Mapping[int, int]) -> bool:
+    """Return whether one of these segments was pruned, and ended after its position."""
+    statement = """
+        SELECT 1 FROM scalable_prunedsegment
+        WHERE topic_id = %s AND end_offset > (%s::jsonb ->> segment_id::text)::numeric LIMIT 1"""
+    return bool(positions and prepared.execute(statement, [incarnation, json.dumps(positions)]))
 
 
 def pruned_extents(incarnation: int) -> Mapping[int, PrunedExtent]:

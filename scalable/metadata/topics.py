@@ -20,12 +20,19 @@ from scalable.domain.errors import (
 )
 from scalable.domain.names import NamespaceName, TopicName
 from scalable.domain.operations import OperationKind
+from scalable.domain.ranges import Ranges
 from scalable.domain.topics import Layout
 from scalable.metadata import autoscale
 from scalable.metadata.autoscale import DecisionRecord
 from scalable.metadata.clock import ClockTimestamp, milliseconds, optional_milliseconds, to_datetime
 from scalable.metadata.retention import write_history
-from scalable.metadata.segments import LAYOUT_SEGMENTS, insert_segments, parse_segments, update_segment
+from scalable.metadata.segments import (
+    LAYOUT_SEGMENTS,
+    SEGMENTS_AS_JSON,
+    insert_segments,
+    parse_segments,
+    update_segment,
+)
 from scalable.models import KnownConsumer, Namespace, Operation, Topic, TopicStats, TopicTombstone
 from scalable.models import Segment as SegmentRow
 from scalable.models import Topic as TopicRow
@@ -49,6 +56,16 @@ topic.properties, topic.auto_scale_policy, namespace.auto_scale_policy,
 topic.created_at, topic.last_split_at, topic.last_merge_at, topic.last_rebucket_at
 """
 _READ = f"SELECT {_COLUMNS} FROM {_TOPICS}"
+_READ_ACTIVE = _READ.replace(
+    LAYOUT_SEGMENTS, f"({SEGMENTS_AS_JSON} FROM scalable_find_segments(topic.id, %s::bigint[], true))"
+)
+_READ_UNFINISHED = f"""
+SELECT epoch, next_segment_id, active_segments + sealed_segments, (
+    {SEGMENTS_AS_JSON} FROM scalable_find_unfinished(topic.id, (
+        SELECT coalesce(range_agg(int8range(low, high)), int8multirange())
+        FROM unnest(%s::bigint[], %s::bigint[]) AS ids (low, high)), %s))
+FROM scalable_topic AS topic WHERE id = %s
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,6 +100,32 @@ def read(name: TopicName) -> TopicRecord:
     for row in prepared.execute(f"{_READ} WHERE {_HAS_NAME}", [name.tenant, name.namespace, name.name]):
         return _to_record(row)
     raise TopicNotFound(topic=str(name))
+
+
+def read_active(name: TopicName, *, including: int | None = None) -> TopicRecord:
+    """Like `read`, but the layout has only the active segments and the id `including`. Never store it."""
+    values = [[including], name.tenant, name.namespace, name.name]
+    for row in prepared.execute(f"{_READ_ACTIVE} WHERE {_HAS_NAME}", values):
+        return _to_record(row)
+    raise TopicNotFound(topic=str(name))
+
+
+class Unfinished(NamedTuple):
+    """A partial layout, and the number of segments in the whole one."""
+
+    layout: Layout
+    segment_count: int
+
+
+def read_unfinished(incarnation: int, finished: Ranges, *, only_readable: bool = False) -> Unfinished:
+    """Return the segments outside some ranges of ids, or raise TopicNotFound.
+
+    `only_readable` also leaves out those that share keys with an unfinished ancestor.
+    """
+    values = [[first for first, _ in finished], [end for _, end in finished], only_readable, incarnation]
+    for epoch, next_segment_id, count, segments in prepared.execute(_READ_UNFINISHED, values):
+        return Unfinished(Layout(epoch, next_segment_id, parse_segments(segments)), count)
+    raise TopicNotFound(topic=f"#{incarnation}")
 
 
 def read_with(
@@ -127,6 +170,14 @@ def has_allocated(incarnation: int, segment_id: int) -> bool:
 def lock(name: TopicName) -> TopicRecord:
     """Lock and return a topic, or raise TopicNotFound."""
     return _lock(name, "NO KEY UPDATE")
+
+
+def lock_name(name: TopicName, strength: str = "NO KEY UPDATE") -> int:
+    """Lock a topic without loading its layout. Return its incarnation, or raise TopicNotFound."""
+    statement = f"{_FIND} FOR {strength} OF topic"
+    for (incarnation,) in prepared.execute(statement, [name.tenant, name.namespace, name.name]):
+        return int(incarnation)
+    raise TopicNotFound(topic=str(name))
 
 
 def lock_incarnation(incarnation: int) -> TopicRecord:
@@ -350,11 +401,8 @@ def _lock_namespace(tenant: str, namespace: str) -> int:
 
 
 def _lock(name: TopicName, strength: str) -> TopicRecord:
-    rows = prepared.execute(f"{_FIND} FOR {strength} OF topic", [name.tenant, name.namespace, name.name])
-    if not rows:
-        raise TopicNotFound(topic=str(name))
     # Use a second query. The snapshot of the first one predates any wait for the lock.
-    return read_incarnation(rows[0][0])
+    return read_incarnation(lock_name(name, strength))
 
 
 def _to_record(row: prepared.Row) -> TopicRecord:

@@ -156,14 +156,16 @@ class ReplicationSource(models.Model):
 class SubscriptionReplication(models.Model):
     """Exists while a subscription is replicated.
 
-    `scans` has a `SegmentScan` per segment. `revision` increases with each change that invalidates a planned
-    cursor move. `peer_timelines` has the last timeline that each peer reported, by installation id.
+    `scans` has a `SegmentScan` per segment, except for the ranges of ids in `finished_segments`. `revision`
+    increases with each change that invalidates a planned cursor move. `peer_timelines` has the last timeline
+    that each peer reported, by installation id.
     """
 
     subscription = models.OneToOneField(Subscription, on_delete=models.CASCADE, related_name="+")
     created_by_peer = models.BooleanField(default=False)
     revision = models.BigIntegerField(default=0)
     scans = models.JSONField(default=dict)
+    finished_segments = models.JSONField(null=True)
     peer_timelines = models.JSONField(default=list)
     conflict = models.TextField(default="")
     conflict_installation_id = models.TextField(default="")

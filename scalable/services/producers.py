@@ -12,6 +12,7 @@ from scalable import events
 from scalable.domain.errors import ProducerFenced, SegmentTerminated
 from scalable.domain.keyspace import FULL_RANGE, HashRange
 from scalable.domain.producers import AccessMode, Applicant, LeaseRecord, choose_epoch
+from scalable.domain.topics import Layout
 from scalable.metadata import producers, subscriptions, topics
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.storage.registry import get_storage
@@ -31,9 +32,11 @@ def acquire(*, incarnation: int, applicant: Applicant, place: Ticket | None = No
 
     Raises TopicNotFound, SegmentNotFound, SegmentTerminated or ProducerFenced.
     """
-    topic = topics.lock_incarnation(incarnation)
-    hashes = _find_hashes(topic, applicant.segment_id)
-    active_ids = {segment.segment_id for segment in topic.layout.active}
+    topics.lock_row(incarnation)
+    named_ids = [] if applicant.segment_id is None else [applicant.segment_id]
+    layout = subscriptions.read_layout(incarnation, named_ids, with_active=True)
+    hashes = _find_hashes(layout, applicant.segment_id)
+    active_ids = {segment.segment_id for segment in layout.active}
     if place is None:
         producers.delete_abandoned(incarnation)
     elif not producers.renew(place.lease_id):
@@ -43,7 +46,7 @@ def acquire(*, incarnation: int, applicant: Applicant, place: Ticket | None = No
     queue = [each for each in records if each.epoch is None]
     ahead = takewhile(lambda each: place is None or each.lease_id != place.lease_id, queue)
     has_rivals = any(each.is_live for each in ahead) or _has_shared_producers(incarnation, leases, place)
-    if applicant.mode is AccessMode.EXCLUSIVE_WITH_FENCING and leases and _is_new_child(topic, applicant):
+    if applicant.mode is AccessMode.EXCLUSIVE_WITH_FENCING and leases and _is_new_child(layout, applicant):
         # A V5 producer asks for each new segment even after it was fenced, and would take the keys back.
         applicant = replace(applicant, mode=AccessMode.EXCLUSIVE)
     epoch = choose_epoch(applicant, leases, active_ids=active_ids, has_rivals=has_rivals)
@@ -78,18 +81,18 @@ def _has_shared_producers(incarnation: int, leases: Sequence[LeaseRecord], place
     return get_storage().has_appends_since(incarnation=incarnation, time_ms=end_ms)
 
 
-def _find_hashes(topic: topics.TopicRecord, segment_id: int | None) -> HashRange:
+def _find_hashes(layout: Layout, segment_id: int | None) -> HashRange:
     if segment_id is None:
         return FULL_RANGE
-    if not (segment := topic.layout.get(segment_id)).is_active:
-        raise SegmentTerminated(segment_id=segment_id, epoch=topic.epoch)
+    if not (segment := layout.get(segment_id)).is_active:
+        raise SegmentTerminated(segment_id=segment_id, epoch=layout.epoch)
     return segment.hash_range
 
 
-def _is_new_child(topic: topics.TopicRecord, applicant: Applicant) -> bool:
+def _is_new_child(layout: Layout, applicant: Applicant) -> bool:
     if applicant.segment_id is None:
         return False
-    segment = topic.layout.get(applicant.segment_id)
+    segment = layout.get(applicant.segment_id)
     age_seconds = (milliseconds(database_now()) - segment.created_at_ms) / 1_000
     return bool(segment.parent_ids and age_seconds < settings.SCALABLE_NODE_TIMEOUT_SECONDS)
 

@@ -466,7 +466,10 @@ def _topic_space(topic: QuotaRecord, *, local_only: bool) -> int:
 
 
 def _tightest_limit(topic: QuotaRecord, *, local_only: bool) -> QuotaUsage:
-    usage = measure_topic(topic.incarnation, local_only=local_only)
+    if topic.quota.backlog_bytes is None:  # Backlogs cost much more to measure than sizes.
+        usage = TopicUsage(sum(get_storage().sizes(incarnation=topic.incarnation).values()), {})
+    else:
+        usage = measure_topic(topic.incarnation, local_only=local_only)
     return min(usage.compare(topic.quota), key=lambda limit: limit.remaining_bytes)
 
 

@@ -37,7 +37,7 @@ from scalable.client.reading.slices import (
     read_slice,
     slices_between,
 )
-from scalable.client.reading.topics import SourceTopic, TopicExtents
+from scalable.client.reading.topics import ExtentsPoller, SourceTopic, TopicExtents
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.checkpoint import Checkpoint
 from scalable.spark.holds import QueryHold
@@ -108,6 +108,7 @@ class TopicStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
             raise ValueError("A stream has no end. Remove the ending option, or read a batch.")
         self._options = options
         self._topics = {name: SourceTopic(options, name) for name in options.topics}
+        self._pollers = {name: ExtentsPoller() for name in options.topics}
         self._target: Extents | None = None
         self._generated_name = f"spark-{uuid4().hex[:12]}"
         self._extents: Extents = {}
@@ -120,7 +121,7 @@ class TopicStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
 
         Raises DataLoss, TopicChanged, DatabaseRolledBack, or InvalidParameter if a checkpoint is invalid.
         """
-        extents = self._fetch_extents()
+        extents = self._fetch_extents({})
         self._initial = self._to_offset({name: self._start(name, each) for name, each in extents.items()})
         return self._initial
 
@@ -140,8 +141,8 @@ class TopicStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         Spark calls this after committing the micro-batch that ended at `start`. It calls `commit` only when
         another micro-batch follows, which would leave a backlog on an idle topic.
         """
-        extents = self._target or self._fetch_extents()
-        starts = {name: each for name, each in self._to_checkpoints(start).items() if name in extents}
+        starts = {name: each for name, each in self._to_checkpoints(start).items() if name in self._topics}
+        extents = self._target or self._fetch_extents(starts)
         # A topic that was added to `subscribe` needs a start in Spark's log, so this micro-batch is empty.
         added = {name: self._start(name, each) for name, each in extents.items() if name not in starts}
         ends = starts if added else self._plan(starts, extents, _max_messages(limit))
@@ -176,7 +177,7 @@ class TopicStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
 
     def prepareForTriggerAvailableNow(self) -> None:
         """Make the query stop at the topics' current end offsets."""
-        self._target = self._fetch_extents()
+        self._target = self._fetch_extents({})
 
     def partitions(self, start: dict[str, Any], end: dict[str, Any]) -> Sequence[InputPartition]:
         """Return the tasks between the offsets, whichever topics the options name by now.
@@ -202,8 +203,10 @@ class TopicStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
     def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
         return _read(self._options, partition)
 
-    def _fetch_extents(self) -> Extents:
-        self._extents = {name: topic.fetch_extents() for name, topic in self._topics.items()}
+    def _fetch_extents(self, reached: Checkpoints) -> Extents:
+        self._extents = {
+            name: self._pollers[name].poll(topic, reached.get(name)) for name, topic in self._topics.items()
+        }
         return self._extents
 
     def _to_offset(self, checkpoints: Checkpoints) -> dict[str, Any]:

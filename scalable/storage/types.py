@@ -410,6 +410,20 @@ class PendingMessage(NamedTuple):
     is_held: bool
 
 
+class GroupPositions(NamedTuple):
+    """A checkpoint group's cursors.
+
+    Attributes:
+        offsets: The position in each segment.
+        unfinished_ids: The terminated segments whose end it has not reached.
+        trimmed_ids: The segments that start after it.
+    """
+
+    offsets: dict[int, int]
+    unfinished_ids: list[int]
+    trimmed_ids: list[int]
+
+
 class CursorUsage(NamedTuple):
     """A cursor's backlog in bytes and its number of currently claimed messages.
 

@@ -1464,11 +1464,15 @@ class SegmentPosition(TypedDict):
 
 
 class TopicPositions(TypedDict):
-    """The offsets of all segments, keyed by segment id."""
+    """The offsets of segments, keyed by segment id.
+
+    `segmentCount` includes the retained segments that the request left out. Nodes before 0.4 do not send it.
+    """
 
     incarnation: int
     epoch: int
     timeline: int
+    segmentCount: NotRequired[int]
     segments: dict[str, SegmentPosition]
 
 

@@ -175,7 +175,7 @@ class Producer:
     def _prepare_topic(self, *, is_shared: bool) -> tuple[topics.TopicRecord, bool]:
         """Return the topic and whether it has the deduplication policy. Raise what would fail each send."""
         name, segment_id, _ = self._target
-        record = topics.read(name)
+        record = topics.read_active(name, including=segment_id)
         if segment_id is not None and not record.layout.get(segment_id).is_active:
             raise errors.SegmentTerminated(segment_id=segment_id, epoch=record.epoch)
         if is_shared and is_leased(record.incarnation):
@@ -334,7 +334,7 @@ class Producer:
         """Refuse a batch whose hidden keys can belong to different segments, now or after a split."""
         if self._route.segment_id is not None or self._route.layout.epoch == self._single_segment_epoch:
             return
-        record = await node.call(topics.read, self._session.topic)
+        record = await node.call(topics.read_active, self._session.topic)
         effective = policies.resolve_auto_scale_policy(
             topic=record.auto_scale_policy, namespace=record.namespace_policy
         )
@@ -353,7 +353,7 @@ class Producer:
             for waiting in self._pop(len(self._waiting)):
                 self._send_error(waiting, ServerError.TOPIC_TERMINATED, error)
         elif isinstance(error, errors.SegmentTerminated | errors.SegmentNotFound):
-            record = await node.call(topics.read, session.topic)
+            record = await node.call(topics.read_active, session.topic, including=route.segment_id)
             if record.incarnation != session.incarnation or record.layout.epoch == route.layout.epoch:
                 raise error
             self._route = route._replace(layout=record.layout)

@@ -30,7 +30,8 @@ from scalable.domain.errors import (
     TopicNotFound,
 )
 from scalable.domain.names import SegmentName, TopicName, validate_part
-from scalable.domain.subscriptions.checkpoint import Checkpoint
+from scalable.domain.ranges import Ranges, merge_ranges
+from scalable.domain.subscriptions.checkpoint import MAX_FINISHED_RANGES, Checkpoint
 from scalable.domain.timelines import offset_counters
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.subscriptions import get_incarnation
@@ -186,10 +187,24 @@ def clear_segment_backlog(segment: SegmentName, subscription: str, query: Routed
 # Offsets, batches and checkpoints
 
 
+_ID_RANGE = "[0-9]{1,18}-[0-9]{1,18}"
+_ID_RANGES = rf"^{_ID_RANGE}(,{_ID_RANGE}){{0,{MAX_FINISHED_RANGES - 1}}}(?!\n)$"
+
+
+class PositionsQuery(Query):
+    """`finished` has inclusive ranges of segment ids to leave out, such as `0-41,43-43`."""
+
+    finished: Annotated[str, Meta(pattern=_ID_RANGES)] | None = None
+
+    def to_ranges(self) -> Ranges:
+        pairs = [each.split("-") for each in self.finished.split(",")] if self.finished else []
+        return merge_ranges((int(first), int(last) + 1) for first, last in pairs)
+
+
 @api.get(f"{TOPIC}/positions", Permission.LOOKUP, errors=[TopicNotFound], tag="Messages")
-def get_positions(topic: TopicName) -> rest.TopicPositions:
-    """Get the offsets of all segments."""
-    return streams.positions(name=topic).to_json()
+def get_positions(topic: TopicName, query: PositionsQuery) -> rest.TopicPositions:
+    """Get the offsets of a topic's segments."""
+    return streams.positions(name=topic, finished=query.to_ranges()).to_json()
 
 
 class VerifyCheckpointBody(Body):

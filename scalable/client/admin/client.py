@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -39,9 +40,10 @@ from scalable.client.admin.subscriptions import SubscriptionAdmin
 from scalable.client.admin.tenants import TenantAdmin
 from scalable.client.admin.transactions import TransactionAdmin
 from scalable.client.admin.webhooks import WebhookAdmin
-from scalable.domain.errors import OperationWaitLimit, TopicExists
+from scalable.domain.errors import OperationWaitLimit, TopicExists, UnknownField
 from scalable.domain.names import TopicName
-from scalable.domain.subscriptions.checkpoint import Checkpoint, checkpoint_from_json
+from scalable.domain.ranges import merge_ranges
+from scalable.domain.subscriptions.checkpoint import MAX_FINISHED_RANGES, Checkpoint, checkpoint_from_json
 from scalable.wire import rest
 
 _BATCH_HEADER = struct.Struct(">QI")
@@ -468,9 +470,20 @@ class Admin(
 
     # Messages
 
-    def get_positions(self, topic: TopicName | str) -> rest.TopicPositions:
-        """Return a topic's incarnation and epoch, and each segment's offsets, state and lineage."""
-        return self._result(rest.TopicPositions, "GET", topic_path(topic, "positions"))
+    def get_positions(self, topic: TopicName | str, *, finished: Iterable[int] = ()) -> rest.TopicPositions:
+        """Return a topic's incarnation and epoch, and each segment's offsets, state and lineage.
+
+        Args:
+            topic: The topic name.
+            finished: The ids of segments that the result may leave out, which keeps a reader's polls cheap.
+        """
+        path = topic_path(topic, "positions")
+        if ranges := merge_ranges((key, key + 1) for key in finished):
+            longest = sorted(ranges, key=lambda each: each[0] - each[1])[:MAX_FINISHED_RANGES]
+            text = ",".join(f"{first}-{end - 1}" for first, end in longest)
+            with suppress(UnknownField):  # During an upgrade, any request can reach a node of version 0.3.
+                return self._result(rest.TopicPositions, "GET", path, params={"finished": text})
+        return self._result(rest.TopicPositions, "GET", path)
 
     def read_batches(
         self,

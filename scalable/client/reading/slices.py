@@ -79,15 +79,24 @@ def plan_range(topic: SourceTopic, starting: Position, ending: Position) -> list
 def group_by_lineage(slices: Sequence[SegmentSlice], extents: TopicExtents) -> list[list[SegmentSlice]]:
     """Put each of a topic's slices into one group with those of its ancestors. No key is in two groups."""
     by_id = {part.segment_id: part for part in slices}
-    groups = {key: {key} for key in by_id}
+    joined = {key: key for key in by_id}  # A union-find forest.
+
+    def find_root(key: int) -> int:
+        while joined[key] != key:
+            joined[key] = joined[joined[key]]
+            key = joined[key]
+        return key
+
     nearest: dict[int, set[int]] = {}
     for key, extent in sorted(extents.segments.items()):
-        ancestors = {each for parent in extent.parent_ids for each in nearest.get(parent, ())}
+        ancestors = {find_root(each) for parent in extent.parent_ids for each in nearest.get(parent, ())}
         nearest[key] = {key} if key in by_id else ancestors
         if key in by_id:
-            joined = {key}.union(*(groups[each] for each in ancestors))
-            groups |= dict.fromkeys(joined, joined)
-    return [[by_id[each] for each in sorted(group)] for key, group in groups.items() if key == min(group)]
+            joined.update(dict.fromkeys(ancestors, key))
+    groups: dict[int, list[SegmentSlice]] = {}
+    for key in sorted(by_id):
+        groups.setdefault(find_root(key), []).append(by_id[key])
+    return list(groups.values())
 
 
 def divide(slices: Sequence[SegmentSlice], *, max_messages: int, min_count: int = 1) -> list[SegmentSlice]:

@@ -1,13 +1,13 @@
 """Plan Beam's unbounded read, and release what it has read. See docs/design/connectors.md."""
 
 import logging
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 from scalable.client.reading.messages import read_messages
 from scalable.client.reading.planner import plan_step
 from scalable.client.reading.slices import SegmentSlice, slices_between
-from scalable.client.reading.topics import DataLoss, Position, SourceTopic, get_admin
+from scalable.client.reading.topics import DataLoss, ExtentsPoller, Position, SourceTopic, get_admin
 from scalable.domain.subscriptions.checkpoint import Checkpoint, checkpoint_from_json
 
 SLICE_MESSAGES = 50_000
@@ -38,6 +38,7 @@ class Stream:
     start: Position
     max_delay_ms: int
     advance_when_idle: bool
+    poller: ExtentsPoller = field(default_factory=ExtentsPoller, compare=False)
 
     def open(self) -> Progress:
         """Resume from the subscription, or create it at the start."""
@@ -76,7 +77,7 @@ class Stream:
 
     def _begin_step(self, progress: Progress) -> Progress:
         name, options, start = self.topic.name, self.topic.options, progress.planned
-        target = plan_step(options, {name: start}, {name: self.topic.fetch_extents()})[name]
+        target = plan_step(options, {name: start}, {name: self.poller.poll(self.topic, start)})[name]
         times_ms = [
             each for part in slices_between(name, start, target) for each in self._last_times_ms(part)
         ]

@@ -17,7 +17,7 @@ from scalable.client.credentials import Token
 from scalable.domain.keyspace import HashRange
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.checkpoint import Checkpoint, Resumption, SegmentExtent, resume
-from scalable.wire.rest import SegmentNode
+from scalable.wire.rest import SegmentNode, TopicPositions
 
 REQUEST_TIMEOUT_SECONDS = 10.0
 HISTORY_PAGE_SIZE = 100
@@ -65,6 +65,13 @@ class TopicExtents:
     def first_unread(self, checkpoint: Checkpoint, segment_id: int) -> int:
         return max(checkpoint.positions.get(segment_id, 0), self.segments[segment_id].start_offset)
 
+    def find_finished(self, checkpoint: Checkpoint) -> dict[int, SegmentExtent]:
+        return {
+            key: extent
+            for key, extent in self.segments.items()
+            if extent.terminated and checkpoint.positions.get(key, 0) >= extent.end_offset
+        }
+
     def has_messages_after(self, checkpoint: Checkpoint) -> bool:
         return bool(self.pinned) or not all(self._is_read(checkpoint, key) for key in self.segments)
 
@@ -99,22 +106,7 @@ class SourceTopic:
     name: TopicName
 
     def fetch_extents(self) -> TopicExtents:
-        positions = get_admin(self.options).get_positions(self.name)
-        segments = {
-            int(segment_id): SegmentExtent(
-                start_offset=segment["startOffset"],
-                end_offset=segment["stableOffset"],
-                terminated=segment["terminated"] and segment["stableOffset"] == segment["endOffset"],
-                parent_ids=tuple(segment["parentIds"]),
-            )
-            for segment_id, segment in positions["segments"].items()
-        }
-        pinned = (
-            key for key, each in positions["segments"].items() if each["stableOffset"] < each["endOffset"]
-        )
-        return TopicExtents(
-            positions["incarnation"], segments, positions["timeline"], frozenset(map(int, pinned))
-        )
+        return _to_extents(get_admin(self.options).get_positions(self.name))
 
     def find_start(self, starting: Position, extents: TopicExtents) -> Checkpoint:
         """Resolve the starting option. Deleted messages count as lost only if its offsets include them.
@@ -203,6 +195,44 @@ class SourceTopic:
         if self.options.fail_on_data_loss:
             raise DataLoss(f"{gap} Set {self.options.SKIP_OPTION} to skip them.")
         logger.warning("%s Skipping them.", gap)
+
+
+class ExtentsPoller:
+    """Fetches a topic's extents repeatedly, without asking again for those that a stream has finished."""
+
+    def __init__(self) -> None:
+        self._known: TopicExtents | None = None
+
+    def poll(self, topic: SourceTopic, reached: Checkpoint | None) -> TopicExtents:
+        """Return the extents of all segments. The start offset of a finished one can be out of date."""
+        known = self._known
+        finished = known.find_finished(reached) if known and reached else {}
+        positions = get_admin(topic.options).get_positions(topic.name, finished=finished)
+        extents, total = _to_extents(positions), positions.get("segmentCount")
+        if known and total not in (None, len(extents.segments)):
+            extents = replace(extents, segments={**finished, **extents.segments})
+            # Unless all three match, a finished segment was pruned, or its id now means another segment.
+            expected = known.incarnation, known.timeline, len(extents.segments)
+            if (extents.incarnation, extents.timeline, total) != expected:
+                extents = topic.fetch_extents()
+        self._known = None if total is None else extents  # A node of version 0.3 can leave nothing out.
+        return extents
+
+
+def _to_extents(positions: TopicPositions) -> TopicExtents:
+    segments = {
+        int(segment_id): SegmentExtent(
+            start_offset=segment["startOffset"],
+            end_offset=segment["stableOffset"],
+            terminated=segment["terminated"] and segment["stableOffset"] == segment["endOffset"],
+            parent_ids=tuple(segment["parentIds"]),
+        )
+        for segment_id, segment in positions["segments"].items()
+    }
+    pinned = (key for key, each in positions["segments"].items() if each["stableOffset"] < each["endOffset"])
+    return TopicExtents(
+        positions["incarnation"], segments, positions["timeline"], frozenset(map(int, pinned))
+    )
 
 
 def _resolve_offset(segment_id: int, offset: int, extents: TopicExtents) -> int:

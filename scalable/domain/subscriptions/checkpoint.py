@@ -11,6 +11,8 @@ from scalable.domain.errors import InvalidParameter
 from scalable.domain.strict_json import load_shallow_json
 
 TEXT_VERSION = 1
+MAX_FINISHED_RANGES = 200
+"""The most ranges of segment ids that a reader can leave out of its request for positions."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -267,12 +269,10 @@ def _successors(
     segment_id: int, extents: Mapping[int, SegmentExtent], pruned: Mapping[int, PrunedExtent]
 ) -> tuple[int, ...]:
     """Return the nearest unpruned descendants of a pruned segment."""
-    result: set[int] = set()
-    stack = list(pruned[segment_id].child_ids)
+    seen: set[int] = set()
+    stack = [segment_id]
     while stack:
-        child_id = stack.pop()
-        if child_id in extents:
-            result.add(child_id)
-        elif child_id in pruned:
-            stack.extend(pruned[child_id].child_ids)
-    return tuple(sorted(result))
+        unseen = set(pruned[stack.pop()].child_ids) - seen
+        seen |= unseen
+        stack += (key for key in unseen if key in pruned and key not in extents)
+    return tuple(sorted(key for key in seen if key in extents))

@@ -9,6 +9,7 @@ import msgspec
 from django.db.models import F, Max, Q
 
 from scalable.domain.names import TopicName
+from scalable.domain.ranges import Ranges, merge_ranges, subtract_ranges
 from scalable.domain.replication import (
     NOTHING,
     Coverage,
@@ -20,6 +21,7 @@ from scalable.domain.replication import (
 )
 from scalable.metadata.clock import ClockTimestamp, optional_milliseconds
 from scalable.models import OriginProgress, Subscription, SubscriptionReplication
+from scalable.utils import prepared
 
 MAX_STREAMS = 10_000
 """The origin streams kept per subscription. Dropping the least recently changed can only cause repeats."""
@@ -35,6 +37,8 @@ class ReplicationState:
     created_by_peer: bool
     revision: int
     scans: Mapping[int, SegmentScan]
+    finished: Ranges
+    """The ids of the sealed segments that are fully acknowledged and scanned."""
     peer_timelines: Mapping[str, int]
     conflict: str
     exchanged_at_ms: int | None
@@ -68,19 +72,32 @@ def find_state(subscription_id: int) -> ReplicationState | None:
     row = SubscriptionReplication.objects.filter(subscription_id=subscription_id).first()
     if row is None:
         return None
+    scans = msgspec.convert(row.scans, dict[int, SegmentScan], str_keys=True)
+    # A seek reopens a segment by giving it a scan.
+    finished = subtract_ranges(row.finished_segments or (), merge_ranges((key, key + 1) for key in scans))
     return ReplicationState(
         row.pk,
         row.created_by_peer,
         row.revision,
-        msgspec.convert(row.scans, dict[int, SegmentScan], str_keys=True),
+        scans,
+        finished,
         dict(row.peer_timelines),
         row.conflict,
         optional_milliseconds(row.exchanged_at),
     )
 
 
-def write_scans(subscription_id: int, scans: Mapping[int, SegmentScan]) -> None:
-    _revise(subscription_id, scans=msgspec.to_builtins(scans, str_keys=True))
+def read_replay_ends(subscription_id: int, segment_ids: Collection[int]) -> dict[int, int]:
+    """Return the `replay_end` of these segments, or nothing if the subscription is not replicated."""
+    statement = """
+        SELECT segment_id, coalesce((scans -> segment_id::text ->> 'replay_end')::bigint, 0)
+        FROM scalable_subscriptionreplication, unnest(%s::bigint[]) AS segment_id
+        WHERE subscription_id = %s"""
+    return dict(prepared.execute(statement, [list(segment_ids), subscription_id]))
+
+
+def write_scans(subscription_id: int, scans: Mapping[int, SegmentScan], finished: Ranges) -> None:
+    _revise(subscription_id, scans=msgspec.to_builtins(scans, str_keys=True), finished_segments=finished)
 
 
 def write_peer_timelines(subscription_id: int, timelines: Mapping[str, int]) -> None:

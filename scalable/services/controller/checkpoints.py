@@ -4,8 +4,9 @@ These groups do not acknowledge messages. Their cursors only protect messages fr
 counts as drained when its owner reports reaching the end.
 """
 
-from collections.abc import Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass, replace
+from typing import NamedTuple
 
 from django.db import transaction
 
@@ -21,7 +22,14 @@ from scalable.domain.errors import (
 )
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import Ownership, SubscriptionType
-from scalable.domain.subscriptions.checkpoint import Checkpoint, Resumption, SegmentExtent, Skipped, resume
+from scalable.domain.subscriptions.checkpoint import (
+    Checkpoint,
+    PrunedExtent,
+    Resumption,
+    SegmentExtent,
+    Skipped,
+    resume,
+)
 from scalable.domain.subscriptions.jobs import Engine
 from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.domain.topics import Layout
@@ -29,7 +37,6 @@ from scalable.metadata import subscriptions, topics
 from scalable.metadata.stats_schedule import schedule_measurement_on_commit
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.metadata.timelines import current_timeline
-from scalable.metadata.topics import TopicRecord
 from scalable.services import timelines
 from scalable.services.controller.sessions import (
     ConsumerSession,
@@ -41,14 +48,13 @@ from scalable.services.controller.sessions import (
 from scalable.services.subscriptions.cursors import (
     Cursor,
     Move,
-    lock_cursors,
     move_cursors,
     validate_position,
 )
 from scalable.services.subscriptions.lifecycle import verify_session
 from scalable.services.subscriptions.reconcile import reconcile_after_seek, reconcile_locked
 from scalable.storage.registry import get_storage
-from scalable.storage.types import SegmentKey
+from scalable.storage.types import GroupPositions, SegmentKey
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,7 +87,7 @@ def report_end(
     with transaction.atomic():
         require_leader(leader)
         locked = _require_checkpoint_type(subscriptions.lock(subscription_id))
-        known = subscriptions.ownerships(subscription_id)
+        known = subscriptions.ownerships(subscription_id, [segment_id])
         owned = known.owned.get(KeyRange(segment_id), Ownership())
         if segment_id in known.drained and owned.generation == generation:
             return
@@ -110,23 +116,15 @@ def commit(
     SessionSuperseded or CheckpointSuperseded.
     """
     with transaction.atomic():
-        locked, resumption = _lock_and_resume(leader, subscription_id, checkpoint, session)
+        locked = _lock_group(leader, subscription_id, checkpoint, session)
+        floors, targets, skipped = _compare(locked, checkpoint, _find_implied)
         if checkpoint.restored < locked.restored_generation:
             raise CheckpointSuperseded(
                 restored=locked.restored_generation, checkpoint_restored=checkpoint.restored
             )
-        floors = _floors(locked)
-        moves = {
-            key: position
-            for key, position in resumption.positions.items()
-            if not preview and key in floors and position > floors[key]
-        }
+        moves = {key: position for key, position in targets.items() if not preview and position > floors[key]}
         move_cursors(_moves(locked, moves))
         result = Checkpoint(locked.incarnation, floors | moves, locked.restored_generation)
-        # A segment missing from this checkpoint belongs to another member, so it was not skipped.
-        skipped = tuple(
-            segment for segment in resumption.skipped if segment.segment_id in checkpoint.positions
-        )
         return CheckpointResult(result, skipped, locked.generation)
 
 
@@ -139,7 +137,8 @@ def restore(
     SessionSuperseded or InvalidParameter.
     """
     with transaction.atomic():
-        locked, resumption = _lock_and_resume(leader, subscription_id, checkpoint, session)
+        locked = _lock_group(leader, subscription_id, checkpoint, session)
+        resumption = _resume(checkpoint)
         move_cursors(_moves(locked, resumption.positions))
         subscriptions.clear_checkpoint_positions(subscription_id)
         reconcile_after_seek(locked, segment_ids=set(resumption.positions), ended=resumption.ended)
@@ -167,7 +166,7 @@ def join(
     SubscriptionForbidden, SessionSuperseded or InvalidParameter.
     """
     with transaction.atomic():
-        topics.lock(leader.topic)
+        topics.lock_name(leader.topic)
         require_leader(leader)
         group = find_or_create(
             name=leader.topic,
@@ -208,14 +207,14 @@ def hold(
     Raises TopicNotFound, TopicDeleted, InvalidName, SubscriptionTypeMismatch, DatabaseRolledBack,
     SubscriptionForbidden or InvalidParameter.
     """
-    topic = topics.lock(name)
+    incarnation = topics.lock_name(name)
     timelines.verify_positions(
         name=name,
         timeline=checkpoint.timeline,
         incarnation=checkpoint.incarnation,
         positions=checkpoint.positions,
     )
-    move = read_from is None or not (read_from or subscriptions.find(topic.incarnation, subscription))
+    move = read_from is None or not (read_from or subscriptions.find(incarnation, subscription))
     group = find_or_create(
         name=name,
         subscription=subscription,
@@ -227,26 +226,23 @@ def hold(
     if subscriptions.consumers(locked.subscription_id):
         problem = "it has consumers, so close them or choose another name"
         raise InvalidParameter(parameter="subscription", value=subscription, problem=problem)
-    resumption, floors = _resume(topic, checkpoint), _floors(locked)
-    moves = {
-        key: position
-        for key, position in resumption.positions.items()
-        if move and position != floors.get(key, position)
-    }
+    floors, targets, skipped = _compare(locked, checkpoint, _find_movable if move else lambda *_: ())
+    moves = targets if move else {}
     move_cursors(_moves(locked, moves))
     if any(position < floors[key] for key, position in moves.items()):
+        resumption = _resume(checkpoint)
         subscriptions.clear_checkpoint_positions(locked.subscription_id)
         reconcile_after_seek(locked, segment_ids=set(resumption.positions), ended=resumption.ended)
     if read_from:
-        lock_cursors(locked, topic.layout)
-        for key in read_from.keys() & floors.keys():
+        released = [key for key in read_from if key in floors]
+        get_storage().lock_cursors(incarnation=incarnation, segment_ids=released, subscription=locked.name)
+        for key in released:
             if (first := max(read_from[key], floors[key])) < (end := checkpoint.positions.get(key, 0)):
                 moves[key] = _release(locked, key, first, end)
     subscriptions.record_hold(locked.subscription_id, engine, interval_ms)
     if moves:
-        schedule_measurement_on_commit(topic.incarnation)
-    skipped = tuple(each for each in resumption.skipped if each.segment_id in checkpoint.positions)
-    held = Checkpoint(topic.incarnation, floors | moves, timeline=current_timeline())
+        schedule_measurement_on_commit(incarnation)
+    held = Checkpoint(incarnation, floors | moves, timeline=current_timeline())
     return CheckpointResult(held, skipped, locked.generation)
 
 
@@ -258,31 +254,87 @@ def _release(group: SubscriptionRecord, segment_id: int, first: int, end: int) -
     return cursor.position
 
 
-def _lock_and_resume(
+def _lock_group(
     leader: Leader, subscription_id: int, checkpoint: Checkpoint, session: ConsumerSession | None
-) -> tuple[SubscriptionRecord, Resumption]:
-    """Lock the topic (to block pruning), the lease and the group, then resolve the checkpoint."""
+) -> SubscriptionRecord:
+    """Lock the topic (to block pruning), the lease and the group, and verify the checkpoint."""
     _check_incarnation(checkpoint, leader.incarnation)
-    topic = topics.lock_incarnation(leader.incarnation)
+    topics.lock_row(leader.incarnation)
     timelines.verify_positions(
-        name=topic.name,
+        name=leader.topic,
         timeline=checkpoint.timeline,
-        incarnation=topic.incarnation,
+        incarnation=leader.incarnation,
         positions=checkpoint.positions,
     )
     require_leader(leader)
     locked = _require_checkpoint_type(subscriptions.lock(subscription_id))
     if session is not None:
         verify_session(subscription_id, session.consumer, session.session_id)
-    return locked, _resume(topic, checkpoint)
+    return locked
 
 
-def _resume(topic: TopicRecord, checkpoint: Checkpoint) -> Resumption:
-    extents, pruned = (
-        _extents(topic.incarnation, topic.layout),
-        subscriptions.pruned_extents(topic.incarnation),
-    )
-    return resume(checkpoint, extents, pruned, next_segment_id=topic.layout.next_segment_id)
+def _resume(checkpoint: Checkpoint) -> Resumption:
+    """Resolve a checkpoint in all segments."""
+    incarnation = checkpoint.incarnation
+    layout = subscriptions.read_layout(incarnation)
+    extents, pruned = _extents(incarnation, layout), subscriptions.pruned_extents(incarnation)
+    resumption = resume(checkpoint, extents, pruned, next_segment_id=layout.next_segment_id)
+    # An entry in a checkpoint says that all ancestors were read, even those that share no key with it. An
+    # empty segment must therefore keep its children waiting for its own ancestors.
+    readable = replace(checkpoint, positions=resumption.positions).readable(extents)
+    return replace(resumption, ended=resumption.ended.intersection(readable))
+
+
+class _Comparison(NamedTuple):
+    """A group's positions, those of a checkpoint that differ, and its entries that have missed messages."""
+
+    floors: dict[int, int]
+    targets: dict[int, int]
+    skipped: tuple[Skipped, ...]
+
+
+def _compare(
+    group: SubscriptionRecord,
+    checkpoint: Checkpoint,
+    find_absent: Callable[[GroupPositions, Checkpoint], Collection[int]],
+) -> _Comparison:
+    """Resolve a checkpoint only where it can differ from the cursors, which is usually in a few segments.
+
+    `find_absent` selects the segments without an entry that the caller may move.
+    """
+    incarnation, entries = group.incarnation, checkpoint.positions
+    cursors = get_storage().read_group_positions(incarnation=incarnation, subscription=group.name)
+    floors = cursors.offsets
+    gone = {key: entries[key] for key in entries.keys() - floors.keys()}
+    examined = {key for key, at in entries.items() if key in floors and at != floors[key]}
+    examined.update(cursors.trimmed_ids)
+    if absent := find_absent(cursors, checkpoint):
+        # They count as read if a descendant has an entry, and the path to that leads through higher ids.
+        between = range(min(absent), max(entries, default=0) + 1)
+        examined.update(absent, (key for key in floors if key in between))
+    pruned: Mapping[int, PrunedExtent] = {}
+    if subscriptions.has_pruned_after(incarnation, gone):
+        pruned = subscriptions.pruned_extents(incarnation)
+    successors = {key for each in pruned.values() for key in each.child_ids if key in floors}
+    layout = subscriptions.read_layout(incarnation, examined | successors)
+    part = Checkpoint(incarnation, gone | {key: entries[key] for key in layout.segments if key in entries})
+    resumption = resume(part, _extents(incarnation, layout), pruned, next_segment_id=layout.next_segment_id)
+    targets = {key: at for key, at in resumption.positions.items() if key in examined and at != floors[key]}
+    # A segment missing from this checkpoint belongs to another member, so it was not skipped.
+    skipped = tuple(each for each in resumption.skipped if each.segment_id in entries)
+    return _Comparison(floors, targets, skipped)
+
+
+def _find_implied(cursors: GroupPositions, checkpoint: Checkpoint) -> list[int]:
+    """Return the segments without an entry that the entry of a descendant could move to their end."""
+    last = max(checkpoint.positions, default=0)
+    return [key for key in cursors.unfinished_ids if key < last and key not in checkpoint.positions]
+
+
+def _find_movable(cursors: GroupPositions, checkpoint: Checkpoint) -> list[int]:
+    """Like `_find_implied`, but add those that could move back to their start."""
+    absent = cursors.offsets.keys() - checkpoint.positions.keys()
+    return [*_find_implied(cursors, checkpoint), *(key for key in absent if cursors.offsets[key])]
 
 
 def _check_incarnation(checkpoint: Checkpoint, incarnation: int) -> None:
@@ -311,21 +363,16 @@ def _require_owner(owned: Ownership, *, consumer: str, segment_id: int, generati
 
 
 def _extents(incarnation: int, layout: Layout) -> dict[int, SegmentExtent]:
-    extents = {}
-    for segment_id, segment in layout.segments.items():
-        stats = get_storage().stats(SegmentKey(incarnation, segment_id))
-        extents[segment_id] = SegmentExtent(
+    stores = get_storage().segment_stats(incarnation=incarnation, segment_ids=layout.segments)
+    return {
+        key: SegmentExtent(
             stats.start_offset,
             stats.stable_offset,
             stats.terminated and not stats.is_pinned,
-            segment.parent_ids,
+            layout.get(key).parent_ids,
         )
-    return extents
-
-
-def _floors(group: SubscriptionRecord) -> dict[int, int]:
-    rows = get_storage().backlogs(incarnation=group.incarnation, subscription=group.name)
-    return {row.segment_id: row.position for row in rows}
+        for key, stats in stores.items()
+    }
 
 
 def _moves(group: SubscriptionRecord, positions: Mapping[int, int]) -> dict[Cursor, Move]:

@@ -80,13 +80,13 @@ def publish(
     largest = max(message.size_bytes for message in messages)
     if largest > settings.SCALABLE_MAX_MESSAGE_BYTES:
         raise MessageTooLarge(size_bytes=largest, limit_bytes=settings.SCALABLE_MAX_MESSAGE_BYTES)
-    topic = topics.read(name)
+    topic = topics.read_active(name)
     for _ in range(MAX_ATTEMPTS - 1):
         try:
             return _store(topic, messages, append, transaction)
         except (SegmentTerminated, SegmentNotFound):
             # A segment is sealed in the transaction that creates its children, so they are visible now.
-            stale, topic = topic, topics.read(name)
+            stale, topic = topic, topics.read_active(name)
             if topic.epoch == stale.epoch:
                 raise
     return _store(topic, messages, append, transaction)

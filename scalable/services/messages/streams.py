@@ -15,6 +15,7 @@ from scalable.domain.errors import (
 )
 from scalable.domain.names import TopicName
 from scalable.domain.producers import DeduplicationExpiry
+from scalable.domain.ranges import Ranges
 from scalable.domain.segments import Segment
 from scalable.metadata import subscriptions, topics
 from scalable.metadata.subscriptions import SubscriptionRecord
@@ -57,12 +58,14 @@ class Positions:
     epoch: int
     segments: tuple[tuple[Segment, SegmentStats], ...]
     timeline: int
+    segment_count: int
 
     def to_json(self) -> rest.TopicPositions:
         return {
             "incarnation": self.incarnation,
             "epoch": self.epoch,
             "timeline": self.timeline,
+            "segmentCount": self.segment_count,
             "segments": {
                 str(segment.segment_id): _position(segment, stats) for segment, stats in self.segments
             },
@@ -220,16 +223,15 @@ def producer_state(*, name: TopicName, producer: str | None, role: str) -> Produ
     return ProducerState(incarnation, last_sequence)
 
 
-def positions(*, name: TopicName) -> Positions:
-    """Return the start and end offsets of a topic's segments. Raises TopicNotFound."""
-    timeline = current_timeline()
-    topic = topics.read(name)
-    stores = get_storage().segment_stats(incarnation=topic.incarnation)
+def positions(*, name: TopicName, finished: Ranges = ()) -> Positions:
+    """Return the offsets of a topic's segments, except for the `finished` ids. Raises TopicNotFound."""
+    timeline, incarnation = current_timeline(), subscriptions.get_incarnation(name)
+    layout, count = topics.read_unfinished(incarnation, finished)
+    stores = get_storage().segment_stats(incarnation=incarnation, segment_ids=layout.segments)
     # A segment has no store if it was pruned since the layout was read.
-    segments = [
-        (topic.layout.get(key), stores[key]) for key in sorted(topic.layout.segments) if key in stores
-    ]
-    return Positions(topic.incarnation, topic.epoch, tuple(segments), timeline)
+    count -= len(layout.segments) - len(stores)
+    segments = tuple((layout.get(key), stores[key]) for key in sorted(stores))
+    return Positions(incarnation, layout.epoch, segments, timeline, count)
 
 
 def _position(segment: Segment, stats: SegmentStats) -> rest.SegmentPosition:

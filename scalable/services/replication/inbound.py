@@ -240,7 +240,7 @@ def open_replica(
         problem = "the peer's URL leads to a different installation than the one that was registered"
         raise InvalidParameter(parameter="peerLineageId", value=peer_lineage_id, problem=problem)
     try:
-        topic = topics.read(name)
+        topic = topics.read_active(name)
     except TopicNotFound:
         with suppress(TopicExists):
             recreate = recreate and not topics.has_recent_tombstone(name, seconds=link_age_seconds)
@@ -248,7 +248,7 @@ def open_replica(
             create_topic(
                 name=name, initial_segments=count, properties=properties, recreate=recreate, actor=role
             )
-        topic = topics.read(name)
+        topic = topics.read_active(name)
     record = authorize_source(name, topic.incarnation, lineage_id, role=role)
     return ReplicaState(record.version, topic.created_at_ms, settings.SCALABLE_MAX_FRAME_BYTES, record.state)
 
@@ -259,7 +259,7 @@ def receive(*, name: TopicName, shipment: Shipment, role: str) -> Received:
     Raises ReplicationRejected, BatchInvalid, MessageTooLarge, ShipmentTooLarge, QuotaExceeded, DiskFull,
     TopicLeased or an error of `authorize`.
     """
-    topic, source = topics.read(name), shipment.source
+    topic, source = topics.read_active(name), shipment.source
     record = authorize_source(
         name, topic.incarnation, shipment.lineage_id, role=role, installation_id=source.installation_id
     )

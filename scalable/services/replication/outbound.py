@@ -27,13 +27,13 @@ from scalable.domain.replication import (
 )
 from scalable.domain.schemas import MAX_VERSIONS, Schema
 from scalable.domain.segments import Segment
-from scalable.domain.subscriptions.assignment import assignable
+from scalable.domain.topics import Layout
 from scalable.metadata import subscriptions, timelines, topics
 from scalable.metadata.replication.links import LinkLease, record_gap
 from scalable.metadata.replication.peers import get_installation
 from scalable.metadata.schemas import find as find_schema
-from scalable.metadata.topics import TopicRecord
 from scalable.services.replication.peers import renew_installation
+from scalable.services.subscriptions.cursors import Cursor, Move, move_cursors
 from scalable.services.subscriptions.reconcile import reconcile_after_seek, reconcile_subscriptions
 from scalable.storage.registry import get_storage
 from scalable.storage.types import (
@@ -82,7 +82,8 @@ class Outbound:
 
 
 def read_outbound(
-    topic: TopicRecord,
+    incarnation: int,
+    layout: Layout,
     reached: LinkPosition,
     cursors: Mapping[int, CursorBacklog],
     *,
@@ -90,14 +91,12 @@ def read_outbound(
     max_request_bytes: int,
     scale: int,
 ) -> Outbound:
-    """Read committed local messages that follow `reached`, from segments whose ancestors have finished.
+    """Read committed local messages that follow `reached`, from a layout of the readable segments.
 
     `stops` has the offsets of rejected messages by segment id. Raises ReplicationRejected for a corrupt
     or lost batch, and for a message that does not fit in a request.
     """
-    layout = topic.layout
-    drained = [key for key in layout.segments if reached.is_finished(key)]
-    readable = [key for key in assignable(layout, drained) if key in cursors]
+    readable = [key for key in layout.segments if key in cursors]
     random.shuffle(readable)  # A large backlog in one segment must not starve the others.
     # A cursor is ahead of the peer after aborted, dropped or skipped messages.
     offsets = {key: max(reached.offsets.get(key, 0), cursors[key].next_offset) for key in readable}
@@ -113,20 +112,22 @@ def read_outbound(
         key: max(reached.offsets.get(key, 0), cursors[key].position, cursors[key].start_offset)
         for key in readable
     }
-    pages = _read_pages(topic.incarnation, requests, scale) if requests else []
+    pages = _read_pages(incarnation, requests, scale) if requests else []
     outbound = Outbound(reached, Budget(size_bytes=scale * UNCOMPRESSED_BYTES, records=scale * RECORDS))
     for (key, offset, _), page in zip(requests, pages, strict=False):
         if page is not None:
-            starts[key] = _find_start(topic.incarnation, key, starts[key], page)
+            starts[key] = _find_start(incarnation, key, starts[key], page)
             offsets[key] = _add_page(
-                outbound, topic.incarnation, layout.get(key), page, range(offset, ends[key]), limit_bytes
+                outbound, incarnation, layout.get(key), page, range(offset, ends[key]), limit_bytes
             )
 
     ended = [
         key for key in readable if not layout.get(key).is_active and offsets[key] >= cursors[key].end_offset
     ]
-    pruned = reached.offsets.keys() - layout.segments.keys()
-    finished = [(0, min(layout.segments)), *((key, key + 1) for key in (*ended, *pruned))]
+    if pruned := reached.offsets.keys() - layout.segments.keys():
+        pruned -= subscriptions.read_layout(incarnation, pruned).segments.keys()  # These only wait.
+    # The lowest unfinished segment is always readable, and all future segments will have higher ids.
+    finished = [(0, min(layout.segments, default=0)), *((key, key + 1) for key in (*ended, *pruned))]
     outbound.reached = reached.advance({key: offset for key, offset in offsets.items() if offset}, finished)
     outbound.starts = {key: start for key, start in starts.items() if start < offsets[key]}
     outbound.has_more = bool(ended) or any(offsets[key] < ends[key] for key in readable)
@@ -257,10 +258,16 @@ class LinkCursors:
         self._lease = lease
         self._name = subscription_name(lease.peer)
         self._generations: dict[int, int] = {}
+        self._unconfirmed: set[int] | None = None
+        """The cursors that the last `confirm` could not move. Before the first call, any may be behind."""
 
-    def read(self) -> dict[int, CursorBacklog]:
-        """Return the cursors by segment id."""
-        rows = get_storage().backlogs(incarnation=self._lease.incarnation, subscription=self._name)
+    def read(self, segment_ids: Iterable[int] = ()) -> dict[int, CursorBacklog]:
+        """Return the cursors of these segments, and all that may be behind the peer, by segment id."""
+        rows = get_storage().backlogs(
+            incarnation=self._lease.incarnation,
+            subscription=self._name,
+            segment_ids=None if self._unconfirmed is None else self._unconfirmed.union(segment_ids),
+        )
         return {row.segment_id: row for row in rows}
 
     def confirm(self, confirmed: Confirmed, cursors: Mapping[int, CursorBacklog], *, messages: int) -> None:
@@ -275,12 +282,14 @@ class LinkCursors:
             position = cursor.end_offset if reached.is_finished(key) else reached.offsets.get(key, 0)
             if position > cursor.position:
                 acks.append(CursorAck(incarnation, key, self._name, self._generation(key), position))
+        self._unconfirmed = {ack.segment_id for ack in acks}
         if not acks:
             return
         with transaction.atomic():
             total = F("replicated_messages") + messages
             self._lease.update(confirmed=confirmed.to_json(), replicated_messages=total)
             positions = get_storage().try_acknowledge(acks)
+        self._unconfirmed = {ack.segment_id for ack, at in zip(acks, positions, strict=True) if at is None}
         has_drained = any(reached.is_finished(ack.segment_id) for ack in acks)
         if None in positions or len(self._generations) > len(cursors):
             self._generations.clear()
@@ -383,16 +392,16 @@ def _rewind(lease: LinkLease, current: Confirmed, known: LinkPosition, cause: Ga
             raise SubscriptionNotFound(subscription=name)
         subscription = subscriptions.lock(record.subscription_id)
         lease.update(confirmed=current.to_json())
-        deleted, moved = 0, []
+        deleted, moves = 0, {}
         for key, cursor in LinkCursors(lease).read().items():
             if reached.is_finished(key):
                 continue
             offset = reached.offsets.get(key, 0)
             deleted += max(0, cursor.start_offset - offset)
             if cursor.position > (position := max(offset, cursor.start_offset)):
-                get_storage().seek(SegmentKey(topic.incarnation, key), subscription=name, position=position)
-                moved.append(key)
-        reconcile_after_seek(subscription, segment_ids=moved)
+                moves[Cursor(SegmentKey(topic.incarnation, key), name)] = Move(position)
+        move_cursors(moves)
+        reconcile_after_seek(subscription, segment_ids={cursor.key.segment_id for cursor in moves})
         pruned = subscriptions.pruned_extents(topic.incarnation)
         for key, extent in pruned.items():
             if not reached.is_finished(key):
@@ -405,7 +414,7 @@ def _rewind(lease: LinkLease, current: Confirmed, known: LinkPosition, cause: Ga
             detail = "The peer lacks messages that retention has deleted here."
             suffix = " The count may leave out old segments." if lacks_uncounted else ""
             record_gap(lease.row_id, cause, messages=deleted, detail=detail + suffix)
-    if moved:
+    if moves:
         logger.warning("Sending messages of %s to peer %s again (%s)", topic.name, lease.peer, cause)
 
 

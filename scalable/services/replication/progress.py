@@ -16,7 +16,7 @@ from scalable.domain.errors import (
     SegmentStoreMissing,
     TopicDeleted,
 )
-from scalable.domain.keyspace import FULL_RANGE, key_hash, segment_hash
+from scalable.domain.keyspace import FULL_RANGE, HashRange, key_hash, segment_hash
 from scalable.domain.names import TopicName
 from scalable.domain.ranges import Ranges, clip_ranges, intersect_ranges, merge_ranges, subtract_ranges
 from scalable.domain.replication import (
@@ -45,7 +45,7 @@ from scalable.domain.subscriptions.checkpoint import Checkpoint, Resumption, Seg
 from scalable.domain.subscriptions.key_ranges import Hashes, KeyRange, by_segment
 from scalable.domain.timelines import counter_offsets
 from scalable.domain.topics import Layout
-from scalable.metadata import quotas, subscriptions
+from scalable.metadata import quotas, subscriptions, topics
 from scalable.metadata.replication import progress as progress_metadata
 from scalable.metadata.replication import sources
 from scalable.metadata.replication.peers import InstallationRecord, get_installation
@@ -96,6 +96,7 @@ class TopicStreams:
 
     def __init__(self, incarnation: int) -> None:
         self.incarnation = incarnation
+        self._hash_ranges: dict[int, HashRange] = {}
         self._budget = _pass_budget()
 
     @cached_property
@@ -106,9 +107,16 @@ class TopicStreams:
     def installation_id(self) -> str:
         return self.installation.installation_id
 
-    @cached_property
-    def layout(self) -> Layout:
-        return subscriptions.read_layout(self.incarnation)
+    def read_layout(self, finished: Ranges = ()) -> Layout:
+        """Return the layout without the `finished` ids. Only its segments can be scanned."""
+        layout = topics.read_unfinished(self.incarnation, finished).layout
+        self._hash_ranges |= {key: segment.hash_range for key, segment in layout.segments.items()}
+        return layout
+
+    def _find_hash_range(self, key: int) -> HashRange | None:
+        if key not in self._hash_ranges and (found := subscriptions.find_segment(self.incarnation, key)):
+            self._hash_ranges[key] = found.segment.hash_range
+        return self._hash_ranges.get(key)
 
     def local_stream(self, segment_id: int) -> str:
         return str(Origin(self.installation_id, self.incarnation, segment_id))
@@ -132,9 +140,9 @@ class TopicStreams:
             return []
         routing_hash = header.hash_min
         if header.unrouted:
-            if batch.segment_id not in self.layout.segments:
+            if (hash_range := self._find_hash_range(batch.segment_id)) is None:
                 return []
-            routing_hash = keyless_hash(self.layout.get(batch.segment_id).hash_range, batch.base_offset)
+            routing_hash = keyless_hash(hash_range, batch.base_offset)
         is_local = batch.stream == self.local_stream(batch.segment_id)
         deltas = range(header.count) if is_local else sequence_deltas
         return [
@@ -191,7 +199,7 @@ class TopicStreams:
                     found[key, batch.stream] += sources
         progress: dict[str, Coverage] = {}
         for (key, stream), ranges in found.items():
-            hashes = FULL_RANGE if stream == self.local_stream(key) else self.layout.get(key).hash_range
+            hashes = FULL_RANGE if stream == self.local_stream(key) else self._hash_ranges[key]
             progress[stream] = progress.get(stream, NOTHING).merge(Coverage.within(hashes, ranges))
         return progress, scanned
 
@@ -225,7 +233,7 @@ class TopicStreams:
             streams[batch.stream].append(batch)
         for stream, batches in streams.items():
             progress[stream], unreadable = cover_replicated_ranges(
-                acknowledged, batches, self.layout.get(segment_id).hash_range, cache(identify)
+                acknowledged, batches, self._hash_ranges[segment_id], cache(identify)
             )
             scanned = subtract_ranges(scanned, unreadable)
         return progress, scanned
@@ -332,10 +340,11 @@ def _overlapping(batches: Sequence[SourceBatch], span: range) -> Iterator[Source
 
 
 class CollectedProgress(NamedTuple):
-    """New progress, and each segment's updated scan, slowest cursor and acknowledged offsets."""
+    """New progress, and each unfinished segment's updated scan, slowest cursor and acknowledged offsets."""
 
     progress: Progress
     scans: dict[int, SegmentScan]
+    finished: Ranges
     cursors: Mapping[int, CursorBacklog]
     acknowledged: Mapping[int, Ranges]
 
@@ -343,12 +352,15 @@ class CollectedProgress(NamedTuple):
 def collect(
     topic: TopicStreams,
     subscription: SubscriptionRecord,
-    scans: Mapping[int, SegmentScan],
+    state: ReplicationState,
     identify: Identify,
 ) -> CollectedProgress:
     """Compute the progress since the last scans, without storing it. Raises TopicNotFound."""
-    cursors, acknowledged, divided = _read_cursors(topic, subscription)
-    before = {key: scans.get(key) or SegmentScan(((0, row.first_offset),)) for key, row in cursors.items()}
+    layout = topic.read_layout(state.finished)
+    cursors, acknowledged, divided = _read_cursors(topic, subscription, layout)
+    before = {
+        key: state.scans.get(key) or SegmentScan(((0, row.first_offset),)) for key, row in cursors.items()
+    }
     done = {key: scan.done for key, scan in before.items()}
     if subscription.type is not SubscriptionType.QUEUE:
         # Eviction moves these cursors past batches that the log keeps for a queue.
@@ -371,7 +383,13 @@ def collect(
             for hashes in passed
         )
         after[key] = replace(after[key], parts=tuple(parts))
-    return CollectedProgress(progress, after, cursors, acknowledged)
+    sealed = (key for key, row in cursors.items() if row.terminated and not layout.get(key).is_active)
+    ended = [key for key in sealed if not subtract_ranges([(0, cursors[key].end_offset)], done[key])]
+    for key in ended:
+        del after[key], cursors[key]
+    earlier = 0, min(layout.segments, default=0)  # This closes the gaps of pruned segments and unused ids.
+    finished = merge_ranges([earlier, *state.finished, *((key, key + 1) for key in ended)])
+    return CollectedProgress(progress, after, finished, cursors, acknowledged)
 
 
 def cover_deleted(topic: TopicStreams, subscription: SubscriptionRecord) -> None:
@@ -383,7 +401,7 @@ def cover_deleted(topic: TopicStreams, subscription: SubscriptionRecord) -> None
     pairing = progress_metadata.read_pairing(subscription.subscription_id)
     if pairing.inherited or set(pairing.partners.values()) != {pairing.id}:
         return
-    cursors, acknowledged, _ = _read_cursors(topic, subscription)
+    cursors, acknowledged, _ = _read_cursors(topic, subscription, topic.read_layout())
     pruned = subscriptions.pruned_extents(topic.incarnation)
     deleted: dict[int, Ranges] = {key: ((0, each.end_offset),) for key, each in pruned.items()}
     deleted |= {key: clip_ranges(acknowledged[key], 0, row.start_offset) for key, row in cursors.items()}
@@ -394,10 +412,10 @@ def cover_deleted(topic: TopicStreams, subscription: SubscriptionRecord) -> None
         progress_metadata.write_pairing(subscription.subscription_id, replace(pairing, exclusive=True))
 
 
-def is_truncated(subscription: SubscriptionRecord) -> bool:
+def is_truncated(subscription: SubscriptionRecord, state: ReplicationState) -> bool:
     """Return whether a segment's acknowledgements have more gaps than the progress can describe."""
     topic, limit = TopicStreams(subscription.incarnation), _get_max_runs(subscription)
-    for segment_id, rows in _list_cursors(topic, subscription).items():
+    for segment_id, rows in _list_cursors(subscription, topic.read_layout(state.finished)).items():
         room = limit - len(rows)
         if sum(map(len, _read_passed(topic, rows, limit).values())) > room:
             key = SegmentKey(topic.incarnation, segment_id)
@@ -412,19 +430,20 @@ def _get_max_runs(subscription: SubscriptionRecord) -> int:
     return MAX_ACKNOWLEDGED_RANGES if subscription.type is SubscriptionType.QUEUE else MAX_RANGES
 
 
-def _list_cursors(topic: TopicStreams, subscription: SubscriptionRecord) -> dict[int, list[CursorBacklog]]:
-    segments, by_id = topic.layout.segments, defaultdict(list)
-    for row in get_storage().backlogs(incarnation=topic.incarnation, subscription=subscription.name):
-        if row.segment_id in segments:
-            by_id[row.segment_id].append(row)
+def _list_cursors(subscription: SubscriptionRecord, layout: Layout) -> dict[int, list[CursorBacklog]]:
+    by_id = defaultdict(list)
+    for row in get_storage().backlogs(
+        incarnation=subscription.incarnation, subscription=subscription.name, segment_ids=layout.segments
+    ):
+        by_id[row.segment_id].append(row)
     return by_id
 
 
 def _read_cursors(
-    topic: TopicStreams, subscription: SubscriptionRecord
+    topic: TopicStreams, subscription: SubscriptionRecord, layout: Layout
 ) -> tuple[dict[int, CursorBacklog], dict[int, Ranges], dict[int, dict[Hashes, Ranges]]]:
     """Return each segment's slowest cursor, the offsets that all have passed, and those of each part."""
-    by_id, limit = _list_cursors(topic, subscription), _get_max_runs(subscription)
+    by_id, limit = _list_cursors(subscription, layout), _get_max_runs(subscription)
     passed = {key: _read_passed(topic, rows, limit) for key, rows in by_id.items()}
     parts = passed | {
         key: _read_parts(SegmentKey(topic.incarnation, key), subscription.name, passed[key])
@@ -482,13 +501,14 @@ def store_locked(subscription: SubscriptionRecord, *, replay_ends: Mapping[int, 
     if state is None:
         return
     # Read no payloads under the locks. A batch needs one only while it is partly acknowledged.
-    progress, scans, *_ = collect(
-        TopicStreams(subscription.incarnation), subscription, state.scans, lambda _: ()
+    progress, scans, finished, *_ = collect(
+        TopicStreams(subscription.incarnation), subscription, state, lambda _: ()
     )
-    scans |= {key: replace(scans[key], replay_end=end) for key, end in replay_ends.items()}
+    for key, end in replay_ends.items():  # A segment without a scan was finished.
+        scans[key] = replace(scans.get(key) or SegmentScan(merge_ranges([(0, end)])), replay_end=end)
     progress_metadata.merge(subscription.subscription_id, progress)
-    if replay_ends or scans != state.scans:
-        progress_metadata.write_scans(subscription.subscription_id, scans)
+    if replay_ends or (scans, finished) != (state.scans, state.finished):
+        progress_metadata.write_scans(subscription.subscription_id, scans, finished)
 
 
 # Restores
@@ -517,14 +537,16 @@ def limit_to_kept(topic: TopicStreams, progress: Progress, timelines: Mapping[st
 
 def limit_to_written(topic: TopicStreams, progress: Progress) -> Progress:
     """Limit the local streams to their current ends, so that a peer cannot acknowledge future messages."""
-    stats = get_storage().segment_stats(incarnation=topic.incarnation) if progress else {}
+    next_segment_id = subscriptions.read_layout(topic.incarnation, ()).next_segment_id
+    named = {key for stream in progress if (key := Origin.parse(stream).segment_id) < next_segment_id}
+    stats = get_storage().segment_stats(incarnation=topic.incarnation, segment_ids=named)
 
     def find_limit(origin: Origin) -> int:
         if (origin.installation_id, origin.incarnation) != (topic.installation_id, topic.incarnation):
             return maxsize
         if origin.segment_id in stats:
             return stats[origin.segment_id].end_offset
-        return maxsize if origin.segment_id < topic.layout.next_segment_id else 0
+        return maxsize if origin.segment_id < next_segment_id else 0
 
     return _limit(progress, find_limit)
 
@@ -594,12 +616,13 @@ class DeliveryFilter:
         self._keys = by_segment(keys)
         self._topic = TopicStreams(subscription.incarnation)
         spans = list({(key, range(batch.base_offset, batch.base_offset + 1)) for key, batch in batches})
-        state = progress_metadata.find_state(subscription.subscription_id) if spans else None
+        segment_ids = {key for key, _ in spans}
+        ends = progress_metadata.read_replay_ends(subscription.subscription_id, segment_ids) if spans else {}
         self._sources = {
             (key, batch.base_offset): batch
-            for key, page in (self._topic.list_batches(spans, limit=1) if state else {}).items()
+            for key, page in (self._topic.list_batches(spans, limit=1) if ends else {}).items()
             for batch in page
-            if state and (key not in state.scans or batch.base_offset >= state.scans[key].replay_end)
+            if batch.base_offset >= ends[key]
         }
         streams = {batch.stream for batch in self._sources.values()}
         self._progress = progress_metadata.read(subscription.subscription_id, streams)
@@ -705,7 +728,7 @@ def _resume(
     timelines.verify_positions(
         name=name, timeline=checkpoint.timeline, incarnation=topic.incarnation, positions=checkpoint.positions
     )
-    layout = topic.layout
+    layout = topic.read_layout()
     extents = {
         key: SegmentExtent(
             stats.start_offset,

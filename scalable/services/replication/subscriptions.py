@@ -80,7 +80,7 @@ def read_status(*, name: TopicName, subscription: str) -> ReplicationStatus:
         state.exchanged_at_ms,
         state.conflict or None,
         streams,
-        is_truncated(found),
+        is_truncated(found, state),
     )
 
 
@@ -110,8 +110,8 @@ def _synchronize(subscription: SubscriptionRecord) -> None:
     state = progress_metadata.find_state(subscription_id)
     if state is None:
         return
-    progress, scans, cursors, acknowledged = collect(
-        topic, subscription, state.scans, topic.identify_within_budget
+    progress, scans, finished, cursors, acknowledged = collect(
+        topic, subscription, state, topic.identify_within_budget
     )
     load, is_queue = (
         partial(progress_metadata.read, subscription_id),
@@ -134,7 +134,7 @@ def _synchronize(subscription: SubscriptionRecord) -> None:
         }
         positions, _ = topic.pass_covered(unread, load)
         targets = {key: position for key, position in positions.items() if position > unread[key].start}
-    if not targets and not covered and scans == state.scans:
+    if not targets and not covered and (scans, finished) == (state.scans, state.finished):
         return
     with transaction.atomic():
         subscription_metadata.lock(subscription_id)
@@ -147,7 +147,7 @@ def _synchronize(subscription: SubscriptionRecord) -> None:
                 incarnation=subscription.incarnation, subscription=subscription.name, ranges=covered
             )
         progress_metadata.merge(subscription_id, progress)
-        progress_metadata.write_scans(subscription_id, scans)
+        progress_metadata.write_scans(subscription_id, scans, finished)
     if reached:
         schedule_measurement_on_commit(subscription.incarnation)
         _report_drained(subscription, reached)
@@ -159,7 +159,7 @@ def _find_busy(subscription: SubscriptionRecord, cursors: Mapping[int, CursorBac
     The children of a sealed segment must not start while an owner still has its messages. In a divided
     segment, the ranges would follow each other's progress, and disturb their transactions and rejoins.
     """
-    owned = subscription_metadata.ownerships(subscription.subscription_id).owned
+    owned = subscription_metadata.ownerships(subscription.subscription_id, cursors).owned
     sealed = {key for key, cursor in cursors.items() if cursor.terminated}
     return {
         key.segment_id

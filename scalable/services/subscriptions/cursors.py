@@ -15,7 +15,7 @@ from scalable.domain.subscriptions.checkpoint import Checkpoint
 from scalable.domain.subscriptions.key_ranges import ALL_HASHES, Hashes
 from scalable.domain.topics import Layout
 from scalable.metadata import topics
-from scalable.metadata.subscriptions import SubscriptionRecord
+from scalable.metadata.subscriptions import SubscriptionRecord, get_incarnation
 from scalable.metadata.timelines import current_timeline
 from scalable.metadata.topics import TopicRecord
 from scalable.services import timelines
@@ -181,11 +181,12 @@ def find_oldest_unread(*, name: TopicName, checkpoint: Checkpoint) -> int | None
 
     Raises TopicNotFound or TopicDeleted.
     """
-    topic, storage = topics.read(name), get_storage()
-    if topic.incarnation != checkpoint.incarnation:
+    incarnation, storage = get_incarnation(name), get_storage()
+    if incarnation != checkpoint.incarnation:
         raise TopicDeleted(topic=str(name))
-    positions = {key: checkpoint.positions.get(key, 0) for key in topic.layout.segments}
-    unread = storage.list_batches(incarnation=topic.incarnation, positions=positions, backward=False, limit=1)
+    unfinished = storage.list_unfinished_at(incarnation=incarnation, positions=checkpoint.positions)
+    positions = {key: checkpoint.positions.get(key, 0) for key in unfinished}
+    unread = storage.list_batches(incarnation=incarnation, positions=positions, backward=False, limit=1)
     return min((batch.stored_at_us // 1000 for batch in unread), default=None)
 
 

@@ -4,11 +4,12 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import TypeVar
 
 from scalable.domain.errors import SegmentStoreMissing
-from scalable.storage.postgres.base import PostgresBase, key_parameters
+from scalable.storage.postgres.base import PostgresBase, key_parameters, to_json
 from scalable.storage.types import (
     Block,
     CursorBacklog,
     CursorUsage,
+    GroupPositions,
     Head,
     ProducerRecord,
     SegmentKey,
@@ -30,9 +31,15 @@ SELECT l.segment_id, l.start_offset, segment_end_offset(l), l.end_offset IS NOT 
        floor(extract(epoch FROM l.created_at) * 1000)::bigint,
        floor(extract(epoch FROM l.terminated_at) * 1000)::bigint, segment_stable_offset(l),
        segment_first_offset(l)
-FROM segment_log l WHERE l.incarnation = %(incarnation)s
 """
-_STATS = _SEGMENT_STATS + "AND l.segment_id = %(segment_id)s"
+_ALL_STATS = _SEGMENT_STATS + "FROM segment_log l WHERE l.incarnation = %(incarnation)s"
+_STATS = _ALL_STATS + " AND l.segment_id = %(segment_id)s"
+_CHOSEN_STATS = _SEGMENT_STATS + "FROM segment_find_logs(%(incarnation)s::bigint, %(ids)s::bigint[]) AS l"
+_GROUP_POSITIONS = "SELECT * FROM segment_group_positions(%s::bigint, %s::text)"
+_UNFINISHED_AT = """
+SELECT segment_id FROM segment_log WHERE incarnation = %s
+   AND (end_offset IS NULL OR end_offset > coalesce((%s::jsonb ->> segment_id::text)::bigint, 0))
+"""
 _TOPIC_SIZES = f"""
 SELECT l.incarnation, sum({_SIZE})::bigint
 FROM segment_log l WHERE %(incarnations)s::bigint[] IS NULL OR l.incarnation = ANY(%(incarnations)s::bigint[])
@@ -170,10 +177,24 @@ class StorageStats(PostgresBase):
             raise SegmentStoreMissing(segment_id=key.segment_id)
         return SegmentStats(*row[1:])
 
-    def segment_stats(self, *, incarnation: int) -> Mapping[int, SegmentStats]:
+    def segment_stats(
+        self, *, incarnation: int, segment_ids: Collection[int] | None = None
+    ) -> Mapping[int, SegmentStats]:
         """Return `stats` by segment id. They share a snapshot, so no transaction ends between two of them."""
-        rows = prepared.run(_SEGMENT_STATS, {"incarnation": incarnation}, prepare=False).fetchall()
+        statement = _ALL_STATS if segment_ids is None else _CHOSEN_STATS
+        parameters = {"incarnation": incarnation, "ids": list(segment_ids or ())}
+        rows = prepared.run(statement, parameters, prepare=False).fetchall()
         return {row[0]: SegmentStats(*row[1:]) for row in rows}
+
+    def read_group_positions(self, *, incarnation: int, subscription: str) -> GroupPositions:
+        (row,) = prepared.execute(_GROUP_POSITIONS, [incarnation, subscription])
+        segment_ids, offsets, unfinished_ids, trimmed_ids = (each or [] for each in row)
+        return GroupPositions(dict(zip(segment_ids, offsets, strict=True)), unfinished_ids, trimmed_ids)
+
+    def list_unfinished_at(self, *, incarnation: int, positions: Mapping[int, int]) -> list[int]:
+        """Return the segments that have or can get messages after these offsets, which default to 0."""
+        rows = prepared.run(_UNFINISHED_AT, [incarnation, to_json(positions)], prepare=False)
+        return [segment_id for (segment_id,) in rows]
 
     def sizes(self, *, incarnation: int) -> Mapping[int, int]:
         """Return the stored bytes of each of a topic's segments."""

@@ -38,8 +38,13 @@ def test_every_topic_is_spread_evenly(widths: list[int]) -> None:
         assert sorted(Counter(placement.values()).values()) == [5, 5, 6]
         for node in NODES:
             assert sum(width for key, width in enumerate(widths) if placement[key] == node) <= 6 * 4_096
-        sealed = place_segments(list(map(seal, segments)), NODES, seed=seed)
-        assert max(Counter(sealed.values()).values()) == 6
+
+
+def test_sealed_segment_is_placed_regardless_of_the_others() -> None:
+    sealed = list(map(seal, make_segments([1_024] * 64)))
+    alone = {each.segment_id: place_segments([each], NODES, seed=1)[each.segment_id] for each in sealed}
+    assert alone == place_segments(sealed, NODES, seed=1)
+    assert set(alone.values()) == set(NODES)
 
 
 def test_small_topics_use_all_nodes() -> None:

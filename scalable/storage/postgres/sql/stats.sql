@@ -1,5 +1,15 @@
 -- Sizes and producers of one topic. These queries take longer to plan than to run, so functions keep their plans.
 
+CREATE FUNCTION segment_find_logs(p_incarnation bigint, segment_ids bigint[]) RETURNS SETOF segment_log
+LANGUAGE plpgsql STABLE ROWS 20
+SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off SET plan_cache_mode = force_generic_plan AS $$
+BEGIN
+    RETURN QUERY
+    SELECT l.* FROM unnest(segment_ids) AS wanted
+    CROSS JOIN LATERAL (SELECT * FROM segment_log WHERE incarnation = p_incarnation AND segment_id = wanted OFFSET 0) AS l;
+END
+$$;
+
 CREATE FUNCTION segment_sizes(p_incarnation bigint) RETURNS TABLE (segment bigint, size_bytes bigint)
 LANGUAGE plpgsql STABLE
 SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off SET plan_cache_mode = force_generic_plan AS $$
@@ -61,5 +71,26 @@ BEGIN
     FROM (SELECT * FROM segment_producer WHERE incarnation = p_incarnation
           ORDER BY name, role LIMIT p_limit OFFSET p_offset) p
     ORDER BY p.name, p.role;
+END
+$$;
+
+-- Return the positions of a subscription whose cursors are not divided. This is much cheaper than their backlogs.
+CREATE FUNCTION segment_group_positions(
+    p_incarnation bigint, p_subscription text, OUT segment_ids json, OUT positions json, OUT unfinished_ids json,
+    OUT trimmed_ids json
+) LANGUAGE plpgsql STABLE
+SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET jit = off
+SET plan_cache_mode = force_generic_plan AS $$
+BEGIN
+    SELECT json_agg(l.segment_id), json_agg(at.position),
+           json_agg(l.segment_id) FILTER (WHERE at.position < l.end_offset),
+           json_agg(l.segment_id) FILTER (WHERE at.position < l.start_offset)
+    INTO segment_ids, positions, unfinished_ids, trimmed_ids
+    FROM segment_log l CROSS JOIN LATERAL (
+        SELECT p.position FROM segment_position p WHERE p.cursor_id = (
+            SELECT c.cursor_id FROM segment_cursor c
+            WHERE c.log_id = l.log_id AND c.subscription = p_subscription AND c.hash_start = 0)
+        ORDER BY p.incarnation DESC, p.position DESC LIMIT 1) AS at
+    WHERE l.incarnation = p_incarnation;
 END
 $$;
