@@ -40,6 +40,7 @@ final class Enumerator implements SplitEnumerator<Lane, Enumerator.State> {
 
   // For the thread of callAsync.
   private final Topic topic;
+  private Finished finished = Finished.NONE;
   private volatile List<Lane> held;
   private volatile long checkpointIntervalMs = ASSUMED_CHECKPOINT_INTERVAL_MS;
 
@@ -61,7 +62,7 @@ final class Enumerator implements SplitEnumerator<Lane, Enumerator.State> {
   }
 
   private List<Lane> createLanes() throws InterruptedException {
-    var snapshot = topic.snapshot();
+    var snapshot = topic.snapshot(Finished.NONE);
     var positions = new HashMap<Long, Long>();
     if (options.startMs == Options.LATEST) {
       snapshot.segments().forEach((id, segment) -> positions.put(id, segment.extent().stableOffset()));
@@ -93,10 +94,13 @@ final class Enumerator implements SplitEnumerator<Lane, Enumerator.State> {
 
   private List<Lane> hold(List<Lane> lanes) throws InterruptedException {
     if (options.subscription != null) {
-      var snapshot = topic.snapshot();
+      var snapshot = topic.snapshot(finished);
       topic.verify(lanes.stream().map(Lane::checkpoint).toList(), snapshot);
+      var positions = Lane.slowest(lanes, snapshot);
+      finished = Finished.after(snapshot, segment -> positions.get(segment.id()) >= segment.extent().endOffset());
       // This names every segment. The server would count an absent parent as read.
-      topic.hold(options.subscription, snapshot.at(Lane.slowest(lanes, snapshot)), checkpointIntervalMs);
+      finished.segments().forEach((id, segment) -> positions.put(id, segment.extent().endOffset()));
+      topic.hold(options.subscription, snapshot.at(positions), checkpointIntervalMs);
     }
     return lanes;
   }

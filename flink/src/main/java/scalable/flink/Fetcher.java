@@ -37,13 +37,19 @@ final class Fetcher {
   /**
    * The next messages to emit, if any.
    *
-   * @param lanes the lanes when the round began
-   * @param positions the round's progress after these messages
+   * @param lanes the lanes when the round began, without the {@code finished} segments
+   * @param positions the round's progress after these messages, where it has changed since the last chunk
    * @param timeMs the lanes' time after these messages
    */
   record Chunk(
-      Queue<TopicMessage> messages, List<Lane> lanes, Map<Long, Long> positions, long timeMs, boolean isIdle) {
-    static final Chunk NO_LANES = new Chunk(new ArrayDeque<>(), List.of(), Map.of(), Lane.NO_TIME, true);
+      Queue<TopicMessage> messages,
+      List<Lane> lanes,
+      Finished finished,
+      Map<Long, Long> positions,
+      long timeMs,
+      boolean isIdle) {
+    static final Chunk NO_LANES =
+        new Chunk(new ArrayDeque<>(), List.of(), Finished.NONE, Map.of(), Lane.NO_TIME, true);
   }
 
   interface Output {
@@ -61,6 +67,7 @@ final class Fetcher {
   private final Output output;
   private final long pollIntervalMs;
   private List<Lane> lanes;
+  private Finished finished = Finished.NONE;
   private long timeMs;
   private final Map<Long, Long> endOffsets = new HashMap<>();
   private long grewAtNanos = System.nanoTime();
@@ -82,7 +89,11 @@ final class Fetcher {
       long startedNanos = System.nanoTime();
       // Taken before the snapshot, so whatever the round does not read was stored after that message.
       long seenMs = topicTimeMs.getAsLong();
-      var snapshot = topic.snapshot();
+      var snapshot = topic.snapshot(finished);
+      if (snapshot.finished() != finished) { // The checks must see all positions.
+        lanes = lanes.stream().map(lane -> lane.including(finished)).toList();
+        finished = snapshot.finished();
+      }
       topic.verify(lanes.stream().map(Lane::checkpoint).toList(), snapshot);
       checkPruned(snapshot);
       lanes = lanes.stream().map(lane -> lane.follow(snapshot)).toList();
@@ -91,6 +102,7 @@ final class Fetcher {
         round.read();
         timeMs = Math.max(timeMs, seenMs);
         round.flush(isIdle(snapshot));
+        finished = Finished.after(snapshot, segment -> true);
       } catch (StaleSnapshot stale) {
         round.flush(false);
       }
@@ -101,7 +113,9 @@ final class Fetcher {
 
   private boolean isIdle(Snapshot snapshot) {
     long nowNanos = System.nanoTime();
-    endOffsets.keySet().retainAll(snapshot.segments().keySet());
+    if (snapshot.finished() == Finished.NONE) {
+      endOffsets.keySet().retainAll(snapshot.segments().keySet());
+    }
     for (var segment : snapshot.segments().values()) {
       Long end = segment.extent().endOffset();
       if (!end.equals(endOffsets.put(segment.id(), end))) {
@@ -115,9 +129,9 @@ final class Fetcher {
   private void checkPruned(Snapshot snapshot) throws InterruptedException {
     var gone = new HashSet<Long>();
     lanes.forEach(lane -> gone.addAll(lane.checkpoint().positions().keySet()));
-    gone.removeAll(snapshot.segments().keySet());
+    gone.removeIf(snapshot::retains);
     var history = topic.prunedSince(gone);
-    history.keySet().removeAll(snapshot.segments().keySet());
+    history.keySet().removeIf(snapshot::retains);
     var lost = new HashMap<Long, Long>();
     for (var lane : lanes) {
       var known = lane.checkpoint().positions().keySet();
@@ -158,10 +172,12 @@ final class Fetcher {
     private final SortedMap<Long, Long> positions;
     private final Lane[] lanesByIndex = new Lane[Lane.COUNT];
     private final Set<Long> unfinished;
-    private final List<Long> waiting;
+    private final Map<Long, List<Segment>> children = new HashMap<>();
+    private final Queue<Segment> readable = new ArrayDeque<>();
     private final Queue<Cursor> open =
         new PriorityQueue<>(Comparator.comparingLong(cursor -> cappedTimeMs(cursor.decoded.element())));
-    private final int pageBytes;
+    private final long unreadSegments;
+    private Map<Long, Long> changed = new HashMap<>();
     private Queue<TopicMessage> messages = new ArrayDeque<>();
     private long messageBytes;
 
@@ -170,41 +186,53 @@ final class Fetcher {
       lanes.forEach(lane -> lanesByIndex[lane.index()] = lane);
       positions = Lane.slowest(lanes, snapshot);
       unfinished = new HashSet<>(positions.keySet());
-      waiting = new ArrayList<>(positions.keySet());
-      long unread =
-          waiting.stream()
+      for (long id : positions.keySet()) {
+        var segment = snapshot.segments().get(id);
+        for (long parentId : segment.extent().parentIds()) {
+          children.computeIfAbsent(parentId, key -> new ArrayList<>()).add(segment);
+        }
+        offer(segment);
+      }
+      unreadSegments =
+          positions.keySet().stream()
               .filter(id -> positions.get(id) < snapshot.segments().get(id).extent().endOffset())
               .count();
-      pageBytes = (int) Math.min(MAX_PAGE_BYTES, ALL_PAGES_BYTES / Math.max(1, unread));
     }
 
     void read() throws InterruptedException, StaleSnapshot {
       openReadable();
       for (Cursor cursor; (cursor = open.poll()) != null; ) {
         add(cursor.decoded.remove());
-        if (!enqueue(cursor)) {
-          openReadable();
-        }
+        enqueue(cursor);
+        openReadable();
+      }
+    }
+
+    private void offer(Segment segment) {
+      if (segment.extent().parentIds().stream().noneMatch(unfinished::contains)) {
+        readable.add(segment);
       }
     }
 
     private void openReadable() throws InterruptedException, StaleSnapshot {
-      for (var ids = waiting.iterator(); ids.hasNext(); ) { // Parents have lower ids than their children.
-        var segment = snapshot.segments().get(ids.next());
-        if (segment.extent().parentIds().stream().noneMatch(unfinished::contains)) {
-          ids.remove();
-          enqueue(new Cursor(segment));
-        }
+      while (!readable.isEmpty()) {
+        enqueue(new Cursor(readable.remove()));
       }
     }
 
-    /** Returns false if the segment is finished. */
-    private boolean enqueue(Cursor cursor) throws InterruptedException, StaleSnapshot {
+    private void enqueue(Cursor cursor) throws InterruptedException, StaleSnapshot {
       if (cursor.hasNext()) {
-        return open.add(cursor);
+        open.add(cursor);
+      } else {
+        unfinished.remove(cursor.segment.id());
+        children.getOrDefault(cursor.segment.id(), List.of()).forEach(this::offer);
       }
-      unfinished.remove(cursor.segment.id());
-      return false;
+    }
+
+    /** Only the segments that are read at the same time share the memory. */
+    private int pageBytes() {
+      long sharing = Math.min(unreadSegments, 1 + open.size() + readable.size());
+      return (int) Math.min(MAX_PAGE_BYTES, ALL_PAGES_BYTES / sharing);
     }
 
     /** Checkpoints keep the time, so one timestamp in the future would make all later messages late. */
@@ -214,7 +242,7 @@ final class Fetcher {
 
     private void add(TopicMessage message) throws InterruptedException {
       messages.add(message);
-      positions.put(message.segmentId, message.offset + 1);
+      changed.put(message.segmentId, message.offset + 1);
       timeMs = Math.max(timeMs, cappedTimeMs(message));
       messageBytes += message.key == null ? 0 : message.key.length();
       messageBytes += message.value == null ? 0 : message.value.length;
@@ -225,7 +253,9 @@ final class Fetcher {
     }
 
     void flush(boolean isIdle) throws InterruptedException {
-      output.put(new Chunk(messages, lanes, new HashMap<>(positions), timeMs, isIdle));
+      positions.putAll(changed);
+      output.put(new Chunk(messages, lanes, snapshot.finished(), changed, timeMs, isIdle));
+      changed = new HashMap<>();
       messages = new ArrayDeque<>();
       messageBytes = 0;
     }
@@ -254,7 +284,7 @@ final class Fetcher {
             }
             continue;
           }
-          positions.put(segment.id(), Math.min(nextOffset, end));
+          changed.put(segment.id(), Math.min(nextOffset, end));
           if (nextOffset >= end) {
             return false;
           }
@@ -267,7 +297,7 @@ final class Fetcher {
       private void fetch() throws InterruptedException, StaleSnapshot {
         Page page;
         try {
-          page = topic.read(snapshot.incarnation(), segment.id(), nextOffset, pageBytes);
+          page = topic.read(snapshot.incarnation(), segment.id(), nextOffset, pageBytes());
         } catch (ScalableException error) {
           if (SEGMENT_GONE.contains(error.getCode())) {
             throw new StaleSnapshot();

@@ -43,7 +43,18 @@ record Lane(int index, Checkpoint checkpoint, long timeMs) implements SourceSpli
     return new Lane(index, advanced, Math.max(timeMs, reachedMs));
   }
 
-  /** Adds the new segments and drops the pruned ones. */
+  /** Puts back the positions that {@link #follow} has dropped because their segments are finished. */
+  Lane including(Finished finished) {
+    var positions = new HashMap<>(checkpoint.positions());
+    for (var segment : finished.segments().values()) {
+      if (overlaps(segment.range())) {
+        positions.put(segment.id(), segment.extent().endOffset());
+      }
+    }
+    return new Lane(index, new Checkpoint(checkpoint.incarnation(), checkpoint.timeline(), positions), timeMs);
+  }
+
+  /** Adds the new segments, and drops the pruned and the finished ones. */
   Lane follow(Snapshot snapshot) {
     var positions = new HashMap<Long, Long>();
     for (var segment : snapshot.segments().values()) {

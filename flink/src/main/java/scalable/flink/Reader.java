@@ -32,6 +32,7 @@ final class Reader<T> implements SourceReader<T, Lane> {
   private final TreeMap<Long, List<Lane>> pendingCheckpoints = new TreeMap<>();
   private final Map<Long, Long> positions = new HashMap<>();
   private List<Lane> lanes = List.of();
+  private Finished finished = Finished.NONE;
   private long timeMs = Lane.NO_TIME;
   private long exchangedAtNanos = System.nanoTime();
   private Chunk chunk;
@@ -107,7 +108,11 @@ final class Reader<T> implements SourceReader<T, Lane> {
       if ((chunk = chunks.poll()) == null) {
         return InputStatus.NOTHING_AVAILABLE;
       }
-      lanes = chunk.lanes();
+      if (lanes != chunk.lanes()) { // The lanes of a new round include the progress of the last one.
+        lanes = chunk.lanes();
+        finished = chunk.finished();
+        positions.clear();
+      }
       if (options.idleTimeout != null && !chunk.isIdle()) {
         output.markActive();
       }
@@ -131,7 +136,6 @@ final class Reader<T> implements SourceReader<T, Lane> {
   }
 
   private void finishChunk(ReaderOutput<T> output) {
-    positions.clear();
     positions.putAll(chunk.positions());
     if (options.maxOutOfOrderness != null) {
       long delayMs = options.maxOutOfOrderness.toMillis() + 1;
@@ -157,7 +161,7 @@ final class Reader<T> implements SourceReader<T, Lane> {
 
   @Override
   public List<Lane> snapshotState(long checkpointId) {
-    var state = lanes.stream().map(lane -> lane.advance(positions, timeMs)).toList();
+    var state = lanes.stream().map(lane -> lane.advance(positions, timeMs).including(finished)).toList();
     pendingCheckpoints.put(checkpointId, state);
     if (pendingCheckpoints.size() > MAX_PENDING_CHECKPOINTS) {
       pendingCheckpoints.pollFirstEntry();

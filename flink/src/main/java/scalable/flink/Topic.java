@@ -23,12 +23,20 @@ final class Topic {
 
   record Checkpoint(long incarnation, long timeline, Map<Long, Long> positions) implements Serializable {}
 
-  record Extent(long startOffset, long stableOffset, long endOffset, List<Long> parentIds) {}
+  record Extent(long startOffset, long stableOffset, long endOffset, String state, List<Long> parentIds) {}
 
-  record Segment(long id, HashRange range, Extent extent) {}
+  record Segment(long id, HashRange range, Extent extent) {
+    boolean isSealed() {
+      return extent.state.equals("SEALED");
+    }
+  }
 
-  /** The topic's segments at one moment. */
-  record Snapshot(long incarnation, long timeline, Map<Long, Segment> segments) {
+  /** The topic's segments at one moment, apart from the {@code finished} ones, which all still exist. */
+  record Snapshot(long incarnation, long timeline, Map<Long, Segment> segments, Finished finished) {
+    boolean retains(long segmentId) {
+      return segments.containsKey(segmentId) || finished.segments().containsKey(segmentId);
+    }
+
     Checkpoint at(Map<Long, Long> positions) {
       return new Checkpoint(incarnation, timeline, positions);
     }
@@ -41,7 +49,8 @@ final class Topic {
 
   private record PrunedPage(List<Pruned> segments, Long nextOffset) {}
 
-  private record Positions(long incarnation, long timeline, Map<Long, Extent> segments) {}
+  /** A node of version 0.3 sends no {@code segmentCount}, and can leave nothing out. */
+  private record Positions(long incarnation, long timeline, Integer segmentCount, Map<Long, Extent> segments) {}
 
   private record LayoutEntry(HashRange hashRange) {}
 
@@ -52,6 +61,7 @@ final class Topic {
   private final Http http;
   private Layout layout = new Layout(Map.of());
   private long layoutTimeline;
+  private boolean canOmitFinished;
 
   Topic(Options options, int firstNode) {
     name = options.topic;
@@ -59,18 +69,42 @@ final class Topic {
     http = new Http(options, firstNode);
   }
 
-  Snapshot snapshot() throws InterruptedException {
-    var found = http.get(path + "/positions", Positions.class);
+  /** Leaves out the finished segments, unless one of them was pruned or their ids may mean other segments. */
+  Snapshot snapshot(Finished finished) throws InterruptedException {
+    var found = fetchPositions(finished);
     // A restored database can give a segment's id to another range.
     while (found.timeline != layoutTimeline || !layout.segments.keySet().containsAll(found.segments.keySet())) {
       layout = http.get(path, Layout.class);
       layoutTimeline = found.timeline;
-      found = http.get(path + "/positions", Positions.class);
+      found = fetchPositions(finished);
     }
     var segments = new HashMap<Long, Segment>();
     found.segments.forEach(
         (id, extent) -> segments.put(id, new Segment(id, layout.segments.get(id).hashRange, extent)));
-    return new Snapshot(found.incarnation, found.timeline, segments);
+    int count = found.segmentCount == null ? segments.size() : found.segmentCount;
+    segments.keySet().removeIf(finished.segments()::containsKey);
+    boolean isIntact =
+        found.incarnation == finished.incarnation()
+            && found.timeline == finished.timeline()
+            && count == segments.size() + finished.segments().size();
+    return isIntact || finished == Finished.NONE
+        ? new Snapshot(found.incarnation, found.timeline, segments, finished)
+        : snapshot(Finished.NONE);
+  }
+
+  private Positions fetchPositions(Finished finished) throws InterruptedException {
+    if (canOmitFinished && finished != Finished.NONE) {
+      try {
+        return http.get(path + "/positions?finished=" + finished.idRanges(), Positions.class);
+      } catch (ScalableException error) {
+        if (!error.getCode().equals("unknown_field")) { // During an upgrade, any request can reach an old node.
+          throw error;
+        }
+      }
+    }
+    var found = http.get(path + "/positions", Positions.class);
+    canOmitFinished = found.segmentCount != null;
+    return found;
   }
 
   /** Throws unless the offsets of the checkpoints still refer to the same messages. */
