@@ -29,6 +29,7 @@ from scalable.storage.registry import get_storage
 from scalable.storage.types import ReadRequest, SegmentKey
 from scalable.utils.budget import Budget
 from scalable.wire.records.batch import Record, decode_batch
+from tests.support.growth import count_work
 from tests.support.replication import NAMESPACE, TOPIC, Link, Message, Site, by_key
 from tests.support.rest.client import NAMESPACE as REST_NAMESPACE
 from tests.support.rest.client import Rest
@@ -39,6 +40,7 @@ from tests.support.services.subscriptions import divide
 from tests.support.services.transactional_writes import abort, commit
 from tests.support.services.transactions import begin, hold_first_message, write
 from tests.support.topology import append
+from tools.old_topic import add_history
 
 
 @pytest.fixture(autouse=True)
@@ -799,3 +801,39 @@ def test_export_beyond_its_budget_repeats_messages_and_skips_none(
     assert back.positions[0] < 50
     admin(east).create_subscription(TOPIC, "s", initial_position=back)
     assert unacknowledged(east) == by_key(sent[back.positions[0] :])
+
+
+@pytest.mark.slow
+def test_work_at_the_tail_ignores_the_history_of_both_sides(east: Site, west: Site) -> None:
+    def replicate() -> None:
+        east.produce(50)
+        run(link, steps=1)
+
+    def count_calls() -> int:
+        with east:
+            return min(count_work(replicate)["calls"] for _ in range(2))
+
+    east.create_topic(segments=16)
+    west.create_topic(segments=16)
+    link = east.replicate_to(west)
+    subscribe(east)
+    young_calls = count_calls()
+    for site in east, west:
+        with site:
+            add_history(TOPIC, segments=150, messages_per_segment=int(site is east))
+    link.drain()
+    consume(east)
+    run(link)
+    assert (west.messages(), backlog(west)) == (east.messages(), 0)
+    assert count_calls() < 1.2 * young_calls
+
+
+def test_seek_replays_a_finished_segment(east: Site, west: Site, link: Link) -> None:
+    subscribe(east)
+    sent = east.produce(10)
+    east.split(0)
+    consume(east)
+    run(link)
+    admin(east).seek(TOPIC, "s", 0)
+    run(link)
+    assert (unacknowledged(east), unacknowledged(west)) == (by_key(sent), [])

@@ -341,11 +341,13 @@ def test_subscription_retains_all_after_the_last_checkpoint(
     wait_until(lambda: topic.sweep() == {1, 2, 3}, "the first segment to be pruned")
     assert summary()["name"] == SUBSCRIPTION
     assert (summary()["job"]["engine"], summary()["job"]["running"]) == ("flink", True)
+    topic.send(range(400, 450))  # The readers must not repeat the finished segments that remain.
+    assert sorted(numbers(job, at_least=450)) == list(range(450))
 
     flink.call("cancel")
     topic.sweep()
     restored = flink.submit(topic.source(), restore=checkpoint)
-    assert sorted(numbers(restored, at_least=200)) == list(range(200, 400))
+    assert sorted(numbers(restored, at_least=250)) == list(range(200, 450))
 
 
 @pytest.mark.parametrize("lost_segment", ["trimmed", "pruned", "never seen"])

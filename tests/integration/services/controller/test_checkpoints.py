@@ -28,6 +28,7 @@ from scalable.services.stats import subscriptions as subscription_stats
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.topics.lifecycle import TopicRecord, delete_topic
 from scalable.storage.registry import get_storage
+from tests.support.services.aged_topics import split
 from tests.support.services.consumer_group import Group, elect_leader
 from tests.support.topology import append, drive, make_topic, request
 
@@ -328,3 +329,22 @@ def test_reader_defaults_to_released_position() -> None:
     (start,) = subscriptions.verify_ownership(subscription=group.subscription, consumer="a", claims=[claim])
     assert isinstance(start, subscriptions.ReadPosition)
     assert start.position == 2
+
+
+def test_commit_releases_ancestors_behind_an_empty_segment() -> None:
+    group = CheckpointGroup(make_topic(segments=1))
+    group.join("a")
+    append(group.topic, 0, "first")
+    split(group.topic, 0)
+    split(group.topic, 1)
+    assert group.commit(s3=0).checkpoint == group.at(s0=1, s1=0, s2=0, s3=0, s4=0)
+
+
+def test_restore_assigns_no_segment_whose_entry_would_skip_an_ancestor() -> None:
+    group = CheckpointGroup(make_topic(segments=2))
+    group.join("a")
+    append(group.topic, 0, "unread")
+    drive(request(OperationKind.MERGE, group.topic))
+    split(group.topic, 2)  # The upper child shares no key with segment 0.
+    group.restore()
+    assert group.owners() == {0: "a"}

@@ -2,7 +2,7 @@ from django.db import migrations, models
 
 
 class Migration(migrations.Migration):
-    dependencies = [("scalable", "0074_losses_and_stats_gaps")]
+    dependencies = [("scalable", "0075_audit_token")]
     operations = [
         migrations.AddField("SubscriptionReplication", "finished_segments", models.JSONField(null=True))
     ]
