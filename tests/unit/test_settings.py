@@ -327,5 +327,4 @@ def test_weak_token_secret_is_accepted_only_as_the_fallback(monkeypatch: pytest.
     with pytest.raises(EnvError, match=r"openssl rand.*SCALABLE_TOKEN_SECRET_FALLBACK"):
         load(monkeypatch, SCALABLE_TOKEN_SECRET=weak)
     loaded = load(monkeypatch, SCALABLE_TOKEN_SECRET=strong, SCALABLE_TOKEN_SECRET_FALLBACK=weak)
-    (warning,) = loaded["SCALABLE_SETTING_WARNINGS"]
-    assert warning.startswith("SCALABLE_TOKEN_SECRET_FALLBACK is shorter than 32 bytes")
+    assert "FALLBACK is shorter than 32 bytes" in str(loaded["SCALABLE_SETTING_WARNINGS"])

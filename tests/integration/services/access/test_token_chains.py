@@ -144,6 +144,6 @@ def test_tokens_end_with_their_sources_and_with_nothing_else() -> None:
         mappings.set_mapping(kind=MappingKind.GROUP, name=group, role="admin", actor=ACTOR)
     for user in USERS:
         external_users.log_in(username=user, display_name=user, groups=GROUPS)
-    run_state_machine_as_test(  # type: ignore[no-untyped-call]
+    run_state_machine_as_test(
         TokenChains, settings=hypothesis.settings(max_examples=40, stateful_step_count=8)
     )
