@@ -47,7 +47,7 @@ class History:
         return sum(str(segment_id) not in retained for segment_id in range(self._plan.segments))
 
     def drop_repeats(self, role: Role, journals: Sequence[Sequence[Entry]]) -> Sequence[Sequence[Entry]]:
-        """Keep only the first delivery of each live message that an SDK subscription's seek went back over."""
+        """Keep only the first delivery of each live message that an SDK subscription's seek repeats."""
         return [list(self._drop_repeats(merged(journals)))] if role in self.rewound_roles else journals
 
     def _drop_repeats(self, lines: Sequence[Entry]) -> Iterator[Entry]:
