@@ -18,6 +18,7 @@ from rich.table import Table
 from rich.text import Text
 
 from scalable.cli.exit_codes import FAILED, NO_ACCESS, UNREACHABLE, USAGE
+from scalable.cli.terminal import escape_for, escaping
 from scalable.client import ConnectionLost
 from scalable.domain.errors import Forbidden, ScalableError, Unauthenticated
 from scalable.wire import rest
@@ -38,11 +39,11 @@ class Output:
     def document(self, body: Any) -> None:
         """Print a single result."""
         if self.as_json:
-            click.echo(json.dumps(body, indent=2, ensure_ascii=False))
+            _echo(json.dumps(body, indent=2, ensure_ascii=False))
         elif isinstance(body, Mapping):
             self.render(_fields(body))
         else:
-            self.render(Text(_cell(body)))
+            self.render(_text(_cell(body)))
 
     def rows(self, rows: Sequence[Mapping[str, Any]], columns: Sequence[str], *, empty: str) -> None:
         """Print a table of `columns`. JSON output includes all fields."""
@@ -60,7 +61,7 @@ class Output:
             return
         with self.console.capture() as capture:
             self.console.print(renderable)
-        click.echo("\n".join(line.rstrip() for line in capture.get().splitlines()))
+        _echo("\n".join(line.rstrip() for line in capture.get().splitlines()))
 
     def names(self, names: Iterable[str]) -> None:
         """Print one name per line."""
@@ -68,11 +69,11 @@ class Output:
             self.document(list(names))
         else:
             for name in names:
-                click.echo(name)
+                _echo(name)
 
     def event(self, body: Mapping[str, Any], line: str) -> None:
         """Print one item of a stream and flush."""
-        click.echo(json.dumps(body, ensure_ascii=False) if self.as_json else line)
+        _echo(json.dumps(body, ensure_ascii=False) if self.as_json else line)
         sys.stdout.flush()
 
     def done(self, message: str, **fields: Any) -> None:
@@ -84,12 +85,20 @@ class Output:
 
     def warn(self, message: str) -> None:
         """Print a warning to stderr, in JSON mode too."""
-        click.echo(json.dumps({"warning": message}) if self.as_json else f"warning: {message}", err=True)
+        _echo(json.dumps({"warning": message}) if self.as_json else f"warning: {message}", err=True)
 
     def note(self, message: str) -> None:
         """Print a status message to stderr, except in JSON mode."""
         if not self.as_json:
-            click.echo(message, err=True)
+            _echo(message, err=True)
+
+
+def _echo(text: str, *, err: bool = False) -> None:
+    click.echo(escape_for(sys.stderr if err else sys.stdout, text), err=err)
+
+
+def _text(text: str) -> Text:
+    return Text(escape_for(sys.stdout, text))
 
 
 def progress_bar(*, quiet: bool) -> Progress:
@@ -105,9 +114,9 @@ def report_error(error: ScalableError | ConnectionLost, *, as_json: bool) -> int
     if as_json:
         _print_json_error(body)
     else:
-        click.echo(f"error: {body['reason']} [{body['code']}]", err=True)
+        _echo(f"error: {body['reason']} [{body['code']}]", err=True)
         if body["hint"]:
-            click.echo(f"hint: {body['hint']}", err=True)
+            _echo(f"hint: {body['hint']}", err=True)
     if isinstance(error, ConnectionLost):
         return UNREACHABLE
     return NO_ACCESS if isinstance(error, Unauthenticated | Forbidden) else FAILED
@@ -116,7 +125,7 @@ def report_error(error: ScalableError | ConnectionLost, *, as_json: bool) -> int
 def report_click_error(error: click.ClickException, *, as_json: bool) -> int:
     """Print a usage or local I/O error to stderr and return the exit status."""
     if not as_json:
-        error.show()
+        error.show(escaping(sys.stderr))
         return error.exit_code
     context = error.ctx if isinstance(error, click.UsageError) else None
     _print_json_error(
@@ -131,7 +140,7 @@ def report_click_error(error: click.ClickException, *, as_json: bool) -> int:
 
 
 def _print_json_error(body: Mapping[str, Any]) -> None:
-    click.echo(json.dumps(body, ensure_ascii=False), err=True)
+    _echo(json.dumps(body, ensure_ascii=False), err=True)
 
 
 def _unreachable(error: ConnectionLost) -> dict[str, Any]:
@@ -149,7 +158,7 @@ def _table(rows: Sequence[Mapping[str, Any]], columns: Sequence[str]) -> Table:
     for column in columns:
         table.add_column(column, overflow="fold")
     for row in rows:
-        table.add_row(*(Text(_cell(row.get(column))) for column in columns))
+        table.add_row(*(_text(_cell(row.get(column))) for column in columns))
     return table
 
 
@@ -158,7 +167,7 @@ def _fields(body: Mapping[str, Any]) -> Table:
     table.add_column(style="bold")
     table.add_column(overflow="fold")
     for key, value in body.items():
-        table.add_row(Text(str(key)), Text(_cell(value)))
+        table.add_row(_text(str(key)), _text(_cell(value)))
     return table
 
 

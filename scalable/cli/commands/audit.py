@@ -17,6 +17,7 @@ from scalable.cli.output import format_timestamp, private_file
 from scalable.cli.params import (
     TIMESTAMP,
 )
+from scalable.cli.terminal import escaping
 from scalable.client import Admin
 from scalable.wire import rest
 
@@ -72,7 +73,7 @@ def export(invocation: Invocation, admin: Admin, /, path: str | None, **filters:
     console = Console(stderr=True, quiet=invocation.output.as_json)
     count = 0
     with (
-        private_file(path) if path else nullcontext(sys.stdout) as out,
+        private_file(path) if path else nullcontext(escaping(sys.stdout)) as out,
         console.status("exporting") as status,
     ):
         for page in _pages(fetch):

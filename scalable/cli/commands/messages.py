@@ -31,6 +31,7 @@ from scalable.cli.params import (
     topic_argument,
     yes_option,
 )
+from scalable.cli.terminal import escaping
 from scalable.client import Admin
 from scalable.domain.names import TopicName
 from scalable.wire.json_messages import JsonMessage, value_to_json
@@ -399,7 +400,7 @@ def export(
     warnings: set[str] = set()
     reader = MessageReader(partial(admin.browse_messages, topic, **filters), warn=warnings.add)
     read = partial(reader.read, max_value_bytes=WHOLE_VALUE_BYTES)
-    with private_file(path) if path and path != "-" else nullcontext(sys.stdout) as file:
+    with private_file(path) if path and path != "-" else nullcontext(escaping(sys.stdout)) as file:
         if file_format == "csv":
             exported = _write_csv(
                 file,

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import logging
+import sys
 from typing import Any
 
 import click
 
 from scalable.cli.invocation import Invocation
 from scalable.cli.params import DURATION, TOPIC, exclusive_option, import_object
+from scalable.cli.terminal import escaping
 from scalable.client import (
     JSON,
     TEXT,
@@ -90,7 +92,11 @@ def worker(
     if exclusive and kind != "stream":
         raise click.UsageError("--exclusive requires --type stream.")
     function = import_object(handler, "handler", "module:function")
-    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s: %(message)s")
+    logging.basicConfig(
+        level=logging.INFO,
+        format="%(asctime)s %(levelname)s %(name)s: %(message)s",
+        stream=escaping(sys.stderr),
+    )
     logging.getLogger("httpx").setLevel(logging.WARNING)
     options = {
         "serializer": SERIALIZERS[serializer]
