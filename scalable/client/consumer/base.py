@@ -31,6 +31,7 @@ from scalable.client.consumer.options import (
     reject_unknown,
 )
 from scalable.client.consumer.schemas import SchemaLoader
+from scalable.client.consumer.worker_loop import WorkerLoop
 from scalable.client.errors import DeserializationError
 from scalable.client.fork import current_process, require_process
 from scalable.client.history import ObservedHistory
@@ -204,6 +205,8 @@ class BaseConsumer(ABC, Generic[MessageT]):
         self._process = current_process()
         self._poll_timer = PollTimer(options.get("max_poll_interval_seconds"))
         self._callbacks = _make_callbacks(cast(StreamOptions, options))
+        self._worker: WorkerLoop | None = None
+        """Set if a worker runs the consumer. Received messages may then still wait for their handlers."""
         self._yielder = Yielder()
         self._changed = asyncio.Event()
         self._failure: BaseException | None = None
@@ -481,6 +484,10 @@ class ConsumerControl(Generic[MessageT]):
         self.abort = partial(consumer._advance, State.ABORTING)
         self.fail = consumer._fail
         self.wait_for_failure = consumer._wait_for_failure
+
+    def attach_worker(self) -> None:
+        """Call this in the worker's event loop, before the start."""
+        self._consumer._worker = WorkerLoop()
 
     @property
     def address(self) -> ServiceAddress:

@@ -68,6 +68,7 @@ class Worker:
     Args:
         consumer: An asyncio queue, stream or multi-topic consumer that has not been started. The worker
             starts and closes it, and runs its `on_assigned` and `on_revoked`. If one fails, the worker stops.
+            Its acknowledgements are never cumulative: a call covers only the messages that it names.
         handler: Takes a message. A blocking function runs in a thread, and an `async` one in the event loop.
             It can call `extend_deadline` and raise `Reject`.
         concurrency: How many handlers may run at once, at most 1,000.
@@ -187,6 +188,7 @@ class Worker:
 
     async def _serve(self) -> None:
         self._handler.start(self._concurrency)
+        ConsumerControl(self._consumer).attach_worker()
         await self._consumer.start()
         self._started.set_result(None)
         await race(self._dispatcher.run(), self._raise_failure())

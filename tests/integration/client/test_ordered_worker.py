@@ -366,6 +366,41 @@ async def test_key_continues_after_a_dead_letter_that_can_be_traced_and_redriven
     assert backlog(admin, topic) == 2
 
 
+@pytest.mark.parametrize("is_multi_topic", [False, True])
+async def test_acknowledgements_of_a_handler_cover_no_other_message(
+    live_node: LiveNode, admin: Admin, topic: str, is_multi_topic: bool
+) -> None:
+    await publish(live_node, topic, [("slow", "0"), ("slow", "1"), *(("quick", each) for each in "234")])
+    consumer: Any = multi_topic(live_node, admin, topic) if is_multi_topic else member(live_node, topic, "a")
+    journal, may_finish = Journal(), asyncio.Event()
+    async with AsyncTransactionClient(live_node.url, live_node.admin_token) as client:
+
+        async def handle(message: Message[bytes]) -> None:
+            if message.key == "slow":
+                await may_finish.wait()
+            async with client.transaction() as transaction:
+                if message.value == b"2":
+                    consumer.acknowledge(message, transaction=transaction)
+                elif message.value == b"3":
+                    await asyncio.to_thread(consumer.acknowledge_batch, [message], transaction=transaction)
+            consumer.acknowledge(message)
+            consumer.acknowledge_batch([message])
+            consumer.acknowledge_positions(consumer.positions())
+            consumer.acknowledge_all()
+            if is_multi_topic:
+                consumer.acknowledge_cumulative(message)
+            await journal.handle(message)
+
+        async with running(consumer, handle, concurrency=2):
+            await eventually(lambda: journal.count == 3)
+            await consumer.flush()
+            unfinished = backlog(admin, topic)
+            may_finish.set()
+            assert unfinished == 2
+            await eventually(lambda: journal.count == 5)
+    assert (journal.numbers, backlog(admin, topic)) == ({"slow": [0, 1], "quick": [2, 3, 4]}, 0)
+
+
 async def test_attempts_count_when_the_transaction_of_the_handler_aborts(
     live_node: LiveNode, admin: Admin, topic: str
 ) -> None:

@@ -27,6 +27,7 @@ from scalable.client.consumer.base import (
     registration,
 )
 from scalable.client.consumer.options import SubscriptionOptions
+from scalable.client.consumer.worker_loop import WorkerLoop
 from scalable.client.credentials import Token
 from scalable.client.fork import current_process
 from scalable.client.serializers import Serializer
@@ -60,9 +61,9 @@ class TopicMember(SingleTopicConsumer[Any]):
 
     control: ConsumerControl[Any]
 
-    def share(self, prefetch: SharedPrefetch, poll_timer: PollTimer) -> None:
+    def share(self, prefetch: SharedPrefetch, poll_timer: PollTimer, worker: WorkerLoop | None) -> None:
         """Use the limits of the whole consumer. Progress on any topic shows that the application is alive."""
-        self._prefetch, self._poll_timer = prefetch, poll_timer
+        self._prefetch, self._poll_timer, self._worker = prefetch, poll_timer, worker
         self.control = ConsumerControl(self)
 
     async def join(self, inherited_ids: JoinedIds | None) -> JoinedIds:
@@ -390,7 +391,7 @@ class BaseMultiTopicConsumer(BaseConsumer[MessageT], Generic[MessageT, ConsumerT
         if added_later and self._initial_position == "latest":
             options["initial_position"] = "earliest"
         consumer = self._make_consumer(topic, options)
-        consumer.share(self._shared_prefetch, self._poll_timer)
+        consumer.share(self._shared_prefetch, self._poll_timer, self._worker)
         return consumer
 
     def _leave(self, topic: TopicName, timeout_seconds: float) -> None:

@@ -240,7 +240,7 @@ class AsyncMultiTopicStreamConsumer(BaseMultiTopicConsumer[MultiTopicMessage[Rec
 
         See `MultiTopicStreamConsumer.acknowledge_cumulative`.
         """
-        if self._is_own(message.consumer):
+        if self._worker is None and self._is_own(message.consumer):
             positions = self._tracker.up_to(message.number)
             self._tracker.acknowledge(positions)
             for (number, key, generation), position in positions.items():
@@ -268,8 +268,9 @@ class AsyncMultiTopicStreamConsumer(BaseMultiTopicConsumer[MultiTopicMessage[Rec
                 self._acknowledge_ranges(entry.consumer, entry.ranges)
 
     def acknowledge_all(self) -> None:
-        """Acknowledge every message received so far."""
-        self.acknowledge_positions(self.positions())
+        """Acknowledge every message received so far. In a `Worker`, this does nothing."""
+        if self._worker is None:
+            self.acknowledge_positions(self.positions())
 
     def _acknowledge_ranges(self, number: int, ranges: Iterable[RangePosition]) -> None:
         if consumer := self._consumers.get(number):

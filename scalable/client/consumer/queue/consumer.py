@@ -314,6 +314,12 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
         self, messages: Iterable[QueueMessage], *, transaction: BaseTransaction | None = None
     ) -> None:
         """Acknowledge each of the messages. See `QueueConsumer.acknowledge_batch`."""
+        if self._worker is None:
+            self._acknowledge(messages, transaction)
+        else:
+            self._worker.call(self._acknowledge, list(messages), transaction)
+
+    def _acknowledge(self, messages: Iterable[QueueMessage], transaction: BaseTransaction | None) -> None:
         self._record_activity()
         for fetcher in self._fetchers:
             fetcher.on_acknowledged()

@@ -108,8 +108,10 @@ class AsyncStreamConsumer(GroupMember[ReceivedT]):
     def acknowledge(self, message: Message, *, transaction: BaseTransaction | None = None) -> bool:
         """Acknowledge a message and those received before it from its segment.
 
-        See `StreamConsumer.acknowledge`.
+        See `StreamConsumer.acknowledge`. In a `Worker`, the call covers only this message.
         """
+        if self._worker is not None:
+            return self._worker.call(self._acknowledge_only, (message,), transaction)
         self._record_activity()
         if transaction is not None:
             return self._holds.acknowledge((message,), work_of(transaction))
@@ -119,16 +121,26 @@ class AsyncStreamConsumer(GroupMember[ReceivedT]):
         self, message: Message, *, transaction: BaseTransaction | None = None
     ) -> bool:
         """Acknowledge a single message. See `StreamConsumer.acknowledge_individually`."""
+        if self._worker is not None:
+            return self._worker.call(self._acknowledge_only, (message,), transaction)
+        return self._acknowledge_only((message,), transaction)
+
+    def _acknowledge_only(self, messages: Iterable[Message], transaction: BaseTransaction | None) -> bool:
         self._record_activity()
         self._acknowledges_individually = True
         if transaction is not None:
-            return self._holds.acknowledge((message,), work_of(transaction), cumulative=False)
-        return self._receive_queue.acknowledge_individually(message)
+            return self._holds.acknowledge(messages, work_of(transaction), cumulative=False)
+        accepted = True
+        for message in messages:
+            accepted &= self._receive_queue.acknowledge_individually(message)
+        return accepted
 
     def acknowledge_batch(
         self, messages: Iterable[Message], *, transaction: BaseTransaction | None = None
     ) -> bool:
         """Acknowledge several messages. See `StreamConsumer.acknowledge_batch`."""
+        if self._worker is not None:
+            return self._worker.call(self._acknowledge_only, list(messages), transaction)
         self._record_activity()
         if transaction is not None:
             return self._holds.acknowledge(messages, work_of(transaction))
@@ -152,12 +164,14 @@ class AsyncStreamConsumer(GroupMember[ReceivedT]):
                 f"Pass a result of positions(). After a seek, a {type(positions).__name__} of offsets "
                 "could acknowledge messages that are still being processed."
             )
-        self._record_activity()
-        self._receive_queue.acknowledge_positions(positions.ranges)
+        if self._worker is None:  # A worker has already acknowledged the messages that are finished.
+            self._record_activity()
+            self._receive_queue.acknowledge_positions(positions.ranges)
 
     def acknowledge_all(self) -> None:
-        """Acknowledge every message received so far."""
-        self.acknowledge_positions(self.positions())
+        """Acknowledge every message received so far. In a `Worker`, this does nothing."""
+        if self._worker is None:
+            self.acknowledge_positions(self.positions())
 
     @property
     def owned_ranges(self) -> tuple[KeyRange, ...]:

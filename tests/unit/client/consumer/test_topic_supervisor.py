@@ -20,7 +20,7 @@ class SlowClosingConsumer(QueueMember):
 
     def __init__(self) -> None:
         super().__init__("http://node", TOPIC, "subscription", "token")
-        self.share(SharedPrefetch(1), PollTimer(None))
+        self.share(SharedPrefetch(1), PollTimer(None), None)
         self.may_close = asyncio.Event()
         self.is_closed = False
 

@@ -1,0 +1,30 @@
+"""Let a worker's blocking handlers acknowledge through its asyncio consumer, which is not thread-safe."""
+
+import asyncio
+import threading
+from collections.abc import Callable
+from typing import ParamSpec, TypeVar
+
+from scalable.client.fork import current_process, require_process
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+class WorkerLoop:
+    """The event loop of a running worker. Create it in that loop."""
+
+    def __init__(self) -> None:
+        self._loop, self._thread_id = asyncio.get_running_loop(), threading.get_ident()
+        self._process = current_process()
+
+    def call(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+        """Run a function in the loop and return its result. Any thread may call this."""
+        if threading.get_ident() == self._thread_id:
+            return function(*args, **kwargs)
+        require_process(self._process, "consumer")
+
+        async def run() -> T:
+            return function(*args, **kwargs)
+
+        return asyncio.run_coroutine_threadsafe(run(), self._loop).result()
