@@ -48,7 +48,7 @@ from scalable.services.subscriptions.cursors import delete_cursors
 from scalable.services.subscriptions.pending import end_evicted_retry_delays
 from scalable.services.subscriptions.reconcile import reconcile_subscriptions
 from scalable.storage.postgres import disk
-from scalable.storage.pulsar import payloads
+from scalable.storage.pulsar import catalog, payloads
 from scalable.storage.registry import get_storage
 from scalable.storage.types import MAX_TRIM_BYTES, SPARE_NOTHING, CursorBacklog, CursorUsage, Spare
 
@@ -547,9 +547,13 @@ def enforce_size(incarnation: int, *, max_rounds: int = MAX_EVICTION_ROUNDS) -> 
     _evict(incarnation, _plan_size, counter="dropped_messages", max_rounds=max_rounds)
 
 
-def trim_acknowledged(incarnation: int, *, target_bytes: int) -> None:
-    """Shrink a topic towards a size, deleting only messages that no subscription needs."""
-    _evict(incarnation, partial(_plan_shrink, target_bytes=target_bytes), counter="dropped_messages")
+def trim_acknowledged(incarnation: int, *, target_bytes: int, on_disk: bool = False) -> None:
+    """Shrink a topic towards a size, deleting only messages that no subscription needs.
+
+    With `on_disk`, the size is that on PostgreSQL's disk, and the history that is in Pulsar stays.
+    """
+    plan = partial(_plan_shrink, target_bytes=target_bytes, on_disk=on_disk)
+    _evict(incarnation, plan, counter="dropped_messages")
 
 
 def _plan_expiry(topic: QuotaRecord) -> Batches:
@@ -575,9 +579,14 @@ def _plan_size(topic: QuotaRecord) -> Batches:
     return {}
 
 
-def _plan_shrink(topic: QuotaRecord, *, target_bytes: int) -> Batches:
-    size_bytes = sum(get_storage().sizes(incarnation=topic.incarnation).values())
-    return _oldest_acknowledged(topic, size_bytes - target_bytes)
+def _plan_shrink(topic: QuotaRecord, *, target_bytes: int, on_disk: bool) -> Batches:
+    size_bytes = _measure_size(topic.incarnation, on_disk=on_disk)
+    return _oldest_acknowledged(topic, size_bytes - target_bytes, on_disk=on_disk)
+
+
+def _measure_size(incarnation: int, *, on_disk: bool) -> int:
+    size_bytes = sum(get_storage().sizes(incarnation=incarnation).values())
+    return size_bytes - catalog.stored_bytes([incarnation]) if on_disk else size_bytes
 
 
 def _oldest_in_backlog(topic: QuotaRecord, positions: Mapping[int, int], size_bytes: int) -> Batches:
@@ -587,7 +596,14 @@ def _oldest_in_backlog(topic: QuotaRecord, positions: Mapping[int, int], size_by
     return _oldest(topic, earlier, spare=read_constraints(topic.incarnation).spare) or batches
 
 
-def _oldest_acknowledged(topic: QuotaRecord, size_bytes: int, *, despite_forever: bool = False) -> Batches:
+def _oldest_acknowledged(
+    topic: QuotaRecord, size_bytes: int, *, despite_forever: bool = False, on_disk: bool = False
+) -> Batches:
+    def select(ends: Mapping[int, int], spare: Spare = SPARE_NOTHING) -> Batches:
+        if on_disk:
+            ends = catalog.find_local_ends(topic.incarnation, ends, max_batches=BATCHES_PER_ROUND)
+        return _oldest(topic, _below(ends), size_bytes, spare)
+
     constraints = read_constraints(topic.incarnation)
     if constraints.retention_seconds < 0 and not despite_forever:
         return {}
@@ -595,13 +611,13 @@ def _oldest_acknowledged(topic: QuotaRecord, size_bytes: int, *, despite_forever
         unretained = replace(constraints, retention_seconds=0)
         segments = subscriptions.read_layout(topic.incarnation).segments
         ends = {segment_id: unretained.trim_point(segment) for segment_id, segment in segments.items()}
-        return _oldest(topic, _below(ends), size_bytes, Spare(holders=constraints.spare.holders))
+        return select(ends, Spare(holders=constraints.spare.holders))
     if topic.unsubscribed_at_ms is None:
-        return _oldest(topic, _below(constraints.expired_offsets), size_bytes, constraints.spare)
+        return select(constraints.expired_offsets, constraints.spare)
     # The topic has no subscriptions. Messages stored before the last one was deleted are no longer needed.
     # Later messages are kept for a future subscriber.
     unneeded = get_storage().offsets_at(incarnation=topic.incarnation, time_ms=topic.unsubscribed_at_ms)
-    return _oldest(topic, _below(unneeded), size_bytes)
+    return select(unneeded)
 
 
 def _below(ends: Mapping[int, int]) -> dict[int, tuple[int, int]]:
@@ -752,7 +768,8 @@ def reclaim_disk_space() -> None:
         return
     payload_tables.reclaim()
     if size_bytes := disk.measure().reclaim_bytes:
-        _trim_topics(get_storage().topic_sizes(), size_bytes)
+        sizes = Counter(get_storage().topic_sizes()) - Counter(catalog.topic_sizes())
+        _trim_topics(dict(sizes.most_common()), size_bytes, on_disk=True)
         payload_tables.reclaim()
 
 
@@ -787,7 +804,7 @@ def _sweep_tenant(tenant: str, limit_bytes: int) -> None:
     _trim_topics(sizes, QuotaUsage("tenant_storage", sum(sizes.values()), limit_bytes).reclaim_bytes)
 
 
-def _trim_topics(sizes: Mapping[int, int], size_bytes: int) -> None:
+def _trim_topics(sizes: Mapping[int, int], size_bytes: int, *, on_disk: bool = False) -> None:
     """Delete about `size_bytes` of acknowledged messages, starting with the largest topics."""
     candidates = [incarnation for incarnation, size in sizes.items() if size]
     # Sample the smaller topics too, because the largest may have nothing acknowledged.
@@ -796,5 +813,5 @@ def _trim_topics(sizes: Mapping[int, int], size_bytes: int) -> None:
         if size_bytes <= 0:
             return
         with suppress(TopicNotFound):
-            trim_acknowledged(incarnation, target_bytes=sizes[incarnation] - size_bytes)
-        size_bytes -= max(0, sizes[incarnation] - sum(get_storage().sizes(incarnation=incarnation).values()))
+            trim_acknowledged(incarnation, target_bytes=sizes[incarnation] - size_bytes, on_disk=on_disk)
+        size_bytes -= max(0, sizes[incarnation] - _measure_size(incarnation, on_disk=on_disk))

@@ -1,7 +1,7 @@
 """Queries for the Pulsar topic of each segment, and for the space that waits to be freed."""
 
 import secrets
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from django.db import connection
@@ -83,7 +83,7 @@ WHERE ctid = ANY (ARRAY(
       AND b.base_offset < l.start_offset FOR UPDATE OF b SKIP LOCKED))
 """
 _STORED_BYTES = """
-SELECT coalesce(sum(
+SELECT l.incarnation, coalesce(sum(
     (SELECT coalesce(b.end_entry_bytes, 0) FROM segment_batch b
      WHERE b.log_id = l.log_id ORDER BY b.base_offset DESC LIMIT 1)
   - (SELECT coalesce(b.end_entry_bytes, 0) - coalesce(b.entry_bytes, 0) FROM segment_batch b
@@ -94,6 +94,19 @@ SELECT coalesce(sum(
     WHERE l.kept_bytes > 0 AND b.log_id = l.log_id AND b.base_offset < l.start_offset)), 0)::bigint
 FROM segment_pulsar_topic JOIN segment_log l USING (log_id)
 WHERE %(incarnations)s::bigint[] IS NULL OR l.incarnation = ANY (%(incarnations)s::bigint[])
+GROUP BY l.incarnation
+"""
+_LOCAL_ENDS = """
+SELECT l.segment_id, least(requested.high, coalesce((
+    SELECT max(b.end_offset) FROM (
+        SELECT b.base_offset + b.count AS end_offset, b.ledger_id,
+               sum(coalesce(-b.entry_bytes, segment_batch_bytes(b))) OVER (ORDER BY b.base_offset) AS balance
+        FROM segment_batch b WHERE b.log_id = l.log_id AND b.base_offset >= l.start_offset
+        ORDER BY b.base_offset LIMIT %(max_batches)s
+    ) AS b WHERE b.ledger_id IS NULL AND b.balance >= 0 AND b.end_offset <= requested.high), l.start_offset))
+FROM unnest(%(segment_ids)s::bigint[], %(ends)s::bigint[]) AS requested (segment_id, high)
+JOIN segment_log l ON l.incarnation = %(incarnation)s AND l.segment_id = requested.segment_id
+JOIN segment_pulsar_topic USING (log_id)
 """
 
 
@@ -196,8 +209,23 @@ def mark_applied(floor: Floor) -> None:
 
 def stored_bytes(incarnations: Sequence[int] | None = None) -> int:
     """Return the size of the retained batches that these topics (default: all) have in Pulsar."""
+    return sum(topic_sizes(incarnations).values())
+
+
+def topic_sizes(incarnations: Sequence[int] | None = None) -> dict[int, int]:
+    """Return `stored_bytes` for each of the topics that use Pulsar."""
     selected = None if incarnations is None else list(incarnations)
-    return int(_query(_STORED_BYTES, incarnations=selected)[0][0])
+    return dict(_query(_STORED_BYTES, incarnations=selected))
+
+
+def find_local_ends(incarnation: int, ends: Mapping[int, int], *, max_batches: int) -> dict[int, int]:
+    """Lower the segments' end offsets until at least half of the bytes before each are in PostgreSQL.
+
+    A log is trimmed from its start. Stopping at the first batch in Pulsar would let one large message
+    protect all the small, inline ones behind it.
+    """
+    values = {"incarnation": incarnation, "segment_ids": list(ends), "ends": list(ends.values())}
+    return {**ends, **dict(_query(_LOCAL_ENDS, max_batches=max_batches, **values))}
 
 
 def release_connection() -> None:

@@ -1,6 +1,7 @@
 """The rules in docs/design/pulsar-storage.md, against a real broker."""
 
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
@@ -9,14 +10,17 @@ from django.db import IntegrityError, transaction
 
 from scalable.domain.errors import PulsarNotConfigured, PulsarUnavailable, SegmentTerminated, StoredBatchLost
 from scalable.domain.names import TopicName
+from scalable.domain.quotas import DiskSpace
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.metadata import topics
 from scalable.metadata.replication.peers import get_installation, replace_identity
 from scalable.pulsar.admin import PulsarAdmin
+from scalable.services.quotas import reclaim_disk_space
 from scalable.services.storage import find_pulsar_problem, sweep_storage
 from scalable.services.subscriptions.backlog import read_backlog
 from scalable.services.subscriptions.lifecycle import create_subscription
 from scalable.services.subscriptions.seek import skip
+from scalable.storage.postgres import disk
 from scalable.storage.postgres.appends import validate_batches
 from scalable.storage.pulsar import catalog, cluster, payloads
 from scalable.storage.pulsar.namespace import StorageNamespace
@@ -320,3 +324,36 @@ def test_new_segment_stores_nothing_inline_during_a_known_outage(key: SegmentKey
         upload(key, 0)
     with pytest.raises(PulsarUnavailable):
         payloads.upload(request(new_store(storage), batch(0, 1)))
+
+
+@pytest.mark.usefixtures("pulsar_storage")
+def test_tight_disk_deletes_only_what_frees_it(settings: Any, tmp_path: Path) -> None:
+    def store_acknowledged(name: str, places: str) -> SegmentKey:
+        """Store one batch for each letter: P in Pulsar, and d on the database's disk."""
+        Rest().call("PUT", f"{NAMESPACE}/{name}")
+        topic = topics.read(TopicName("public", "default", name))
+        create_subscription(name=topic.name, subscription="s", kind=SubscriptionType.STREAM)
+        key = SegmentKey(topic.incarnation, 0)
+        for place in places:
+            commit(upload(key, 0) if place == "P" else request(key, batch(0, 1)))
+        storage.seek(key, subscription="s", position=len(places))
+        return key
+
+    def reclaim(batches: int) -> list[int]:
+        with (
+            patch.object(disk, "is_tight", return_value=True),
+            patch.object(DiskSpace, "reclaim_bytes", batches * len(batch(0, 1))),
+        ):
+            reclaim_disk_space()
+        return [storage.stats(key).start_offset for key in keys]
+
+    keys = [
+        store_acknowledged("remote", "PPPPPPPPPd"),
+        store_acknowledged("moved", "ddPPPP"),
+        store_acknowledged("mixed", "PdddP"),
+        store_acknowledged("local", "dddd"),
+    ]
+    settings.SCALABLE_DATABASE_VOLUME = str(tmp_path)
+    disk.install_extension()
+    assert reclaim(2) == [0, 0, 0, 2]
+    assert reclaim(100) == [0, 2, 4, 4]
