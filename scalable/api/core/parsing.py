@@ -2,18 +2,29 @@
 
 import json
 import re
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from functools import cache
 from typing import Any, TypeVar, get_args
 
 import msgspec
 from django.http import QueryDict
 
+from scalable.api.core.json_limits import (
+    MESSAGES,
+    ORDINARY,
+    JsonLimit,
+    TooManyValues,
+    check_limit,
+    mask_backslashes,
+    strip_message_values,
+)
 from scalable.domain.errors import InvalidParameter, MalformedBody, UnknownField
 from scalable.domain.strict_json import DuplicateKey, reject_duplicate_keys
 
 _UNKNOWN_FIELD = "Object contains unknown field"
 _INTEGER = re.compile(r"-?[0-9]+")
+_LONE_SURROGATE = re.compile(rb"\\ud(?:[89ab]..(?!\\ud[c-f])|[c-f](?<!\\ud[89ab]..\\ud.))", re.IGNORECASE)
 _Query = TypeVar("_Query", bound="Query")
 
 
@@ -25,33 +36,43 @@ class Query(msgspec.Struct, forbid_unknown_fields=True, kw_only=True, rename="ca
     """Base class of query parameter sets."""
 
 
-def read_body(data: bytes, shape: Any) -> Any:
+def read_body(data: bytes, shape: Any, limit: JsonLimit = ORDINARY) -> Any:
     """Decode JSON into `shape`. Raises MalformedBody or UnknownField."""
-    try:
+    with _translate_errors(data, shape):
+        parsed_part = strip_message_values(data) if limit.has_messages else data
+        check_limit(parsed_part, limit)
         body = msgspec.json.decode(data, type=shape)
-        _reject_duplicate_keys(data)
+        _KEY_CHECKER.decode(parsed_part.decode())
+        return body
+
+
+def split_messages(data: bytes, shape: Any) -> Any:
+    """Decode an array into `shape`, a list of `Raw`. This builds no keys, so their limit does not apply."""
+    with _translate_errors(data, shape):
+        check_limit(strip_message_values(data), MESSAGES._replace(keys=MESSAGES.values))
+        return msgspec.json.decode(data, type=shape)
+
+
+@contextmanager
+def _translate_errors(data: bytes, shape: Any) -> Iterator[None]:
+    try:
+        yield
     except msgspec.ValidationError as error:
         _raise_unknown_field(error, shape)
         raise MalformedBody(problem=str(error)) from error
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError, DuplicateKey) as error:
-        raise MalformedBody(problem=_describe_error(data, error)) from error
-    return body
+    except msgspec.DecodeError as error:
+        # msgspec misreports a lone surrogate as truncated input. After the last quote, that is true.
+        if _LONE_SURROGATE.search(mask_backslashes(data), endpos=data.rfind(b'"')):
+            raise MalformedBody(problem="a string contains half of a surrogate pair") from error
+        raise MalformedBody(problem=str(error)) from error
+    except (UnicodeDecodeError, RecursionError, DuplicateKey, TooManyValues) as error:
+        raise MalformedBody(problem=str(error)) from error
 
 
-def _describe_error(data: bytes, error: Exception) -> str:
-    """Describe a decoding error. msgspec misreports a lone surrogate as truncated input."""
-    try:
-        json.dumps(json.loads(data), ensure_ascii=False).encode()
-    except UnicodeEncodeError:
-        return "a string contains half of a surrogate pair"
-    except (ValueError, RecursionError):
-        pass
-    return str(error)
-
-
-def _reject_duplicate_keys(data: bytes) -> None:
-    """Reject duplicate object keys. Numbers are not parsed, because only the keys matter."""
-    json.loads(data, object_pairs_hook=reject_duplicate_keys, parse_int=str, parse_float=str, strict=False)
+# Only the keys matter. A Python function for the numbers also lets other threads run during a long parse.
+_KEY_CHECKER = json.JSONDecoder(
+    object_pairs_hook=reject_duplicate_keys, parse_int=lambda _: 0, parse_float=lambda _: 0, strict=False
+)
 
 
 def read_query(parameters: QueryDict, shape: type[_Query]) -> _Query:

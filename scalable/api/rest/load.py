@@ -3,6 +3,7 @@
 from collections.abc import Iterable
 from typing import Any
 
+from scalable.api.core.json_limits import BULK
 from scalable.api.core.parsing import Body, Query
 from scalable.api.rest.common import MAX_TIME_MS, TOPIC, Identifier, TimeMs, TimeRangeQuery
 from scalable.api.rest.router import Router
@@ -75,6 +76,7 @@ class LoadReportBody(Body):
     Permission.SYSTEM,
     errors=[LeaseLost, MalformedLoadReport],
     from_pipeline=True,
+    body_limit=BULK,
 )
 def report_loads(body: LoadReportBody) -> rest.ReportOutcome:
     """Report segment rates (only material changes are stored)."""
@@ -97,6 +99,7 @@ class RollupReportBody(Body):
     Permission.SYSTEM,
     errors=[LeaseLost, MalformedLoadReport],
     from_pipeline=True,
+    body_limit=BULK,
 )
 def report_load_history(body: RollupReportBody) -> rest.ReportOutcome:
     """Report one-minute load rollups."""

@@ -7,7 +7,8 @@ from typing import Annotated, Literal
 from msgspec import UNSET, Meta, Raw, UnsetType
 from rest_framework.request import Request
 
-from scalable.api.core.parsing import Body, Query, read_body
+from scalable.api.core.json_limits import MAX_MESSAGES, MESSAGE
+from scalable.api.core.parsing import Body, Query, read_body, split_messages
 from scalable.api.rest.common import (
     TOPIC,
     Identifier,
@@ -72,7 +73,7 @@ from scalable.wire.records.header import MAX_UNCOMPRESSED_BYTES
 
 api = Router("Messages")
 
-MESSAGES_PER_REQUEST = Meta(min_length=1, max_length=1_000)
+MESSAGES_PER_REQUEST = Meta(min_length=1, max_length=MAX_MESSAGES)
 
 PublishBody = JsonMessage | Annotated[list[JsonMessage], MESSAGES_PER_REQUEST]
 
@@ -375,12 +376,12 @@ def _publish(
 
 def _parse_messages(body: bytes, encoder: Encoder) -> list[NewMessage]:
     is_array = body.lstrip().startswith(b"[")
-    items = read_body(body, Annotated[list[Raw], MESSAGES_PER_REQUEST]) if is_array else [body]
+    items = split_messages(body, Annotated[list[Raw], MESSAGES_PER_REQUEST]) if is_array else [body]
     messages = []
     for index, item in enumerate(items):
         location = f" (array index {index})" if is_array else ""
         try:
-            messages.append(_encode(read_body(bytes(item), JsonMessage), encoder))
+            messages.append(_encode(read_body(bytes(item), JsonMessage, MESSAGE), encoder))
         except ValueUnencodable as error:
             raise ValueUnencodable(problem=error.problem + location) from error
         except MalformedBody as error:
@@ -419,6 +420,7 @@ class ResendBody(Body):
         StoredBatchLost,
     ],
     audit="topic.publish",
+    body_limit=MESSAGE,
 )
 def resend_message(topic: TopicName, body: ResendBody, subject: Subject) -> rest.Published:
     """Publish a copy of a stored message to the same topic (also needs read)."""

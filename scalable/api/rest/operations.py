@@ -7,6 +7,7 @@ from msgspec import Meta
 from rest_framework.request import Request
 
 from scalable.api.core.authentication import get_subject
+from scalable.api.core.json_limits import BULK
 from scalable.api.core.parsing import Body, Query
 from scalable.api.rest.common import (
     MAX_BIGINT,
@@ -101,6 +102,7 @@ class SplitBody(Body):
     audit="operation.split",
     attached=True,
     headers=CHANGE_HEADERS,
+    body_limit=BULK,
 )
 def split(
     topic: TopicName,
@@ -175,6 +177,7 @@ class MergeBody(Body):
     audit="operation.merge",
     attached=True,
     headers=CHANGE_HEADERS,
+    body_limit=BULK,
 )
 def merge(
     topic: TopicName, query: LayoutChangeQuery, body: MergeBody, request: Request

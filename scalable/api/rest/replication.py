@@ -6,6 +6,7 @@ import msgspec
 from msgspec import Meta
 from rest_framework.request import Request
 
+from scalable.api.core.json_limits import BULK
 from scalable.api.core.parsing import Body, Query
 from scalable.api.rest.common import MAX_BIGINT, SUBSCRIPTION, TOPIC, TopicSelectorQuery, count_stored
 from scalable.api.rest.router import Router
@@ -363,6 +364,7 @@ def disable_subscription_replication(topic: TopicName, subscription: str, subjec
     errors=[TopicNotFound, TopicDeleted, SubscriptionReserved, ReplicationConflict, ReplicationSourceTaken],
     audit="subscription.replication",
     tag="Between peers",
+    body_limit=BULK,
 )
 def exchange_progress(topic: TopicName, body: ProgressRequest, subject: Subject) -> ProgressReport:
     """Exchange the progress of replicated subscriptions with a peer's replicator."""
@@ -375,6 +377,7 @@ def exchange_progress(topic: TopicName, body: ProgressRequest, subject: Subject)
     errors=CHECKPOINT_ERRORS,
     read_only=True,
     tag="Subscriptions",
+    body_limit=BULK,
 )
 def export_checkpoint(topic: TopicName, body: ReaderCheckpointBody) -> PortableCheckpoint:
     """Convert a checkpoint to a form that the topic's peers can import."""
@@ -394,6 +397,7 @@ class ImportCheckpointBody(Body):
     errors=CHECKPOINT_ERRORS,
     read_only=True,
     tag="Subscriptions",
+    body_limit=BULK,
 )
 def import_checkpoint(topic: TopicName, body: ImportCheckpointBody) -> rest.ImportedCheckpoint:
     """Convert an exported checkpoint to a checkpoint of this installation."""

@@ -43,6 +43,7 @@ from rest_framework.response import Response
 
 from scalable.api.core.authentication import get_subject
 from scalable.api.core.endpoint import Endpoint, NoQuery
+from scalable.api.core.json_limits import ORDINARY, JsonLimit
 from scalable.api.core.parsing import Query, read_body
 from scalable.api.core.request import is_utf8
 from scalable.api.rest.common import MAX_BIGINT, NAMESPACE, TOPIC
@@ -116,12 +117,12 @@ def require_json(request: Request) -> None:
         raise UnsupportedMediaType(content_type, f'the content type must be UTF-8 JSON, not "{content_type}"')
 
 
-def _read_body(shape: Any, request: Request, path: _Path, *, required: bool) -> Any:
+def _read_body(shape: Any, request: Request, path: _Path, *, required: bool, limit: JsonLimit) -> Any:
     data = request._request.body
     if not required and not data.strip():
         return None
     require_json(request)
-    return read_body(data, shape)
+    return read_body(data, shape, limit)
 
 
 def _read_topic(request: Request, path: _Path) -> TopicName:
@@ -182,6 +183,8 @@ class Options(TypedDict, total=False):
     url_name: str
     tag: str | None
     """Replaces the router's tag."""
+    body_limit: JsonLimit
+    """Set it if a valid body can exceed `ORDINARY`."""
     raw_body: Any
     """The type of a body that the function parses itself."""
     namespace_too: bool
@@ -242,7 +245,8 @@ def _build_endpoint(
         shapes = _alternatives(hints["body"])
         body = reduce(or_, (shape for shape in shapes if shape is not NoneType))
         body_required = NoneType not in shapes
-        readers["body"] = partial(_read_body, body, required=body_required)
+        limit = options.pop("body_limit", ORDINARY)
+        readers["body"] = partial(_read_body, body, required=body_required, limit=limit)
     takes_query = "query" in hints
 
     def respond(request: Request, path: _Path, query: Query) -> HttpResponseBase:

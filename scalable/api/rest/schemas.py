@@ -4,6 +4,7 @@ from typing import Annotated
 
 from msgspec import Meta
 
+from scalable.api.core.json_limits import BULK
 from scalable.api.core.parsing import Body, Query
 from scalable.api.rest.common import TOPIC, PageQuery
 from scalable.api.rest.router import Router
@@ -106,6 +107,7 @@ class SchemaHistoryBody(Body):
     Permission.PRODUCE,
     errors=[TopicNotFound, SchemaInvalid, SchemaHistoryExists, SchemaLimitExceeded],
     audit="schema.import",
+    body_limit=BULK,
 )
 def import_schema_history(topic: TopicName, body: SchemaHistoryBody) -> None:
     """Give a topic without schemas the history of another, even if its versions are incompatible."""

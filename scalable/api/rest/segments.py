@@ -6,6 +6,7 @@ from typing import Annotated, cast
 
 from msgspec import Meta
 
+from scalable.api.core.json_limits import BULK
 from scalable.api.core.parsing import Body, Query
 from scalable.api.rest.common import MAX_BIGINT, TOPIC, Identifier, SegmentIdText, TimeMs
 from scalable.api.rest.openapi import BINARY_TYPE
@@ -31,7 +32,7 @@ from scalable.domain.errors import (
 )
 from scalable.domain.names import SegmentName, TopicName, validate_part
 from scalable.domain.ranges import Ranges, merge_ranges
-from scalable.domain.subscriptions.checkpoint import MAX_FINISHED_RANGES, Checkpoint
+from scalable.domain.subscriptions.checkpoint import MAX_FINISHED_RANGES, MAX_POSITIONS, Checkpoint
 from scalable.domain.timelines import offset_counters
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.subscriptions import get_incarnation
@@ -78,6 +79,7 @@ class RoutedQuery(Query):
     Permission.SYSTEM,
     errors=[*LOOKUP_ERRORS, SegmentStoreMissing, SubscriptionNotFound],
     audit="segment.create",
+    body_limit=BULK,
 )
 def ensure_segment(segment: SegmentName, query: RoutedQuery, body: SubscriptionNames | None) -> None:
     """Create an active segment's log and cursors if they are missing."""
@@ -211,7 +213,7 @@ class VerifyCheckpointBody(Body):
     """A checkpoint in its JSON form."""
 
     incarnation: Identifier
-    positions: Annotated[dict[SegmentIdText, Identifier], Meta(max_length=100_000)]
+    positions: Annotated[dict[SegmentIdText, Identifier], Meta(max_length=MAX_POSITIONS)]
     timeline: Annotated[int, Meta(ge=1, le=MAX_BIGINT)]
     restored: Identifier = 0
 
@@ -222,6 +224,7 @@ class VerifyCheckpointBody(Body):
     errors=[TopicNotFound, TopicDeleted, DatabaseRolledBack],
     read_only=True,
     tag="Messages",
+    body_limit=BULK,
 )
 def verify_checkpoint(topic: TopicName, body: VerifyCheckpointBody, subject: Subject) -> None:
     """Check that no database restore or failover has lost messages before a checkpoint."""
@@ -298,7 +301,7 @@ class ReaderCheckpointBody(Body):
     """A checkpoint in its JSON form."""
 
     incarnation: Identifier
-    positions: Annotated[dict[SegmentIdText, Identifier], Meta(max_length=100_000)]
+    positions: Annotated[dict[SegmentIdText, Identifier], Meta(max_length=MAX_POSITIONS)]
     timeline: Identifier = 0
     restored: Identifier = 0
 
@@ -313,6 +316,7 @@ class ReaderCheckpointBody(Body):
     errors=[TopicNotFound, TopicDeleted],
     read_only=True,
     tag="Messages",
+    body_limit=BULK,
 )
 def align_checkpoint(topic: TopicName, body: ReaderCheckpointBody) -> rest.Checkpoint:
     """Move a checkpoint back until it includes no message newer than one that it excludes."""
@@ -325,6 +329,7 @@ def align_checkpoint(topic: TopicName, body: ReaderCheckpointBody) -> rest.Check
     errors=[TopicNotFound, TopicDeleted],
     read_only=True,
     tag="Messages",
+    body_limit=BULK,
 )
 def find_oldest_unread(topic: TopicName, body: ReaderCheckpointBody) -> rest.OldestUnread:
     """Get the storage time of the oldest message after a checkpoint."""

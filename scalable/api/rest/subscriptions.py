@@ -11,6 +11,7 @@ import msgspec
 from msgspec import UNSET, Meta, UnsetType
 from rest_framework.request import Request
 
+from scalable.api.core.json_limits import BULK, MESSAGES
 from scalable.api.core.parsing import Body, Query
 from scalable.api.rest.common import (
     MAX_BIGINT,
@@ -66,6 +67,7 @@ from scalable.domain.names import TopicName, validate_part
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.backlog import NO_BLOCKERS
 from scalable.domain.subscriptions.blocked_keys import BlockedKey
+from scalable.domain.subscriptions.checkpoint import MAX_POSITIONS
 from scalable.domain.subscriptions.dead_letters import default_topic
 from scalable.domain.subscriptions.jobs import MAX_INTERVAL_MS, Engine
 from scalable.domain.subscriptions.lag import RangeProgress
@@ -145,7 +147,7 @@ class CreateSubscriptionQuery(Query):
 class StartPositionsBody(Body):
     """The next offset to read, by segment id. Segments without an entry count as unread."""
 
-    positions: Annotated[dict[SegmentIdText, Identifier], Meta(max_length=100_000)]
+    positions: Annotated[dict[SegmentIdText, Identifier], Meta(max_length=MAX_POSITIONS)]
     incarnation: Identifier | UnsetType = UNSET
     timeline: Identifier = 0
 
@@ -162,6 +164,7 @@ class SeekQuery(Query):
     Permission.CONSUME,
     errors=[TopicNotFound, SubscriptionForbidden, SubscriptionTypeMismatch, LimitExceeded, *POSITION_ERRORS],
     audit="subscription.create",
+    body_limit=BULK,
 )
 def create_subscription(
     topic: TopicName,
@@ -484,6 +487,7 @@ def _serialize_unit(unit: Unit) -> rest.AssignmentUnit:
     Permission.CONSUME,
     errors=[*SEEK_ERRORS, *POSITION_ERRORS],
     audit="subscription.seek",
+    body_limit=BULK,
 )
 def seek(
     topic: TopicName, subscription: str, query: SeekQuery, body: StartPositionsBody | None, subject: Subject
@@ -729,6 +733,7 @@ class HoldBody(ReaderCheckpointBody):
     Permission.CONSUME,
     errors=[TopicNotFound, TopicDeleted, SubscriptionForbidden, SubscriptionTypeMismatch, DatabaseRolledBack],
     audit="subscription.create",
+    body_limit=BULK,
 )
 def hold_checkpoint(
     topic: TopicName, subscription: str, body: HoldBody, subject: Subject
@@ -864,6 +869,7 @@ class SelectedRedriveBody(Body):
     Permission.PRODUCE,
     errors=[*REDRIVE_ERRORS, TooManyProperties, SchemaNotFound, ValueUnencodable],
     audit="subscription.redrive",
+    body_limit=MESSAGES,
 )
 def redrive_selected(
     topic: TopicName, subscription: str, query: DeadLetterQuery, body: SelectedRedriveBody, subject: Subject

@@ -5,6 +5,7 @@ from typing import ClassVar
 
 from django.conf import settings
 
+from scalable.api.core.json_limits import BULK
 from scalable.api.sessions.base import Session, SubscriptionSession
 from scalable.api.sessions.controller import ControllerSession
 from scalable.api.sessions.queue.session import QueueSession, default_ack_timeout_ms
@@ -121,6 +122,7 @@ class ControllerSocket(SubscriptionSocket):
     """A consumer's connection to the topic's leader."""
 
     frames = decoder(ControllerClientFrame)
+    frame_limit = BULK
     joins_with_hello = False
     session_class = ControllerSession
 

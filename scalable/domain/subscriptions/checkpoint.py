@@ -13,6 +13,8 @@ from scalable.domain.strict_json import load_shallow_json
 TEXT_VERSION = 1
 MAX_FINISHED_RANGES = 200
 """The most ranges of segment ids that a reader can leave out of its request for positions."""
+MAX_POSITIONS = 250_000
+"""The most segments that the positions of one request may name."""
 
 
 @dataclass(frozen=True, slots=True)

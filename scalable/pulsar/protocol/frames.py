@@ -5,7 +5,9 @@ envelope's field 1 is the command's number, and the field with that number is th
 """
 
 import struct
-from typing import Generic, TypeVar
+from collections.abc import Iterator
+from itertools import accumulate
+from typing import Any, Generic, TypeVar
 
 from google.protobuf.message import DecodeError
 
@@ -26,6 +28,8 @@ MAX_ENTRY_BYTES = MAX_BATCH_BYTES * 7 // 8 + METADATA_BYTES
 under the highest possible SCALABLE_MAX_MESSAGE_BYTES."""
 PADDING_BYTES = 10 * 1024
 """By how much a frame may exceed the entry limit. Pulsar's clients have the same value."""
+MAX_COMMAND_ITEMS = 100_000
+"""The limit for all lists of a command together. A consumer has at most this many entries to acknowledge."""
 
 _FIELDS = {number: kind.__name__ for kind, number in COMMAND_NUMBERS.items()}
 _Envelope = build_class(
@@ -66,4 +70,17 @@ def decode_frame(frame: bytes) -> tuple[Message, bytes]:
         raise FrameInvalid(problem="its command cannot be decoded") from error
     if envelope.type not in _FIELDS:
         raise FrameUnknownType(problem=f"command {envelope.type}")
+    if end > MAX_COMMAND_ITEMS and any(
+        total > MAX_COMMAND_ITEMS for total in accumulate(_list_lengths(envelope))
+    ):
+        raise FrameInvalid(problem=f"the lists of its command have more than {MAX_COMMAND_ITEMS:,} items")
     return getattr(envelope, _FIELDS[envelope.type]), frame[end:]
+
+
+def _list_lengths(message: Any) -> Iterator[int]:
+    for field, value in message.ListFields():
+        if field.is_repeated:
+            yield len(value)
+        if field.message_type is not None:
+            for each in value if field.is_repeated else [value]:
+                yield from _list_lengths(each)

@@ -5,6 +5,7 @@ from typing import Annotated, Literal
 
 import msgspec
 
+from scalable.domain.subscriptions.checkpoint import MAX_POSITIONS
 from scalable.domain.subscriptions.key_ranges import ALL_HASHES, Hashes
 from scalable.domain.subscriptions.pending import SyncRequest, SyncResponse
 from scalable.wire.frames.base import Frame, HashBounds, Number, ServerSent
@@ -17,7 +18,7 @@ class CheckpointBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw
     """The JSON form of `scalable.domain.subscriptions.checkpoint.Checkpoint`."""
 
     incarnation: Number
-    positions: Annotated[Mapping[SegmentIdText, Number], msgspec.Meta(max_length=100_000)]
+    positions: Annotated[Mapping[SegmentIdText, Number], msgspec.Meta(max_length=MAX_POSITIONS)]
     restored: Number = 0
     timeline: Number = 0
 

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from scalable.api.binary.entries import encode_entries, join_entry
 from scalable.api.binary.records import Route, to_batches
-from scalable.domain.errors import BatchInvalid, BatchTooLarge, ScalableError
+from scalable.domain.errors import BatchInvalid, BatchTooLarge, FrameInvalid, ScalableError
 from scalable.pulsar.protocol import commands, frames
 from scalable.pulsar.protocol.commands import Compression
 from scalable.pulsar.protocol.records import split_entry, to_records
@@ -204,3 +204,14 @@ def test_any_entry_is_rejected_or_can_be_delivered(entry: bytes) -> None:
     except ScalableError:
         return
     assert all(split_entry(each) for batch in batches for each in deliver(batch))
+
+
+def test_command_with_too_many_list_items_is_refused() -> None:
+    def decode(count: int) -> object:
+        ids = [commands.MessageId(ledger_id=1, entry_id=1, ack_set=[1] * 999)] * count
+        head = frames.encode_head(commands.Redeliver(consumer_id=1, message_ids=ids))
+        return frames.decode_frame(head[frames.SIZE.size :])[0]
+
+    assert isinstance(decode(100), commands.Redeliver)
+    with pytest.raises(FrameInvalid, match="100,000 items"):
+        decode(101)

@@ -16,6 +16,7 @@ from channels.exceptions import StopConsumer
 from channels.generic.websocket import AsyncWebsocketConsumer
 from django.conf import settings
 
+from scalable.api.core.json_limits import ORDINARY, JsonLimit, TooManyValues, check_limit
 from scalable.api.core.request import check_path, decode_parameters
 from scalable.api.server.websocket import RESET_EXTENSION, WATCH_SENDING_EXTENSION
 from scalable.api.sessions.base import error_frame
@@ -93,6 +94,7 @@ class Socket(Lifetime, AsyncWebsocketConsumer):
 
     permission: ClassVar[Permission] = Permission.LOOKUP
     frames: ClassVar["msgspec.json.Decoder[Frame]"] = decoder(Hello | Close)
+    frame_limit: ClassVar[JsonLimit] = ORDINARY
     joins_with_hello: ClassVar[bool] = True
     """Whether `opened` uses the database, and must therefore wait for its turn."""
 
@@ -243,6 +245,10 @@ class Socket(Lifetime, AsyncWebsocketConsumer):
                 raise HelloMissing(limit_seconds=settings.SCALABLE_SOCKET_HELLO_SECONDS)
             await self.data_received(data or b"")
             return
+        try:
+            check_limit(text.encode(), ORDINARY if self.hello is None else self.frame_limit)
+        except TooManyValues as error:
+            raise FrameInvalid(problem=str(error)) from error
         frame = decode(self.frames, text)
         if isinstance(frame, Close):
             await self.close_requested(frame)

@@ -113,6 +113,10 @@ async def test_invalid_frame_after_hello_closes(live_node: LiveNode, topic: Topi
     cases += [
         (PRODUCE, encode(Register()), "frame_unknown_type", 4400),
         (PRODUCE, b"", "frame_invalid", 4400),
+        # A frame with too many values is refused before its type is read.
+        (CONSUME, '{"type": "snapshot", "more": [%s0]}' % ("0," * 250_000), "frame_invalid", 4400),
+        (CONTROL, '{"type": "snapshot", "more": [%s0]}' % ("0," * 250_000), "frame_unknown_type", 4400),
+        (CONTROL, '{"type": "snapshot", "more": [%s0]}' % ("0," * 1_250_000), "frame_invalid", 4400),
         (PRODUCE, b"\x07" + bytes(40), "frame_unknown_type", 4400),
         (PRODUCE, b"\x01\xf0" + bytes(40), "frame_invalid", 4400),
         (PRODUCE, b"\x01\x02" + bytes(40), "frame_invalid", 4400),
