@@ -166,7 +166,7 @@ class Skipped:
 
 @dataclass(frozen=True, slots=True)
 class Resumption:
-    """The positions to resume from, the fully read segments and the data that was skipped."""
+    """The positions to resume from, the segments of `find_drained` and the data that was skipped."""
 
     positions: Mapping[int, int]
     ended: frozenset[int]
@@ -200,10 +200,18 @@ def resume(
         if position < extent.start_offset and segment_id not in covered:
             skipped.append(Skipped(segment_id, (segment_id,)))
         positions[segment_id] = max(position, extent.start_offset)
-    ended = {
-        key for key, extent in extents.items() if extent.terminated and positions[key] >= extent.end_offset
-    }
-    return Resumption(positions, frozenset(ended), tuple(skipped))
+    ended = find_drained(replace(checkpoint, positions=positions), extents)
+    return Resumption(positions, ended, tuple(skipped))
+
+
+def find_drained(start: Checkpoint, extents: Mapping[int, SegmentExtent]) -> frozenset[int]:
+    """Return the segments that a group can pass without an owner, if it starts at these positions.
+
+    Members have entries only for the segments that they have owned, and an entry says that all ancestors
+    were read. So exactly the ancestors of the readable segments need none. A finished parent of a merge that
+    waits for its other parent still gets an owner, or a restore of the next checkpoint would repeat it.
+    """
+    return frozenset(parent_id for key in start.readable(extents) for parent_id in extents[key].parent_ids)
 
 
 def _find_skipped_segments(

@@ -5,7 +5,7 @@ counts as drained when its owner reports reaching the end.
 """
 
 from collections.abc import Callable, Collection, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import NamedTuple
 
 from django.db import transaction
@@ -26,13 +26,11 @@ from scalable.domain.subscriptions.checkpoint import (
     Checkpoint,
     PrunedExtent,
     Resumption,
-    SegmentExtent,
     Skipped,
     resume,
 )
 from scalable.domain.subscriptions.jobs import Engine
 from scalable.domain.subscriptions.key_ranges import KeyRange
-from scalable.domain.topics import Layout
 from scalable.metadata import subscriptions, topics
 from scalable.metadata.stats_schedule import schedule_measurement_on_commit
 from scalable.metadata.subscriptions import SubscriptionRecord
@@ -49,6 +47,7 @@ from scalable.services.subscriptions.cursors import (
     Cursor,
     Move,
     move_cursors,
+    read_segment_extents,
     validate_position,
 )
 from scalable.services.subscriptions.lifecycle import verify_session
@@ -277,12 +276,8 @@ def _resume(checkpoint: Checkpoint) -> Resumption:
     """Resolve a checkpoint in all segments."""
     incarnation = checkpoint.incarnation
     layout = subscriptions.read_layout(incarnation)
-    extents, pruned = _extents(incarnation, layout), subscriptions.pruned_extents(incarnation)
-    resumption = resume(checkpoint, extents, pruned, next_segment_id=layout.next_segment_id)
-    # An entry in a checkpoint says that all ancestors were read, even those that share no key with it. An
-    # empty segment must therefore keep its children waiting for its own ancestors.
-    readable = replace(checkpoint, positions=resumption.positions).readable(extents)
-    return replace(resumption, ended=resumption.ended.intersection(readable))
+    extents, pruned = read_segment_extents(incarnation, layout), subscriptions.pruned_extents(incarnation)
+    return resume(checkpoint, extents, pruned, next_segment_id=layout.next_segment_id)
 
 
 class _Comparison(NamedTuple):
@@ -318,7 +313,9 @@ def _compare(
     successors = {key for each in pruned.values() for key in each.child_ids if key in floors}
     layout = subscriptions.read_layout(incarnation, examined | successors)
     part = Checkpoint(incarnation, gone | {key: entries[key] for key in layout.segments if key in entries})
-    resumption = resume(part, _extents(incarnation, layout), pruned, next_segment_id=layout.next_segment_id)
+    resumption = resume(
+        part, read_segment_extents(incarnation, layout), pruned, next_segment_id=layout.next_segment_id
+    )
     targets = {key: at for key, at in resumption.positions.items() if key in examined and at != floors[key]}
     # A segment missing from this checkpoint belongs to another member, so it was not skipped.
     skipped = tuple(each for each in resumption.skipped if each.segment_id in entries)
@@ -360,19 +357,6 @@ def _require_owner(owned: Ownership, *, consumer: str, segment_id: int, generati
         )
     if owned.owner != consumer or generation != owned.generation:
         raise SegmentNotOwned(consumer=consumer, segment_id=segment_id)
-
-
-def _extents(incarnation: int, layout: Layout) -> dict[int, SegmentExtent]:
-    stores = get_storage().segment_stats(incarnation=incarnation, segment_ids=layout.segments)
-    return {
-        key: SegmentExtent(
-            stats.start_offset,
-            stats.stable_offset,
-            stats.terminated and not stats.is_pinned,
-            layout.get(key).parent_ids,
-        )
-        for key, stats in stores.items()
-    }
 
 
 def _moves(group: SubscriptionRecord, positions: Mapping[int, int]) -> dict[Cursor, Move]:

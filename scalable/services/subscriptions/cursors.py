@@ -11,7 +11,7 @@ from scalable.domain.errors import (
     TopicDeleted,
 )
 from scalable.domain.names import TopicName
-from scalable.domain.subscriptions.checkpoint import Checkpoint
+from scalable.domain.subscriptions.checkpoint import Checkpoint, SegmentExtent
 from scalable.domain.subscriptions.key_ranges import ALL_HASHES, Hashes
 from scalable.domain.topics import Layout
 from scalable.metadata import topics
@@ -150,6 +150,19 @@ def read_extents(topic: TopicRecord, *, kept: bool) -> dict[int, Extent]:
         key: Extent(stores[key].first_offset if kept else stores[key].start_offset, stores[key].stable_offset)
         for key in sorted(topic.layout.segments)
         if key in stores  # The segment may have been deleted concurrently.
+    }
+
+
+def read_segment_extents(incarnation: int, layout: Layout) -> dict[int, SegmentExtent]:
+    stores = get_storage().segment_stats(incarnation=incarnation, segment_ids=layout.segments)
+    return {
+        key: SegmentExtent(
+            stats.start_offset,
+            stats.stable_offset,
+            stats.terminated and not stats.is_pinned,
+            layout.get(key).parent_ids,
+        )
+        for key, stats in stores.items()
     }
 
 

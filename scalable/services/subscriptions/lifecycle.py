@@ -28,6 +28,7 @@ from scalable.domain.names import TopicName, validate_part
 from scalable.domain.ranges import Ranges, intersect_ranges, merge_ranges
 from scalable.domain.replication import Pairing, reject_reserved
 from scalable.domain.subscriptions.assignment import Owned, Ownership, SubscriptionType, find_owned_parts
+from scalable.domain.subscriptions.checkpoint import Checkpoint, find_drained
 from scalable.domain.subscriptions.key_ranges import KeyRange, find_overlapping
 from scalable.metadata import presence, subscriptions, topics
 from scalable.metadata.replication import progress
@@ -41,9 +42,11 @@ from scalable.services.subscriptions.cursors import (
     create_cursors,
     delete_cursors,
     read_extents,
+    read_segment_extents,
     resolve_start,
     validate_position,
 )
+from scalable.services.subscriptions.reconcile import reconcile_after_seek
 from scalable.storage.registry import get_storage
 from scalable.storage.types import CursorState, SegmentKey
 from scalable.wire.replication import MAX_REPLICATED_SUBSCRIPTIONS
@@ -439,6 +442,11 @@ def _create(
         create_cursors(found, topic.layout, positions)
         if any(position > extents[key].start_offset for key, position in positions.items()):
             progress.write_pairing(found.subscription_id, Pairing(exclusive=True))
+        if kind is SubscriptionType.CHECKPOINT and start != "earliest":
+            # Otherwise its members would have to report the end of each earlier segment, one after another.
+            stores = read_segment_extents(topic.incarnation, topic.layout)
+            drained = find_drained(Checkpoint(topic.incarnation, positions), stores)
+            reconcile_after_seek(found, segment_ids=(), ended=drained)
         if limited:
             limits.check_subscription(topic.name)
         audit.record(

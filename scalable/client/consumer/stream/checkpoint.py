@@ -53,6 +53,9 @@ from scalable.wire.frames import (
     SegmentEnded,
 )
 
+MAX_PRUNED_ENTRIES = 1_000
+"""Checkpoints keep this many pruned segments. Until a descendant has an entry, only theirs shows no loss."""
+
 
 class CheckpointSegment(OwnedRange):
     """A segment read without acknowledgements. Its end is reported once the application has passed it."""
@@ -152,6 +155,8 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
         self.skipped: list[Skipped] = []
         self._initial_registration = registration(self._initial_position, kind="CHECKPOINT")
         self._finished: dict[int, int] = {}
+        self._pruned: dict[int, None] = {}
+        """The ids in `_finished` that commits have shown to be pruned, in that order."""
         self._requests: dict[int, asyncio.Future[Committed]] = {}
         self._pending_frames: dict[int, Commit | Restore] = {}
         self._outgoing: list[Commit | Restore] = []
@@ -191,7 +196,15 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
         """
         frame = Commit(checkpoint=checkpoint_body(checkpoint), request_id=next(self._request_ids))
         async with time_limit(timeout_seconds):
-            return parse_checkpoint_body((await self._request(frame)).checkpoint)
+            committed = parse_checkpoint_body((await self._request(frame)).checkpoint)
+        self._forget_pruned(checkpoint.positions.keys() - committed.positions.keys())
+        return committed
+
+    def _forget_pruned(self, segment_ids: set[int]) -> None:
+        self._pruned |= dict.fromkeys(sorted(segment_ids & self._finished.keys()))
+        for segment_id in list(self._pruned)[:-MAX_PRUNED_ENTRIES]:
+            del self._pruned[segment_id]
+            self._finished.pop(segment_id, None)
 
     async def restore(
         self, checkpoint: Checkpoint, timeout_seconds: float = DEFAULT_TIMEOUT_SECONDS

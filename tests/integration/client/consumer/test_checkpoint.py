@@ -54,6 +54,26 @@ async def test_checkpoint_survives_split(
         assert sorted(await values(consumer, 28)) == list(range(12, 40))
 
 
+async def test_checkpoint_forgets_segments_that_were_pruned_long_ago(
+    live_node: LiveNode, admin: Admin, topic: str, worker: ManagedProcess, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("scalable.client.consumer.stream.checkpoint.MAX_PRUNED_ENTRIES", 1)
+    async with member(live_node, topic, "a") as consumer:
+        for segment_id in 0, 1:
+            await fill(live_node, topic, 0, 40)
+            await asyncio.to_thread(admin.split, topic, segment_id)
+        await fill(live_node, topic, 0, 40)
+        await values(consumer, 120)
+        for segment_id, hashes in enumerate([FULL_RANGE, FULL_RANGE.midpoint_split()[0]]):
+            pruned = SegmentName(TopicName.parse(topic), hashes, segment_id)
+            with Admin(live_node.url, live_node.system_token) as system:
+                await asyncio.to_thread(system.delete_segment, pruned, force=True)
+        await consumer.commit(consumer.checkpoint())
+        assert consumer.checkpoint().positions.keys() == {1, 2, 3, 4}
+        await consumer.restore(consumer.checkpoint())
+        assert not consumer.skipped
+
+
 async def test_restore_discards_prefetched_messages(live_node: LiveNode, topic: str) -> None:
     await fill(live_node, topic, 0, 300)
     async with member(live_node, topic, "a") as consumer:

@@ -28,6 +28,7 @@ from scalable.services.stats import subscriptions as subscription_stats
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.topics.lifecycle import TopicRecord, delete_topic
 from scalable.storage.registry import get_storage
+from tests.support.growth import make_old_topic
 from tests.support.services.aged_topics import split
 from tests.support.services.consumer_group import Group, elect_leader
 from tests.support.topology import append, drive, make_topic, request
@@ -347,4 +348,13 @@ def test_restore_assigns_no_segment_whose_entry_would_skip_an_ancestor() -> None
     drive(request(OperationKind.MERGE, group.topic))
     split(group.topic, 2)  # The upper child shares no key with segment 0.
     group.restore()
-    assert group.owners() == {0: "a"}
+    assert group.owners() == {0: "a", 1: "a"}  # The finished parent of the merge needs an entry too.
+
+
+def test_group_at_the_end_starts_with_the_active_segments() -> None:
+    group = CheckpointGroup(make_old_topic(segments=50).topic)
+    subscriptions.create_subscription(
+        name=group.topic.name, subscription="s", kind=SubscriptionType.CHECKPOINT, start="latest"
+    )
+    group.join("a")
+    assert group.owners().keys() == {each.segment_id for each in group.topic.layout.active}
