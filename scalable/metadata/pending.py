@@ -190,6 +190,11 @@ def release_keys(subscription_id: int, holders: Collection[str], *, vanished: bo
     prepared.execute(_RELEASE, [vanished, subscription_id, list(holders)], prepare=False)
 
 
+def has_keys(subscription_id: int) -> bool:
+    statement = f"SELECT min(key_id) IS NOT NULL FROM {_KEYS}"
+    return bool(prepared.execute(statement, {"id": subscription_id}, prepare=False)[0][0])
+
+
 def delete_keys(subscription_id: int) -> bool:
     """Delete all keys, except those whose handlers may still run. Return whether there were any."""
     statement = f"DELETE FROM {_KEYS} AND ({_IS_STUCK}) IS NOT TRUE"

@@ -9,11 +9,11 @@ from datetime import timedelta
 from typing import Any, NamedTuple
 
 from django.db import connection
-from django.db.models import Exists, F, OuterRef
+from django.db.models import F
 from django.db.models.functions import Greatest, Now
 
 from scalable.domain.errors import SubscriptionNotFound, SubscriptionTypeMismatch, TopicNotFound
-from scalable.domain.keyspace import MAX_HASH, HashRange
+from scalable.domain.keyspace import HashRange
 from scalable.domain.names import TopicName
 from scalable.domain.ranges import Ranges
 from scalable.domain.replication import is_reserved
@@ -57,18 +57,23 @@ SELECT id, topic_id, name, type, assignment_generation, created_at, exclusive, h
        restored_generation, multi_topic, replicated, missed_messages, skipped_messages, has_deferred, roles
   FROM scalable_subscription
 """
-_OWNERSHIPS = """
-SELECT subscription_id, segment_id, hash_start, hash_end, drained, owner, next_owner, generation, skipped
-  FROM scalable_assignment WHERE subscription_id = ANY(%s::bigint[])
+_RANGE_COLUMNS = (
+    "subscription_id, segment_id, hash_start, hash_end, drained, owner, next_owner, generation, skipped"
+)
+_OWNERSHIPS = f"SELECT {_RANGE_COLUMNS} FROM scalable_assignment WHERE subscription_id = ANY(%s::bigint[])"
+_RANGES = f"SELECT {_RANGE_COLUMNS} FROM scalable_find_assignments"
+_SEGMENT_OWNERSHIPS = f"{_RANGES}(%s, %s::bigint[])"
+# The ids are text, because grouped lookups cannot tell the type of an empty list.
+_CURRENT_OWNERSHIPS = f"{_RANGES}(%(id)s, scalable_owned_segments(%(id)s) || %(ids)s::text::bigint[])"
+_TO_BALANCE = f"""
+SELECT id, ids, {prepared.as_columns(f"{_RANGES}(id, ids)")} FROM scalable_subscription,
+       scalable_add_descendants(topic_id, scalable_owned_segments(id), %s) AS near,
+       array_cat(near.segment_ids, scalable_divisions(id)) AS ids
+ WHERE id = ANY(%s::bigint[])
 """
-_SEGMENT_OWNERSHIPS = f"{_OWNERSHIPS} AND segment_id = ANY(%s::bigint[])"
-_NEEDS_BALANCING = f"""
-id = ANY(%s::bigint[]) AND type = 'STREAM' AND (id = ANY(%s::bigint[]) AND NOT exclusive OR EXISTS (
-    SELECT FROM scalable_assignment WHERE subscription_id = id AND hash_end < {MAX_HASH}))
-"""
-_CONSUMERS = """
-SELECT subscription_id, name, NOT is_disconnected FROM scalable_consumerregistration
- WHERE subscription_id = ANY(%s::bigint[]) ORDER BY created_at, name
+_NEEDS_BALANCING = """
+id = ANY(%s::bigint[]) AND type = 'STREAM'
+AND (id = ANY(%s::bigint[]) AND NOT exclusive OR scalable_divisions(id) <> '{}')
 """
 _SESSION_IDS = """
 SELECT name, session_id FROM scalable_consumerregistration
@@ -489,7 +494,7 @@ def ownerships(subscription_id: int, segment_ids: Collection[int] | None = None)
     """Return the stored key ranges of all segments, or of some."""
     if segment_ids is None:
         return ownerships_by_subscription([subscription_id])[subscription_id]
-    return _to_ownerships(prepared.execute(_SEGMENT_OWNERSHIPS, [[subscription_id], list(segment_ids)]))
+    return _to_ownerships(prepared.execute(_SEGMENT_OWNERSHIPS, [subscription_id, list(segment_ids)]))
 
 
 def ownerships_with_session(
@@ -497,7 +502,7 @@ def ownerships_with_session(
 ) -> tuple[Ownerships, str | None]:
     """Return the key ranges of some segments and a consumer's session id, from one snapshot."""
     rows, sessions = lookups.look_up_together(
-        (_SEGMENT_OWNERSHIPS, [[subscription_id], list(segment_ids)]),
+        (_SEGMENT_OWNERSHIPS, [subscription_id, list(segment_ids)]),
         (_SESSION_IDS, [subscription_id, [consumer]]),
     )
     return _to_ownerships(rows), next((session_id for _, session_id in sessions), None)
@@ -508,21 +513,27 @@ def ownerships_by_subscription(subscription_ids: Collection[int]) -> dict[int, O
     return {key: _to_ownerships(each) for key, each in rows.items()}
 
 
-def read_to_assign(
-    incarnation: int, subscription_ids: list[int]
-) -> tuple[Layout, dict[int, Ownerships], dict[int, dict[str, bool]]]:
-    """Return a topic's layout, and the key ranges and consumers by subscription id. Raises TopicNotFound."""
-    layout, owned, members = lookups.look_up_together(
-        (_LAYOUT, [incarnation]), (_OWNERSHIPS, [subscription_ids]), (_CONSUMERS, [subscription_ids])
-    )
-    return (
-        _to_layout(incarnation, layout),
-        {key: _to_ownerships(rows) for key, rows in _by_subscription(subscription_ids, owned).items()},
-        {
-            key: {name: is_connected for _, name, is_connected in rows}
-            for key, rows in _by_subscription(subscription_ids, members).items()
-        },
-    )
+def current_ownerships(subscription_id: int, segment_ids: Collection[int] = ()) -> Ownerships:
+    """Return the key ranges of the segments that have any owner, and of these other segments."""
+    values = {"id": subscription_id, "ids": prepared.to_array_literal(segment_ids)}
+    return _to_ownerships(lookups.look_up(_CURRENT_OWNERSHIPS, values))
+
+
+def list_divided_segments(subscription_id: int) -> list[int]:
+    [(segment_ids,)] = prepared.execute("SELECT scalable_divisions(%s)", [subscription_id])
+    return sorted(set(segment_ids))
+
+
+def read_to_balance(
+    subscription_ids: Collection[int], *, generations: int
+) -> dict[int, tuple[set[int], Ownerships]]:
+    """Return segment ids and their key ranges, by subscription id.
+
+    These are the divided segments, the owned ones, and some `generations` of the latter's descendants.
+    """
+    rows = prepared.execute(_TO_BALANCE, [generations, list(subscription_ids)])
+    found = {key: (set(segment_ids), _to_ownerships(ranges)) for key, segment_ids, ranges in rows}
+    return {key: found.get(key) or (set(), _to_ownerships([])) for key in subscription_ids}
 
 
 def _by_subscription(keys: Collection[int], rows: list[prepared.Row]) -> dict[int, list[prepared.Row]]:
@@ -599,10 +610,12 @@ def mark_delivered(subscription_id: int, segment_id: int, *, generation: int, re
     return last
 
 
-def list_delivered(subscription_id: int) -> set[tuple[int, int]]:
+def list_delivered(subscription_id: int, segment_ids: Collection[int]) -> set[tuple[int, int]]:
     """Return the segment ids and generations that were last passed to `mark_delivered`."""
-    rows = Assignment.objects.filter(subscription_id=subscription_id, delivered_generation__gte=0)
-    return set(rows.values_list("segment_id", "delivered_generation"))
+    statement = "SELECT segment_id, delivered_generation FROM scalable_find_assignments(%s, %s::bigint[])"
+    return set(
+        prepared.execute(f"{statement} WHERE delivered_generation >= 0", [subscription_id, list(segment_ids)])
+    )
 
 
 def mark_transactional(subscription_id: int, segment_id: int) -> None:
@@ -620,21 +633,6 @@ def write_reset(subscription_id: int, consumer: str, wait: timedelta | None) -> 
     """Plan a reset no sooner than after `wait`, or cancel it."""
     rows = ConsumerRegistration.objects.filter(subscription_id=subscription_id, name=consumer)
     rows.update(reset_at=None if wait is None else Greatest("reset_at", Now() + wait))
-
-
-def with_undrained_segments(*, above: int, limit: int) -> list[int]:
-    """Return the sorted ids of STREAM subscriptions that have consumers and an undrained sealed segment."""
-    ranges = Assignment.objects.filter(
-        subscription_id=OuterRef(OuterRef("pk")), segment_id=OuterRef("segment_id")
-    )
-    sealed = Segment.objects.filter(topic_id=OuterRef("topic_id"), state=SegmentState.SEALED)
-    rows = Subscription.objects.filter(
-        Exists(sealed.filter(~Exists(ranges) | Exists(ranges.filter(drained=False)))),
-        Exists(ConsumerRegistration.objects.filter(subscription_id=OuterRef("pk"))),
-        type=SubscriptionType.STREAM,
-        pk__gt=above,
-    )
-    return list(rows.order_by("pk").values_list("pk", flat=True)[:limit])
 
 
 def list_owned_segments(incarnation: int) -> frozenset[int]:
@@ -676,6 +674,119 @@ def _to_records(rows: list[prepared.Row]) -> list[SubscriptionRecord]:
 
 
 OF_TOPIC = prepared.Query(f"{_SUBSCRIPTIONS} WHERE topic_id = %(incarnation)s ORDER BY name", _to_records)
+
+
+# Windows
+#
+# See docs/design/segment-dag.md.
+
+_MEMBERS = """
+SELECT name, NOT is_disconnected FROM scalable_consumerregistration
+ WHERE subscription_id = windows.id ORDER BY created_at, name
+"""
+_WINDOW_ROWS = f"""
+SELECT id, ids, walls, assigned_epoch, cardinality(scalable_divisions(id)),
+       {prepared.as_columns(f"{_RANGES}(id, ids)", _MEMBERS)}
+  FROM windows
+"""
+# The owners that an earlier version has chosen are checked once, because a migration may have undone drains.
+_WINDOWS = f"""
+WITH windows AS MATERIALIZED (
+    SELECT s.id, s.assigned_epoch, ids, walls FROM scalable_subscription s, LATERAL (
+        SELECT %(everything)s OR assigned_epoch < 0 AND scalable_owned_segments(id) <> '{{}}' AS is_whole
+    ) AS scope, LATERAL (
+        SELECT array_agg(id) AS ids, array_agg(id) FILTER (WHERE is_wall) AS walls FROM (
+            SELECT * FROM scalable_window(s, %(named)s::bigint[]) WHERE NOT is_whole UNION ALL
+            SELECT segment_id, false FROM scalable_segment WHERE is_whole AND topic_id = s.topic_id
+        ) AS segments) AS found
+     WHERE s.id = ANY(%(ids)s::bigint[])
+)
+SELECT epoch, next_segment_id, ({SEGMENTS_AS_JSON} FROM scalable_find_segments(topic.id, ARRAY(
+           SELECT DISTINCT unnest(parent_ids || segment_id)
+             FROM scalable_find_segments(topic.id, ARRAY(SELECT DISTINCT unnest(ids) FROM windows), false)
+       ), false)), {prepared.as_columns(_WINDOW_ROWS)}
+  FROM scalable_topic AS topic WHERE id = %(incarnation)s
+"""
+_ADD_NEW_SEGMENTS = """
+WITH added AS (
+    INSERT INTO scalable_assignment (subscription_id, segment_id, hash_start, generation, drained)
+    SELECT id, unnest(scalable_new_segments(s)), 0, generation, false
+      FROM unnest(%(ids)s::bigint[], %(generations)s::bigint[]) AS initial (id, generation)
+      JOIN scalable_subscription s USING (id)
+)
+UPDATE scalable_subscription SET assigned_epoch = (SELECT epoch FROM scalable_topic WHERE id = topic_id)
+ WHERE id = ANY(%(ids)s::bigint[])
+"""
+_UNDRAINED = """
+SELECT id FROM scalable_subscription s
+ WHERE id > %s AND type = 'STREAM'
+   AND EXISTS (SELECT FROM scalable_consumerregistration WHERE subscription_id = s.id)
+   AND (assigned_epoch < (SELECT epoch FROM scalable_topic WHERE id = s.topic_id) OR EXISTS (
+       SELECT FROM scalable_assignment a WHERE subscription_id = s.id AND NOT drained AND 'SEALED' = (
+           SELECT state FROM scalable_segment WHERE topic_id = s.topic_id AND segment_id = a.segment_id)))
+ ORDER BY id LIMIT %s
+"""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Window:
+    """The segments whose assignment can change now, with their stored key ranges.
+
+    Attributes:
+        layout: A partial layout that has at least these segments and their parents.
+        walls: The segments whose children were left out, and which therefore must not drain.
+        consumers: Whether each is connected, in the order in which they joined.
+        other_divisions: How many more key ranges than segments there are outside the window.
+        has_new_segments: Whether `add_new_segments` has work to do.
+    """
+
+    layout: Layout
+    segment_ids: frozenset[int]
+    stored: Ownerships
+    consumers: Mapping[str, bool]
+    walls: frozenset[int] = frozenset()
+    other_divisions: int = 0
+    has_new_segments: bool = False
+
+
+def read_windows(
+    incarnation: int, subscription_ids: list[int], *, named: Collection[int] = (), everything: bool = False
+) -> dict[int, Window]:
+    """Return the windows of locked subscriptions by id, from one snapshot. Raises TopicNotFound.
+
+    A `named` sealed segment is no wall, and is included even if it is drained. `everything` widens the
+    windows to all retained segments.
+    """
+    values = {
+        "incarnation": incarnation,
+        "ids": subscription_ids,
+        "named": list(named),
+        "everything": everything,
+    }
+    found = prepared.execute(_WINDOWS, values)
+    layout, windows = _to_layout(incarnation, [row[:-1] for row in found]), {}
+    for key, segment_ids, walls, assigned_epoch, divisions, ranges, members in found[0][-1]:
+        stored = _to_ownerships(ranges)
+        windows[key] = Window(
+            layout=layout,
+            segment_ids=frozenset(segment_ids),
+            stored=stored,
+            consumers=dict(members),
+            walls=frozenset(walls or ()),
+            other_divisions=divisions - sum(each.hashes[0] > 0 for each in stored.owned),
+            has_new_segments=assigned_epoch < layout.epoch,
+        )
+    return windows
+
+
+def add_new_segments(generations: Mapping[int, int]) -> None:
+    """Store a range for each segment without one, given the first generation of each locked subscription."""
+    prepared.execute(_ADD_NEW_SEGMENTS, {"ids": list(generations), "generations": list(generations.values())})
+
+
+def with_undrained_segments(*, above: int, limit: int) -> list[int]:
+    """Return the sorted ids of STREAM subscriptions with consumers that may have a segment to drain."""
+    return [key for (key,) in prepared.execute(_UNDRAINED, [above, limit], prepare=False)]
 
 
 # Idle subscriptions
@@ -722,10 +833,9 @@ SELECT coalesce(lease.term, 0), lease.node_id, topic.id, topic.epoch,
               segment.hash_start, segment.hash_end, segment.state, unit.skipped,
               (SELECT end_offset FROM scalable_segmentsuspects
                 WHERE subscription_id = subscription.id AND segment_id = unit.segment_id)
-         FROM scalable_assignment AS unit
-         JOIN scalable_segment AS segment
-           ON segment.topic_id = subscription.topic_id AND segment.segment_id = unit.segment_id
-        WHERE unit.subscription_id = subscription.id AND unit.owner IS NOT NULL
+         FROM scalable_find_assignments(subscription.id, scalable_owned_segments(subscription.id)) AS unit,
+              scalable_find_segments(topic.id, ARRAY[unit.segment_id], false) AS segment
+        WHERE unit.owner IS NOT NULL
   ) AS owned (segment_id, first_hash) ON true
  WHERE subscription.id = %(id)s
  ORDER BY owned.segment_id, owned.first_hash
@@ -877,10 +987,12 @@ CONSUMERS = prepared.Query(f"SELECT {prepared.as_columns(_OWNERS, _REGISTRATIONS
 # Checkpoint groups
 
 
-def checkpoint_positions(subscription_id: int) -> dict[int, int]:
+def checkpoint_positions(subscription_id: int, segment_ids: Collection[int]) -> dict[int, int]:
     """Return the offset at which each segment's last owner stopped, where one was recorded."""
-    rows = Assignment.objects.filter(subscription_id=subscription_id, position__isnull=False)
-    return {segment_id: position or 0 for segment_id, position in rows.values_list("segment_id", "position")}
+    statement = "SELECT segment_id, position FROM scalable_find_assignments(%s, %s::bigint[])"
+    return dict(
+        prepared.execute(f"{statement} WHERE position IS NOT NULL", [subscription_id, list(segment_ids)])
+    )
 
 
 DRAINED_SEGMENTS = prepared.Query(
@@ -947,6 +1059,7 @@ SELECT topic.namespace_id, subscription.name, subscription.id, subscription.assi
   JOIN scalable_consumerregistration AS member ON member.subscription_id = subscription.id
   LEFT JOIN scalable_assignment AS unit
     ON unit.subscription_id = subscription.id AND coalesce(unit.next_owner, unit.owner) = member.name
+   AND (unit.owner IS NOT NULL OR unit.next_owner IS NOT NULL)  -- The condition of an index.
  WHERE subscription.multi_topic AND NOT member.is_disconnected
    AND NOT EXISTS (SELECT FROM scalable_assignment WHERE subscription_id = subscription.id AND hash_start > 0)
  GROUP BY topic.namespace_id, subscription.id, member.name

@@ -38,6 +38,7 @@ class Subscription(models.Model):
     holds_pruning = models.BooleanField(default=True)
     restored_generation = models.BigIntegerField(default=0)
     assignment_generation = models.BigIntegerField(default=0)
+    assigned_epoch = models.BigIntegerField(db_default=-1)
     missed_messages = models.PositiveBigIntegerField(db_default=0)
     skipped_messages = models.PositiveBigIntegerField(db_default=0)
     remote_consumers = models.PositiveIntegerField(db_default=0, default=0)
@@ -95,13 +96,16 @@ class ConsumerRegistration(models.Model):
 class Assignment(models.Model):
     """The consumer that owns a key range. A segment without rows is one range that was never assigned.
 
+    Only a segment that was created after the subscription's `assigned_epoch` can be without rows.
     `next_owner` is empty before a rejoin. `position` is the offset at which the last owner
     in a CHECKPOINT group stopped. `delivered_generation`, `delivered_to` and `is_transactional` let a V5
     stream consumer recognize a repeated delivery. See docs/design/pulsar-consumers.md.
     """
 
     pk = models.CompositePrimaryKey("subscription_id", "segment_id", "hash_start")
-    subscription = models.ForeignKey(Subscription, on_delete=models.CASCADE, related_name="assignments")
+    subscription = models.ForeignKey(
+        Subscription, on_delete=models.CASCADE, related_name="assignments", db_index=False
+    )
     segment_id = models.BigIntegerField()
     hash_start = models.IntegerField(default=0)
     hash_end = models.IntegerField(db_default=MAX_HASH)
@@ -114,6 +118,16 @@ class Assignment(models.Model):
     delivered_generation = models.BigIntegerField(db_default=-1)
     delivered_to = models.TextField(db_default="", blank=True)
     is_transactional = models.BooleanField(db_default=False)
+
+    class Meta:
+        indexes = [
+            models.Index(fields=["subscription", "segment_id"], condition=condition, name=name)
+            for name, condition in (
+                ("assignment_undrained", Q(drained=False)),
+                ("assignment_owned", Q(owner__isnull=False) | Q(next_owner__isnull=False)),
+                ("assignment_divided", Q(hash_start__gt=0)),
+            )
+        ]
 
     def __str__(self) -> str:
         return f"Segment {self.segment_id}, hashes {self.hash_start}-{self.hash_end}"

@@ -127,7 +127,7 @@ class QuotaStamp(models.Model):
 class Segment(models.Model):
     """A node in a topic's segment DAG. The active segments cover the hash space without overlapping."""
 
-    topic = models.ForeignKey(Topic, on_delete=models.CASCADE, related_name="segments")
+    topic = models.ForeignKey(Topic, on_delete=models.CASCADE, related_name="segments", db_index=False)
     segment_id = models.BigIntegerField()
     hash_start = models.IntegerField()
     hash_end = models.IntegerField()
@@ -141,6 +141,7 @@ class Segment(models.Model):
     sealed_at = models.DateTimeField(null=True)
 
     class Meta:
+        indexes = [models.Index(F("topic") + 0, "created_epoch", name="segment_created_epoch")]
         constraints = [
             models.UniqueConstraint(fields=["topic", "segment_id"], name="segment_unique"),
             models.CheckConstraint(

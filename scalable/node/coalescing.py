@@ -5,7 +5,7 @@ Only the calls of one caller are combined. A shared call would wait in another c
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Hashable, Mapping, Sequence
 from functools import partial
 from typing import Any, Generic, ParamSpec, TypeVar
 
@@ -171,10 +171,10 @@ class CoalescedServices:
         self._call = call
         self.grouped = GroupedCalls(call)
         self._existence: ReadCoalescer[int, bool] = ReadCoalescer()
-        self._owned: ReadCoalescer[int, Owned] = ReadCoalescer()
+        self._owned = WriteBatcher(self._read_owned)  # It combines the segments that its callers ask for.
         self._versions: ReadCoalescer[tuple[Leader, int], AssignmentVersion] = ReadCoalescer()
         self._assignments: ReadCoalescer[tuple[Leader, int], Assignments] = ReadCoalescer()
-        self._placements: ReadCoalescer[tuple[int, frozenset[str]], Mapping[int, str]] = ReadCoalescer()
+        self._placements: ReadCoalescer[Hashable, Mapping[int, str]] = ReadCoalescer()
         self._registrations = WriteBatcher(self._register_all)
         self._releases = WriteBatcher(self._release_all)
 
@@ -183,14 +183,18 @@ class CoalescedServices:
             incarnation, lambda: self.grouped.call(incarnation, streams.topic_exists, incarnation=incarnation)
         )
 
-    async def owned(self, subscription: SubscriptionRecord) -> Owned:
-        """Return the owners of a subscription's segments. Raises SubscriptionNotFound."""
-        return await self._owned.read(
-            subscription.subscription_id,
-            lambda: self.grouped.call(
-                subscription.incarnation, subscriptions.owned, subscription=subscription
-            ),
+    async def owned(self, subscription: SubscriptionRecord, segment_ids: Collection[int]) -> Owned:
+        """Return at least the ranges of these segments and the owned ones. Raises SubscriptionNotFound."""
+        return await self._owned.write(subscription.subscription_id, (subscription, segment_ids))
+
+    async def _read_owned(
+        self, _: int, requests: Sequence[tuple[SubscriptionRecord, Collection[int]]]
+    ) -> Sequence[Owned]:
+        subscription, segment_ids = requests[0][0], {key for _, keys in requests for key in keys}
+        owned = await self.grouped.call(
+            subscription.incarnation, subscriptions.owned, subscription=subscription, segment_ids=segment_ids
         )
+        return [owned] * len(requests)
 
     async def version(self, leader: Leader, subscription_id: int) -> AssignmentVersion:
         """Return the current assignment version. Raises TermSuperseded or SubscriptionNotFound."""
@@ -212,11 +216,18 @@ class CoalescedServices:
             ),
         )
 
-    async def placement(self, incarnation: int, node_urls: frozenset[str]) -> Mapping[int, str]:
+    async def placement(
+        self, incarnation: int, node_urls: frozenset[str], segment_ids: frozenset[int]
+    ) -> Mapping[int, str]:
         """Return the URL of the node that serves each segment's stream reads."""
         return await self._placements.read(
-            (incarnation, node_urls),
-            lambda: self._call(assignment.read_placement, incarnation=incarnation, node_urls=node_urls),
+            (incarnation, node_urls, segment_ids),
+            lambda: self._call(
+                assignment.read_placement,
+                incarnation=incarnation,
+                node_urls=node_urls,
+                segment_ids=segment_ids,
+            ),
         )
 
     async def register(self, leader: Leader, subscription_id: int, session: ConsumerSession) -> None:

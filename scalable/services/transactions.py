@@ -318,7 +318,7 @@ def _hold_pending(
 
 def _follow_divisions(subscription: SubscriptionRecord, requests: Sequence[HoldRequest]) -> list[HoldRequest]:
     """Repeat each request for the current parts of its key range."""
-    stored = subscriptions.ownerships(subscription.subscription_id)
+    stored = subscriptions.ownerships(subscription.subscription_id, {each.segment_id for each in requests})
     keys = by_segment(stored.owned)
     followed = []
     for each in requests:
@@ -374,7 +374,7 @@ def redeliver_owned(
     """Restart delivery wherever the consumer still owns the generation. Raises SubscriptionNotFound."""
     with transaction.atomic():
         locked = subscriptions.lock(subscription.subscription_id)
-        owned, keys = subscriptions.ownerships(locked.subscription_id).owned, []
+        owned, keys = subscriptions.current_ownerships(locked.subscription_id).owned, []
         for key, generation in generations.items():
             with suppress(GenerationSuperseded, SegmentNotOwned):
                 keys += find_owned_parts(owned, key, consumer=consumer, generation=generation)

@@ -394,6 +394,14 @@ class CursorChange:
     finished: dict[int, int] = field(default_factory=dict)
 
 
+class Cursor(NamedTuple):
+    """Identifies a subscription's cursor."""
+
+    key: SegmentKey
+    name: str
+    hashes: Hashes = ALL_HASHES
+
+
 class KeyScan(msgspec.Struct, frozen=True):
     """Asks for a key's pending messages `after` a segment id and an offset, or from the first."""
 

@@ -65,6 +65,11 @@ def execute(statement: str, values: Values = (), *, prepare: bool = True) -> lis
     return [] if cursor.rownumber is None else cursor.fetchall()
 
 
+def to_array_literal(numbers: Iterable[int]) -> str:
+    """Return an array as text. Unlike lists, such values can have different lengths within a parameter."""
+    return "{" + ",".join(map(str, numbers)) + "}"
+
+
 # Several queries in one statement
 
 

@@ -945,7 +945,7 @@ class AssignedConsumer(ConsumerSegments):
 class Assignments(TypedDict):
     """The assignment of segments to consumers. `generation` increases with every change.
 
-    `waitsFor` lists the undrained ancestors of each blocked segment.
+    `waitsFor` lists the oldest 20 undrained ancestors of each blocked segment.
     """
 
     epoch: int

@@ -394,7 +394,7 @@ class StreamMember(Member):
                         incarnation=incarnation,
                         subject=self.subject,
                     )
-                layout = await node.call(read_layout, incarnation)
+                layout = await node.call(read_layout, incarnation, (), with_active=True)
                 active = [
                     (each.segment_id, each.hash_range.start, each.hash_range.end) for each in layout.active
                 ]

@@ -431,7 +431,7 @@ class ControllerSession(SubscriptionSession):
         node_urls = found.stored.node_urls | {node.url}
         placement: Mapping[int, str] = {}
         if record.segments and len(node_urls) > 1:
-            placement = await node.coalesced.placement(led.leader.incarnation, node_urls)
+            placement = await node.coalesced.placement(led.leader.incarnation, node_urls, found.segment_ids)
         urls = [placement.get(owned.name.segment_id, node.url) for owned in record.segments]
         if self._last_version is None or self._last_version[-1] != node_urls:
             # A node may have seemed dead only between two polls.

@@ -45,11 +45,6 @@ def assignable(layout: Layout, drained: Collection[int]) -> tuple[int, ...]:
     return tuple(sorted(ranges, key=lambda segment_id: (ranges[segment_id], segment_id)))
 
 
-def waits_for(layout: Layout, drained: Collection[int], segment_id: int) -> tuple[int, ...]:
-    """Return the sorted IDs of the undrained ancestors that block a segment, or raise SegmentNotFound."""
-    return tuple(sorted(layout.ancestors(segment_id) - _finished(layout, drained)))
-
-
 def _finished(layout: Layout, drained: Collection[int]) -> frozenset[int]:
     return frozenset(
         segment_id

@@ -6,6 +6,7 @@ import math
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
+from math import inf
 from typing import NamedTuple
 
 from scalable.domain.topics import Layout, Segment
@@ -37,12 +38,18 @@ def next_messages(layout: Layout, pending: Mapping[int, int], count: int) -> dic
         drained_in[key] = generation + bool(pending[key]) if key in pending else math.inf
         if pending.get(key) and generation < math.inf:
             generations[generation][key] = pending[key]
+    # A segment's round is the highest number of segments with messages on any path that leads to it.
+    rounds: dict[float, dict[int, int]] = {}
+    next_round: dict[int, float] = {}
+    for key, segment in sorted(layout.segments.items()):
+        number = max((next_round[parent_id] for parent_id in segment.parent_ids), default=0)
+        next_round[key] = number + bool(pending[key]) if key in pending else inf
+        if pending.get(key) and number < inf:
+            rounds.setdefault(number, {})[key] = pending[key]
     taken: dict[int, int] = {}
-    for _, readable in sorted(generations.items()):
-        if count <= 0:
-            break
-        in_range_order = sorted(readable, key=lambda key: layout.segments[key].hash_range)
-        shares = even_shares({key: readable[key] for key in in_range_order}, count)
+    for _, amounts in sorted(rounds.items()):
+        ordered = sorted(amounts, key=lambda key: layout.segments[key].hash_range)
+        shares = even_shares({key: amounts[key] for key in ordered}, max(0, count))
         taken |= shares
         count -= sum(shares.values())
     return taken

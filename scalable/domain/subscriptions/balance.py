@@ -98,6 +98,7 @@ MAX_STRAGGLING_HASHES = KEYSPACE_SIZE // 16
 class AssignmentPlan:
     """A subscription's key ranges and their owners, which the methods change in place.
 
+    It may cover only the subscription's window. `layout` then has just those segments and their parents.
     `connected` has those of the `consumers` that may get ranges, in the order in which they joined.
     `spare_divisions` is the number of ranges that may still be added. `count_free_cursors` returns a second
     limit for that. It is expensive, so it is called only before the first division.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Container, Iterable, Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
@@ -106,20 +106,34 @@ def count_spare_divisions(keys: Collection[KeyRange]) -> int:
     return max(0, MAX_DIVISIONS - len(keys) + len({key.segment_id for key in keys}))
 
 
-def find_blocked_hashes(layout: Layout, undrained: Iterable[KeyRange]) -> dict[int, Ranges]:
-    """Return each segment's hashes that have an undrained range in any of its ancestors."""
-    own = by_segment(undrained)
-    blocked: dict[int, Ranges] = {}
-    passed_on: dict[int, Ranges] = {}
-    for segment_id in sorted(layout.segments):  # Parents have lower ids than their children.
-        parent_ids = layout.segments[segment_id].parent_ids
-        blocked[segment_id] = spans = merge_ranges(span for key in parent_ids for span in passed_on[key])
-        passed_on[segment_id] = merge_ranges([*spans, *(key.span for key in own.get(segment_id, ()))])
+def find_blocked_hashes(
+    layout: Layout, undrained: Iterable[KeyRange], finished: Container[KeyRange] = ()
+) -> dict[int, Ranges]:
+    """Return the bucket hashes that must wait for an ancestor, for each segment with an undrained range.
+
+    An earlier segment with an overlapping hash range is an ancestor, so the layout can lack the drained
+    segments between the two. A `finished` range is about to drain, and blocks only if it must wait itself.
+    """
+    # The segment hashes from `edges[i]` up to the next edge wait for the bucket hashes in `waiting[i]`.
+    edges, waiting, blocked = [0], list[Ranges]([()]), dict[int, Ranges]()
+    for segment_id, keys in by_segment(undrained).items():  # Parents have lower ids than their children.
+        segment = layout.segments[segment_id]
+        start, end = segment.hash_range.start, segment.hash_range.end + 1
+        overlapping = waiting[bisect_right(edges, start) - 1 : bisect_left(edges, end)]
+        earlier = merge_ranges(span for spans in overlapping for span in spans)
+        # The partitions of a migrated topic overlap, but have no parents.
+        blocked[segment_id] = spans = earlier if segment.parent_ids else ()
+        if own := [key.span for key in keys if key not in finished or clip_ranges(spans, *key.span)]:
+            low, high = bisect_left(edges, start), bisect_right(edges, end)
+            edges[low:high] = start, end
+            waiting[low:high] = merge_ranges([*earlier, *own]), waiting[high - 1]
     return blocked
 
 
-def find_readable(layout: Layout, undrained: Collection[KeyRange]) -> list[KeyRange]:
+def find_readable(
+    layout: Layout, undrained: Collection[KeyRange], finished: Container[KeyRange] = ()
+) -> list[KeyRange]:
     """Return the undrained ranges that wait for no ancestor, in the order of their segments' hashes."""
-    blocked = find_blocked_hashes(layout, undrained)
+    blocked = find_blocked_hashes(layout, undrained, finished)
     readable = (key for key in undrained if not clip_ranges(blocked[key.segment_id], *key.span))
     return sorted(readable, key=lambda key: (layout.segments[key.segment_id].hash_range, key))

@@ -19,11 +19,11 @@ from scalable.domain.names import SegmentName
 from scalable.domain.ranges import Ranges
 from scalable.domain.segments import SegmentState, place_segments
 from scalable.domain.subscriptions.assignment import (
+    Owned,
     SubscriptionType,
-    assignable,
     find_owned_parts,
-    waits_for,
 )
+from scalable.domain.subscriptions.backlog import Blockers, blocking_ancestors
 from scalable.domain.subscriptions.balance import AssignmentPlan
 from scalable.domain.subscriptions.key_ranges import Hashes, KeyRange
 from scalable.domain.topics import Layout
@@ -105,6 +105,10 @@ class Assignments:
         seconds = self.stored.grace_seconds
         return float(settings.SCALABLE_SESSION_GRACE_SECONDS) if seconds is None else seconds
 
+    @cached_property
+    def segment_ids(self) -> frozenset[int]:
+        return frozenset(unit.key.segment_id for unit in self.stored.units)
+
     def for_consumer(self, consumer: str) -> AssignmentRecord:
         units = self._by_owner.get(consumer, [])
         return AssignmentRecord(
@@ -181,10 +185,13 @@ def release_owned(*, subscription_id: int, releases: Sequence[Release]) -> list[
 
 
 def _release(subscription: SubscriptionRecord, plan: AssignmentPlan, release: Release) -> ReleaseError | None:
+    owned: Owned = plan.owned
+    if release.key not in owned and not any(map(release.key.overlaps, owned)):
+        # A range outside the window has no owner. Its generation decides which error that is.
+        stored = subscriptions.ownerships(subscription.subscription_id, [release.key.segment_id])
+        owned = {key: each.vacated() for key, each in stored.owned.items()}
     try:
-        parts = find_owned_parts(
-            plan.owned, release.key, consumer=release.consumer, generation=release.generation
-        )
+        parts = find_owned_parts(owned, release.key, consumer=release.consumer, generation=release.generation)
         _save_position(subscription, release)
     except (SegmentNotOwned, GenerationSuperseded, PositionInvalid, SegmentStoreMissing) as error:
         return error
@@ -245,10 +252,13 @@ def _positions(subscription_id: int, found: AssignmentSnapshot) -> dict[KeyRange
     A CHECKPOINT group resumes where the previous owner stopped, but never before its last commit. If a trim
     has passed that position, the new owner notices the gap and reports it.
     """
-    rows = get_storage().backlogs(incarnation=found.incarnation, subscription=found.name)
+    segment_ids = {unit.key.segment_id for unit in found.units}
+    rows = get_storage().backlogs(
+        incarnation=found.incarnation, subscription=found.name, segment_ids=segment_ids
+    )
     if found.type is not SubscriptionType.CHECKPOINT:
         return {row.key_range: max(row.position, row.passed) for row in rows}
-    stopped = subscriptions.checkpoint_positions(subscription_id)
+    stopped = subscriptions.checkpoint_positions(subscription_id, segment_ids)
     return {
         row.key_range: max(
             row.position if row.missed_from is None else row.missed_from, stopped.get(row.segment_id, 0)
@@ -276,8 +286,8 @@ class Unit:
 class Membership:
     """A subscription's consumers and assignments at (`generation`, `epoch`).
 
-    `leader_url` is None if the topic has no leader. `waits` maps each blocked segment to its undrained
-    ancestors, and is empty for a QUEUE subscription.
+    `leader_url` is None if the topic has no leader. `waits` maps each blocked segment to its oldest
+    undrained ancestors, and is empty for a QUEUE subscription.
     """
 
     term: int
@@ -316,20 +326,21 @@ def membership(*, subscription_id: int) -> Membership:
             subscription.incarnation, timeout_seconds=settings.SCALABLE_NODE_TIMEOUT_SECONDS
         )
         ownerships = subscriptions.ownerships(subscription_id)
-        return Membership(
-            term=lease.term,
-            leader_url=lease.url if lease.alive else None,
-            generation=subscription.generation,
-            epoch=layout.epoch,
-            consumers=tuple(subscriptions.consumer_records(subscription_id)),
-            units=_units(layout, ownerships),
-            waits={} if subscription.type is SubscriptionType.QUEUE else _waits(layout, ownerships.drained),
-        )
+        consumers = tuple(subscriptions.consumer_records(subscription_id))
+    return Membership(
+        term=lease.term,
+        leader_url=lease.url if lease.alive else None,
+        generation=subscription.generation,
+        epoch=layout.epoch,
+        consumers=consumers,
+        units=_units(layout, ownerships),
+        waits={} if subscription.type is SubscriptionType.QUEUE else _waits(layout, ownerships.drained),
+    )
 
 
 def _waits(layout: Layout, drained: AbstractSet[int]) -> dict[int, tuple[int, ...]]:
-    blocked = layout.segments.keys() - drained - set(assignable(layout, drained))
-    return {key: waits_for(layout, drained, key) for key in sorted(blocked)}
+    own = {key: Blockers(segments=1, oldest_ids=(key,)) for key in sorted(layout.segments.keys() - drained)}
+    return {key: each.oldest_ids for key, each in blocking_ancestors(map(layout.get, own), own).items()}
 
 
 def _units(layout: Layout, ownerships: subscriptions.Ownerships) -> tuple[Unit, ...]:
@@ -352,7 +363,9 @@ def current_placement(topic: TopicRecord, urls: frozenset[str] | None = None) ->
     return place_segments(topic.layout.segments.values(), urls, seed=topic.incarnation)
 
 
-def read_placement(*, incarnation: int, node_urls: frozenset[str]) -> Mapping[int, str]:
-    """Read a topic's layout and place its segments on these nodes."""
-    layout = subscriptions.read_layout(incarnation)
+def read_placement(
+    *, incarnation: int, node_urls: frozenset[str], segment_ids: frozenset[int]
+) -> Mapping[int, str]:
+    """Place these segments and the active ones on these nodes."""
+    layout = subscriptions.read_layout(incarnation, segment_ids, with_active=True)
     return place_segments(layout.segments.values(), node_urls, seed=incarnation)

@@ -26,6 +26,7 @@ from scalable.domain.subscriptions.balance import (
     spread_evenly,
 )
 from scalable.domain.subscriptions.key_ranges import KeyRange, by_segment, find_overlapping, find_runs
+from scalable.domain.topics import Layout
 from scalable.metadata import subscriptions
 from scalable.metadata.subscriptions import Ownerships, SubscriptionRecord
 from scalable.services.decoding import Scan
@@ -53,6 +54,8 @@ REJOIN_SECONDS = 5.0
 """How long neighbouring ranges must have caught up before they are joined."""
 RESET_SECONDS = 30.0
 """The same for ranges of different owners, whose keys move."""
+LOOKAHEAD_GENERATIONS = 4
+"""How far beyond the owned segments the balancer looks for an old backlog."""
 MAX_BACKOFF = 128
 BUSY_RATE = 1_000
 """From this many messages a second, filtering a segment costs enough to be worth moving keys."""
@@ -65,9 +68,15 @@ class Store:
         return subscriptions.list_to_balance(consumer_counts)
 
     def read(self, records: Sequence[SubscriptionRecord]) -> list[tuple[Ownerships, Sequence[CursorBacklog]]]:
-        stored = subscriptions.ownerships_by_subscription([each.subscription_id for each in records])
-        cursors = get_storage().backlogs_by_subscription([(each.incarnation, each.name) for each in records])
-        return [(stored[each.subscription_id], cursors[each.incarnation, each.name]) for each in records]
+        found = subscriptions.read_to_balance(
+            [each.subscription_id for each in records], generations=LOOKAHEAD_GENERATIONS
+        )
+        by_name = {(each.incarnation, each.name): found[each.subscription_id] for each in records}
+        cursors = get_storage().backlogs_by_subscription({key: ids for key, (ids, _) in by_name.items()})
+        return [(stored, cursors[key]) for key, (_, stored) in by_name.items()]
+
+    def read_layout(self, record: SubscriptionRecord, segment_ids: Collection[int]) -> Layout:
+        return subscriptions.read_layout(record.incarnation, segment_ids)
 
     def read_ends(self, logs: Sequence[SegmentKey]) -> dict[SegmentKey, int]:
         """Return the stable offsets of those segments that are active."""
@@ -80,8 +89,11 @@ class Store:
             return sample_hashes(record, key, Scan(cpu_seconds=cpu_seconds))
 
     @contextmanager
-    def change(self, record: SubscriptionRecord) -> Iterator[AssignmentPlan]:
-        with transaction.atomic(), change_assignment(subscriptions.lock(record.subscription_id)) as plan:
+    def change(self, record: SubscriptionRecord, named: Collection[int] = ()) -> Iterator[AssignmentPlan]:
+        with (
+            transaction.atomic(),
+            change_assignment(subscriptions.lock(record.subscription_id), named=named) as plan,
+        ):
             yield plan
 
     def check_join(self, record: SubscriptionRecord, keys: Collection[KeyRange]) -> None:
@@ -204,6 +216,7 @@ class _Subscription:
         if record.exclusive != self._was_exclusive:
             self._was_exclusive, self._joining, self._backoff, self._retry_at = record.exclusive, {}, 1, -inf
         self._read_before = sorted(key for key, each in self._stored.owned.items() if each.owner)
+        self._segment_ids = {each.segment_id for each in cursors}
         self._unfinished = [each for each in cursors if each.terminated and each.ordered_backlog]
         self._record, self._stored, self._paces, self._now = record, stored, paces, now_seconds
         self._held: dict[str, list[KeyRange]] = {name: [] for name in sorted(connected)}
@@ -317,11 +330,12 @@ class _Subscription:
         if not opened or len(opened) == len(unread):
             return False
         with self._store.change(self._record) as plan:
+            layout = self._store.read_layout(self._record, self._segment_ids)
             groups = plan.group_by_target(key for key in opened if self._is_unchanged(plan, [key]))
             loads = dict.fromkeys(groups, 0)
             for name, keys in groups.items():
                 for key in keys:
-                    later = plan.layout.descendants(key.segment_id)
+                    later = layout.descendants(key.segment_id)
                     waiting = (
                         each for each in unread if each.segment_id in later and each.has_hash(key.hashes[0])
                     )
@@ -362,7 +376,7 @@ class _Subscription:
         self._retry_at = self._now + RETRY_SECONDS
         if self._record.exclusive:
             self._store.check_join(self._record, runs)  # Interrupt nobody while it cannot succeed.
-        with self._store.change(self._record) as plan:
+        with self._store.change(self._record, {key.segment_id for key in runs}) as plan:
             self._joining = {
                 key: {part: self._stored.owned[part].owner for part in parts}
                 for key, parts in runs.items()

@@ -88,8 +88,8 @@ def list_waits(record: SubscriptionRecord, backlog: Backlog) -> list[Wait]:
     if record.type is not SubscriptionType.STREAM:
         return []
     subscription_id, ranges = record.subscription_id, defaultdict(list)
-    owned = subscriptions.ownerships(subscription_id).owned
-    layout = subscriptions.read_layout(record.incarnation)
+    owned = subscriptions.current_ownerships(subscription_id).owned
+    layout = subscriptions.read_layout(record.incarnation, {key.segment_id for key in owned})
     finishes_ranges = record.exclusive or pending.has_member(subscription_id, session_prefix=V5_PREFIX)
     counts = Counter[tuple[str, WaitReason]]()
     for key, each in owned.items():

@@ -44,7 +44,6 @@ from scalable.services.controller.sessions import (
     require_leader,
 )
 from scalable.services.subscriptions.cursors import (
-    Cursor,
     Move,
     move_cursors,
     read_segment_extents,
@@ -53,7 +52,7 @@ from scalable.services.subscriptions.cursors import (
 from scalable.services.subscriptions.lifecycle import verify_session
 from scalable.services.subscriptions.reconcile import reconcile_after_seek, reconcile_locked
 from scalable.storage.registry import get_storage
-from scalable.storage.types import GroupPositions, SegmentKey
+from scalable.storage.types import Cursor, GroupPositions, SegmentKey
 
 
 @dataclass(frozen=True, slots=True)

@@ -163,8 +163,10 @@ def _measured(topic: TopicRecord, parents: Sequence[Segment], now_ms: int) -> di
 def _reassignments(
     subscription: SubscriptionRecord, after: Layout, plan: LayoutChange
 ) -> tuple[Reassignment, ...]:
-    known = subscriptions.ownerships(subscription.subscription_id)
-    consumers = subscriptions.consumers(subscription.subscription_id)
-    return predict_reassignments(
-        build_plan(subscription, after, known, dict.fromkeys(consumers, True)), plan.parent_ids
+    window = subscriptions.Window(
+        layout=after,
+        segment_ids=frozenset(after.segments),
+        stored=subscriptions.ownerships(subscription.subscription_id),
+        consumers=dict.fromkeys(subscriptions.consumers(subscription.subscription_id), True),
     )
+    return predict_reassignments(build_plan(subscription, window), plan.parent_ids)

@@ -12,7 +12,6 @@ from scalable.domain.errors import (
 )
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.checkpoint import Checkpoint, SegmentExtent
-from scalable.domain.subscriptions.key_ranges import ALL_HASHES, Hashes
 from scalable.domain.topics import Layout
 from scalable.metadata import topics
 from scalable.metadata.subscriptions import SubscriptionRecord, get_incarnation
@@ -20,17 +19,11 @@ from scalable.metadata.timelines import current_timeline
 from scalable.metadata.topics import TopicRecord
 from scalable.services import timelines
 from scalable.storage.registry import get_storage
-from scalable.storage.types import SegmentKey, SegmentStats
+from scalable.storage.types import Cursor, SegmentKey, SegmentStats
 
 # Cursors
 #
 # These functions run in the caller's transaction.
-
-
-class Cursor(NamedTuple):
-    key: SegmentKey
-    name: str
-    hashes: Hashes = ALL_HASHES
 
 
 class Move(NamedTuple):
@@ -74,18 +67,13 @@ def delete_cursors(subscription: SubscriptionRecord, layout: Layout) -> None:
 
 
 def move_cursors(moves: Mapping[Cursor, Move]) -> None:
-    """Move cursors in lock order. The caller holds the topic and subscription locks.
+    """Move cursors. The caller holds the topic and subscription locks.
 
     Raises PositionInvalid, SubscriptionNotFound or SegmentStoreMissing.
     """
-    storage = get_storage()
-    for cursor, move in sorted(moves.items()):
-        if move.forward_only:
-            storage.skip_to(
-                cursor.key, subscription=cursor.name, hashes=cursor.hashes, position=move.position
-            )
-        else:
-            storage.seek(cursor.key, subscription=cursor.name, hashes=cursor.hashes, position=move.position)
+    storage, ordered = get_storage(), sorted(moves.items())
+    storage.skip_many({cursor: move.position for cursor, move in ordered if move.forward_only})
+    storage.seek_many({cursor: move.position for cursor, move in ordered if not move.forward_only})
 
 
 # Start positions (PIP-468, Admin API, seek)

@@ -16,12 +16,13 @@ class EarlierRead(NamedTuple):
 
 
 def list_earlier_reads(subscription: SubscriptionRecord, consumer: str) -> list[EarlierRead]:
-    stored = subscriptions.ownerships(subscription.subscription_id)
+    stored = subscriptions.current_ownerships(subscription.subscription_id)
     generations = {key: each.generation for key, each in stored.owned.items() if each.owner == consumer}
     if not generations:
         return []
-    layout = subscriptions.read_layout(subscription.incarnation)
-    read_whole = subscriptions.list_delivered(subscription.subscription_id)
+    segment_ids = {key.segment_id for key in generations}
+    layout = subscriptions.read_layout(subscription.incarnation, segment_ids)
+    read_whole = subscriptions.list_delivered(subscription.subscription_id, segment_ids)
     return [
         EarlierRead(
             layout.get(key.segment_id),

@@ -17,7 +17,7 @@ from scalable.domain.errors import BatchInvalid, KeyRangesApart
 from scalable.domain.names import TopicName
 from scalable.domain.ranges import Range, Ranges, clip_ranges, merge_ranges, subtract_ranges
 from scalable.domain.subscriptions.assignment import Ownership, SubscriptionType
-from scalable.domain.subscriptions.key_ranges import KeyRange, find_runs
+from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.metadata import autoscale, subscriptions
 from scalable.metadata.subscriptions import Ownerships, SubscriptionRecord
 from scalable.services import audit
@@ -40,7 +40,7 @@ JOIN_CPU_SECONDS = 2.0
 
 def divide_locked(subscription: SubscriptionRecord, divisions: Mapping[KeyRange, Sequence[KeyRange]]) -> None:
     """Replace ranges of a locked subscription by their parts, unless it is exclusive or at its limit."""
-    with change_assignment(subscription) as plan:
+    with change_assignment(subscription, everything=True) as plan:
         for key, parts in divisions.items():
             plan.divide(key, parts)
 
@@ -153,9 +153,14 @@ def _read_cursors(subscription: SubscriptionRecord, within: KeyRange) -> Sequenc
 def apply_joins(subscription: SubscriptionRecord, joins: Sequence[Join]) -> None:
     """Join all the ranges or none. Raises KeyRangesApart if one has an owner or a hold, or has changed."""
     locked = subscriptions.lock(subscription.subscription_id)
-    stored = subscriptions.ownerships(locked.subscription_id)
+    joined = {join.key.segment_id for join in joins}
+    stored = subscriptions.ownerships(locked.subscription_id, joined)
+    undoes_drain = any(_is_partly_drained(stored, join.key) for join in joins)
     # The new owners of a joined range's descendants are fenced in this transaction too.
-    segment_ids = list(subscriptions.read_layout(locked.incarnation).segments)
+    (window,) = subscriptions.read_windows(
+        locked.incarnation, [locked.subscription_id], named=joined, everything=undoes_drain
+    ).values()
+    segment_ids = list(window.segment_ids | joined)
     get_storage().lock_cursors(
         incarnation=locked.incarnation, segment_ids=segment_ids, subscription=locked.name
     )
@@ -163,8 +168,15 @@ def apply_joins(subscription: SubscriptionRecord, joins: Sequence[Join]) -> None
         if not _try_to_join(locked, stored, join):
             raise KeyRangesApart(subscription=locked.name, segment_id=join.key.segment_id)
     subscriptions.mark_shared(locked.subscription_id)
-    reconcile_locked(locked)
+    with change_assignment(locked, everything=undoes_drain) as plan:
+        for join in joins:
+            if join.key in plan.owned:  # Otherwise it is drained, or waits for an ancestor.
+                plan.owned[join.key] = replace(plan.owned[join.key], owner=join.owner)
     events.publish(events.AssignmentChanged(locked.subscription_id, locked.incarnation))
+
+
+def _is_partly_drained(stored: Ownerships, key: KeyRange) -> bool:
+    return 0 < sum(part.size for part in stored.drained_ranges if key.contains(part)) < key.size
 
 
 def _try_to_join(locked: SubscriptionRecord, stored: Ownerships, join: Join) -> bool:
@@ -176,7 +188,7 @@ def _try_to_join(locked: SubscriptionRecord, stored: Ownerships, join: Join) -> 
     subscriptions.delete_ownerships(locked.subscription_id, key)
     drained = frozenset([key] if stored.drained_ranges.issuperset(parts) else [])
     subscriptions.write_ownerships(
-        {locked.subscription_id: Ownerships({key: Ownership(join.owner, generation=generation)}, drained)}
+        {locked.subscription_id: Ownerships({key: Ownership(generation=generation)}, drained)}
     )
     return get_storage().join_cursors(
         SegmentKey(locked.incarnation, key.segment_id),
@@ -192,7 +204,7 @@ def _try_to_join(locked: SubscriptionRecord, stored: Ownerships, join: Join) -> 
 
 def list_divided(subscription_id: int) -> list[KeyRange]:
     """Return the whole range of each divided segment."""
-    return list(find_runs(subscriptions.ownerships(subscription_id).owned))
+    return list(map(KeyRange, subscriptions.list_divided_segments(subscription_id)))
 
 
 def make_whole(subscription: SubscriptionRecord) -> None:

@@ -315,7 +315,10 @@ def _find_starts(
     subscription: SubscriptionRecord, consumer: str, claims: Sequence[OwnershipClaim]
 ) -> Iterator[ReadPosition | ScalableError]:
     is_checkpoint = subscription.type is SubscriptionType.CHECKPOINT
-    released = subscriptions.checkpoint_positions(subscription.subscription_id) if is_checkpoint else {}
+    segment_ids = {claim.key.segment_id for claim in claims}
+    released = (
+        subscriptions.checkpoint_positions(subscription.subscription_id, segment_ids) if is_checkpoint else {}
+    )
     cursors, held = get_storage().cursors_and_holds(
         incarnation=subscription.incarnation,
         subscription=subscription.name,
@@ -377,12 +380,12 @@ def _check_session(consumer: str, session_id: str, holder: str | None) -> None:
         raise SessionSuperseded(consumer=consumer)
 
 
-def owned(*, subscription: SubscriptionRecord) -> Owned:
-    """Return the owners of a subscription's key ranges.
+def owned(*, subscription: SubscriptionRecord, segment_ids: Collection[int] = ()) -> Owned:
+    """Return the key ranges of the segments that have any owner, and of these other segments.
 
     Raises SubscriptionNotFound if the subscription was deleted but its topic still exists.
     """
-    found = subscriptions.ownerships(subscription.subscription_id).owned
+    found = subscriptions.current_ownerships(subscription.subscription_id, segment_ids).owned
     if not found:
         _require_existing(subscription)
     return found

@@ -3,6 +3,7 @@
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
+from functools import cached_property
 from itertools import accumulate
 from typing import NamedTuple
 
@@ -29,6 +30,7 @@ from scalable.domain.subscriptions.pending import (
     SyncRequest,
     SyncResponse,
 )
+from scalable.domain.topics import Layout
 from scalable.metadata import pending, subscriptions
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.services.subscriptions.cursors import lock_cursors
@@ -76,12 +78,20 @@ class _Sync:
     def __init__(self, locked: SubscriptionRecord, consumer: str, request: SyncRequest, now_ms: int) -> None:
         self._locked, self._id = locked, locked.subscription_id
         self._consumer, self._request, self._now_ms = consumer, request, now_ms
-        self._layout, stored, _ = subscriptions.read_to_assign(locked.incarnation, [self._id])
-        self._owned = stored[self._id].owned
+        self._segment_ids = {  # Pending messages can be in segments that have long been drained.
+            *(each.segment_id for each in request.ranges),
+            *(each.location[0] for each in request.records),
+            *(location[0] for _, location in request.acknowledged),
+        }
+        self._owned = subscriptions.ownerships(self._id, self._segment_ids).owned
         self._ranges = sorted(self._owned)
         runs = accumulate((1 + len(each.ranges)) * len(self._list_parts(each)) for each in request.ranges)
         if any(total > MAX_PROGRESS_RUNS for total in runs):
             raise FrameInvalid(problem="the request acknowledges too many runs of offsets")
+
+    @cached_property
+    def _layout(self) -> Layout:
+        return subscriptions.read_layout(self._locked.incarnation, self._segment_ids)
 
     def _list_parts(self, progress: RangeProgress) -> Sequence[KeyRange]:
         return find_overlapping(self._ranges, KeyRange(progress.segment_id, progress.hashes))
@@ -253,10 +263,10 @@ class _Sync:
         ranges = {part for each in self._request.ranges for part in self._list_parts(each)}
         keys = pending.read_blocked(self._id, self._consumer, self._layout, ranges)
         if (keys.waiting or keys.foreign) and not keys.bound:
-            cursors = get_storage().backlogs(
+            total = get_storage().total_set_aside(
                 incarnation=self._locked.incarnation, subscription=self._locked.name
             )
-            if sum(each.set_aside for each in cursors) >= MAX_PENDING_MESSAGES:
+            if total >= MAX_PENDING_MESSAGES:
                 return msgspec.structs.replace(keys, bound="messages")
         return keys
 
@@ -293,11 +303,16 @@ def release_consumers(locked: SubscriptionRecord, names: Collection[str], *, van
         return
     pending.release_keys(locked.subscription_id, names, vanished=vanished)
     if vanished:
-        owned = subscriptions.ownerships(locked.subscription_id).owned
+        owned = subscriptions.current_ownerships(locked.subscription_id).owned
         lost = {key for key, each in owned.items() if each.owner in names}
+        cursors = get_storage().backlogs(
+            incarnation=locked.incarnation,
+            subscription=locked.name,
+            segment_ids={key.segment_id for key in lost},
+        )
         ends = {
             cursor.segment_id: cursor.end_offset
-            for cursor in get_storage().backlogs(incarnation=locked.incarnation, subscription=locked.name)
+            for cursor in cursors
             if cursor.key_range in lost and cursor.ordered_offset < cursor.end_offset
         }
         pending.write_suspects(locked.subscription_id, ends)
@@ -312,11 +327,13 @@ def restore_order(locked: SubscriptionRecord) -> SubscriptionRecord:
     if locked.has_deferred:
         subscriptions.set_deferred(subscription_id, has_deferred=False)
         locked = replace(locked, has_deferred=False)
+    if not pending.has_keys(subscription_id):  # Every pending message has a key.
+        return locked
     cursors = storage.backlogs(incarnation=locked.incarnation, subscription=locked.name)
     unfinished = {each.key_range for each in cursors if each.set_aside}
     if pending.delete_keys(subscription_id) or unfinished:
         pending.renew_epochs(subscription_id)
-        with change_assignment(locked) as plan:
+        with change_assignment(locked, everything=True) as plan:
             pending.release_keys(subscription_id, plan.consumers, vanished=False)
             lock_cursors(locked, plan.layout)
             storage.restore_order(incarnation=locked.incarnation, subscription=locked.name)

@@ -23,10 +23,10 @@ from scalable.domain.subscriptions.balance import AssignmentPlan
 from scalable.domain.subscriptions.key_ranges import (
     KeyRange,
     count_spare_divisions,
+    find_readable,
 )
-from scalable.domain.topics import Layout
 from scalable.metadata import subscriptions as subscription_metadata
-from scalable.metadata.subscriptions import Ownerships, SubscriptionRecord, list_groups
+from scalable.metadata.subscriptions import Ownerships, SubscriptionRecord, Window, list_groups
 from scalable.services.limits import count_free_cursors
 from scalable.storage.registry import get_storage
 from scalable.storage.types import CursorBacklog, SegmentKey
@@ -67,9 +67,18 @@ def sweep(*, above: int = 0) -> int:
 
 
 @contextmanager
-def change_assignment(subscription: SubscriptionRecord) -> Iterator[AssignmentPlan]:
-    """Yield a locked subscription's assignment for changes. Then reconcile and store it."""
-    state = _TopicState([subscription])
+def change_assignment(
+    subscription: SubscriptionRecord, *, named: Collection[int] = (), everything: bool = False
+) -> Iterator[AssignmentPlan]:
+    """Yield the window of a locked subscription's assignment for changes. Then reconcile and store it.
+
+    Args:
+        subscription: The subscription.
+        named: The segments that the caller will drain, or needs even if they are drained.
+        everything: Whether to load all retained segments. A caller that undoes a drain must, because any
+            descendant can lose its owner.
+    """
+    state = _TopicState([subscription], named=named, everything=everything)
     yield state.plans[subscription]
     state.reconcile()
 
@@ -82,7 +91,7 @@ def reconcile_locked(
     `ended` lists sealed segments that a CHECKPOINT group has fully read. `replaced` lists consumers whose
     names were taken over by new sessions.
     """
-    with change_assignment(subscription) as plan:
+    with change_assignment(subscription, named=ended) as plan:
         plan.drained.update(map(KeyRange, ended))
         plan.owned |= {key: each.restarted() for key, each in plan.owned.items() if each.owner in replaced}
 
@@ -98,7 +107,8 @@ def reconcile_after_seek(
 
     `ended` lists the segments that a restored checkpoint marks as fully read.
     """
-    with change_assignment(subscription) as plan:
+    segment_ids = set(segment_ids)
+    with change_assignment(subscription, everything=True) as plan:
         moved = {key: each.after_seek() for key, each in plan.owned.items() if key.segment_id in segment_ids}
         plan.owned |= moved
         plan.drained = plan.drained.difference(moved).union(map(KeyRange, ended))
@@ -106,7 +116,7 @@ def reconcile_after_seek(
 
 def reconcile_after_abort(subscription: SubscriptionRecord, *, keys: Collection[KeyRange]) -> None:
     """Restart the delivery of key ranges from their cursors. The subscription must be locked."""
-    with change_assignment(subscription) as plan:
+    with change_assignment(subscription, named={key.segment_id for key in keys}) as plan:
         plan.owned |= {key: plan.owned[key].restarted() for key in plan.owned.keys() & keys}
 
 
@@ -115,25 +125,21 @@ def unowned(subscription: SubscriptionRecord) -> Ownership:
     return Ownership(generation=subscription.subscription_id * GENERATIONS_PER_SUBSCRIPTION)
 
 
-def build_plan(
-    subscription: SubscriptionRecord, layout: Layout, stored: Ownerships, consumers: Mapping[str, bool]
-) -> AssignmentPlan:
-    """Return the stored assignment, including the segments that were never assigned.
-
-    `consumers` says whether each is connected, in the order in which they joined.
-    """
-    owned = {key: each for key, each in stored.owned.items() if key.segment_id in layout.segments}
-    missing = layout.segments.keys() - {key.segment_id for key in owned}
+def build_plan(subscription: SubscriptionRecord, window: Window) -> AssignmentPlan:
+    """Return the stored assignment, including the segments that were never assigned."""
+    stored, consumers = window.stored, window.consumers
+    owned = {key: each for key, each in stored.owned.items() if key.segment_id in window.segment_ids}
+    missing = window.segment_ids - {key.segment_id for key in owned}
     owned |= dict.fromkeys(map(KeyRange, missing), unowned(subscription))
     return AssignmentPlan(
-        layout=layout,
+        layout=window.layout,
         consumers=frozenset(consumers),
         connected=[name for name, is_connected in consumers.items() if is_connected],
         owned=owned,
         drained=owned.keys() & stored.drained_ranges,
         shares_segments=subscription.shares_segments,
         multi_topic=subscription.multi_topic,
-        spare_divisions=count_spare_divisions(owned),
+        spare_divisions=max(0, count_spare_divisions(owned) - window.other_divisions),
         count_free_cursors=partial(count_free_cursors, subscription.incarnation),
     )
 
@@ -145,15 +151,21 @@ def _reconcile_all(subscriptions: Sequence[SubscriptionRecord]) -> bool:
 class _TopicState:
     """The assignments of locked subscriptions of one topic."""
 
-    def __init__(self, subscriptions: Sequence[SubscriptionRecord]) -> None:
+    def __init__(
+        self,
+        subscriptions: Sequence[SubscriptionRecord],
+        *,
+        named: Collection[int] = (),
+        everything: bool = False,
+    ) -> None:
         keys = [subscription.subscription_id for subscription in subscriptions]
         self._incarnation = subscriptions[0].incarnation
         self._only = subscriptions[0].name if len(keys) == 1 else None
-        layout, rows, consumers = subscription_metadata.read_to_assign(self._incarnation, keys)
-        self.plans = {
-            each: build_plan(each, layout, rows[key], consumers[key])
-            for each, key in zip(subscriptions, keys, strict=True)
-        }
+        windows = subscription_metadata.read_windows(
+            self._incarnation, keys, named=named, everything=everything
+        )
+        self._windows = {each: windows[each.subscription_id] for each in subscriptions}
+        self.plans = {each: build_plan(each, window) for each, window in self._windows.items()}
         self._before = {
             each: Ownerships(dict(plan.owned), frozenset(plan.drained)) for each, plan in self.plans.items()
         }
@@ -179,6 +191,10 @@ class _TopicState:
         if changes:
             self._divide_cursors(changes)
             self._store(changes)
+        if behind := [each for each, window in self._windows.items() if window.has_new_segments]:
+            subscription_metadata.add_new_segments(
+                {each.subscription_id: unowned(each).generation for each in behind}
+            )
         return bool(changes)
 
     def _mark_drained(self, subscription: SubscriptionRecord, plan: AssignmentPlan) -> list[KeyRange]:
@@ -187,30 +203,43 @@ class _TopicState:
         An eviction or a skip takes no message out of a client's queue. A range that has had one drains only
         after its owner has released it. Return the ranges that wait for that.
         """
-        while True:
+        while True:  # A drain can divide a finished range, of which only some parts still wait.
             finished = {
                 key: cursor
-                for key in filter(plan.is_sealed, plan.list_readable())
+                for key in self._list_drainable(subscription)
                 for cursor in self._finished.get((subscription.name, key.segment_id), ())
                 if cursor.key_range.contains(key)
             }
-            unreleased = [
+            if not finished:
+                return []
+            unreleased = {
                 key
                 for key, cursor in finished.items()
                 if plan.owned[key].owner in plan.consumers
                 and (plan.owned[key].skipped or cursor.missed_from is not None)
-            ]
+            }
             if unreleased and subscription_metadata.sole_consumer(subscription.subscription_id):
-                unreleased = []
-            if len(unreleased) == len(finished):
-                return unreleased
-            plan.drain(sorted(finished.keys() - unreleased))
+                unreleased = set()
+            released = finished.keys() - unreleased
+            reached = find_readable(plan.layout, plan.owned.keys() - plan.drained, released)
+            if released.isdisjoint(reached):
+                return sorted(unreleased.intersection(reached))
+            plan.drain(released.intersection(reached))
+
+    def _list_drainable(self, subscription: SubscriptionRecord) -> list[KeyRange]:
+        """If a wall's cursor has finished since the window was read, another reconciliation follows."""
+        plan, walls = self.plans[subscription], self._windows[subscription].walls
+        undrained = plan.owned.keys() - plan.drained
+        return [key for key in undrained if plan.is_sealed(key) and key.segment_id not in walls]
 
     @cached_property
     def _finished(self) -> Mapping[tuple[str, int], list[CursorBacklog]]:
-        """The cursors at the end of each sealed segment. Usually none is readable, which saves the query."""
+        """The cursors at the end of each sealed segment. Usually none can drain, which saves the query."""
         found: dict[tuple[str, int], list[CursorBacklog]] = {}
-        for cursor in get_storage().backlogs(incarnation=self._incarnation, subscription=self._only):
+        segment_ids = {key.segment_id for each in self.plans for key in self._list_drainable(each)}
+        for cursor in get_storage().backlogs(
+            incarnation=self._incarnation, subscription=self._only, segment_ids=segment_ids
+        ):
             if cursor.terminated and cursor.ordered_offset >= cursor.end_offset:
                 found.setdefault((cursor.subscription, cursor.segment_id), []).append(cursor)
         return found

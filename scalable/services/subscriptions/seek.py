@@ -47,7 +47,6 @@ from scalable.services.subscriptions.backlog import (
 from scalable.services.subscriptions.counting import Unacknowledged, read_batch
 from scalable.services.subscriptions.cursors import (
     AtTime,
-    Cursor,
     Extent,
     Move,
     Start,
@@ -58,7 +57,7 @@ from scalable.services.subscriptions.cursors import (
 from scalable.services.subscriptions.reconcile import change_assignment, reconcile_after_seek
 from scalable.storage.pulsar import payloads
 from scalable.storage.registry import get_storage
-from scalable.storage.types import MAX_PENDING_RANGES, Ranges, SegmentKey
+from scalable.storage.types import MAX_PENDING_RANGES, Cursor, Ranges, SegmentKey
 from scalable.wire.records.slices import record_keys
 
 SKIP_BYTES = 64 * 1024 * 1024
@@ -183,7 +182,16 @@ def skip_message(
         if not preview:
             cursors = get_storage().cursors(store, subscription=subscription, max_ranges=0)
             hashes = max(each.hashes for each in cursors if each.hashes[0] <= hash16)
-            _acknowledge_for_owners(locked, {Cursor(store, subscription, hashes): (offset, offset + 1)})
+            run = offset, offset + 1
+            get_storage().acknowledge_ranges(
+                store,
+                subscription=subscription,
+                hashes=hashes,
+                generation=None,
+                ranges=[run],
+                max_ahead=MAX_PENDING_RANGES,
+            )
+            _announce_skips(locked, {Cursor(store, subscription, hashes): run})
             for each in (key_id, identify_delayed(key_id, (segment_id, offset))):
                 pending.release_skipped_key(locked, each)
             quotas.add_skipped(locked.subscription_id, 1)
@@ -216,19 +224,10 @@ def _require_waiting(store: SegmentKey, subscription: str, offset: int, hash16: 
         raise InvalidParameter(parameter="offset", value=offset, problem=problem)
 
 
-def _acknowledge_for_owners(locked: SubscriptionRecord, skipped: Mapping[Cursor, Range]) -> None:
-    for cursor, offsets in skipped.items():
-        get_storage().acknowledge_ranges(
-            cursor.key,
-            subscription=cursor.name,
-            hashes=cursor.hashes,
-            generation=None,
-            ranges=[offsets],
-            max_ahead=MAX_PENDING_RANGES,
-        )
+def _announce_skips(locked: SubscriptionRecord, skipped: Mapping[Cursor, Range]) -> None:
     if locked.type is SubscriptionType.STREAM:
         pending.end_retry_delays(locked, {cursor.key.segment_id: (run,) for cursor, run in skipped.items()})
-        with change_assignment(locked) as plan:
+        with change_assignment(locked, everything=True) as plan:
             for cursor, offsets in skipped.items():
                 key = KeyRange(cursor.key.segment_id, cursor.hashes)
                 plan.owned[key] = plan.owned[key].after_skip(offsets)
@@ -330,8 +329,9 @@ def _plan_and_move(
         if verb == "seek":
             _restart_at(locked, plan.moves)
         else:
-            ends = {cursor: move.position for cursor, move in plan.moves.items()}
-            _acknowledge_for_owners(locked, {cursor: (0, end) for cursor, end in ends.items() if end})
+            ends = {cursor: move.position for cursor, move in plan.moves.items() if move.position}
+            get_storage().acknowledge_below(ends)
+            _announce_skips(locked, {cursor: (0, end) for cursor, end in ends.items()})
         subscriptions.mark_active(locked.subscription_id)
         audit.record(
             f"subscription.{verb}",
@@ -347,14 +347,10 @@ def _count_skipped(
 ) -> int:
     """Lock the cursors that will move, and count the unacknowledged messages that they will pass."""
     lock_cursors(subscription, topic.layout)
-    counts: dict[int, int] = {}
-    ends = {}
-    for cursor, move in sorted(plan.moves.items()):
-        key = cursor.key.segment_id
-        ends[key] = move.position
-        counts[key] = get_storage().count_unacknowledged(
-            cursor.key, subscription=cursor.name, hashes=cursor.hashes, before=ends[key]
-        )
+    positions = {cursor: move.position for cursor, move in sorted(plan.moves.items())}
+    ends = {cursor.key.segment_id: position for cursor, position in positions.items()}
+    passed = get_storage().count_unacknowledged_many(positions)
+    counts = {cursor.key.segment_id: count for cursor, count in passed.items()}
     if any(len(entry.cursors) > 1 for entry in backlog.segments.values()):
         divided = count_divided(topic.incarnation, ends, subscription=subscription.name)
         counts |= {key: plan.skipped.get(key, count) for (key, _), count in divided.items()}

@@ -14,11 +14,11 @@ from scalable.metadata.pending import delete_suspects
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.services import audit
 from scalable.services.subscriptions import key_ranges, pending, roles
-from scalable.services.subscriptions.cursors import Cursor, Move, lock_cursors, move_cursors
+from scalable.services.subscriptions.cursors import Move, lock_cursors, move_cursors
 from scalable.services.subscriptions.lifecycle import describe_clients
 from scalable.services.subscriptions.reconcile import reconcile_after_seek
 from scalable.storage.registry import get_storage
-from scalable.storage.types import SegmentKey
+from scalable.storage.types import Cursor, SegmentKey
 
 REVOKE_CLAIMS = Move(0, forward_only=True)
 

@@ -19,6 +19,7 @@ from scalable.storage.postgres.base import (
 from scalable.storage.types import (
     MAX_ACKNOWLEDGED_RANGES,
     MAX_BATCHES_AHEAD,
+    Cursor,
     CursorAck,
     CursorState,
     OffsetState,
@@ -101,6 +102,19 @@ SELECT rejected, cursor_position, cursor_incarnation, cursor_generation FROM seg
     %(incarnation)s::bigint, %(segment_id)s::bigint, %(subscription)s::text, %(hashes)s::integer[],
     %(position)s::bigint)
 """
+# These call a function for each of many cursors. Those that change cursors return the rejected ones.
+_TARGETS = """
+unnest(%s::bigint[], %s::bigint[], %s::text[], %s::integer[], %s::integer[], %s::bigint[])
+WITH ORDINALITY AS target (incarnation, segment_id, name, first_hash, last_hash, at, number)
+"""
+_TARGET = "incarnation, segment_id, name, ARRAY[first_hash, last_hash]"
+_SEEK_MANY = f"SELECT number FROM {_TARGETS}, segment_seek({_TARGET}, at) WHERE rejected"
+_SKIP_MANY = f"SELECT number FROM {_TARGETS}, segment_skip_to({_TARGET}, at) WHERE rejected"
+_ACKNOWLEDGE_MANY = f"""
+SELECT number FROM {_TARGETS}, segment_acknowledge_ranges({_TARGET}, NULL, NULL, '{{0}}', ARRAY[at], NULL)
+WHERE rejected
+"""
+_COUNT_MANY = f"SELECT segment_count_unacknowledged({_TARGET}, at) FROM {_TARGETS} ORDER BY number"
 
 
 class CursorStore(PostgresBase):
@@ -349,6 +363,41 @@ class CursorStore(PostgresBase):
         if rejected:
             self._raise_missing(key, subscription)
         return CursorState(subscription, position, cursor_incarnation, cursor_generation, hashes=hashes)
+
+    # Many cursors in one statement
+    #
+    # Cursors are locked in the given order. After an error, the caller must roll back.
+
+    def seek_many(self, positions: Mapping[Cursor, int]) -> None:
+        """Like `seek`."""
+        self._move_many(_SEEK_MANY, positions)
+
+    def skip_many(self, positions: Mapping[Cursor, int]) -> None:
+        """Like `skip_to`."""
+        self._move_many(_SKIP_MANY, positions)
+
+    def acknowledge_below(self, positions: Mapping[Cursor, int]) -> None:
+        """Acknowledge all messages below positive offsets, also pending ones, whoever owns them."""
+        self._move_many(_ACKNOWLEDGE_MANY, positions)
+
+    def count_unacknowledged_many(self, ends: Mapping[Cursor, int]) -> dict[Cursor, int]:
+        """Like `count_unacknowledged`."""
+        return dict(zip(ends, _run_for_each(_COUNT_MANY, ends), strict=True))
+
+    def _move_many(self, statement: str, positions: Mapping[Cursor, int]) -> None:
+        if rejected := _run_for_each(statement, positions):
+            (key, name, hashes), position = list(positions.items())[rejected[0] - 1]
+            _, low, high = self._require_cursor(key, name, hashes)
+            error = _find_position_error(key, position=position, low=low, high=high)
+            raise error or _concurrent_change_error(key, name)
+
+
+def _run_for_each(statement: str, offsets: Mapping[Cursor, int]) -> list[int]:
+    rows = [
+        (key.incarnation, key.segment_id, name, *hashes, at) for (key, name, hashes), at in offsets.items()
+    ]
+    columns = list(map(list, zip(*rows, strict=True)))
+    return [value for (value,) in prepared.execute(statement, columns)] if rows else []
 
 
 def _find_ack_error(

@@ -13,6 +13,7 @@ from scalable.utils import prepared
 
 _SET_ASIDE = "SELECT * FROM segment_set_aside(%s::bigint, %s::text, %s::jsonb, %s::integer)"
 _LIST = "SELECT * FROM segment_list_set_aside(%s::bigint, %s::text, %s::jsonb)"
+_TOTAL = "SELECT segment_total_set_aside(%s::bigint, %s::text)"
 _RESTORE_ORDER = "SELECT segment_restore_order(%s::bigint, %s::text)"
 _COUNT = f"SELECT id, min(ARRAY[segment, at_offset]), count(*) FROM ({_LIST}) AS found GROUP BY 1"
 _CURSORS = "segment_log l JOIN segment_cursor c USING (log_id), segment_current_position(c.cursor_id) AS at"
@@ -89,6 +90,10 @@ class PendingStore(PostgresBase):
         """Like `list_set_aside`, but return only the oldest message and the number."""
         rows = prepared.execute(_COUNT, [incarnation, subscription, to_json(scans)]) if scans else []
         return {key_id: ((segment_id, offset), count) for key_id, (segment_id, offset), count in rows}
+
+    def total_set_aside(self, *, incarnation: int, subscription: str) -> int:
+        """Count all pending messages of a subscription."""
+        return int(prepared.execute(_TOTAL, [incarnation, subscription])[0][0])
 
     def find_oldest_key(self, *, incarnation: int, subscription: str) -> int | None:
         """Return the key id of the pending message that has been due longest."""

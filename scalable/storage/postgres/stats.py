@@ -151,7 +151,8 @@ SELECT * FROM segment_cursor_backlogs(%(incarnation)s::bigint, %(subscription)s:
 """
 _OF_SUBSCRIPTIONS = """
 SELECT id, found.*
-FROM unnest(%s::bigint[], %s::text[]) AS wanted (id, name), segment_cursor_backlogs(id, name) AS found
+FROM unnest(%s::bigint[], %s::text[], %s::text[]) AS wanted (id, name, segment_ids),
+     segment_cursor_backlogs(id, name, segment_ids::bigint[]) AS found
 """
 
 SIZES: Query[dict[int, int]] = Query("SELECT * FROM segment_sizes(%(incarnation)s::bigint)", dict)
@@ -245,11 +246,15 @@ class StorageStats(PostgresBase):
         return self._read_topics(_BACKLOGS_OF_TOPICS, CursorBacklog, incarnations)
 
     def backlogs_by_subscription(
-        self, keys: Sequence[tuple[int, str]]
+        self, keys: Mapping[tuple[int, str], Collection[int]]
     ) -> Mapping[tuple[int, str], Sequence[CursorBacklog]]:
-        """Return `backlogs` for many pairs of an incarnation and a subscription."""
+        """Return `backlogs`, given the segment ids by incarnation and subscription."""
         found: dict[tuple[int, str], list[CursorBacklog]] = {key: [] for key in keys}
-        columns = [[incarnation for incarnation, _ in keys], [name for _, name in keys]]
+        columns = [
+            [incarnation for incarnation, _ in keys],
+            [name for _, name in keys],
+            list(map(prepared.to_array_literal, keys.values())),
+        ]
         for incarnation, *values in prepared.execute(_OF_SUBSCRIPTIONS, columns):
             cursor = CursorBacklog(*values)
             found[incarnation, cursor.subscription].append(cursor)

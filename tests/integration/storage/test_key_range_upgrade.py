@@ -11,6 +11,7 @@ from scalable.domain.subscriptions.key_ranges import message_hash
 from scalable.metadata import subscriptions
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.metadata.topics import TopicRecord
+from scalable.models import Assignment
 from scalable.services.subscriptions.peek import peek
 from scalable.storage.pulsar import payloads
 from scalable.storage.registry import SegmentStorage
@@ -58,6 +59,8 @@ def fill(storage: SegmentStorage, topic: TopicRecord) -> list[int]:
 
 
 def downgrade(topic: TopicRecord, shared: SubscriptionRecord) -> None:
+    connection.check_constraints()
+    Assignment.objects.all().delete()
     connection.check_constraints()
     call_command("migrate", "scalable", "0046", verbosity=0)
     with connection.cursor() as cursor:

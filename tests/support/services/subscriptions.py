@@ -39,7 +39,7 @@ def create(
 def divide(topic: TopicRecord, name: str = "s", starts: Sequence[int] = (0x4000, 0x8000, 0xC000)) -> None:
     """Start a new key range at each of these hashes, in all segments that are not drained."""
     found = non_null(subscription_metadata.find(topic.incarnation, name))
-    with change_assignment(subscription_metadata.lock(found.subscription_id)) as plan:
+    with change_assignment(subscription_metadata.lock(found.subscription_id), everything=True) as plan:
         for key in list(plan.owned):
             plan.divide(key, key.divide(starts))
 

@@ -13,7 +13,7 @@ from itertools import count
 from typing import Any
 
 from scalable.domain.errors import GenerationSuperseded, SubscriptionNotFound
-from scalable.domain.keyspace import bucket_hash, segment_hash
+from scalable.domain.keyspace import HashRange, bucket_hash, segment_hash
 from scalable.domain.ranges import Range, Ranges, merge_ranges, subtract_ranges
 from scalable.domain.subscriptions.assignment import Ownership, SubscriptionType
 from scalable.domain.subscriptions.key_ranges import ALL_HASHES, Hashes, KeyRange
@@ -26,8 +26,10 @@ from scalable.metadata.subscriptions import (
     AssignmentVersion,
     Ownerships,
     SubscriptionRecord,
+    Window,
 )
 from scalable.node.runtime import node
+from scalable.storage.registry import get_storage
 from scalable.storage.types import (
     CursorAck,
     CursorBacklog,
@@ -170,8 +172,8 @@ class Storage:
             passed=cursor.position,
         )
 
-    def backlogs_by_subscription(self, keys: Sequence[object]) -> dict[object, list[CursorBacklog]]:
-        return dict.fromkeys(keys, self.backlogs())
+    def backlogs_by_subscription(self, keys: Mapping[object, set[int]]) -> dict[object, list[CursorBacklog]]:
+        return {key: self.backlogs(segment_ids=segment_ids) for key, segment_ids in keys.items()}
 
     def advance_generations(self, *, generations: Sequence[tuple[KeyRange, str, int]], **_: Any) -> None:
         for key, _name, generation in generations:
@@ -195,9 +197,13 @@ class Storage:
         cursor.add(ranges)
         return cursor
 
-    def seek(self, key: SegmentKey, *, hashes: Hashes, position: int, **_: Any) -> None:
-        part = KeyRange(key.segment_id, hashes)
-        self._cursors[part] = Cursor(self._cursors[part].generation, merge_ranges([(0, position)]))
+    def seek_many(self, positions: Mapping[tuple[SegmentKey, str, Hashes], int]) -> None:
+        for (key, _, hashes), position in positions.items():
+            part = KeyRange(key.segment_id, hashes)
+            self._cursors[part] = Cursor(self._cursors[part].generation, merge_ranges([(0, position)]))
+
+    def skip_many(self, positions: Mapping[object, int]) -> None:
+        assert not positions
 
     def divide_cursor(self, key: SegmentKey, *, parts: Sequence[Hashes], **_: Any) -> None:
         whole = self._cursors.pop(KeyRange(key.segment_id, (parts[0][0], parts[-1][1])))
@@ -236,6 +242,9 @@ class Storage:
             key_id: [self._locate(*each) for each in sorted(locations)[: wanted[key_id].max_messages]]
             for key_id, locations in found.items()
         }
+
+    def total_set_aside(self, **_: Any) -> int:
+        return sum(len(each.set_aside) for each in self._cursors.values())
 
     def _locate(self, segment_id: int, offset: int) -> PendingMessage:
         log = self.logs[segment_id]
@@ -313,6 +322,9 @@ class Pending:
             if key.holder in holders:
                 key.holder, key.held_until, key.is_paused, key.has_waiting = None, None, False, True
                 key.is_suspect |= vanished
+
+    def has_keys(self, _: int) -> bool:
+        return bool(self.keys)
 
     def delete_keys(self, _: int) -> bool:
         deleted, self.keys = self.keys, {}
@@ -402,18 +414,58 @@ class Subscriptions:
 
     # Ownership
 
-    def ownerships(self, _: int) -> Ownerships:
-        return self._stored
+    def ownerships(self, _: int, segment_ids: Collection[int] | None = None) -> Ownerships:
+        if segment_ids is None:
+            return self._stored
+        owned = {key: each for key, each in self._stored.owned.items() if key.segment_id in segment_ids}
+        return Ownerships(owned, self._stored.drained_ranges.intersection(owned))
+
+    def _list_owned_segments(self) -> set[int]:
+        return {key.segment_id for key, each in self._stored.owned.items() if each.target is not None}
+
+    def current_ownerships(self, _: int, segment_ids: Collection[int] = ()) -> Ownerships:
+        return self.ownerships(ID, self._list_owned_segments().union(segment_ids))
 
     def ownerships_with_session(self, _: int, __: object, consumer: str) -> tuple[Ownerships, str | None]:
         return self._stored, self._sessions.get(consumer)
 
-    def ownerships_by_subscription(self, _: object) -> dict[int, Ownerships]:
-        return {ID: self._stored}
+    def read_to_balance(self, _: object, *, generations: int) -> dict[int, tuple[set[int], Ownerships]]:
+        found = self._list_owned_segments()
+        for _ in range(generations):
+            found |= {child for key in found for child in self.layout.get(key).child_ids}
+        found |= {key.segment_id for key in self._stored.owned if not key.is_whole}
+        return {ID: (found, self.ownerships(ID, found))}
 
-    def read_to_assign(self, *_: object) -> tuple[Layout, object, object]:
-        members = {name: name not in self._disconnected for name in self._sessions}
-        return self.layout, {ID: self._stored}, {ID: members}
+    def read_windows(self, *_: object, named: Collection[int], everything: bool) -> dict[int, Window]:
+        visible = dict.fromkeys(self.layout.segments, False) if everything else self._find_window(named)
+        parents = {parent for key in visible for parent in self.layout.get(key).parent_ids}
+        window = Window(
+            layout=self.read_layout(ID, parents.union(visible)),
+            segment_ids=frozenset(visible),
+            stored=self.ownerships(ID, visible),
+            consumers={name: name not in self._disconnected for name in self._sessions},
+            walls=frozenset(key for key, is_wall in visible.items() if is_wall),
+            other_divisions=sum(
+                key.hashes[0] > 0 for key in self._stored.owned if key.segment_id not in visible
+            ),
+        )
+        return {ID: window}
+
+    def _find_window(self, named: Collection[int]) -> dict[int, bool]:
+        drained, walls = self._stored.drained, list[HashRange]()
+        passed = {*named, *(key.segment_id for key in self._stored.drained_ranges)}
+        passed |= {
+            each.segment_id
+            for each in get_storage().backlogs(incarnation=ID)
+            if each.ordered_offset >= each.end_offset
+        }
+        visible = dict.fromkeys(drained.intersection(named), False)
+        for segment in map(self.layout.get, sorted(self.layout.segments.keys() - drained)):
+            if not any(map(segment.hash_range.overlaps, walls)):
+                visible[segment.segment_id] = segment.is_active or segment.segment_id not in passed
+            if visible.get(segment.segment_id, True):
+                walls.append(segment.hash_range)
+        return visible
 
     def write_ownerships(self, changes: Mapping[int, Ownerships]) -> None:
         new = changes[ID]

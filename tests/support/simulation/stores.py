@@ -18,10 +18,10 @@ from scalable.services import limits
 from scalable.services.controller import sessions
 from scalable.services.operations.requests import request_merge
 from scalable.services.subscriptions import reconcile, seek
-from scalable.services.subscriptions.cursors import Cursor, Move
+from scalable.services.subscriptions.cursors import Move
 from scalable.services.subscriptions.lifecycle import create_subscription
 from scalable.storage import registry
-from scalable.storage.types import SegmentKey, StoredBatch
+from scalable.storage.types import Cursor, SegmentKey, StoredBatch
 from tests.support.services.aged_topics import split
 from tests.support.simulation import memory
 from tests.support.simulation.memory import ID, SUBSCRIPTION

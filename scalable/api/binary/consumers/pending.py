@@ -55,8 +55,11 @@ class PendingEntries:
             self.rule.reset(member.epoch)
         if member is None or member.epoch != self.rule.member_epoch:
             raise ConsumerClosed(consumer_id=self._consumer.command.consumer_id)
-        if not self._segments or any(key.segment_id not in self._segments for key in keys):
-            layout = await node.call(read_layout, self._subscription.incarnation)
+        segment_ids = {key.segment_id for key in keys}
+        if not self._segments or not segment_ids <= self._segments.keys():
+            layout = await node.call(
+                read_layout, self._subscription.incarnation, segment_ids, with_active=True
+            )
             self._segments = {key: each.hash_range for key, each in layout.segments.items()}
 
     def load_keys(self, cursor: Cursor) -> None:

@@ -201,7 +201,8 @@ class SegmentConsumer(StreamConsumer):
 
     async def _find_interrupted_division(self, subscription: SubscriptionRecord) -> int | None:
         """Return the generation in which the client was reading the whole segment when it was divided."""
-        owned, generation = await node.coalesced.owned(subscription), self._earlier_delivery.generation
+        owned = await node.coalesced.owned(subscription, self.list_used_segments())
+        generation = self._earlier_delivery.generation
         parts = [
             each for key, each in owned.items() if key.segment_id == self.segment_id and not key.is_whole
         ]

@@ -134,7 +134,7 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         return False
 
     async def read_owners(self) -> Owned:
-        return await node.coalesced.owned(self.session.subscription)
+        return await node.coalesced.owned(self.session.subscription, self.list_used_segments())
 
     def on_acquired(self, cursor: Cursor) -> None:
         """Prepare the cursor of a new generation, before the session reads from its `end`."""
@@ -149,6 +149,15 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         """Check an acknowledgement in a transaction. An error closes the consumer."""
 
     # Ownership
+
+    def list_used_segments(self) -> set[int]:
+        """Return the segments whose generations and skips matter here, even once they have no owner."""
+        if self.segment_id is not None:
+            return {self.segment_id}
+        own = (key for key, each in self.owned.items() if each.owner == self.member_name)
+        return {
+            key.segment_id for key in (*own, *self.cursors, *(each.key for each in self.entries.values()))
+        }
 
     async def _watch_ownership(self) -> None:
         with notifier.watch(subscription_key(self.session.subscription.subscription_id)) as watch:

@@ -147,7 +147,7 @@ class StreamSession(SubscriptionSession):
     async def _follow_assignment(self) -> None:
         """Follow skips, and detach the lost ranges. Raises SubscriptionNotFound or SessionSuperseded."""
         readers = dict(self.dispatcher.readers)
-        owned = await node.coalesced.owned(self.subscription)
+        owned = await node.coalesced.owned(self.subscription, {key.segment_id for key in readers})
         _follow_skips(readers, owned)
         generations = {key: reader.generation for key, reader in readers.items()}
         lost = subscriptions.lost_segments(owned, self._ownership.consumer, generations)

@@ -114,3 +114,17 @@ $$;
 CREATE CONSTRAINT TRIGGER segment_cursor_coverage AFTER INSERT OR UPDATE OF hash_start, hash_end ON segment_cursor
 DEFERRABLE INITIALLY DEFERRED FOR EACH ROW WHEN (NEW.hash_end - NEW.hash_start < 65535)
 EXECUTE FUNCTION segment_check_key_ranges();
+
+-- Return whether any of a subscription's cursors has reached the end of a terminated log. This needs no lock.
+CREATE FUNCTION segment_has_finished_cursor(p_incarnation bigint, p_segment_id bigint, p_subscription text)
+RETURNS boolean LANGUAGE plpgsql STABLE
+SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off SET plan_cache_mode = force_generic_plan AS $$
+BEGIN
+    RETURN EXISTS (
+        SELECT FROM segment_log l,
+        LATERAL (SELECT cursor_id FROM segment_cursor WHERE log_id = l.log_id AND subscription = p_subscription OFFSET 0) AS c,
+        segment_current_position(c.cursor_id) AS state
+        WHERE l.incarnation = p_incarnation AND l.segment_id = p_segment_id
+          AND segment_pass_aborted(l.log_id, segment_ordered_position(state)) >= l.end_offset);
+END
+$$;

@@ -75,14 +75,22 @@ RETURNS TABLE (id bigint, segment bigint, at_offset bigint, base_offset bigint, 
 SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off SET plan_cache_mode = force_generic_plan AS $$
 BEGIN
     RETURN QUERY
-    WITH cursors AS MATERIALIZED (
-        SELECT l.segment_id::bigint, c.cursor_id, c.hash_start, c.hash_end, state.position,
+    -- Skip through the index from cursor to cursor, which avoids the segments where the keys have no messages. Going
+    -- backward also avoids the dead rows of a key's finished messages.
+    WITH RECURSIVE places (key_id, cursor_id) AS (
+        SELECT scan.key_id, 9223372036854775807 FROM jsonb_to_recordset(scans) AS scan (key_id bigint)
+        UNION ALL
+        SELECT places.key_id, previous.cursor_id FROM places, LATERAL (
+            SELECT p.cursor_id FROM segment_pending p WHERE p.key_id = places.key_id AND p.cursor_id + 0 < places.cursor_id
+            ORDER BY p.cursor_id + 0 DESC LIMIT 1) AS previous
+    ), cursors AS MATERIALIZED (
+        SELECT l.segment_id::bigint, c.cursor_id, c.hash_start, c.hash_end, (segment_current_position(c.cursor_id)).position,
                (SELECT coalesce(range_agg(h.offsets), '{}') FROM transaction_hold h
                 WHERE h.cursor_id = c.cursor_id AND h.cursor_incarnation = c.incarnation) AS held
-        FROM segment_log l,
-        LATERAL (SELECT * FROM segment_cursor WHERE log_id = l.log_id AND subscription = p_subscription OFFSET 0) AS c,
-        segment_current_position(c.cursor_id) AS state
-        WHERE l.incarnation = p_incarnation AND state.set_aside > 0
+        FROM (SELECT DISTINCT cursor_id FROM places) AS used,
+        LATERAL (SELECT * FROM segment_cursor WHERE cursor_id = used.cursor_id OFFSET 0) AS c,
+        LATERAL (SELECT * FROM segment_log WHERE log_id = c.log_id OFFSET 0) AS l
+        WHERE c.subscription = p_subscription AND l.incarnation = p_incarnation
     )
     SELECT scan.key_id, found.* FROM jsonb_to_recordset(scans) AS scan (key_id bigint, after bigint[], max_messages integer),
     LATERAL (
@@ -93,6 +101,26 @@ BEGIN
             ORDER BY p.first_offset LIMIT scan.max_messages) AS row
         WHERE scan.key_id & 65535 BETWEEN c.hash_start AND c.hash_end AND c.segment_id >= coalesce(scan.after[1], 0)
         ORDER BY 1, 2 LIMIT scan.max_messages) AS found;
+END
+$$;
+
+-- Count a subscription's messages that are set aside. Few cursors have any, so skip backward through their index
+-- instead of visiting every retained segment.
+CREATE FUNCTION segment_total_set_aside(p_incarnation bigint, p_subscription text) RETURNS bigint LANGUAGE plpgsql STABLE
+SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off SET plan_cache_mode = force_generic_plan AS $$
+BEGIN
+    RETURN (
+        WITH RECURSIVE counts (cursor_id, set_aside) AS (
+            SELECT 9223372036854775807, 0
+            UNION ALL
+            SELECT previous.* FROM counts, LATERAL (
+                SELECT p.cursor_id, p.set_aside FROM segment_position p WHERE p.set_aside > 0 AND p.cursor_id + 0 < counts.cursor_id
+                ORDER BY p.cursor_id + 0 DESC LIMIT 1) AS previous
+        )
+        SELECT coalesce(sum(counts.set_aside), 0) FROM counts,
+        LATERAL (SELECT * FROM segment_cursor WHERE cursor_id = counts.cursor_id OFFSET 0) AS c,
+        LATERAL (SELECT * FROM segment_log WHERE log_id = c.log_id OFFSET 0) AS l
+        WHERE c.subscription = p_subscription AND l.incarnation = p_incarnation);
 END
 $$;
 

@@ -72,7 +72,10 @@ class Simulation:
     def check(self) -> None:
         subscription_id = self.group.subscription_id
         layout, known = read_layout(self.topic), subscriptions.ownerships(subscription_id)
-        keys = build_plan(self.group.subscription, layout, known, {}).list_readable()
+        whole = subscriptions.Window(
+            layout=layout, segment_ids=frozenset(layout.segments), stored=known, consumers={}
+        )
+        keys = build_plan(self.group.subscription, whole).list_readable()
         consumers, owners = subscriptions.consumers(subscription_id), self.group.range_owners()
         assert set(owners) == (set(keys) if consumers else set())
         if consumers and self.exclusive:

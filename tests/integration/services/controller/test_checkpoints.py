@@ -295,7 +295,9 @@ def test_superseded_leader_cannot_write(write: str) -> None:
 def _written(group: CheckpointGroup) -> list[object]:
     """Return the group's complete stored state."""
     owned = subscription_metadata.ownerships(group.subscription_id)
-    stopped = subscription_metadata.checkpoint_positions(group.subscription_id)
+    stopped = subscription_metadata.checkpoint_positions(
+        group.subscription_id, [key.segment_id for key in owned.owned]
+    )
     return [
         group.subscription,
         subscription_metadata.consumers(group.subscription_id),

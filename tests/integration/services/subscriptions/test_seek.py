@@ -1,8 +1,8 @@
 """Seek, skip and clear backlog: atomicity, previews and fencing."""
 
 import time
-from collections.abc import Callable
-from typing import Any, Literal
+from collections.abc import Callable, Mapping
+from typing import Literal
 
 import pytest
 
@@ -27,7 +27,7 @@ from scalable.services.subscriptions.cursors import AtPositions, AtTime, Start
 from scalable.services.subscriptions.seek import SeekResult
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.registry import SegmentStorage, get_storage, override_storage
-from scalable.storage.types import CursorState, SegmentKey
+from scalable.storage.types import Cursor, SegmentKey
 from tests.support.services.consumer_group import Group
 from tests.support.services.subscriptions import backlog, create, grow, positions, waits
 from tests.support.topology import append, append_everywhere, drive, make_topic, read_layout, request
@@ -245,13 +245,15 @@ class _Interrupted(SegmentStorage):
 
     at: int | None = None
 
-    def seek(self, key: SegmentKey, **options: Any) -> CursorState:
-        self._maybe_fail(key)
-        return super().seek(key, **options)
+    def seek_many(self, positions: Mapping[Cursor, int]) -> None:
+        for cursor, position in positions.items():
+            self._maybe_fail(cursor.key)
+            super().seek_many({cursor: position})
 
-    def skip_to(self, key: SegmentKey, **options: Any) -> CursorState:
-        self._maybe_fail(key)
-        return super().skip_to(key, **options)
+    def skip_many(self, positions: Mapping[Cursor, int]) -> None:
+        for cursor, position in positions.items():
+            self._maybe_fail(cursor.key)
+            super().skip_many({cursor: position})
 
     def _maybe_fail(self, key: SegmentKey) -> None:
         if key.segment_id == self.at:

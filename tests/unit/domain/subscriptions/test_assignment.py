@@ -5,16 +5,13 @@ from collections.abc import Mapping, Sequence
 from itertools import product
 from random import Random
 
-import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from scalable.domain.errors import SegmentNotFound
 from scalable.domain.subscriptions.assignment import (
     assign,
     assignable,
     parent_owners,
-    waits_for,
 )
 from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.domain.topics import Layout
@@ -60,14 +57,10 @@ def test_no_generation_is_skipped() -> None:
 def test_undrained_grandparent_blocks_descendants() -> None:
     layout = split(split(initial(1), 0), 1)
     assert assignable(layout, [1]) == (0,)
-    assert waits_for(layout, [1], 3) == (0,)
 
-
-def test_merged_child_waits_for_all_parents() -> None:
     layout = merge(initial(2), 0, 1)
     assert assignable(layout, []) == (0, 1)
     assert assignable(layout, [0]) == (1,)
-    assert waits_for(layout, [0], 2) == (1,)
     assert assignable(layout, [0, 1]) == (2,)
 
 
@@ -83,7 +76,6 @@ def test_earliest_subscription_reads_history_in_order() -> None:
 def test_pruned_ancestors_count_as_drained() -> None:
     layout = split(initial(1), 0).prune(0)
     assert assignable(layout, []) == (1, 2)
-    assert waits_for(layout, [], 1) == ()
 
 
 def test_an_active_segment_cannot_be_drained() -> None:
@@ -94,11 +86,6 @@ def test_seeking_back_blocks_descendants_again() -> None:
     layout = split(split(initial(1), 0), 1)
     assert assignable(layout, [0, 1]) == (3, 4, 2)
     assert assignable(layout, []) == (0,)
-
-
-def test_waits_for_rejects_unknown_segment() -> None:
-    with pytest.raises(SegmentNotFound):
-        waits_for(initial(1), [], 7)
 
 
 @given(st.integers(0, 2**32), st.integers(1, 40), st.data())
@@ -114,7 +101,6 @@ def test_segment_is_assignable_only_when_ancestors_are_drained(
     for segment_id in layout.segments:
         opened = segment_id not in drained and layout.ancestors(segment_id) <= drained
         assert (segment_id in open_ids) == opened
-        assert (waits_for(layout, drained, segment_id) == ()) == (layout.ancestors(segment_id) <= drained)
 
 
 # Assignment.

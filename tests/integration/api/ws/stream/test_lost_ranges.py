@@ -19,7 +19,7 @@ MANY = 2_000
 
 
 async def test_mass_reassignment_does_not_overflow_send_queue(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def owned(_: object) -> dict[KeyRange, Any]:
+    async def owned(*_: object) -> dict[KeyRange, Any]:
         return {}
 
     monkeypatch.setattr(node.coalesced, "owned", owned)

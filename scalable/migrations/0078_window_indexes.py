@@ -1,0 +1,65 @@
+from django.db import migrations
+from django.db.models import CASCADE, F, ForeignKey, Index, Q
+
+FIELDS = ["subscription", "segment_id"]
+IS_OWNED = Q(owner__isnull=False) | Q(next_owner__isnull=False)
+INDEXES = [
+    ("segment", Index(F("topic") + 0, "created_epoch", name="segment_created_epoch")),
+    ("assignment", Index(fields=FIELDS, condition=Q(drained=False), name="assignment_undrained")),
+    ("assignment", Index(fields=FIELDS, condition=IS_OWNED, name="assignment_owned")),
+    ("assignment", Index(fields=FIELDS, condition=Q(hash_start__gt=0), name="assignment_divided")),
+]
+SET_ASIDE = "segment_position_with_set_aside"
+SET_ASIDE_COLUMNS = "segment_position ((cursor_id + 0), incarnation, position, revision) WHERE set_aside > 0"
+# A unique index starts with each of these columns. With stale statistics, PostgreSQL prefers the shorter index, and
+# reads all segments of a topic to find one.
+REDUNDANT = {
+    "scalable_segment_topic_id_3afbcaaa": "scalable_segment (topic_id)",
+    "scalable_assignment_subscription_id_6cdf67f1": "scalable_assignment (subscription_id)",
+}
+
+
+def choose_mode(editor):
+    """Block no writers, unless the caller has opened a transaction, in which PostgreSQL cannot avoid that."""
+    return "" if editor.connection.in_atomic_block else "CONCURRENTLY"
+
+
+def drop_indexes(apps, editor):
+    for name in (SET_ASIDE, *(index.name for _, index in INDEXES)):
+        editor.execute(f"DROP INDEX {choose_mode(editor)} IF EXISTS {name}")
+
+
+def create_indexes(apps, editor):
+    drop_indexes(apps, editor)  # An interrupted run leaves some behind, and one of them can be invalid.
+    mode = choose_mode(editor)
+    for model, index in INDEXES:
+        editor.add_index(apps.get_model("scalable", model), index, concurrently=bool(mode))
+    editor.execute(f"CREATE INDEX {mode} {SET_ASIDE} ON {SET_ASIDE_COLUMNS}")
+    for name in REDUNDANT:
+        editor.execute(f"DROP INDEX {mode} IF EXISTS {name}")
+
+
+def restore_indexes(apps, editor):
+    drop_indexes(apps, editor)
+    for name, columns in REDUNDANT.items():
+        editor.execute(f"CREATE INDEX {choose_mode(editor)} IF NOT EXISTS {name} ON {columns}")
+
+
+def without_index(model, field):
+    key = ForeignKey(f"scalable.{field}", CASCADE, related_name=f"{model}s", db_index=False)
+    return migrations.AlterField(model, field, key)
+
+
+class Migration(migrations.Migration):
+    atomic = False
+    dependencies = [("scalable", "0077_assigned_epochs")]
+    operations = [
+        migrations.SeparateDatabaseAndState(
+            database_operations=[migrations.RunPython(create_indexes, restore_indexes)],
+            state_operations=[
+                *(migrations.AddIndex(model, index) for model, index in INDEXES),
+                without_index("segment", "topic"),
+                without_index("assignment", "subscription"),
+            ],
+        )
+    ]
