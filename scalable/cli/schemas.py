@@ -8,8 +8,8 @@ from functools import cache, cached_property
 
 from scalable.cli.input_formats import BadLine, InputMessage, PrintedMessage
 from scalable.cli.invocation import Invocation
-from scalable.client.schemas import register_copied_schema
-from scalable.domain.errors import SchemaHistoryExists, SchemaNotFound, ValueUnencodable
+from scalable.client.schemas import copy_history, register_copied_schema
+from scalable.domain.errors import SchemaInvalid, SchemaNotFound, ValueUnencodable
 from scalable.domain.names import TopicName
 from scalable.domain.schemas import Schema
 from scalable.wire.rest import SchemaHistory, SchemaInfo
@@ -76,13 +76,14 @@ class TargetSchemas:
         versions = history["versions"]
         self._exported = {each["version"]: (read_schema(each), each["deleted"]) for each in versions}
         with self._invocation.admin() as admin:
-            if not admin.get_schema_history(self._topic)["versions"]:
-                with suppress(SchemaHistoryExists):
-                    admin.import_schema_history(self._topic, history)
+            is_new = not admin.get_schema_history(self._topic)["versions"]
+            is_copied = is_new and copy_history(admin, self._topic, history)
             stored = admin.get_schema_history(self._topic)["versions"]
         pairs = zip(versions, stored, strict=False)
         self._versions = {
-            old["version"]: new["version"] for old, new in pairs if read_schema(old) == read_schema(new)
+            old["version"]: new["version"]
+            for old, new in pairs
+            if is_copied or read_schema(old) == read_schema(new)
         }
 
     @cached_property
@@ -91,6 +92,12 @@ class TargetSchemas:
             return bool(admin.list_schemas(self._topic, limit=1))
 
     def _register(self, schema: Schema, is_deleted: bool) -> int:
+        try:
+            return self._add(schema, is_deleted)
+        except SchemaInvalid as error:  # An older release has exported it. Its messages are still copied.
+            return self._add(Schema.invalid(error.problem), is_deleted=True)
+
+    def _add(self, schema: Schema, is_deleted: bool) -> int:
         arguments = self._topic, schema.type.name, format_definition(schema)
         with self._invocation.admin() as admin:
             if self._has_own_schema:

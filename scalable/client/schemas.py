@@ -12,8 +12,9 @@ from scalable.client.connection import ServiceAddress
 from scalable.client.names import resolve_topic
 from scalable.domain.errors import SchemaHistoryExists, SchemaNotFound
 from scalable.domain.names import TopicName
-from scalable.domain.schemas import Schema
+from scalable.domain.schemas import MAX_VERSIONS, Schema
 from scalable.wire.records.batch import Record
+from scalable.wire.rest import SchemaHistory
 from scalable.wire.schemas import build_decoder, format_definition, read_schema
 
 MAX_CACHED_SCHEMAS = 1_000
@@ -102,13 +103,22 @@ def copy_schema(admin: Admin, source: TopicName, version: int, target: TopicName
     if source == target:
         return version
     if not (stored := admin.get_schema_history(target)["versions"]):
-        with suppress(SchemaHistoryExists):
-            admin.import_schema_history(target, admin.get_schema_history(source))
+        if copy_history(admin, target, admin.get_schema_history(source)):
+            return version
         stored = admin.get_schema_history(target)["versions"]
     for each in reversed(stored):
         if read_schema(each) == schema:
             return each["version"]
     return register_copied_schema(admin, target, schema)
+
+
+def copy_history(admin: Admin, topic: TopicName, history: SchemaHistory) -> bool:
+    """Return whether the topic has taken the history. With pruned versions, that can be too long."""
+    if len(history["versions"]) <= MAX_VERSIONS:
+        with suppress(SchemaHistoryExists):
+            admin.import_schema_history(topic, history)
+            return True
+    return False
 
 
 def register_copied_schema(admin: Admin, topic: TopicName, schema: Schema) -> int:

@@ -1188,6 +1188,13 @@ class SchemaHistoryExists(Conflict):
     topic: str
 
 
+class SchemasInUse(Conflict):
+    code = "schemas_in_use"
+    message_template = "Topic {topic} has connected producers, which may still write with a deleted schema."
+    hint_template = "Stop them. If they use only current versions, pass force=true (--force)."
+    topic: str
+
+
 class SchemaNotFound(NotFound):
     code = "schema_not_found"
     message_template = "Topic {topic} has no {wanted}."
@@ -1199,7 +1206,7 @@ class SchemaNotFound(NotFound):
 class SchemaLimitExceeded(PreconditionFailed):
     code = "schema_limit_exceeded"
     message_template = "{resource} has reached its limit of {limit}."
-    hint_template = "Use an existing version. Only the deletion of a topic frees its schemas."
+    hint_template = "Use an existing version, or have an administrator run `schemas prune`."
     resource: str
     limit: str
 

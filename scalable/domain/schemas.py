@@ -16,10 +16,13 @@ from scalable.domain.names import TopicName
 
 MAX_SCHEMA_BYTES = 256 * 1024
 MAX_VERSIONS = 1_000
+MAX_VERSION_NUMBERS = 10_000
+"""A pruned version keeps its number, but no longer counts towards `MAX_VERSIONS`."""
 MAX_TOPIC_BYTES = 4 * 1024 * 1024
 MAX_TENANT_BYTES = 256 * 1024 * 1024
 ROW_BYTES = 256
 """What a version occupies apart from its definition and properties."""
+PROBLEM_PROPERTY = "scalable.problem"
 _PROTO_FILE = re.compile(rb"\bsyntax ?= ?.proto|\bmessage \w+\s*\{")
 _PROTO_PROBLEM = (
     "a .proto file must be compiled with protoc first. Pass the generated class to Serializer.protobuf, "
@@ -106,6 +109,20 @@ class Schema:
     data: bytes = b""
     properties: Mapping[str, str] = field(default_factory=dict)
 
+    @classmethod
+    def placeholder(cls, problem: str) -> Schema:
+        """Return what stands for a definition that is invalid or gone. It is copied like any schema."""
+        return cls(SchemaType.NONE, properties={PROBLEM_PROPERTY: problem.replace("\0", "")})
+
+    @classmethod
+    def invalid(cls, problem: str) -> Schema:
+        return cls.placeholder(f"the definition is invalid: {problem}")
+
+    @property
+    def problem(self) -> str | None:
+        """For a placeholder, why its values cannot be decoded."""
+        return self.properties.get(PROBLEM_PROPERTY) if self.type is SchemaType.NONE else None
+
     @property
     def size_bytes(self) -> int:
         return ROW_BYTES + len(self.data) + len(json.dumps(dict(self.properties)))
@@ -126,6 +143,9 @@ class Schema:
         return self.type, self.data
 
 
+PRUNED = Schema.placeholder("the schema version was pruned")
+
+
 @dataclass(frozen=True, slots=True)
 class SchemaVersion:
     """A schema of a topic. Versions count from 0, and a number is never reused."""
@@ -138,8 +158,12 @@ class SchemaVersion:
 
 @dataclass(frozen=True, slots=True)
 class Usage:
-    """What the schemas of a topic and of its tenant occupy, including deleted versions."""
+    """What the schemas of a topic and of its tenant occupy, including deleted versions.
 
+    Pruned versions count only in `numbers` and `tenant_bytes`.
+    """
+
+    numbers: int
     versions: int
     topic_bytes: int
     tenant_bytes: int
@@ -177,12 +201,17 @@ def parse_type(name_or_number: str | int) -> SchemaType:
     raise SchemaInvalid(problem=f"the type must be one of {', '.join(SchemaType.__members__)}")
 
 
-def validate(schema: Schema) -> None:
+def check_storable(schema: Schema) -> None:
     """Raise SchemaInvalid if a schema cannot be stored."""
     if schema.size_bytes > MAX_SCHEMA_BYTES:
         raise SchemaInvalid(problem=f"it is larger than {MAX_SCHEMA_BYTES} bytes")
     if any("\0" in text for pair in schema.properties.items() for text in pair):
         raise SchemaInvalid(problem="a property contains a NUL character")
+
+
+def validate(schema: Schema) -> None:
+    """Raise SchemaInvalid for the faults that need no library to find."""
+    check_storable(schema)
     if schema.type in DEFINED_IN_JSON:
         try:
             json.loads(schema.data)
@@ -194,6 +223,9 @@ def validate(schema: Schema) -> None:
 
 def check_room(topic: TopicName, schema: Schema, usage: Usage) -> None:
     """Raise SchemaLimitExceeded if a topic cannot have one more version."""
+    if usage.numbers >= MAX_VERSION_NUMBERS:
+        limit = f"{MAX_VERSION_NUMBERS} schema version numbers, which only a new topic resets"
+        raise SchemaLimitExceeded(resource=f"Topic {topic.path}", limit=limit)
     if usage.versions >= MAX_VERSIONS:
         raise SchemaLimitExceeded(resource=f"Topic {topic.path}", limit=f"{MAX_VERSIONS} schema versions")
     for resource, used_bytes, limit_bytes in (

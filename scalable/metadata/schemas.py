@@ -1,11 +1,12 @@
 """Queries on the schemas of topics. Writers must hold the topic's lock."""
 
+from collections.abc import Collection
 from datetime import UTC, datetime
 
 from django.db.models import Count, Q, QuerySet, Sum
 from django.db.models.functions import Least, Now
 
-from scalable.domain.schemas import Schema, SchemaType, SchemaVersion, Usage
+from scalable.domain.schemas import PRUNED, Schema, SchemaType, SchemaVersion, Usage
 from scalable.metadata.clock import milliseconds
 from scalable.models import TopicSchema
 from scalable.utils import prepared
@@ -41,9 +42,11 @@ def page(incarnation: int, *, limit: int, offset: int) -> list[SchemaVersion]:
 
 def usage(incarnation: int, tenant: str) -> Usage:
     in_topic = Q(topic_id=incarnation)
+    unpruned = in_topic & ~Q(digest=PRUNED.digest)
     totals = TopicSchema.objects.filter(topic__namespace__tenant=tenant).aggregate(
-        versions=Count("pk", filter=in_topic),
-        topic_bytes=Sum("size_bytes", filter=in_topic, default=0),
+        numbers=Count("pk", filter=in_topic),
+        versions=Count("pk", filter=unpruned),
+        topic_bytes=Sum("size_bytes", filter=unpruned, default=0),
         tenant_bytes=Sum("size_bytes", default=0),
     )
     return Usage(**totals)
@@ -54,11 +57,7 @@ def insert(incarnation: int, version: int, schema: Schema, *, deleted: bool, cre
     TopicSchema.objects.create(
         topic_id=incarnation,
         version=version,
-        type=schema.type,
-        data=schema.data,
-        properties=dict(schema.properties),
-        digest=schema.digest,
-        size_bytes=schema.size_bytes,
+        **_to_columns(schema),
         created_at=created_at,
         deleted_at=created_at if deleted else None,
     )
@@ -66,6 +65,26 @@ def insert(incarnation: int, version: int, schema: Schema, *, deleted: bool, cre
 
 def mark_deleted(incarnation: int) -> None:
     _current(incarnation).update(deleted_at=Now())
+
+
+def list_prunable(incarnation: int) -> set[int]:
+    """Return the versions that are deleted, but not yet pruned."""
+    rows = _all(incarnation).exclude(deleted_at=None).exclude(digest=PRUNED.digest)
+    return set(rows.values_list("version", flat=True))
+
+
+def prune(incarnation: int, versions: Collection[int]) -> None:
+    _all(incarnation).filter(version__in=versions).update(**_to_columns(PRUNED))
+
+
+def _to_columns(schema: Schema) -> dict[str, object]:
+    return {
+        "type": schema.type,
+        "data": schema.data,
+        "properties": dict(schema.properties),
+        "digest": schema.digest,
+        "size_bytes": schema.size_bytes,
+    }
 
 
 def _all(incarnation: int) -> QuerySet[TopicSchema]:

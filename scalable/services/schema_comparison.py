@@ -75,7 +75,7 @@ def _explain(definition: bytes, error: BaseException) -> str:
                         f"the field {record['name']}.{field['name']} has an invalid type, or one that "
                         f"must first be defined in the same file ({error})"
                     )
-    return str(error)
+    return str(error) or type(error).__name__
 
 
 class SchemaComparer:

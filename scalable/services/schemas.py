@@ -1,24 +1,45 @@
-"""Store the schema versions of topics."""
+"""Store the schema versions of topics.
+
+A stored definition may be invalid, because it comes from Pulsar or from a release that did not parse it.
+The functions that return definitions give a placeholder for such a one (see docs/design/schemas.md).
+"""
 
 import hashlib
 from collections.abc import Sequence
+from dataclasses import replace
 from threading import Lock
 
 from cachetools import LRUCache, cached
 from django.db import transaction
 
 from scalable.domain import schemas as rules
-from scalable.domain.errors import SchemaHistoryExists, SchemaIncompatible, SchemaInvalid, SchemaNotFound
+from scalable.domain.errors import (
+    SchemaHistoryExists,
+    SchemaIncompatible,
+    SchemaInvalid,
+    SchemaNotFound,
+    TooManyRequests,
+)
 from scalable.domain.names import SettingScope, TopicName
-from scalable.domain.schemas import DEFAULT_STRATEGY, MAX_VERSIONS, Schema, SchemaVersion, Strategy
+from scalable.domain.schemas import (
+    DEFAULT_STRATEGY,
+    MAX_VERSION_NUMBERS,
+    MAX_VERSIONS,
+    Schema,
+    SchemaVersion,
+    Strategy,
+)
 from scalable.metadata import overrides, presence, schemas, topics
 from scalable.metadata.subscriptions import get_incarnation
 from scalable.services import audit
 from scalable.services.schema_comparison import SchemaComparer, build_parser
 from scalable.storage.registry import get_storage
-from scalable.utils.limited_process import LimitedProcess, LimitExceeded
+from scalable.utils.limited_process import LimitedProcess, LimitExceeded, cpu_time
 
 MAX_CACHED_COMPARISONS = 1_000
+MAX_CACHED_CHECKS = 50_000
+MAX_CHECK_CPU_SECONDS = 5
+"""For all the definitions of one request."""
 
 # Versions
 
@@ -28,6 +49,8 @@ def register_schema(*, topic: TopicName, schema: Schema, role: str) -> int:
 
     Raises TopicNotFound, SchemaInvalid, SchemaIncompatible or SchemaLimitExceeded.
     """
+    if schema.problem:
+        return register_deleted_schema(topic=topic, schema=schema, role=role)
     rules.validate(schema)
     incarnation = get_incarnation(topic)
     # The comparison must not hold the topic's lock. It is repeated only if the versions change meanwhile.
@@ -47,12 +70,13 @@ def register_schema(*, topic: TopicName, schema: Schema, role: str) -> int:
 def register_replicated_schema(*, topic: TopicName, schema: Schema, role: str) -> int:
     """Like `register_schema`, but store an incompatible schema as a deleted version.
 
-    Its messages then stay readable, and local clients are not compared with it.
+    Its messages then stay readable, and local clients are not compared with it. An invalid schema
+    becomes a placeholder, or else the topic's current version would apply to its messages.
     """
     try:
         return register_schema(topic=topic, schema=schema, role=role)
     except (SchemaIncompatible, SchemaInvalid):
-        return register_deleted_schema(topic=topic, schema=schema, role=role)
+        return register_deleted_schema(topic=topic, schema=_checked(schema), role=role)
 
 
 def register_deleted_schema(*, topic: TopicName, schema: Schema, role: str) -> int:
@@ -63,24 +87,11 @@ def register_deleted_schema(*, topic: TopicName, schema: Schema, role: str) -> i
     rules.validate(schema)
     if (version := _find_equivalent(schema, _list_current(get_incarnation(topic)))) is not None:
         return version
+    _parse(schema)
     with transaction.atomic():
         incarnation = topics.lock(topic).incarnation
         version = schemas.find_version(incarnation, schema, deleted_too=True)
         return _add(topic, incarnation, schema, role=role, deleted=True) if version is None else version
-
-
-@cached(LRUCache(MAX_CACHED_COMPARISONS), key=lambda schema: schema.digest, lock=Lock())
-def _parse(schema: Schema) -> None:
-    """Raise SchemaInvalid unless the format's library can parse the definition."""
-    if not schema.data:
-        return
-    try:
-        with LimitedProcess(build_parser, lambda: schema) as parser:
-            problem = parser.call()
-    except LimitExceeded:
-        problem = "parsing it takes too much time or memory"
-    if problem:
-        raise SchemaInvalid(problem=problem)
 
 
 def _list_current(incarnation: int) -> list[SchemaVersion]:
@@ -95,7 +106,7 @@ def _find_equivalent(schema: Schema, versions: Sequence[SchemaVersion]) -> int |
 def _add(topic: TopicName, incarnation: int, schema: Schema, *, role: str, deleted: bool = False) -> int:
     usage = schemas.usage(incarnation, topic.tenant)
     rules.check_room(topic, schema, usage)
-    version = usage.versions
+    version = usage.numbers
     if not deleted:  # No message may be stored between the version's time and its commit.
         get_storage().pause_appends(incarnation=incarnation)
     schemas.insert(incarnation, version, schema, deleted=deleted)
@@ -109,10 +120,12 @@ def get_schema(*, topic: TopicName, version: int | None = None) -> SchemaVersion
     Raises TopicNotFound or SchemaNotFound.
     """
     incarnation = get_incarnation(topic)
-    found = schemas.find(incarnation, version) if version is None or 0 <= version < MAX_VERSIONS else None
+    found = (
+        schemas.find(incarnation, version) if version is None or 0 <= version < MAX_VERSION_NUMBERS else None
+    )
     if found is None:
         raise SchemaNotFound(topic=str(topic), wanted="schema" if version is None else f"schema {version}")
-    return found
+    return replace(found, schema=_checked(found.schema))
 
 
 def get_version(*, topic: TopicName, schema: Schema) -> int:
@@ -127,14 +140,18 @@ def check_import(*, topic: TopicName, versions: Sequence[Schema]) -> None:
     """Raise SchemaInvalid or SchemaLimitExceeded unless a future topic can store these versions."""
     tenant_bytes, topic_bytes = schemas.usage(0, topic.tenant).tenant_bytes, 0
     for version, schema in enumerate(versions):
-        rules.validate(schema)
-        rules.check_room(topic, schema, rules.Usage(version, topic_bytes, tenant_bytes + topic_bytes))
+        rules.check_storable(schema)
+        rules.check_room(
+            topic, schema, rules.Usage(version, version, topic_bytes, tenant_bytes + topic_bytes)
+        )
         topic_bytes += schema.size_bytes
 
 
 def import_schemas(*, incarnation: int, versions: Sequence[SchemaVersion]) -> None:
     """Give a topic its first versions. Of equal ones, only the last stays current. A time of 0 means now."""
-    current = {each.schema.digest: each.version for each in versions if not each.is_deleted}
+    current = {
+        each.schema.digest: each.version for each in versions if not (each.is_deleted or each.schema.problem)
+    }
     for each in versions:
         deleted = current.get(each.schema.digest) != each.version
         schemas.insert(
@@ -144,16 +161,18 @@ def import_schemas(*, incarnation: int, versions: Sequence[SchemaVersion]) -> No
 
 def get_history(*, topic: TopicName) -> list[SchemaVersion]:
     """Return all versions, including the deleted ones. Raises TopicNotFound."""
-    return schemas.history(get_incarnation(topic))
+    return _check_all(schemas.history(get_incarnation(topic)))
 
 
 def import_history(*, topic: TopicName, versions: Sequence[SchemaVersion]) -> None:
-    """Raises TopicNotFound, SchemaHistoryExists, SchemaInvalid or SchemaLimitExceeded."""
+    """An invalid definition becomes a placeholder, so that all versions keep their numbers.
+
+    Raises TopicNotFound, SchemaHistoryExists, SchemaInvalid or SchemaLimitExceeded.
+    """
     if [each.version for each in versions] != list(range(len(versions))):
         raise SchemaInvalid(problem="the versions of a history must count from 0")
+    versions = _check_all(versions)
     check_import(topic=topic, versions=[each.schema for each in versions])
-    if current := [each for each in versions if not each.is_deleted]:
-        _parse(current[-1].schema)
     with transaction.atomic():
         incarnation = topics.lock(topic).incarnation
         if schemas.find(incarnation, 0):
@@ -165,7 +184,7 @@ def import_history(*, topic: TopicName, versions: Sequence[SchemaVersion]) -> No
 
 def list_schemas(*, topic: TopicName, limit: int, offset: int = 0) -> list[SchemaVersion]:
     """Return the versions that are not deleted, oldest first. Raises TopicNotFound."""
-    return schemas.page(get_incarnation(topic), limit=limit, offset=offset)
+    return _check_all(schemas.page(get_incarnation(topic), limit=limit, offset=offset))
 
 
 def delete_schemas(*, topic: TopicName) -> int:
@@ -175,11 +194,54 @@ def delete_schemas(*, topic: TopicName) -> int:
     """
     with transaction.atomic():
         incarnation = topics.lock(topic).incarnation
-        latest = get_schema(topic=topic)
+        if (latest := schemas.find(incarnation, None)) is None:
+            raise SchemaNotFound(topic=str(topic), wanted="schema")
         get_storage().pause_appends(incarnation=incarnation)
         schemas.mark_deleted(incarnation)
         audit.record("schema.delete", topic, before={"version": latest.version})
     return latest.version
+
+
+# Validity
+
+
+@cached(LRUCache(MAX_CACHED_CHECKS), key=lambda schema: schema.digest, lock=Lock())
+def find_problem(schema: Schema) -> str | None:
+    """Return why the format's library cannot parse a definition, or None."""
+    try:
+        rules.validate(schema)
+        if not schema.data:
+            return None
+        with LimitedProcess(build_parser, lambda: schema) as parser:
+            return parser.call()
+    except SchemaInvalid as error:
+        return error.problem
+    except LimitExceeded:
+        return "parsing it takes too much time or memory"
+
+
+def _parse(schema: Schema) -> None:
+    if problem := find_problem(schema):
+        raise SchemaInvalid(problem=problem)
+
+
+def _checked(schema: Schema) -> Schema:
+    problem = find_problem(schema)
+    return Schema.invalid(problem) if problem else schema
+
+
+def _check_all(versions: Sequence[SchemaVersion]) -> list[SchemaVersion]:
+    """Raises TooManyRequests. The results so far stay in the cache, so the next attempt gets further."""
+    checked, deadline = [], cpu_time() + MAX_CHECK_CPU_SECONDS
+    for each in versions:
+        if cpu_time() > deadline:
+            raise TooManyRequests(
+                limit=MAX_CHECK_CPU_SECONDS,
+                limit_name="CPU seconds for parsing schemas",
+                retry_after_seconds=1.0,
+            )
+        checked.append(replace(each, schema=_checked(each.schema)))
+    return checked
 
 
 # Compatibility
@@ -207,7 +269,7 @@ def is_compatible(*, topic: TopicName, schema: Schema) -> bool:
     rules.validate(schema)
     versions = _list_current(get_incarnation(topic))
     try:
-        if _find_equivalent(schema, versions) is None:
+        if not schema.problem and _find_equivalent(schema, versions) is None:
             _parse(schema)
             _check(schema, versions, get_strategy(scope=topic))
     except SchemaIncompatible:

@@ -8,7 +8,7 @@ from msgspec import Meta, Struct
 from scalable.domain.access import EVERY_ROLE, MAX_SUBSCRIPTION_ROLES
 from scalable.domain.keyspace import MAX_HASH
 from scalable.domain.replication import Coverage, LinkPosition, Origin, Pairing, Progress
-from scalable.domain.schemas import MAX_VERSIONS, Schema
+from scalable.domain.schemas import MAX_VERSION_NUMBERS, Schema
 
 # Shipments
 
@@ -69,7 +69,7 @@ class Shipment(msgspec.Struct, frozen=True, rename="camel"):
     source: SourceState
     batches: Annotated[list[SourceBatch], Meta(max_length=MAX_SHIPMENT_BATCHES)]
     starts: dict[Number, Number] = {}
-    schemas: Annotated[dict[Number, Schema], Meta(max_length=MAX_VERSIONS)] = {}
+    schemas: Annotated[dict[Number, Schema], Meta(max_length=MAX_VERSION_NUMBERS)] = {}
 
 
 class ShipmentReceipt(msgspec.Struct, frozen=True):

@@ -1539,6 +1539,15 @@ class SchemaNumber(TypedDict):
     version: int
 
 
+class SchemaPruning(TypedDict):
+    """The `versions` that were pruned, if it is `done`. Otherwise, send this as the next request's body."""
+
+    done: bool
+    versions: list[int]
+    segmentId: int
+    offset: int
+
+
 class RegisteredSchema(TypedDict):
     """The version that a schema has, or has been given."""
 

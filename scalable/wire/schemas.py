@@ -189,6 +189,8 @@ def _check_json(value: bytes) -> str:
 
 
 def _build_reader(schema: Schema, build: Callable[[Schema], Decode]) -> Callable[[Record], Any]:
+    if schema.problem:
+        raise ValueError(schema.problem)
     if schema.type is not SchemaType.KEY_VALUE:
         decode = build(schema)
         return lambda record: decode(record.value or b"")
@@ -228,14 +230,9 @@ def _build_decoder(schema: Schema, max_checked_bytes: int = maxsize) -> Decode:
 
             return build_avro_decoder(schema.data.decode(), max_checked_bytes=max_checked_bytes)
         case SchemaType.PROTOBUF_NATIVE:
-            from google.protobuf.json_format import MessageToDict
+            from scalable.wire.protobuf import build_protobuf_decoder
 
-            root = load_protobuf(schema)
-            return lambda value: MessageToDict(
-                root.FromString(value),
-                preserving_proto_field_name=True,
-                descriptor_pool=root.DESCRIPTOR.file.pool,
-            )
+            return build_protobuf_decoder(load_protobuf(schema), checked=max_checked_bytes == maxsize)
         case kind if kind in _NUMBER_FORMATS:
             return lambda value: struct.unpack(_NUMBER_FORMATS[kind], value)[0]
     raise ValueError(f"values of type {schema.type.name} are not supported")
@@ -250,6 +247,8 @@ def build_encoder(schema: Schema) -> Callable[[Record], Record]:
 
 
 def _build_writer(schema: Schema) -> Callable[[Record], Record]:
+    if schema.problem:
+        raise ValueError(schema.problem)
     if schema.type is SchemaType.NONE:
         return lambda record: record
     if schema.type is SchemaType.STRING:

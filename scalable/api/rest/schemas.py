@@ -16,6 +16,7 @@ from scalable.domain.errors import (
     SchemaInvalid,
     SchemaLimitExceeded,
     SchemaNotFound,
+    SchemasInUse,
     TopicNotFound,
 )
 from scalable.domain.names import SettingScope, TopicName
@@ -25,7 +26,7 @@ from scalable.domain.schemas import (
     SchemaVersion,
     Strategy,
 )
-from scalable.services import schemas
+from scalable.services import schema_pruning, schemas
 from scalable.wire import rest
 from scalable.wire.schemas import format_definition, parse_schema
 
@@ -197,3 +198,29 @@ class DeleteSchemasQuery(Query):
 def delete_schemas(topic: TopicName, query: DeleteSchemasQuery) -> rest.SchemaNumber:
     """Delete all versions of a topic's schema. Stored messages stay readable."""
     return {"version": schemas.delete_schemas(topic=topic)}
+
+
+class PruneSchemasQuery(Query):
+    """`force` prunes although producers are connected."""
+
+    force: bool = False
+
+
+class PruneSchemasBody(Body):
+    """Empty at first, and then the previous response."""
+
+    done: bool = False
+    versions: Annotated[list[int], Meta(max_length=MAX_VERSIONS)] | None = None
+    segment_id: Annotated[int, Meta(ge=0)] = 0
+    offset: Annotated[int, Meta(ge=0, le=2**63 - 1)] = 0
+
+
+@api.post(f"{_TOPIC}/prune", Permission.ADMIN, errors=[TopicNotFound, SchemasInUse], audit="schema.prune")
+def prune_schemas(topic: TopicName, query: PruneSchemasQuery, body: PruneSchemasBody) -> rest.SchemaPruning:
+    """Free the room of the deleted versions that no stored message has. They keep their numbers."""
+    start = schema_pruning.Position(body.segment_id, body.offset)
+    versions, following = schema_pruning.prune_schemas(
+        topic=topic, versions=body.versions, start=start, force=query.force
+    )
+    segment_id, offset = following or (0, 0)
+    return {"done": following is None, "versions": versions, "segmentId": segment_id, "offset": offset}

@@ -97,6 +97,21 @@ def delete(invocation: Invocation, admin: Admin, topic: TopicName, yes: bool) ->
 
 
 @schemas.command()
+@topic_argument
+@click.option("--force", is_flag=True, help="Prune although producers are connected.")
+@yes_option
+@with_admin
+def prune(invocation: Invocation, admin: Admin, topic: TopicName, force: bool, yes: bool) -> None:
+    """Free the room of deleted versions that no stored message has."""
+    if not yes:
+        click.confirm(f"Erase the unused, deleted schemas of {topic.path}?", abort=True, err=True)
+    versions = admin.prune_schemas(topic, force=force)
+    invocation.output.done(
+        f"Pruned {len(versions)} of the schema versions of {topic.path}", versions=versions
+    )
+
+
+@schemas.command()
 @target_argument
 @click.option(
     "--set",

@@ -156,6 +156,7 @@ class AsyncAdmin:
     import_schema_history = _to_async(Admin.import_schema_history)
     register_schema = _to_async(Admin.register_schema)
     delete_schemas = _to_async(Admin.delete_schemas)
+    prune_schemas = _to_async(Admin.prune_schemas)
     get_schema_strategy = _to_async(Admin.get_schema_strategy)
     set_schema_strategy = _to_async(Admin.set_schema_strategy)
     list_producers = _to_async(Admin.list_producers)

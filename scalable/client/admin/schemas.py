@@ -82,9 +82,11 @@ class SchemaAdmin(RestClient):
     def import_schema_history(self, topic: TopicName | str, history: rest.SchemaHistory) -> None:
         """Give a topic the result of `get_schema_history`, even if its versions are incompatible.
 
+        An invalid definition becomes a placeholder with the same number.
+
         Raises:
             SchemaHistoryExists: The topic has, or has had, a schema.
-            SchemaInvalid: A definition is malformed.
+            SchemaInvalid: A type is unknown, or the versions do not count from 0.
             SchemaLimitExceeded: The topic or the tenant would have too many schemas.
         """
         self._call("POST", _path(topic, "history"), json=history)
@@ -96,6 +98,27 @@ class SchemaAdmin(RestClient):
             SchemaNotFound: The topic has no schema.
         """
         self._json("DELETE", _path(topic, "schema"))
+
+    def prune_schemas(self, topic: TopicName | str, *, force: bool = False) -> list[int]:
+        """Free the room of the deleted versions that no stored message has, and return their numbers.
+
+        The server reads the whole topic, which can take many requests.
+
+        Args:
+            topic: The topic name.
+            force: Prune although producers are connected. If one writes with a pruned version, nobody can
+                decode its values.
+
+        Raises:
+            SchemasInUse: The topic has connected producers.
+        """
+        body: object = {}
+        while True:
+            body = step = self._result(
+                rest.SchemaPruning, "POST", _path(topic, "prune"), json=body, params={"force": force}
+            )
+            if step["done"]:
+                return step["versions"]
 
     def get_schema_strategy(self, scope: SettingScope | str) -> str:
         """Return the schema compatibility strategy in effect for a topic or namespace."""

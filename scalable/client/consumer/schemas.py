@@ -25,12 +25,15 @@ MAX_DECODERS = 10_000
 
 
 class _Key(NamedTuple):
-    """`consumer` tells a topic from an earlier one of the same name."""
+    """`consumer` tells a topic from an earlier one of the same name.
+
+    `stated_in` is the topic of a dead letter that names `topic` as its origin.
+    """
 
     topic: TopicName
     version: int | None
     consumer: int
-    is_origin: bool = False
+    stated_in: TopicName | None = None
 
 
 def _find_key(message: Any) -> _Key:
@@ -38,7 +41,7 @@ def _find_key(message: Any) -> _Key:
     if dead_letters.ORIGINAL_SCHEMA_VERSION in properties and (
         origin := dead_letters.original_topic(properties)
     ):
-        return _Key(origin, dead_letters.original_schema_version(properties), consumer, is_origin=True)
+        return _Key(origin, dead_letters.original_schema_version(properties), consumer, message.topic)
     return _Key(message.topic, message.schema_version, consumer)
 
 
@@ -93,6 +96,8 @@ class SchemaLoader:
         self._notify()
 
     def _fetch(self, key: _Key) -> Decode:
+        if key.stated_in and not dead_letters.may_follow(key.stated_in, key.topic):
+            return partial(_refuse, f"it names a schema of {key.topic}, which is in another namespace")
         address = self._get_address()
         try:
             with Admin(address.urls, address.token) as admin:
@@ -105,9 +110,11 @@ class SchemaLoader:
             )
         except ScalableError as error:
             # Any producer can name any origin, which must not stop the consumer.
-            if key.is_origin and error.http_status < 500 and error.http_status != 429:
+            if key.stated_in and error.http_status < 500 and error.http_status != 429:
                 return partial(self._refuse_once, key, str(error))
             raise
+        if schema.problem:
+            return partial(_refuse, schema.problem)
         try:
             return self._serializer.resolve(schema)
         except Exception as error:

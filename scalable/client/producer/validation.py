@@ -23,7 +23,7 @@ from scalable.client.serializers import Serializer, TypedSerializer, ValueT, Val
 from scalable.client.tracing import find_tracer
 from scalable.domain.errors import BatchInvalid, MessageTooLarge, TooManyProperties
 from scalable.domain.keyspace import encoded_key_hash, key_hash, segment_hash
-from scalable.domain.schemas import MAX_VERSIONS
+from scalable.domain.schemas import MAX_VERSION_NUMBERS
 from scalable.wire.records.batch import (
     MAX_PROPERTIES,
     MAX_TEXT_BYTES,
@@ -251,8 +251,10 @@ def _to_time(event_time_ms: object) -> int:
 
 
 def _to_schema_version(number: object) -> int:
-    if not 0 <= (version := _to_integer(number, "schema_version")) < MAX_VERSIONS:
-        raise BatchInvalid(problem=f"schema_version must be from 0 to {MAX_VERSIONS - 1}, got {version}")
+    if not 0 <= (version := _to_integer(number, "schema_version")) < MAX_VERSION_NUMBERS:
+        raise BatchInvalid(
+            problem=f"schema_version must be from 0 to {MAX_VERSION_NUMBERS - 1}, got {version}"
+        )
     return version
 
 

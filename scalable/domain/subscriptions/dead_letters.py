@@ -97,6 +97,14 @@ def original_topic(properties: Mapping[str, str]) -> TopicName | None:
     return None
 
 
+def may_follow(topic: TopicName, origin: TopicName) -> bool:
+    """Return whether a message of `topic` may lead its reader to the origin that it states.
+
+    Any producer writes these properties, and the reader may have rights in other namespaces and tenants.
+    """
+    return (topic.tenant, topic.namespace) == (origin.tenant, origin.namespace)
+
+
 def names_origin(properties: Mapping[str, str], topic: TopicName, subscription: str) -> bool:
     """Return whether a dead letter's properties allow that it failed on this subscription."""
     if (stated := original_topic(properties)) is None:

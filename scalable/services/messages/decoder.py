@@ -10,12 +10,12 @@ from functools import lru_cache
 from typing import NamedTuple
 
 # These are loaded now, so that no time limit interrupts their import.
-import google.protobuf.descriptor_pb2
-import google.protobuf.json_format  # noqa: F401
+import google.protobuf.descriptor_pb2  # noqa: F401
 from cachetools import LRUCache, cached
 from msgspec.structs import replace
 
-import scalable.wire.avro.decoding  # noqa: F401
+import scalable.wire.avro.decoding
+import scalable.wire.protobuf  # noqa: F401
 from scalable.domain.errors import ValueUndecodable, ValueUnencodable
 from scalable.domain.names import TopicName
 from scalable.domain.schemas import Schema, SchemaType, SchemaVersion
@@ -114,7 +114,8 @@ class ValueDecoder:
         schema = self._read_schema(key)
         if isinstance(schema, DecodedValue):
             return schema
-        return NOT_ENCODED if schema.type in {SchemaType.NONE, *self._ignored} else self._build(schema)
+        is_plain = schema.type in {SchemaType.NONE, *self._ignored} and not schema.problem
+        return NOT_ENCODED if is_plain else self._build(schema)
 
 
 def _build_decoder(schema: Schema) -> Format | DecodedValue:

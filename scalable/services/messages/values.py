@@ -19,6 +19,7 @@ from scalable.domain.errors import (
 )
 from scalable.domain.names import TopicName
 from scalable.domain.schemas import Schema, SchemaVersion
+from scalable.domain.subscriptions import dead_letters
 from scalable.metadata.schemas import find_version_at
 from scalable.metadata.subscriptions import get_incarnation
 from scalable.services import schemas
@@ -53,7 +54,8 @@ class WriterSchemas:
     """Finds the schemas with which a topic's values were written, during one request.
 
     Any producer can claim that a message is a dead letter of any topic. That topic's schemas therefore apply
-    only if the subject may see them, or if it is the `origin` that the caller has authorized.
+    only if it is in the same namespace and the subject may see them, or if it is the `origin` that the
+    request names and the caller has authorized.
     """
 
     def __init__(self, name: TopicName, subject: Subject | None, *, origin: TopicName | None = None) -> None:
@@ -108,7 +110,9 @@ class WriterSchemas:
         """Return the incarnation of an original topic, if it may be used and has ever had a schema."""
         subject, scope = self._subject, Scope(*astuple(topic))
         if topic == self._origin or (
-            subject and authorization.has_permission(subject=subject, permission=permission, scope=scope)
+            subject
+            and dead_letters.may_follow(self._name, topic)
+            and authorization.has_permission(subject=subject, permission=permission, scope=scope)
         ):
             with suppress(TopicNotFound, SchemaNotFound):
                 self._get_schema(topic=topic, version=0)

@@ -245,7 +245,7 @@ def review(name: TopicName, details: MigrationDetails, source: SourceTopic) -> l
 
 
 def check_schemas(name: TopicName, details: MigrationDetails, source: SourceTopic) -> None:
-    """Raise SourceNotMigratable unless the new topic can store all the source's schemas."""
+    """Raise SourceNotMigratable unless the new topic can store all schemas. Warn of invalid ones."""
     try:
         found = source.read_schemas(min_versions=details.schema_versions)
         schemas.check_import(topic=name, versions=[each.schema for each in found])
@@ -253,6 +253,7 @@ def check_schemas(name: TopicName, details: MigrationDetails, source: SourceTopi
         problem = f"its schemas cannot be stored. {error}".rstrip(".")
         remedy = "Copy this topic with a consumer and a producer."
         raise SourceNotMigratable(source=source.name, problem=problem, remedy=remedy) from None
+    warnings.note_schemas(details, found)
 
 
 def observe(details: MigrationDetails, partitions: Sequence[Partition]) -> None:

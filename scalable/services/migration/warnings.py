@@ -7,11 +7,13 @@ from scalable.domain.errors import CutOverRefused
 from scalable.domain.migration import MigrationWarning
 from scalable.domain.names import NamespaceName, TopicName
 from scalable.domain.quotas import Quota
+from scalable.domain.schemas import SchemaVersion
 from scalable.metadata import namespaces, overrides, quotas
 from scalable.metadata.migration import MigrationDetails
 from scalable.pulsar.source import Partition, Policies
 from scalable.pulsar.source_reader import Page
 from scalable.services.policies import RETENTION
+from scalable.services.schemas import find_problem
 
 
 def list_warnings(details: MigrationDetails) -> list[MigrationWarning]:
@@ -135,6 +137,16 @@ def note_page(details: MigrationDetails, page: Page) -> None:
     _note_unsupported(details, "encrypted batches", encrypted)
     _note_unsupported(details, "chunking", (each.num_chunks_from_msg > 1 for each in found))
     _note_unsupported(details, "replication clusters of a message", (each.replicate_to for each in found))
+
+
+def note_schemas(details: MigrationDetails, versions: Sequence[SchemaVersion]) -> None:
+    for each in versions:
+        if problem := find_problem(each.schema):
+            message = (
+                f"Schema version {each.version} is invalid: {problem}. "
+                "Its messages are copied, but consumers will not get its definition."
+            )
+            _note(details, MigrationWarning("unsupported", message))
 
 
 def _note_unsupported(details: MigrationDetails, feature: str, uses: Iterable[object]) -> None:

@@ -25,7 +25,7 @@ from scalable.domain.replication import (
     subscription_name,
     surviving_position,
 )
-from scalable.domain.schemas import MAX_VERSIONS, Schema
+from scalable.domain.schemas import MAX_VERSION_NUMBERS, Schema
 from scalable.domain.segments import Segment
 from scalable.domain.topics import Layout
 from scalable.metadata import subscriptions, timelines, topics
@@ -196,7 +196,7 @@ def _find_new_schema(outbound: Outbound, incarnation: int, payload: bytes) -> di
         version = decode_header(payload).attributes.schema_version
     except BatchInvalid:  # `_fit` reports it.
         return {}
-    if version is None or version in outbound.schemas or version >= MAX_VERSIONS:
+    if version is None or version in outbound.schemas or version >= MAX_VERSION_NUMBERS:
         return {}
     found = find_schema(incarnation, version)
     return {version: found.schema} if found else {}

@@ -18,6 +18,8 @@ from scalable.wire.avro.definitions import RECORDS, Definition
 MAX_DECIMAL_BYTES = 256
 MAX_DECIMAL_SCALE = 1_000
 STEPS_PER_BYTE = 8
+MAX_RECORDS = 2_000_000
+"""Each becomes a dict of about 200 bytes, even if it occupies none in the value."""
 _WIDTHS = {"null": 0, "boolean": 1, "float": 4, "double": 8}
 _TOO_SHORT = "the value is shorter than its schema describes"
 
@@ -60,11 +62,12 @@ class _Checker:
     def __init__(self, definition: Definition, value: bytes) -> None:
         self._resolve, self._value, self._offset = definition.resolve, value, 0
         self._steps = definition.expanded_types + STEPS_PER_BYTE * len(value)
+        self._records = MAX_RECORDS
         self.choices: list[int] = []
 
     def skip(self, node: Any) -> None:
         self._steps -= 1
-        if self._steps < 0:
+        if self._steps < 0 or self._records < 0:
             raise ValueError("the value expands to too many objects")
         kind, node = self._resolve(node)
         if kind in {"int", "long"}:
@@ -72,6 +75,7 @@ class _Checker:
         elif kind in {"string", "bytes"}:
             self._skip_bytes(self._read_long(), node)
         elif kind in RECORDS:
+            self._records -= 1
             for field in node["fields"]:
                 self.skip(field["type"])
         elif kind == "union":

@@ -12,14 +12,17 @@ import msgspec
 from msgspec import inspect
 
 MAX_EXPANDED_TYPES = 10_000
+MAX_NAME_CHARACTERS = 1_000
 RECORDS = ("record", "error")
+_PRIMITIVES = ("null", "boolean", "int", "long", "float", "double", "bytes", "string")
+_COMPLEX = {*RECORDS, "enum", "fixed", "array", "map", "union", "error_union", "request"}
 
 
 class Definition:
     """A schema as fastavro takes it."""
 
     def __init__(self, text: str) -> None:
-        document = json.loads(text)
+        _prepare(document := json.loads(text))
         # Pulsar accepts a default of the wrong type, so fastavro must not see the defaults while it parses.
         for record in find_records(document):
             for field in record["fields"]:
@@ -27,6 +30,7 @@ class Definition:
                     field["__default"] = field.pop("default")
         self.named: dict[str, Any] = {}
         self.root: Any = fastavro.parse_schema(document, self.named)
+        _fix_names(self.root, set(_PRIMITIVES))
         for record in find_records(self.root):
             for field in record["fields"]:
                 if "__default" in field:
@@ -76,6 +80,33 @@ class Definition:
                 self.alternatives |= names
         for child in _children(node):
             self._count(child, enclosing)
+
+
+def _prepare(node: Any) -> None:
+    """Make an untrusted definition safe for fastavro's parser. Raises ValueError."""
+    if isinstance(node, dict):
+        # With these, fastavro would skip parsing, and take the named types from the definition's author.
+        node.pop("__fastavro_parsed", None)
+        node.pop("__named_schemas", None)
+        for key in ("name", "namespace", "logicalType"):  # It copies these for each use.
+            if len(str(node.get(key))) > MAX_NAME_CHARACTERS:
+                raise ValueError(f"a type's {key} has more than {MAX_NAME_CHARACTERS} characters")
+    for child in _children(node):
+        _prepare(child)
+
+
+def _fix_names(node: Any, taken: set[str]) -> None:
+    """Ensure that each name has one meaning, or fastavro would read a value differently than its check."""
+    if isinstance(node, str) and node in _COMPLEX:
+        raise ValueError(f"a reference to the type named {node} is ambiguous. Give it a namespace")
+    if isinstance(node, dict) and node["type"] in {*RECORDS, "enum", "fixed"}:
+        if (name := node["name"]) in taken:
+            raise ValueError(f"the name {name} belongs to another type")
+        taken.add(name)
+        if "." not in name:  # fastavro can parse its result again, and would add the enclosing namespace.
+            node["namespace"] = ""
+    for child in _children(node):
+        _fix_names(child, taken)
 
 
 def find_records(node: Any) -> Iterator[dict[str, Any]]:

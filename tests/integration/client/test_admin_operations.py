@@ -25,6 +25,7 @@ BODY = (
     b'{"operations": [], "decisions": [], "rollups": [], "subscriptions": [], "messages": [], "tokens": [], '
     b'"users": [], "clusters": [], "peers": [], "grants": [], "mappings": [], "transactions": [], '
     b'"getSchemaResponses": [], "version": {"version": 0}, "webhooks": [], "deliveries": [], '
+    b'"done": true, "versions": [], '
     b'"redriven": 0, "skipped": 0, "remaining": 0, "windows": [], "schedules": [], "migrations": [], '
     b'"events": [], "segments": [], "nodes": [], "producers": [], "topics": [], "jobs": [], "namespaces": []}'
 )
@@ -181,6 +182,7 @@ CALLS: dict[str, Call] = {
         },
     ),
     "resendMessage": lambda admin: admin.resend_message(TOPIC, 0, 0),
+    "pruneSchemas": lambda admin: admin.prune_schemas(TOPIC),
     "deleteSchemas": lambda admin: admin.delete_schemas(TOPIC),
     "listProducers": lambda admin: admin.list_producers(TOPIC),
     "deleteProducer": lambda admin: admin.delete_producer(TOPIC, "p"),

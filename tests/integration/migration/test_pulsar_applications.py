@@ -88,6 +88,16 @@ def test_schemas_keep_their_numbers_and_strategy(source: Source) -> None:
     assert schemas.register_schema(topic=TARGET, schema=added, role="a") == max(before) + 1
 
 
+@pytest.mark.usefixtures("live_node")
+def test_invalid_schema_is_migrated_but_withheld(source: Source) -> None:
+    definition = '{"type": "record", "name": "Order", "fields": [] /* Java allows comments. */}'
+    body = {"type": "AVRO", "schema": definition, "properties": {}}
+    source.admin.request("POST", f"schemas/{parse_source(source.name).path}/schema", json=body)
+    source.send(range(1))
+    migrate(source, "unsupported")
+    assert "not JSON" in str(schemas.get_schema(topic=TARGET, version=0).schema.problem)
+
+
 def test_seek_by_time_finds_the_same_messages(source: Source, client: Any, live_node: LiveNode) -> None:
     source.send(range(5))
     time_ms = int(time.time() * 1_000) + 1

@@ -54,6 +54,30 @@ async def test_details_of_a_dead_letter_show_its_reason(console: Console) -> Non
     await console.check_accessibility()
 
 
+async def test_origin_in_another_namespace_must_be_entered(console: Console) -> None:
+    page, dialog, foreign = console.page, console.page.get_by_role("dialog"), "public/default-2/payments"
+    for path in (
+        TOPIC,
+        "namespaces/public/default-2",
+        f"scalable/{foreign}",
+        f"scalable/{foreign}/subscriptions/s",
+    ):
+        console.call("PUT", path)
+    origin = {"original-topic": f"topic://{foreign}", "original-subscription": "s"}
+    console.call("POST", MESSAGES, [{"value": "refund", "properties": origin}])
+    await console.open_topic("orders", "messages?message=0:0")
+    await expect(dialog).to_contain_text("in another namespace")
+    await expect(dialog.get_by_role("link", name="Redrive")).to_have_count(0)
+    await click(page, "Edit and resend")
+    await expect(dialog.get_by_label("Publish to topic")).to_have_value("")
+    await console.screenshot("foreign-origin")
+
+    await page.fill("dialog [name=target]", foreign)
+    await page.fill("dialog [name=subscription]", "s")
+    await click(page, "Resend")
+    await expect(page.get_by_text("Redrove the edited copy.")).to_be_visible()
+
+
 async def test_send_browse_and_tail_messages(console: Console) -> None:
     page = console.page
     rows, dialog = page.locator("#messages tbody tr"), page.get_by_role("dialog")

@@ -53,6 +53,10 @@ def test_value_is_decoded(schema: Schema, value: bytes, expected: object) -> Non
     assert build_decoder(schema)(Record(None, value)) == expected
 
 
+def test_record_may_have_the_name_of_a_complex_type() -> None:
+    assert build_decoder(avro_schema(record("request", id="int")))(Record(None, b"\2")) == {"id": 1}
+
+
 def test_avro_collections_can_have_several_blocks() -> None:
     colours = {"type": "array", "items": {"type": "enum", "name": "Colour", "symbols": ["red", "blue"]}}
     decode = build_decoder(avro_schema({"type": "map", "values": colours}))

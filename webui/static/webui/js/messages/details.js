@@ -153,7 +153,15 @@ function describe(message) {
 }
 
 function deadLetterBanner(message) {
-  const { target, subscription } = statedOrigin(message) ?? {};
+  const { target, subscription, foreign } = statedOrigin(message) ?? {};
+  if (foreign) {
+    const text = [
+      "This message claims to be a dead letter of ",
+      textPreview(foreign),
+      ", in another namespace.",
+    ];
+    return banner({ tone: "warning", text });
+  }
   if (!target) return null;
   const href = topicUrl(target, "messages", { action: "redrive", subscription, deadLetterTopic: topic.name });
   return banner({

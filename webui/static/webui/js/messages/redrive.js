@@ -10,12 +10,18 @@ export const MAX_MESSAGES_PER_REQUEST = 1000;
 const TOPIC_NAME = /^topic:\/(\/(?!\.\.?(\/|$))[^/]{1,255}){3}$/;
 const DESCRIPTION = "Every subscription of the topic receives them as new messages.";
 
-/** Return the topic and the subscription on which a message says that it failed, or null. */
+/**
+ * Return the topic and the subscription on which a message says that it failed, or null.
+ *
+ * A topic of another namespace is `foreign`, and the user must enter it as the target. Otherwise a producer
+ * could publish there with the user's rights.
+ */
 export function statedOrigin({ properties }) {
   const pulsarName = properties.REAL_TOPIC?.replace(/^persistent:/, "topic:").replace(/-partition-\d+$/, "");
   const name = properties["original-topic"] ?? pulsarName ?? "";
   if (!TOPIC_NAME.test(name)) return null;
   const target = name.slice("topic://".length);
+  if (!target.startsWith(`${config.namespace}/`)) return { target: "", subscription: "", foreign: target };
   // Of Pulsar's clients, only Java's names the subscription.
   const isDefault = topic.name.startsWith(`${target}-`) && topic.name.endsWith("-DLQ");
   const implied = isDefault ? topic.name.slice(target.length + 1, -"-DLQ".length) : "";
@@ -28,7 +34,8 @@ export function statedOrigin({ properties }) {
 /** Return where this topic's dead letters come from, judging by `messages` or else its name, or null. */
 export function findOrigin(messages) {
   const [, target, subscription] = topic.name.match(/^(.*\/[^/]+)-([^/-]+)-DLQ$/) ?? [];
-  return messages.map(statedOrigin).find(Boolean) ?? (target ? { target, subscription } : null);
+  const stated = messages.map(statedOrigin).filter(Boolean);
+  return stated.find(({ foreign }) => !foreign) ?? stated[0] ?? (target ? { target, subscription } : null);
 }
 
 export const parseTopic = (text) => (text.includes("/") ? text : `${config.namespace}/${text}`);
@@ -42,12 +49,15 @@ const subscriptionField = (value, suggestions) => ({
 });
 
 /** The fields that say where to publish the dead letters of this topic. */
-export const originFields = ({ target, subscription }) => [
+export const originFields = ({ target, subscription, foreign }) => [
   {
     name: "target",
     label: "Publish to topic",
     required: true,
     value: target,
+    help:
+      foreign &&
+      "The stated origin is in another namespace. Enter it only if you trust this topic's producers.",
     parse: parseTopic,
     errorCodes: ["topic_not_found", "forbidden"],
   },

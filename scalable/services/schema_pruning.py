@@ -1,0 +1,81 @@
+"""Free the room of the deleted schema versions that no stored message has.
+
+Only a batch's header tells its version, so this reads the whole topic. Each request reads a part, and tells
+the client where to continue.
+"""
+
+from collections.abc import Collection, Iterator
+from contextlib import suppress
+from typing import NamedTuple
+
+from django.db import transaction
+
+from scalable.domain.errors import BatchInvalid, SchemasInUse
+from scalable.domain.names import TopicName
+from scalable.metadata import presence, schemas, topics
+from scalable.metadata.subscriptions import get_incarnation
+from scalable.services import audit
+from scalable.storage.registry import get_storage
+from scalable.storage.types import SegmentKey
+from scalable.utils.budget import Budget
+from scalable.wire.records.header import decode_header
+
+PAGE_BATCHES = 1_000
+PAGE_BYTES = 4 * 1024 * 1024
+
+
+class Position(NamedTuple):
+    segment_id: int
+    offset: int
+
+
+def prune_schemas(
+    *, topic: TopicName, versions: Collection[int] | None, start: Position, force: bool
+) -> tuple[list[int], Position | None]:
+    """Return those of `versions` (default: all) that are unused so far, and where to continue.
+
+    If there is no such position, they have been pruned. Raises TopicNotFound, SchemasInUse, PulsarUnavailable
+    or StoredBatchLost.
+    """
+    incarnation, budget = get_incarnation(topic), Budget()
+    unused = schemas.list_prunable(incarnation)
+    if versions is not None:
+        unused &= set(versions)
+    if unused and not force and presence.count_clients(incarnation).producers:
+        raise SchemasInUse(topic=str(topic))
+    for position, payload in _read_batches(incarnation, start):
+        if not unused:
+            break
+        if budget.is_spent:
+            return sorted(unused), position
+        budget.charge(payload)
+        with suppress(BatchInvalid):  # No schema makes a corrupt batch readable.
+            unused -= {decode_header(payload).attributes.schema_version}
+    with transaction.atomic():
+        topics.lock_row(incarnation)
+        schemas.prune(incarnation, unused)
+        audit.record("schema.prune", topic, after={"versions": sorted(unused), "force": force})
+    return sorted(unused), None
+
+
+def _read_batches(incarnation: int, start: Position) -> Iterator[tuple[Position, bytes]]:
+    """Include the batches of open transactions. One that is deleted or skipped has an empty payload."""
+    storage = get_storage()
+    for segment_id, size_bytes in sorted(storage.sizes(incarnation=incarnation).items()):
+        if segment_id < start.segment_id or not size_bytes:
+            continue
+        positions = {segment_id: start.offset if segment_id == start.segment_id else 0}
+        while listed := storage.list_batches(
+            incarnation=incarnation, positions=positions, backward=False, limit=PAGE_BATCHES
+        ):
+            ends = {each.base_offset: each.end_offset for each in listed}
+            offsets = sorted(ends)
+            found = storage.read_listed(
+                SegmentKey(incarnation, segment_id), base_offsets=offsets, max_bytes=PAGE_BYTES
+            )
+            payloads = {offset: each.payload for offset, each in found.items()} or {offsets[0]: b""}
+            for offset, payload in payloads.items():
+                yield Position(segment_id, offset), payload
+            positions[segment_id] = ends[max(payloads)]
+            if len(payloads) == len(listed) < PAGE_BATCHES:  # Do not chase a producer.
+                break
