@@ -13,6 +13,8 @@ from scalable.domain.keyspace import HashRange
 Kind = Literal["SPLIT", "MERGE", "REBUCKET", "POLICY", "WINDOW", "NO_AUTOSCALING", "LIMITED_AUTOSCALING"]
 
 MAX_LISTED = 3
+MAX_LAYOUT_CHANGES = 360
+GROUPS_PER_KIND = MAX_LAYOUT_CHANGES // 3
 OUTAGES: dict[GuardCode, tuple[Kind, str]] = {
     GuardCode.POLICY_INVALID: ("NO_AUTOSCALING", "No autoscaling: the policy was invalid"),
     GuardCode.CLUSTER_STALE: ("NO_AUTOSCALING", "No autoscaling: the data from Pulsar was stale"),
@@ -25,12 +27,13 @@ OUTAGES: dict[GuardCode, tuple[Kind, str]] = {
 
 
 class Annotation(NamedTuple):
-    """A period, or an instant if `to_ms` is None."""
+    """A period, or an instant if `to_ms` is None. A group of layout `changes` spans them."""
 
     kind: Kind
     from_ms: int
     to_ms: int | None
     text: str
+    changes: int = 0
 
 
 class PolicyPeriod(NamedTuple):
@@ -66,6 +69,22 @@ def layout_changes(segments: Iterable[Parent]) -> Iterator[Annotation]:
         kind: Kind = "MERGE" if len(parents) > 1 else "SPLIT" if len(children) > 1 else "REBUCKET"
         text = f"{kind.title()} {_name([parent.segment_id for parent in parents])} into {_name(children)}"
         yield Annotation(kind, parents[0].sealed_at_ms, None, text)
+
+
+def group_dense(changes: Sequence[Annotation]) -> Iterator[Annotation]:
+    """If there are too many layout changes, join those of a kind that are close. They are in time order."""
+    if len(changes) <= MAX_LAYOUT_CHANGES:
+        yield from changes
+        return
+    start_ms = changes[0].from_ms
+    step_ms = (changes[-1].from_ms - start_ms) // GROUPS_PER_KIND + 1
+    groups = defaultdict(list)
+    for each in changes:
+        groups[each.kind, (each.from_ms - start_ms) // step_ms].append(each)
+    for (kind, _), group in groups.items():
+        first, count = group[0], len(group)
+        text = f"{count:,} {kind.lower()}s"
+        yield first if count == 1 else Annotation(kind, first.from_ms, group[-1].from_ms, text, count)
 
 
 def _name(segment_ids: Sequence[int]) -> str:

@@ -504,14 +504,15 @@ def build_load_map_rows(
 
 def _combine(segments: Sequence[SegmentHistory], steps: int) -> Row:
     ranges = [segment.hash_range for segment in segments]
+    ratios: dict[int, float] = {}
+    for segment in segments:
+        for step, cell in segment.cells.items():
+            ratios[step] = max(cell.ratio, ratios.get(step, cell.ratio))
     return Row(
         HashRange(min(each.start for each in ranges), max(each.end for each in ranges)),
         min(segment.from_ms for segment in segments),
         max(segment.to_ms for segment in segments),
-        [
-            max((segment.cells[step].ratio for segment in segments if step in segment.cells), default=None)
-            for step in range(steps)
-        ],
+        list(map(ratios.get, range(steps))),
     )
 
 

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from uuid import UUID, uuid4
 
 from django.db import connection
-from django.db.models import Q, QuerySet
+from django.db.models import OuterRef, Q, QuerySet, Subquery
 from psycopg.types.json import Jsonb
 
 from scalable.domain.autoscale.decision import FAILURE_WINDOW_SECONDS, FailureBackoff
@@ -195,13 +195,21 @@ def newest(name: TopicName, *, limit: int, offset: int = 0, unfinished_only: boo
 
 
 def search(
-    topics: QuerySet[Topic], *, status: OperationStatus | None, limit: int, offset: int
+    topics: QuerySet[Topic],
+    *,
+    status: OperationStatus | None,
+    latest_per_topic: bool,
+    limit: int,
+    offset: int,
 ) -> list[OperationRecord]:
     """List the operations of these topics, newest first."""
-    rows = OperationRow.objects.filter(topic__in=topics)
+    rows = OperationRow.objects.all()
     if status:
         rows = rows.filter(outcome=None if status == "UNFINISHED" else status)
-    return _page(rows, limit=limit, offset=offset)
+    if latest_per_topic:
+        latest = rows.filter(topic=OuterRef("pk")).order_by("-created_at", "-pk").values("pk")[:1]
+        rows = rows.filter(pk__in=topics.values(latest=Subquery(latest)))
+    return _page(rows.filter(topic__in=topics), limit=limit, offset=offset)
 
 
 def unfinished(incarnations: Collection[int]) -> list[OperationRecord]:

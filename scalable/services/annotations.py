@@ -9,13 +9,13 @@ from scalable.domain.annotations import Annotation, PolicyPeriod
 from scalable.domain.names import TopicName
 from scalable.domain.stats import TimeRange
 from scalable.metadata import audit, autoscale, segments, topics
-from scalable.metadata.clock import database_now, milliseconds
+from scalable.metadata.clock import database_now, milliseconds, to_datetime
+from scalable.metadata.retention import MAX_PRUNED_SEGMENTS
 from scalable.metadata.topics import TopicRecord
 from scalable.services.cluster import AUTOSCALE_TASK
 from scalable.services.policies import MALFORMED_POLICY_ERRORS, resolve_auto_scale_policy
 
 MAX_ANNOTATIONS = 500
-MAX_PRUNED_SEGMENTS = 1_000
 MAX_CHANGES = 50
 
 
@@ -31,13 +31,15 @@ def list_annotations(*, name: TopicName, window: TimeRange) -> Annotations:
     topic, now_ms = topics.read(name), milliseconds(database_now())
     from_ms, to_ms = window.resolve(now_ms)
     from_ms = max(from_ms, topic.created_at_ms)
-    pruned, pruned_total = segments.list_pruned(topic.incarnation, limit=MAX_PRUNED_SEGMENTS)
+    pruned = segments.sealed_since([topic.incarnation], to_datetime(min(from_ms, now_ms)))[topic.incarnation]
+    oldest, _ = segments.list_pruned(topic.incarnation, limit=1, offset=MAX_PRUNED_SEGMENTS - 1)
+    changes = annotations.layout_changes(chain(topic.layout.segments.values(), pruned))
     periods = _read_policies(topic, from_ms, now_ms)
     decisions = autoscale.list_decision_keys(topic.incarnation)
     windows = list(islice(annotations.scaling_windows(periods, from_ms, to_ms), MAX_ANNOTATIONS))
     found = annotations.select(
         chain(
-            annotations.layout_changes(chain(topic.layout.segments.values(), pruned)),
+            annotations.group_dense(annotations.select(changes, from_ms, to_ms)),
             annotations.policy_changes(periods),
             annotations.outages(decisions, now_ms),
             annotations.pauses(_read_pauses(), now_ms),
@@ -49,7 +51,7 @@ def list_annotations(*, name: TopicName, window: TimeRange) -> Annotations:
     is_truncated = (
         max(len(found), len(windows)) >= MAX_ANNOTATIONS
         or (not periods or periods[0].from_ms > from_ms)
-        or (pruned_total > len(pruned) and pruned[-1].pruned_at_ms > from_ms)
+        or any(each.pruned_at_ms > from_ms for each in oldest)
         or (len(decisions) >= autoscale.MAX_DECISIONS_PER_TOPIC and decisions[0][0] > from_ms)
     )
     return Annotations(found[-MAX_ANNOTATIONS:], is_truncated)

@@ -210,12 +210,16 @@ class ScalingWindowPage(Page):
 
 
 class Annotation(TypedDict):
-    """A period in a topic's history, or an instant if `toMs` is null. A period in progress ends now."""
+    """A period in a topic's history, or an instant if `toMs` is null. A period in progress ends now.
+
+    Where a time range has too many layout changes to list, one period stands for `count` of the same kind.
+    """
 
     kind: Literal["SPLIT", "MERGE", "REBUCKET", "POLICY", "WINDOW", "NO_AUTOSCALING", "LIMITED_AUTOSCALING"]
     fromMs: int
     toMs: int | None
     text: str
+    count: NotRequired[int]
 
 
 class Annotations(TypedDict):

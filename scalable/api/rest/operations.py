@@ -281,7 +281,10 @@ def list_operations(topic: TopicName, query: ListOperationsQuery) -> rest.Operat
 
 
 class SearchOperationsQuery(TopicSelectorQuery):
+    """`latestPerTopic` selects only each topic's newest match."""
+
     status: OperationStatus | None = None
+    latest_per_topic: bool = False
 
 
 @api.get("admin/v2/scalable-operations", Permission.AUTHENTICATED)
@@ -291,6 +294,7 @@ def search_operations(query: SearchOperationsQuery, subject: Subject) -> rest.Op
         subject=subject,
         selector=query.to_selector(),
         status=query.status,
+        latest_per_topic=query.latest_per_topic,
         limit=query.fetch_limit,
         offset=query.offset,
     )

@@ -16,6 +16,7 @@ from scalable.api.rest.router import Router
 from scalable.api.rest.subscriptions import serialize_readers, serialize_subscription_stats, session_lookup
 from scalable.api.rest.topics import serialize_range
 from scalable.domain.access import Permission, Subject
+from scalable.domain.annotations import Annotation
 from scalable.domain.errors import SegmentNotFound, SegmentStoreMissing, SubscriptionNotFound, TopicNotFound
 from scalable.domain.load import LoadRecord
 from scalable.domain.names import NamespaceName, SegmentName, TopicName, strip_segment_suffix
@@ -297,13 +298,14 @@ def serialize_history(history: History) -> rest.StatsHistory:
 def list_annotations(topic: TopicName, query: TimeRangeQuery) -> rest.Annotations:
     """List a topic's layout changes, policy changes, scaling windows and periods without autoscaling."""
     found = annotations.list_annotations(name=topic, window=query.window)
-    return {
-        "annotations": [
-            {"kind": each.kind, "fromMs": each.from_ms, "toMs": each.to_ms, "text": each.text}
-            for each in found.items
-        ],
-        "truncated": found.is_truncated,
-    }
+    return {"annotations": list(map(_serialize_annotation, found.items)), "truncated": found.is_truncated}
+
+
+def _serialize_annotation(item: Annotation) -> rest.Annotation:
+    body: rest.Annotation = {"kind": item.kind, "fromMs": item.from_ms, "toMs": item.to_ms, "text": item.text}
+    if item.changes:
+        body["count"] = item.changes
+    return body
 
 
 class ClusterStatsQuery(Query):

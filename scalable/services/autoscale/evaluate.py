@@ -327,8 +327,16 @@ def search_decisions(
 
 
 def search_operations(
-    *, subject: Subject, selector: TopicSelector, status: OperationStatus | None, limit: int, offset: int
+    *,
+    subject: Subject,
+    selector: TopicSelector,
+    status: OperationStatus | None,
+    latest_per_topic: bool = False,
+    limit: int,
+    offset: int,
 ) -> list[operations.OperationRecord]:
     """Return a page of operations, newest first."""
     topics = selector.select(visible_scopes(subject=subject))
-    return operations.search(topics, status=status, limit=limit, offset=offset)
+    return operations.search(
+        topics, status=status, latest_per_topic=latest_per_topic, limit=limit, offset=offset
+    )

@@ -21,7 +21,7 @@ from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.topics import Segment
 from scalable.metadata import load, presence, subscriptions, topics
 from scalable.metadata import segments as segment_metadata
-from scalable.metadata.clock import database_now, milliseconds
+from scalable.metadata.clock import database_now, milliseconds, to_datetime
 from scalable.metadata.load import newest_watermark_ms
 from scalable.metadata.presence import ConnectedClient
 from scalable.metadata.segments import PrunedSegmentRecord
@@ -256,7 +256,6 @@ def _readings(
 
 # Load map
 
-MAX_PRUNED_SEGMENTS = 1_000
 MAX_LOAD_MAP_ROLLUPS = 200_000
 MAX_LOAD_RATIO = 1e6
 """Keeps ratios finite when a threshold is close to zero."""
@@ -285,9 +284,9 @@ def get_load_map(*, name: TopicName, window: TimeRange, within_segments: bool) -
     start_ms, to_ms = window.resolve(now_ms)
     tier = next((tier for tier in TIERS if tier.retention_ms >= now_ms - start_ms), TIERS[-1])
     from_ms = tier.block_ms(start_ms)
-    segments = {
-        each.segment_id: each for each in lineage(name=name, pruned_limit=MAX_PRUNED_SEGMENTS).segments
-    }
+    segments: dict[int, AnySegment] = dict(subscriptions.read_layout(topic.incarnation).segments)
+    pruned = segment_metadata.sealed_since([topic.incarnation], to_datetime(max(0, min(from_ms, now_ms))))
+    segments |= {each.segment_id: each for each in pruned[topic.incarnation]}
     sealed_at_ms = {key: each.sealed_at_ms for key, each in segments.items() if each.sealed_at_ms >= 0}
     divided = [
         key for key, each in segments.items() if within_segments and each.hash_range.size > BAND_HASHES
@@ -309,7 +308,7 @@ def get_load_map(*, name: TopicName, window: TimeRange, within_segments: bool) -
         cells.setdefault(key, {})[step] = Cell(min(ratio, MAX_LOAD_RATIO), rollup.mean)
     histories = (
         SegmentHistory(segment.hash_range, segment.created_at_ms, sealed_at_ms.get(key, now_ms), cells[key])
-        for key, segment in segments.items()
+        for key, segment in sorted(segments.items())
         if key in cells
     )
     rows = build_load_map_rows(

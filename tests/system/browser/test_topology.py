@@ -16,6 +16,7 @@ from django.utils import timezone
 from playwright.async_api import Locator, expect
 
 from scalable.domain.load import METRICS
+from scalable.domain.names import TopicName
 from scalable.domain.stats import Levels, Measurement, Rates, SubscriptionLevels, Traffic
 from scalable.metadata import stats
 from scalable.models import AuditEvent, LoadWatermark, Subscription
@@ -24,6 +25,7 @@ from scalable.services.stats.collector import record_traffic
 from tests.support.console import PHONE, Console
 from tests.support.rest.client import drive
 from tests.support.ws.peers import run_sync
+from tools.old_topic import add_history
 
 TOPIC = "scalable/public/default/orders"
 MINUTE_MS = 60_000
@@ -85,12 +87,13 @@ async def change_layout(console: Console, *paths: str) -> None:
         await run_sync(drive, operation["operationId"])
 
 
-def spread_epochs_over_time() -> None:
+def spread_epochs_over_time(epochs: int = 10) -> None:
     with transaction.atomic(), connection.cursor() as cursor:
         cursor.execute("SET LOCAL session_replication_role = replica")  # Triggers forbid these changes.
         cursor.execute(
-            "UPDATE scalable_segment SET created_at = created_at - (10 - created_epoch) * interval '5 min',"
-            " sealed_at = sealed_at - (10 - sealed_epoch) * interval '5 min'"
+            "UPDATE scalable_segment SET created_at = created_at - (%(epochs)s - created_epoch) * %(step)s,"
+            " sealed_at = sealed_at - (%(epochs)s - sealed_epoch) * %(step)s",
+            {"epochs": epochs, "step": timedelta(minutes=50) / epochs},
         )
 
 
@@ -378,6 +381,36 @@ async def test_64_segments_are_drawn_individually_and_fit_a_phone(console: Conso
     await console.check_accessibility()
     await page.set_viewport_size(PHONE)
     await page.wait_for_function(FITS_AT_FULL_SIZE)
+
+
+@pytest.mark.slow
+async def test_dense_layout_changes_share_marks_over_the_whole_range(console: Console) -> None:
+    create_topic(console, segments=8)
+    console.call("PUT", f"{TOPIC}/subscriptions/billing")
+    name = TopicName("public", "default", "orders")
+    old = await run_sync(lambda: add_history(name, segments=800))
+    await run_sync(spread_epochs_over_time, old.topic.epoch)
+    await run_sync(record_past)
+    report_load(console, {each.segment_id: {"msgRateIn": 6_000} for each in old.topic.layout.active})
+    await console.open_topic("orders")
+    marks = console.page.locator(".map-marks > span")
+    await expect(marks.first).to_be_visible()
+    counts = [int(text or 1) for text in await marks.all_inner_texts()]
+    assert len(counts) < 50 < old.topic.epoch <= sum(counts)
+    await console.screenshot("dense-marks")
+
+
+@pytest.mark.slow
+async def test_busy_topic_leaves_room_for_others_in_recent_scaling(console: Console) -> None:
+    quiet = "scalable/public/default/quiet"
+    console.call("PUT", quiet)
+    operation = console.call("POST", f"{quiet}/split/0", prefer="respond-async")
+    await run_sync(drive, operation["operationId"])
+    create_topic(console)
+    await change_layout(console, "split/0", "split/1", "merge/3/4")
+    await console.open("/")
+    await expect(console.page.locator(".recent-topic")).to_contain_text(["orders", "quiet"])
+    await expect(console.page.locator(".recent-topic").first).to_contain_text("Merge")
 
 
 @pytest.mark.slow

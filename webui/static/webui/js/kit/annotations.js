@@ -1,9 +1,15 @@
 /**
  * The events and periods that all of a page's charts mark.
- * @typedef {{kind: string, fromMs: number, toMs: ?number, text: string}} Annotation
+ * @typedef {{kind: string, fromMs: number, toMs: ?number, text: string, count?: number}} Annotation
  */
 
 const MARKER_PX = 4;
+/** The height of the strip above a chart in which its events are marked. */
+export const MARK_STRIP_PX = 12;
+/** Events that are closer than this share a mark, which has room for their number. */
+const MARK_SPACING_PX = 28;
+/** With less room per event, lines across the chart would hide its data. */
+const LINE_SPACING_PX = 50;
 const BAND_PX = 3;
 const BAND_OPACITY = 0.12;
 const MAX_DESCRIBED = 4;
@@ -18,6 +24,11 @@ export const ANNOTATION_KINDS = {
   NO_AUTOSCALING: { label: "No autoscaling", color: "warning", shape: "hatched" },
   LIMITED_AUTOSCALING: { label: "Limited autoscaling", color: "muted", shape: "hatched" },
 };
+
+const isEvent = ({ toMs, count = 0 }) => toMs === null || count > 0;
+
+/** The server may have joined several events into one annotation. */
+export const countAnnotations = (items) => items.reduce((sum, { count = 1 }) => sum + count, 0);
 
 /** Dispatches "change" when `items` is replaced. */
 class Annotations extends EventTarget {
@@ -41,6 +52,32 @@ class Annotations extends EventTarget {
     return more > 0 ? [...texts.slice(0, MAX_DESCRIBED), `and ${more} more`] : texts;
   }
 
+  /** Return the marks between two positions. Each stands for `count` events, and the first has `kind`. */
+  marks({ left, right }, x) {
+    const marks = [];
+    for (const { kind, fromMs, count = 1 } of this.items.filter(isEvent)) {
+      const [at, last] = [Math.round(x(fromMs)), marks.at(-1)];
+      if (at < Math.floor(left) || at > Math.ceil(right)) continue;
+      if (last && at - last.at < MARK_SPACING_PX) last.count += count;
+      else marks.push({ at, kind, count });
+    }
+    return marks;
+  }
+
+  /** Paint the marks in the strip above an area. The arguments are those of `paint`. */
+  paintMarks(context, area, x, color) {
+    const top = area.top - MARK_STRIP_PX;
+    context.save();
+    const font = `10px ${getComputedStyle(document.body).fontFamily}`;
+    Object.assign(context, { font, textAlign: "center", textBaseline: "top" });
+    for (const { at, kind, count } of this.marks(area, x)) {
+      context.fillStyle = color(count > 1 ? "muted" : ANNOTATION_KINDS[kind].color);
+      if (count > 1) context.fillText(count, Math.min(at, area.right - context.measureText(count).width / 2), top + 1);
+      else paintMarker(context, at + 0.5, top + 2, ANNOTATION_KINDS[kind].shape);
+    }
+    context.restore();
+  }
+
   /** Paint on an area of a canvas. `x` converts a time, and `color` is the kit's function of that name. */
   paint(context, { left, top, right, bottom }, x, color) {
     context.save();
@@ -48,14 +85,18 @@ class Annotations extends EventTarget {
     context.rect(left, top, right - left, bottom - top);
     context.clip();
     context.lineWidth = 1;
-    for (const [kind, items] of Map.groupBy(this.items, (item) => item.kind)) {
+    const events = this.items.filter(isEvent);
+    const isDense = countAnnotations(events) * LINE_SPACING_PX > right - left;
+    const shown = this.items.filter((item) => !(isDense && isEvent(item)));
+    for (const [kind, items] of Map.groupBy(shown, (item) => item.kind)) {
       const { color: token, shape } = ANNOTATION_KINDS[kind];
       const [solid, faint] = [color(token), color(token, BAND_OPACITY)];
       context.strokeStyle = color(token, shape === "hatched" ? 0.25 : 0.55);
       for (const { fromMs, toMs } of items) {
         context.fillStyle = solid;
         if (toMs === null) {
-          paintMarker(context, Math.round(x(fromMs)) + 0.5, top, bottom, shape);
+          context.setLineDash([3, 3]);
+          context.stroke(new Path2D(`M${Math.round(x(fromMs)) + 0.5},${top} V${bottom}`));
           continue;
         }
         const start = Math.max(left, x(fromMs));
@@ -70,9 +111,7 @@ class Annotations extends EventTarget {
   }
 }
 
-function paintMarker(context, x, top, bottom, shape) {
-  context.setLineDash([3, 3]);
-  context.stroke(new Path2D(`M${x},${top} V${bottom}`));
+function paintMarker(context, x, top, shape) {
   const size = 2 * MARKER_PX;
   const outline = {
     down: `M${x - MARKER_PX},${top} h${size} L${x},${top + size} z`,

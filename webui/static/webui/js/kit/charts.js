@@ -1,6 +1,6 @@
 /** Time series charts, sparklines and KPI tiles. */
 
-import { annotations } from "./annotations.js";
+import { annotations, MARK_STRIP_PX } from "./annotations.js";
 import { h, svg } from "./dom.js";
 import * as format from "./format.js";
 import { config } from "./session.js";
@@ -135,8 +135,11 @@ export function timeChart(element, { label, formatValue = format.compact, height
 
 const annotationPlugin = {
   id: "annotations",
-  beforeDatasetsDraw: ({ ctx, chartArea, scales }) =>
-    annotations.paint(ctx, chartArea, (timeMs) => scales.x.getPixelForValue(timeMs), color),
+  beforeDatasetsDraw({ ctx, chartArea, scales }) {
+    const x = (timeMs) => scales.x.getPixelForValue(timeMs);
+    annotations.paint(ctx, chartArea, x, color);
+    annotations.paintMarks(ctx, chartArea, x, color);
+  },
 };
 
 /** Describe the annotations between a tooltip's point and its neighbours, which can be far apart. */
@@ -211,6 +214,7 @@ function chartOptions({ series, range, formatValue, legend }) {
   return {
     animation: false,
     maintainAspectRatio: false,
+    layout: { padding: { top: MARK_STRIP_PX } },
     interaction: { mode: "nearest", axis: "x", intersect: false },
     scales: {
       x: {

@@ -7,7 +7,6 @@ import { topicName } from "./columns.js";
 import { describeOperation } from "./sentences.js";
 
 const MAX_TOPICS = 3;
-const SEARCHED_OPERATIONS = 50;
 const PRUNED_SEGMENTS = 30;
 const INTERVAL_MS = 10_000;
 const VIEW = { focus: FULL_RANGE, maxLeaves: 6, generations: 3 };
@@ -18,18 +17,15 @@ export function mountRecentScaling(element) {
   let lineages = new Map();
 
   async function load() {
-    const query = { namespace: config.namespace, status: "SUCCEEDED", limit: SEARCHED_OPERATIONS };
+    const query = { namespace: config.namespace, status: "SUCCEEDED", latestPerTopic: true, limit: MAX_TOPICS };
     const { operations } = await api.get("scalable-operations", query);
-    const latest = [...Map.groupBy(operations, topicName).values()]
-      .slice(0, MAX_TOPICS)
-      .map(([first]) => first);
     /** @returns {Promise<[operationId: any, lineage: any]>} */
     const entry = async (operation) => [
       operation.operationId,
       lineages.get(operation.operationId) ?? (await loadLineage(operation)),
     ];
-    lineages = new Map(await Promise.all(latest.map(entry)));
-    return latest.map((operation) => [operation, lineages.get(operation.operationId)]);
+    lineages = new Map(await Promise.all(operations.map(entry)));
+    return operations.map((operation) => [operation, lineages.get(operation.operationId)]);
   }
 
   function show(entries) {

@@ -4,6 +4,7 @@ import {
   ANNOTATION_KINDS,
   annotations,
   api,
+  countAnnotations,
   format,
   h,
   poll,
@@ -16,7 +17,7 @@ import { topic } from "./store.js";
 const INTERVAL_MS = 15_000;
 const CONTEXT_MS = 300_000;
 
-function swatch(kind) {
+export function swatch(kind) {
   const { color, shape } = ANNOTATION_KINDS[kind];
   return h("span", { class: `swatch ${shape}`, style: { color: `var(--${color})` } });
 }
@@ -45,10 +46,11 @@ function content({ items, isTruncated }) {
     h(
       "summary",
       {},
-      format.count(items.length, "event"),
+      format.count(countAnnotations(items), "event"),
       kinds.map((kind) => h("span", { class: "legend-item" }, swatch(kind), ANNOTATION_KINDS[kind].label)),
     ),
     warning,
+    h("p", {}, "A number above a chart counts events that are close together. Zoom in to separate them."),
     h("ol", {}, items.toReversed().map(row)),
   );
 }

@@ -17,7 +17,7 @@ import {
   timeRange,
   timeRangeQuery,
 } from "../../kit/index.js";
-import { watchAnnotations } from "../annotations.js";
+import { swatch, watchAnnotations } from "../annotations.js";
 import { topic } from "../store.js";
 import { FULL_RANGE, isActive } from "./lineage.js";
 import { MAX_RATIO } from "./load.js";
@@ -51,6 +51,7 @@ export function mountLoadMap(card, view) {
     },
   });
   const tooltip = h("div", { class: "map-tooltip" });
+  const marks = h("div", { class: "map-marks", "aria-hidden": "true" });
   const timeAxis = h("div", { class: "map-times" });
   const hashAxis = h(
     "div",
@@ -61,7 +62,7 @@ export function mountLoadMap(card, view) {
     "div",
     { class: "map muted" },
     hashAxis,
-    h("div", { class: "map-plot" }, canvas, tooltip),
+    h("div", { class: "map-plot" }, marks, canvas, tooltip),
     timeAxis,
   );
   const withinSegments = () => params.get("heat") === "within";
@@ -141,12 +142,9 @@ export function mountLoadMap(card, view) {
     paintHistory(context);
     if (!isFixed) paintCurrent(context);
     paintBorders(context);
-    annotations.paint(
-      context,
-      { left: 0, top: 0, right: size.width - (isFixed ? 0 : NOW_WIDTH_PX), bottom: size.height },
-      scale.position,
-      color,
-    );
+    const area = { left: 0, top: 0, right: size.width - (isFixed ? 0 : NOW_WIDTH_PX), bottom: size.height };
+    annotations.paint(context, area, scale.position, color);
+    render(marks, annotations.marks(area, scale.position).map(mark));
     const formatTime = scale.spanMs < PRECISE_BELOW_MS ? format.preciseTime : format.time;
     const formatTick = scale.spanMs > 2 * DAY_MS ? format.date : formatTime;
     const ticks = [0, 0.25, 0.5, 0.75].map((fraction) => formatTick(scale.timeMs(fraction * size.width)));
@@ -275,11 +273,16 @@ export function mountLoadMap(card, view) {
   }
 }
 
+const mark = ({ at, kind, count }) =>
+  h("span", { style: { left: `${at}px` } }, count > 1 ? String(count) : swatch(kind));
+
 /** Map times and hashes to whole pixels. A topic that is younger than a range that ends now fills the width. */
 function createScale({ fixedRange, ...history }, segments, { width, height }) {
   const toMs = fixedRange?.toMs ?? Math.max(history.toMs, segments.at(-1).createdAtMs);
+  // The view has only the newest pruned segments, so the load can begin earlier.
+  const firstMs = history.rows.reduce((first, row) => Math.min(first, row.fromMs), segments[0].createdAtMs);
   const spanMs =
-    fixedRange?.durationMs ?? Math.max(MIN_SPAN_MS, toMs - Math.max(history.fromMs, segments[0].createdAtMs));
+    fixedRange?.durationMs ?? Math.max(MIN_SPAN_MS, toMs - Math.max(history.fromMs, firstMs));
   const pastWidth = width - (fixedRange ? 0 : NOW_WIDTH_PX);
   const position = (timeMs) => (1 - (toMs - timeMs) / spanMs) * pastWidth;
   const y = (hash) => Math.round((hash / HASHES) * height);
