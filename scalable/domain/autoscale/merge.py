@@ -67,6 +67,8 @@ def spare_buckets(context: EvaluationContext) -> float:
 def depth_guards(context: EvaluationContext, segment: Segment, rule: str) -> Iterator[Guard]:
     """Yield a guard if the segment's lineage has reached `maxDagDepth` merges (PIP-483, Anti-flip-flop)."""
     limit = context.policy.max_dag_depth
+    if limit > len(context.snapshot.layout.segments):  # Do not walk a long history for a limit beyond reach.
+        return
     depth = context.snapshot.layout.merge_depth(segment.segment_id, limit, ignored=context.snapshot.settled)
     if depth >= limit:
         yield Guard(GuardCode.MAX_DAG_DEPTH, rule, (segment.segment_id,), depth, limit)

@@ -170,7 +170,7 @@ RECOMMENDED: Mapping[str, Any] = {
     "splitCooldownSeconds": 120,
     "mergeCooldownSeconds": 120,
     "mergeWindowSeconds": 0,
-    "maxDagDepth": 1_000,
+    "maxDagDepth": 1_000_000,  # No topic retains this many merges. The waits below prevent flapping.
     "maxActionsPerTick": 64,
     "maxSplitChildren": 32,
     "splitTargetShare": 0.75,
@@ -239,7 +239,8 @@ class AutoScalePolicy:
     """The active segment count at which merging stops. With `splitToMinSegments`, a topic grows to it."""
     max_dag_depth: int = 10
     """The maximum number of merges in a segment's lineage. Ancestors count until
-    [retention](docs/reference/rest.md#retention) prunes them, by default after 24 hours."""
+    [retention](docs/reference/rest.md#retention) prunes them, by default after 24 hours. The value of
+    `recommended` is so high that history never stops merging."""
     split_cooldown_seconds: float = 60.0
     """The minimum time between splits."""
     merge_cooldown_seconds: float = 300.0
