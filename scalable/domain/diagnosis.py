@@ -10,6 +10,7 @@ from msgspec import to_builtins
 
 from scalable.domain.load import MINUTE_MS
 from scalable.domain.quotas import QuotaAction, QuotaUsage
+from scalable.domain.retention import Keeper
 from scalable.domain.stats import LAGGING_MS
 from scalable.domain.subscriptions.jobs import StreamJob
 from scalable.domain.subscriptions.lag import OBSERVATION_MS, Explanation, Lag, Obstacle
@@ -80,7 +81,7 @@ class Resource(NamedTuple):
 class Problem:
     """Something that needs an operator. Its text never contains a message's key or value.
 
-    `subject` names the subscription, peer or service, if there is one. `details` is JSON, and always has a
+    `subject` names the subscription, peer, service or limit, if any. `details` is JSON, and always has a
     `cause`. `problem_id` is None until the problem is stored.
     """
 
@@ -162,6 +163,8 @@ class Finding(NamedTuple):
 # The sentences of each kind
 
 NAMED_RANGES = 3
+SPLITS_AT_RISK_PERCENT = 99
+"""A split needs room for all its children, so it can be refused before a limit is full."""
 LOAD_WORDS = {
     "msgRateIn": ("receives", "messages"),
     "bytesRateIn": ("receives", "bytes"),
@@ -405,6 +408,51 @@ def describe_quota(resource: Resource, usage: QuotaUsage, action: QuotaAction = 
     )
     severity: Severity = "critical" if is_rejecting else "warning"
     return Finding("quota", severity, resource, summary, fix, {"cause": usage.quota})
+
+
+def describe_split_limit(scope: Resource, limit_name: str, percent: int) -> Finding:
+    """The sentence names no topic, because a role with one topic also sees its tenant's problem."""
+    owner = "namespace" if scope.namespace else "tenant"
+    summary = (
+        f"The {owner} has used {percent}% of its limit on {limit_name}, including sealed segments."
+        " A split that would exceed the limit is refused."
+    )
+    fix = "Release sealed segments, delete unused topics, or ask a superuser to raise the limit."
+    severity: Severity = "critical" if percent >= SPLITS_AT_RISK_PERCENT else "warning"
+    return Finding("quota", severity, scope, summary, fix, {"cause": limit_name}, limit_name)
+
+
+def describe_sealed_segments(resource: Resource, count: int, keeper: Keeper) -> Finding:
+    oldest = f"segment #{keeper.segment_id}, which keeps its descendants too"
+    of_subscription = f" of subscription {keeper.subscription}" if keeper.subscription else ""
+    reason, fix = {
+        "retention": ("Most are within its retention period.", "Shorten the retention"),
+        "subscription": (
+            f"Subscription {keeper.subscription} has not finished {oldest}.",
+            "Consume or clear its backlog, delete the subscription",
+        ),
+        "job": (
+            f"A delayed or unfinished job{of_subscription} is in {oldest}.",
+            "Finish or skip the job, send long delays to a topic of their own",
+        ),
+        "transaction": (f"An open transaction has written to {oldest}.", "End the transaction"),
+        "sweep": ("The oldest wait to be pruned.", "Check that the retention sweep runs"),
+    }[keeper.reason]
+    return Finding(
+        "quota",
+        "warning",
+        resource,
+        f"The topic retains {_count(count, 'sealed segment')}, and its namespace or tenant is running out of"
+        f" room for splits. {reason}",
+        f"{fix}, or ask a superuser to raise the limit.",
+        {
+            "cause": "sealed_segments",
+            "keptBy": keeper.reason,
+            "segmentId": keeper.segment_id,
+            "subscription": keeper.subscription,
+        },
+        "sealed_segments",
+    )
 
 
 def describe_dropping(resource: Resource) -> Finding:

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import Generic, TypeVar
+from typing import Generic, Literal, NamedTuple, TypeVar
 
 from scalable.domain.segments import Segment
 from scalable.domain.topics import Layout
@@ -62,31 +61,21 @@ SHARE_OF_RETENTION = 0.1
 """Limits the pause between two sweeps of a topic to this fraction of its retention period."""
 
 
-@dataclass(frozen=True, slots=True)
-class Pruning:
-    """The pruned layout and the removed segments, oldest first."""
+class Keeper(NamedTuple):
+    """What keeps sealed segments from being pruned. With `sweep`, nothing does, and they wait for one."""
 
-    layout: Layout
-    segments: tuple[Segment, ...]
+    reason: Literal["retention", "subscription", "job", "transaction", "sweep"]
+    segment_id: int | None = None
+    subscription: str | None = None
 
 
-def prune_oldest(layout: Layout, can_prune: Callable[[Segment], bool], *, limit: int) -> Pruning:
-    """Prune up to `limit` sealed segments that satisfy `can_prune`, parents first.
-
-    One call can remove a whole chain. Each removed segment increments the epoch.
-    """
-    candidates = deque(
-        sorted(segment.segment_id for segment in layout.segments.values() if _is_sealed_root(segment))
-    )
-    pruned: list[Segment] = []
-    while candidates and len(pruned) < limit:
-        segment = layout.segments[candidates.popleft()]
-        if not can_prune(segment):
-            continue
-        layout = layout.prune(segment.segment_id)
-        pruned.append(segment)
-        candidates.extend(key for key in segment.child_ids if _is_sealed_root(layout.segments[key]))
-    return Pruning(layout, tuple(pruned))
+def find_prunable(layout: Layout, can_prune: Callable[[Segment], bool]) -> list[int]:
+    """Return the sealed segments that satisfy `can_prune` with all their ancestors, parents first."""
+    found: set[int] = set()
+    for key, segment in sorted(layout.segments.items()):  # Parents have lower ids than their children.
+        if not segment.is_active and found.issuperset(segment.parent_ids) and can_prune(segment):
+            found.add(key)
+    return sorted(found)
 
 
 def pause_seconds(*, idle_sweeps: int, interval_seconds: float, retention_seconds: int) -> float:
@@ -95,7 +84,3 @@ def pause_seconds(*, idle_sweeps: int, interval_seconds: float, retention_second
     if retention_seconds > 0:
         max_seconds = min(max_seconds, max(interval_seconds, retention_seconds * SHARE_OF_RETENTION))
     return min(interval_seconds * 2.0 ** min(idle_sweeps, MAX_PAUSE_INTERVALS), max_seconds)
-
-
-def _is_sealed_root(segment: Segment) -> bool:
-    return not segment.is_active and not segment.parent_ids

@@ -313,22 +313,24 @@ class Layout:
         if parent_hashes != child_hashes or not covered:
             raise LayoutCorrupt(problem="the planned children do not cover exactly their parents' range")
 
-    def prune(self, segment_id: int) -> Layout:
-        """Remove a sealed segment that has no remaining parents, and increment the epoch.
+    def prune(self, *segment_ids: int) -> Layout:
+        """Remove sealed segments in this order. Each increments the epoch.
 
-        Parents must be pruned first. Otherwise, consumers of the segment's descendants would stop waiting
+        Parents must be pruned first. Otherwise, consumers of a segment's descendants would stop waiting
         for them. Raises SegmentNotFound or SegmentNotPrunable.
         """
-        segment = self.get(segment_id)
-        if segment.is_active:
-            raise SegmentNotPrunable(segment_id=segment_id, problem="it is active")
-        if segment.parent_ids:
-            problem = f"its parents {list(segment.parent_ids)} have not been pruned"
-            raise SegmentNotPrunable(segment_id=segment_id, problem=problem)
-        segments = {key: value for key, value in self.segments.items() if key != segment_id}
-        for child_id in segment.child_ids:
-            segments[child_id] = segments[child_id].without_parent(segment_id)
-        return replace(self, epoch=self.epoch + 1, segments=segments)
+        segments = dict(self.segments)
+        for segment_id in segment_ids:
+            if (segment := segments.pop(segment_id, None)) is None:
+                raise SegmentNotFound(segment_id=segment_id)
+            if segment.is_active:
+                raise SegmentNotPrunable(segment_id=segment_id, problem="it is active")
+            if segment.parent_ids:
+                problem = f"its parents {list(segment.parent_ids)} have not been pruned"
+                raise SegmentNotPrunable(segment_id=segment_id, problem=problem)
+            for child_id in segment.child_ids:
+                segments[child_id] = segments[child_id].without_parent(segment_id)
+        return replace(self, epoch=self.epoch + len(segment_ids), segments=segments)
 
     def check(self) -> None:
         """Raise LayoutCorrupt if the layout violates an invariant."""

@@ -257,6 +257,16 @@ def read_namespace_sizes(tenants: Collection[str]) -> list[tuple[Watched, int | 
     ]
 
 
+def list_most_sealed(scope: Resource, *, by_cursors: bool, limit: int) -> list[tuple[Resource, int]]:
+    """Return the topics of a namespace or tenant that retain most, with their numbers of sealed segments."""
+    rows = Topic.objects.filter(namespace__tenant=scope.tenant, sealed_segments__gt=0)
+    if scope.namespace:
+        rows = rows.filter(namespace__name=scope.namespace)
+    used = rows.annotate(used=F("sealed_segments") * (Count("subscriptions") if by_cursors else 1))
+    largest = used.filter(used__gt=0).order_by("-used", "pk")[:limit]
+    return [(Resource(*row[:4]), row[6]) for row in largest.values_list(*_TOPIC_COLUMNS, "sealed_segments")]
+
+
 def list_topics_in(tenants: Collection[str]) -> list[tuple[int, str, str]]:
     """Return the incarnation, tenant and namespace of each topic of these tenants."""
     rows = Topic.objects.filter(namespace__tenant__in=tenants)

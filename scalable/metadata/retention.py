@@ -50,6 +50,10 @@ WHERE id = ANY(ARRAY(
     FOR NO KEY UPDATE SKIP LOCKED
 ))
 """
+_EXPIRED = """
+SELECT count(*), array_agg(segment_id ORDER BY segment_id) FILTER (WHERE cardinality(parent_ids) = 0)
+FROM scalable_segment WHERE topic_id = %s AND sealed_at <= %s
+"""
 _TRIM_HISTORY = """
 DELETE FROM scalable_prunedsegment WHERE topic_id = %(topic)s AND id <= (
     SELECT id FROM scalable_prunedsegment WHERE topic_id = %(topic)s ORDER BY id DESC OFFSET %(keep)s LIMIT 1
@@ -75,6 +79,14 @@ def find_trim_only(incarnations: Collection[int]) -> list[tuple[int, int | None,
     with connection.cursor() as cursor:
         cursor.execute(_TRIM_ONLY, [list(incarnations), MAX_FINISHED_OPERATIONS])
         return list(cursor.fetchall())
+
+
+def read_expired(incarnation: int, *, sealed_by_ms: int) -> tuple[int, list[int]]:
+    """Count the segments that were sealed by a time, and list those that have no parents, oldest first."""
+    with connection.cursor() as cursor:
+        cursor.execute(_EXPIRED, [incarnation, to_datetime(max(0, sealed_by_ms))])
+        count, roots = cursor.fetchone()
+    return count, roots or []
 
 
 def sweep_soon(incarnation: int) -> None:

@@ -223,7 +223,7 @@ def read_layout(
     """Return a topic's layout without locking, or raise TopicNotFound.
 
     With `segment_ids`, the layout is partial: it has those that exist, and all active segments if
-    `with_active` is set. Its edges can lead to absent segments, so never check, change or store it.
+    `with_active` is set. Its edges can lead to absent segments, so never check or store it.
     """
     if segment_ids is None:
         return _to_layout(incarnation, prepared.execute(_LAYOUT, [incarnation]))
@@ -635,9 +635,10 @@ def write_reset(subscription_id: int, consumer: str, wait: timedelta | None) -> 
     rows.update(reset_at=None if wait is None else Greatest("reset_at", Now() + wait))
 
 
-def list_owned_segments(incarnation: int) -> frozenset[int]:
-    """Return the segments in which a stream subscription that holds pruning has an owner."""
+def list_owned_segments(incarnation: int, segment_ids: Collection[int]) -> frozenset[int]:
+    """Return those of the segments in which a stream subscription that holds pruning has an owner."""
     rows = Assignment.objects.filter(
+        segment_id__in=segment_ids,
         subscription__topic_id=incarnation,
         subscription__type=SubscriptionType.STREAM,
         subscription__holds_pruning=True,

@@ -21,7 +21,7 @@ from scalable.domain.errors import (
 from scalable.domain.names import NamespaceName, TopicName
 from scalable.domain.operations import OperationKind
 from scalable.domain.ranges import Ranges
-from scalable.domain.topics import Layout
+from scalable.domain.topics import Layout, Segment
 from scalable.metadata import autoscale
 from scalable.metadata.autoscale import DecisionRecord
 from scalable.metadata.clock import ClockTimestamp, milliseconds, optional_milliseconds, to_datetime
@@ -312,26 +312,12 @@ def reserve(topic: TopicRecord, layout: Layout) -> int:
     return increment_revision(topic.incarnation, next_segment_id=layout.next_segment_id)
 
 
-def write_layout(
-    topic: TopicRecord, layout: Layout, *, end_offsets: Mapping[int, int] | None = None, **columns: Any
-) -> int:
+def write_layout(topic: TopicRecord, layout: Layout, **columns: Any) -> int:
     """Store a new layout, writing only the segments that changed, and return the new revision.
 
-    Removed segments move to the pruned history with their `end_offsets`. `columns` are extra updates to
-    the topic row.
+    Removed segments move to the pruned history. `columns` are extra updates to the topic row.
     """
-    before = topic.layout.segments
-    changed = [segment for key, segment in layout.segments.items() if before.get(key) not in (None, segment)]
-    # Seal first, because the constraint against overlapping active ranges is not deferred.
-    for segment in sorted(changed, key=lambda segment: segment.is_active):
-        update_segment(topic.incarnation, segment)
-    added = layout.segments.keys() - before.keys()
-    insert_segments(topic.incarnation, (layout.segments[key] for key in added))
-    removed = [segment for key, segment in before.items() if key not in layout.segments]
-    if removed:
-        write_history(topic.incarnation, removed, end_offsets or {})
-        ids = [segment.segment_id for segment in removed]
-        SegmentRow.objects.filter(topic_id=topic.incarnation, segment_id__in=ids).delete()
+    changed = _write_segments(topic.incarnation, topic.layout.segments, layout.segments, {})
     counters: dict[str, Any] = {
         "epoch": layout.epoch,
         "next_segment_id": layout.next_segment_id,
@@ -343,6 +329,39 @@ def write_layout(
         counters["next_sweep_at"] = None
     autoscale.schedule(topic.incarnation)
     return increment_revision(topic.incarnation, **counters, **columns)
+
+
+def prune(incarnation: int, layout: Layout, end_offsets: Mapping[int, int]) -> int:
+    """Move the segments of `end_offsets` to the pruned history, and return the new revision.
+
+    `layout` needs only those segments and their children. Raises an error of `Layout.prune`.
+    """
+    pruned = layout.prune(*sorted(end_offsets))
+    _write_segments(incarnation, layout.segments, pruned.segments, end_offsets)
+    TopicRow.objects.filter(pk=incarnation).update(sealed_segments=F("sealed_segments") - len(end_offsets))
+    autoscale.schedule(incarnation)
+    return increment_revision(incarnation, epoch=pruned.epoch)
+
+
+def _write_segments(
+    incarnation: int,
+    before: Mapping[int, Segment],
+    after: Mapping[int, Segment],
+    end_offsets: Mapping[int, int],
+) -> list[Segment]:
+    """Store the differences, and return the segments that were updated."""
+    changed = [segment for key, segment in after.items() if before.get(key) not in (None, segment)]
+    # Seal first, because the constraint against overlapping active ranges is not deferred.
+    for segment in sorted(changed, key=lambda segment: segment.is_active):
+        update_segment(incarnation, segment)
+    added = after.keys() - before.keys()
+    insert_segments(incarnation, (after[key] for key in added))
+    removed = [segment for key, segment in before.items() if key not in after]
+    if removed:
+        write_history(incarnation, removed, end_offsets)
+        ids = [segment.segment_id for segment in removed]
+        SegmentRow.objects.filter(topic_id=incarnation, segment_id__in=ids).delete()
+    return changed
 
 
 def write_layout_change(

@@ -32,6 +32,8 @@ from scalable.storage.registry import get_storage
 
 # Settings and reports
 
+SPLIT_LIMITS: tuple[Limit, ...] = ("segments", "cursors")
+
 
 @dataclass(frozen=True, slots=True)
 class LimitUse:
@@ -71,6 +73,13 @@ def list_fullest(count: int) -> list[LimitUse]:
     limited = (path for path in use if _is_limited(path.partition("/")[0]))
     found = [each for path in limited for each in _compare(stored, path, use[path]) if each.ratio]
     return sorted(found, key=lambda each: -each.ratio)[:count]
+
+
+def list_split_limits(*, min_ratio: float) -> list[LimitUse]:
+    """Return the limits that can refuse a split and are at least this full, fullest first."""
+    stored, use = limit_metadata.cache.refresh(), limit_metadata.count(SPLIT_LIMITS, tenant=None)
+    found = [each for path in use for each in _compare(stored, path, use[path]) if each.ratio >= min_ratio]
+    return sorted(found, key=lambda each: (-each.ratio, each.path))
 
 
 def list_storage_limits(stored: LimitSettings) -> dict[str, int]:
@@ -198,7 +207,7 @@ def check_operation(topic: TopicRecord, *, active_segments: int) -> None:
     `active_segments` is the topic's number once all its operations have finished.
     """
     name = topic.name
-    stored = _check_counts(name.tenant, name.namespace, "segments", "cursors")
+    stored = _check_counts(name.tenant, name.namespace, *SPLIT_LIMITS)
     if stored and active_segments > max(len(topic.layout.active), _get_segment_limit(stored, name, 0)):
         max_segments = _resolve_max_segments(topic.auto_scale_policy, topic.namespace_policy)
         _check(name, "segmentsPerTopic", active_segments, _get_segment_limit(stored, name, max_segments))

@@ -6,7 +6,7 @@ import random
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -531,7 +531,9 @@ def _require_disk_share(tenant: str, batches: Sequence[bytes]) -> None:
 #
 # Each function plans without a lock, which usually finds no work. It plans again under the topic lock, so
 # that it cannot race with a seek, a new subscription, a quota change or another eviction. All of them raise
-# TopicNotFound.
+# TopicNotFound. The second plan selects only `among` the segments of the first, which keeps the lock short.
+
+Among = Collection[int] | None
 
 MAX_EVICTION_ROUNDS = 50
 BATCHES_PER_ROUND = 1_000
@@ -556,32 +558,38 @@ def trim_acknowledged(incarnation: int, *, target_bytes: int, on_disk: bool = Fa
     _evict(incarnation, plan, counter="dropped_messages")
 
 
-def _plan_expiry(topic: QuotaRecord) -> Batches:
+def _plan_expiry(topic: QuotaRecord, among: Among) -> Batches:
     if topic.quota.message_ttl_seconds is None:
         return {}
     cutoff_ms = milliseconds(database_now()) - topic.quota.message_ttl_seconds * 1000
-    ends = get_storage().offsets_at(incarnation=topic.incarnation, time_ms=cutoff_ms, kept=True)
+    ends = get_storage().offsets_at(
+        incarnation=topic.incarnation, time_ms=cutoff_ms, kept=True, segment_ids=among
+    )
     queues = queue_names(subscriptions.list_for_topic(topic.incarnation))
     return _oldest(topic, _below(ends), spare=Spare(queues=queues, due_after_ms=cutoff_ms))
 
 
-def _plan_size(topic: QuotaRecord) -> Batches:
+def _plan_size(topic: QuotaRecord, among: Among) -> Batches:
     usage, may_drop = measure_topic(topic.incarnation), topic.quota.action == "drop_oldest"
     for limit in usage.compare(topic.quota):
         if limit.is_reached and limit.quota == "storage":
-            if acknowledged := _oldest_acknowledged(topic, limit.reclaim_bytes, despite_forever=may_drop):
+            if acknowledged := _oldest_acknowledged(
+                topic, among, limit.reclaim_bytes, despite_forever=may_drop
+            ):
                 return acknowledged
             if may_drop:
-                ends = dict.fromkeys(subscriptions.read_layout(topic.incarnation).segments, maxsize)
+                ends = dict.fromkeys(subscriptions.read_layout(topic.incarnation, among).segments, maxsize)
                 return _oldest(topic, _below(ends), limit.reclaim_bytes)
         elif limit.is_reached and may_drop:
-            return _oldest_in_backlog(topic, usage.largest_backlog.positions, limit.reclaim_bytes)
+            starts = usage.largest_backlog.positions
+            positions = {key: start for key, start in starts.items() if among is None or key in among}
+            return _oldest_in_backlog(topic, positions, limit.reclaim_bytes)
     return {}
 
 
-def _plan_shrink(topic: QuotaRecord, *, target_bytes: int, on_disk: bool) -> Batches:
+def _plan_shrink(topic: QuotaRecord, among: Among, *, target_bytes: int, on_disk: bool) -> Batches:
     size_bytes = _measure_size(topic.incarnation, on_disk=on_disk)
-    return _oldest_acknowledged(topic, size_bytes - target_bytes, on_disk=on_disk)
+    return _oldest_acknowledged(topic, among, size_bytes - target_bytes, on_disk=on_disk)
 
 
 def _measure_size(incarnation: int, *, on_disk: bool) -> int:
@@ -593,30 +601,32 @@ def _oldest_in_backlog(topic: QuotaRecord, positions: Mapping[int, int], size_by
     """Select the start of a backlog, or first the messages before it that no other queue needs."""
     batches = _oldest(topic, {key: (start, maxsize) for key, start in positions.items()}, size_bytes)
     earlier = _below({key: positions[key] for key in batches})
-    return _oldest(topic, earlier, spare=read_constraints(topic.incarnation).spare) or batches
+    return _oldest(topic, earlier, spare=read_constraints(topic.incarnation, batches).spare) or batches
 
 
 def _oldest_acknowledged(
-    topic: QuotaRecord, size_bytes: int, *, despite_forever: bool = False, on_disk: bool = False
+    topic: QuotaRecord, among: Among, size_bytes: int, *, despite_forever: bool = False, on_disk: bool = False
 ) -> Batches:
     def select(ends: Mapping[int, int], spare: Spare = SPARE_NOTHING) -> Batches:
         if on_disk:
             ends = catalog.find_local_ends(topic.incarnation, ends, max_batches=BATCHES_PER_ROUND)
         return _oldest(topic, _below(ends), size_bytes, spare)
 
-    constraints = read_constraints(topic.incarnation)
+    constraints = read_constraints(topic.incarnation, among)
     if constraints.retention_seconds < 0 and not despite_forever:
         return {}
     if constraints.holders:
         unretained = replace(constraints, retention_seconds=0)
-        segments = subscriptions.read_layout(topic.incarnation).segments
+        segments = subscriptions.read_layout(topic.incarnation, among).segments
         ends = {segment_id: unretained.trim_point(segment) for segment_id, segment in segments.items()}
         return select(ends, Spare(holders=constraints.spare.holders))
     if topic.unsubscribed_at_ms is None:
         return select(constraints.expired_offsets, constraints.spare)
     # The topic has no subscriptions. Messages stored before the last one was deleted are no longer needed.
     # Later messages are kept for a future subscriber.
-    unneeded = get_storage().offsets_at(incarnation=topic.incarnation, time_ms=topic.unsubscribed_at_ms)
+    unneeded = get_storage().offsets_at(
+        incarnation=topic.incarnation, time_ms=topic.unsubscribed_at_ms, segment_ids=among
+    )
     return select(unneeded)
 
 
@@ -641,14 +651,14 @@ def _oldest(
 
 def _evict(
     incarnation: int,
-    plan: Callable[[QuotaRecord], Batches],
+    plan: Callable[[QuotaRecord, Among], Batches],
     *,
     counter: str,
     max_rounds: int = MAX_EVICTION_ROUNDS,
 ) -> None:
     has_dropped = False
     for _ in range(max_rounds):
-        if not (expected := plan(quota_metadata.read(incarnation))):
+        if not (expected := plan(quota_metadata.read(incarnation), None)):
             break
         with payloads.retain():
             if is_configured():  # Counting reads messages. The transaction cannot wait for Pulsar.
@@ -656,7 +666,7 @@ def _evict(
             with transaction.atomic():
                 topics.lock_row(incarnation)
                 topic = quota_metadata.read(incarnation)
-                deleted, unacknowledged = delete_batches(incarnation, plan(topic))
+                deleted, unacknowledged = delete_batches(incarnation, plan(topic, expected))
                 quota_metadata.increment(
                     incarnation, {counter: unacknowledged, "trimmed_messages": deleted - unacknowledged}
                 )

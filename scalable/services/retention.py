@@ -5,10 +5,11 @@ Seeks and new subscriptions take the same lock, so they cannot race with a delet
 """
 
 import logging
+import math
 import time
 from collections import Counter, defaultdict
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from functools import cached_property
 from typing import NamedTuple
 
@@ -20,17 +21,16 @@ from scalable import events
 from scalable.domain.errors import (
     SegmentClaimed,
     SegmentNotPrunable,
-    SegmentStoreMissing,
     TopicNotFound,
 )
 from scalable.domain.names import SegmentName
 from scalable.domain.replication import GapCause, is_reserved
 from scalable.domain.retention import (
     MAX_PAUSE_INTERVALS,
-    Pruning,
+    Keeper,
+    find_prunable,
     is_past_retention,
     pause_seconds,
-    prune_oldest,
     resolve,
 )
 from scalable.domain.subscriptions.assignment import SubscriptionType
@@ -45,19 +45,20 @@ from scalable.services import audit
 from scalable.services.decoding import Scan
 from scalable.services.policies import resolve_retention
 from scalable.services.replication.progress import preserve
-from scalable.services.subscriptions.backlog import count_divided, index_backlogs, read_backlog
+from scalable.services.subscriptions.backlog import count_backlogs, count_divided, index_backlogs
 from scalable.services.subscriptions.reconcile import reconcile_subscriptions
 from scalable.services.topics.lifecycle import delete_stores
 from scalable.storage.registry import get_storage
-from scalable.storage.types import CursorBacklog, Ranges, SegmentKey, SegmentStats, Spare
+from scalable.storage.types import CursorBacklog, Ranges, SegmentStats, Spare
 
 logger = logging.getLogger(__name__)
 
 TOPICS_PER_BATCH = 50
-PRUNED_PER_SWEEP = 100
 ROUNDS_PER_SWEEP = 100
-SEGMENTS_PER_ROUND = 10
+SEGMENTS_PER_ROUND = 100
 BATCHES_PER_ROUND = 2_000
+CANDIDATES_PER_ROUND = 20_000
+"""A round selects its batches from at most about this many."""
 TRICKLE_MESSAGES = 100
 
 Batches = Mapping[int, Ranges]
@@ -111,10 +112,19 @@ class Constraints:
         store = self.stores.get(segment.segment_id)
         if not old or segment.segment_id in self.claimed or (store and store.is_pinned):
             return False
-        return all(
-            cursor and max(cursor.passed, self._needed_from(cursor)) >= cursor.end_offset
-            for cursor in self._cursors(segment)
-        )
+        return all(cursor and self._has_passed(cursor) for cursor in self._cursors(segment))
+
+    def find_keeper(self, segment_id: int) -> Keeper | None:
+        """Explain why a sealed segment outlasts its retention period."""
+        if (store := self.stores.get(segment_id)) and store.is_pinned:
+            return Keeper("transaction", segment_id)
+        for holder in self.holders:
+            for cursor in self.cursors.get((segment_id, holder.name), ()):
+                if cursor.next_offset < cursor.end_offset:
+                    return Keeper(
+                        "job" if self._has_passed(cursor) else "subscription", segment_id, holder.name
+                    )
+        return Keeper("job", segment_id) if segment_id in self.delayed else None
 
     def trim_point(self, segment: Segment) -> int:
         """Return the offset below which the messages that `spare` does not cover can be deleted.
@@ -130,10 +140,13 @@ class Constraints:
             points.append(self.expired_offsets.get(segment.segment_id, 0))
         return min(points, default=0)
 
-    def may_trim(self, segment: Segment) -> bool:
-        """Return whether the segment stores a message below its trim point."""
+    def count_trimmable(self, segment: Segment) -> int:
+        """Count the offsets from the segment's first stored message to its trim point."""
         store = self.stores.get(segment.segment_id)
-        return store is not None and self.trim_point(segment) > store.first_offset
+        return max(0, self.trim_point(segment) - store.first_offset) if store else 0
+
+    def _has_passed(self, cursor: CursorBacklog) -> bool:
+        return max(cursor.passed, self._needed_from(cursor)) >= cursor.end_offset
 
     def _needed_from(self, cursor: CursorBacklog) -> int:
         if cursor.subscription in self.spare.holders:
@@ -154,12 +167,16 @@ class Constraints:
         ]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class RetentionState:
     """A topic's layout and retention constraints, read without a lock."""
 
     layout: Layout
     constraints: Constraints
+
+    @cached_property
+    def prunable(self) -> list[int]:
+        return find_prunable(self.layout, self.constraints.may_prune)
 
 
 def sweep_due_topics(*, seconds: float = 0) -> list[int]:
@@ -172,7 +189,7 @@ def sweep_due_topics(*, seconds: float = 0) -> list[int]:
     deadline = time.monotonic() + seconds
     while due := retention_metadata.take_due(limit=TOPICS_PER_BATCH, interval_seconds=_interval_seconds()):
         for incarnation, idle_sweeps in _skip_unexpired(due).items():
-            _try_to_sweep(incarnation, idle_sweeps)
+            _try_to_sweep(incarnation, idle_sweeps, seconds)
         swept += due
         if time.monotonic() >= deadline:
             break
@@ -199,8 +216,8 @@ def _skip_unexpired(due: Mapping[int, int]) -> dict[int, int]:
     return others
 
 
-def sweep_topic(*, incarnation: int, idle_sweeps: int = 0) -> None:
-    """Prune and trim a bounded amount. If work remains, the topic is due again immediately.
+def sweep_topic(*, incarnation: int, idle_sweeps: int = 0, seconds: float = math.inf) -> None:
+    """Trim a bounded amount, and prune for about `seconds`. If work remains, the topic stays due.
 
     `idle_sweeps` counts the consecutive sweeps that found little or nothing to do.
 
@@ -208,9 +225,9 @@ def sweep_topic(*, incarnation: int, idle_sweeps: int = 0) -> None:
     """
     state = _read_state(incarnation)
     trimmed = trim_topic(incarnation=incarnation, state=state)
-    pruned = prune_topic(incarnation=incarnation, state=state)
+    pruned = prune_topic(incarnation=incarnation, state=state, seconds=seconds)
     retention_metadata.trim_operations(incarnation)
-    if trimmed >= ROUNDS_PER_SWEEP or len(pruned) >= PRUNED_PER_SWEEP:
+    if trimmed >= ROUNDS_PER_SWEEP or 0 < len(pruned) < len(state.prunable):
         retention_metadata.sweep_soon(incarnation)
     else:
         has_sealed = len(state.layout.active) < len(state.layout.segments)
@@ -222,17 +239,13 @@ def sweep_topic(*, incarnation: int, idle_sweeps: int = 0) -> None:
 def _is_trickle(state: RetentionState) -> bool:
     """Return whether so few messages have left a retention period that fewer, larger trims will do."""
     constraints = state.constraints
-    messages = sum(
-        constraints.trim_point(segment) - constraints.stores[key].first_offset
-        for key, segment in state.layout.segments.items()
-        if constraints.may_trim(segment)
-    )
+    messages = sum(map(constraints.count_trimmable, state.layout.segments.values()))
     return constraints.retention_seconds > 0 and messages < TRICKLE_MESSAGES
 
 
-def _try_to_sweep(incarnation: int, idle_sweeps: int) -> None:
+def _try_to_sweep(incarnation: int, idle_sweeps: int, seconds: float) -> None:
     try:
-        sweep_topic(incarnation=incarnation, idle_sweeps=idle_sweeps)
+        sweep_topic(incarnation=incarnation, idle_sweeps=idle_sweeps, seconds=seconds)
     except TopicNotFound:
         logger.info("Topic %s was deleted before its sweep", incarnation)
     except Exception as error:
@@ -260,27 +273,42 @@ def _interval_seconds() -> float:
 
 
 def prune_topic(
-    *, incarnation: int, state: RetentionState | None = None, probe: Callable[[], object] = _no_probe
+    *,
+    incarnation: int,
+    state: RetentionState | None = None,
+    seconds: float = math.inf,
+    probe: Callable[[], object] = _no_probe,
 ) -> tuple[int, ...]:
-    """Prune eligible sealed segments and return their ids.
+    """Prune eligible sealed segments in rounds, for about `seconds`, and return their ids.
 
     `probe` lets tests act between the unlocked and the locked check.
 
     Raises TopicNotFound.
     """
     state = state or _read_state(incarnation)
-    if not _prunable(state.layout, state.constraints).segments:
-        return ()
-    probe()
-    with transaction.atomic():
-        topic = topics.lock_incarnation(incarnation)
-        # An owner can still have messages that were evicted or skipped, so the children must wait for it.
-        constraints, owned = read_constraints(incarnation), subscriptions.list_owned_segments(incarnation)
-        pruning = _prunable(topic.layout, replace(constraints, claimed=constraints.claimed | owned))
-        if pruning.segments:
-            _remove_segments(topic, pruning)
-    pruned = tuple(segment.segment_id for segment in pruning.segments)
-    _finish(incarnation, pruned)
+    deadline = time.monotonic() + seconds
+    pruned: list[int] = []
+    for start in range(0, len(state.prunable), SEGMENTS_PER_ROUND):
+        probe()
+        group = state.prunable[start : start + SEGMENTS_PER_ROUND]
+        removed = _prune_round(incarnation, [state.layout.get(key) for key in group])
+        _finish(incarnation, removed)
+        pruned += removed
+        if time.monotonic() >= deadline:
+            break
+    return tuple(pruned)
+
+
+@transaction.atomic
+def _prune_round(incarnation: int, candidates: Sequence[Segment]) -> list[int]:
+    topics.lock_row(incarnation)
+    keys = {each.segment_id for each in candidates}
+    layout = subscriptions.read_layout(incarnation, keys.union(*(each.child_ids for each in candidates)))
+    constraints = read_constraints(incarnation, keys)
+    # An owner can still have messages that were evicted or skipped, so the children must wait for it.
+    keys -= subscriptions.list_owned_segments(incarnation, keys)
+    if pruned := find_prunable(layout, lambda each: each.segment_id in keys and constraints.may_prune(each)):
+        _remove_segments(incarnation, layout, pruned)
     return pruned
 
 
@@ -291,16 +319,17 @@ def prune_segment(*, incarnation: int, segment_id: int, force: bool = False) -> 
     """
     with transaction.atomic():
         topic = topics.lock_incarnation(incarnation)
-        segment, layout = topic.layout.get(segment_id), topic.layout.prune(segment_id)
+        segment = topic.layout.get(segment_id)
+        topic.layout.prune(segment_id)  # Report first what `force` cannot override.
         claimed = operations.find_claims(incarnation, [segment_id])
         if claimed:
             raise SegmentClaimed(segment_id=segment_id, operation_id=claimed[segment_id].operation_id)
-        if not force and not read_constraints(incarnation).may_prune(segment):
+        if not force and not read_constraints(incarnation, [segment_id]).may_prune(segment):
             raise SegmentNotPrunable(
                 segment_id=segment_id,
                 problem="it has unacknowledged or uncommitted messages or is within its retention period",
             )
-        _remove_segments(topic, Pruning(layout, (segment,)))
+        _remove_segments(incarnation, topic.layout, [segment_id])
         _record_replication_gaps(incarnation, segment_id)
         name = SegmentName(topic.name, segment.hash_range, segment_id)
         audit.record("segment.delete", f"{topic.name}/segments/{name.descriptor}")
@@ -309,52 +338,31 @@ def prune_segment(*, incarnation: int, segment_id: int, force: bool = False) -> 
 
 def _record_replication_gaps(incarnation: int, segment_id: int) -> None:
     for link in links.lock_for_topic(incarnation):
-        for cursor in get_storage().backlogs(incarnation=incarnation, subscription=link.subscription):
-            if cursor.segment_id == segment_id and (count := cursor.end_offset - cursor.next_offset):
+        for cursor in get_storage().backlogs(
+            incarnation=incarnation, subscription=link.subscription, segment_ids=[segment_id]
+        ):
+            if count := cursor.end_offset - cursor.next_offset:
                 detail = f"Segment {segment_id} was deleted before it was replicated."
                 links.record_gap(link.link_id, GapCause.DROPPED, messages=count, detail=detail)
 
 
-def _prunable(layout: Layout, constraints: Constraints) -> Pruning:
-    return prune_oldest(layout, constraints.may_prune, limit=PRUNED_PER_SWEEP)
-
-
-def _remove_segments(topic: TopicRecord, pruning: Pruning) -> None:
-    incarnation = topic.incarnation
-    pruned = [segment.segment_id for segment in pruning.segments]
+def _remove_segments(incarnation: int, layout: Layout, pruned: Sequence[int]) -> None:
     # Lock all subscriptions first. `preserve` locks only the replicated ones, which would break the id order.
     keys = [each.subscription_id for each in subscriptions.list_for_topic(incarnation)]
-    locked = subscriptions.lock_many(keys)
-    preserve(locked)
-    _count_missed(topic, locked, pruned)
-    ends = {key: _end_offset(SegmentKey(incarnation, key)) for key in pruned}
+    preserve(subscriptions.lock_many(keys))
+    cursors = get_storage().backlogs(incarnation=incarnation, segment_ids=pruned)
+    quotas.add_missed(incarnation, +count_backlogs(incarnation, layout, cursors, Scan()))
+    stores = get_storage().segment_stats(incarnation=incarnation, segment_ids=pruned)
+    # A missing store must not block pruning.
+    ends = {key: stores[key].end_offset if key in stores else 0 for key in pruned}
     for subscription_id in retention_metadata.delete_segment_state(incarnation, pruned):
         subscriptions.increment_generations([subscription_id])
         events.publish(events.AssignmentChanged(subscription_id, incarnation))
-    revision = topics.write_layout(topic, pruning.layout, end_offsets=ends)
-    events.publish(events.TopicChanged(incarnation, str(topic.name), revision))
+    revision = topics.prune(incarnation, layout, ends)
+    events.publish(events.TopicChanged(incarnation, str(topics.find_name(incarnation)), revision))
 
 
-def _count_missed(topic: TopicRecord, locked: Sequence[SubscriptionRecord], pruned: Sequence[int]) -> None:
-    cursors = get_storage().backlogs(incarnation=topic.incarnation)
-    behind = {each.subscription for each in cursors if each.segment_id in pruned and each.backlog}
-    scan = Scan()
-    for subscription in locked:
-        if subscription.name in behind:
-            pending = read_backlog(subscription, topic.layout, scan).pending
-            quotas.add_missed(
-                topic.incarnation, {subscription.name: sum(pending.get(key, 0) for key in pruned)}
-            )
-
-
-def _end_offset(key: SegmentKey) -> int:
-    try:
-        return get_storage().stats(key).end_offset
-    except SegmentStoreMissing:  # A missing store must not block pruning.
-        return 0
-
-
-def _finish(incarnation: int, pruned: tuple[int, ...]) -> None:
+def _finish(incarnation: int, pruned: Sequence[int]) -> None:
     """Delete the stores of the pruned segments and unblock their children."""
     delete_stores(incarnation, pruned)
     if pruned:
@@ -372,21 +380,34 @@ def trim_topic(*, incarnation: int, state: RetentionState | None = None) -> int:
     Raises TopicNotFound.
     """
     state = state or _read_state(incarnation)
-    due = [key for key, segment in state.layout.segments.items() if state.constraints.may_trim(segment)]
     rounds = 0
-    for start in range(0, len(due), SEGMENTS_PER_ROUND):
-        group = [state.layout.get(key) for key in due[start : start + SEGMENTS_PER_ROUND]]
+    for group in _group_trimmable(state):
         while rounds < ROUNDS_PER_SWEEP and _find_expired(
             incarnation, group, state.constraints, max_batches=1
         ):
             rounds += 1
             with transaction.atomic():
                 topics.lock_row(incarnation)
-                constraints = read_constraints(incarnation)
+                constraints = read_constraints(incarnation, [each.segment_id for each in group])
                 batches = _find_expired(incarnation, group, constraints, max_batches=BATCHES_PER_ROUND)
                 if not delete_batches(incarnation, batches).messages:
                     break
     return rounds
+
+
+def _group_trimmable(state: RetentionState) -> Iterator[list[Segment]]:
+    """Yield the segments that share their rounds: many with a few expired messages, or a few with many."""
+    group: list[Segment] = []
+    candidates = 0
+    for _, segment in sorted(state.layout.segments.items()):
+        if messages := state.constraints.count_trimmable(segment):
+            group.append(segment)
+            candidates += min(messages, BATCHES_PER_ROUND)
+        if len(group) >= SEGMENTS_PER_ROUND or candidates >= CANDIDATES_PER_ROUND:
+            yield group
+            group, candidates = [], 0
+    if group:
+        yield group
 
 
 def _find_expired(
@@ -436,23 +457,38 @@ def queue_names(records: Sequence[SubscriptionRecord]) -> list[str]:
 
 def find_settled(topic: TopicRecord) -> frozenset[int]:
     """Return the segments that would be pruned if it were not for delayed or unfinished jobs."""
-    constraints = read_constraints(topic.incarnation)
-    settled: set[int] = set()
-    for key, segment in sorted(topic.layout.segments.items()):  # Parents have lower ids than their children.
-        if (
-            not segment.is_active
-            and settled.issuperset(segment.parent_ids)
-            and constraints.is_settled(segment)
-        ):
-            settled.add(key)
-    return frozenset(settled)
+    seconds, now_ms = resolve_retention(incarnation=topic.incarnation).value, milliseconds(database_now())
+    old = set(
+        find_prunable(
+            topic.layout, lambda each: is_past_retention(seconds, since_ms=each.sealed_at_ms, now_ms=now_ms)
+        )
+    )
+    if not old:
+        return frozenset()
+    constraints = read_constraints(topic.incarnation, old)
+    return frozenset(
+        find_prunable(topic.layout, lambda each: each.segment_id in old and constraints.is_settled(each))
+    )
+
+
+def find_keeper(incarnation: int, *, sealed_segments: int) -> Keeper:
+    """Return what keeps most of a topic's sealed segments. Raises TopicNotFound."""
+    seconds = resolve_retention(incarnation=incarnation).value
+    cutoff_ms = milliseconds(database_now()) - seconds * 1000
+    expired, roots = retention_metadata.read_expired(incarnation, sealed_by_ms=cutoff_ms)
+    if seconds < 0 or 2 * expired < sealed_segments:
+        return Keeper("retention")
+    # Parents are pruned first, so whatever keeps the oldest segments keeps their descendants too.
+    oldest = roots[:SEGMENTS_PER_ROUND]
+    return next(filter(None, map(read_constraints(incarnation, oldest).find_keeper, oldest)), Keeper("sweep"))
 
 
 def _read_state(incarnation: int) -> RetentionState:
     return RetentionState(subscriptions.read_layout(incarnation), read_constraints(incarnation))
 
 
-def read_constraints(incarnation: int) -> Constraints:
+def read_constraints(incarnation: int, segment_ids: Collection[int] | None = None) -> Constraints:
+    """With `segment_ids`, the result applies only to those segments."""
     retention_seconds, now_ms = resolve_retention(incarnation=incarnation).value, milliseconds(database_now())
     storage, running = get_storage(), operations.unfinished([incarnation])
     oldest_ms = now_ms - retention_seconds * 1000
@@ -462,13 +498,15 @@ def read_constraints(incarnation: int) -> Constraints:
         retention_seconds=retention_seconds,
         now_ms=now_ms,
         subscriptions=records,
-        cursors=index_backlogs(storage.backlogs(incarnation=incarnation)),
-        stores=storage.segment_stats(incarnation=incarnation),
-        expired_offsets=storage.offsets_at(incarnation=incarnation, time_ms=oldest_ms)
+        cursors=index_backlogs(storage.backlogs(incarnation=incarnation, segment_ids=segment_ids)),
+        stores=storage.segment_stats(incarnation=incarnation, segment_ids=segment_ids),
+        expired_offsets=storage.offsets_at(
+            incarnation=incarnation, segment_ids=segment_ids, time_ms=oldest_ms
+        )
         if retention_seconds > 0
         else {},
         claimed=frozenset(key for operation in running for key in operation.plan.parent_ids),
         delayed=frozenset()
         if has_queue
-        else storage.find_delayed(incarnation=incarnation, due_after_ms=oldest_ms),
+        else storage.find_delayed(incarnation=incarnation, segment_ids=segment_ids, due_after_ms=oldest_ms),
     )

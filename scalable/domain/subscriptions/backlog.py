@@ -117,8 +117,8 @@ def sum_earlier(
     """Yield each segment with the sum of `own` over the earlier ones that lead to it through overlaps.
 
     What a segment leads to always covers one range of hashes. So each piece of the hash space keeps two sums:
-    of the segments that cover it, and of those whose range begins with it. Adding the first piece's `covering`
-    to the other pieces' `beginning` counts each segment once.
+    of the segments that cover it, and of those whose range begins with it. Adding the first piece's
+    `covering` to the other pieces' `beginning` counts each segment once.
     """
     starts, covering, beginning = [0], [NO_BLOCKERS], [NO_BLOCKERS]
 

@@ -12,7 +12,7 @@ from scalable.domain.autoscale.decision import GuardCode
 from scalable.domain.autoscale.policy import AutoScalePolicy, violations
 from scalable.domain.autoscale.snapshot import ratio
 from scalable.domain.diagnosis import OFF, Finding, Resource, Thresholds, reaches
-from scalable.domain.errors import SegmentStoreMissing
+from scalable.domain.errors import SegmentStoreMissing, TopicNotFound
 from scalable.domain.load import METRICS
 from scalable.domain.quotas import RECLAIM_TO_FRACTION, Quota, QuotaUsage
 from scalable.domain.ranges import count_offsets
@@ -21,9 +21,9 @@ from scalable.metadata import autoscale, load, losses, migration
 from scalable.metadata import diagnosis as facts
 from scalable.metadata import limits as limit_metadata
 from scalable.metadata.diagnosis import HotSegment
-from scalable.services import quotas
+from scalable.services import quotas, retention
 from scalable.services.cluster import Component, Health
-from scalable.services.limits import list_storage_limits
+from scalable.services.limits import list_split_limits, list_storage_limits
 from scalable.services.load import load_known
 from scalable.services.policies import MALFORMED_POLICY_ERRORS, resolve_auto_scale_policy
 from scalable.services.subscriptions.counting import read_common_backlog
@@ -82,6 +82,9 @@ ROUTINE_COOLDOWN_SECONDS = 300
 MAX_VIOLATION_CHARACTERS = 300
 COMPARING_SECONDS = 2.0
 """How long one run compares the subscriptions of dead-letter topics."""
+SPLIT_LIMIT_WARNING_RATIO = 0.8
+EXPLAINED_LIMITS = 10
+TOPICS_PER_LIMIT = 3
 DROPPING_FRACTION = RECLAIM_TO_FRACTION - 0.15
 """Eviction deletes whole batches, so it can leave less than it aims for."""
 
@@ -94,6 +97,7 @@ def find_topic_problems(*, now_ms: int, overloaded: Collection[int | None]) -> I
     yield from _find_dead_letters()
     yield from _find_full_topics()
     yield from _find_full_scopes()
+    yield from _find_split_limits()
     yield from _find_link_problems()
     yield from _find_missing_schemas()
 
@@ -269,6 +273,22 @@ def _measure_tenants(tenants: Collection[str]) -> Counter[Resource]:
     for key, tenant, namespace in topics:
         sizes.update(dict.fromkeys((Resource(tenant), Resource(tenant, namespace)), measured.get(key, 0)))
     return sizes
+
+
+def _find_split_limits() -> Iterator[Finding]:
+    """Report the limits that will soon refuse splits, and the topics whose sealed segments fill them."""
+    uses = list_split_limits(min_ratio=SPLIT_LIMIT_WARNING_RATIO)
+    full = [(Resource(*use.path.partition("/")[::2]), use) for use in uses]
+    largest: dict[Resource, int] = {}
+    for scope, use in full[:EXPLAINED_LIMITS]:
+        by_cursors = use.name == "cursors"
+        largest.update(facts.list_most_sealed(scope, by_cursors=by_cursors, limit=TOPICS_PER_LIMIT))
+    for resource, count in largest.items():
+        with suppress(TopicNotFound):
+            keeper = retention.find_keeper(resource.incarnation or 0, sealed_segments=count)
+            yield diagnosis.describe_sealed_segments(resource, count, keeper)
+    for scope, use in full:
+        yield diagnosis.describe_split_limit(scope, use.name, int(100 * use.ratio))
 
 
 def _find_missing_schemas() -> Iterator[Finding]:

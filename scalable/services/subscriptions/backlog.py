@@ -113,7 +113,7 @@ class Backlog:
 
     @cached_property
     def _whole_blockers(self) -> dict[int, Blockers]:
-        """Like `blockers`, but the `_divided` ancestors are only marked. `MAX_DIVISIONS` bounds their number."""
+        """Like `blockers`, but the `_divided` ancestors are only marked. `MAX_DIVISIONS` bounds them."""
         return self._sum_ancestors(
             {each.segment.segment_id: Blockers(marks=1 << bit) for bit, each in enumerate(self._divided)}
         )

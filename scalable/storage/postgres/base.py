@@ -1,5 +1,7 @@
 """What the parts of the storage share. The SQL functions that they call are defined in `sql/`."""
 
+from collections.abc import Collection
+
 import msgspec
 
 from scalable.domain.errors import SegmentStoreMissing, SegmentTerminated, SubscriptionNotFound
@@ -13,6 +15,8 @@ SELECT * FROM segment_cursors(
     %(incarnation)s::bigint, %(segment_id)s::bigint, %(subscription)s::text, %(hashes)s::integer[],
     %(low)s::bigint, %(max_ranges)s::integer, %(for_owner)s::boolean)
 """
+_ALL_LOGS = "(SELECT * FROM segment_log WHERE incarnation = %(incarnation)s)"
+_CHOSEN_LOGS = "segment_find_logs(%(incarnation)s::bigint, %(ids)s::bigint[])"
 
 
 class PostgresBase:
@@ -59,6 +63,15 @@ class PostgresBase:
     def _raise_missing(self, key: SegmentKey, subscription: str) -> None:
         self._require_cursor(key, subscription)
         raise SubscriptionNotFound(subscription=subscription)
+
+
+def run_on_logs(
+    statement: str, incarnation: int, segment_ids: Collection[int] | None, **values: object
+) -> list[Row]:
+    """Run a statement in which `{logs}` stands for the logs of these segments, or for all of a topic's."""
+    logs = _ALL_LOGS if segment_ids is None else _CHOSEN_LOGS
+    values |= {"incarnation": incarnation, "ids": list(segment_ids or ())}
+    return prepared.run(statement.format(logs=logs), values, prepare=False).fetchall()
 
 
 def key_parameters(key: SegmentKey) -> dict[str, object]:

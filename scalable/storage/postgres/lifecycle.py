@@ -26,17 +26,29 @@ _TERMINATE = """
 SELECT error, final_offset FROM segment_terminate(
     %(incarnation)s::bigint, %(segment_id)s::bigint)
 """
-_DELETABLE = """
+_CANDIDATES = """segment_deletable(
+    log, low, high, %(holders)s::text[], %(queues)s::text[], %(due_after_ms)s::bigint, {limit}::integer)"""
+# Reading `max_batches` from each of thousands of logs would take too long. Any sample of that size reaches at
+# least as far as the oldest batches do, so logs that begin later need only their first batch read.
+_DELETABLE = f"""
+WITH heads AS (
+    SELECT log, log.segment_id, log.terminated_at, lower(b.offsets) AS low, high, b.appended_at AS first_at
+    FROM unnest(%(segment_ids)s::bigint[], %(firsts)s::bigint[], %(ends)s::bigint[])
+         AS requested (segment_id, low, high)
+    JOIN segment_log log ON log.incarnation = %(incarnation)s AND log.segment_id = requested.segment_id
+    CROSS JOIN LATERAL (SELECT * FROM {_CANDIDATES.format(limit=1)} LIMIT 1) b
+    WHERE log.kept_bytes > 0 OR least(high, log.end_offset) > greatest(low, log.start_offset)
+    ORDER BY b.appended_at, log.segment_id LIMIT %(max_batches)s
+), sample AS (
+    SELECT b.appended_at FROM (SELECT * FROM heads ORDER BY terminated_at) AS l
+    CROSS JOIN LATERAL {_CANDIDATES.format(limit="%(max_batches)s")} b LIMIT %(max_batches)s
+)
 SELECT segment_id, lower(part), upper(part) FROM (
     SELECT segment_id, range_agg(offsets) AS offsets FROM (
         SELECT l.segment_id, b.offsets, sum(b.size_bytes) OVER oldest - b.size_bytes AS older_bytes,
                sum(b.inline_bytes) OVER oldest - b.inline_bytes AS older_inline_bytes
-        FROM unnest(%(segment_ids)s::bigint[], %(firsts)s::bigint[], %(ends)s::bigint[])
-             AS requested (segment_id, low, high)
-        JOIN segment_log l ON l.incarnation = %(incarnation)s AND l.segment_id = requested.segment_id
-        CROSS JOIN LATERAL segment_deletable(
-            l, low, high, %(holders)s::text[], %(queues)s::text[], %(due_after_ms)s::bigint,
-            %(max_batches)s::integer) b
+        FROM heads l CROSS JOIN LATERAL {_CANDIDATES.format(limit="%(max_batches)s")} b
+        WHERE l.first_at <= (SELECT max(appended_at) FROM sample)
         WINDOW oldest AS (ORDER BY b.appended_at, l.segment_id, b.offsets)
         ORDER BY b.appended_at, l.segment_id, b.offsets LIMIT %(max_batches)s
     ) AS batches
@@ -126,7 +138,7 @@ class SegmentLifecycle(StorageStats):
 
     def trim(self, key: SegmentKey, *, before_offset: int, max_batches: int) -> int:
         """Find and delete up to `max_batches` batches below an offset. Return the new start offset."""
-        self._trim(key, before_offset, max_batches)
+        self._trim(key.incarnation, [key.segment_id], before_offset, max_batches)
         return self._read_cursors(key, "")[1]
 
     def delete(self, *, incarnation: int, segment_ids: Sequence[int]) -> None:
@@ -145,12 +157,12 @@ class SegmentLifecycle(StorageStats):
 
     def _shrink(self, incarnation: int, segment_ids: Sequence[int]) -> None:
         """Delete messages in steps, because one large deletion could fill the disk with WAL."""
-        sizes = self.sizes(incarnation=incarnation)
-        for segment_id in sorted(filter(sizes.get, segment_ids)):
-            while self._trim(SegmentKey(incarnation, segment_id), maxsize, max_batches=10_000):
-                pass
+        while self._trim(incarnation, segment_ids, maxsize, max_batches=10_000):
+            pass
 
-    def _trim(self, key: SegmentKey, before_offset: int, max_batches: int) -> bool:
-        ranges = {key.segment_id: (0, before_offset)}
-        batches = self.find_deletable(incarnation=key.incarnation, ranges=ranges, max_batches=max_batches)
-        return bool(self.delete_batches(incarnation=key.incarnation, batches=batches))
+    def _trim(
+        self, incarnation: int, segment_ids: Sequence[int], before_offset: int, max_batches: int
+    ) -> bool:
+        ranges = dict.fromkeys(segment_ids, (0, before_offset))
+        batches = self.find_deletable(incarnation=incarnation, ranges=ranges, max_batches=max_batches)
+        return bool(self.delete_batches(incarnation=incarnation, batches=batches))

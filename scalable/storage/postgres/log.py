@@ -4,7 +4,13 @@ import dataclasses
 from collections.abc import Collection, Mapping, Sequence
 
 from scalable.domain.errors import PulsarUnavailable, SegmentStoreMissing, StoredBatchLost
-from scalable.storage.postgres.base import PostgresBase, key_parameters, range_parameters, to_json
+from scalable.storage.postgres.base import (
+    PostgresBase,
+    key_parameters,
+    range_parameters,
+    run_on_logs,
+    to_json,
+)
 from scalable.storage.pulsar import payloads
 from scalable.storage.types import (
     BatchSummary,
@@ -94,8 +100,7 @@ _OFFSETS_AT = """
 SELECT l.segment_id, segment_offset_at(
     l, to_timestamp(%(time_ms)s::bigint / 1000.0),
     CASE WHEN %(kept)s THEN segment_first_offset(l) ELSE l.start_offset END)
-FROM segment_log l
-WHERE l.incarnation = %(incarnation)s
+FROM {logs} AS l
 """
 _BACKDATE = """
 UPDATE segment_batch SET appended_at = least(
@@ -111,8 +116,8 @@ WHERE to_timestamp(time_ms / 1000.0) > (
     SELECT b.appended_at FROM segment_batch b WHERE b.log_id = l.log_id ORDER BY b.base_offset LIMIT 1)
 """
 _DELAYED_SEGMENTS = """
-SELECT l.segment_id FROM segment_log l
-WHERE l.incarnation = %(incarnation)s AND %(due_after_ms)s::bigint <= (
+SELECT l.segment_id FROM {logs} AS l
+WHERE %(due_after_ms)s::bigint <= (
     SELECT b.deliver_at_ms FROM segment_batch b
     WHERE b.log_id = l.log_id AND b.deliver_at_ms IS NOT NULL
       AND segment_batch_outcome(b.log_id, b.base_offset, b.transaction_id) IS DISTINCT FROM 'aborted'
@@ -288,13 +293,19 @@ class SegmentLog(PostgresBase):
         rows = prepared.run(_PINS, {"incarnation": incarnation}, prepare=False).fetchall()
         return {row[0]: Pin(*row[1:]) for row in rows}
 
-    def offsets_at(self, *, incarnation: int, time_ms: int, kept: bool = False) -> Mapping[int, int]:
+    def offsets_at(
+        self,
+        *,
+        incarnation: int,
+        time_ms: int,
+        kept: bool = False,
+        segment_ids: Collection[int] | None = None,
+    ) -> Mapping[int, int]:
         """Map each segment id to the first offset appended at or after `time_ms`, up to its stable offset.
 
         `time_ms` is Unix time on the database clock. `kept` allows results below the start offset.
         """
-        parameters = {"incarnation": incarnation, "time_ms": time_ms, "kept": kept}
-        return dict(prepared.run(_OFFSETS_AT, parameters, prepare=True).fetchall())
+        return dict(run_on_logs(_OFFSETS_AT, incarnation, segment_ids, time_ms=time_ms, kept=kept))
 
     def backdate(self, key: SegmentKey, times_us: Mapping[int, int]) -> None:
         """Give the last batches of a log that nobody reads yet earlier, ascending times, by base offset."""
@@ -307,12 +318,12 @@ class SegmentLog(PostgresBase):
         columns = [list(times_ms), list(times_ms.values())]
         return frozenset(key for (key,) in prepared.run(_STORED_BEFORE, columns, prepare=False))
 
-    def find_delayed(self, *, incarnation: int, due_after_ms: int) -> frozenset[int]:
+    def find_delayed(
+        self, *, incarnation: int, due_after_ms: int, segment_ids: Collection[int] | None = None
+    ) -> frozenset[int]:
         """Return the ids of the segments with a batch that is delayed until `due_after_ms` or later."""
-        parameters = {"incarnation": incarnation, "due_after_ms": due_after_ms}
-        return frozenset(
-            key for (key,) in prepared.run(_DELAYED_SEGMENTS, parameters, prepare=False).fetchall()
-        )
+        rows = run_on_logs(_DELAYED_SEGMENTS, incarnation, segment_ids, due_after_ms=due_after_ms)
+        return frozenset(key for (key,) in rows)
 
     def _read_kept(self, key: SegmentKey, offset: int) -> StoredBatch | None:
         row = prepared.run(_READ_KEPT, {**key_parameters(key), "offset": offset}, prepare=False).fetchone()

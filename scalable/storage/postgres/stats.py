@@ -4,7 +4,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import TypeVar
 
 from scalable.domain.errors import SegmentStoreMissing
-from scalable.storage.postgres.base import PostgresBase, key_parameters, to_json
+from scalable.storage.postgres.base import PostgresBase, run_on_logs, to_json
 from scalable.storage.types import (
     Block,
     CursorBacklog,
@@ -31,10 +31,8 @@ SELECT l.segment_id, l.start_offset, segment_end_offset(l), l.end_offset IS NOT 
        floor(extract(epoch FROM l.created_at) * 1000)::bigint,
        floor(extract(epoch FROM l.terminated_at) * 1000)::bigint, segment_stable_offset(l),
        segment_first_offset(l)
+FROM {{logs}} AS l
 """
-_ALL_STATS = _SEGMENT_STATS + "FROM segment_log l WHERE l.incarnation = %(incarnation)s"
-_STATS = _ALL_STATS + " AND l.segment_id = %(segment_id)s"
-_CHOSEN_STATS = _SEGMENT_STATS + "FROM segment_find_logs(%(incarnation)s::bigint, %(ids)s::bigint[]) AS l"
 _GROUP_POSITIONS = "SELECT * FROM segment_group_positions(%s::bigint, %s::text)"
 _UNFINISHED_AT = """
 SELECT segment_id FROM segment_log WHERE incarnation = %s
@@ -173,18 +171,15 @@ PRODUCERS = Query(
 class StorageStats(PostgresBase):
     def stats(self, key: SegmentKey) -> SegmentStats:
         """Return the offsets and size of one store."""
-        row = prepared.run(_STATS, key_parameters(key), prepare=False).fetchone()
-        if row is None:
-            raise SegmentStoreMissing(segment_id=key.segment_id)
-        return SegmentStats(*row[1:])
+        for stats in self.segment_stats(incarnation=key.incarnation, segment_ids=[key.segment_id]).values():
+            return stats
+        raise SegmentStoreMissing(segment_id=key.segment_id)
 
     def segment_stats(
         self, *, incarnation: int, segment_ids: Collection[int] | None = None
     ) -> Mapping[int, SegmentStats]:
         """Return `stats` by segment id. They share a snapshot, so no transaction ends between two of them."""
-        statement = _ALL_STATS if segment_ids is None else _CHOSEN_STATS
-        parameters = {"incarnation": incarnation, "ids": list(segment_ids or ())}
-        rows = prepared.run(statement, parameters, prepare=False).fetchall()
+        rows = run_on_logs(_SEGMENT_STATS, incarnation, segment_ids)
         return {row[0]: SegmentStats(*row[1:]) for row in rows}
 
     def read_group_positions(self, *, incarnation: int, subscription: str) -> GroupPositions:
@@ -242,7 +237,7 @@ class StorageStats(PostgresBase):
         return {(row[0], row[1]): Head(*row[2:]) for row in prepared.run(_HEADS, parameters, prepare=False)}
 
     def backlogs_by_topic(self, *, incarnations: Sequence[int]) -> Mapping[int, Sequence[CursorBacklog]]:
-        """Return `backlogs` for many topics, except those of undivided segments that are fully acknowledged."""
+        """Return `backlogs` for many topics, except in undivided, fully acknowledged segments."""
         return self._read_topics(_BACKLOGS_OF_TOPICS, CursorBacklog, incarnations)
 
     def backlogs_by_subscription(

@@ -213,7 +213,7 @@ def test_pruned_segment_id_cannot_be_reused(topic: TopicRecord) -> None:
     split = topic.layout.apply(topic.layout.plan_split(1), now_ms=2_000)
     topics.write_layout(topic, split)
     locked = topics.lock_incarnation(topic.incarnation)
-    topics.write_layout(locked, locked.layout.prune(1), end_offsets={1: 7})
+    topics.prune(locked.incarnation, locked.layout, end_offsets={1: 7})
     check_constraints()
     history = PrunedSegment.objects.get(topic_id=topic.incarnation)
     assert (history.segment_id, history.child_ids, history.end_offset) == (1, [4, 5], 7)

@@ -37,6 +37,7 @@ from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey
 from tests.support.rest.client import NAMESPACE, Rest, complete_operation
 from tests.support.scaling import evaluate_at_rate
+from tests.support.services.aged_topics import set_retention
 from tests.support.services.replication import add_link
 
 PROBLEMS = "/admin/v2/scalable-problems"
@@ -331,6 +332,42 @@ def test_replication_reports_its_worst_fault(rest: Rest) -> None:
     ]
     ReplicationLink.objects.update(paused=False, state="stopped")
     assert causes(rest) == ["stopped"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("limit", ["segments", "cursors"])
+def test_limit_warns_before_it_refuses_a_split_and_names_what_keeps_segments(rest: Rest, limit: str) -> None:
+    def keepers() -> list[tuple[str, str | None]]:
+        found = [each["details"] for each in diagnose(rest) if each["topic"]]
+        return [(each["keptBy"], each["subscription"]) for each in found]
+
+    call(rest, "POST", f"{SETTINGS}/thresholds", {"lagSeconds": -1})
+    fill(rest, ORDERS, 1, subscription="billing")
+    topic = topics.read(TopicName.resolve(f"{PATH}/orders"))
+    set_retention(topic, 3_600)
+    call(
+        rest,
+        "POST",
+        f"{ORDERS}/messages",
+        [{"value": "late", "deliverAtMs": topic.created_at_ms + 86_400_000}],
+    )
+    call(rest, "POST", f"{SETTINGS}/limits", {limit: 10})
+    assert causes(rest) == []
+    complete_operation(rest, f"{ORDERS}/split/0", {"boundaries": [10, 20, 30, 40, 50, 60]})
+    assert keepers() == [("retention", None)]
+    set_retention(topic, 0)
+    assert keepers() == [("subscription", "billing")]
+    call(rest, "POST", f"{ORDERS}/subscriptions/billing/skip-all")
+    assert keepers() == [("job", None)]
+
+    call(rest, "POST", f"{SETTINGS}/limits", {limit: 11})
+    assert causes(rest) == []
+    call(rest, "PUT", f"{NAMESPACE}/other")
+    call(rest, "POST", f"{NAMESPACE}/other/permissions/vera", ["lookup"])
+    complete_operation(rest, f"{ORDERS}/split/7")
+    diagnose(rest)
+    (problem,) = Rest("vera").json(PROBLEMS)["problems"]
+    assert (problem["resource"], problem["details"]) == (PATH, {"cause": limit})
 
 
 def test_callers_see_only_the_problems_of_their_topics(rest: Rest) -> None:

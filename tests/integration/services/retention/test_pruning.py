@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from threading import Barrier
+from typing import Any
 from unittest.mock import patch
 
 import pytest
@@ -190,7 +191,7 @@ def test_unfinished_operation_blocks_pruning() -> None:
 
 
 def test_sweep_is_bounded_and_rescheduled_immediately(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pruning, "PRUNED_PER_SWEEP", 2)
+    monkeypatch.setattr(pruning, "SEGMENTS_PER_ROUND", 2)
     topic = split_topic()
     split(topic, 1)
     split(topic, 3)
@@ -205,10 +206,10 @@ def test_failing_topic_does_not_block_others(caplog: pytest.LogCaptureFixture) -
     class Failing(SegmentStorage):
         broken = 0
 
-        def backlogs(self, *, incarnation: int, subscription: str | None = None) -> Sequence[CursorBacklog]:
+        def backlogs(self, *, incarnation: int, **filters: Any) -> Sequence[CursorBacklog]:
             if incarnation == self.broken:
                 raise OSError("injected failure")
-            return super().backlogs(incarnation=incarnation, subscription=subscription)
+            return super().backlogs(incarnation=incarnation, **filters)
 
     storage = Failing()
     with override_storage(storage):

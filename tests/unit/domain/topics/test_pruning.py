@@ -7,11 +7,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from scalable.domain.errors import ScalableError
-from scalable.domain.retention import pause_seconds, prune_oldest
+from scalable.domain.retention import find_prunable, pause_seconds
 from scalable.domain.segments import Segment
 from scalable.domain.topics import Layout
-
-LIMIT = 10_000
 
 
 def random_layout(random: Random, steps: int) -> Layout:
@@ -32,28 +30,19 @@ def random_layout(random: Random, steps: int) -> Layout:
 def test_eligible_sealed_segments_are_pruned_parents_first(random: Random, steps: int) -> None:
     layout = random_layout(random, steps)
     eligible = {key for key in layout.segments if random.random() < 0.8}
-    pruning = prune_oldest(layout, lambda segment: segment.segment_id in eligible, limit=LIMIT)
-    pruning.layout.check()
-    pruned = [segment.segment_id for segment in pruning.segments]
-    assert set(pruned) == layout.segments.keys() - pruning.layout.segments.keys()
-    assert pruning.layout.epoch == layout.epoch + len(pruned)
-    assert pruning.layout.next_segment_id == layout.next_segment_id
+    pruned = find_prunable(layout, lambda segment: segment.segment_id in eligible)
+    left = layout.prune(*pruned)
+    left.check()
+    assert set(pruned) == layout.segments.keys() - left.segments.keys()
+    assert left.epoch == layout.epoch + len(pruned)
+    assert left.next_segment_id == layout.next_segment_id
     for index, segment_id in enumerate(pruned):
         assert not layout.segments[segment_id].is_active
         assert segment_id in eligible
         assert layout.ancestors(segment_id) <= set(pruned[:index])
-    for segment in pruning.layout.segments.values():  # No prunable segment remains.
+    for segment in left.segments.values():  # No prunable segment remains.
         stays = segment.is_active or segment.segment_id not in eligible or segment.parent_ids
         assert stays, segment
-
-
-@pytest.mark.parametrize("limit", [0, 1, 2, 3])
-def test_limit_caps_pruned_segments(limit: int) -> None:
-    layout = Layout.initial(1, now_ms=0)
-    for segment_id in (0, 1, 3):
-        layout = layout.apply(layout.plan_split(segment_id), now_ms=1)
-    pruning = prune_oldest(layout, lambda _: True, limit=limit)
-    assert [segment.segment_id for segment in pruning.segments] == [0, 1, 3][:limit]
 
 
 def test_predicate_is_called_once_per_segment() -> None:
@@ -67,9 +56,9 @@ def test_predicate_is_called_once_per_segment() -> None:
         checked.append(segment.segment_id)
         return True
 
-    pruning = prune_oldest(layout, can_prune, limit=LIMIT)
+    left = layout.prune(*find_prunable(layout, can_prune))
     assert sorted(checked) == [0, 1, 2, 3, 4]
-    assert sorted(pruning.layout.segments) == [5]
+    assert sorted(left.segments) == [5]
 
 
 @pytest.mark.parametrize(

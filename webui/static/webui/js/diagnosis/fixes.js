@@ -24,7 +24,7 @@ const FIXES = {
     change("Abort…", topic, () => openAbortTransaction(details)),
   ],
   dead_letters: ({ topic }) => primaryLink("Inspect and redrive", topicUrl(topic, "messages")),
-  quota: ({ resource }) => primaryLink("Change quota", scopeUrl(resource)),
+  quota: quotaFix,
   replication: ({ topic }) =>
     primaryLink("Manage replication", pageUrl("replication", { namespace: topic.split("/", 2).join("/") })),
   service: ({ details }) =>
@@ -35,6 +35,13 @@ const FIXES = {
 };
 
 export const fixButtons = (problem) => FIXES[problem.kind]?.(problem);
+
+function quotaFix({ resource, details: { cause, keptBy, segmentId } }) {
+  if (keptBy === "retention") return primaryLink("Change retention", scopeUrl(resource));
+  if (keptBy) return primaryLink("View segments", topicUrl(resource, "topology", { segment: segmentId }));
+  const isLimit = ["segments", "cursors"].includes(cause);
+  return primaryLink(isLimit ? "View limits" : "Change quota", scopeUrl(resource));
+}
 
 function overloadFix({ topic, details: { cause, segmentId } }) {
   const tab = (label, name) => primaryLink(label, topicUrl(topic, name, { segment: segmentId }));

@@ -72,7 +72,8 @@ class Annotations extends EventTarget {
     Object.assign(context, { font, textAlign: "center", textBaseline: "top" });
     for (const { at, kind, count } of this.marks(area, x)) {
       context.fillStyle = color(count > 1 ? "muted" : ANNOTATION_KINDS[kind].color);
-      if (count > 1) context.fillText(count, Math.min(at, area.right - context.measureText(count).width / 2), top + 1);
+      if (count > 1)
+        context.fillText(count, Math.min(at, area.right - context.measureText(count).width / 2), top + 1);
       else paintMarker(context, at + 0.5, top + 2, ANNOTATION_KINDS[kind].shape);
     }
     context.restore();

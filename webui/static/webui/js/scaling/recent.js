@@ -17,7 +17,12 @@ export function mountRecentScaling(element) {
   let lineages = new Map();
 
   async function load() {
-    const query = { namespace: config.namespace, status: "SUCCEEDED", latestPerTopic: true, limit: MAX_TOPICS };
+    const query = {
+      namespace: config.namespace,
+      status: "SUCCEEDED",
+      latestPerTopic: true,
+      limit: MAX_TOPICS,
+    };
     const { operations } = await api.get("scalable-operations", query);
     /** @returns {Promise<[operationId: any, lineage: any]>} */
     const entry = async (operation) => [

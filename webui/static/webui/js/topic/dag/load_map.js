@@ -281,8 +281,7 @@ function createScale({ fixedRange, ...history }, segments, { width, height }) {
   const toMs = fixedRange?.toMs ?? Math.max(history.toMs, segments.at(-1).createdAtMs);
   // The view has only the newest pruned segments, so the load can begin earlier.
   const firstMs = history.rows.reduce((first, row) => Math.min(first, row.fromMs), segments[0].createdAtMs);
-  const spanMs =
-    fixedRange?.durationMs ?? Math.max(MIN_SPAN_MS, toMs - Math.max(history.fromMs, firstMs));
+  const spanMs = fixedRange?.durationMs ?? Math.max(MIN_SPAN_MS, toMs - Math.max(history.fromMs, firstMs));
   const pastWidth = width - (fixedRange ? 0 : NOW_WIDTH_PX);
   const position = (timeMs) => (1 - (toMs - timeMs) / spanMs) * pastWidth;
   const y = (hash) => Math.round((hash / HASHES) * height);

@@ -1,0 +1,132 @@
+"""Stats and periodic tasks may read every segment, but only once and with a constant number of statements."""
+
+import tracemalloc
+from collections.abc import Callable
+from functools import partial
+
+import pytest
+
+from scalable.domain.autoscale.evaluate import Snapshot, decide
+from scalable.domain.autoscale.policy import resolve
+from scalable.domain.load import LoadRecord, SegmentRates
+from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.domain.topics import Layout
+from scalable.metadata import topics
+from scalable.models import Topic
+from scalable.services import quotas, retention
+from scalable.services.stats import metrics
+from scalable.services.stats.subscriptions import read_progress, subscription_stats
+from scalable.services.subscriptions.lifecycle import create_subscription
+from scalable.services.topics.lifecycle import delete_topic
+from scalable.storage.postgres import disk
+from scalable.storage.registry import get_storage
+from tests.support.growth import ACTIVE_SEGMENTS, assert_flat, count_work, make_old_topic
+from tests.support.rest.client import Rest
+from tests.support.services.aged_topics import set_retention
+from tools.old_topic import OldTopic, grow_layout
+
+pytestmark = [pytest.mark.django_db, pytest.mark.slow]
+
+GROWTH = 4
+LINEAR = 1.2 * GROWTH
+
+
+def make_behind(name: str, sealed: int) -> OldTopic:
+    old = make_old_topic(name, segments=ACTIVE_SEGMENTS + sealed)
+    create_subscription(name=old.name, subscription="s", kind=SubscriptionType.STREAM)
+    return old
+
+
+@pytest.fixture
+def pair() -> list[OldTopic]:
+    return [make_behind("small", 99), make_behind("large", 99 * GROWTH)]
+
+
+def to_path(old: OldTopic) -> str:
+    return f"/admin/v2/scalable/{old.name.tenant}/{old.name.namespace}/{old.name.name}"
+
+
+def assert_linear(pair: list[OldTopic], action: Callable[[OldTopic], object]) -> None:
+    small, large = (count_work(partial(action, each)) for each in pair)
+    assert large["statements"] <= small["statements"] + 2
+    assert large["calls"] <= LINEAR * small["calls"]
+
+
+def test_stats_of_a_subscription_that_is_far_behind_are_linear(rest: Rest, pair: list[OldTopic]) -> None:
+    def read(old: OldTopic) -> None:
+        for resource in "stats/summary", "backlogs", "subscriptions/s":
+            rest.json(f"{to_path(old)}/{resource}")
+
+    read(pair[0])
+    assert_linear(pair, read)
+
+
+def test_stats_and_metrics_cover_thousands_of_segments() -> None:
+    old = make_behind("old", 4_100)
+
+    tracemalloc.start()
+    try:
+        stats = subscription_stats(name=old.name, subscription="s")
+        newest = read_progress(stats.subscription, stats.backlog)[-1]
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+
+    ancestors = old.topic.layout.ancestors(newest.key.segment_id)
+    assert (newest.blockers.segments, newest.blockers.messages) == (len(ancestors), 2 * len(ancestors))
+    assert peak_bytes < 4_000 * len(old.topic.layout.segments)
+    ((measured,),) = (
+        each.subscriptions for each in metrics.read_metrics().topics if each.name == str(old.name)
+    )
+    assert (measured.backlog_messages, measured.assignable_segments) == (len(old.records), ACTIVE_SEGMENTS)
+
+
+@pytest.mark.django_db(transaction=True)
+def test_sweep_prunes_a_long_history_in_linear_work(rest: Rest, pair: list[OldTopic]) -> None:
+    def sweep(old: OldTopic) -> None:
+        retention.sweep_topic(incarnation=old.topic.incarnation)
+
+    assert_linear(pair, sweep)
+    for old in pair:
+        rest.call("POST", f"{to_path(old)}/subscriptions/s/skip-all")
+        set_retention(old.topic, 0)
+
+    assert_flat(pair, sweep, counts=["statements", "rows", "buffers", "calls"], factor=LINEAR, rounds=1)
+
+    for old in pair:
+        layout, incarnation = topics.read(old.name).layout, old.topic.incarnation
+        layout.check()
+        assert len(layout.segments) == len(get_storage().keys(incarnation=incarnation)) == ACTIVE_SEGMENTS
+        assert Topic.objects.get(pk=incarnation).sealed_segments == 0
+
+
+def test_eviction_and_deletion_take_no_statement_per_segment(
+    rest: Rest, pair: list[OldTopic], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(disk, "is_monitored", lambda: True)
+    monkeypatch.setattr(disk, "limit_wal", lambda: None)
+    for old in pair:
+        size_bytes = quotas.measure_topic(old.topic.incarnation).storage_bytes
+        rest.call("POST", f"{to_path(old)}/quota", {"storageBytes": size_bytes // 2, "action": "drop_oldest"})
+
+    def evict_and_delete(old: OldTopic) -> None:
+        quotas.enforce_size(old.topic.incarnation)
+        sizes = get_storage().sizes(incarnation=old.topic.incarnation)
+        is_kept = [
+            sizes[key] > 0 for key, each in sorted(old.topic.layout.segments.items()) if not each.is_active
+        ]
+        assert (any(is_kept[:20]), all(is_kept[-20:])) == (False, True)
+        delete_topic(name=old.name, actor="test")
+
+    assert_flat(pair, evict_and_delete, counts=["statements"], rounds=1)
+
+
+def test_history_does_not_stop_merging_under_the_recommended_profile() -> None:
+    layout = grow_layout(Layout.initial(ACTIVE_SEGMENTS, 0), segments=5_000)
+    loads = {each.segment_id: LoadRecord(SegmentRates(), 0) for each in layout.active}
+
+    def merges(profile: str) -> bool:
+        policy = resolve({"profile": profile, "mergePeakSeconds": 0}).policy
+        return bool(decide(Snapshot(layout=layout, policy=policy, loads=loads), 86_400_000).actions)
+
+    assert (merges("recommended"), merges("pip-483")) == (True, False)
