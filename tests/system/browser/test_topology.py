@@ -395,7 +395,7 @@ async def test_dense_layout_changes_share_marks_over_the_whole_range(console: Co
     await console.open_topic("orders")
     marks = console.page.locator(".map-marks > span")
     await expect(marks.first).to_be_visible()
-    counts = [int(text or 1) for text in await marks.all_inner_texts()]
+    counts = [int(text[1:] or 1) for text in await marks.all_inner_texts()]
     assert len(counts) < 50 < old.topic.epoch <= sum(counts)
     await console.screenshot("dense-marks")
 

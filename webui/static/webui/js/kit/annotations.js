@@ -7,7 +7,7 @@ const MARKER_PX = 4;
 /** The height of the strip above a chart in which its events are marked. */
 export const MARK_STRIP_PX = 12;
 /** Events that are closer than this share a mark, which has room for their number. */
-const MARK_SPACING_PX = 28;
+const MARK_SPACING_PX = 36;
 /** With less room per event, lines across the chart would hide its data. */
 const LINE_SPACING_PX = 50;
 const BAND_PX = 3;
@@ -71,9 +71,10 @@ class Annotations extends EventTarget {
     const font = `10px ${getComputedStyle(document.body).fontFamily}`;
     Object.assign(context, { font, textAlign: "center", textBaseline: "top" });
     for (const { at, kind, count } of this.marks(area, x)) {
-      context.fillStyle = color(count > 1 ? "muted" : ANNOTATION_KINDS[kind].color);
-      if (count > 1)
-        context.fillText(count, Math.min(at, area.right - context.measureText(count).width / 2), top + 1);
+      const text = `×${count}`;
+      const maxX = area.right - context.measureText(text).width / 2;
+      context.fillStyle = color(count > 1 ? "accent" : ANNOTATION_KINDS[kind].color);
+      if (count > 1) context.fillText(text, Math.min(at, maxX), top + 1);
       else paintMarker(context, at + 0.5, top + 2, ANNOTATION_KINDS[kind].shape);
     }
     context.restore();

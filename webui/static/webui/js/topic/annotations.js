@@ -48,9 +48,9 @@ function content({ items, isTruncated }) {
       {},
       format.count(countAnnotations(items), "event"),
       kinds.map((kind) => h("span", { class: "legend-item" }, swatch(kind), ANNOTATION_KINDS[kind].label)),
+      items.length > 1 && h("span", { class: "legend-item" }, "×n: events close together"),
     ),
     warning,
-    h("p", {}, "A number above a chart counts events that are close together. Zoom in to separate them."),
     h("ol", {}, items.toReversed().map(row)),
   );
 }

@@ -274,7 +274,7 @@ export function mountLoadMap(card, view) {
 }
 
 const mark = ({ at, kind, count }) =>
-  h("span", { style: { left: `${at}px` } }, count > 1 ? String(count) : swatch(kind));
+  h("span", { style: { left: `${at}px` } }, count > 1 ? `×${count}` : swatch(kind));
 
 /** Map times and hashes to whole pixels. A topic that is younger than a range that ends now fills the width. */
 function createScale({ fixedRange, ...history }, segments, { width, height }) {
