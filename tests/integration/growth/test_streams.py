@@ -4,6 +4,7 @@ from functools import partial
 from typing import Literal
 
 import pytest
+from django.db import connection
 
 from scalable.domain.segments import SegmentState
 from scalable.domain.subscriptions.assignment import NOBODY
@@ -23,7 +24,7 @@ from tools.old_topic import KEYS
 
 pytestmark = [pytest.mark.django_db, pytest.mark.slow]
 
-SIZES = 2 * YOUNG_SEGMENTS, OLD_SEGMENTS
+SIZES = 4 * YOUNG_SEGMENTS, OLD_SEGMENTS
 """The smaller topic is deep enough for several steps of a replay."""
 LINEAR = 1.5 * SIZES[1] / SIZES[0]
 
@@ -34,6 +35,8 @@ def join_both(start: Literal["earliest", "latest"]) -> list[Group]:
     for topic in topics:
         groups.append(group := Group(topic, initial_position=start, exclusive=False))
         group.join("a")
+    with connection.cursor() as cursor:
+        cursor.execute("DISCARD PLANS")  # As autovacuum does once tables have grown.
     return groups
 
 
@@ -121,7 +124,8 @@ def test_step_of_a_replay_ignores_the_segments_ahead() -> None:
     for action in (finish_segment, *EVERYDAY):
         assert_flat(groups, action, rounds=2)
 
-    assert_flat(groups, partial(block_keys, keys=KEYS), rounds=2)
+    # The second topic also finds the pending messages of the first, because they have the same keys.
+    assert_flat(groups, partial(block_keys, keys=KEYS), factor=2, rounds=2)
     assert_flat(groups, sync_pending, rounds=2)
 
     for group in groups:
@@ -140,5 +144,5 @@ def test_work_on_all_segments_is_at_most_linear() -> None:
     assert_flat(groups, skip_and_list_waits, counts=["calls"], factor=LINEAR, rounds=1)
     for group in groups:
         group.release_all("a")
-    assert_flat(groups, partial(seek_to, start="latest"), counts=["calls"], factor=2 * LINEAR, rounds=1)
+    assert_flat(groups, partial(seek_to, start="latest"), counts=["calls"], factor=LINEAR, rounds=1)
     assert all(each.state is SegmentState.ACTIVE for each in groups[1].view("a").segments)

@@ -24,9 +24,10 @@ BEGIN
             segment_id bigint, first_hash integer, passed int8multirange, offsets bigint[], key_ids bigint[],
             finished_offsets bigint[], finished_key_ids bigint[]),
         LATERAL (SELECT l.log_id, segment_stable_offset(l) AS stable, c.cursor_id
-                 FROM segment_log l JOIN segment_cursor c USING (log_id)
-                 WHERE l.incarnation = p_incarnation AND l.segment_id = r.segment_id
-                   AND c.subscription = p_subscription AND c.hash_start = r.first_hash LIMIT 1) AS stored
+                 FROM segment_log l, LATERAL (
+                     SELECT cursor_id FROM segment_cursor
+                     WHERE log_id = l.log_id AND subscription = p_subscription AND hash_start = r.first_hash OFFSET 0) AS c
+                 WHERE l.incarnation = p_incarnation AND l.segment_id = r.segment_id LIMIT 1) AS stored
         ORDER BY stored.cursor_id
     LOOP
         PERFORM FROM segment_cursor c WHERE c.cursor_id = change.cursor_id FOR NO KEY UPDATE;
