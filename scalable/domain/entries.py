@@ -4,11 +4,16 @@ import re
 from collections.abc import Iterator
 from typing import NamedTuple, Self
 
+from scalable.domain.errors import EntryIdOverflow
+
 MIN_TIMESTAMP_US = 10**12
 """A time in January 1970. Apache Pulsar counts its ledgers from 0, so its ids are lower."""
 OFFSET_BITS = 40
 MAX_ID_PART = 2**63 - 1
 PART_BIT = 1 << 62
+MAX_SEGMENT_ID = (PART_BIT >> OFFSET_BITS) - 1
+MAX_OFFSET = (1 << OFFSET_BITS) - 2**16 - 1
+"""This leaves room to add the index of a record to the id of its batch."""
 
 
 class EntryId(NamedTuple):
@@ -23,6 +28,9 @@ class EntryId(NamedTuple):
 
     @classmethod
     def of(cls, timestamp_us: int, segment_id: int, offset: int) -> Self:
+        """Raises EntryIdOverflow."""
+        if segment_id > MAX_SEGMENT_ID or offset > MAX_OFFSET:
+            raise EntryIdOverflow(segment_id=segment_id, offset=offset)
         return cls(timestamp_us, segment_id << OFFSET_BITS | offset)
 
     @property

@@ -824,6 +824,19 @@ class HelloMissing(InvalidRequest):
     limit_seconds: float
 
 
+class EntryIdOverflow(InvalidRequest):
+    """A Pulsar client's message id has 22 bits for the segment and 40 for the offset."""
+
+    code = "entry_id_overflow"
+    message_template = "Offset {offset} of segment {segment_id} does not fit into a Pulsar message id."
+    hint_template = (
+        "Read these messages with the SDK. For later ones, split the segment if the offset is too high, or "
+        "else use a new topic."
+    )
+    segment_id: int
+    offset: int
+
+
 class FeatureUnsupported(InvalidRequest):
     """A Pulsar client has asked for something that only Apache Pulsar has."""
 

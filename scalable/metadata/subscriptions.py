@@ -362,6 +362,13 @@ def increment_generations(subscription_ids: Collection[int]) -> None:
     prepared.execute(_INCREMENT_GENERATIONS, [list(subscription_ids)])
 
 
+def count_seek(subscription_id: int) -> None:
+    """Record that a cursor of a locked subscription may have moved back."""
+    prepared.execute(
+        "UPDATE scalable_subscription SET seeks = seeks + 1 WHERE id = %s RETURNING id", [subscription_id]
+    )
+
+
 def write_type(subscription_id: int, kind: SubscriptionType) -> SubscriptionRecord:
     """Change the type of a locked subscription, in a new generation."""
     Subscription.objects.filter(pk=subscription_id).update(type=kind.value, exclusive=False, was_shared=True)

@@ -12,6 +12,7 @@ import msgspec
 from scalable.domain import ranges as offset_sets
 from scalable.domain.access import Scope, Subject
 from scalable.domain.keyspace import MAX_HASH, HashRange
+from scalable.domain.ordered import OrderedLog
 from scalable.domain.producers import NO_ROLE, DeduplicationExpiry
 from scalable.domain.subscriptions.key_ranges import ALL_HASHES, Hashes, KeyRange
 from scalable.domain.transactions import AbortReason, TransactionState
@@ -269,18 +270,6 @@ class ReadResult:
         return self.terminated and self.next_offset >= self.end_offset
 
 
-class OrderedLog(NamedTuple):
-    """Where an ordered read starts in a segment. `final_offset` is None until the segment is sealed."""
-
-    offset: int
-    final_offset: int | None
-    cursor_incarnation: int | None
-
-    @property
-    def is_finished(self) -> bool:
-        return self.final_offset is not None and self.offset >= self.final_offset
-
-
 class OrderedBatch(NamedTuple):
     """A batch and its offsets to deliver. One that is aborted or acknowledged has none, and no payload."""
 
@@ -290,10 +279,12 @@ class OrderedBatch(NamedTuple):
 
 
 class OrderedPage(NamedTuple):
-    """The segments that exist, by id, and their next batches in the order of their entry ids."""
+    """A window's logs by segment id, and their next batches in the order of their entry ids."""
 
     logs: dict[int, OrderedLog]
     batches: list[OrderedBatch]
+    seeks: int | None
+    """The subscription's number of seeks."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,6 +8,7 @@ from scalable.api.binary.entries import transcode
 from scalable.api.binary.records import Route, join_messages, to_batches
 from scalable.api.sessions.producer import Accepted
 from scalable.domain.entries import EARLIEST, EntryId
+from scalable.domain.errors import EntryIdOverflow
 from scalable.pulsar.protocol.records import MAX_BUNDLE_BYTES, SentEntry
 from scalable.storage.types import AppendResult
 from scalable.wire.records.header import NO_SEQUENCE
@@ -58,7 +59,11 @@ class Bundle:
                 ids += [EARLIEST] * count  # Pulsar confirms a duplicate with this id.
                 continue
             timestamp_us = result.timestamp_us if has_timestamps else 0
-            first = EntryId.of(timestamp_us, accepted.batch.segment_id, result.base_offset).entry
+            try:
+                first = EntryId.of(timestamp_us, accepted.batch.segment_id, result.base_offset).entry
+            except EntryIdOverflow:  # The batch is stored, so an error would make the client repeat it.
+                ids += [EARLIEST] * count
+                continue
             # The client adds each message's index in the whole entry. A reader would skip that many
             # messages of the first part, so a divided entry gets the id just before it.
             first -= has_timestamps and len(self.batches) > len(self._entries)

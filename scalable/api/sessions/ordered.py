@@ -18,6 +18,7 @@ from scalable.domain.errors import (
     TopicDeleted,
 )
 from scalable.domain.names import TopicName
+from scalable.domain.ordered import LogWindow, OrderedLog
 from scalable.domain.ranges import subtract_ranges
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.node import fairness, memory
@@ -32,8 +33,10 @@ from scalable.services.controller.sessions import (
     register_sole_consumer,
 )
 from scalable.services.messages import ordered
-from scalable.storage.types import OrderedBatch, OrderedLog, OrderedPage, Ranges, StoredBatch
+from scalable.storage.types import OrderedBatch, OrderedPage, Ranges, StoredBatch
 from scalable.wire.records.header import peek_is_unbatched
+
+MIN_REMEMBERED_CURSORS = 10_000
 
 
 class OrderedSink(Protocol):
@@ -55,7 +58,7 @@ class _OrderedRead:
     incarnation: int
     segment_id: int | None
     subscription: SubscriptionRecord | None
-    offsets: Mapping[int, int]
+    window: LogWindow
     max_messages: int
     _page: OrderedPage = field(init=False)
 
@@ -65,7 +68,7 @@ class _OrderedRead:
             incarnation=self.incarnation,
             segment_id=self.segment_id,
             subscription=self.subscription.name if self.subscription else None,
-            offsets=self.offsets,
+            window=self.window,
             max_messages=self.max_messages,
         )
         return [(key, stored) for key, stored, unread in self._page.batches if unread]
@@ -86,7 +89,7 @@ class _OrderedRead:
             batches.append(OrderedBatch(key, each.batch, remaining))
         if covered and self.subscription:
             ordered.acknowledge_covered(self.subscription, covered, _cursor_incarnations(self._page.logs))
-        return OrderedPage(self._page.logs, batches)
+        return self._page._replace(batches=batches)
 
 
 def _cursor_incarnations(logs: Mapping[int, OrderedLog]) -> dict[int, int]:
@@ -111,10 +114,41 @@ class OrderedReader:
         self.segment_id, self._subscription = segment_id, subscription
         self._stages = DeliveryStages(topic, incarnation, subscription)
         self.cursor_incarnations: dict[int, int] = {}
-        """The incarnation of each segment's cursor at the last read. A seek changes it."""
+        """The incarnation of each segment's cursor, also of finished segments. A seek changes it."""
+        self._max_incarnations = MIN_REMEMBERED_CURSORS
+        self._unacknowledged = LogWindow()
+        self._has_sealed = True
+        """Whether `_unacknowledged` may include sealed logs, which acknowledgements can finish."""
 
-    async def run(self, offsets: Mapping[int, int], sink: OrderedSink) -> None:
-        """Deliver from `offsets` until cancelled, or until a single segment has ended.
+    async def settle(self, window: LogWindow) -> tuple[LogWindow, dict[int, OrderedLog]]:
+        """See `ordered.settle_window`."""
+        return await node.call(
+            ordered.settle_window,
+            window,
+            name=self._topic,
+            incarnation=self.incarnation,
+            segment_id=self.segment_id,
+            subscription=self._subscription.name if self._subscription else None,
+        )
+
+    async def find_unacknowledged(self) -> LogWindow:
+        """Return a window at the subscription's cursors. Raises the errors of `run`."""
+        window, logs = await self.settle(self._unacknowledged)
+        self._check_cursors(logs)
+        self._unacknowledged = window
+        self._has_sealed = any(logs[key].final_offset is not None for key in window.offsets)
+        return window
+
+    async def prepare_cumulative(self, last: EntryId) -> LogWindow:
+        """Return the window for a cumulative acknowledgement. At the tail, this needs no query."""
+        if self._has_sealed:
+            await self.find_unacknowledged()
+        # The next query then finds all the logs that the acknowledgement has finished.
+        self._unacknowledged = self._unacknowledged.widen(last.timestamp_us)
+        return self._unacknowledged
+
+    async def run(self, window: LogWindow, sink: OrderedSink) -> None:
+        """Deliver from a settled window until cancelled, or until a single segment has ended.
 
         Raises CursorReset after a seek, and the errors of `ordered.read`.
         """
@@ -126,14 +160,18 @@ class OrderedReader:
                 permits = await sink.wait_for_permits()
                 await self._stages.wait_for_room()
                 watch.clear()
-                logs, has_read = await self._deliver_round(offsets, permits, sink)
-                offsets = {key: log.offset for key, log in logs.items()}
-                unfinished = [key for key, log in logs.items() if not log.is_finished]
-                if self.segment_id is not None and not unfinished:
+                logs, seeks, reached_us = await self._deliver_round(window, permits, sink)
+                if seeks != window.seeks:
+                    # This raises, unless the seek has moved only cursors that the reader has never seen.
+                    window = await self.find_unacknowledged()
+                    continue
+                if self.segment_id is not None and logs[self.segment_id].is_finished:
                     return
-                wanted = {*keys, *(segment_key(self.incarnation, key) for key in unfinished)}
-                # An append to a new segment may have preceded its watch, so read once more.
-                if not _watch_only(watch, wanted) and not has_read:
+                window = window.advance(logs, reached_us=reached_us)
+                await self._forget_pruned()
+                wanted = {*keys, *(segment_key(self.incarnation, key) for key in window.offsets)}
+                # A log that is new in the window is unread, or an append may have preceded its watch.
+                if not _watch_only(watch, wanted) and not reached_us:
                     await watch.wait()
 
     async def locate(self, target: EntryId, *, by_timestamp: bool) -> dict[int, int]:
@@ -161,7 +199,7 @@ class OrderedReader:
     async def read_batch(self, segment_id: int, offset: int) -> OrderedBatch | None:
         """Return the first visible batch of the page at an offset."""
         read = _OrderedRead(
-            self._topic, self.incarnation, segment_id, None, {segment_id: offset}, max_messages=1
+            self._topic, self.incarnation, segment_id, None, LogWindow({segment_id: offset}), max_messages=1
         )
         page = await DeliveryStages(self._topic, self.incarnation, subscription=None).read(read)
         return next((each for each in page.batches if each.unread), None)
@@ -169,24 +207,33 @@ class OrderedReader:
     def _check_cursors(self, logs: Mapping[int, OrderedLog]) -> None:
         if self._subscription is None:
             return
-        current = _cursor_incarnations(logs)
-        for key, known in self.cursor_incarnations.items():
-            if current.get(key, known) != known:
+        for key, current in _cursor_incarnations(logs).items():
+            if (known := self.cursor_incarnations.setdefault(key, current)) != current:
                 name = self._subscription.name
-                raise CursorReset(segment_id=key, subscription=name, incarnation=known, current=current[key])
-        self.cursor_incarnations = current
+                raise CursorReset(segment_id=key, subscription=name, incarnation=known, current=current)
+            self._has_sealed |= logs[key].final_offset is not None
+
+    async def _forget_pruned(self) -> None:
+        """Examine all logs whenever the number of remembered cursors has doubled."""
+        if len(self.cursor_incarnations) > self._max_incarnations:
+            _, logs = await self.settle(LogWindow())
+            self._check_cursors(logs)
+            self.cursor_incarnations = _cursor_incarnations(logs)
+            self._max_incarnations = max(2 * len(logs), MIN_REMEMBERED_CURSORS)
 
     async def _deliver_round(
-        self, offsets: Mapping[int, int], permits: int, sink: OrderedSink
-    ) -> tuple[dict[int, OrderedLog], bool]:
-        """Return the logs with their next offsets, and whether there was anything to read."""
+        self, window: LogWindow, permits: int, sink: OrderedSink
+    ) -> tuple[dict[int, OrderedLog], int | None, int]:
+        """Return the logs with their next offsets, the number of seeks, and the last timestamp read or 0."""
         room, max_bytes = self._stages.measure_room()
         room = min(permits, room)
-        read = _OrderedRead(self._topic, self.incarnation, self.segment_id, self._subscription, offsets, room)
+        read = _OrderedRead(self._topic, self.incarnation, self.segment_id, self._subscription, window, room)
         with memory.outgoing.reservation() as reservation:
             await reservation.acquire(ordered.PAGE_BYTES)
-            logs, batches = await self._stages.read(read, reservation)
+            logs, batches, seeks = await self._stages.read(read, reservation)
             self._check_cursors(logs)
+            if seeks != window.seeks:
+                return logs, seeks, 0
             for key, stored, unread in batches:
                 await fairness.current().wait_for_time_slice()
                 taken, next_offset = unread, stored.base_offset + stored.count
@@ -202,7 +249,7 @@ class OrderedReader:
                     self._stages.record([(key, messages, size_bytes)])
                     if not await sink.deliver(OrderedBatch(key, stored, taken)) or min(room, max_bytes) <= 0:
                         break
-        return logs, bool(batches)
+        return logs, seeks, batches[-1].stored.timestamp_us if batches else 0
 
 
 def _take_offsets(ranges: Ranges, count: int) -> Ranges:

@@ -6,7 +6,7 @@ from contextlib import suppress
 from hashlib import sha256
 
 from scalable.domain.entries import MIN_TIMESTAMP_US, PART_BIT, EntryId
-from scalable.domain.errors import InvalidName, InvalidRange
+from scalable.domain.errors import EntryIdOverflow, InvalidName, InvalidRange
 from scalable.domain.names import SEGMENT_SCHEME, SegmentName, TopicName
 
 ORIGINAL_TOPIC = "original-topic"
@@ -123,7 +123,10 @@ def original_entry(properties: Mapping[str, str]) -> EntryId | None:
         return None
     first, second = map(int, match.groups())
     if is_ours:
-        return EntryId.of(0, first, second)
+        try:
+            return EntryId.of(0, first, second)
+        except EntryIdOverflow:
+            return None
     return EntryId(first if first >= MIN_TIMESTAMP_US else 0, second & ~PART_BIT)
 
 

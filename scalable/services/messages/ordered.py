@@ -3,6 +3,7 @@
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from typing import NamedTuple
 from uuid import UUID
 
@@ -20,6 +21,7 @@ from scalable.domain.errors import (
     TransactionConflict,
 )
 from scalable.domain.names import TopicName
+from scalable.domain.ordered import LogWindow, OrderedLog, find_first
 from scalable.domain.ranges import intersect_ranges, merge_ranges, subtract_ranges
 from scalable.domain.transactions import conflict_error, partial_entry_error
 from scalable.metadata import subscriptions, topics
@@ -62,6 +64,8 @@ class AckRequest(NamedTuple):
     cursor_incarnations: Mapping[int, int]
     entries: Sequence[EntryAck]
     cumulative: Sequence[EntryAck]
+    unacknowledged: LogWindow = LogWindow()
+    """A window at or before the cursors, which lets a cumulative acknowledgement skip the other logs."""
 
 
 def start_commit_timestamps(*, name: TopicName) -> None:
@@ -80,7 +84,7 @@ def read(
     incarnation: int,
     segment_id: int | None,
     subscription: str | None,
-    offsets: Mapping[int, int],
+    window: LogWindow,
     max_messages: int,
 ) -> OrderedPage:
     """See `OrderedLogs.read_ordered`. Raises TopicDeleted, SegmentNotFound or SubscriptionNotFound."""
@@ -88,16 +92,42 @@ def read(
         incarnation=incarnation,
         segment_id=segment_id,
         subscription=subscription,
-        offsets=offsets,
+        window=window,
         max_messages=max_messages,
         max_bytes=PAGE_BYTES,
-        max_batches=PAGE_BATCHES,
+        max_batches=PAGE_BATCHES if max_messages else 0,
     )
     if not page.logs:
         raise _missing_error(name, incarnation, segment_id)
     if subscription is not None and any(log.cursor_incarnation is None for log in page.logs.values()):
         raise SubscriptionNotFound(subscription=subscription)
     return page
+
+
+def settle_window(
+    window: LogWindow, *, name: TopicName, incarnation: int, segment_id: int | None, subscription: str | None
+) -> tuple[LogWindow, dict[int, OrderedLog]]:
+    """Move a window to its first retained, unacknowledged batch. Also return the logs that were examined.
+
+    After a seek, start again at the cursors. Raises the errors of `read`.
+    """
+    examined: dict[int, OrderedLog] = {}
+    while True:
+        logs, _, seeks = read(
+            name=name,
+            incarnation=incarnation,
+            segment_id=segment_id,
+            subscription=subscription,
+            window=window,
+            max_messages=0,
+        )
+        if window.seeks not in (None, seeks):
+            window = LogWindow()
+            continue
+        examined |= logs
+        window = replace(window, seeks=seeks).advance(logs)
+        if window.offsets.keys() <= examined.keys():
+            return window, examined
 
 
 def locate(
@@ -129,23 +159,13 @@ def last_entry(*, incarnation: int, segment_id: int | None) -> EntryId | None:
     return get_storage().last_entry(incarnation=incarnation, segment_id=segment_id)
 
 
-def first_entry(*, incarnation: int, segment_id: int | None, offsets: Mapping[int, int]) -> EntryId | None:
-    """Return the id of the first batch at these offsets, whether or not it is visible."""
-    storage = get_storage()
-    keys = [key.segment_id for key in storage.keys(incarnation=incarnation)]
-    positions = {key: offsets.get(key, 0) for key in keys if segment_id in {None, key}}
-    heads = storage.list_batches(incarnation=incarnation, positions=positions, backward=False, limit=1)
-    return min(
-        (EntryId.of(each.stored_at_us, each.segment_id, each.base_offset) for each in heads), default=None
-    )
-
-
-def cursor_positions(subscription: SubscriptionRecord) -> dict[int, int]:
-    """Return the first unacknowledged offset of each segment."""
-    positions: dict[int, int] = {}
-    for row in get_storage().backlogs(incarnation=subscription.incarnation, subscription=subscription.name):
-        positions[row.segment_id] = min(row.next_offset, positions.get(row.segment_id, row.next_offset))
-    return positions
+def first_entry(logs: Mapping[int, OrderedLog], *, incarnation: int) -> EntryId | None:
+    """Return the id of the first batch at the offsets of these logs, whether or not it is visible."""
+    if (head := find_first(logs)) is None:
+        return None
+    within = incarnation, EntryId.of(*head)
+    batch = get_storage().find_entries([within]).get(within)
+    return EntryId.of(head.timestamp_us, head.segment_id, batch.start if batch else head.offset)
 
 
 def is_held(subscription: SubscriptionRecord) -> bool:
@@ -258,11 +278,14 @@ def _find_ranges(requests: Sequence[AckRequest]) -> Sequence[Mapping[int, Ranges
         for part in _acknowledged_parts(ack, batches.get((incarnation, ack.id))):
             ranges[ack.id.segment_id].append(part)
     cumulative = [
-        (ranges, request.subscription, max(request.cumulative, key=lambda ack: ack.id))
+        (ranges, request, max(request.cumulative, key=lambda ack: ack.id))
         for ranges, request in zip(found, requests, strict=True)
         if request.cumulative
     ]
-    targets = [(each.incarnation, each.name, last.id) for _, each, last in cumulative]
+    targets = [
+        (each.subscription.incarnation, each.subscription.name, each.unacknowledged, last.id)
+        for _, each, last in cumulative
+    ]
     for (ranges, _, last), ends in zip(cumulative, get_storage().find_unacknowledged(targets), strict=True):
         if last.records is not None and last.id.segment_id in ends:  # The entry can start within its batch.
             ends[last.id.segment_id] = min(ends[last.id.segment_id], last.id.offset)

@@ -1,13 +1,14 @@
 """Read a topic's batches in commit order. See docs/design/commit-timestamps.md.
 
-A `segment_id` of None means all segments of the topic.
+A `segment_id` of None means all segments of the topic, which must have commit timestamps.
 """
 
 from collections.abc import Collection, Mapping, Sequence
 
 from scalable.domain.entries import EntryId
+from scalable.domain.ordered import LogWindow, OrderedLog
 from scalable.storage.postgres.base import PostgresBase, to_json
-from scalable.storage.types import EntryLocation, OrderedBatch, OrderedLog, OrderedPage, StoredBatch
+from scalable.storage.types import EntryLocation, OrderedBatch, OrderedPage, StoredBatch
 from scalable.utils import prepared
 
 MAX_TIMESTAMP_US = 2**53 - 2
@@ -16,25 +17,24 @@ MAX_TIMESTAMP_US = 2**53 - 2
 _HAS_TIMESTAMPS = "SELECT segment_newest_stamp(%(incarnation)s::bigint) IS NOT NULL"
 _START_TIMESTAMPS = "SELECT segment_start_stamps(%(incarnation)s::bigint, %(parents)s::jsonb)"
 _READ = """
-SELECT * FROM segment_read_ordered(
-    %(incarnation)s::bigint, %(segment_id)s::bigint, %(subscription)s::text, %(offsets)s::jsonb,
-    %(max_messages)s::bigint, %(max_bytes)s::bigint, %(max_batches)s::integer)
+SELECT * FROM segment_merge_logs(
+    %(incarnation)s::bigint, %(segment_ids)s::bigint[], %(after_log_id)s::bigint, %(subscription)s::text,
+    %(offsets)s::jsonb, %(until_stamp)s::bigint, %(until_segment)s::bigint, %(max_messages)s::bigint,
+    %(max_bytes)s::bigint, %(max_batches)s::integer)
 """
 _LOCATE = """
-SELECT wanted.number - 1, l.segment_id, segment_offset_of(
+SELECT wanted.ordinality - 1, l.segment_id, segment_offset_of(
     l.log, 'epoch'::timestamptz + wanted.stamp * interval '1 microsecond', wanted.id_segment,
     wanted.id_offset, l.low), l.low
-FROM unnest(
-    %(incarnations)s::bigint[], %(names)s::text[], %(stamps)s::bigint[], %(segment_ids)s::bigint[],
-    %(offsets)s::bigint[]
-) WITH ORDINALITY AS wanted (incarnation, subscription, stamp, id_segment, id_offset, number),
+FROM ROWS FROM (jsonb_to_recordset(%(targets)s::jsonb) AS (
+    incarnation bigint, subscription text, segment_ids bigint[], after_log_id bigint, stamp bigint,
+    id_segment bigint, id_offset bigint)) WITH ORDINALITY AS wanted,
 LATERAL (
     SELECT log, log.segment_id, greatest(log.start_offset, (
         SELECT min((segment_current_position(c.cursor_id)).position) FROM segment_cursor c
         WHERE c.log_id = log.log_id AND c.subscription = wanted.subscription)) AS low
-    FROM segment_log log
-    WHERE log.incarnation = wanted.incarnation
-      AND log.segment_id = coalesce(%(segment_id)s::bigint, log.segment_id) OFFSET 0) AS l
+    FROM segment_window_logs(wanted.incarnation, wanted.segment_ids, wanted.after_log_id) AS log
+    OFFSET 0) AS l
 """
 _LAST_ENTRY = "SELECT * FROM segment_last_entry(%(incarnation)s::bigint, %(segment_id)s::bigint)"
 _FIND_ENTRIES = """
@@ -66,38 +66,39 @@ class OrderedLogs(PostgresBase):
         incarnation: int,
         segment_id: int | None,
         subscription: str | None,
-        offsets: Mapping[int, int],
+        window: LogWindow,
         max_messages: int,
         max_bytes: int,
         max_batches: int,
     ) -> OrderedPage:
         """Read the next batches from one snapshot. Only the first may exceed the limits.
 
-        Several segments are in commit order only if the topic has commit timestamps. A segment that `offsets`
-        lacks starts at the cursor of `subscription`, or at its first message. A batch in Pulsar has a
-        location instead of its payload.
+        A batch in Pulsar has a location instead of its payload.
         """
+        until = window.waiting[0] if window.waiting else None
         parameters = {
             "incarnation": incarnation,
-            "segment_id": segment_id,
+            **_select_logs(segment_id, window),
             "subscription": subscription,
-            "offsets": to_json(offsets),
+            "offsets": to_json(window.offsets),
+            "until_stamp": until and until.timestamp_us,
+            "until_segment": until and until.segment_id,
             "max_messages": max_messages,
             "max_bytes": max_bytes,
             "max_batches": max_batches,
         }
-        page = OrderedPage({}, [])
+        logs, batches, seeks = {}, [], None
         for row in prepared.run(_READ, parameters, prepare=True).fetchall():
-            key, timestamp_us, offset, end, cursor_incarnation, unread, payload, location, version = row
-            if timestamp_us is None:
-                page.logs[key] = OrderedLog(offset, end, cursor_incarnation)
+            key, timestamp_us, offset, end, log_id, fence, seeks, unread, payload, location, version = row
+            if log_id is not None:
+                logs[key] = OrderedLog(log_id, offset, timestamp_us, end, fence)
             else:
                 location = location and EntryLocation(*location)
                 batch = StoredBatch(
                     offset, end - offset, payload or b"", None, location, timestamp_us, schema_version=version
                 )
-                page.batches.append(OrderedBatch(key, batch, [(each.lower, each.upper) for each in unread]))
-        return page
+                batches.append(OrderedBatch(key, batch, [(each.lower, each.upper) for each in unread]))
+        return OrderedPage(logs, batches, seeks)
 
     def locate(
         self, target: EntryId, *, incarnation: int, segment_id: int | None, by_timestamp: bool = True
@@ -106,11 +107,13 @@ class OrderedLogs(PostgresBase):
 
         No result exceeds the stable offset. Without `by_timestamp`, the target's timestamp is ignored.
         """
-        rows = self._locate([(incarnation, None, target)], segment_id, by_timestamp)
+        rows = self._locate([(incarnation, None, LogWindow(), target)], segment_id, by_timestamp)
         return {key: offset for _, key, offset, _ in rows}
 
-    def find_unacknowledged(self, targets: Sequence[tuple[int, str, EntryId]]) -> list[dict[int, int]]:
-        """Like `locate` for each (incarnation, subscription, id), but only the offsets above its cursors."""
+    def find_unacknowledged(
+        self, targets: Sequence[tuple[int, str, LogWindow, EntryId]]
+    ) -> list[dict[int, int]]:
+        """Like `locate` for each (incarnation, subscription, window, id), but only above the cursors."""
         found: list[dict[int, int]] = [{} for _ in targets]
         for index, key, offset, position in self._locate(targets, None, True) if targets else ():
             if offset > position:
@@ -135,17 +138,28 @@ class OrderedLogs(PostgresBase):
         return None if row is None else EntryId.of(*row)
 
     def _locate(
-        self, targets: Sequence[tuple[int, str | None, EntryId]], segment_id: int | None, by_timestamp: bool
+        self,
+        targets: Sequence[tuple[int, str | None, LogWindow, EntryId]],
+        segment_id: int | None,
+        by_timestamp: bool,
     ) -> Sequence[tuple[int, ...]]:
-        incarnations, names, ids = zip(*targets, strict=True)
-        parameters = {
-            "incarnations": list(incarnations),
-            "segment_id": segment_id,
-            "names": list(names),
-            "stamps": [
-                min(max(each.timestamp_us, 0), MAX_TIMESTAMP_US) if by_timestamp else None for each in ids
-            ],
-            "segment_ids": [each.segment_id for each in ids],
-            "offsets": [each.offset for each in ids],
-        }
-        return prepared.run(_LOCATE, parameters, prepare=False).fetchall()
+        wanted = [
+            {
+                "incarnation": incarnation,
+                "subscription": name,
+                **_select_logs(segment_id, window.widen(target.timestamp_us)),
+                "stamp": min(max(target.timestamp_us, 0), MAX_TIMESTAMP_US) if by_timestamp else None,
+                "id_segment": target.segment_id,
+                "id_offset": target.offset,
+            }
+            for incarnation, name, window, target in targets
+        ]
+        return prepared.run(_LOCATE, {"targets": to_json(wanted)}, prepare=False).fetchall()
+
+
+def _select_logs(segment_id: int | None, window: LogWindow) -> dict[str, object]:
+    """Return the arguments of `segment_window_logs`."""
+    if segment_id is not None:
+        return {"segment_ids": [segment_id], "after_log_id": None}
+    known = list(window.offsets) if window.newest_log_id else []
+    return {"segment_ids": known, "after_log_id": window.newest_log_id}

@@ -3,6 +3,7 @@
 from dataclasses import dataclass, field
 
 from scalable.domain.entries import EntryId
+from scalable.domain.ordered import LogWindow
 from scalable.services.messages import ordered
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.utils import prepared
@@ -16,22 +17,23 @@ class OrderedLog:
 
     topic: TopicRecord
     subscription: str | None = None
-    offsets: dict[int, int] = field(default_factory=dict)
+    window: LogWindow = field(default_factory=LogWindow)
     ids: list[EntryId] = field(default_factory=list)
     values: list[str] = field(default_factory=list)
 
     def catch_up(self, *, max_messages: int = 3) -> list[str]:
         """Read all visible messages, and return the values so far."""
-        while batches := ordered.read(
-            name=self.topic.name,
-            incarnation=self.topic.incarnation,
-            segment_id=None,
-            subscription=self.subscription,
-            offsets=self.offsets,
-            max_messages=max_messages,
-        ).batches:
+        while True:
+            logs, batches, _ = ordered.read(
+                name=self.topic.name,
+                incarnation=self.topic.incarnation,
+                segment_id=None,
+                subscription=self.subscription,
+                window=self.window,
+                max_messages=max_messages,
+            )
             for segment_id, stored, unread in batches:
-                self.offsets[segment_id] = stored.base_offset + stored.count
+                logs[segment_id] = logs[segment_id]._replace(offset=stored.base_offset + stored.count)
                 if unread:
                     entry_id = EntryId.of(stored.timestamp_us, segment_id, stored.base_offset)
                     assert not self.ids or entry_id > self.ids[-1]
@@ -40,7 +42,9 @@ class OrderedLog:
                     self.values += [
                         non_null(records[at].value).decode() for part in unread for at in range(*part)
                     ]
-        return self.values
+            self.window = self.window.advance(logs)
+            if not batches and self.window.offsets.keys() <= logs.keys():
+                return self.values
 
 
 def set_clock_back(topic: TopicRecord) -> None:

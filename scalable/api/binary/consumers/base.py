@@ -13,6 +13,7 @@ from scalable.api.sessions.joins import take_turn
 from scalable.api.sessions.lifetime import Lifetime, known_error
 from scalable.domain.errors import FeatureUnsupported, FrameInvalid, ScalableError
 from scalable.domain.names import segment_suffix
+from scalable.domain.ordered import LogWindow
 from scalable.metadata.presence import NO_SUBSCRIPTION
 from scalable.node.limits import SegmentConnection
 from scalable.node.runtime import node
@@ -53,6 +54,8 @@ class Consumer(Lifetime):
         """Entries are sent whole, so this can be negative."""
         self.epoch = command.consumer_epoch if command.HasField("consumer_epoch") else None
         self.error: ScalableError | None = None
+        self.start_window = LogWindow()
+        """Where the search for a reader's first message, or the first unacknowledged one, has last ended."""
         self._opening = asyncio.Lock()
         self._is_open = False
         self._closing: asyncio.Task[None] | None = None

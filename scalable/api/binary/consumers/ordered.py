@@ -31,12 +31,14 @@ from scalable.domain.entries import EARLIEST, LATEST, EntryId
 from scalable.domain.errors import (
     BatchInvalid,
     ConsumerBusy,
+    EntryIdOverflow,
     FeatureUnsupported,
     MessageTooLarge,
     PulsarUnavailable,
     StoredBatchLost,
     TooManyRequests,
 )
+from scalable.domain.ordered import LogWindow
 from scalable.domain.ranges import Ranges, merge_ranges, subtract_ranges
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.metadata.subscriptions import SubscriptionRecord, was_shared
@@ -70,8 +72,8 @@ class OrderedConsumer(Consumer):
         self._has_permits = asyncio.Event()
         self._reading: asyncio.Task[None] | None = None
 
-    async def find_start(self) -> Mapping[int, int]:
-        """Return the offsets of the first unacknowledged messages. The cursors need not be included."""
+    async def find_start(self) -> LogWindow:
+        """Return a settled window at the first unacknowledged message."""
         raise NotImplementedError
 
     async def send_batch(self, batch: OrderedBatch, entries: Sequence[Entry]) -> None:
@@ -93,7 +95,7 @@ class OrderedConsumer(Consumer):
     async def _read(self) -> None:
         try:
             await self.reader.run(await self.find_start(), self)
-        except (BatchInvalid, MessageTooLarge, PulsarUnavailable, StoredBatchLost) as error:
+        except (BatchInvalid, EntryIdOverflow, MessageTooLarge, PulsarUnavailable, StoredBatchLost) as error:
             logger.warning("Cannot deliver the next batch of %s: %s", self.topic, error.reason)
             await asyncio.sleep(RETRY_SECONDS)
             raise
@@ -149,6 +151,7 @@ class Reader(OrderedConsumer):
             self.start = sought.offsets
         else:
             self.start = await positions.locate_start(self.reader, self.command, self.connection)
+        self.start_window, _ = await self.reader.settle(LogWindow(self.start))
         await self.announce(incarnation)
         self.start_reading()
 
@@ -159,11 +162,13 @@ class Reader(OrderedConsumer):
             del table[next(iter(table))]
         table[self.command.consumer_id] = SoughtPosition(self.reader.incarnation, offsets)
 
-    async def find_start(self) -> Mapping[int, int]:
+    async def find_start(self) -> LogWindow:
         if self._acknowledged is None:
-            return self.start
+            return self.start_window
         offsets = await positions.locate_id(self.reader, self._acknowledged)
-        return {key: max(offset, self.start.get(key, 0)) for key, offset in offsets.items()}
+        offsets = {key: max(offset, self.start.get(key, 0)) for key, offset in offsets.items()}
+        window, _ = await self.reader.settle(LogWindow(offsets))
+        return window
 
     async def send_batch(self, batch: OrderedBatch, entries: Sequence[Entry]) -> None:
         base, first, end = batch.stored.base_offset, batch.unread[0][0], batch.unread[-1][1]
@@ -303,12 +308,12 @@ class SoleConsumer(OrderedConsumer):
 
     # Deliveries
 
-    async def find_start(self) -> Mapping[int, int]:
+    async def find_start(self) -> LogWindow:
         assert self._member is not None
         await self._member.wait_for_holds()
         await self._flush()
         await self._read_holds()
-        return {}
+        return await self.reader.find_unacknowledged()
 
     async def send_batch(self, batch: OrderedBatch, entries: Sequence[Entry]) -> None:
         if held := self._held.get(batch.segment_id):
@@ -417,7 +422,8 @@ class SoleConsumer(OrderedConsumer):
         return ordered.AckRequest(
             subscription=self.subscription,
             owner=self._member.session if self._member else None,
-            cursor_incarnations=dict(self.reader.cursor_incarnations),
+            cursor_incarnations=self.reader.cursor_incarnations,
+            unacknowledged=await self.reader.prepare_cumulative(last) if last else LogWindow(),
             entries=individual,
             cumulative=[
                 await self._measure(ack)

@@ -13,6 +13,9 @@ from scalable.api.binary.entries import batch_entries
 from scalable.api.sessions.ordered import OrderedReader
 from scalable.domain.entries import EARLIEST, LATEST, MIN_TIMESTAMP_US, PART_BIT, EntryId
 from scalable.domain.errors import BatchInvalid, FeatureUnsupported, SegmentNotFound, StoredBatchLost
+from scalable.domain.ordered import OrderedLog
+from scalable.domain.ranges import Ranges, merge_ranges, subtract_ranges
+from scalable.metadata.subscriptions import read_layout
 from scalable.node.runtime import node
 from scalable.pulsar.protocol import commands
 from scalable.services.messages import ordered
@@ -106,16 +109,31 @@ async def locate_time(reader: OrderedReader, time_ms: int) -> dict[int, int]:
 
 
 async def compare_clocks(reader: OrderedReader, time_ms: int) -> tuple[dict[int, int], dict[int, int]]:
-    """Return the offsets at a time by the node's clock, and those that differ by the producers' clocks."""
+    """Return the offsets at a time by the node's clock, and those that differ by the producers' clocks.
+
+    The search goes back through the ancestors until every hash has a message from before the time, and then
+    forward through the descendants until every hash has a later one. It reads no payload beyond those.
+    """
     stored = await reader.locate(EntryId(time_ms * 1_000, -1), by_timestamp=True)
-    starts, corrections = await reader.locate(EARLIEST, by_timestamp=True), {}
-    for key, guess in stored.items():
-        # A seek must still get past a damaged batch, and retention may have pruned the segment.
-        with suppress(BatchInvalid, SegmentNotFound, StoredBatchLost):
-            offset = await _search_published(reader, key, time_ms, start=starts.get(key, guess), guess=guess)
-            if offset != guess:
-                corrections[key] = offset
-    return stored, corrections
+    starts, ends = [await reader.locate(edge, by_timestamp=True) for edge in (EARLIEST, LATEST)]
+    layout = await node.call(read_layout, reader.incarnation, stored.keys() & ends.keys())
+    published: dict[int, int] = {}
+    for edges, is_backward in (starts, True), (ends, False):
+        bounded: Ranges = ()
+        for key, segment in sorted(layout.segments.items(), reverse=is_backward):
+            hashes = segment.hash_range.start, segment.hash_range.end + 1
+            # Migrated partitions have no parents, and overlap each other.
+            if stored[key] == edges[key] or (segment.parent_ids and not subtract_ranges([hashes], bounded)):
+                continue
+            # A seek must still get past a damaged batch, and retention may have pruned the segment.
+            with suppress(BatchInvalid, SegmentNotFound, StoredBatchLost):
+                if key not in published:
+                    published[key] = await _search_published(
+                        reader, key, time_ms, start=starts[key], guess=stored[key]
+                    )
+                if published[key] != edges[key]:
+                    bounded = merge_ranges([*bounded, hashes])
+    return stored, {key: offset for key, offset in published.items() if offset != stored[key]}
 
 
 async def _search_published(
@@ -175,11 +193,9 @@ async def find_last_id(reader: OrderedReader) -> commands.MessageId:
     return message_id
 
 
-async def find_id_before(reader: OrderedReader, offsets: Mapping[int, int]) -> commands.MessageId | None:
-    """Return an id just below the first entry at these offsets, or None if there is no entry."""
-    first = await node.call(
-        ordered.first_entry, incarnation=reader.incarnation, segment_id=reader.segment_id, offsets=offsets
-    )
+async def find_id_before(reader: OrderedReader, logs: Mapping[int, OrderedLog]) -> commands.MessageId | None:
+    """Return an id just below the first entry at the logs' offsets, or None if there is no entry."""
+    first = await node.call(ordered.first_entry, logs, incarnation=reader.incarnation)
     return None if first is None else _to_message_id(reader, first._replace(entry=first.entry - 1))
 
 

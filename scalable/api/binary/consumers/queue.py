@@ -24,7 +24,7 @@ from scalable.api.sessions.queue.reader import LOST_RETRY_SECONDS
 from scalable.api.sessions.queue.session import QueueSession, default_ack_timeout_ms
 from scalable.domain.access import Permission
 from scalable.domain.entries import EntryId
-from scalable.domain.errors import BatchInvalid, MessageTooLarge, SegmentNotFound
+from scalable.domain.errors import BatchInvalid, EntryIdOverflow, MessageTooLarge, SegmentNotFound
 from scalable.domain.ranges import Range
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.key_ranges import KeyRange
@@ -139,8 +139,9 @@ class QueueConsumer(SessionConsumer[QueueSession]):
     async def _convert(self, delivery: QueueDelivery) -> None:
         segment_id, fence = delivery.segment_id, delivery.incarnation
         try:
+            self.make_id(delivery, fence, max(claimed.end for claimed in delivery.ranges) - 1)  # It must fit.
             converted = await _to_entries(delivery)
-        except (BatchInvalid, MessageTooLarge) as error:
+        except (BatchInvalid, EntryIdOverflow, MessageTooLarge) as error:
             where = f"offset {delivery.base_offset} of segment {segment_id} of {self.topic}"
             logger.warning("Cannot deliver the batch at %s: %s", where, error.reason)
             ranges = [(claimed.first, claimed.end) for claimed in delivery.ranges]

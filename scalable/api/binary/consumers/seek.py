@@ -13,7 +13,6 @@ from scalable.domain.errors import FeatureUnsupported
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.node.runtime import node
 from scalable.pulsar.protocol import commands
-from scalable.services.messages import ordered
 from scalable.services.subscriptions import seek as seeking
 from scalable.services.subscriptions.cursors import AtPositions, AtTime, Start
 
@@ -92,13 +91,10 @@ async def _find_start(consumer: Consumer, command: commands.Seek) -> Start:
 async def get_last_message_id(connection: Connection, command: commands.GetLastMessageId) -> None:
     """A client that has received nothing compares the two ids to learn whether a message is available."""
     consumer = require_consumer(connection, command.consumer_id)
-    if isinstance(consumer, Reader):
-        reader, offsets = consumer.reader, consumer.start
-    else:
-        reader = _open_reader(consumer)
-        offsets = await node.call(ordered.cursor_positions, _subscription_of(consumer))
+    reader = consumer.reader if isinstance(consumer, Reader) else _open_reader(consumer)
     last = await positions.find_last_id(reader)
-    before = await positions.find_id_before(reader, offsets)
+    consumer.start_window, logs = await reader.settle(consumer.start_window)
+    before = await positions.find_id_before(reader, logs)
     connection.send(
         commands.GetLastMessageIdResponse(
             request_id=command.request_id,
@@ -117,6 +113,7 @@ def _subscription_of(consumer: Consumer) -> SubscriptionRecord:
 
 
 def _open_reader(consumer: Consumer) -> OrderedReader:
+    subscription = _subscription_of(consumer)
     return OrderedReader(
-        consumer.topic, _subscription_of(consumer).incarnation, segment_id=consumer.segment_id
+        consumer.topic, subscription.incarnation, segment_id=consumer.segment_id, subscription=subscription
     )

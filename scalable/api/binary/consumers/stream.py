@@ -36,6 +36,7 @@ from scalable.domain.errors import (
     AcknowledgementAwaited,
     BatchInvalid,
     ConsumerClosed,
+    EntryIdOverflow,
     GenerationSuperseded,
     MessageTooLarge,
     SegmentNotOwned,
@@ -386,7 +387,7 @@ class StreamConsumer(SessionConsumer[StreamSession]):
             await self.before_first_delivery(cursor)
         try:
             entries = await self.build_entries(cursor, delivery)
-        except (BatchInvalid, MessageTooLarge) as error:
+        except (BatchInvalid, EntryIdOverflow, MessageTooLarge) as error:
             where = f"offset {delivery.base_offset} of segment {delivery.segment_id} of {self.topic}"
             logger.warning("Cannot deliver the batch at %s: %s", where, error.reason)
             await asyncio.sleep(RETRY_SECONDS)

@@ -236,11 +236,12 @@ BEGIN
 END
 $$;
 
--- Close a log to appends and return its final end offset.
+-- Close a log to appends and return its final end offset. No batch is newer than terminated_at, even if the clock was set back.
 CREATE FUNCTION segment_terminate(
     p_incarnation bigint, p_segment_id bigint,
     OUT error text, OUT final_offset bigint
-) LANGUAGE plpgsql AS $$
+) LANGUAGE plpgsql
+SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off AS $$
 DECLARE
     log segment_log;
 BEGIN
@@ -249,7 +250,8 @@ BEGIN
         error := 'missing';
     ELSE
         final_offset := segment_end_offset(log);
-        UPDATE segment_log SET end_offset = final_offset, terminated_at = clock_timestamp()
+        UPDATE segment_log SET end_offset = final_offset, terminated_at = greatest(clock_timestamp(), (
+            SELECT b.appended_at FROM segment_batch b WHERE b.log_id = log.log_id ORDER BY b.base_offset DESC LIMIT 1))
         WHERE log_id = log.log_id AND end_offset IS NULL;
     END IF;
 END

@@ -1,19 +1,40 @@
 -- Read the logs of a topic as one, in the order of their entry ids. See docs/design/commit-timestamps.md.
 --
--- In all these functions, a p_segment_id of NULL means all segments.
+-- A topic must have commit timestamps, unless only one of its segments is read.
 
--- Merge the logs from `offsets`, which maps segment ids to offsets, up to the first batch of an open transaction.
--- With a subscription, start no earlier than its cursors. If they are divided, the reader has lost the subscription.
+-- Return the logs of a LogWindow: those in segment_ids, and those created after after_log_id unless that is NULL.
+-- Logs are created under the topic lock, so their ids ascend in commit order. Segment ids do not.
+CREATE FUNCTION segment_window_logs(p_incarnation bigint, segment_ids bigint[], after_log_id bigint)
+RETURNS SETOF segment_log LANGUAGE plpgsql STABLE ROWS 20
+SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET jit = off
+SET plan_cache_mode = force_generic_plan AS $$
+BEGIN
+    RETURN QUERY
+    SELECT l.* FROM unnest(segment_ids) AS listed (id), LATERAL (
+        SELECT * FROM segment_log WHERE incarnation = p_incarnation AND segment_id = listed.id LIMIT 1) AS l;
+    -- With an equality on the incarnation, the planner could scan the newer logs of all topics by the primary key.
+    RETURN QUERY
+    SELECT * FROM segment_log l
+    WHERE l.stamped AND (l.incarnation, l.log_id) > (p_incarnation, after_log_id) AND l.incarnation <= p_incarnation
+      AND after_log_id IS NOT NULL
+    ORDER BY l.incarnation, l.log_id;
+END
+$$;
+
+-- Merge the logs of a window from `offsets`, which maps segment ids to offsets. Stop at the first batch of an open
+-- transaction, or at (until_stamp, until_segment), where a log outside the window has its next batch.
+-- With a subscription, start no earlier than its cursors. If they are divided, the lowest counts.
 --
--- The first rows describe the logs and have no timestamp. They give the offset at which reading starts, the final offset if
--- there is one, and the cursor's incarnation. Each further row is a batch. `unread` has the offsets to deliver. If it is
--- empty, because they are aborted or acknowledged, there is no payload.
-CREATE FUNCTION segment_read_ordered(
-    p_incarnation bigint, p_segment_id bigint, p_subscription text, offsets jsonb, max_messages bigint, max_bytes bigint,
-    max_batches integer
+-- The first rows describe the logs, and only they have a log id. They give the offset at which reading starts, the timestamp
+-- of its batch and the final offset if there are any, the cursor's incarnation and the subscription's number of seeks.
+-- Each further row is a batch. `unread` has the offsets to deliver. If it is empty, because they are aborted or
+-- acknowledged, there is no payload.
+CREATE FUNCTION segment_merge_logs(
+    p_incarnation bigint, p_segment_ids bigint[], after_log_id bigint, p_subscription text, offsets jsonb,
+    until_stamp bigint, until_segment bigint, max_messages bigint, max_bytes bigint, max_batches integer
 ) RETURNS TABLE (
-    segment bigint, stamp bigint, at_offset bigint, until_offset bigint, cursor_incarnation bigint, unread int8multirange,
-    batch_payload bytea, location jsonb, schema_version integer
+    segment bigint, stamp bigint, at_offset bigint, until_offset bigint, described_log_id bigint, cursor_incarnation bigint,
+    seek_count bigint, unread int8multirange, batch_payload bytea, location jsonb, schema_version integer
 )
 LANGUAGE plpgsql STABLE
 SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET jit = off
@@ -34,24 +55,31 @@ DECLARE
     total_bytes bigint := 0;
     has_schemas boolean := EXISTS (SELECT FROM scalable_topicschema s WHERE s.topic_id = p_incarnation);
 BEGIN
+    IF p_subscription IS NOT NULL THEN
+        SELECT s.seeks INTO seek_count FROM scalable_subscription s WHERE s.topic_id = p_incarnation AND s.name = p_subscription;
+    END IF;
     FOR target IN
         SELECT l.log_id, l.segment_id, l.start_offset, l.end_offset, (
-            SELECT segment_current_position(c.cursor_id) FROM segment_cursor c
-            WHERE c.log_id = l.log_id AND c.subscription = p_subscription AND c.hash_start = 0) AS state
-        FROM segment_log l
-        WHERE l.incarnation = p_incarnation
-          AND l.segment_id BETWEEN coalesce(p_segment_id, 0) AND coalesce(p_segment_id, 9223372036854775807)
-        ORDER BY l.segment_id
+            SELECT newest.state FROM segment_cursor c, LATERAL (
+                SELECT p AS state, p.position FROM segment_position p WHERE p.cursor_id = c.cursor_id
+                ORDER BY p.incarnation DESC, p.position DESC, p.revision DESC LIMIT 1) AS newest
+            WHERE c.log_id = l.log_id AND c.subscription = p_subscription
+            ORDER BY newest.position, c.hash_start LIMIT 1) AS state
+        FROM segment_window_logs(p_incarnation, p_segment_ids, after_log_id) AS l ORDER BY l.segment_id
     LOOP
         segment := target.segment_id;
         at_offset := greatest((offsets ->> segment::text)::bigint, target.start_offset, (target.state).position);
         until_offset := target.end_offset;
         cursor_incarnation := (target.state).incarnation;
+        described_log_id := target.log_id;
+        stamp := NULL;
+        IF until_offset IS NULL OR at_offset < until_offset THEN
+            SELECT b.base_offset, b.count, b.appended_at INTO head FROM segment_batch b
+            WHERE b.log_id = target.log_id AND b.base_offset <= at_offset ORDER BY b.base_offset DESC LIMIT 1;
+            stamp := CASE WHEN head.base_offset + head.count > at_offset THEN segment_microseconds(head.appended_at) END;
+        END IF;
         RETURN NEXT;
-        CONTINUE WHEN at_offset >= until_offset;
-        SELECT b.base_offset, b.count, b.appended_at INTO head FROM segment_batch b
-        WHERE b.log_id = target.log_id AND b.base_offset <= at_offset ORDER BY b.base_offset DESC LIMIT 1;
-        CONTINUE WHEN (head.base_offset + head.count > at_offset) IS NOT TRUE;
+        CONTINUE WHEN stamp IS NULL;
         i := i + 1;
         log_ids[i] := target.log_id;
         segment_ids[i] := segment;
@@ -61,10 +89,13 @@ BEGIN
         bases[i] := head.base_offset;
     END LOOP;
 
+    described_log_id := NULL;
     FOR scanned IN 1 .. max_batches LOOP
         -- Among equal times, this finds the lowest segment id.
         i := CASE WHEN cardinality(times) = 1 THEN 1 ELSE array_position(times, (SELECT min(t) FROM unnest(times) AS t)) END;
-        EXIT WHEN times[i] IS NULL;
+        segment := segment_ids[i];
+        stamp := segment_microseconds(times[i]);
+        EXIT WHEN stamp IS NULL OR (stamp, segment) > (until_stamp, until_segment);
         SELECT b.count, b.payload, b.payload_table, b.payload_id, segment_batch_bytes(b) AS size_bytes,
                segment_location(b.log_id, b.ledger_id, b.entry_id, b.entry_bytes, b.checksum) AS location,
                segment_batch_outcome(b.log_id, b.base_offset, b.transaction_id) AS outcome,
@@ -72,8 +103,6 @@ BEGIN
                 WHERE n.log_id = b.log_id AND n.base_offset = b.base_offset + b.count) AS next_time
         INTO batch FROM segment_batch b WHERE b.log_id = log_ids[i] AND b.base_offset = bases[i];
         EXIT WHEN batch.outcome = 'open';
-        segment := segment_ids[i];
-        stamp := segment_microseconds(times[i]);
         at_offset := bases[i];
         until_offset := at_offset + batch.count;
         unread := CASE WHEN batch.outcome = 'aborted' THEN '{}' ELSE multirange(int8range(greatest(at_offset, starts[i]), until_offset)) END;
@@ -109,7 +138,9 @@ SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off AS $$
 DECLARE
     high bigint;
 BEGIN
-    IF p_stamp IS NOT NULL THEN
+    IF log.stamped AND log.terminated_at < p_stamp THEN
+        RETURN segment_stable_offset(log);
+    ELSIF p_stamp IS NOT NULL THEN
         low := segment_offset_at(log, p_stamp, low);
     END IF;
     IF log.segment_id > p_segment_id THEN
@@ -126,28 +157,52 @@ BEGIN
 END
 $$;
 
--- Return the last batch that segment_read_ordered can deliver now, if there is one.
+-- Return the last batch that segment_merge_logs can deliver now, if there is one. A p_segment_id of NULL means all segments.
 CREATE FUNCTION segment_last_entry(p_incarnation bigint, p_segment_id bigint)
 RETURNS TABLE (stamp bigint, segment bigint, at_offset bigint)
 LANGUAGE plpgsql STABLE
-SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off AS $$
+SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET jit = off
+SET plan_cache_mode = force_generic_plan AS $$
 DECLARE
-    logs    segment_log[] := ARRAY(
-        SELECT l FROM segment_log l WHERE l.incarnation = p_incarnation AND l.segment_id = coalesce(p_segment_id, l.segment_id));
+    logs    refcursor;
+    log     segment_log;
     blocker record;
+    high    bigint;
+    last    record;
 BEGIN
-    SELECT b.appended_at, l.segment_id, b.base_offset INTO blocker FROM unnest(logs) AS l, LATERAL (
-        SELECT a.appended_at, a.base_offset FROM segment_batch a
-        WHERE a.log_id = l.log_id AND a.base_offset = (SELECT segment_stable_offset(l)) LIMIT 1) AS b
+    -- A log of any age can have an open transaction. Only open ones have participants, so start from those.
+    SELECT b.appended_at, l.segment_id, p.first_offset INTO blocker FROM (
+        SELECT log_id, min(first_offset) AS first_offset FROM transaction_participant GROUP BY log_id) AS p,
+    LATERAL (SELECT * FROM segment_log WHERE log_id = p.log_id LIMIT 1) AS l,
+    LATERAL (SELECT a.appended_at FROM segment_batch a WHERE a.log_id = l.log_id AND a.base_offset = p.first_offset LIMIT 1) AS b
+    WHERE l.incarnation = p_incarnation AND l.segment_id = coalesce(p_segment_id, l.segment_id)
     ORDER BY 1, 2 LIMIT 1;
-    RETURN QUERY
-    SELECT segment_microseconds(b.appended_at), l.segment_id, b.base_offset FROM unnest(logs) AS l, LATERAL (
-        SELECT a.appended_at, a.base_offset FROM segment_batch a
-        WHERE a.log_id = l.log_id AND a.base_offset >= l.start_offset AND a.base_offset < (
-            SELECT CASE WHEN blocker.appended_at IS NULL THEN segment_end_offset(l) ELSE segment_offset_of(
-                l, blocker.appended_at, blocker.segment_id, blocker.base_offset, l.start_offset) END)
-          AND segment_batch_outcome(a.log_id, a.base_offset, a.transaction_id) IS DISTINCT FROM 'aborted'
-        ORDER BY a.base_offset DESC LIMIT 1) AS b
-    ORDER BY 1 DESC, 2 DESC LIMIT 1;
+    IF p_segment_id IS NULL THEN
+        OPEN logs FOR SELECT * FROM segment_log l WHERE l.incarnation = p_incarnation AND l.stamped
+        ORDER BY l.terminated_at DESC NULLS FIRST;
+    ELSE
+        OPEN logs FOR SELECT * FROM segment_log l WHERE l.incarnation = p_incarnation AND l.segment_id = p_segment_id;
+    END IF;
+    LOOP
+        FETCH logs INTO log;
+        -- No batch is newer than the termination of its log.
+        EXIT WHEN NOT FOUND OR segment_microseconds(log.terminated_at) < stamp;
+        CONTINUE WHEN log.start_offset = log.end_offset;
+        high := CASE WHEN blocker.appended_at IS NULL THEN segment_end_offset(log) ELSE segment_offset_of(
+            log, blocker.appended_at, blocker.segment_id, blocker.first_offset, log.start_offset) END;
+        SELECT segment_microseconds(b.appended_at) AS stamp, b.base_offset INTO last FROM segment_batch b
+        WHERE b.log_id = log.log_id AND b.base_offset >= log.start_offset AND b.base_offset < high
+          AND segment_batch_outcome(b.log_id, b.base_offset, b.transaction_id) IS DISTINCT FROM 'aborted'
+        ORDER BY b.base_offset DESC LIMIT 1;
+        IF FOUND AND (stamp IS NULL OR (last.stamp, log.segment_id) > (stamp, segment)) THEN
+            stamp := last.stamp;
+            segment := log.segment_id;
+            at_offset := last.base_offset;
+        END IF;
+    END LOOP;
+    CLOSE logs;
+    IF stamp IS NOT NULL THEN
+        RETURN NEXT;
+    END IF;
 END
 $$;

@@ -53,10 +53,10 @@ $$;
 -- have batches that seem older than its parents'. These are moved forward. `parents` maps segment ids to their parents.
 CREATE FUNCTION segment_start_stamps(p_incarnation bigint, parents jsonb) RETURNS void
 LANGUAGE plpgsql
-SET enable_seqscan = off SET enable_bitmapscan = off AS $$
+SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off SET plan_cache_mode = force_generic_plan AS $$
 DECLARE
     log    segment_log;
-    newest jsonb := '{}';  -- By segment id, including the segment's ancestors.
+    newest timestamptz[] := '{}';  -- By segment id, including the segment's ancestors.
     floor  timestamptz;
 BEGIN
     IF segment_newest_stamp(p_incarnation) IS NOT NULL THEN
@@ -65,19 +65,20 @@ BEGIN
     -- Wait for the running appends. Later ones see the flag when they lock a log.
     PERFORM pg_advisory_xact_lock('segment_log'::regclass::integer, p_incarnation::bit(32)::integer);
     PERFORM FROM segment_log WHERE incarnation = p_incarnation ORDER BY segment_id FOR NO KEY UPDATE;
-    UPDATE segment_log SET stamped = true WHERE incarnation = p_incarnation;
     FOR log IN SELECT * FROM segment_log WHERE incarnation = p_incarnation ORDER BY segment_id LOOP
-        SELECT max((newest ->> parent)::timestamptz) INTO floor
+        SELECT max(newest[parent::integer]) INTO floor
         FROM jsonb_array_elements_text(parents -> log.segment_id::text) AS parent;
         IF floor IS NOT NULL THEN
             UPDATE segment_batch b SET appended_at = floor WHERE b.log_id = log.log_id AND b.base_offset < coalesce((
                 SELECT later.base_offset FROM segment_batch later WHERE later.log_id = log.log_id AND later.appended_at >= floor
                 ORDER BY later.base_offset LIMIT 1), segment_end_offset(log));
         END IF;
-        newest := newest || jsonb_build_object(log.segment_id, greatest(floor, (
-            SELECT b.appended_at FROM segment_batch b WHERE b.log_id = log.log_id ORDER BY b.base_offset DESC LIMIT 1)));
+        floor := greatest(floor, (
+            SELECT b.appended_at FROM segment_batch b WHERE b.log_id = log.log_id ORDER BY b.base_offset DESC LIMIT 1));
+        newest[log.segment_id] := floor;
+        UPDATE segment_log SET stamped = true, terminated_at = CASE WHEN terminated_at < floor THEN floor ELSE terminated_at END
+        WHERE log_id = log.log_id;
     END LOOP;
-    INSERT INTO segment_stamp
-    SELECT p_incarnation, greatest(clock_timestamp(), max(value::timestamptz)) FROM jsonb_each_text(newest);
+    INSERT INTO segment_stamp SELECT p_incarnation, greatest(clock_timestamp(), max(stamp)) FROM unnest(newest) AS stamp;
 END
 $$;

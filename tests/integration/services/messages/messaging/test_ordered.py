@@ -11,6 +11,7 @@ from django.db import connection
 from scalable.domain.entries import EARLIEST, LATEST, EntryId
 from scalable.domain.errors import CursorReset, SessionSuperseded
 from scalable.domain.operations import OperationKind
+from scalable.domain.ordered import LogWindow
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.metadata import subscriptions
 from scalable.services.controller.sessions import ConsumerSession
@@ -59,7 +60,7 @@ def read_from(topic: TopicRecord, target: EntryId) -> list[str]:
     offsets = ordered.locate(
         target, name=topic.name, incarnation=topic.incarnation, segment_id=None, by_timestamp=True
     )
-    return OrderedLog(topic, offsets=offsets).catch_up()
+    return OrderedLog(topic, window=LogWindow(offsets)).catch_up()
 
 
 def acknowledge(topic: TopicRecord, **arguments: Any) -> list[str]:

@@ -1,0 +1,11 @@
+"""Count a subscription's seeks, so that a consumer notices one in a segment that it has finished."""
+
+from django.db import migrations, models
+
+
+class Migration(migrations.Migration):
+    dependencies = [("scalable", "0075_log_windows")]
+
+    operations = [
+        migrations.AddField("subscription", "seeks", models.PositiveBigIntegerField(db_default=0)),
+    ]
