@@ -56,7 +56,7 @@ def add_history(
         messages_per_segment: The size of each sealed segment's only batch.
         make_value: Returns the value of a key's nth message, counted from 0. By default, it is that number.
     """
-    with transaction.atomic(), connection.cursor() as cursor:
+    with transaction.atomic():
         topic = topics.lock_incarnation(topics.read(name).incarnation)
         layout = grow_layout(topic.layout, segments=segments, now_ms=milliseconds(database_now()))
         topics.write_layout(topic, layout)
@@ -66,10 +66,7 @@ def add_history(
         sealed = [each for each in layout.segments.values() if not each.is_active]
         batches = list(_make_batches(sealed, messages_per_segment, make_value))
         _append(topic, batches)
-        cursor.execute(
-            "SELECT count(segment_terminate(%s, id)) FROM unnest(%s::bigint[]) AS id",
-            [topic.incarnation, [each.segment_id for each in sealed]],
-        )
+        _terminate(topic, [each.segment_id for each in sealed])
     reconcile_subscriptions(topic_id=topic.incarnation)
     return OldTopic(topics.read(name), [record for _, records in batches for record in records])
 
@@ -128,6 +125,16 @@ def _append(topic: TopicRecord, batches: Sequence[tuple[Segment, list[Record]]])
         (outcome,) = get_storage().append_group([AppendRequest(topic.incarnation, group)], wait="fully")
         if isinstance(outcome, Exception):
             raise outcome
+        # As in a real history, a segment is sealed before the much later messages arrive.
+        _terminate(topic, [each.segment_id for each in group])
+
+
+def _terminate(topic: TopicRecord, segment_ids: list[int]) -> None:
+    with connection.cursor() as cursor:
+        cursor.execute(
+            "SELECT count(segment_terminate(%s, id)) FROM unnest(%s::bigint[]) AS id",
+            [topic.incarnation, segment_ids],
+        )
 
 
 def _encode(segment: Segment, records: Sequence[Record]) -> NewBatch:

@@ -48,3 +48,7 @@ def intersect_ranges(ranges: Ranges, other: Ranges) -> Ranges:
 
 def count_offsets(ranges: Iterable[Range]) -> int:
     return sum(end - first for first, end in ranges)
+
+
+def expand_ranges(ranges: Iterable[Range]) -> set[int]:
+    return set().union(*(range(first, end) for first, end in ranges))

@@ -42,7 +42,7 @@ class SessionSocket(DataSocket):
     def make_session(self) -> Session:
         raise NotImplementedError
 
-    def welcome_fields(self) -> dict[str, int]:
+    def welcome_fields(self) -> dict[str, object]:
         return {}
 
     async def opened(self, hello: Hello) -> None:
@@ -111,7 +111,7 @@ class SubscriptionSocket(SessionSocket):
         session.address = host[:MAX_ADDRESS_LENGTH]
         return session
 
-    def welcome_fields(self) -> dict[str, int]:
+    def welcome_fields(self) -> dict[str, object]:
         if not isinstance(self.session, StreamSession | QueueSession | HoldsSession):
             return {}
         subscription = self.session.subscription
@@ -145,7 +145,7 @@ class ConsumeSocket(SubscriptionSocket):
     def make_send_queue(self) -> SendQueue:
         return SendQueue(max_frames=64, headroom=HEADROOM_FRAMES)
 
-    def welcome_fields(self) -> dict[str, int]:
+    def welcome_fields(self) -> dict[str, object]:
         return {**super().welcome_fields(), "permits": settings.SCALABLE_CONSUME_MAX_PERMITS}
 
 
@@ -156,8 +156,13 @@ class QueueSocket(ConsumeSocket):
     session_class = QueueSession
     is_follow_up = False
 
-    def welcome_fields(self) -> dict[str, int]:
-        return {**super().welcome_fields(), "ack_timeout_ms": default_ack_timeout_ms()}
+    def welcome_fields(self) -> dict[str, object]:
+        assert isinstance(self.session, QueueSession)
+        return {
+            **super().welcome_fields(),
+            "ack_timeout_ms": default_ack_timeout_ms(),
+            "drained_segments": self.session.drained_at_start,
+        }
 
     async def disconnect(self, code: int) -> None:
         if isinstance(self.session, QueueSession):

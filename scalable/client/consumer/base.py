@@ -662,6 +662,11 @@ class ReceiveWindow:
     def on_delivery(self, batch: bytes) -> None:
         self._received_bytes += peek_uncompressed_bytes(batch)
 
+    def close(self) -> bool:
+        """Allow no more deliveries until the next `update`. Return whether the limit moved."""
+        was_open, self.limit_bytes = self.limit_bytes > 0, 0
+        return was_open
+
     def update(self, buffered_bytes: int) -> bool:
         """Move the limit if it is off by half of this socket's share. Return whether it moved."""
         if self._is_small and not self._received_bytes:

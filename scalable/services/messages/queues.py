@@ -187,20 +187,22 @@ def _publish_drained(subscription: SubscriptionRecord, results: Mapping[int, Cla
             _publish_change(subscription, segment_id)
 
 
-def reopened(*, topic: TopicName, subscription: SubscriptionRecord, segment_ids: Sequence[int]) -> list[int]:
-    """Return those of the drained `segment_ids` that have a backlog again after a seek.
+def list_drained(subscription: SubscriptionRecord) -> tuple[Ranges, Ranges]:
+    """See `QueueDispatch.list_drained`."""
+    return get_storage().list_drained(incarnation=subscription.incarnation, subscription=subscription.name)
+
+
+def read_generation(*, topic: TopicName, subscription: SubscriptionRecord) -> int:
+    """Return a number that every seek raises.
 
     Raises SubscriptionNotFound, SubscriptionTypeMismatch or TopicDeleted.
     """
     try:
-        subscriptions.check_type(subscriptions.get(subscription.subscription_id), subscription.type)
+        current = subscriptions.get(subscription.subscription_id)
     except SubscriptionNotFound:
         raise _not_found_error(topic, subscription, NO_SEGMENT) from None
-    if not segment_ids:
-        return []
-    backlogs = get_storage().backlogs(incarnation=subscription.incarnation, subscription=subscription.name)
-    with_backlog = {cursor.segment_id for cursor in backlogs if cursor.backlog}
-    return [segment_id for segment_id in segment_ids if segment_id in with_backlog]
+    subscriptions.check_type(current, subscription.type)
+    return current.generation
 
 
 def _publish_change(subscription: SubscriptionRecord, segment_id: int) -> None:

@@ -34,6 +34,7 @@ FROM jsonb_to_recordset(%(requests)s::jsonb) AS r (
     incarnation bigint, subscription text, segment_ids bigint[], cursor_incarnations bigint[],
     offsets int8multirange[])
 """
+_LIST_DRAINED = "SELECT drained, retained FROM segment_list_drained(%s::bigint, %s::text)"
 _UPDATE_CLAIMS = """
 SELECT rejected, messages FROM segment_update_claims(
     %(incarnation)s::bigint, %(segment_id)s::bigint, %(subscription)s::text, %(session)s::text,
@@ -71,6 +72,12 @@ class QueueDispatch(PostgresBase):
         if not results:
             self._raise_missing(key, subscription)
         return results[key.segment_id]
+
+    def list_drained(self, *, incarnation: int, subscription: str) -> tuple[Ranges, Ranges]:
+        """Return the ids of the sealed segments that are fully acknowledged, and those of all segments."""
+        (row,) = prepared.execute(_LIST_DRAINED, [incarnation, subscription])
+        drained, retained = ([(each.lower, each.upper) for each in ids] for ids in row)
+        return drained, retained
 
     def claim_segments(
         self, requests: Sequence[ClaimRequest], *, wait: bool

@@ -92,6 +92,7 @@ from scalable.wire.frames.queue import (
     Renewed,
     SegmentDone,
     SegmentReopened,
+    WatchDrained,
     decode_queue_delivery,
     encode_queue_delivery,
 )
@@ -205,6 +206,7 @@ __all__ = [
     "TopicsSnapshot",
     "TransactionClientFrame",
     "TransactionStatus",
+    "WatchDrained",
     "WatchTopics",
     "Welcome",
     "Window",
@@ -228,7 +230,7 @@ ControllerClientFrame = (
 ProduceClientFrame = Hello | Close
 ProducersClientFrame = Hello | OpenProducer | CloseProducer | Close
 ConsumeClientFrame = Hello | Attach | Detach | Flow | Window | Ack | Requests | Close
-QueueClientFrame = Hello | QueueRequest | QueueBatch | Close
+QueueClientFrame = Hello | QueueRequest | QueueBatch | WatchDrained | Close
 HoldsClientFrame = Hello | Hold | Redeliver | Close
 TransactionClientFrame = Hello | BeginTransaction | EndTransaction | Close
 ServerFrame = (

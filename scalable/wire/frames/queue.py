@@ -64,6 +64,10 @@ class QueueDetach(Frame, frozen=True, tag="detach"):
     segment_id: Number
 
 
+class WatchDrained(Frame, frozen=True, tag="watch_drained"):
+    """Client request for `segment_reopened` about the welcome's `drained_segments`, which it leaves out."""
+
+
 class QueueAck(Frame, frozen=True, tag="queue_ack"):
     """Acknowledgement of messages that were delivered under the cursor's `incarnation`."""
 

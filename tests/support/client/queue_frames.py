@@ -22,6 +22,7 @@ def make_queue(
     )
     receive_queue.lease_seconds = LEASE_SECONDS
     receive_queue.set_segments(segment_ids)
+    receive_queue.on_welcome(0, drained=set())
     return receive_queue
 
 

@@ -4,6 +4,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
+from sys import maxsize
 from uuid import UUID
 
 from scalable.api.binary import schemas
@@ -25,7 +26,7 @@ from scalable.api.sessions.queue.session import QueueSession, default_ack_timeou
 from scalable.domain.access import Permission
 from scalable.domain.entries import EntryId
 from scalable.domain.errors import BatchInvalid, EntryIdOverflow, MessageTooLarge, SegmentNotFound
-from scalable.domain.ranges import Range
+from scalable.domain.ranges import Range, expand_ranges
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.node.runtime import node
@@ -65,10 +66,12 @@ class QueueConsumer(SessionConsumer[QueueSession]):
             self.segment_connection,
         )
         self.session.is_listed = False
+        self.session.max_attached = maxsize  # The node attaches only segments that exist.
         self.session.priority = command.priority_level
         self.session.counts_on_release = False  # In Pulsar, a disconnect does not count as a redelivery.
         self._feed: TopicFeed | None = None
         self._segment_ids: set[int] = set()
+        """Those that the session has attached, or knows to be drained."""
         self._claimed_ends: dict[int, int] = {}
         """By segment, an offset above all claims."""
 
@@ -94,6 +97,8 @@ class QueueConsumer(SessionConsumer[QueueSession]):
         self.refill()
         self.spawn(self._renew_claims())
         if self.segment_id is None:
+            self._segment_ids = expand_ranges(self.session.drained_at_start)
+            self.session.watch_drained()
             self._feed = feeds.join_incarnation(self, incarnation)
         else:
             self._attach([self.segment_id])

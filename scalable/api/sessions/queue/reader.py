@@ -6,7 +6,7 @@ from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Se
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass
 from functools import partial
-from itertools import groupby, islice
+from itertools import groupby
 from time import monotonic
 from typing import Any, NamedTuple, Protocol
 
@@ -72,6 +72,8 @@ class ReaderOwner(Protocol):
 
     def segment_drained(self, segment_id: int) -> None: ...
 
+    def segments_reopened(self, segment_ids: Sequence[int]) -> None: ...
+
     def send_error(self, error: ScalableError) -> None: ...
 
     def claim_failed(self, error: Exception) -> None: ...
@@ -136,11 +138,6 @@ async def claim(turns: Sequence[Turn], *, is_small: bool) -> Mapping[int, ClaimR
             reader.deliver([each for each in claims if each.claimant == index], read.claimed_at)
             # Errors come last, so that the consumer first gets the readable messages.
             reader.return_unprepared([each for each in read.unprepared if each[0].batch.claimant == index])
-    drained = [segment_id for segment_id, result in read.results.items() if result.drained]
-    for reader, attachments, _ in turns:
-        for segment_id in drained:
-            if segment_id in attachments and reader.is_attached(attachments[segment_id]):
-                reader.owner.segment_drained(segment_id)
     return read.results
 
 
@@ -237,6 +234,8 @@ class QueueReader:
         self.owner = owner
         self.window = SendWindow()
         self.attachments: dict[int, Attachment] = {}
+        self.drained: set[int] = set()
+        """The segments that the consumer must attach again if a seek reopens them."""
         self.stages = DeliveryStages(owner.topic, owner.subscription.incarnation, owner.subscription)
         self.shared_permits: int | None = None
         """A limit for all attachments together."""
@@ -259,7 +258,7 @@ class QueueReader:
         if not self.can_claim:
             return None
         permitted = (each for each in map(self.attachments.get, segment_ids) if each and each.permits)
-        attachments = {each.segment_id: each for each in islice(permitted, queues.MAX_SEGMENTS)}
+        attachments = {each.segment_id: each for each in permitted}
         permits = sum(each.permits for each in attachments.values())
         return (
             Turn(self, attachments, min(max_messages, permits, self.shared_permits or permits))

@@ -24,10 +24,9 @@ from scalable.domain.errors import (
     TopicDeleted,
 )
 from scalable.domain.names import TopicName, validate_part
-from scalable.domain.ranges import Range, merge_ranges
+from scalable.domain.ranges import Range, Ranges, expand_ranges, merge_ranges
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.metadata.subscriptions import SubscriptionRecord, confirm_type
-from scalable.node.notifier import notifier, subscription_key
 from scalable.node.runtime import node
 from scalable.services.messages import queues
 from scalable.services.subscriptions import lifecycle as subscriptions
@@ -51,6 +50,7 @@ from scalable.wire.frames import (
     Renewed,
     SegmentDone,
     SegmentReopened,
+    WatchDrained,
     Window,
 )
 from scalable.wire.frames.base import MAX_BIGINT
@@ -71,7 +71,6 @@ class QueueSession(SubscriptionSession):
     def __init__(self, sink: QueueSink, subject: Subject, topic: TopicName, subscription_name: str) -> None:
         super().__init__(sink, subject, topic, subscription_name)
         self._leaving: set[Attachment] = set()
-        self._done: set[int] = set()
         self._ack_batches: dict[tuple[int, Attachment | None], AckBatch] = {}
         self._has_pending = asyncio.Event()
         self._writing = asyncio.Lock()
@@ -86,6 +85,9 @@ class QueueSession(SubscriptionSession):
         """Among a node's consumers, those with the lowest number claim first."""
         self.is_listed = True
         """False if the adapter records the consumer's presence itself."""
+        self.max_attached = MAX_ATTACHED
+        self.drained_at_start: Ranges = ()
+        """The ids of the segments that the consumer need not attach. See `watch_drained`."""
 
     async def open(self, hello: Hello) -> None:
         consumer = validate_part(hello.consumer or "", "consumer")
@@ -111,7 +113,9 @@ class QueueSession(SubscriptionSession):
             )
             await self.confirm_type()
         self.follow(self.subscription.incarnation)
-        self.spawn(self._watch_subscription())
+        if self.segment_connection is None:
+            drained, _ = await node.call(queues.list_drained, self.subscription)
+            self.drained_at_start = tuple(drained)
 
     async def confirm_type(self) -> None:
         """Call this once the consumer's presence is recorded. Until then, the type can change."""
@@ -129,6 +133,12 @@ class QueueSession(SubscriptionSession):
         if permits > max(before or 0, 0):
             self._dispatcher.wake()
 
+    def watch_drained(self) -> None:
+        """Treat `drained_at_start` as done, so that a seek reopens those segments. Later calls do nothing."""
+        drained, self.drained_at_start = self.drained_at_start, ()
+        if drained:
+            self._dispatcher.add_drained(self._reader, expand_ranges(drained), self.subscription.generation)
+
     def _apply(self, frame: Frame) -> None:
         match frame:
             case QueueAttach():
@@ -144,6 +154,8 @@ class QueueSession(SubscriptionSession):
             case Window():
                 self._reader.window.set_limit(frame.limit_bytes)
                 self._dispatcher.wake()
+            case WatchDrained():
+                self.watch_drained()
             case QueueDetach():
                 self._detach(frame.segment_id)
             case QueueAck():
@@ -167,11 +179,10 @@ class QueueSession(SubscriptionSession):
         )
 
     def segment_drained(self, segment_id: int) -> None:
-        self._dispatcher.detach(self._reader, segment_id)
-        self._done.add(segment_id)
-        # The notification of a seek may have overtaken the result of the claim.
-        node.poller.forget(subscription_key(self.subscription.subscription_id))
         self.sink.push(SegmentDone(segment_id=segment_id))
+
+    def segments_reopened(self, segment_ids: Sequence[int]) -> None:
+        self.spawn(self._report_reopened(segment_ids))
 
     def claim_failed(self, error: Exception) -> None:
         if isinstance(error, SegmentNotFound):
@@ -184,15 +195,14 @@ class QueueSession(SubscriptionSession):
 
     def _attach(self, frame: QueueAttach) -> None:
         self._remove_attachment(frame.segment_id)
-        if len(self._reader.attachments) >= MAX_ATTACHED:
-            raise PermitsExceeded(limit=MAX_ATTACHED)
+        if len(self._reader.attachments) >= self.max_attached:
+            raise PermitsExceeded(limit=self.max_attached)
         self._attachments += 1
         timeout_ms = frame.ack_timeout_ms or default_ack_timeout_ms()
         attachment = Attachment(frame.segment_id, f"{self._session}-{self._attachments}", timeout_ms / 1_000)
         self._grant(attachment, frame.permits)
         if self._reader.shared_permits is not None and self._limit_messages is None:
             attachment.permits = MAX_BIGINT  # Pulsar's clients grant no permits per segment.
-        self._done.discard(frame.segment_id)
         self._dispatcher.attach(self._reader, attachment)
 
     def _grant(self, attachment: Attachment, permits: int) -> None:
@@ -221,26 +231,11 @@ class QueueSession(SubscriptionSession):
         if confirm:
             self.sink.push(Detached(segment_id=attachment.segment_id))
 
-    async def _watch_subscription(self) -> None:
-        try:
-            await self._report_reopened()
-        except TopicDeleted:
-            self.end_with_topic()
-
-    async def _report_reopened(self) -> None:
-        """Notify the client when a seek reopens a drained segment."""
-        with notifier.watch(subscription_key(self.subscription.subscription_id)) as watch:
-            while True:
-                await watch.wait()
-                reopened = await node.call(
-                    queues.reopened,
-                    topic=self.topic,
-                    subscription=self.subscription,
-                    segment_ids=sorted(self._done),
-                )
-                for segment_id in reopened:
-                    self._done.discard(segment_id)
-                    self.sink.push(SegmentReopened(segment_id=segment_id))
+    async def _report_reopened(self, segment_ids: Sequence[int]) -> None:
+        for count, segment_id in enumerate(segment_ids, start=1):
+            self.sink.push(SegmentReopened(segment_id=segment_id))
+            if count % queues.MAX_SEGMENTS == 0:  # Thousands of frames at once would overflow the sink.
+                await self.sink.wait_until_ready()
 
     def _pending_batch(self, segment_id: int, ranges: list[Range]) -> AckBatch:
         if any(first >= end for first, end in ranges):

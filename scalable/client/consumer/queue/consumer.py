@@ -212,6 +212,7 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
             ack_timeout_seconds=self._ack_timeout_seconds,
             socket=socket,
             on_change=self._on_frame,
+            on_new_segments=self._attach_new_segments,
             on_lost_batch=self._on_lost_batch,
         )
 
@@ -391,15 +392,13 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
 
     @property
     def segment_count(self) -> int:
-        """The number of known segments, including drained ones."""
+        """The number of segments that may still have messages for this subscription."""
         return len(self._receive_queue.segments)
 
     @property
     def segments(self) -> tuple[int, ...]:
         """The ids of the segments that may still have messages for this subscription."""
-        return tuple(
-            segment.segment_id for segment in self._receive_queue.segments.values() if not segment.done
-        )
+        return tuple(sorted(self._receive_queue.segments))
 
     # Background tasks
 
@@ -459,10 +458,13 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
 
     def _follow_topology(self, topology: Topology) -> None:
         self._receive_queue.set_segments(topology.segments.keys())
+        self._attach_new_segments()
+        self._notify()
+
+    def _attach_new_segments(self) -> None:
         if self._fetchers and self._state < State.LEAVING:
             self._add_fetchers()
         self._wake_fetchers()
-        self._notify()
 
     def _wake_fetchers(self) -> None:
         for fetcher in self._fetchers:

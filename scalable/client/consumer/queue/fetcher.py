@@ -22,6 +22,7 @@ from scalable.client.consumer.demand import MessageWindow
 from scalable.client.consumer.queue.receive_queue import PROCESSING_FRACTION, QueueReceiveQueue
 from scalable.client.consumer.queue.segment import QueueSegment
 from scalable.domain.errors import CursorReset, PositionInvalid, SegmentNotFound, StoredBatchLost
+from scalable.domain.ranges import expand_ranges
 from scalable.wire.frames import (
     Detached,
     ErrorFrame,
@@ -38,6 +39,7 @@ from scalable.wire.frames import (
     Renewed,
     SegmentDone,
     SegmentReopened,
+    WatchDrained,
     Window,
 )
 from scalable.wire.frames.queue import group_by_ranges
@@ -45,6 +47,8 @@ from scalable.wire.frames.queue import group_by_ranges
 ACK_INTERVAL_SECONDS = 0.1
 """After sending acknowledgements, the fetcher collects further ones for this long."""
 RETRY_SECONDS = 1.0
+MAX_BUFFERED_SEGMENTS = 256
+"""A socket pauses while this many segments have prefetched messages, because permits limit only each one."""
 TICK_FRACTION = 1 / 32
 """The interval between event loop liveness checks, as a fraction of the lease."""
 
@@ -65,17 +69,19 @@ class QueueFetcher:
         ack_timeout_seconds: float | None,
         socket: int,
         on_change: Callable[[], None],
+        on_new_segments: Callable[[], None] = lambda: None,
         on_lost_batch: Callable[[StoredBatchLost], None] = lambda _: None,
     ) -> None:
         self._address, self._membership = address, membership
         self._consumer, self._receive_queue, self._prefetch = membership.consumer, receive_queue, prefetch
         self._ack_timeout_seconds, self._socket = ack_timeout_seconds, socket
         self._on_change, self._on_lost_batch = on_change, on_lost_batch
+        self._on_new_segments = on_new_segments
         self._wake = asyncio.Event()
         self._message_window: MessageWindow | None = None
         self.backoff = Backoff()
         self._renew_at = self._next_ack_at = 0.0
-        self._holds_acks = self._is_buffer_full = False
+        self._holds_acks = self._is_buffer_full = self._has_many_buffered = False
         self._last_tick = self._arrived_after = 0.0
         self._leaving = self._suspended = False
         self.has_connected = False
@@ -92,7 +98,8 @@ class QueueFetcher:
 
     def on_buffer_change(self, segment: QueueSegment) -> None:
         """Wake the send loop if it must report an attempt, or if permits or the window may be free."""
-        if segment.starting or self._is_buffer_full or segment.owed_permits * 2 >= segment.granted_permits:
+        may_resume = self._is_buffer_full or (self._has_many_buffered and not segment.buffer)
+        if segment.starting or may_resume or segment.owed_permits * 2 >= segment.granted_permits:
             self._wake.set()
         elif self._message_window is not None:
             self._message_window.on_taken()
@@ -137,6 +144,8 @@ class QueueFetcher:
             self._message_window = MessageWindow(self._receive_queue.demand, self.wake)
         try:
             self._on_welcome(connection)
+            if connection.welcome.drained_segments:
+                await connection.send(WatchDrained())
             await race(
                 self._send(connection, window), self._receive(connection, window), self._track_arrival_time()
             )
@@ -157,6 +166,8 @@ class QueueFetcher:
         self._receive_queue.lease_seconds = timeout_seconds / PROCESSING_FRACTION
         self._renew_at = monotonic() + self._renewal_seconds
         self._last_tick = self._arrived_after = monotonic()
+        self._receive_queue.on_welcome(self._socket, expand_ranges(welcome.drained_segments))
+        self._on_new_segments()
         self._on_change()
 
     @property
@@ -180,19 +191,20 @@ class QueueFetcher:
         queue.fail_attempts(self._socket)
         queue.return_buffered(self._socket)
         outcomes = [
-            frame for each in queue.socket_segments(self._socket) for frame in queue.take_outcomes(each)
+            frame for each in queue.busy_segments(self._socket) for frame in queue.take_outcomes(each)
         ]
         # Stop deliveries first, or the server could send the released messages straight back.
         await _send_together(connection, [Window(limit_bytes=0), *outcomes])
 
     def _take_requests(self, window: ReceiveWindow, prefetch: int) -> list[QueueRequest]:
         queue, now = self._receive_queue, monotonic()
-        segments = queue.socket_segments(self._socket)
+        segments = queue.busy_segments(self._socket)
         # The limit goes first, or the server could send returned messages straight back.
         frames = self._take_limit(segments) + self._take_outcomes(segments, now)
         buffered_bytes = queue.buffered_bytes
         self._is_buffer_full = buffered_bytes * 2 >= self._prefetch.bytes_per_topic
-        if window.update(buffered_bytes):
+        self._has_many_buffered = sum(1 for each in segments if each.buffer) >= MAX_BUFFERED_SEGMENTS
+        if window.close() if self._has_many_buffered else window.update(buffered_bytes):
             frames.append(Window(limit_bytes=window.limit_bytes))
         if renew := now >= self._renew_at:
             self._renew_at = now + self._renewal_seconds
@@ -203,8 +215,10 @@ class QueueFetcher:
                 if permits := segment.take_permits(prefetch):
                     frames.append(QueueFlow(segment_id=segment.segment_id, permits=permits))
             # Wait for earlier acknowledgements first, or the server could redeliver their messages.
-            elif not (segment.done or segment.paused or segment.has_pending_acks):
+            elif not (segment.paused or segment.has_pending_acks):
                 frames.append(self._attach(segment, prefetch))
+            if segment.is_idle:
+                queue.mark_idle(segment)
         if any(segment.dead for segment in segments):  # A rejected message gets there without a frame.
             self._on_change()
         return frames
@@ -288,12 +302,14 @@ class QueueFetcher:
             self.wake()
 
     def _on_state(self, frame: SegmentDone | SegmentReopened | Detached) -> None:
-        segment = self._receive_queue.segments.get(frame.segment_id)
-        if segment is not None:
+        if isinstance(frame, SegmentDone):
+            self._receive_queue.on_drained(frame.segment_id)
+        elif isinstance(frame, SegmentReopened):
+            self._receive_queue.on_reopened(frame.segment_id)
+            self._on_new_segments()
+        elif segment := self._receive_queue.use_segment(frame.segment_id):
             segment.attached = False
-            segment.done = isinstance(frame, SegmentDone)
-            if isinstance(frame, Detached):  # The server released the claims after an error.
-                segment.drop_claims()
+            segment.drop_claims()  # The server released them after an error.
 
     def _on_error(self, frame: ErrorFrame) -> None:
         error = error_from_frame(frame)

@@ -83,7 +83,7 @@ class QueueHolds:
         The server did not store the hold, so the transaction's abort would not redeliver them.
         """
         for source, held in rejected.sources.items():
-            segment = self._queue.segments.get(source.segment_id)
+            segment = self._queue.use_segment(source.segment_id)
             if segment is not None and segment.incarnation == source.fence:
                 for offset in held.offsets.difference(segment.buffer, segment.dead):
                     if rejected.shared and self._queue.isolation.is_isolated(segment, offset):

@@ -72,7 +72,13 @@ class QueueReceiveQueue:
         self.isolation = SuspectIsolation()
         self.demand: Demand | None = None
         """Set by a worker. It has its own time limit, so its messages stay claimed until it reports them."""
+        self._retained: set[int] = set()
+        self._drained: set[int] | None = None
+        """The segments whose reopening a socket will report. None until the first welcome."""
         self.segments: dict[int, QueueSegment] = {}
+        """The retained segments that are not drained."""
+        self._busy: dict[QueueSegment, None] = {}
+        """All other segments are idle. Thousands can be waiting for a delayed message or for their turn."""
         self._segments_by_socket: list[dict[int, QueueSegment]] = [{}]
 
     @property
@@ -81,17 +87,54 @@ class QueueReceiveQueue:
 
     def set_segments(self, segment_ids: Collection[int]) -> None:
         """Add new segments and drop pruned ones."""
-        for segment_id in self.segments.keys() - set(segment_ids):
+        known, self._retained = self._retained, set(segment_ids)
+        for segment_id in known - self._retained:
             self.discard(segment_id)
-        for segment_id in segment_ids:
-            if segment_id not in self.segments:
-                self._add(segment_id)
+            if self._drained:
+                self._drained.discard(segment_id)
+        self._add(self._retained - known)
 
-    def _add(self, segment_id: int) -> None:
-        socket = self._choose_socket()
-        segment = QueueSegment(segment_id, socket)
-        self.segments[segment_id] = self._segments_by_socket[socket][segment_id] = segment
-        self.isolation.segments.add(segment)
+    def on_welcome(self, socket: int, drained: set[int]) -> None:
+        """Start again from a new session's drained segments, because a seek may have reopened others."""
+        for segment_id in drained & self._segments_by_socket[socket].keys():
+            self.discard(segment_id)
+        self._drained = drained - self.segments.keys()  # Their own sockets will report those.
+        self._add(self._retained)
+
+    def on_drained(self, segment_id: int) -> None:
+        if self._drained is not None and segment_id in self.segments:
+            self._drained.add(segment_id)
+            self.discard(segment_id)
+
+    def on_reopened(self, segment_id: int) -> None:
+        if self._drained:
+            self._drained.discard(segment_id)
+        self._add({segment_id} & self._retained)
+
+    def _add(self, segment_ids: set[int]) -> None:
+        if self._drained is None:
+            return
+        for segment_id in sorted(segment_ids - self._drained):
+            if segment_id not in self.segments:
+                socket = self._choose_socket()
+                segment = QueueSegment(segment_id, socket)
+                self.segments[segment_id] = self._segments_by_socket[socket][segment_id] = segment
+                self.use_segment(segment_id)
+
+    def use_segment(self, segment_id: int) -> QueueSegment | None:
+        """Return a segment for a change that its fetcher must see, unless it is drained or pruned."""
+        segment = self.segments.get(segment_id)
+        if segment is not None and segment not in self._busy:
+            self._busy[segment] = None
+            self.isolation.segments.add(segment)
+        return segment
+
+    def busy_segments(self, socket: int) -> list[QueueSegment]:
+        return [segment for segment in self._busy if segment.socket == socket]
+
+    def mark_idle(self, segment: QueueSegment) -> None:
+        self._busy.pop(segment, None)
+        self.isolation.segments.discard(segment)
 
     def _choose_socket(self) -> int:
         for socket, segments in enumerate(self._segments_by_socket):
@@ -105,19 +148,18 @@ class QueueReceiveQueue:
         """The number of sockets needed to attach every segment."""
         return len(self._segments_by_socket)
 
-    def socket_segments(self, socket: int) -> list[QueueSegment]:
-        return list(self._segments_by_socket[socket].values())
-
     def discard(self, segment_id: int) -> None:
         segment = self.segments.pop(segment_id, None)
         if segment is not None:
             segment.on_connection_lost()
             del self._segments_by_socket[segment.socket][segment_id]
             self._rotation.pop(segment, None)
+            self.mark_idle(segment)
 
     def on_connection_lost(self, socket: int) -> None:
         for segment in self._segments_by_socket[socket].values():
             segment.on_connection_lost()
+            self.use_segment(segment.segment_id)
 
     # Messages
 
@@ -126,7 +168,7 @@ class QueueReceiveQueue:
 
         `since` is the earliest time that the frame can have arrived. The lease is measured from it.
         """
-        segment = self.segments.get(delivery.segment_id)
+        segment = self.use_segment(delivery.segment_id)
         if segment is None:
             return
         if delivery.incarnation > segment.incarnation:
@@ -257,7 +299,7 @@ class QueueReceiveQueue:
 
     def dead_messages(self) -> list[Claimed]:
         """Return the messages that exceeded `max_deliveries`. They remain until acknowledged."""
-        return [claimed for segment in self.segments.values() for claimed in segment.dead.values()]
+        return [claimed for segment in self._busy for claimed in segment.dead.values()]
 
     def is_dead(self, message: QueueMessage) -> bool:
         return self._max_deliveries is not None and message.deliveries > self._max_deliveries
@@ -265,7 +307,7 @@ class QueueReceiveQueue:
     # Acknowledgements
 
     def find_segment(self, message: QueueMessage) -> QueueSegment | None:
-        """Return the message's segment, or None if it is pruned or belongs to another subscription.
+        """Return the message's segment, or None if it is drained, pruned or of another subscription.
 
         Message ids repeat across topics, so accepting a foreign message would acknowledge an unread one.
         """
@@ -273,10 +315,10 @@ class QueueReceiveQueue:
         same_topic = membership.topic is message.topic or membership.topic == message.topic
         if not same_topic or membership.subscription_id != message.subscription_id:
             return None
-        return self.segments.get(message.message_id.segment_id)
+        return self.use_segment(message.message_id.segment_id)
 
     def acknowledge(self, message: QueueMessage) -> None:
-        """Queue an acknowledgement, unless the segment was pruned or its cursor was reset."""
+        """Queue an acknowledgement, unless the segment is gone or its cursor was reset."""
         segment = self.find_segment(message)
         if segment is not None and message.incarnation >= segment.incarnation:
             offset = message.message_id.offset
@@ -330,9 +372,7 @@ class QueueReceiveQueue:
     def is_extended(self, now: float) -> bool:
         """Return whether the application is using time that it has asked for."""
         return any(
-            claimed.extended_until > now
-            for segment in self.segments.values()
-            for claimed in segment.running.values()
+            claimed.extended_until > now for segment in self._busy for claimed in segment.running.values()
         )
 
     def _deadline(self, claimed: Claimed) -> float:
@@ -367,7 +407,7 @@ class QueueReceiveQueue:
         if self.demand is not None:
             return False
         expired = []
-        for segment in self.segments.values():
+        for segment in self._busy:
             for claimed in list(segment.running.values()):
                 age_seconds = now - claimed.since
                 left_seconds = max(0.0, self._deadline(claimed) - now)
@@ -379,13 +419,13 @@ class QueueReceiveQueue:
             self.isolation.mark_concurrent()
         for segment, claimed, delay_ms in expired:
             segment.fail_attempt(claimed.offset, delay_ms=delay_ms, suspect=claimed.may_be_blamed)
-        return any(segment.returned for segment in self.segments.values())
+        return any(segment.returned for segment in self._busy)
 
     def fail_attempts(self, socket: int) -> None:
         """Release the socket's messages that the application is still processing."""
         self.isolation.release_rejected()
         self.isolation.mark_concurrent()
-        for segment in self._segments_by_socket[socket].values():
+        for segment in self.busy_segments(socket):
             for claimed in list(segment.running.values()):
                 if self.demand is None:
                     segment.fail_attempt(claimed.offset, suspect=claimed.may_be_blamed)
@@ -395,7 +435,7 @@ class QueueReceiveQueue:
 
     def return_buffered(self, socket: int) -> None:
         """Release the socket's prefetched messages without counting their delivery."""
-        for segment in self._segments_by_socket[socket].values():
+        for segment in self.busy_segments(socket):
             returned = segment.returned.setdefault(UNSEEN, set())
             returned |= segment.buffer.keys() | segment.dead.keys()
             segment.buffer.clear()
@@ -487,17 +527,17 @@ class QueueReceiveQueue:
     @property
     def has_pending_acks(self) -> bool:
         """Whether any acknowledgement is not yet confirmed by the server."""
-        return any(segment.has_pending_acks for segment in self.segments.values())
+        return any(segment.has_pending_acks for segment in self._busy)
 
     @property
     def buffered_bytes(self) -> int:
-        return sum(segment.buffer.size_bytes + segment.dead.size_bytes for segment in self.segments.values())
+        return sum(segment.buffer.size_bytes + segment.dead.size_bytes for segment in self._busy)
 
     def prefetched(self) -> Iterator[Claimed]:
         """Iterate over the messages that wait for the application."""
-        return (claimed for segment in self.segments.values() for claimed in segment.buffer.values())
+        return (claimed for segment in self._busy for claimed in segment.buffer.values())
 
     @property
     def waiting_count(self) -> int:
         """The number of buffered messages, including pending dead letters."""
-        return sum(len(segment.buffer) + len(segment.dead) for segment in self.segments.values())
+        return sum(len(segment.buffer) + len(segment.dead) for segment in self._busy)

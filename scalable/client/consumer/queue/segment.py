@@ -163,7 +163,12 @@ class QueueSegment:
     granted_permits: int = 0
     attached: bool = False
     paused: bool = False
-    done: bool = False
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether the segment only waits for deliveries."""
+        has_messages = self.buffer or self.dead or self.running or self.starting
+        return self.attached and not (has_messages or self.returned or self.renewals or self.has_pending_acks)
 
     def drop_claims(self) -> None:
         """Discard prefetched messages whose claims the server has released."""
@@ -177,7 +182,7 @@ class QueueSegment:
     def on_connection_lost(self) -> None:
         """Reset the connection state. The server releases all claims of a lost connection."""
         self.drop_claims()
-        self.attached = self.paused = self.done = False
+        self.attached = self.paused = False
         self.owed_permits = 0
         self.resend_acks()
 

@@ -35,6 +35,23 @@ BEGIN
 END
 $$;
 
+-- Return the ids of the sealed segments that a queue has fully acknowledged, and those of all segments.
+CREATE FUNCTION segment_list_drained(p_incarnation bigint, p_subscription text, OUT drained int8multirange, OUT retained int8multirange)
+LANGUAGE plpgsql STABLE
+SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET jit = off
+SET plan_cache_mode = force_generic_plan AS $$
+BEGIN
+    SELECT coalesce(range_agg(ids) FILTER (WHERE l.end_offset <= (
+               SELECT p.position FROM segment_position p WHERE p.cursor_id = (
+                   SELECT c.cursor_id FROM segment_cursor c
+                   WHERE c.log_id = l.log_id AND c.subscription = p_subscription AND c.hash_start = 0)
+               ORDER BY p.incarnation DESC, p.position DESC, p.revision DESC LIMIT 1)), '{}'),
+           coalesce(range_agg(ids), '{}')
+    INTO drained, retained FROM segment_log l, int8range(l.segment_id, l.segment_id + 1) AS ids
+    WHERE l.incarnation = p_incarnation;
+END
+$$;
+
 -- Claim messages from several segments, in the given order, until max_messages or max_bytes is reached.
 -- `claimants` is a list of Claimant objects. Each continues in a segment where the previous one reached its limit.
 --

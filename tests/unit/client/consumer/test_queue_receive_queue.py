@@ -283,9 +283,7 @@ def test_segments_are_spread_over_sockets() -> None:
     assert receive_queue.sockets == 1
     receive_queue.set_segments(range(2 * SEGMENTS_PER_SOCKET + 1))
     assert receive_queue.sockets == 3
-    shares = [
-        {segment.segment_id for segment in receive_queue.socket_segments(socket)} for socket in range(3)
-    ]
+    shares = [{segment.segment_id for segment in receive_queue.busy_segments(socket)} for socket in range(3)]
     assert max(map(len, shares)) <= MAX_ATTACHED // 2
     assert sorted(segment_id for share in shares for segment_id in share) == sorted(receive_queue.segments)
 

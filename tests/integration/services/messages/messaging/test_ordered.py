@@ -9,9 +9,9 @@ import pytest
 from django.db import connection
 
 from scalable.domain.entries import EARLIEST, LATEST, EntryId
-from scalable.domain.errors import CursorReset, SessionSuperseded
+from scalable.domain.errors import CursorReset, EntryIdOverflow, SessionSuperseded
 from scalable.domain.operations import OperationKind
-from scalable.domain.ordered import LogWindow
+from scalable.domain.ordered import LOOKAHEAD_LOGS, LogWindow
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.metadata import subscriptions
 from scalable.services.controller.sessions import ConsumerSession
@@ -156,6 +156,37 @@ def test_open_transaction_holds_back_all_segments(topic: TopicRecord) -> None:
     commit(committed)
     abort(aborted)
     assert (log.catch_up(), last()) == (numbers(0, 7), log.ids[-1])
+
+
+def test_more_sealed_logs_than_the_window_holds_are_interleaved() -> None:
+    segments = 2 * LOOKAHEAD_LOGS + 3
+    topic = make_topic(segments=segments)
+    ordered.start_commit_timestamps(name=topic.name)
+    for number in range(2 * segments):
+        append(topic, number * 11 % segments if number % 5 else 0, str(number))
+    for segment_id in range(1, segments):
+        get_storage().terminate(SegmentKey(topic.incarnation, segment_id))
+    window, _ = ordered.settle_window(
+        LogWindow(), name=topic.name, incarnation=topic.incarnation, segment_id=None, subscription=None
+    )
+    assert window.waiting
+    assert OrderedLog(topic, window=window).catch_up(max_messages=100) == numbers(0, 2 * segments)
+
+
+def test_last_entry_is_found_in_a_sealed_log_after_the_clock_was_set_back(topic: TopicRecord) -> None:
+    set_clock_back(topic)
+    *_, last = alternate(topic, 2)
+    split(topic, last.segment_id)
+    assert ordered.last_entry(incarnation=topic.incarnation, segment_id=None) == last
+
+
+def test_id_that_would_overflow_is_refused(topic: TopicRecord) -> None:
+    prepared.execute("UPDATE segment_log SET start_offset = 2 ^ 40 WHERE stamped RETURNING log_id")
+    append(topic, 0, "beyond")
+    with pytest.raises(EntryIdOverflow):
+        ordered.last_entry(incarnation=topic.incarnation, segment_id=None)
+    with pytest.raises(EntryIdOverflow):
+        EntryId.of(0, 2**22, 0)
 
 
 def test_cumulative_acknowledgement_covers_all_segments(topic: TopicRecord) -> None:

@@ -271,9 +271,9 @@ def test_backward_seek_redelivers_and_rejects_old_acks() -> None:
     before = worker.claim()
     worker.acknowledge(0, 1, 2, incarnation=before.incarnation)
     assert worker.claim().drained
-    assert queues.reopened(topic=topic.name, subscription=subscription, segment_ids=[0]) == []
+    assert queues.list_drained(subscription) == ([(0, 1)], [(0, 3)])
     seek.seek(name=topic.name, subscription="q", start=AtTime(0))
-    assert queues.reopened(topic=topic.name, subscription=subscription, segment_ids=[0, 1]) == [0]
+    assert queues.list_drained(subscription) == ([], [(0, 3)])
     again = worker.claim()
     assert offsets(again) == [0, 1, 2]
     with pytest.raises(CursorReset):
@@ -345,12 +345,12 @@ def test_error_identifies_the_missing_resource() -> None:
         worker.claim()
     create_queue(topic)  # Recreating the name does not restore the old subscription.
     with pytest.raises(SubscriptionNotFound):
-        queues.reopened(topic=topic.name, subscription=subscription, segment_ids=[])
+        queues.read_generation(topic=topic.name, subscription=subscription)
     topics.delete_topic(name=topic.name, actor=ACTOR)
     with pytest.raises(TopicDeleted):
         worker.claim()
     with pytest.raises(TopicDeleted):
-        queues.reopened(topic=topic.name, subscription=subscription, segment_ids=[0])
+        queues.read_generation(topic=topic.name, subscription=subscription)
     worker.release()
 
 

@@ -15,7 +15,7 @@ WHERE segment_log.log_id = l.log_id AND l.stamped AND l.terminated_at < last.app
 
 
 class Migration(migrations.Migration):
-    dependencies = [("scalable", "0074_losses_and_stats_gaps")]
+    dependencies = [("scalable", "0076_finished_segments")]
 
     operations = [
         migrations.RunSQL(SEAL_AFTER_LAST_BATCH, migrations.RunSQL.noop),
