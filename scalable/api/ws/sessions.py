@@ -161,6 +161,7 @@ class QueueSocket(ConsumeSocket):
         return {
             **super().welcome_fields(),
             "ack_timeout_ms": default_ack_timeout_ms(),
+            "max_attached": self.session.max_attached,
             "drained_segments": self.session.drained_at_start,
         }
 

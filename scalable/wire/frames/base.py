@@ -126,6 +126,8 @@ class Welcome(ServerSent, frozen=True, tag="welcome"):
     timeline: int = 0
     version: str = ""
     """The node's version of Scalable Topics."""
+    max_attached: int = 0
+    """How many segments a queue socket may attach. A 0.3 node does not send it."""
     drained_segments: tuple[tuple[int, int], ...] = ()
     """For a queue, the ids of the sealed, fully acknowledged segments as ranges [first, end)."""
 

@@ -17,7 +17,7 @@ from scalable.wire.frames.consume import Window
 QUEUE_DELIVERY = 0x03
 MAX_RANGES = 1_000
 MAX_ATTACHED = 4_096
-"""The maximum number of segments attached to one socket."""
+"""How many segments any socket may attach. The welcome allows more on a large topic."""
 MAX_DELAY_MS = 7 * 24 * 3_600_000
 MIN_ACK_TIMEOUT_MS = 100
 MAX_ACK_TIMEOUT_MS = 24 * 3_600_000

@@ -28,6 +28,7 @@ from tests.support.growth import (
 )
 from tests.support.processes import LiveNode
 from tests.support.topology import append
+from tests.support.values import non_null
 from tests.support.waiting import TIMEOUT_SECONDS, eventually, wait_until
 from tools.old_topic import OldTopic
 
@@ -76,7 +77,10 @@ def test_ordered_consumers_examine_only_nearby_logs(client: Any) -> None:
         assert message.data() == classic.receive(readers[each.name], 1)[0].data() == b"new"
         consumer.acknowledge_cumulative(message)
         end = get_storage().stats(key).end_offset
-        wait_until(lambda: get_storage().cursor(key, subscription="s").position == end, "the acknowledgement")
+        wait_until(
+            lambda: non_null(get_storage().cursor(key, subscription="s")).position == end,
+            "the acknowledgement",
+        )
 
     def seek_to_end(each: OldTopic) -> None:
         readers[each.name].seek(2**42)

@@ -166,7 +166,9 @@ class QueueFetcher:
         self._receive_queue.lease_seconds = timeout_seconds / PROCESSING_FRACTION
         self._renew_at = monotonic() + self._renewal_seconds
         self._last_tick = self._arrived_after = monotonic()
-        self._receive_queue.on_welcome(self._socket, expand_ranges(welcome.drained_segments))
+        self._receive_queue.on_welcome(
+            self._socket, expand_ranges(welcome.drained_segments), max_attached=welcome.max_attached
+        )
         self._on_new_segments()
         self._on_change()
 

@@ -80,6 +80,7 @@ class QueueReceiveQueue:
         self._busy: dict[QueueSegment, None] = {}
         """All other segments are idle. Thousands can be waiting for a delayed message or for their turn."""
         self._segments_by_socket: list[dict[int, QueueSegment]] = [{}]
+        self._capacities: dict[int, int] = {}
 
     @property
     def ack_timeout_seconds(self) -> float:
@@ -94,10 +95,15 @@ class QueueReceiveQueue:
                 self._drained.discard(segment_id)
         self._add(self._retained - known)
 
-    def on_welcome(self, socket: int, drained: set[int]) -> None:
+    def on_welcome(self, socket: int, drained: set[int], *, max_attached: int = 0) -> None:
         """Start again from a new session's drained segments, because a seek may have reopened others."""
-        for segment_id in drained & self._segments_by_socket[socket].keys():
+        segments = self._segments_by_socket[socket]
+        for segment_id in drained & segments.keys():
             self.discard(segment_id)
+        capacity = self._capacities[socket] = SEGMENTS_PER_SOCKET + max(0, max_attached - MAX_ATTACHED)
+        # The previous node may have allowed more. The excess moves to other sockets.
+        for segment in sorted(segments.values(), key=lambda each: not each.has_pending_acks)[capacity:]:
+            self.discard(segment.segment_id)
         self._drained = drained - self.segments.keys()  # Their own sockets will report those.
         self._add(self._retained)
 
@@ -138,7 +144,7 @@ class QueueReceiveQueue:
 
     def _choose_socket(self) -> int:
         for socket, segments in enumerate(self._segments_by_socket):
-            if len(segments) < SEGMENTS_PER_SOCKET:
+            if len(segments) < self._capacities.get(socket, SEGMENTS_PER_SOCKET):
                 return socket
         self._segments_by_socket.append({})
         return len(self._segments_by_socket) - 1

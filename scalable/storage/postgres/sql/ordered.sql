@@ -6,7 +6,7 @@
 -- Logs are created under the topic lock, so their ids ascend in commit order. Segment ids do not.
 CREATE FUNCTION segment_window_logs(p_incarnation bigint, segment_ids bigint[], after_log_id bigint)
 RETURNS SETOF segment_log LANGUAGE plpgsql STABLE ROWS 20
-SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET jit = off
+SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET enable_incremental_sort = off SET jit = off
 SET plan_cache_mode = force_generic_plan AS $$
 BEGIN
     RETURN QUERY

@@ -45,6 +45,7 @@ async def test_queue_delivers_the_readable_message_before_it_reports_a_lost_batc
     consumer._fetchers.append(fetcher)
     queue.lease_seconds = 600
     queue.set_segments([0])
+    queue.on_welcome(0, drained=set())
     queue.deliver(queue_frames.delivery((0, 1, 1)), monotonic())
     lost = StoredBatchLost(segment_id=0, offset=1, count=1, problem="has no such entry")
     fetcher._on_error(ErrorFrame(**lost.to_json()))

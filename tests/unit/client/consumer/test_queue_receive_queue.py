@@ -310,3 +310,14 @@ def test_lost_socket_affects_only_its_segments() -> None:
     assert [message.message_id.segment_id for message in take(receive_queue)] == [far]
     receive_queue.on_connection_lost(0)
     assert take(receive_queue) == []
+
+
+def test_segments_spread_over_sockets_after_a_reconnect_to_an_older_node() -> None:
+    receive_queue, segments = make_queue(), MAX_ATTACHED + 100
+    receive_queue.on_welcome(0, drained={0, 1}, max_attached=2 * segments)
+    receive_queue.set_segments(range(segments))
+    assert (receive_queue.sockets, len(receive_queue.segments)) == (1, segments - 2)
+    receive_queue.on_connection_lost(0)
+    receive_queue.on_welcome(0, drained=set())
+    shares = [len(receive_queue.busy_segments(socket)) for socket in range(receive_queue.sockets)]
+    assert shares == [SEGMENTS_PER_SOCKET, SEGMENTS_PER_SOCKET, 100]

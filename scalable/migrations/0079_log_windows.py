@@ -15,7 +15,7 @@ WHERE segment_log.log_id = l.log_id AND l.stamped AND l.terminated_at < last.app
 
 
 class Migration(migrations.Migration):
-    dependencies = [("scalable", "0076_finished_segments")]
+    dependencies = [("scalable", "0078_window_indexes")]
 
     operations = [
         migrations.RunSQL(SEAL_AFTER_LAST_BATCH, migrations.RunSQL.noop),

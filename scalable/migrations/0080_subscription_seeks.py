@@ -4,7 +4,7 @@ from django.db import migrations, models
 
 
 class Migration(migrations.Migration):
-    dependencies = [("scalable", "0077_log_windows")]
+    dependencies = [("scalable", "0079_log_windows")]
 
     operations = [
         migrations.AddField("subscription", "seeks", models.PositiveBigIntegerField(db_default=0)),
