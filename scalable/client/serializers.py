@@ -110,8 +110,9 @@ class TypedSerializer(Serializer[ValueT]):
 
 
 def _build_avro(schema: Any, value_type: Any) -> TypedSerializer:
+    from scalable.wire.avro.classes import build_converter
     from scalable.wire.avro.decoding import build_avro_decoder
-    from scalable.wire.avro.definitions import derive_definition
+    from scalable.wire.avro.definitions import Definition, derive_definition
     from scalable.wire.avro.encoding import AvroEncoder, Form
 
     is_pulsar_record = isinstance(schema, type) and hasattr(schema, "schema_info")
@@ -122,16 +123,16 @@ def _build_avro(schema: Any, value_type: Any) -> TypedSerializer:
     encode = AvroEncoder(definition, Form.PYTHON).encode
     if is_pulsar_record:
         encode = import_module("pulsar.schema").AvroSchema(value_type).encode
+    convert = build_converter(value_type, Definition(definition).alternatives)
 
     def resolve(writer: Schema) -> Callable[[bytes], Any]:
         if writer.type is not SchemaType.AVRO:
             raise ValueError(f"its schema has the type {writer.type.name}, not AVRO")
-        decode = build_avro_decoder(
-            writer.data.decode(), None if writer.content == own.content else definition
-        )
+        written = definition if writer.content == own.content else writer.data.decode()
+        decode = build_avro_decoder(written, definition)
         if is_pulsar_record:
             return lambda value: value_type(**decode(value))
-        return decode if value_type is None else lambda value: msgspec.convert(decode(value), value_type)
+        return decode if value_type is None else lambda value: convert(decode(value))
 
     own = Schema(SchemaType.AVRO, definition.encode())
     return TypedSerializer(encode, resolve(own), own, resolve)

@@ -14,6 +14,14 @@ def record(name: str, **fields: object) -> dict[str, Any]:
     return {"type": "record", "name": name, "fields": [{"name": n, "type": t} for n, t in fields.items()]}
 
 
+def logical(kind: str, name: str) -> dict[str, Any]:
+    return {"type": kind, "logicalType": name}
+
+
+def decimal(precision: int, scale: int) -> dict[str, Any]:
+    return logical("bytes", "decimal") | {"precision": precision, "scale": scale}
+
+
 ORDER = json.dumps(record("Order", item="string", count="int", note=["null", "string"]))
 PRICED_ORDER = json.dumps(record("Order", price="double", item="string"))
 

@@ -13,10 +13,9 @@ from typing import Any
 
 import fastavro
 
-from scalable.wire.avro.definitions import RECORDS, Definition
+from scalable.wire.avro.definitions import RECORDS, Definition, check_decimal, is_choice
+from scalable.wire.avro.resolution import Resolution
 
-MAX_DECIMAL_BYTES = 256
-MAX_DECIMAL_SCALE = 1_000
 STEPS_PER_BYTE = 8
 MAX_RECORDS = 2_000_000
 """Each becomes a dict of about 200 bytes, even if it occupies none in the value."""
@@ -29,25 +28,23 @@ def build_avro_decoder(
 ) -> Callable[[bytes], Any]:
     """Read values of the definition `written`, and resolve them to `expected`.
 
+    With `expected`, a record that shares a union with another is a `NamedRecord`.
     Only a process whose time and memory are limited may leave larger values unchecked, which is faster.
     """
-    writer, reader = Definition(written), None
-    if expected not in (None, written):
-        (own := Definition(str(expected))).accept_names(writer)
-        reader = own.root
+    writer, resolution = Definition(written), None
+    if expected is not None and (expected != written or writer.alternatives):
+        resolution = Resolution(writer=writer, reader=Definition(expected))
 
     def decode(value: bytes) -> Any:
         if len(value) <= max_checked_bytes:
-            _Checker(writer, value).skip(writer.root)
+            _Checker(writer, value, resolution).skip(writer.root)
         source = io.BytesIO(value)
-        result = fastavro.schemaless_reader(source, writer.root, reader)
+        result = (
+            resolution.read(source) if resolution else fastavro.schemaless_reader(source, writer.root, None)
+        )
         if source.tell() != len(value):
             raise ValueError("the value is longer than its schema describes")
-        if reader is None:
-            return result
-        # fastavro inserts a default as it is: a date stays a number, and all values would share one list.
-        fastavro.schemaless_writer(resolved := io.BytesIO(), reader, result)
-        return fastavro.schemaless_reader(io.BytesIO(resolved.getvalue()), reader, None)
+        return result
 
     return decode
 
@@ -59,10 +56,12 @@ def read_choices(definition: Definition, value: bytes) -> list[int]:
 
 
 class _Checker:
-    def __init__(self, definition: Definition, value: bytes) -> None:
+    def __init__(self, definition: Definition, value: bytes, resolution: Resolution | None = None) -> None:
         self._resolve, self._value, self._offset = definition.resolve, value, 0
         self._steps = definition.expanded_types + STEPS_PER_BYTE * len(value)
-        self._records = MAX_RECORDS
+        self._records: float = MAX_RECORDS
+        self._has_labels = resolution is not None
+        self._default_costs = resolution.default_costs if resolution else {}
         self.choices: list[int] = []
 
     def skip(self, node: Any) -> None:
@@ -75,10 +74,12 @@ class _Checker:
         elif kind in {"string", "bytes"}:
             self._skip_bytes(self._read_long(), node)
         elif kind in RECORDS:
-            self._records -= 1
+            self._records -= 1 + self._default_costs.get(node["name"], 0)
             for field in node["fields"]:
                 self.skip(field["type"])
         elif kind == "union":
+            if self._has_labels and is_choice(node):  # Its label is a record.
+                self._records -= 1
             self.skip(self._choose(node))
         elif kind == "enum":
             self._choose(node["symbols"])
@@ -98,15 +99,9 @@ class _Checker:
     def _skip_bytes(self, size: int, node: Any) -> None:
         if not 0 <= size <= len(self._value) - self._offset:
             raise ValueError(_TOO_SHORT)
-        # The conversion takes quadratic time, and the JSON form has a digit for each place.
-        is_decimal = node.get("logicalType") == "decimal"
-        if is_decimal and (size > MAX_DECIMAL_BYTES or node.get("scale", 0) > MAX_DECIMAL_SCALE):
-            raise ValueError(f"a decimal has over {MAX_DECIMAL_BYTES} bytes or {MAX_DECIMAL_SCALE} places")
         start, self._offset = self._offset, self._offset + size
-        if is_decimal:
-            digits = str(abs(int.from_bytes(self._value[start : self._offset], signed=True)))
-            if len(digits) > node["precision"]:  # fastavro would round it.
-                raise ValueError("a decimal has more digits than its precision")
+        if node.get("logicalType") == "decimal":
+            check_decimal(self._value[start : self._offset], node)
 
     def _choose(self, choices: Sequence[Any]) -> Any:
         if not 0 <= (index := self._read_long()) < len(choices):

@@ -11,6 +11,10 @@ import fastavro
 import msgspec
 from msgspec import inspect
 
+from scalable.wire.avro.classes import inspect_type
+
+MAX_DECIMAL_BYTES = 256
+MAX_DECIMAL_SCALE = 1_000
 MAX_EXPANDED_TYPES = 10_000
 MAX_NAME_CHARACTERS = 1_000
 RECORDS = ("record", "error")
@@ -42,13 +46,6 @@ class Definition:
         """The records that share a union with another record."""
         self._count(self.root, ())
 
-    def accept_names(self, writer: Definition) -> None:
-        """As in Pulsar, a record may change its name, unless the name selects a branch of a union."""
-        aliases = writer.named.keys() - self.named.keys() - writer.alternatives
-        for record in (self.root, *self.named.values()):
-            if self.resolve(record)[0] in RECORDS and record["name"] not in self.alternatives:
-                record["aliases"] = [*record.get("aliases", ()), *aliases]
-
     def resolve(self, node: Any) -> tuple[str, Any]:
         """Return a type's kind, such as `record`, and its attributes. Those of a `union` are its branches."""
         if isinstance(node, str):
@@ -74,12 +71,26 @@ class Definition:
                 return
             enclosing = (*enclosing, node["name"])
         elif kind == "union":
-            branches = [each for each in map(self.resolve, node) if each[0] != "null"]
-            self.has_choices |= len(branches) > 1
+            branches = map(self.resolve, node)
+            self.has_choices |= is_choice(node)
             if len(names := {each["name"] for form, each in branches if form in RECORDS}) > 1:
                 self.alternatives |= names
         for child in _children(node):
             self._count(child, enclosing)
+
+
+def is_choice(union: list[Any]) -> bool:
+    """Return whether a union is more than an optional type."""
+    return len(union) - ("null" in union[:2]) > 1
+
+
+def check_decimal(value: bytes, node: Any) -> None:
+    """Raise ValueError unless fastavro can convert a decimal quickly and exactly."""
+    # The conversion takes quadratic time, and the JSON form has a digit for each place.
+    if len(value) > MAX_DECIMAL_BYTES or node.get("scale", 0) > MAX_DECIMAL_SCALE:
+        raise ValueError(f"a decimal has over {MAX_DECIMAL_BYTES} bytes or {MAX_DECIMAL_SCALE} places")
+    if len(str(abs(int.from_bytes(value, signed=True)))) > node["precision"]:
+        raise ValueError("a decimal has more digits than its precision")
 
 
 def _prepare(node: Any) -> None:
@@ -146,7 +157,7 @@ _SCALARS: dict[type, object] = {
 
 def derive_definition(value_type: type) -> Any:
     """Return the definition of a dataclass or a similar class. Raises TypeError."""
-    return _derive(inspect.type_info(value_type), value_type.__name__, set())
+    return _derive(inspect_type(value_type, {}), value_type.__name__, set())
 
 
 def _derive(info: inspect.Type, path: str, declared: set[type]) -> Any:
@@ -156,8 +167,6 @@ def _derive(info: inspect.Type, path: str, declared: set[type]) -> Any:
         case inspect.DictType(key_type=inspect.StrType()):
             return {"type": "map", "values": _derive(info.value_type, path, declared)}
         case inspect.UnionType():
-            if sum(isinstance(each, inspect.StructType) for each in info.types) > 1:
-                raise TypeError(f"{path} is a union of classes. Give each class its own optional field")
             return [_derive(each, path, declared) for each in info.types]
         case inspect.DataclassType() | inspect.StructType() | inspect.TypedDictType() | inspect.EnumType():
             return info.cls.__name__ if info.cls in declared else _declare(info, declared)

@@ -21,6 +21,7 @@ import fastavro
 import msgspec
 from fastavro.read import LOGICAL_READERS
 
+from scalable.wire.avro.classes import NamedRecord, short_name
 from scalable.wire.avro.definitions import RECORDS, Definition
 
 _TYPES: dict[str, Any] = {
@@ -160,11 +161,13 @@ class AvroEncoder:
 
 
 def _find_meant(value: object, branches: list[tuple[str, Any]]) -> list[tuple[str, Any]]:
-    """Return the records with the name of the value's class, or else those with exactly its fields."""
+    """Return the records with the name of the value or its class, or else those with exactly its fields."""
     if (fields := _read_fields(value)) is None:
         return []
     records = [each for each in branches if each[0] in RECORDS]
-    named = [each for each in records if each[1]["name"].rpartition(".")[2] == type(value).__name__]
+    name = value.name if isinstance(value, NamedRecord) else type(value).__name__
+    named = [each for each in records if each[1]["name"] == name]
+    named = named or [each for each in records if short_name(each[1]["name"]) == short_name(name)]
     return named or [
         each for each in records if {field["name"] for field in each[1]["fields"]} == set(fields)
     ]

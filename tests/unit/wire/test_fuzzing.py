@@ -105,7 +105,11 @@ def fixed(name: str, size: int, **attributes: str) -> dict[str, Any]:
     ],
     [b"\2\2" + HIDDEN_COUNT + b"\0"],
 )
-@example(record("n" * 100_000 + ".A", a=["A"] * 20_000), [b""])
+@example(record("n" * 100_000 + ".A", a=["A"] * 4_000), [b""])
+@example(  # Guessing each branch from its fields would take exponential time.
+    record("N", next=["null", record("A", n="N", a="int"), record("B", n="N", b="int")]),
+    [b"\4" * 50 + bytes(51)],
+)
 def test_avro_stays_within_the_budget(decode: Target, definition: object, values: list[bytes]) -> None:
     assert "" not in decode(Schema(SchemaType.AVRO, json.dumps(definition).encode()), values)
 

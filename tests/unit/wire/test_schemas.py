@@ -8,7 +8,6 @@ from typing import Any
 
 import msgspec
 import pytest
-from fastavro.read import SchemaResolutionError
 from google.protobuf import api_pb2
 from hypothesis import given
 from hypothesis import strategies as st
@@ -226,20 +225,12 @@ def test_record_of_a_union_is_selected_by_its_class_or_fields() -> None:
         encode({"id": 0})
 
 
-def test_class_that_could_not_read_its_own_values_is_refused() -> None:
-    class Event(msgspec.Struct):
-        change: Paid | Refunded
-
-    with pytest.raises(ValueError, match="change is a union of classes"):
-        Serializer.avro(Event)
-
-
 def test_record_of_a_union_is_not_read_as_another() -> None:
     union = [PAID, record("Refunded", id="long", reason="string")]
     written, value = json.dumps(record("a.Event", change=union)), b"\x02\x02\x02x"
     moved = build_avro_decoder(written, json.dumps(record("b.Event", change=union)))
     assert moved(value) == {"change": {"id": 1, "reason": "x"}}
-    with pytest.raises(SchemaResolutionError):
+    with pytest.raises(ValueError, match=r"written as a\.Refunded, but read as a\.Paid"):
         build_avro_decoder(written, json.dumps(record("a.Event", change=[PAID])))(value)
 
 
