@@ -10,7 +10,8 @@ from typing import Any
 import pulsar
 import pytest
 
-from scalable.client import AsyncQueueConsumer
+from scalable.client import Admin, AsyncQueueConsumer
+from scalable.domain.keyspace import key_hash, segment_hash
 from scalable.domain.names import TopicName
 from scalable.services.subscriptions import seek
 from scalable.storage.registry import get_storage
@@ -27,7 +28,6 @@ from tests.support.growth import (
     make_young_and_old,
 )
 from tests.support.processes import LiveNode
-from tests.support.topology import append
 from tests.support.values import non_null
 from tests.support.waiting import TIMEOUT_SECONDS, eventually, wait_until
 from tools.old_topic import OldTopic
@@ -49,13 +49,17 @@ def contents(messages: list[Any]) -> list[tuple[object, object]]:
     return [(each.partition_key(), each.data()) for each in messages]
 
 
-def append_at_tail(old: OldTopic) -> SegmentKey:
-    segment_id = old.topic.layout.active[0].segment_id
-    append(old.topic, segment_id, "new")
-    return SegmentKey(old.topic.incarnation, segment_id)
+def publish(node: LiveNode, old: OldTopic) -> SegmentKey:
+    with Admin(node.url, node.admin_token) as admin:
+        admin.publish_messages(old.name, [{"key": "k", "value": "new"}])
+    hash16 = segment_hash(key_hash("k"))
+    (segment,) = (
+        each for each in old.topic.layout.active if each.hash_range.start <= hash16 <= each.hash_range.end
+    )
+    return SegmentKey(old.topic.incarnation, segment.segment_id)
 
 
-def test_ordered_consumers_examine_only_nearby_logs(client: Any) -> None:
+def test_ordered_consumers_examine_only_nearby_logs(live_node: LiveNode, client: Any) -> None:
     both = make_young_and_old()
     readers = {
         each.name: client.create_reader(classic.name_of(each.topic), pulsar.MessageId.latest) for each in both
@@ -72,7 +76,7 @@ def test_ordered_consumers_examine_only_nearby_logs(client: Any) -> None:
         assert contents(classic.receive(consumers[each.name], len(each.records))) == history(each)
 
     def take_new_message(each: OldTopic) -> None:
-        key, consumer = append_at_tail(each), consumers[each.name]
+        key, consumer = publish(live_node, each), consumers[each.name]
         (message,) = classic.receive(consumer, 1)
         assert message.data() == classic.receive(readers[each.name], 1)[0].data() == b"new"
         consumer.acknowledge_cumulative(message)
@@ -93,10 +97,10 @@ def test_ordered_consumers_examine_only_nearby_logs(client: Any) -> None:
     assert_flat(both, seek_to_end, counts=["statements"], factor=4, rounds=2)
 
 
-def test_exclusive_consumer_notices_a_seek_in_a_finished_segment(client: Any) -> None:
+def test_exclusive_consumer_notices_a_seek_in_a_finished_segment(live_node: LiveNode, client: Any) -> None:
     old = make_old_topic(segments=YOUNG_SEGMENTS)
     consumer = client.subscribe(classic.name_of(old.topic), "s")
-    append_at_tail(old)
+    publish(live_node, old)
     classic.receive(consumer, 1)
     seek.move_segment(name=old.name, subscription="s", segment_id=0, start="earliest")
     assert contents(classic.receive(consumer, 2)) == history(old)[:2]
@@ -131,8 +135,8 @@ def test_queue_consumer_visits_neither_drained_nor_waiting_segments(live_node: L
         return found
 
     def take_new_message(each: OldTopic) -> None:
-        append_at_tail(each)
-        assert runner.run(process(each, 1)) == {(None, b"new"): 1}
+        runner.run(asyncio.to_thread(publish, live_node, each))
+        assert runner.run(process(each, 1)) == {("k", b"new"): 1}
 
     # The consumers run on this thread, so that their calls are counted.
     with asyncio.Runner() as runner, ExitStack() as stack:

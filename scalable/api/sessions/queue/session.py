@@ -123,6 +123,9 @@ class QueueSession(SubscriptionSession):
         await node.call(confirm_type, self.subscription)
 
     async def receive(self, frame: Frame) -> None:
+        if isinstance(frame, WatchDrained):
+            self.watch_drained()
+            return
         for request in frame.frames if isinstance(frame, QueueBatch) else [frame]:
             if self._waiting_ranges >= MAX_WAITING_RANGES:
                 await self.flush()
@@ -155,8 +158,6 @@ class QueueSession(SubscriptionSession):
             case Window():
                 self._reader.window.set_limit(frame.limit_bytes)
                 self._dispatcher.wake()
-            case WatchDrained():
-                self.watch_drained()
             case QueueDetach():
                 self._detach(frame.segment_id)
             case QueueAck():
