@@ -91,9 +91,10 @@ def spread_epochs_over_time(epochs: int = 10) -> None:
     with transaction.atomic(), connection.cursor() as cursor:
         cursor.execute("SET LOCAL session_replication_role = replica")  # Triggers forbid these changes.
         cursor.execute(
-            "UPDATE scalable_segment SET created_at = created_at - (%(epochs)s - created_epoch) * %(step)s,"
-            " sealed_at = sealed_at - (%(epochs)s - sealed_epoch) * %(step)s",
-            {"epochs": epochs, "step": timedelta(minutes=50) / epochs},
+            "UPDATE scalable_segment"
+            " SET created_at = created_at - (%(epochs)s - created_epoch) * %(step)s::interval,"
+            " sealed_at = sealed_at - (%(epochs)s - sealed_epoch) * %(step)s::interval",
+            {"epochs": epochs, "step": f"{50 / epochs} min"},
         )
 
 
