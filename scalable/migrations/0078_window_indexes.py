@@ -1,5 +1,7 @@
+from django.apps.registry import Apps
 from django.db import migrations
-from django.db.models import CASCADE, F, ForeignKey, Index, Q
+from django.db.backends.postgresql.schema import DatabaseSchemaEditor
+from django.db.models import CASCADE, F, ForeignKey, Index, Model, Q
 
 FIELDS = ["subscription", "segment_id"]
 IS_OWNED = Q(owner__isnull=False) | Q(next_owner__isnull=False)
@@ -19,17 +21,17 @@ REDUNDANT = {
 }
 
 
-def choose_mode(editor):
+def choose_mode(editor: DatabaseSchemaEditor) -> str:
     """Block no writers, unless the caller has opened a transaction, in which PostgreSQL cannot avoid that."""
     return "" if editor.connection.in_atomic_block else "CONCURRENTLY"
 
 
-def drop_indexes(apps, editor):
+def drop_indexes(apps: Apps, editor: DatabaseSchemaEditor) -> None:
     for name in (SET_ASIDE, *(index.name for _, index in INDEXES)):
         editor.execute(f"DROP INDEX {choose_mode(editor)} IF EXISTS {name}")
 
 
-def create_indexes(apps, editor):
+def create_indexes(apps: Apps, editor: DatabaseSchemaEditor) -> None:
     drop_indexes(apps, editor)  # An interrupted run leaves some behind, and one of them can be invalid.
     mode = choose_mode(editor)
     for model, index in INDEXES:
@@ -39,14 +41,16 @@ def create_indexes(apps, editor):
         editor.execute(f"DROP INDEX {mode} IF EXISTS {name}")
 
 
-def restore_indexes(apps, editor):
+def restore_indexes(apps: Apps, editor: DatabaseSchemaEditor) -> None:
     drop_indexes(apps, editor)
     for name, columns in REDUNDANT.items():
         editor.execute(f"CREATE INDEX {choose_mode(editor)} IF NOT EXISTS {name} ON {columns}")
 
 
-def without_index(model, field):
-    key = ForeignKey(f"scalable.{field}", CASCADE, related_name=f"{model}s", db_index=False)
+def without_index(model: str, field: str) -> migrations.AlterField:
+    key: ForeignKey[Model] = ForeignKey(
+        f"scalable.{field}", CASCADE, related_name=f"{model}s", db_index=False
+    )
     return migrations.AlterField(model, field, key)
 
 

@@ -33,10 +33,11 @@ from scalable.metadata.replication.links import LinkLease, record_gap
 from scalable.metadata.replication.peers import get_installation
 from scalable.metadata.schemas import find as find_schema
 from scalable.services.replication.peers import renew_installation
-from scalable.services.subscriptions.cursors import Cursor, Move, move_cursors
+from scalable.services.subscriptions.cursors import Move, move_cursors
 from scalable.services.subscriptions.reconcile import reconcile_after_seek, reconcile_subscriptions
 from scalable.storage.registry import get_storage
 from scalable.storage.types import (
+    Cursor,
     CursorAck,
     CursorBacklog,
     ReadRequest,

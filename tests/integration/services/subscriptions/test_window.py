@@ -66,7 +66,8 @@ def take_random_step(group: Group, rng: random.Random) -> None:
         acknowledge(group.topic, get_storage().stats(group.key(segment_id)).end_offset, segment_id=segment_id)
         reconcile.reconcile_subscription(subscription_id=group.subscription_id)
     elif choice < 0.45:
-        rng.choice([group.join, group.join, group.leave])(rng.choice("bc"))
+        group.leave(rng.choice("bc"))
+        group.join(rng.choice("abc"))
         group.release_all("a")
     elif sealed and (key := rng.choice(sealed)).is_whole and choice < 0.55:
         group.divide(key.segment_id, [rng.randrange(1, 2**16)])
