@@ -11,6 +11,7 @@ import httpx
 
 from scalable.client import Admin, ConnectionLost
 from scalable.domain.errors import ScalableError
+from scalable.domain.keyspace import FULL_RANGE, HashRange
 from scalable.domain.subscriptions.key_ranges import KeyRange
 from tools.soak.plan import Role, SoakPlan
 
@@ -46,6 +47,11 @@ class Snapshot:
     """Maps each blocked segment, as a whole range, to the ancestors that it waits for."""
     shares_segments: bool = False
     is_everyone_connected: bool = True
+    hash_ranges: Mapping[int, HashRange] = field(default_factory=dict)
+
+    def share_keys(self, one_id: int, other_id: int) -> bool:
+        """After a merge and a split, a segment can have none of an ancestor's keys."""
+        return self.hash_ranges.get(one_id, FULL_RANGE).overlaps(self.hash_ranges.get(other_id, FULL_RANGE))
 
 
 @dataclass
@@ -115,7 +121,7 @@ def _check_single_owner(snapshot: Snapshot) -> Iterator[str]:
 def _check_ancestors_drained(snapshot: Snapshot) -> Iterator[str]:
     for unit in sorted(owned.unit for owned in snapshot.owned):
         child = unit.segment_id
-        ancestors = _ancestors(child, snapshot.parents)
+        ancestors = {key for key in _ancestors(child, snapshot.parents) if snapshot.share_keys(key, child)}
         for (ancestor, hashes), backlog in snapshot.backlogs.items():
             if backlog and ancestor in ancestors and unit.overlaps(unit._replace(hashes=hashes)):
                 yield f"{child} has an owner while its ancestor {ancestor} has {backlog} messages left"
@@ -197,6 +203,7 @@ def build_snapshot(
             for consumer in assignments["consumers"]
             for unit in consumer["units"]
         ),
+        hash_ranges={int(key): HashRange(**each["hashRange"]) for key, each in topic["segments"].items()},
         parents={int(key): tuple(each["parentIds"]) for key, each in topic["segments"].items()},
         # A CHECKPOINT group drains a segment when a member reports its end. The backlog follows the last
         # commit and can lag behind, so it is not checked. Pending messages hold up no child.

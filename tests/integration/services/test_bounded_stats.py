@@ -13,6 +13,7 @@ from scalable.services.stats import collector
 from scalable.services.stats import subscriptions as subscription_stats
 from scalable.services.subscriptions import reconcile, seek
 from scalable.services.subscriptions.cursors import AtTime
+from tests.support.services.aged_topics import acknowledge
 from tests.support.services.consumer_group import Group
 from tests.support.services.subscriptions import create
 from tests.support.storage import storage_statements
@@ -61,4 +62,9 @@ def test_reconciliation_reads_cursors_once_and_only_if_needed(sealed: int, reads
         drive(operation_requests.request_split(name=topic.name, segment_id=segment_id, actor=ACTOR))
     with CaptureQueriesContext(connection) as seen:
         assert not reconcile.reconcile_subscription(subscription_id=group.subscription_id)
-    assert len(storage_statements(seen)) == reads
+    assert not storage_statements(seen)
+    for segment_id in range(sealed):
+        acknowledge(topic, 1, segment_id=segment_id)
+    with CaptureQueriesContext(connection) as seen:
+        reconcile.reconcile_subscription(subscription_id=group.subscription_id)
+    assert sum("backlogs" in each for each in storage_statements(seen)) == reads

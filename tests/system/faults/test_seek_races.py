@@ -65,7 +65,8 @@ def drain_in_order(group: Group) -> None:
     seen: set[int] = set()
     while found := group.owners().keys() - seen:
         for segment_id in found:
-            assert layout.ancestors(segment_id) & nonempty <= seen
+            unread = map(layout.get, (layout.ancestors(segment_id) & nonempty) - seen)
+            assert not any(each.hash_range.overlaps(layout.get(segment_id).hash_range) for each in unread)
             seen.add(segment_id)
             group.acknowledge(segment_id, ends[segment_id])
     assert nonempty <= seen

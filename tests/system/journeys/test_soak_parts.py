@@ -220,7 +220,13 @@ def test_snapshot_is_built_from_rest_responses() -> None:
     hashes = {"start": 0, "end": 65535}
     unit = {"segmentId": 1, "hashes": hashes, "generation": 3, "nextOwner": None}
     snapshot = build_snapshot(
-        {"incarnation": 4, "segments": {"0": {"parentIds": []}, "1": {"parentIds": [0]}}},
+        {
+            "incarnation": 4,
+            "segments": {
+                "0": {"parentIds": [], "hashRange": {"start": 0, "end": 65535}},
+                "1": {"parentIds": [0], "hashRange": {"start": 0, "end": 65535}},
+            },
+        },
         {
             "leader": {"term": 2, "url": None},
             "generation": 9,

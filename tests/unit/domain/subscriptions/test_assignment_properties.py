@@ -246,7 +246,8 @@ class SubscriptionModel:
         undrained = by_segment(after.keys() - self.drained)
         for key in keys:
             for ancestor in undrained.keys() & self.layout.ancestors(key.segment_id):
-                assert not any(map(KeyRange(ancestor, key.hashes).overlaps, undrained[ancestor]))
+                if self.layout.get(ancestor).hash_range.overlaps(self.layout.get(key.segment_id).hash_range):
+                    assert not any(map(KeyRange(ancestor, key.hashes).overlaps, undrained[ancestor]))
             assert after[key].owner in self.consumers or not self.consumers
         if self.consumers and not self.shares_segments:
             goal = {key: after[key].next_owner or after[key].owner or "" for key in keys}
@@ -303,7 +304,9 @@ CHANGES = {"SPLIT", "MERGE", "REBUCKET"}
 )
 def test_segment_never_has_two_owners(seed: int) -> None:
     model = SubscriptionModel(seed)
-    for _ in range(500):
+    for number in range(2_000):
+        if number >= 500 and set(model.done) >= STEPS | CHANGES:  # Some seeds rarely have a handover.
+            break
         model.step()
     assert set(model.done) >= STEPS | CHANGES
     assert model.shares_segments or model.done["no history"]
