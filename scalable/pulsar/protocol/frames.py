@@ -5,7 +5,7 @@ envelope's field 1 is the command's number, and the field with that number is th
 """
 
 import struct
-from collections.abc import Iterator
+from collections.abc import Iterator, MutableSequence
 from itertools import accumulate
 from typing import Any, Generic, TypeVar
 
@@ -79,8 +79,8 @@ def decode_frame(frame: bytes) -> tuple[Message, bytes]:
 
 def _list_lengths(message: Any) -> Iterator[int]:
     for field, value in message.ListFields():
-        if field.is_repeated:
+        if is_list := isinstance(value, MutableSequence):  # protobuf 6.30 has no `field.is_repeated`.
             yield len(value)
         if field.message_type is not None:
-            for each in value if field.is_repeated else [value]:
+            for each in value if is_list else [value]:
                 yield from _list_lengths(each)
