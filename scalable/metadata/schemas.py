@@ -2,6 +2,7 @@
 
 from collections.abc import Collection
 from datetime import UTC, datetime
+from uuid import UUID
 
 from django.db.models import Count, Q, QuerySet, Sum
 from django.db.models.functions import Least, Now
@@ -14,7 +15,7 @@ from scalable.utils import prepared
 
 def find_version(incarnation: int, schema: Schema, *, deleted_too: bool = False) -> int | None:
     """Return the newest version that equals `schema`."""
-    rows = _all(incarnation) if deleted_too else _current(incarnation)
+    rows = _unpruned(incarnation) if deleted_too else _current(incarnation)
     return rows.filter(digest=schema.digest).values_list("version", flat=True).last()
 
 
@@ -42,7 +43,7 @@ def page(incarnation: int, *, limit: int, offset: int) -> list[SchemaVersion]:
 
 def usage(incarnation: int, tenant: str) -> Usage:
     in_topic = Q(topic_id=incarnation)
-    unpruned = in_topic & ~Q(digest=PRUNED.digest)
+    unpruned = in_topic & Q(is_pruned=False)
     totals = TopicSchema.objects.filter(topic__namespace__tenant=tenant).aggregate(
         numbers=Count("pk", filter=in_topic),
         versions=Count("pk", filter=unpruned),
@@ -67,14 +68,21 @@ def mark_deleted(incarnation: int) -> None:
     _current(incarnation).update(deleted_at=Now())
 
 
-def list_prunable(incarnation: int) -> set[int]:
-    """Return the versions that are deleted, but not yet pruned."""
-    rows = _all(incarnation).exclude(deleted_at=None).exclude(digest=PRUNED.digest)
-    return set(rows.values_list("version", flat=True))
+def mark_for_pruning(incarnation: int, pruning_id: UUID) -> int:
+    """Mark all deleted versions, also those of another pruning, and return their number."""
+    return _unpruned(incarnation).exclude(deleted_at=None).update(pruning_id=pruning_id)
+
+
+def list_marked(incarnation: int, pruning_id: UUID) -> list[int]:
+    return list(_unpruned(incarnation).filter(pruning_id=pruning_id).values_list("version", flat=True))
+
+
+def unmark(incarnation: int, versions: Collection[int]) -> None:
+    _unpruned(incarnation).filter(version__in=versions).update(pruning_id=None)
 
 
 def prune(incarnation: int, versions: Collection[int]) -> None:
-    _all(incarnation).filter(version__in=versions).update(**_to_columns(PRUNED))
+    _all(incarnation).filter(version__in=versions).update(is_pruned=True, **_to_columns(PRUNED))
 
 
 def _to_columns(schema: Schema) -> dict[str, object]:
@@ -89,6 +97,10 @@ def _to_columns(schema: Schema) -> dict[str, object]:
 
 def _all(incarnation: int) -> QuerySet[TopicSchema]:
     return TopicSchema.objects.filter(topic_id=incarnation).order_by("version")
+
+
+def _unpruned(incarnation: int) -> QuerySet[TopicSchema]:
+    return _all(incarnation).filter(is_pruned=False)
 
 
 def _current(incarnation: int) -> QuerySet[TopicSchema]:

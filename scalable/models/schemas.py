@@ -19,6 +19,9 @@ class TopicSchema(models.Model):
     created_at = models.DateTimeField(db_default=Now())
     deleted_at = models.DateTimeField(null=True)
     """Equals `created_at` if the version was never current."""
+    pruning_id = models.UUIDField(null=True)
+    """The pruning that has erased this version, or will unless a message turns out to have it."""
+    is_pruned = models.BooleanField(db_default=False)
 
     class Meta:
         constraints = [

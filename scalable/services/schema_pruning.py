@@ -1,12 +1,13 @@
 """Free the room of the deleted schema versions that no stored message has.
 
 Only a batch's header tells its version, so this reads the whole topic. Each request reads a part, and tells
-the client where to continue.
+the client where to continue. See docs/design/schemas.md#pruning.
 """
 
-from collections.abc import Collection, Iterator
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from typing import NamedTuple
+from uuid import UUID, uuid4
 
 from django.db import transaction
 
@@ -29,33 +30,54 @@ class Position(NamedTuple):
     offset: int
 
 
-def prune_schemas(
-    *, topic: TopicName, versions: Collection[int] | None, start: Position, force: bool
-) -> tuple[list[int], Position | None]:
-    """Return those of `versions` (default: all) that are unused so far, and where to continue.
+def start_pruning(*, topic: TopicName, force: bool) -> UUID:
+    """Mark the deleted versions. Raises TopicNotFound or SchemasInUse."""
+    incarnation, pruning_id = get_incarnation(topic), uuid4()
+    with _between_appends(incarnation):
+        marked = schemas.mark_for_pruning(incarnation, pruning_id)
+        if marked and not force and presence.count_clients(incarnation).producers:
+            raise SchemasInUse(topic=str(topic))
+    return pruning_id
 
-    If there is no such position, they have been pruned. Raises TopicNotFound, SchemasInUse, PulsarUnavailable
-    or StoredBatchLost.
+
+def continue_pruning(
+    *, topic: TopicName, pruning_id: UUID, start: Position
+) -> tuple[list[int], Position | None]:
+    """Return the versions that are unused so far, and where to continue.
+
+    If there is no such position, they have been pruned. Raises TopicNotFound, PulsarUnavailable or
+    StoredBatchLost.
     """
-    incarnation, budget = get_incarnation(topic), Budget()
-    unused = schemas.list_prunable(incarnation)
-    if versions is not None:
-        unused &= set(versions)
-    if unused and not force and presence.count_clients(incarnation).producers:
-        raise SchemasInUse(topic=str(topic))
-    for position, payload in _read_batches(incarnation, start):
-        if not unused:
-            break
-        if budget.is_spent:
-            return sorted(unused), position
-        budget.charge(payload)
-        with suppress(BatchInvalid):  # No schema makes a corrupt batch readable.
-            unused -= {decode_header(payload).attributes.schema_version}
+    incarnation = get_incarnation(topic)
+    used, following = _find_used(incarnation, set(schemas.list_marked(incarnation, pruning_id)), start)
+    with _between_appends(incarnation):
+        schemas.unmark(incarnation, used)
+        unused = schemas.list_marked(incarnation, pruning_id)
+        if following is None and unused:
+            schemas.prune(incarnation, unused)
+            audit.record("schema.prune", topic, after={"versions": unused})
+    return unused, following
+
+
+@contextmanager
+def _between_appends(incarnation: int) -> Iterator[None]:
     with transaction.atomic():
         topics.lock_row(incarnation)
-        schemas.prune(incarnation, unused)
-        audit.record("schema.prune", topic, after={"versions": sorted(unused), "force": force})
-    return sorted(unused), None
+        get_storage().pause_appends(incarnation=incarnation)
+        yield
+
+
+def _find_used(incarnation: int, versions: set[int], start: Position) -> tuple[set[int], Position | None]:
+    used, budget = set[int](), Budget()
+    for position, payload in _read_batches(incarnation, start):
+        if used == versions:
+            break
+        if budget.is_spent:
+            return used, position
+        budget.charge(payload)
+        with suppress(BatchInvalid):  # No schema makes a corrupt batch readable.
+            used |= versions & {decode_header(payload).attributes.schema_version}
+    return used, None
 
 
 def _read_batches(incarnation: int, start: Position) -> Iterator[tuple[Position, bytes]]:

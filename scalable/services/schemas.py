@@ -6,6 +6,7 @@ The functions that return definitions give a placeholder for such a one (see doc
 
 import hashlib
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
 from threading import Lock
 
@@ -213,6 +214,9 @@ def find_problem(schema: Schema) -> str | None:
         if not schema.data:
             return None
         with LimitedProcess(build_parser, lambda: schema) as parser:
+            # The system can also kill the child. That must not replace a valid schema with a placeholder.
+            with suppress(LimitExceeded):
+                return parser.call()
             return parser.call()
     except SchemaInvalid as error:
         return error.problem

@@ -1548,6 +1548,7 @@ class SchemaPruning(TypedDict):
 
     done: bool
     versions: list[int]
+    pruningId: str
     segmentId: int
     offset: int
 

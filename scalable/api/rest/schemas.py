@@ -1,6 +1,7 @@
 """The schemas of topics, at the paths of Pulsar's admin API."""
 
 from typing import Annotated
+from uuid import UUID
 
 from msgspec import Meta
 
@@ -210,7 +211,8 @@ class PruneSchemasBody(Body):
     """Empty at first, and then the previous response."""
 
     done: bool = False
-    versions: Annotated[list[int], Meta(max_length=MAX_VERSIONS)] | None = None
+    versions: Annotated[list[int], Meta(max_length=MAX_VERSIONS)] = []
+    pruning_id: UUID | None = None
     segment_id: Annotated[int, Meta(ge=0)] = 0
     offset: Annotated[int, Meta(ge=0, le=2**63 - 1)] = 0
 
@@ -218,9 +220,17 @@ class PruneSchemasBody(Body):
 @api.post(f"{_TOPIC}/prune", Permission.ADMIN, errors=[TopicNotFound, SchemasInUse], audit="schema.prune")
 def prune_schemas(topic: TopicName, query: PruneSchemasQuery, body: PruneSchemasBody) -> rest.SchemaPruning:
     """Free the room of the deleted versions that no stored message has. They keep their numbers."""
-    start = schema_pruning.Position(body.segment_id, body.offset)
-    versions, following = schema_pruning.prune_schemas(
-        topic=topic, versions=body.versions, start=start, force=query.force
-    )
+    if pruning_id := body.pruning_id:
+        start = schema_pruning.Position(body.segment_id, body.offset)
+    else:
+        pruning_id = schema_pruning.start_pruning(topic=topic, force=query.force)
+        start = schema_pruning.Position(0, 0)
+    versions, following = schema_pruning.continue_pruning(topic=topic, pruning_id=pruning_id, start=start)
     segment_id, offset = following or (0, 0)
-    return {"done": following is None, "versions": versions, "segmentId": segment_id, "offset": offset}
+    return {
+        "done": following is None,
+        "versions": versions,
+        "pruningId": str(pruning_id),
+        "segmentId": segment_id,
+        "offset": offset,
+    }

@@ -106,8 +106,7 @@ class SchemaAdmin(RestClient):
 
         Args:
             topic: The topic name.
-            force: Prune although producers are connected. If one writes with a pruned version, nobody can
-                decode its values.
+            force: Prune although producers are connected. Their messages with a pruned version then fail.
 
         Raises:
             SchemasInUse: The topic has connected producers.

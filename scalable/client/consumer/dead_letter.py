@@ -151,6 +151,7 @@ class DeadLetterPublisher:
                 )
                 await self._send_with(producer, message, version, message.properties)
         except (BatchInvalid, BatchTooLarge, MessageTooLarge):
+            self._versions = {}  # The version may have been pruned.
             raise
         except Exception:
             # The producer has failed permanently, so the next attempt needs a new one.

@@ -18,7 +18,7 @@ from scalable.domain.errors import (
     ValueUnencodable,
 )
 from scalable.domain.names import TopicName
-from scalable.domain.schemas import Schema, SchemaVersion
+from scalable.domain.schemas import PRUNED, Schema, SchemaVersion
 from scalable.domain.subscriptions import dead_letters
 from scalable.metadata.schemas import find_version_at
 from scalable.metadata.subscriptions import get_incarnation
@@ -78,15 +78,17 @@ class WriterSchemas:
     def renumber(self, key: SchemaKey, target: TopicName) -> int | None:
         """Return the version for a copy in `target`, which gets the schema if it lacks it."""
         topic, version = self._locate(key)
-        if version is None or topic == target:
-            return version
+        if version is None:
+            return None
         if (wanted := (topic, version, target)) not in self._numbers:
-            self._numbers[wanted], role = None, self._subject.role if self._subject else SYSTEM_ROLE
+            self._numbers[wanted] = version if topic == target else None
             with suppress(SchemaNotFound):  # A producer can state any version.
                 schema = self._get_schema(topic=topic, version=version).schema
-                self._numbers[wanted] = schemas.register_deleted_schema(
-                    topic=target, schema=schema, role=role
-                )
+                if topic != target or schema == PRUNED:  # The target refuses a number that it has pruned.
+                    role = self._subject.role if self._subject else SYSTEM_ROLE
+                    self._numbers[wanted] = schemas.register_deleted_schema(
+                        topic=target, schema=schema, role=role
+                    )
         return self._numbers[wanted]
 
     def _locate(self, key: SchemaKey) -> tuple[TopicName, int | None]:

@@ -160,6 +160,7 @@ class BatchRow(msgspec.Struct, omit_defaults=True):
     location: EntryLocation | None = None
     continues: bool = False
     lease_id: int | None = None
+    stated_version: int | None = None
 
 
 class Refusal(Exception):
@@ -382,6 +383,7 @@ def group_parameters(requests: Sequence[AppendRequest], *, awaited: AppendReques
                     location=batch.location,
                     continues=batch.continues,
                     lease_id=request.lease_id,
+                    stated_version=header.attributes.schema_version,
                 )
             )
             if batch.location is None:
@@ -419,6 +421,10 @@ def _read_error(error: str, request: AppendRequest, batch: NewBatch) -> Exceptio
         return log_error
     if error == "fenced":
         return TopicLeased()
+    if error == "schema_pruned":
+        remedy = "Restart the producer or repeat the request, so that it registers its schema again"
+        version = batch.header.attributes.schema_version
+        return BatchInvalid(problem=f"its schema version {version} was pruned. {remedy}")
     return LogLocked() if error == "locked" else Refusal(error, batch)
 
 

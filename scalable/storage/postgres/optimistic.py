@@ -66,7 +66,7 @@ class Row(msgspec.Struct, omit_defaults=True):
 
     `starts_log` marks the group's first batch for a log. On a topic with commit timestamps, `step_us` is
     added to the group's time to make them unique. `schema_version` must still be the current one of the
-    topic `incarnation`.
+    topic `incarnation`, and no pruning may have marked the batch's own `stated_version`.
     """
 
     log_id: int
@@ -88,6 +88,7 @@ class Row(msgspec.Struct, omit_defaults=True):
     step_us: int | None = None
     incarnation: int | None = None
     schema_version: int | None = None
+    stated_version: int | None = None
 
 
 class Plan(NamedTuple):
@@ -143,6 +144,7 @@ class OptimisticAppends:
                     return None
                 row = last_rows[tail] = _build_row(batch, tail, last_rows.get(tail), start)
                 row.incarnation, row.schema_version = request.incarnation, tail.schema_version
+                row.stated_version = batch.header.attributes.schema_version
                 if request.producer is not None and row.first_sequence != NO_SEQUENCE:
                     known_id = self._producer_ids.get((request.incarnation, request.producer, request.role))
                     if known_id not in tail.sequences or row.first_sequence <= tail.sequences[known_id]:

@@ -16,14 +16,15 @@ from scalable.client import (
     TransactionClient,
 )
 from scalable.client.schemas import copy_schema
-from scalable.domain.errors import SchemaInvalid, SchemaLimitExceeded, SchemasInUse
+from scalable.domain.errors import BatchInvalid, SchemaInvalid, SchemaLimitExceeded, SchemasInUse
 from scalable.domain.names import TopicName
 from scalable.domain.schemas import MAX_VERSIONS, Schema, SchemaType
 from scalable.metadata.schemas import insert
 from scalable.metadata.subscriptions import get_incarnation
 from scalable.services import schema_pruning
 from scalable.services.messages.browse import Filters, browse
-from scalable.services.schemas import register_replicated_schema
+from scalable.services.schemas import find_problem, register_replicated_schema
+from scalable.utils import limited_process
 from scalable.utils.budget import Budget
 from tests.support.cli import Command
 from tests.support.rest.client import NAMESPACE, Rest
@@ -147,6 +148,60 @@ def test_pruning_keeps_the_versions_in_use(admin: Admin, rest: Rest, monkeypatch
             assert (step["versions"], step["done"]) == (expected, expected == [1])
 
     assert definitions(admin) == [implied, "", stated, uncommitted, current]
+
+
+def test_version_that_is_written_behind_the_scan_is_kept(
+    admin: Admin, rest: Rest, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for each in BILLS[:2]:
+        admin.register_schema(ORDERS, "AVRO", each, deleted=True)
+    split(ORDERS, 0)
+    monkeypatch.setattr(schema_pruning, "Budget", partial(Budget, batches=1))
+    path = "/admin/v2/schemas/public/default/orders/prune?force=true"
+    with Producer(topic=ORDERS) as producer:
+        keys = {producer.send(key, b"").segment_id: key for key in "abcdefgh"}
+        step = rest.call("POST", path, {}).json()
+        while step["segmentId"] == min(keys):
+            step = rest.call("POST", path, step).json()
+        producer.send(keys[min(keys)], ENCODED_BILL, schema_version=0)
+    while not step["done"]:
+        step = rest.call("POST", path, step).json()
+
+    assert definitions(admin) == [BILLS[0], ""]
+
+
+def test_pruned_version_is_refused_until_it_is_registered_again(admin: Admin) -> None:
+    register = partial(admin.register_schema, ORDERS, "AVRO", BILLS[0], deleted=True)
+    version = register()
+    with Producer(topic=ORDERS) as producer:
+        producer.send("k", b"")
+        assert admin.prune_schemas(ORDERS, force=True) == [version]
+        with pytest.raises(BatchInvalid, match="pruned"):
+            producer.send("k", ENCODED_BILL, schema_version=version)
+        producer.send("k", ENCODED_BILL, schema_version=register())
+    assert admin.prune_schemas(ORDERS, force=True) == []
+
+
+def test_letter_that_refers_to_a_pruned_version_does_not_stop_a_redrive(admin: Admin) -> None:
+    admin.register_schema(ORDERS, "AVRO", BILLS[0], deleted=True)
+    admin.prune_schemas(ORDERS)
+    admin.create_subscription(ORDERS, "s")
+    admin.create_topic(COPY)
+    origin = {"original-topic": str(ORDERS), "original-subscription": "s", "original-schema-version": "0"}
+    with Producer(topic=COPY) as producer:
+        producer.send("k", ENCODED_BILL, properties=origin)
+
+    admin.redrive(ORDERS, "s", dead_letter_topic=COPY)
+
+    (found,) = browse(name=ORDERS, filters=Filters(), count=10, decode=True).messages
+    assert "pruned" in str(found.decoded.problem)
+
+
+def test_killed_parser_does_not_make_a_schema_invalid(monkeypatch: pytest.MonkeyPatch) -> None:
+    killed, healthy = limited_process._borrow(), limited_process._borrow()
+    killed.process.kill()
+    monkeypatch.setattr(limited_process, "_borrow", [healthy, killed].pop)
+    assert find_problem(Schema(SchemaType.AVRO, bill("never_parsed").encode())) is None
 
 
 def test_origin_in_another_namespace_gives_a_schema_only_if_the_request_names_it(

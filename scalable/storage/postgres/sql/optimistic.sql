@@ -51,11 +51,13 @@ BEGIN
         start integer, size integer, step_us integer)
     WHERE NOT EXISTS (
         SELECT FROM jsonb_to_recordset(batches) AS k (
-            log_id bigint, base_offset bigint, starts_log boolean, incarnation bigint, schema_version integer)
+            log_id bigint, base_offset bigint, starts_log boolean, incarnation bigint, schema_version integer, stated_version bigint)
         WHERE k.starts_log AND (
             (SELECT true FROM segment_batch b WHERE b.log_id = k.log_id AND b.base_offset = k.base_offset)
             OR k.schema_version IS DISTINCT FROM (
-                SELECT max(s.version) FROM scalable_topicschema s WHERE s.topic_id = k.incarnation AND s.deleted_at IS NULL)));
+                SELECT max(s.version) FROM scalable_topicschema s WHERE s.topic_id = k.incarnation AND s.deleted_at IS NULL))
+           OR k.stated_version <> coalesce(k.schema_version, -1) AND (
+            SELECT s.pruning_id IS NOT NULL FROM scalable_topicschema s WHERE s.topic_id = k.incarnation AND s.version = k.stated_version));
     IF NOT FOUND THEN
         RETURN 0;
     ELSIF stamped_topics IS NOT NULL THEN
