@@ -1,4 +1,4 @@
-"""Parse the definitions of schemas, and compare them by Pulsar's rules.
+"""Parse the definitions of schemas, and compare them.
 
 This runs in a `LimitedProcess`, so it must not import Django (see docs/design/search.md).
 """
@@ -19,7 +19,9 @@ from avro.compatibility import (
 )
 
 from scalable.domain.schemas import Schema, SchemaType, SchemaVersion, Strategy, split_pair
-from scalable.wire.avro.definitions import find_records
+from scalable.services.protobuf_comparison import compare_messages
+from scalable.wire.avro.definitions import Definition, find_records
+from scalable.wire.avro.resolution import Resolution
 from scalable.wire.schemas import MAX_PROBLEM_CHARACTERS, load_protobuf
 
 DEFINED_IN_AVRO = frozenset({SchemaType.AVRO, SchemaType.JSON, SchemaType.PROTOBUF})
@@ -84,28 +86,33 @@ class SchemaComparer:
     def __init__(self, list_versions: Callable[[], Sequence[SchemaVersion]]) -> None:
         self._list_versions = list_versions
         self._parse = cache(parse_avro)
+        self._load = cache(_load)
 
-    def __call__(self, schema: Schema, strategy: Strategy) -> str | None:
-        """Return the first violation of the strategy, or None."""
+    def __call__(self, schema: Schema, strategy: Strategy, *, strict: bool) -> str | None:
+        """Return the first violation of the strategy, or None.
+
+        Pulsar's rules always apply. With `strict`, each value must also keep its meaning.
+        """
         try:
-            problem = next(self._find_violations(schema, strategy), None)
+            problem = next(self._find_violations(schema, strategy, strict), None)
         except Exception as error:  # The library raises many built-in errors for malformed input.
             problem = f"a definition cannot be compared ({type(error).__name__}: {error})"
         return _shorten(problem)
 
-    def _find_violations(self, schema: Schema, strategy: Strategy) -> Iterator[str]:
+    def _find_violations(self, schema: Schema, strategy: Strategy, strict: bool) -> Iterator[str]:
         for old in self._list_versions():
             if strategy.is_backward:
-                for problem in self._compare(reader=schema, writer=old.schema):
+                for problem in self._compare(reader=schema, writer=old.schema, strict=strict):
                     yield f"it cannot read the values of version {old.version} ({problem})"
             if strategy.is_forward:
-                for problem in self._compare(reader=old.schema, writer=schema):
+                for problem in self._compare(reader=old.schema, writer=schema, strict=strict):
                     yield f"version {old.version} cannot read its values ({problem})"
 
-    def _compare(self, *, reader: Schema, writer: Schema) -> Iterator[str]:
+    def _compare(self, *, reader: Schema, writer: Schema, strict: bool) -> Iterator[str]:
         if reader.type is not writer.type:
             yield f"the type {reader.type.name} is not {writer.type.name}"
-        elif reader.type in DEFINED_IN_AVRO:
+            return
+        if reader.type in DEFINED_IN_AVRO:
             parsed = self._parse(reader.data.decode())
             result = _Checker().get_compatibility(parsed, self._parse(writer.data.decode()))  # type: ignore[no-untyped-call]
             if kinds := {each.value.replace("_", " ") for each in result.incompatibilities}:
@@ -116,11 +123,33 @@ class SchemaComparer:
                 yield ": ".join(", ".join(part) for part in parts if part)
         elif reader.type is SchemaType.KEY_VALUE:
             for reading, written in zip(split_pair(reader), split_pair(writer), strict=True):
-                yield from self._compare(reader=reading, writer=written)
+                yield from self._compare(reader=reading, writer=written, strict=strict)
         elif reader.type is SchemaType.PROTOBUF_NATIVE:
             expected, found = (json.loads(each.data)["rootMessageTypeName"] for each in (reader, writer))
             if expected != found:
                 yield f"the message type {expected} is not {found}"
+        if strict:
+            yield from self._compare_meaning(reader=reader, writer=writer)
+
+    def _compare_meaning(self, *, reader: Schema, writer: Schema) -> Iterator[str]:
+        try:
+            expected = self._load(reader.type, reader.data)
+        except MemoryError:
+            raise
+        except Exception:  # No consumer of the SDK can have this schema, but Apache's clients may.
+            return
+        written = self._load(writer.type, writer.data)
+        if reader.type is SchemaType.AVRO:
+            resolution = Resolution(reader=expected, writer=written)
+            yield from resolution.failures + resolution.changes
+        elif reader.type is SchemaType.PROTOBUF_NATIVE:
+            yield from compare_messages(reader=expected, writer=written)
+
+
+def _load(kind: SchemaType, definition: bytes) -> Any:
+    if kind is SchemaType.PROTOBUF_NATIVE:
+        return load_protobuf(Schema(kind, definition)).DESCRIPTOR
+    return Definition(definition.decode()) if kind is SchemaType.AVRO else None
 
 
 def _name_field(schema: Any, location: str) -> str:

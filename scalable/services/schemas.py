@@ -45,9 +45,10 @@ MAX_CHECK_CPU_SECONDS = 5
 # Versions
 
 
-def register_schema(*, topic: TopicName, schema: Schema, role: str) -> int:
+def register_schema(*, topic: TopicName, schema: Schema, role: str, strict: bool = True) -> int:
     """Return the version of a schema, and add it if it is new.
 
+    Without `strict`, only Pulsar's rules of compatibility apply.
     Raises TopicNotFound, SchemaInvalid, SchemaIncompatible or SchemaLimitExceeded.
     """
     if schema.problem:
@@ -60,7 +61,7 @@ def register_schema(*, topic: TopicName, schema: Schema, role: str) -> int:
         if (version := _find_equivalent(schema, versions)) is not None:
             break
         _parse(schema)
-        _check(schema, versions, get_strategy(scope=topic))
+        _check(schema, versions, get_strategy(scope=topic), strict=strict)
         with transaction.atomic():
             topics.lock_row(incarnation)
             if schemas.find(incarnation, None) == (versions[-1] if versions else None):
@@ -75,7 +76,7 @@ def register_replicated_schema(*, topic: TopicName, schema: Schema, role: str) -
     becomes a placeholder, or else the topic's current version would apply to its messages.
     """
     try:
-        return register_schema(topic=topic, schema=schema, role=role)
+        return register_schema(topic=topic, schema=schema, role=role, strict=False)
     except (SchemaIncompatible, SchemaInvalid):
         return register_deleted_schema(topic=topic, schema=_checked(schema), role=role)
 
@@ -275,7 +276,7 @@ def is_compatible(*, topic: TopicName, schema: Schema) -> bool:
     try:
         if not schema.problem and _find_equivalent(schema, versions) is None:
             _parse(schema)
-            _check(schema, versions, get_strategy(scope=topic))
+            _check(schema, versions, get_strategy(scope=topic), strict=True)
     except SchemaIncompatible:
         return False
     return True
@@ -290,7 +291,8 @@ def admit_consumer(*, topic: TopicName, schema: Schema, role: str, may_register:
     incarnation = get_incarnation(topic)
     if latest := schemas.find(incarnation, None):
         strategy = get_strategy(scope=topic).for_consumers
-        _check(schema, _list_current(incarnation) if strategy.is_transitive else [latest], strategy)
+        versions = _list_current(incarnation) if strategy.is_transitive else [latest]
+        _check(schema, versions, strategy, strict=False)
     elif may_register and not _is_used(incarnation):
         register_schema(topic=topic, schema=schema, role=role)
 
@@ -300,7 +302,7 @@ def _is_used(incarnation: int) -> bool:
     return has_messages or any(presence.count_clients(incarnation))
 
 
-def _check(schema: Schema, versions: Sequence[SchemaVersion], strategy: Strategy) -> None:
+def _check(schema: Schema, versions: Sequence[SchemaVersion], strategy: Strategy, *, strict: bool) -> None:
     content, compared = schema.content, versions if strategy.is_transitive else versions[-1:]
     different = [each for each in compared if each.schema.content != content]
     if not different or strategy is Strategy.ALWAYS_COMPATIBLE:
@@ -308,19 +310,23 @@ def _check(schema: Schema, versions: Sequence[SchemaVersion], strategy: Strategy
     if strategy is Strategy.ALWAYS_INCOMPATIBLE:
         raise SchemaIncompatible(strategy=strategy.value, problem="the schema must not change")
     try:
-        problem = _compare(schema, different, strategy)
+        problem = _compare(schema, different, strategy, strict)
     except LimitExceeded:
         problem = "the comparison takes too much time or memory"
     if problem:
         raise SchemaIncompatible(strategy=strategy.value, problem=problem)
 
 
-def _comparison_key(schema: Schema, versions: Sequence[SchemaVersion], strategy: Strategy) -> bytes:
-    parts = strategy, schema.digest, [(each.version, each.schema.digest) for each in versions]
+def _comparison_key(
+    schema: Schema, versions: Sequence[SchemaVersion], strategy: Strategy, strict: bool
+) -> bytes:
+    parts = strategy, strict, schema.digest, [(each.version, each.schema.digest) for each in versions]
     return hashlib.sha256(repr(parts).encode()).digest()
 
 
 @cached(LRUCache(MAX_CACHED_COMPARISONS), key=_comparison_key, lock=Lock())
-def _compare(schema: Schema, versions: Sequence[SchemaVersion], strategy: Strategy) -> str | None:
+def _compare(
+    schema: Schema, versions: Sequence[SchemaVersion], strategy: Strategy, strict: bool
+) -> str | None:
     with LimitedProcess(SchemaComparer, lambda: versions) as comparer:
-        return comparer.call(schema, strategy)
+        return comparer.call(schema, strategy, strict=strict)

@@ -8,8 +8,10 @@ import pytest
 from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSet
 
 from scalable.domain import schemas
+from scalable.domain.names import TopicName
+from scalable.services.schemas import admit_consumer, register_replicated_schema
 from tests.support.rest.client import NAMESPACE, Rest
-from tests.support.schemas import ORDER, PRICED_ORDER, encode_avro, record
+from tests.support.schemas import ORDER, PRICED_ORDER, encode_avro, logical, record
 
 TOPIC = f"{NAMESPACE}/orders"
 SCHEMAS = "/admin/v2/schemas/public/default/orders"
@@ -81,6 +83,25 @@ def test_branch_of_a_union_is_compared_with_its_namesake(rest: Rest) -> None:
     register(rest, avro(json.dumps([record("Ping"), record("Order", count="int")])))
     changed = avro(json.dumps([record("Ping"), record("Order", count="string")]))
     assert rest.error("POST", SCHEMA, changed) == (409, "schema_incompatible")
+
+
+def test_stricter_rules_apply_only_to_registering_a_new_version(rest: Rest) -> None:
+    old, new = (
+        json.dumps(record("E", at=logical("long", f"timestamp-{each}"))) for each in ("millis", "micros")
+    )
+    name, schema = (
+        TopicName.parse("topic://public/default/orders"),
+        schemas.Schema(schemas.SchemaType.AVRO, new.encode()),
+    )
+    body = {"type": "AVRO", "schema": new}
+    register(rest, avro(old))
+
+    assert "E.at is written as timestamp-millis" in rest.call("POST", SCHEMA, body).json()["reason"]
+    assert rest.call("POST", f"{SCHEMAS}/compatibility", body).json()["compatibility"] is False
+
+    admit_consumer(topic=name, schema=schema, role="test", may_register=False)
+    register_replicated_schema(topic=name, schema=schema, role="test")
+    assert [register(rest, avro(each)) for each in (old, new)] == [0, 1]
 
 
 @pytest.mark.slow
