@@ -349,7 +349,7 @@ def _record_replication_gaps(incarnation: int, segment_id: int) -> None:
 def _remove_segments(incarnation: int, layout: Layout, pruned: Sequence[int]) -> None:
     # Lock all subscriptions first. `preserve` locks only the replicated ones, which would break the id order.
     keys = [each.subscription_id for each in subscriptions.list_for_topic(incarnation)]
-    preserve(subscriptions.lock_many(keys))
+    preserve(subscriptions.lock_many(keys), pruned)
     cursors = get_storage().backlogs(incarnation=incarnation, segment_ids=pruned)
     quotas.add_missed(incarnation, +count_backlogs(incarnation, layout, cursors, Scan()))
     stores = get_storage().segment_stats(incarnation=incarnation, segment_ids=pruned)
@@ -426,7 +426,7 @@ def delete_batches(incarnation: int, batches: Batches) -> Deleted:
     keys = [record.subscription_id for record in subscriptions.list_for_topic(incarnation)]
     records = subscriptions.lock_many(keys)
     replicated = links.lock_for_topic(incarnation)
-    preserve(records)
+    preserve(records, batches)
     divided = count_divided_losses(incarnation, batches)
     trimmed = get_storage().delete_batches(
         incarnation=incarnation, batches=batches, queues=queue_names(records)

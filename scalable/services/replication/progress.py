@@ -73,6 +73,7 @@ from scalable.wire.replication import PortableCheckpoint, SourceState, decode_pr
 
 SCAN_MESSAGES = 500_000
 """The most messages that one statement summarizes."""
+ALL_SEGMENTS: Ranges = ((0, maxsize),)
 PASS_BATCHES = 20_000
 PASS_PAYLOADS = 1_000
 PASS_PAYLOAD_BYTES = 32 * 1024 * 1024
@@ -107,9 +108,9 @@ class TopicStreams:
     def installation_id(self) -> str:
         return self.installation.installation_id
 
-    def read_layout(self, finished: Ranges = ()) -> Layout:
-        """Return the layout without the `finished` ids. Only its segments can be scanned."""
-        layout = topics.read_unfinished(self.incarnation, finished).layout
+    def read_layout(self, excluded: Ranges = ()) -> Layout:
+        """Return the layout without the `excluded` ids. Only its segments can be scanned."""
+        layout = topics.read_unfinished(self.incarnation, excluded).layout
         self._hash_ranges |= {key: segment.hash_range for key, segment in layout.segments.items()}
         return layout
 
@@ -354,9 +355,14 @@ def collect(
     subscription: SubscriptionRecord,
     state: ReplicationState,
     identify: Identify,
+    among: Collection[int] | None = None,
 ) -> CollectedProgress:
-    """Compute the progress since the last scans, without storing it. Raises TopicNotFound."""
-    layout = topic.read_layout(state.finished)
+    """Compute the progress since the last scans, without storing it. Raises TopicNotFound.
+
+    With `among`, only those segments are scanned, and the others keep their last scans.
+    """
+    wanted = ALL_SEGMENTS if among is None else merge_ranges((key, key + 1) for key in among)
+    layout = topic.read_layout(merge_ranges([*state.finished, *subtract_ranges(ALL_SEGMENTS, wanted)]))
     cursors, acknowledged, divided = _read_cursors(topic, subscription, layout)
     before = {
         key: state.scans.get(key) or SegmentScan(((0, row.first_offset),)) for key, row in cursors.items()
@@ -387,9 +393,12 @@ def collect(
     ended = [key for key in sealed if not subtract_ranges([(0, cursors[key].end_offset)], done[key])]
     for key in ended:
         del after[key], cursors[key]
-    earlier = 0, min(layout.segments, default=0)  # This closes the gaps of pruned segments and unused ids.
-    finished = merge_ranges([earlier, *state.finished, *((key, key + 1) for key in ended)])
-    return CollectedProgress(progress, after, finished, cursors, acknowledged)
+    finished = [*state.finished, *((key, key + 1) for key in ended)]
+    if among is None:  # Close the gaps of pruned segments and unused ids.
+        finished.append((0, min(layout.segments, default=0)))
+    else:
+        after |= {key: state.scans[key] for key in state.scans.keys() - among}
+    return CollectedProgress(progress, after, merge_ranges(finished), cursors, acknowledged)
 
 
 def cover_deleted(topic: TopicStreams, subscription: SubscriptionRecord) -> None:
@@ -485,24 +494,26 @@ def _read_passed(topic: TopicStreams, rows: Sequence[CursorBacklog], limit: int)
     return {row.hashes: merge_ranges([(0, row.next_offset), *runs.get(row.hashes, ())]) for row in rows}
 
 
-def preserve(candidates: Iterable[SubscriptionRecord]) -> None:
-    """Store the progress of replicated subscriptions before the caller deletes the batches that prove it.
+def preserve(candidates: Iterable[SubscriptionRecord], segment_ids: Collection[int]) -> None:
+    """Store replicated subscriptions' progress in some segments, before the batches that prove it go.
 
     The caller holds the topic lock.
     """
     if keys := [each.subscription_id for each in candidates if each.replicated]:
         for subscription in subscriptions.lock_many(keys):
-            store_locked(subscription, replay_ends={})
+            store_locked(subscription, replay_ends={}, among=segment_ids)
 
 
-def store_locked(subscription: SubscriptionRecord, *, replay_ends: Mapping[int, int]) -> None:
+def store_locked(
+    subscription: SubscriptionRecord, *, replay_ends: Mapping[int, int], among: Collection[int] | None = None
+) -> None:
     """Store a locked subscription's progress, and exempt the offsets below `replay_ends` from progress."""
     state = progress_metadata.find_state(subscription.subscription_id) if subscription.replicated else None
     if state is None:
         return
     # Read no payloads under the locks. A batch needs one only while it is partly acknowledged.
     progress, scans, finished, *_ = collect(
-        TopicStreams(subscription.incarnation), subscription, state, lambda _: ()
+        TopicStreams(subscription.incarnation), subscription, state, lambda _: (), among
     )
     for key, end in replay_ends.items():  # A segment without a scan was finished.
         scans[key] = replace(scans.get(key) or SegmentScan(merge_ranges([(0, end)])), replay_end=end)

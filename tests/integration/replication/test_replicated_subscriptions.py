@@ -828,6 +828,23 @@ def test_work_at_the_tail_ignores_the_history_of_both_sides(east: Site, west: Si
     assert count_calls() < 1.2 * young_calls
 
 
+@pytest.mark.slow
+def test_pruning_preserves_progress_without_reading_the_backlog(east: Site, west: Site) -> None:
+    east.create_topic(segments=16)
+    link = east.replicate_to(west)
+    subscribe(east)
+    with east:
+        old = add_history(TOPIC, segments=150, messages_per_segment=1)
+    link.drain()
+    first, second, *_ = (key for key, each in sorted(old.topic.layout.segments.items()) if not each.is_active)
+    consume(east, {first: 1, second: 1})
+    with east:
+        prune = partial(retention.prune_segment, incarnation=old.topic.incarnation, force=True)
+        assert count_work(partial(prune, segment_id=second))["rows"] < len(old.records)
+    run(link)
+    assert unacknowledged(west) == unacknowledged(east)
+
+
 def test_seek_replays_a_finished_segment(east: Site, west: Site, link: Link) -> None:
     subscribe(east)
     sent = east.produce(10)
