@@ -106,6 +106,16 @@ def test_exclusive_consumer_notices_a_seek_in_a_finished_segment(live_node: Live
     assert contents(classic.receive(consumer, 2)) == history(old)[:2]
 
 
+def test_producer_gets_no_wrapped_id(client: Any) -> None:
+    old = make_old_topic(segments=0)
+    incarnation = old.topic.incarnation
+    prepared.execute("UPDATE segment_log SET start_offset = 2 ^ 40 WHERE incarnation = %s", [incarnation])
+    producer = client.create_producer(classic.name_of(old.topic))
+    receipts = [producer.send(b"beyond") for _ in range(2)]
+    assert {(each.ledger_id(), each.entry_id()) for each in receipts} == {(-1, -1)}
+    assert get_storage().count_messages(incarnations=[incarnation]) == {incarnation: 2}
+
+
 def test_shared_consumer_reads_more_segments_than_a_socket_may_attach(client: Any) -> None:
     old = make_old_topic(segments=MAX_ATTACHED + 50, messages_per_segment=1)
     consumer = client.subscribe(
