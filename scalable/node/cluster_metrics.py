@@ -235,7 +235,7 @@ def _usage_metrics(stats: StorageMetrics) -> Iterator[Metric]:
     for topic, usage in stats.topics:
         name = str(topic.name)
         storage.add_metric([name], usage.storage_bytes)
-        backlog.add_metric([name], usage.largest_backlog.size_bytes)
+        backlog.add_metric([name], usage.largest_backlog_bytes)
         for limit in usage.compare(topic.quota):
             ratio.add_metric([name, limit.quota, topic.quota.action], limit.used_bytes / limit.limit_bytes)
     for name, limit in stats.namespaces.items():

@@ -21,6 +21,7 @@ from scalable.domain.access import Permission, Subject
 from scalable.domain.errors import DiskFull, InvalidParameter, QuotaExceeded, TopicNotFound
 from scalable.domain.names import SettingScope, TopicName
 from scalable.domain.quotas import Quota, QuotaLimit, QuotaUsage
+from scalable.domain.ranges import clip_ranges
 from scalable.domain.replication import is_reserved
 from scalable.domain.storage import StorageBackend
 from scalable.domain.subscriptions.dead_letters import REDRIVE_PREFIX
@@ -61,23 +62,15 @@ logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class ByteBacklog:
-    """A subscription's backlog size, and its first unacknowledged offset in each segment."""
-
-    size_bytes: int
-    positions: Mapping[int, int]
-
-
-@dataclass(frozen=True, slots=True)
 class TopicUsage:
-    """A topic's size, and the backlog of each subscription that retains messages."""
+    """A topic's size, and the backlog bytes of each subscription that retains messages."""
 
     storage_bytes: int
-    backlogs: Mapping[str, ByteBacklog]
+    backlogs: Mapping[str, int]
 
     @property
-    def largest_backlog(self) -> ByteBacklog:
-        return max(self.backlogs.values(), key=lambda backlog: backlog.size_bytes, default=ByteBacklog(0, {}))
+    def largest_backlog_bytes(self) -> int:
+        return max(self.backlogs.values(), default=0)
 
     def compare(self, quota: Quota) -> list[QuotaUsage]:
         """Return the usage of each byte limit that applies to the topic alone."""
@@ -85,7 +78,7 @@ class TopicUsage:
         if quota.storage_bytes is not None:
             limits.append(QuotaUsage("storage", self.storage_bytes, quota.storage_bytes))
         if quota.backlog_bytes is not None:
-            limits.append(QuotaUsage("backlog", self.largest_backlog.size_bytes, quota.backlog_bytes))
+            limits.append(QuotaUsage("backlog", self.largest_backlog_bytes, quota.backlog_bytes))
         return limits
 
 
@@ -126,7 +119,6 @@ def _to_usage(
     cursors: Iterable[CursorBacklog],
 ) -> TopicUsage:
     sizes: dict[str, dict[int, int]] = {name: {} for name in holders}
-    positions: dict[str, dict[int, int]] = {name: {} for name in holders}
     ahead = {(row.segment_id, row.subscription, row.hashes): row for row in usages}
     for cursor in cursors:
         name, segment_id = cursor.subscription, cursor.segment_id
@@ -137,11 +129,7 @@ def _to_usage(
         messages = cursor.backlog + cursor.end_offset - cursor.stable_offset
         size_bytes = row.estimate_bytes(messages, end_offset=cursor.end_offset)
         sizes[name][segment_id] = max(size_bytes, sizes[name].get(segment_id, 0))
-        positions[name][segment_id] = min(cursor.position, positions[name].get(segment_id, cursor.position))
-    return TopicUsage(
-        storage_bytes,
-        {name: ByteBacklog(sum(sizes[name].values()), positions[name]) for name in holders},
-    )
+    return TopicUsage(storage_bytes, {name: sum(sizes[name].values()) for name in holders})
 
 
 def measure_namespace(namespace_id: int) -> Mapping[int, int]:
@@ -466,11 +454,14 @@ def _topic_space(topic: QuotaRecord, *, local_only: bool) -> int:
 
 
 def _tightest_limit(topic: QuotaRecord, *, local_only: bool) -> QuotaUsage:
-    if topic.quota.backlog_bytes is None:  # Backlogs cost much more to measure than sizes.
-        usage = TopicUsage(sum(get_storage().sizes(incarnation=topic.incarnation).values()), {})
-    else:
-        usage = measure_topic(topic.incarnation, local_only=local_only)
+    usage = _measure_for_quota(topic, local_only=local_only)
     return min(usage.compare(topic.quota), key=lambda limit: limit.remaining_bytes)
+
+
+def _measure_for_quota(topic: QuotaRecord, *, local_only: bool = False) -> TopicUsage:
+    if topic.quota.backlog_bytes is None:  # Backlogs cost much more to measure than sizes.
+        return TopicUsage(_measure_size(topic.incarnation, on_disk=False), {})
+    return measure_topic(topic.incarnation, local_only=local_only)
 
 
 def _namespace_space(topic: QuotaRecord, limit_bytes: int) -> int:
@@ -529,11 +520,12 @@ def _require_disk_share(tenant: str, batches: Sequence[bytes]) -> None:
 
 # Eviction ahead of retention
 #
-# Each function plans without a lock, which usually finds no work. It plans again under the topic lock, so
-# that it cannot race with a seek, a new subscription, a quota change or another eviction. All of them raise
-# TopicNotFound. The second plan selects only `among` the segments of the first, which keeps the lock short.
+# Each function measures the topic and selects batches without a lock, which usually finds no work. Under the
+# topic lock, it selects again `among` the segments that it has found, so that it cannot race with a seek, a
+# new subscription, a quota change or another eviction. All of them raise TopicNotFound.
 
 Among = Collection[int] | None
+Plan = Callable[[QuotaRecord, Among], Batches]
 
 MAX_EVICTION_ROUNDS = 50
 BATCHES_PER_ROUND = 1_000
@@ -541,12 +533,16 @@ BATCHES_PER_ROUND = 1_000
 
 def expire_messages(incarnation: int) -> None:
     """Delete the messages that have been deliverable for longer than the topic's TTL."""
-    _evict(incarnation, _plan_expiry, counter="expired_messages")
+    _evict(incarnation, lambda _: _plan_expiry, counter="expired_messages")
 
 
 def enforce_size(incarnation: int, *, max_rounds: int = MAX_EVICTION_ROUNDS) -> None:
     """Delete a topic's oldest messages to meet its storage and backlog quotas, if its settings allow that."""
-    _evict(incarnation, _plan_size, counter="dropped_messages", max_rounds=max_rounds)
+
+    def measure(topic: QuotaRecord) -> Plan:
+        return partial(_plan_size, usage=_measure_for_quota(topic))
+
+    _evict(incarnation, measure, counter="dropped_messages", max_rounds=max_rounds)
 
 
 def trim_acknowledged(incarnation: int, *, target_bytes: int, on_disk: bool = False) -> None:
@@ -554,8 +550,12 @@ def trim_acknowledged(incarnation: int, *, target_bytes: int, on_disk: bool = Fa
 
     With `on_disk`, the size is that on PostgreSQL's disk, and the history that is in Pulsar stays.
     """
-    plan = partial(_plan_shrink, target_bytes=target_bytes, on_disk=on_disk)
-    _evict(incarnation, plan, counter="dropped_messages")
+
+    def measure(_: QuotaRecord) -> Plan:
+        excess_bytes = _measure_size(incarnation, on_disk=on_disk) - target_bytes
+        return partial(_oldest_acknowledged, size_bytes=excess_bytes, on_disk=on_disk)
+
+    _evict(incarnation, measure, counter="dropped_messages")
 
 
 def _plan_expiry(topic: QuotaRecord, among: Among) -> Batches:
@@ -569,8 +569,8 @@ def _plan_expiry(topic: QuotaRecord, among: Among) -> Batches:
     return _oldest(topic, _below(ends), spare=Spare(queues=queues, due_after_ms=cutoff_ms))
 
 
-def _plan_size(topic: QuotaRecord, among: Among) -> Batches:
-    usage, may_drop = measure_topic(topic.incarnation), topic.quota.action == "drop_oldest"
+def _plan_size(topic: QuotaRecord, among: Among, *, usage: TopicUsage) -> Batches:
+    may_drop = topic.quota.action == "drop_oldest"
     for limit in usage.compare(topic.quota):
         if limit.is_reached and limit.quota == "storage":
             if acknowledged := _oldest_acknowledged(
@@ -581,15 +581,9 @@ def _plan_size(topic: QuotaRecord, among: Among) -> Batches:
                 ends = dict.fromkeys(subscriptions.read_layout(topic.incarnation, among).segments, maxsize)
                 return _oldest(topic, _below(ends), limit.reclaim_bytes)
         elif limit.is_reached and may_drop:
-            starts = usage.largest_backlog.positions
-            positions = {key: start for key, start in starts.items() if among is None or key in among}
-            return _oldest_in_backlog(topic, positions, limit.reclaim_bytes)
+            slowest = max(usage.backlogs, key=lambda name: usage.backlogs[name])
+            return _oldest_in_backlog(topic, among, slowest, limit.reclaim_bytes)
     return {}
-
-
-def _plan_shrink(topic: QuotaRecord, among: Among, *, target_bytes: int, on_disk: bool) -> Batches:
-    size_bytes = _measure_size(topic.incarnation, on_disk=on_disk)
-    return _oldest_acknowledged(topic, among, size_bytes - target_bytes, on_disk=on_disk)
 
 
 def _measure_size(incarnation: int, *, on_disk: bool) -> int:
@@ -597,8 +591,13 @@ def _measure_size(incarnation: int, *, on_disk: bool) -> int:
     return size_bytes - catalog.stored_bytes([incarnation]) if on_disk else size_bytes
 
 
-def _oldest_in_backlog(topic: QuotaRecord, positions: Mapping[int, int], size_bytes: int) -> Batches:
+def _oldest_in_backlog(topic: QuotaRecord, among: Among, subscription: str, size_bytes: int) -> Batches:
     """Select the start of a backlog, or first the messages before it that no other queue needs."""
+    positions: dict[int, int] = {}
+    for cursor in get_storage().backlogs(
+        incarnation=topic.incarnation, subscription=subscription, segment_ids=among
+    ):
+        positions[cursor.segment_id] = min(cursor.position, positions.get(cursor.segment_id, maxsize))
     batches = _oldest(topic, {key: (start, maxsize) for key, start in positions.items()}, size_bytes)
     earlier = _below({key: positions[key] for key in batches})
     return _oldest(topic, earlier, spare=read_constraints(topic.incarnation, batches).spare) or batches
@@ -651,22 +650,31 @@ def _oldest(
 
 def _evict(
     incarnation: int,
-    plan: Callable[[QuotaRecord, Among], Batches],
+    measure: Callable[[QuotaRecord], Plan],
     *,
     counter: str,
     max_rounds: int = MAX_EVICTION_ROUNDS,
 ) -> None:
     has_dropped = False
     for _ in range(max_rounds):
-        if not (expected := plan(quota_metadata.read(incarnation), None)):
+        topic = quota_metadata.read(incarnation)
+        if not (expected := measure(topic)(topic, None)):
             break
         with payloads.retain():
             if is_configured():  # Counting reads messages. The transaction cannot wait for Pulsar.
                 count_divided_losses(incarnation, expected)
+            # Another deletion may have made space before the selection, so measure again. One that comes
+            # later takes the same oldest batches, so never go beyond those.
+            plan = measure(topic)
             with transaction.atomic():
                 topics.lock_row(incarnation)
                 topic = quota_metadata.read(incarnation)
-                deleted, unacknowledged = delete_batches(incarnation, plan(topic, expected))
+                batches = {
+                    key: clipped
+                    for key, ranges in plan(topic, expected).items()
+                    if (clipped := clip_ranges(ranges, 0, expected[key][-1][1]))
+                }
+                deleted, unacknowledged = delete_batches(incarnation, batches)
                 quota_metadata.increment(
                     incarnation, {counter: unacknowledged, "trimmed_messages": deleted - unacknowledged}
                 )

@@ -170,7 +170,7 @@ def get_quota(topic: TopicName) -> rest.QuotaStatus:
 
 
 def serialize_topic_quota(report: TopicReport) -> rest.QuotaStatus:
-    backlogs = {name: backlog.size_bytes for name, backlog in report.usage.backlogs.items()}
+    backlogs = dict(report.usage.backlogs)
     quota, counters = report.topic.quota, report.topic.counters
     return {
         "quota": cast("rest.Quota", quota_service.to_json(report.topic.override)),
@@ -184,7 +184,7 @@ def serialize_topic_quota(report: TopicReport) -> rest.QuotaStatus:
         },
         "usage": {
             "storageBytes": report.usage.storage_bytes,
-            "backlogBytes": report.usage.largest_backlog.size_bytes,
+            "backlogBytes": report.usage.largest_backlog_bytes,
             "droppedMessages": counters["dropped_messages"],
             "expiredMessages": counters["expired_messages"],
             "trimmedMessages": counters["trimmed_messages"],

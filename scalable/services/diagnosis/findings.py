@@ -228,9 +228,7 @@ def _find_full_topics() -> Iterator[Finding]:
     for key, usage in quotas.measure_topics(list(candidates)).items():
         (resource, thresholds), quota, has_dropped = candidates[key]
         fullest = max(usage.compare(quota), key=lambda limit: limit.used_bytes / limit.limit_bytes)
-        if thresholds.quota_percent != OFF and _is_dropping(
-            quota, has_dropped, usage.largest_backlog.size_bytes
-        ):
+        if thresholds.quota_percent != OFF and _is_dropping(quota, has_dropped, usage.largest_backlog_bytes):
             yield diagnosis.describe_dropping(resource)
         elif thresholds.is_full(fullest.used_bytes, fullest.limit_bytes):
             yield diagnosis.describe_quota(resource, fullest, quota.action)

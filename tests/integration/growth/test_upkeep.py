@@ -5,6 +5,7 @@ from collections.abc import Callable
 from functools import partial
 
 import pytest
+from django.db import connection
 
 from scalable.domain.autoscale.evaluate import Snapshot, decide
 from scalable.domain.autoscale.policy import resolve
@@ -14,12 +15,14 @@ from scalable.domain.topics import Layout
 from scalable.metadata import topics
 from scalable.models import Topic
 from scalable.services import quotas, retention
+from scalable.services.messages.publish import NewMessage, publish
 from scalable.services.stats import metrics
 from scalable.services.stats.subscriptions import read_progress, subscription_stats
 from scalable.services.subscriptions.lifecycle import create_subscription
 from scalable.services.topics.lifecycle import delete_topic
 from scalable.storage.postgres import disk
 from scalable.storage.registry import get_storage
+from scalable.wire.records.batch import Record
 from tests.support.growth import ACTIVE_SEGMENTS, assert_flat, count_work, make_old_topic
 from tests.support.rest.client import Rest
 from tests.support.services.aged_topics import set_retention
@@ -119,6 +122,49 @@ def test_eviction_and_deletion_take_no_statement_per_segment(
         delete_topic(name=old.name, actor="test")
 
     assert_flat(pair, evict_and_delete, counts=["statements"], rounds=1)
+
+
+def exceed_quota(rest: Rest, old: OldTopic, quota: str) -> int:
+    size_bytes = quotas.measure_topic(old.topic.incarnation).storage_bytes // 2
+    rest.call("POST", f"{to_path(old)}/quota", {quota: size_bytes, "action": "drop_oldest"})
+    return size_bytes
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize("quota", ["storageBytes", "backlogBytes"])
+def test_eviction_measures_the_topic_without_a_lock(
+    rest: Rest, monkeypatch: pytest.MonkeyPatch, quota: str
+) -> None:
+    def sizes(*, incarnation: int) -> object:
+        assert not connection.in_atomic_block
+        return measure(incarnation=incarnation)
+
+    old, measure = make_behind("old", 30), get_storage().sizes
+    limit_bytes = exceed_quota(rest, old, quota)
+    monkeypatch.setattr(type(get_storage()), "sizes", staticmethod(sizes))
+    quotas.enforce_size(old.topic.incarnation)
+    assert quotas.measure_topic(old.topic.incarnation).storage_bytes < limit_bytes
+
+
+@pytest.mark.parametrize("quota", ["storageBytes", "backlogBytes"])
+@pytest.mark.parametrize("step", ["selection", "lock"])
+def test_concurrent_evictions_make_space_once(
+    rest: Rest, monkeypatch: pytest.MonkeyPatch, quota: str, step: str
+) -> None:
+    def evict_first(*args: object, **options: object) -> object:
+        monkeypatch.setattr(owner, name, original)
+        quotas.enforce_size(old.topic.incarnation)
+        return original(*args, **options)
+
+    old = make_behind("old", 3)
+    for _ in range(30):
+        publish(name=old.name, messages=[NewMessage(Record("key", b"value"))])
+    limit_bytes = exceed_quota(rest, old, quota)
+    owner, name = (topics, "lock_row") if step == "lock" else (type(get_storage()), "find_deletable")
+    original = getattr(owner, name)
+    monkeypatch.setattr(owner, name, evict_first)
+    quotas.enforce_size(old.topic.incarnation)
+    assert limit_bytes / 2 < quotas.measure_topic(old.topic.incarnation).storage_bytes < limit_bytes
 
 
 def test_history_does_not_stop_merging_under_the_recommended_profile() -> None:

@@ -8,7 +8,8 @@ CREATE FUNCTION segment_deletable(
     log segment_log, low bigint, high bigint, holders text[], queues text[], due_after_ms bigint, max_batches integer
 ) RETURNS TABLE (offsets int8range, appended_at timestamptz, size_bytes integer, inline_bytes integer)
 LANGUAGE plpgsql STABLE
-SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET jit = off AS $$
+SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET jit = off
+SET plan_cache_mode = force_generic_plan AS $$
 DECLARE
     holder_ids      bigint[];
     holder_frontier bigint;
