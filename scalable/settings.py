@@ -310,7 +310,7 @@ SCALABLE_REQUEST_BODY_SECONDS = env.float("SCALABLE_REQUEST_BODY_SECONDS", 30, v
 SCALABLE_RESPONSE_TIMEOUT_SECONDS = env.float("SCALABLE_RESPONSE_TIMEOUT_SECONDS", 30, validate=_POSITIVE)
 """Disconnect a client that reads nothing for this long while more than 64 KiB is pending."""
 SCALABLE_TAIL_CACHE_BYTES = env.int("SCALABLE_TAIL_CACHE_BYTES", 32 * 1024 * 1024, validate=_POSITIVE_INT)
-"""Memory per node for new batches, which stream consumers then read without a query."""
+"""Memory per node for batches that were just stored or read, which stream consumers get without a query."""
 SCALABLE_SOCKET_SEND_SECONDS = env.float("SCALABLE_SOCKET_SEND_SECONDS", 10, validate=_POSITIVE)
 """The timeout of a WebSocket send that makes no progress."""
 SCALABLE_EXECUTOR_THREADS = env.int("SCALABLE_EXECUTOR_THREADS", 8, validate=_POSITIVE_INT)

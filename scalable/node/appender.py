@@ -301,12 +301,14 @@ def _notify_readers(group: Sequence[PendingAppend], outcomes: Sequence[Outcome])
         for batch, result in zip(pending.request.batches, outcome, strict=True)
         if not result.duplicate
     ]
+    appended: dict[tuple[int, int], list[StoredBatch]] = {}
     for incarnation, batch, result in stored:
         payload = with_schema_version(batch.payload, result.schema_version)
         cached = StoredBatch(
             result.base_offset, batch.header.count, payload, timestamp_us=result.timestamp_us
         )
-        tail_cache.add(incarnation, batch.segment_id, cached)
-    if keys := {segment_key(incarnation, batch.segment_id) for incarnation, batch, _ in stored}:
+        appended.setdefault((incarnation, batch.segment_id), []).append(cached)
+    tail_cache.add(appended)
+    if keys := {segment_key(*segment) for segment in appended}:
         notifier.fire(*keys, skip=tail_cache)
         pubsub.notify_other_nodes(keys)

@@ -17,7 +17,6 @@ from scalable.node.fairness import Reservation
 from scalable.node.limits import Throttle
 from scalable.node.runtime import node
 from scalable.node.sampling import sampler
-from scalable.node.tail_cache import tail_cache
 from scalable.services.messages import streams
 from scalable.services.replication.progress import DeliveryFilter, cut_batch
 from scalable.storage.pulsar import payloads
@@ -66,6 +65,8 @@ class DeliveryStages:
     def __init__(self, topic: TopicName, incarnation: int, subscription: SubscriptionRecord | None) -> None:
         self._topic, self._incarnation = topic, incarnation
         self._replicated = subscription if subscription and subscription.replicated else None
+        self.is_filtered = self._replicated is not None
+        """Whether every batch must pass `read`, which may cut it. Other readers can then use none of them."""
         self._throttle = Throttle.for_delivery(topic)
 
     async def wait_for_room(self) -> None:
@@ -76,15 +77,6 @@ class DeliveryStages:
     def measure_room(self) -> tuple[int, int]:
         """Return the messages and bytes after which a delivery should end. Both are at least 1."""
         return self._throttle.measure_room()
-
-    def get_cached(self, segment_id: int, offset: int) -> StoredBatch | None:
-        """Return the batch at an offset from the tail cache, unless it would have to pass the filter."""
-        return None if self._replicated else tail_cache.get(self._incarnation, segment_id, offset)
-
-    def share(self, segment_id: int, batch: StoredBatch) -> None:
-        """Cache a valid batch for the segment's other readers, unless the filter may have cut it."""
-        if not self._replicated:
-            tail_cache.keep(self._incarnation, segment_id, batch)
 
     async def read(
         self,

@@ -2,11 +2,13 @@
 
 import threading
 from collections import OrderedDict
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from scalable.domain.errors import BatchInvalid
 from scalable.domain.ranges import Ranges, clip_ranges
 from scalable.domain.subscriptions.key_ranges import ALL_HASHES, Hashes
+from scalable.node.decoding import LOOP_BYTES
 from scalable.services.decoding import is_encrypted_batch
 from scalable.storage.types import StoredBatch
 from scalable.wire.records import reserved
@@ -33,6 +35,17 @@ class Selection(NamedTuple):
 
 def estimate_decoded_bytes(batch: StoredBatch) -> int:
     return peek_uncompressed_bytes(batch.payload) + batch.count * RECORD_OVERHEAD_BYTES
+
+
+def is_oversized(batch: StoredBatch) -> bool:
+    """Whether a batch is too large to decode on the event loop."""
+    return estimate_decoded_bytes(batch) > LOOP_BYTES
+
+
+def hash_records(batch: StoredBatch) -> Sequence[int] | None:
+    """Return a batch's bucket hashes, or None if it hides some. Raises BatchInvalid."""
+    index = _indexes.get(batch)
+    return None if index.hidden else index.hashes
 
 
 def select(batch: StoredBatch, hashes: Hashes, *, first_offset: int, acknowledged: Ranges) -> Selection:

@@ -76,7 +76,7 @@ class HashIndex:
         else:
             hashes = [message_hash(None, base_offset + position) for position in range(header.count)]
         self._positions = sorted(range(header.count), key=hashes.__getitem__)
-        self._hashes = sorted(hashes)
+        self.hashes = sorted(hashes)
 
     def may_have_property(self, name: str) -> bool:
         return name.encode() in b"".join([row[5] for row in self._rows])
@@ -84,7 +84,7 @@ class HashIndex:
     def find(self, hashes: Hashes) -> list[int]:
         """Return the ascending positions of a key range's records."""
         return sorted(
-            self._positions[bisect_left(self._hashes, hashes[0]) : bisect_right(self._hashes, hashes[1])]
+            self._positions[bisect_left(self.hashes, hashes[0]) : bisect_right(self.hashes, hashes[1])]
         )
 
     def select(self, positions: Sequence[int]) -> bytes:

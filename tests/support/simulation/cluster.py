@@ -31,6 +31,7 @@ from scalable.node.delivery import PageRead
 from scalable.node.leader import SessionTracker
 from scalable.node.notifier import Watch, notifier, subscription_key
 from scalable.node.runtime import SESSIONS_SECONDS, node
+from scalable.node.tail_cache import TailCache
 from scalable.services.controller import balancer, sessions
 from scalable.services.subscriptions.reconcile import reconcile_subscription
 from scalable.storage.registry import get_storage
@@ -239,24 +240,13 @@ class Socket:
         pass
 
 
-class _Readers:
-    """Replaces the tail cache, and keeps no batches."""
-
-    hits = misses = 0
-
-    def __init__(self) -> None:
-        self._segment_ids: dict[dispatcher.SegmentReader, int] = {}
-
-    def follow(self, _: int, segment_id: int, reader: dispatcher.SegmentReader) -> None:
-        self._segment_ids[reader] = segment_id
-
-    def unfollow(self, _: int, __: int, reader: dispatcher.SegmentReader) -> None:
-        del self._segment_ids[reader]
+class _Readers(TailCache):
+    """The tail cache of a node that learns of all appends from notifications."""
 
     def wake(self, segment_id: int) -> None:
-        for reader, followed in self._segment_ids.items():
-            if followed == segment_id:
-                reader.on_changed()
+        for key in self._tails:
+            if key.endswith(f":{segment_id}"):
+                self.notify(key)
 
 
 def _ignore(*_: object) -> None:
@@ -270,7 +260,8 @@ async def _skip(*_: object, **__: object) -> None:
 class _Stages:
     """Replaces `DeliveryStages`, without rate limits and statistics."""
 
-    __init__ = get_cached = share = record = _ignore
+    is_filtered = False
+    __init__ = record = _ignore
     wait_for_room = _skip
 
     def measure_room(self) -> tuple[int, int]:

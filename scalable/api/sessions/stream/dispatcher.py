@@ -1,12 +1,13 @@
 """Deliver the key ranges of one stream session, subject to flow control.
 
 One task serves all readers in rounds. A round visits only the readers that are ready. It needs at most one
-database statement, for the batches that the tail cache lacks, and sends one delivery frame.
+database statement, for the batches that the tail cache lacks, and sends one delivery frame. The readers of a
+divided segment share their queries and hashes across sessions. See docs/design/stream-reads.md.
 """
 
 import asyncio
 import logging
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
@@ -21,11 +22,12 @@ from scalable.domain.keyspace import KEYSPACE_SIZE
 from scalable.domain.names import TopicName
 from scalable.domain.ranges import Ranges, clip_ranges
 from scalable.domain.subscriptions.key_ranges import KeyRange
-from scalable.node import decoding, memory
+from scalable.node import decoding, memory, shared_reads
 from scalable.node.delivery import DeliveryStages, PageRead, Sent
 from scalable.node.runtime import node
-from scalable.node.selection import KeysHidden, Selection, estimate_decoded_bytes, select
-from scalable.node.tail_cache import tail_cache
+from scalable.node.selection import KeysHidden, Selection, estimate_decoded_bytes, is_oversized, select
+from scalable.node.shared_reads import Place, SharedRead
+from scalable.node.tail_cache import STRETCH_RECORDS, tail_cache
 from scalable.services.subscriptions.key_ranges import write_exclusive
 from scalable.services.subscriptions.lifecycle import OwnershipClaim, ReadPosition
 from scalable.storage.types import LogBounds, ReadRequest, ReadResult, StoredBatch
@@ -43,17 +45,24 @@ logger = logging.getLogger(__name__)
 # A consumer's read position and permits in one key range. Performs no I/O.
 
 MAX_READ_FACTOR = 16
-"""A narrow key range reads up to this many messages for each that it may deliver."""
+"""Beyond one stretch, a narrow key range reads up to this many messages for each that it may deliver."""
 
 
 class SegmentReader:
     """Tracks one attachment, and calls `on_ready` whenever it may have something to deliver.
 
+    It calls `on_passed` when it has moved past appended messages of other key ranges, without a round.
+
     Each record costs one permit. Batches are delivered whole, so permits can go negative by less than a
     batch.
     """
 
-    def __init__(self, attach: Attach, on_ready: Callable[["SegmentReader"], None]) -> None:
+    def __init__(
+        self,
+        attach: Attach,
+        on_ready: Callable[["SegmentReader"], None],
+        on_passed: Callable[["SegmentReader"], None],
+    ) -> None:
         self.key = KeyRange(attach.segment_id, attach.hashes)
         self.generation = attach.generation
         self.requested_offset = attach.position
@@ -63,7 +72,7 @@ class SegmentReader:
         self.skipped_end = 0
         """An operator has acknowledged all messages below this offset."""
         self._acknowledged: Ranges = ()
-        self._is_whole = self.key.is_whole
+        self.is_whole = self.key.is_whole
         self.offset = self.end_offset = 0
         self.reported_offset = 0
         """The offset that the consumer knows this reader has reached."""
@@ -73,9 +82,17 @@ class SegmentReader:
         """True from the ownership check until the reader is detached or has reached the end."""
         self.stale = True
         """Whether the log may have changed in a way that only the database knows."""
+        self.informed_at = next(shared_reads.ticks)
+        """When the reader last learned the bounds of the log, or that they have changed."""
+        self.is_idle = True
+        """False from `on_ready` until the end of the reader's round. Only the dispatcher then moves it."""
         self._pinned_at: int | None = None
         self._terminated = False
-        self._on_ready = on_ready
+        self._on_ready, self._on_passed = on_ready, on_passed
+
+    @property
+    def place(self) -> Place:
+        return self.key.segment_id, self.offset
 
     @property
     def at_end(self) -> bool:
@@ -93,7 +110,8 @@ class SegmentReader:
     @property
     def wanted_offsets(self) -> int:
         """How many offsets to read for the permits."""
-        return self.permits * min(MAX_READ_FACTOR, KEYSPACE_SIZE // self.key.size)
+        expected = self.permits * (KEYSPACE_SIZE // self.key.size)
+        return min(expected, max(self.permits * MAX_READ_FACTOR, STRETCH_RECORDS))
 
     def start(self, start: ReadPosition) -> None:
         self.active, self._acknowledged, self.known_until = True, start.acknowledged, start.known_until
@@ -104,13 +122,22 @@ class SegmentReader:
         self.permits += permits
         self.check_ready()
 
-    def on_appended(self, end_offset: int) -> None:
+    def on_appended(self, first_offset: int, end_offset: int, hashes: Sequence[int] | None) -> None:
         self.end_offset = max(self.end_offset, end_offset)
+        if hashes and self.is_idle and self.active and self.offset == first_offset and not self._terminated:
+            first, last = self.key.hashes
+            if hashes[-1] < first or hashes[bisect_left(hashes, first)] > last:
+                self.offset = end_offset
+                self._on_passed(self)
+                return
         self.check_ready()
 
     def on_changed(self) -> None:
-        self.stale = True
+        self.mark_stale()
         self.check_ready()
+
+    def mark_stale(self) -> None:
+        self.stale, self.informed_at = True, next(shared_reads.ticks)
 
     def on_polled(self, bounds: LogBounds) -> None:
         if (
@@ -122,15 +149,31 @@ class SegmentReader:
 
     def on_page(self, page: ReadResult) -> None:
         """Record the bounds of the log, and move past any trimmed or aborted messages."""
-        if self.offset < page.start_offset:
-            self.offset, self.aborted = page.start_offset, 0
-        visible = max(self.offset, page.batches[0].base_offset if page.batches else page.next_offset)
-        self.offset, self.aborted = visible, self.aborted + visible - self.offset
+        self._pass_invisible(page)
+        self.informed_at = next(shared_reads.ticks)
         self._pinned_at = page.stable_offset if page.stable_offset < page.end_offset else None
         self.end_offset, self._terminated = max(self.end_offset, page.end_offset), page.terminated
 
+    def on_shared_page(self, page: ReadResult, started_at: int) -> None:
+        """Like `on_page`, for another session's read. Its bounds may be older than what this reader knows."""
+        if self.informed_at < started_at:
+            self.stale = False
+            self.on_page(page)
+        else:
+            self._pass_invisible(page)
+
+    def _pass_invisible(self, page: ReadResult) -> None:
+        if self.offset < page.start_offset:
+            self.move_to(page.start_offset)
+        visible = max(self.offset, page.batches[0].base_offset if page.batches else page.next_offset)
+        self.offset, self.aborted = visible, self.aborted + visible - self.offset
+
+    def move_to(self, offset: int) -> None:
+        self.offset, self.aborted = offset, 0
+
     def check_ready(self) -> None:
         if self.active and self.permits > 0 and (self.stale or not self.is_caught_up):
+            self.is_idle = False
             self._on_ready(self)
 
     def pass_acknowledged(self) -> None:
@@ -141,7 +184,7 @@ class SegmentReader:
 
     def must_select(self, batch: StoredBatch) -> bool:
         end = batch.base_offset + batch.count
-        return not self._is_whole or bool(
+        return not self.is_whole or bool(
             self._acknowledged and clip_ranges(self._acknowledged, self.offset, end)
         )
 
@@ -173,7 +216,7 @@ class SegmentReader:
             positions,
             scanned,
             batch.timestamp_us,
-            batch.payload if positions and self._is_whole else b"",
+            batch.payload if positions and self.is_whole else b"",
             batch.is_cut,
         ), count
 
@@ -185,6 +228,8 @@ ROUND_BATCHES = 1_024
 ROUND_READERS = 256
 ROUND_CPU_SECONDS = 0.02
 """For selecting the records of key ranges."""
+SHARE_PAUSES = 4
+"""How often hashing a round's pages may use up that time and continue."""
 SKIPPED_SECONDS = 1.0
 """How often readers report the offsets that they have skipped."""
 
@@ -242,6 +287,8 @@ class Dispatcher:
         self._starting: OrderedDict[SegmentReader, None] = OrderedDict()
         self._ready: OrderedDict[SegmentReader, None] = OrderedDict()
         self._skipping: set[SegmentReader] = set()
+        self._waiting: set[SegmentReader] = set()
+        """The readers that wait for the read of another session."""
         self._held: set[SegmentReader] = set()
         """The readers that wait for the transaction of an earlier owner, or for a whole segment."""
         self._needs_whole_segments = False
@@ -253,7 +300,7 @@ class Dispatcher:
 
     def attach(self, frame: Attach) -> SegmentReader:
         """Create a reader without permits. It replaces any reader of the same key range."""
-        reader = SegmentReader(frame, self._on_ready)
+        reader = SegmentReader(frame, self._on_ready, self._on_passed)
         self.detach(reader.key)
         self.readers[reader.key] = reader
         tail_cache.follow(self._incarnation, frame.segment_id, reader)
@@ -312,8 +359,9 @@ class Dispatcher:
         """As variables of `deliver`, the batches would stay in memory while it waits."""
         with self._round_memory:  # The sink counts the deliveries afterwards.
             await self._round_memory.acquire(ROUND_BYTES)
-            readers = list(islice(self._ready, ROUND_READERS))
-            misses = [reader for reader in readers if reader.stale or not self._get_cached(reader)]
+            readers, misses = self._choose_readers()
+            if not readers:
+                return
             current = self._deliver_round(readers, await self._read(misses) if misses else {})
             if current.oversized:
                 await self._deliver_oversized(*current.oversized)
@@ -331,8 +379,14 @@ class Dispatcher:
             await asyncio.sleep(SKIPPED_SECONDS)
 
     def _on_ready(self, reader: SegmentReader) -> None:
-        self._ready[reader] = None
-        self._has_ready.set()
+        if reader not in self._waiting:
+            self._ready[reader] = None
+            self._has_ready.set()
+
+    def _on_passed(self, reader: SegmentReader) -> None:
+        if reader not in self._skipping:
+            self._skipping.add(reader)
+            self._has_skipping.set()
 
     async def _start(self, readers: Sequence[SegmentReader]) -> None:
         claims = [OwnershipClaim(each.key, each.generation, each.requested_offset) for each in readers]
@@ -351,30 +405,86 @@ class Dispatcher:
             self.retry_held()
 
     def _get_cached(self, reader: SegmentReader) -> StoredBatch | None:
-        return self.stages.get_cached(reader.key.segment_id, reader.offset)
+        if self.stages.is_filtered:
+            return None
+        return tail_cache.get(self._incarnation, reader.key.segment_id, reader.offset)
+
+    def _shares_reads(self, reader: SegmentReader) -> bool:
+        return not reader.is_whole and not self.stages.is_filtered
+
+    def _choose_readers(self) -> tuple[list[SegmentReader], list[SegmentReader]]:
+        """Return the readers of the next round, and those of them that need the database."""
+        readers, misses = [], []
+        for reader in list(islice(self._ready, ROUND_READERS)):
+            if reader.stale or not self._get_cached(reader):
+                if self._shares_reads(reader) and (
+                    read := shared_reads.find(self._incarnation, reader.place)
+                ):
+                    del self._ready[reader]
+                    self._waiting.add(reader)
+                    read.waiters.append(partial(self._resume, reader))
+                    continue
+                misses.append(reader)
+            readers.append(reader)
+        return readers, misses
+
+    def _resume(self, reader: SegmentReader, read: SharedRead) -> None:
+        """Move to the reader's first batch. If the page has none, the reader needs no round for it."""
+        self._waiting.discard(reader)
+        if reader.active and read.page is not None:
+            reader.on_shared_page(read.page, read.started_at)
+            next(self._cached_batches(reader), None)
+        self._finish_round(reader)
 
     async def _read(self, readers: Sequence[SegmentReader]) -> dict[SegmentReader, ReadResult]:
         """Read pages for as many readers as fit in a round. Readers at the same offset share a page."""
-        groups: dict[tuple[int, int], list[SegmentReader]] = {}
+        groups: dict[Place, list[SegmentReader]] = {}
         for reader in readers:
             reader.stale = False  # Reset it first, so that a change during the read is not lost.
-            groups.setdefault((reader.key.segment_id, reader.offset), []).append(reader)
-        requests = [
-            ReadRequest(*at, max(each.wanted_offsets for each in group)) for at, group in groups.items()
-        ]
-        outcomes = iter(await self._read_pages(requests, [reader.key for reader in readers]))
+            groups.setdefault(reader.place, []).append(reader)
+        requests = [ReadRequest(*at, max(map(self._count_wanted, group))) for at, group in groups.items()]
+        shared = [reader.place for reader in readers if self._shares_reads(reader)]
+        with shared_reads.announce(self._incarnation, shared) as reads:
+            results = await self._read_pages(requests, [reader.key for reader in readers])
+            outcomes = dict(zip(groups, results, strict=False))
+            for place, read in reads.items():
+                if isinstance(page := outcomes.get(place), ReadResult):
+                    read.page = page
+            await self._share_pages(reads)
         pages = {}
-        for group in groups.values():
-            outcome = next(outcomes, None)
+        for place, group in groups.items():
+            outcome = outcomes.get(place)
             for reader in group:
                 if outcome is None:
-                    reader.stale = True
+                    reader.mark_stale()
                 elif isinstance(outcome, ReadResult):
                     reader.on_page(outcome)
                     pages[reader] = outcome
                 elif reader.active:
                     self._on_error(reader, outcome)
         return pages
+
+    def _count_wanted(self, reader: SegmentReader) -> int:
+        """A stale reader that can continue in the cache needs only the bounds of the log."""
+        return 1 if self._shares_reads(reader) and self._get_cached(reader) else reader.wanted_offsets
+
+    async def _share_pages(self, reads: Mapping[Place, SharedRead]) -> None:
+        """Hash a stretch of each page for all readers, however little of it this consumer will take."""
+        budget, pauses = None, 0
+        for (segment_id, offset), read in reads.items():
+            after = offset
+            for batch in read.page.batches if read.page else ():
+                if after >= offset + STRETCH_RECORDS or is_oversized(batch):
+                    break
+                budget = budget or Budget(cpu_seconds=ROUND_CPU_SECONDS)
+                budget.charge(batch.payload)
+                tail_cache.share(self._incarnation, segment_id, batch, after=after)
+                after = batch.base_offset + batch.count
+                if budget.is_spent:
+                    if pauses == SHARE_PAUSES:
+                        return
+                    budget, pauses = None, pauses + 1
+                    await asyncio.sleep(0)
 
     async def _read_pages(
         self, requests: Sequence[ReadRequest], keys: Sequence[KeyRange]
@@ -402,7 +512,7 @@ class Dispatcher:
             if page is None:
                 tail_cache.hits += self._take(reader, self._cached_batches(reader), current)
             else:
-                tail_cache.misses += self._take(reader, page.batches, current)
+                tail_cache.misses += self._take(reader, self._page_batches(reader, page), current)
             served.append(reader)
         self._send_round(current, served)
         return current
@@ -430,13 +540,32 @@ class Dispatcher:
             self._finish_round(reader)
 
     def _cached_batches(self, reader: SegmentReader) -> Iterator[StoredBatch]:
+        """Yield the next batches, each of which the caller must take. Move past those of other key ranges."""
+        shares_reads = self._shares_reads(reader)
         while batch := self._get_cached(reader):
-            yield batch
+            if not shares_reads or not (stretch := tail_cache.get_stretch(self._incarnation, *reader.place)):
+                yield batch
+                continue
+            end_offset = stretch.end_offset
+            for offset in stretch.find(reader.key.hashes, reader.offset):
+                reader.move_to(offset)
+                if not (batch := self._get_cached(reader)):
+                    return
+                yield batch
+            reader.move_to(end_offset)
+
+    def _page_batches(self, reader: SegmentReader, page: ReadResult) -> Iterator[StoredBatch]:
+        if self._shares_reads(reader):
+            yield from self._cached_batches(reader)
+        for batch in page.batches:
+            if batch.base_offset + batch.count > reader.offset:
+                yield batch
 
     def _take(self, reader: SegmentReader, batches: Iterable[StoredBatch], current: _Round) -> int:
         """Add batches to the round while it has room and the reader has permits. Return their number."""
         if reader.offset < reader.skipped_end:
-            reader.offset, reader.aborted, reader.stale = reader.skipped_end, 0, True
+            reader.move_to(reader.skipped_end)
+            reader.mark_stale()
             return 0
         before = current.scanned_batches
         for batch in batches:
@@ -446,7 +575,7 @@ class Dispatcher:
                 break
             current.scanned_batches += 1
             if reader.must_select(batch):
-                if estimate_decoded_bytes(batch) > decoding.LOOP_BYTES:
+                if is_oversized(batch):
                     current.oversized = reader, batch
                     break
                 current.budget.charge(batch.payload)
@@ -463,8 +592,8 @@ class Dispatcher:
     def _add(
         self, reader: SegmentReader, batch: StoredBatch, selection: Selection | None, current: _Round
     ) -> None:
-        if selection is not None:
-            self.stages.share(reader.key.segment_id, batch)
+        if selection is not None and not self.stages.is_filtered:
+            tail_cache.share(self._incarnation, reader.key.segment_id, batch, after=batch.base_offset)
         if taken := reader.take(batch, selection):
             current.add(*taken)
 
@@ -495,6 +624,7 @@ class Dispatcher:
 
     def _finish_round(self, reader: SegmentReader) -> None:
         self._ready.pop(reader, None)
+        reader.is_idle = True
         if not reader.active:
             return
         if reader.aborted:
@@ -503,9 +633,8 @@ class Dispatcher:
         if reader.at_end:
             reader.active = False
             self._send(reader, EndOfSegment, end_offset=reader.end_offset)
-        elif reader.reported_offset < reader.offset and not reader.key.is_whole:
-            self._skipping.add(reader)
-            self._has_skipping.set()
+        elif reader.reported_offset < reader.offset and not reader.is_whole:
+            self._on_passed(reader)
         reader.check_ready()
 
     def _send_skipped(self, reader: SegmentReader) -> None:

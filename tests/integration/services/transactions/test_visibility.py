@@ -168,12 +168,12 @@ def test_reader_rests_at_a_pin_until_it_is_notified(topic: TopicRecord) -> None:
     send_open(topic, range(2))
     split(topic, 0)
     ready: list[SegmentReader] = []
-    reader = SegmentReader(Attach(segment_id=0, generation=1, permits=0), ready.append)
+    reader = SegmentReader(Attach(segment_id=0, generation=1, permits=0), ready.append, ready.append)
     reader.start(ReadPosition(0, 1, 0))
     reader.stale = False
     reader.on_page(get_storage().read(SegmentKey(topic.incarnation, 0), offset=0, max_bytes=1, max_batches=1))
     reader.grant(10)
-    reader.on_appended(2)
+    reader.on_appended(0, 2, None)
     assert (ready, reader.at_end) == ([], False)
     reader.on_changed()
     assert ready == [reader]

@@ -76,7 +76,7 @@ async def socket(transactional_db: None, monkeypatch: pytest.MonkeyPatch) -> Asy
 
 async def test_segments_share_one_frame_and_at_most_one_read(socket: Socket) -> None:
     for segment_id in SEGMENTS:
-        tail_cache.add(socket.incarnation, segment_id, StoredBatch(1, 1, BATCH))
+        tail_cache.add({(socket.incarnation, segment_id): [StoredBatch(1, 1, BATCH)]})
     assert await socket.next_frame() == [(segment_id, 1) for segment_id in SEGMENTS]
     assert socket.reads == 1
 
@@ -94,6 +94,6 @@ async def test_trimmed_batch_is_not_delivered_from_the_cache(socket: Socket) -> 
     for _ in range(2):
         await run_sync(socket.append)
     await run_sync(get_storage().trim, SegmentKey(socket.incarnation, 0), before_offset=2, max_batches=9)
-    tail_cache.add(socket.incarnation, 0, StoredBatch(1, 1, BATCH))
+    tail_cache.add({(socket.incarnation, 0): [StoredBatch(1, 1, BATCH)]})
     notifier.fire(segment_key(socket.incarnation, 0))
     assert await socket.next_frame() == [(0, 2)]
