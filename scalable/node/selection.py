@@ -14,7 +14,7 @@ from scalable.storage.types import StoredBatch
 from scalable.wire.records import reserved
 from scalable.wire.records.batch import decode_batch
 from scalable.wire.records.header import peek_uncompressed_bytes
-from scalable.wire.records.slices import HashIndex
+from scalable.wire.records.slices import HashIndex, hash_single_record
 
 CACHE_BYTES = 64 * 1024 * 1024
 RECORD_OVERHEAD_BYTES = 300
@@ -44,6 +44,10 @@ def is_oversized(batch: StoredBatch) -> bool:
 
 def hash_records(batch: StoredBatch) -> Sequence[int] | None:
     """Return a batch's bucket hashes, or None if it hides some. Raises BatchInvalid."""
+    if batch.count == 1:  # It is never cut, so it needs no index.
+        hash16, properties = hash_single_record(batch.payload, offset=batch.base_offset)
+        if reserved.ENCRYPTION.encode() not in properties:
+            return (hash16,)
     index = _indexes.get(batch)
     return None if index.hidden else index.hashes
 

@@ -189,7 +189,7 @@ class TailCache:
         self.size_bytes -= self._oldest_first.pop((key, base_offset))
         tail = self._tails[key]
         batch = tail.batches.pop(base_offset)
-        if tail.stretches.pop(base_offset, None):
+        if tail.stretches.pop(base_offset, None) is not None:
             tail.open_stretches.pop(base_offset + batch.count, None)
 
 

@@ -44,6 +44,31 @@ def record_bucket_hashes(batch: bytes, *, base_offset: int) -> list[int]:
     return [message_hash(key, offset) for offset, key in enumerate(record_keys(batch), base_offset)]
 
 
+def hash_single_record(batch: bytes, *, offset: int) -> tuple[int, bytes]:
+    """Return the bucket hash and the encoded properties of a batch's only record, or raise BatchInvalid."""
+    header = check_batch(batch)
+    plain, is_keyed = (
+        decompress(batch[header.size :], header.buckets[0], header.codec),
+        header.mode is Mode.KEYED,
+    )
+    u16, u32, i64 = column_formats(1)
+    columns = ColumnReader(plain, offset=1 + u16.size + i64.size)
+    try:
+        (length,) = columns.numbers(u32)
+        if header.first_sequence != NO_SEQUENCE:
+            columns.skip(u32)
+        (key_size,) = columns.numbers(u16) if is_keyed else (0,)
+        (property_size,) = columns.numbers(u32) if plain[0] else (0,)
+    except struct.error as error:
+        raise BatchInvalid(problem=f"a sub-block cannot be decoded: {error}") from error
+    key_at, value_at, properties_at, _ = columns.bounds(
+        (key_size, 0 if length == NULL_LENGTH else length, property_size)
+    )
+    columns.check_end()
+    hash16 = bucket_hash(encoded_key_hash(plain[key_at:value_at])) if is_keyed else message_hash(None, offset)
+    return hash16, plain[properties_at:]
+
+
 # Selections
 #
 # A consumer receives a new batch with only the records that it claimed, or those of its key range.

@@ -1,12 +1,14 @@
 """Selecting the records of a key range."""
 
+from typing import Any
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from scalable.domain.errors import BatchInvalid
 from scalable.domain.subscriptions.key_ranges import ALL_HASHES, KeyRange, message_hash
-from scalable.node.selection import select
+from scalable.node.selection import hash_records, select
 from scalable.storage.types import StoredBatch
 from scalable.wire.records import slices
 from scalable.wire.records.batch import Codec, Record, decode_batch, encode_batch
@@ -54,3 +56,14 @@ def test_selection_above_the_size_limit_is_sent_in_parts(monkeypatch: pytest.Mon
 def test_corrupt_batch_is_rejected() -> None:
     with pytest.raises(BatchInvalid):
         select(StoredBatch(100, 10, TEN.payload[:-1] + b"x"), (0, 9), first_offset=100, acknowledged=())
+
+
+@pytest.mark.parametrize("key", [None, "", "clé"])
+@pytest.mark.parametrize("value", [None, b"value" * 500], ids=["null", "long"])
+@pytest.mark.parametrize("fields", [{}, {"sequence": 3}, {"properties": {"name": "text"}}])
+@pytest.mark.parametrize("codec", Codec)
+def test_single_record_has_the_hash_of_its_message(
+    key: str | None, value: bytes | None, fields: dict[str, Any], codec: Codec
+) -> None:
+    payload = encode_batch([Record(key, value, **fields)], published_at_ms=1, codec=codec)
+    assert hash_records(StoredBatch(7, 1, payload)) == (message_hash(key, 7),)

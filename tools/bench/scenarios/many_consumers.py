@@ -69,7 +69,7 @@ def store_backlog(name: TopicName, messages: int) -> None:
 
 async def measure(bench: Bench, node: LiveNode, name: TopicName, size: int) -> dict[str, float]:
     """Return the node's CPU microseconds per live message and per backlog message."""
-    live, backlog = bench.size((150, 20_000), quick=(50, 5_000))
+    live, backlog = bench.size((100, 20_000), quick=(20, 2_000))
     group, used = Group(node, name, size), partial(cpu_seconds, psutil.Process(node.process.pid))
     producer = AsyncProducer(node.url, name, node.admin_token)
     async with asyncio.timeout(TIMEOUT_SECONDS), producer, asyncio.TaskGroup() as tasks:

@@ -27,7 +27,7 @@ from scalable.node.delivery import DeliveryStages, PageRead, Sent
 from scalable.node.runtime import node
 from scalable.node.selection import KeysHidden, Selection, estimate_decoded_bytes, is_oversized, select
 from scalable.node.shared_reads import Place, SharedRead
-from scalable.node.tail_cache import STRETCH_RECORDS, tail_cache
+from scalable.node.tail_cache import tail_cache
 from scalable.services.subscriptions.key_ranges import write_exclusive
 from scalable.services.subscriptions.lifecycle import OwnershipClaim, ReadPosition
 from scalable.storage.types import LogBounds, ReadRequest, ReadResult, StoredBatch
@@ -44,8 +44,10 @@ logger = logging.getLogger(__name__)
 
 # A consumer's read position and permits in one key range. Performs no I/O.
 
+SHARED_OFFSETS = 4_096
+"""How much of a page is hashed for all readers. Each of them needs a frame for its part, however small."""
 MAX_READ_FACTOR = 16
-"""Beyond one stretch, a narrow key range reads up to this many messages for each that it may deliver."""
+"""Beyond that, a narrow key range reads up to this many messages for each that it may deliver."""
 
 
 class SegmentReader:
@@ -71,6 +73,8 @@ class SegmentReader:
         """The offset up to which the reader knows which messages are acknowledged."""
         self.skipped_end = 0
         """An operator has acknowledged all messages below this offset."""
+        self.found_offset = -1
+        """The base offset of the last batch in which a stretch found a record of this key range."""
         self._acknowledged: Ranges = ()
         self.is_whole = self.key.is_whole
         self.offset = self.end_offset = 0
@@ -111,7 +115,7 @@ class SegmentReader:
     def wanted_offsets(self) -> int:
         """How many offsets to read for the permits."""
         expected = self.permits * (KEYSPACE_SIZE // self.key.size)
-        return min(expected, max(self.permits * MAX_READ_FACTOR, STRETCH_RECORDS))
+        return min(expected, max(self.permits * MAX_READ_FACTOR, SHARED_OFFSETS))
 
     def start(self, start: ReadPosition) -> None:
         self.active, self._acknowledged, self.known_until = True, start.acknowledged, start.known_until
@@ -184,9 +188,8 @@ class SegmentReader:
 
     def must_select(self, batch: StoredBatch) -> bool:
         end = batch.base_offset + batch.count
-        return not self.is_whole or bool(
-            self._acknowledged and clip_ranges(self._acknowledged, self.offset, end)
-        )
+        owns_all = self.is_whole or (batch.count == 1 and batch.base_offset == self.found_offset)
+        return not owns_all or bool(self._acknowledged and clip_ranges(self._acknowledged, self.offset, end))
 
     def select(self, batch: StoredBatch) -> Selection | None:
         """Return None for a corrupt batch. It is delivered whole, so that the consumer reports the error."""
@@ -228,7 +231,7 @@ ROUND_BATCHES = 1_024
 ROUND_READERS = 256
 ROUND_CPU_SECONDS = 0.02
 """For selecting the records of key ranges."""
-SHARE_PAUSES = 4
+SHARE_PAUSES = 8
 """How often hashing a round's pages may use up that time and continue."""
 SKIPPED_SECONDS = 1.0
 """How often readers report the offsets that they have skipped."""
@@ -469,12 +472,12 @@ class Dispatcher:
         return 1 if self._shares_reads(reader) and self._get_cached(reader) else reader.wanted_offsets
 
     async def _share_pages(self, reads: Mapping[Place, SharedRead]) -> None:
-        """Hash a stretch of each page for all readers, however little of it this consumer will take."""
+        """Hash the start of each page for all readers, however little of it this consumer will take."""
         budget, pauses = None, 0
         for (segment_id, offset), read in reads.items():
             after = offset
             for batch in read.page.batches if read.page else ():
-                if after >= offset + STRETCH_RECORDS or is_oversized(batch):
+                if after >= offset + SHARED_OFFSETS or is_oversized(batch):
                     break
                 budget = budget or Budget(cpu_seconds=ROUND_CPU_SECONDS)
                 budget.charge(batch.payload)
@@ -489,10 +492,12 @@ class Dispatcher:
     async def _read_pages(
         self, requests: Sequence[ReadRequest], keys: Sequence[KeyRange]
     ) -> Sequence[ReadResult | ScalableError]:
-        max_bytes = ROUND_BYTES
+        max_bytes, max_batches = ROUND_BYTES, ROUND_BATCHES
         if all(key.is_whole for key in keys):  # A part of a segment delivers less than it reads.
             max_bytes = min(max_bytes, self.window.room_bytes)
-        read = PageRead(self._topic, self._incarnation, requests, max_bytes, ROUND_BATCHES)
+        elif not self.stages.is_filtered:
+            max_batches = SHARED_OFFSETS
+        read = PageRead(self._topic, self._incarnation, requests, max_bytes, max_batches)
         try:
             return await self.stages.read(read, self._round_memory, keys=keys)
         except ScalableError as error:
@@ -549,6 +554,7 @@ class Dispatcher:
             end_offset = stretch.end_offset
             for offset in stretch.find(reader.key.hashes, reader.offset):
                 reader.move_to(offset)
+                reader.found_offset = offset
                 if not (batch := self._get_cached(reader)):
                     return
                 yield batch
