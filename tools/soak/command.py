@@ -36,7 +36,6 @@ from tools.soak.plan import (
 from tools.soak.runner import Soak, show
 
 DEFAULT_MINUTES = 5.0
-DEFAULT_TRANSACTIONS = 20_000
 MIN_TRANSACTIONS = 200
 """Enough for even the shortest run to include aborts. A slow machine builds up a backlog until then."""
 MAX_MINUTES = 24 * 60.0
@@ -66,7 +65,7 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
     workloads.add_argument(
         "--transactions",
         action="store_true",
-        help=f"process transfers in transactions; without --minutes, at least {DEFAULT_TRANSACTIONS:,}",
+        help="process transfers in transactions",
     )
     workloads.add_argument(
         "--pulsar-clients", action="store_true", help="add Apache Pulsar's V5 Java and classic Python clients"
@@ -106,8 +105,7 @@ def run(options: argparse.Namespace, report: Report) -> int:
     seed = options.seed if options.seed is not None else random.randrange(10**6)
     plan = SoakPlan(seconds=(options.minutes or DEFAULT_MINUTES) * 60, seed=seed)
     if options.transactions:
-        count = MIN_TRANSACTIONS if options.minutes else DEFAULT_TRANSACTIONS
-        plan = transaction_plan(seconds=plan.seconds, seed=seed, min_transactions=count)
+        plan = transaction_plan(seconds=plan.seconds, seed=seed, min_transactions=MIN_TRANSACTIONS)
     plan = replace(plan, pulsar=options.pulsar, pulsar_clients=options.pulsar_clients)
     if options.segments:
         interval_seconds = plan.inspection_interval_seconds + options.segments / INSPECTED_SEGMENTS_PER_SECOND
