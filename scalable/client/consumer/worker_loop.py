@@ -3,6 +3,8 @@
 import asyncio
 import threading
 from collections.abc import Callable
+from concurrent.futures import Future
+from functools import partial
 from typing import ParamSpec, TypeVar
 
 from scalable.client.fork import current_process, require_process
@@ -22,9 +24,18 @@ class WorkerLoop:
         """Run a function in the loop and return its result. Any thread may call this."""
         if threading.get_ident() == self._thread_id:
             return function(*args, **kwargs)
+        return self._submit(partial(function, *args, **kwargs)).result()
+
+    async def call_async(self, function: Callable[[], T]) -> T:
+        """Like `call`, without blocking the caller's event loop."""
+        if threading.get_ident() == self._thread_id:
+            return function()
+        return await asyncio.wrap_future(self._submit(function))
+
+    def _submit(self, function: Callable[[], T]) -> Future[T]:
         require_process(self._process, "consumer")
 
         async def run() -> T:
-            return function(*args, **kwargs)
+            return function()
 
-        return asyncio.run_coroutine_threadsafe(run(), self._loop).result()
+        return asyncio.run_coroutine_threadsafe(run(), self._loop)

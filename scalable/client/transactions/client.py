@@ -209,23 +209,39 @@ class AsyncTransaction(BaseTransaction):
         try:
             async with time_limit(expires_at - monotonic()):
                 await self._work.settle()
+                await self._send_deferred(expires_at)
         except TimeoutError:
             self._work.failure = self._work.failure or TransactionExpired(transaction_id=self.transaction_id)
         if self._work.failure is not None:
             raise self._work.failure
 
+    async def _send_deferred(self, expires_at: float) -> None:
+        work = self._work
+        if work.deferred and work.failure is None:
+            if monotonic() >= expires_at:
+                raise TimeoutError
+            for start in list(work.deferred.values()):
+                await start()
+            await work.settle()
+
     async def commit(self) -> None:
         """Make all sends and acknowledgements take effect. See `Transaction.commit`."""
+        if self._work.deferred:  # This adds work, so the transaction must still accept it.
+            async with self._ending:
+                await self._flush_or_abort()
         self._work.stop_accepting()
         async with self._ending:
             if self.state == "COMMITTED":
                 return
-            try:
-                await self.flush()
-            except BaseException:
-                await self._clean_up()
-                raise
+            await self._flush_or_abort()
             await self._end(commit=True, timeout_seconds=self._retry_timeout_seconds)
+
+    async def _flush_or_abort(self) -> None:
+        try:
+            await self.flush()
+        except BaseException:
+            await self._clean_up()
+            raise
 
     async def abort(self) -> None:
         """Discard the sends and have the acknowledged messages redelivered. See `Transaction.abort`."""

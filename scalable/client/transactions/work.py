@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
@@ -91,6 +91,8 @@ class TransactionWork:
         self.failure: BaseException | None = None
         self.caller = current_caller()
         self.has_acknowledgements = False
+        self.deferred: dict[object, Callable[[], Awaitable[None]]] = {}
+        """Idempotent functions that add work once all other work has succeeded, by their owner."""
         self._process = current_process()
         self._lock = threading.RLock()
         self._is_ending = False
@@ -121,6 +123,12 @@ class TransactionWork:
             Future.add_done_callback(future, self._record_result)
         else:
             future.add_done_callback(self._record_result)
+
+    def defer(self, owner: object, start: Callable[[], Awaitable[None]]) -> None:
+        """Leave work to the next flush or the commit. An abort drops it."""
+        with self._lock:
+            self.require_open()
+            self.deferred[owner] = start
 
     def on_flush(self, callback: Callable[[], object]) -> None:
         """Register a thread-safe function that sends buffered work at once."""
@@ -175,6 +183,7 @@ class TransactionWork:
     def notify_end(self) -> None:
         if self.state != "COMMITTED":
             aborts.record(self.caller, is_early=not self.has_acknowledgements)
+        self.deferred = {}
         callbacks, self._end_callbacks, self._flush_callbacks = self._end_callbacks, {}, {}
         for callback in callbacks:
             try:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import sys
+import threading
 from collections import Counter, defaultdict
 from collections.abc import Collection
 from typing import Any
@@ -21,6 +22,7 @@ from scalable.client import (
     DeadLetterFailed,
     Message,
     Reject,
+    TransactionClient,
     Worker,
 )
 from scalable.client.worker import waiting
@@ -401,6 +403,46 @@ async def test_acknowledgements_of_a_handler_cover_no_other_message(
     assert (journal.numbers, backlog(admin, topic)) == ({"slow": [0, 1], "quick": [2, 3, 4]}, 0)
 
 
+@pytest.mark.parametrize("is_blocking", [False, True])
+async def test_abort_disturbs_no_other_key(
+    live_node: LiveNode, admin: Admin, topic: str, is_blocking: bool
+) -> None:
+    keys = ["slow", "bad", "a", "b", "c"]
+    await publish(live_node, topic, [(key, "0") for key in keys])
+    consumer, may_finish = member(live_node, topic, "a"), threading.Event()
+    started: list[str | None] = []
+    backlogs: list[int] = []
+
+    def process(message: Message[bytes], transaction: Any) -> None:
+        started.append(message.key)
+        assert consumer.acknowledge(message, transaction=transaction)
+        if message.key == "bad":
+            raise Reject("down", delay_seconds=600)
+        if message.key == "slow":
+            may_finish.wait(60)
+
+    def handle_blocking(message: Message[bytes]) -> None:
+        with blocking_client.transaction() as transaction:
+            process(message, transaction)
+        backlogs.append(backlog(admin, topic))
+
+    async def handle(message: Message[bytes]) -> None:
+        async with client.transaction() as transaction:
+            await asyncio.to_thread(process, message, transaction)
+        backlogs.append(backlog(admin, topic))
+
+    with TransactionClient(live_node.url, live_node.admin_token) as blocking_client:
+        async with (
+            AsyncTransactionClient(live_node.url, live_node.admin_token) as client,
+            running(consumer, handle_blocking if is_blocking else handle, concurrency=2),
+        ):
+            await eventually(lambda: len(backlogs) == 3)
+            may_finish.set()
+            await eventually(lambda: len(backlogs) == 4)
+    assert Counter(started) == Counter(keys)
+    assert backlogs == [4, 3, 2, 1]  # Each commit includes its acknowledgement.
+
+
 async def test_attempts_count_when_the_transaction_of_the_handler_aborts(
     live_node: LiveNode, admin: Admin, topic: str
 ) -> None:
@@ -411,6 +453,7 @@ async def test_attempts_count_when_the_transaction_of_the_handler_aborts(
         async def handle(message: Message[bytes]) -> None:
             async with client.transaction() as transaction:
                 consumer.acknowledge_individually(message, transaction=transaction)
+                await transaction.flush()  # From here on, an abort restarts the range.
                 await journal.handle(message)
 
         async with running(consumer, handle, max_deliveries=3):
@@ -430,6 +473,7 @@ async def test_abort_of_another_handler_does_not_repeat_a_dead_letter(
         async def handle(message: Message[bytes]) -> None:
             async with client.transaction() as transaction:
                 consumer.acknowledge_individually(message, transaction=transaction)
+                await transaction.flush()  # From here on, an abort restarts the range.
                 await journal.handle(message)
 
         async with running(consumer, handle, max_deliveries=2, concurrency=3):

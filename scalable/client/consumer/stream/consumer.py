@@ -129,9 +129,13 @@ class AsyncStreamConsumer(GroupMember[ReceivedT]):
         self._record_activity()
         self._acknowledges_individually = True
         if transaction is not None:
+            if self._worker is not None:
+                return self._holds.defer(list(messages), work_of(transaction), self._worker)
             return self._holds.acknowledge(messages, work_of(transaction), cumulative=False)
         accepted = True
         for message in messages:
+            if self._holds.is_transactional:
+                self._holds.end_deferral(message)
             accepted &= self._receive_queue.acknowledge_individually(message)
         return accepted
 

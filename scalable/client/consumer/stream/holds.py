@@ -5,16 +5,19 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from sys import maxsize
-from weakref import WeakSet
+from weakref import WeakKeyDictionary, WeakSet
 
 from scalable.client.consumer.hold_sender import HeldOffsets, HoldSender, PendingHold, Source, report_conflict
 from scalable.client.consumer.message import Message
 from scalable.client.consumer.stream.held import HeldRange
 from scalable.client.consumer.stream.receive_queue import AnyRange, StreamReceiveQueue
+from scalable.client.consumer.worker_loop import WorkerLoop
 from scalable.client.transactions.work import TransactionWork, aborts, current_caller
+from scalable.domain.errors import TransactionAborted, TransactionCommitted, TransactionConflict
 from scalable.domain.subscriptions.key_ranges import ALL_HASHES
 
 
@@ -38,6 +41,7 @@ class StreamHolds:
         self._outcomes: deque[tuple[_Input, bool]] = deque()
         """Ended transactions. The consumer must call `before_receive` before it returns another message."""
         self._peers: WeakSet[StreamHolds] = WeakSet([self])
+        self._deferred: WeakKeyDictionary[TransactionWork, list[Message]] = WeakKeyDictionary()
         self._last_abort = aborts.last
         self.is_transactional = self._should_redeliver = False
 
@@ -53,8 +57,34 @@ class StreamHolds:
 
         If a message is no longer this consumer's to acknowledge, make the commit fail and return False.
         """
-        messages = list(messages)
         self._notice_aborts()
+        return self._reserve(list(messages), work, cumulative=cumulative)
+
+    def defer(self, messages: list[Message], work: TransactionWork, worker: WorkerLoop) -> bool:
+        """Reserve a handler's messages only when the transaction is about to commit.
+
+        An abort restarts every range in which it has reserved messages, and with it the worker's other keys.
+        """
+        # A joined transaction can be committed elsewhere at any time.
+        if work.is_joined or not all(map(self._queue.is_unfinished, messages)):
+            return self._reserve(messages, work, cumulative=False)
+        work.defer(self, partial(worker.call_async, partial(self._reserve_deferred, work)))
+        self.is_transactional = work.has_acknowledgements = True
+        self._deferred.setdefault(work, []).extend(messages)
+        return True
+
+    def end_deferral(self, message: Message) -> None:
+        """Reserve a message for a transaction that outlasts its handler, while that is still possible."""
+        for work, messages in list(self._deferred.items()):
+            if any(each.message_id == message.message_id for each in messages):
+                with suppress(TransactionAborted, TransactionCommitted, TransactionConflict):  # It has ended.
+                    self._reserve_deferred(work)
+
+    def _reserve_deferred(self, work: TransactionWork) -> None:
+        if messages := self._deferred.pop(work, None):
+            self._reserve(messages, work, cumulative=False)
+
+    def _reserve(self, messages: list[Message], work: TransactionWork, *, cumulative: bool) -> bool:
         self.apply_outcomes()
         pending = self._sender.next_hold(work)
         entry = self._enlist(work)
