@@ -75,6 +75,8 @@ class SubscriptionLevels(NamedTuple):
     behind: Sequence[tuple[int, tuple[int, int]]] = ()
     """The segment id and the hashes of each key range whose next message has waited for several seconds."""
     counts: PendingCounts = PendingCounts()
+    due_messages: int = 0
+    """The pending messages that wait only for their consumers' time."""
 
     def acknowledged_since(self, earlier: Mapping[str, int]) -> int:
         """Return the number of messages acknowledged since the `earlier` counts.

@@ -23,6 +23,10 @@ from scalable.metadata.subscriptions import NEW_EPOCH
 from scalable.models import ConsumerRegistration, SegmentSuspects
 from scalable.utils import prepared
 
+MAX_DUE_KEYS = 2_000
+OVERDUE_MS = 2_000
+"""Delayed messages can become due all the time. Only those that then wait this long show a backlog."""
+
 _FIELDS = PendingKey.__struct_fields__
 _COLUMNS = ", ".join(_FIELDS)
 _NOW_MS = "floor(extract(epoch FROM clock_timestamp()) * 1000)::bigint"
@@ -63,6 +67,14 @@ SELECT ARRAY(SELECT key_hash FROM {_KEYS} AND key_id <= {MAX_KEY_HASH} AND has_w
        EXISTS (SELECT FROM {_KEYS} AND has_waiting AND holder = %(consumer)s AND NOT {_IN_RANGES}),
        (SELECT count(*) FROM {_KEYS} AND key_id < {DELAYED} AND has_waiting)
 """
+_DUE_KEYS = f"""
+SELECT {_COLUMNS} FROM scalable_pendingkey
+ WHERE subscription_id = id AND has_waiting AND attempt IS {{}} AND NOT is_paused
+   AND due_at_ms <= (SELECT {_NOW_MS}) AND (key_id < {DELAYED} OR due_at_ms <= {_NOW_MS} - {OVERDUE_MS})
+ ORDER BY due_at_ms LIMIT {MAX_DUE_KEYS}
+"""
+_ALL_DUE_KEYS = f"({_DUE_KEYS.format('NULL')}) UNION ALL ({_DUE_KEYS.format('NOT NULL')})"
+_DUE = f"SELECT id, ({_AS_JSON.format(_ALL_DUE_KEYS)}) FROM unnest(%s::bigint[]) AS id"
 _RELEASE = """
 UPDATE scalable_pendingkey
    SET holder = NULL, held_until = NULL, is_paused = false, has_waiting = true, is_suspect = is_suspect OR %s
@@ -155,6 +167,12 @@ def list_claimable(
         max_retries=max_retries,
         with_held=with_held,
     )
+
+
+def list_due(subscription_ids: Collection[int]) -> dict[int, list[PendingKey]]:
+    """Return the keys of each subscription that have been due longest, with a retry and without."""
+    rows = prepared.execute(_DUE, [list(subscription_ids)], prepare=False)
+    return {subscription_id: _decode_keys(keys) for subscription_id, keys in rows}
 
 
 def read_blocked(

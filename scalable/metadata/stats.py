@@ -488,7 +488,7 @@ def _to_consumption(
         consumers=consumers,
         behind=len(set(owners.values())),
         is_divisible=any(key.size > 1 for key in owners),
-        backlog=max(0, levels.backlog - levels.counts.pending_messages),
+        backlog=max(0, levels.backlog - levels.counts.pending_messages) + levels.due_messages,
         lag_ms=levels.lag_ms,
         ack_rate=ack_rate,
         msg_rate_in=topic.rates.msg_rate_in,

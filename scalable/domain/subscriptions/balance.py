@@ -326,11 +326,15 @@ WINDOW_SECONDS = 2.0
 
 
 class Reading(NamedTuple):
-    """A cursor at one time. `backlog` counts offsets, including those of other ranges."""
+    """A cursor at one time. `backlog` counts offsets, including those of other ranges.
+
+    It leaves out pending messages. `has_due_keys` says whether any of those wait for the range's owner.
+    """
 
     at_seconds: float
     backlog: int
     stable_offset: int
+    has_due_keys: bool = False
 
     @property
     def passed(self) -> int:
@@ -369,11 +373,13 @@ class Pace:
     def is_known(self) -> bool:
         """Whether there are enough readings for `is_behind`."""
         old, new = self._readings[0], self._readings[-1]
-        return new.at_seconds - old.at_seconds >= WINDOW_SECONDS or not new.backlog
+        return new.at_seconds - old.at_seconds >= WINDOW_SECONDS or not (new.backlog or new.has_due_keys)
 
     @property
     def is_behind(self) -> bool:
         """Whether work has waited for a whole window, and will take another."""
+        if all(each.has_due_keys for each in self._readings):
+            return True
         return self._readings[-1].passed < self._readings[0].stable_offset and self.windows_to_finish > 1
 
     @property

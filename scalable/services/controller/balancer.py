@@ -5,6 +5,7 @@ the balancer remembers only paces it: a new leader starts afresh. See docs/desig
 """
 
 import logging
+from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
@@ -27,9 +28,10 @@ from scalable.domain.subscriptions.balance import (
 )
 from scalable.domain.subscriptions.key_ranges import KeyRange, by_segment, find_overlapping, find_runs
 from scalable.domain.topics import Layout
-from scalable.metadata import subscriptions
+from scalable.metadata import pending, subscriptions
 from scalable.metadata.subscriptions import Ownerships, SubscriptionRecord
 from scalable.services.decoding import Scan
+from scalable.services.subscriptions.due import DueKeys, count_messages, group_by_range
 from scalable.services.subscriptions.key_ranges import Sample, apply_joins, plan_joins, sample_hashes
 from scalable.services.subscriptions.reconcile import change_assignment
 from scalable.storage.pulsar import payloads
@@ -67,13 +69,22 @@ class Store:
     def list_to_balance(self, consumer_counts: Mapping[int, int]) -> Sequence[SubscriptionRecord]:
         return subscriptions.list_to_balance(consumer_counts)
 
-    def read(self, records: Sequence[SubscriptionRecord]) -> list[tuple[Ownerships, Sequence[CursorBacklog]]]:
+    def read(
+        self, records: Sequence[SubscriptionRecord]
+    ) -> list[tuple[Ownerships, Sequence[CursorBacklog], DueKeys]]:
         found = subscriptions.read_to_balance(
             [each.subscription_id for each in records], generations=LOOKAHEAD_GENERATIONS
         )
         by_name = {(each.incarnation, each.name): found[each.subscription_id] for each in records}
         cursors = get_storage().backlogs_by_subscription({key: ids for key, (ids, _) in by_name.items()})
-        return [(stored, cursors[key]) for key, (_, stored) in by_name.items()]
+        due = pending.list_due(found.keys())
+        return [
+            (stored, cursors[key], group_by_range(record, stored.owned, due[record.subscription_id]))
+            for record, (key, (_, stored)) in zip(records, by_name.items(), strict=True)
+        ]
+
+    def count_due(self, record: SubscriptionRecord, due: DueKeys) -> Mapping[KeyRange, Counter[int]]:
+        return count_messages(record, due)
 
     def read_layout(self, record: SubscriptionRecord, segment_ids: Collection[int]) -> Layout:
         return subscriptions.read_layout(record.incarnation, segment_ids)
@@ -138,9 +149,9 @@ class Balancer:
             del by_id[key]
         if not (records := list(by_id.values())):
             return
-        for key, (stored, cursors) in zip(by_id, self._store.read(records), strict=True):
+        for key, (stored, cursors, due_keys) in zip(by_id, self._store.read(records), strict=True):
             tracked = self._tracked.setdefault(key, _Subscription(self._store))
-            tracked.observe(by_id[key], stored, cursors, connected[key], now_seconds)
+            tracked.observe(by_id[key], stored, cursors, due_keys, connected[key], now_seconds=now_seconds)
         deadline = monotonic() + WORK_SECONDS
         for key in [key for key in self._tracked if key in by_id]:
             self._tracked[key] = tracked = self._tracked.pop(key)  # It goes last in the next run.
@@ -193,17 +204,21 @@ class _Subscription:
         record: SubscriptionRecord,
         stored: Ownerships,
         cursors: Sequence[CursorBacklog],
+        due: DueKeys,
         connected: Collection[str],
+        *,
         now_seconds: float,
     ) -> None:
-        self.log_ends = {}
+        self.log_ends, self._due = {}, due
         if self.idle_at > self._now:
             for pace in self._paces.values():
                 pace.repeat(self.idle_at)
         self._cursors = {each.key_range: each for each in cursors if each.key_range in stored.owned}
         paces = {}
         for key, cursor in self._cursors.items():
-            reading = Reading(now_seconds, cursor.ordered_backlog, cursor.stable_offset)
+            # Retries alone are no backlog, because they may fail again. Beside recovered keys, they count.
+            has_due_keys = any(each.attempt is None for each in due.get(key, ()))
+            reading = Reading(now_seconds, cursor.ordered_backlog, cursor.stable_offset, has_due_keys)
             if key in self._paces and self._stored.owned[key].generation == stored.owned[key].generation:
                 paces[key] = self._paces[key]
                 paces[key].add(reading)
@@ -285,7 +300,11 @@ class _Subscription:
     ) -> None:
         cpu_seconds = SAMPLE_CPU_SECONDS / sum(map(len, behind.values()))
         samples = {key: self._sample(key, cpu_seconds) for keys in behind.values() for key in keys}
-        work = {name: {key: self._weigh(key, samples[key]) for key in keys} for name, keys in behind.items()}
+        due = self._store.count_due(self._record, {key: self._due.get(key, ()) for key in samples})
+        work = {
+            name: {key: self._weigh(key, samples[key], due[key]) for key in keys}
+            for name, keys in behind.items()
+        }
         with self._store.change(self._record) as plan:
             if plan.consumers.difference(plan.connected).intersection([*behind, *idle]):
                 for key in samples:  # It has just reconnected, and the next sweep stores that.
@@ -310,7 +329,7 @@ class _Subscription:
                     plan.share(work[name], name, helpers)
                 elif loads[name] < MIN_HOT_MESSAGES:  # A few slow messages meet in one consumer by chance.
                     continue
-                elif all(map(self._lags_little, behind[name])):
+                elif all(self._lags_little(key, due[key].total()) for key in behind[name]):
                     # Half would overload a helper that has traffic of its own, and the keys would come back.
                     plan.share(work[name], name, helpers[:1], kept=3)
                 else:
@@ -349,8 +368,10 @@ class _Subscription:
     def _keeps_busy(self, key: KeyRange) -> bool:
         return self._paces[key].is_behind or not self._paces[key].is_known
 
-    def _lags_little(self, key: KeyRange) -> bool:
-        return self._cursors[key].ordered_backlog < self._paces[key].arrival_rate * RETRY_SECONDS
+    def _lags_little(self, key: KeyRange, due_messages: int) -> bool:
+        return (
+            self._cursors[key].ordered_backlog + due_messages < self._paces[key].arrival_rate * RETRY_SECONDS
+        )
 
     def _list_shareable(self, busy: Sequence[KeyRange]) -> list[KeyRange]:
         keys = [key for key in busy if self._paces[key].is_known and not self._stored.owned[key].in_hand_over]
@@ -361,11 +382,11 @@ class _Subscription:
         self._paces[key].sampled_at = self._now
         return self._store.sample(self._record, key, cpu_seconds)
 
-    def _weigh(self, key: KeyRange, sample: Sample) -> Weights:
+    def _weigh(self, key: KeyRange, sample: Sample, due: Counter[int]) -> Weights:
         scale = max(1.0, self._cursors[key].ordered_backlog / max(1, sample.offsets))
         unseen = UNSEEN_FRACTION * (scale - 1) * max(1, sample.counts.total())
         weights = spread_evenly(key, unseen) if unseen else {}
-        return weights | {hash16: count * scale for hash16, count in sample.counts.items()}
+        return weights | {each: sample.counts[each] * scale + due[each] for each in sample.counts + due}
 
     # Rejoining
 

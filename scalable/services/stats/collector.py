@@ -33,6 +33,7 @@ from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.domain.topics import Layout
 from scalable.metadata import access, attached, presence, stats, stats_schedule, subscriptions
 from scalable.metadata.clock import database_now, milliseconds
+from scalable.metadata.pending import list_due
 from scalable.metadata.stats import SubscriptionFilter, SubscriptionSummary, Totals
 from scalable.metadata.subscriptions import AssignedConsumer, SubscriptionRecord
 from scalable.services.access.authorization import visible_scopes
@@ -45,6 +46,7 @@ from scalable.services.subscriptions.backlog import (
     read_backlog,
 )
 from scalable.services.subscriptions.counting import RangeBacklog
+from scalable.services.subscriptions.due import count_messages, group_by_range
 from scalable.storage.registry import get_storage
 from scalable.storage.types import Block, CursorBacklog, SegmentLag
 
@@ -177,9 +179,20 @@ def _subscription_levels(
         if since_ms and min(now_ms - since_ms, ages_ms.get(each.segment_id, 0)) >= BEHIND_MS
     ]
     counts = read_counts(record, sum(each.set_aside for each in segments))
+    lag_ms = max([0, *ages_ms.values()])
+    due = _count_due(record) if counts.pending_messages and lag_ms >= BEHIND_MS else {}
     return SubscriptionLevels(
-        sum(pending.values()), max([0, *ages_ms.values()]), acknowledged, is_exact, behind, counts
+        sum(pending.values()), lag_ms, acknowledged, is_exact, [*behind, *due], counts, sum(due.values())
     )
+
+
+def _count_due(record: SubscriptionRecord) -> dict[KeyRange, int]:
+    """Count the due pending messages of each range that has several such keys. Nobody can help with one."""
+    keys = [each for each in list_due([record.subscription_id])[record.subscription_id] if not each.attempt]
+    if not keys:
+        return {}
+    groups = group_by_range(record, subscriptions.current_ownerships(record.subscription_id).owned, keys)
+    return {key: each.total() for key, each in count_messages(record, groups).items() if len(each) > 1}
 
 
 # Attached topics

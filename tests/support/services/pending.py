@@ -20,9 +20,12 @@ from tests.support.services.consumer_group import Group
 
 
 def block_keys(
-    group: Group, keys: Collection[str | None], state: Literal["waiting", "stuck", "held"] = "waiting"
+    group: Group, keys: Collection[str | None], state: Literal["waiting", "stuck", "held", "due"] = "waiting"
 ) -> None:
-    """Let the consumer `a` acknowledge all other keys. It holds the first message of these, or that fails."""
+    """Let the consumer `a` acknowledge all other keys. It holds the first message of these, or that fails.
+
+    If they are `due`, it has only set them aside.
+    """
     ranges, records = [], []
     for unit, generation in group.units("a").items():
         page = get_storage().read(group.key(unit.segment_id), offset=0, max_bytes=2**30, max_batches=1_000)
@@ -38,6 +41,7 @@ def block_keys(
         if state == "held"
         else Holding(key_id, None, attempt=Attempt(first, state, 2, "secret error"), delay_ms=3_600_000)
         for key_id, first in {each.key_id: each.location for each in reversed(records)}.items()
+        if state != "due"
     ]
     member = read_member(group.subscription_id, "a")
     assert member is not None

@@ -243,6 +243,9 @@ class Storage:
             for key_id, locations in found.items()
         }
 
+    def count_set_aside(self, *, scans: Sequence[KeyScan], **_: Any) -> dict[int, tuple[object, int]]:
+        return {key: (each[0].location, len(each)) for key, each in self.list_set_aside(scans=scans).items()}
+
     def total_set_aside(self, **_: Any) -> int:
         return sum(len(each.set_aside) for each in self._cursors.values())
 
@@ -292,6 +295,11 @@ class Pending:
         due.sort(key=lambda each: each.due_at_ms)
         surplus = [each for each in due if each.attempt][limits["max_retries"] :]
         return [copy(each) for each in due if each not in surplus][: limits["max_keys"]]
+
+    def list_due(self, _: object) -> dict[int, list[PendingKey]]:
+        """Without a clock, this also lists the retries that are not due."""
+        waiting = (each for each in self.keys.values() if each.has_waiting)
+        return {ID: [copy(each) for each in waiting if not each.is_paused]}
 
     def read_blocked(
         self, _: int, consumer: str, layout: Layout, ranges: Collection[KeyRange]

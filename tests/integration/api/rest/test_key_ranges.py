@@ -289,6 +289,15 @@ def test_many_failing_keys_are_a_cause_that_needs_no_consumers(
     assert rest.call("POST", f"{BLOCKED}/retry").json() == {"retried": 39}
 
 
+def test_backlog_of_recovered_keys_needs_consumers(rest: Rest) -> None:
+    group = start(rest, KEYS[:1] + KEYS[1:] * 25)
+    diagnose(rest, at_seconds=0)
+    TopicStats.objects.update(measured_at_ms=F("measured_at_ms") - 10_000)
+    block_keys(group, KEYS[1:], "due")
+    found = diagnose(rest, at_seconds=10)
+    assert (found["cause"], found["suggestedConsumers"] > 1) == ("too_few_consumers", True)
+
+
 def test_unacknowledged_keys_of_a_consumer_that_keeps_up_need_no_consumers(rest: Rest) -> None:
     group = start(rest, KEYS[1:] * 25 + KEYS[:1])
     diagnose(rest, at_seconds=0)

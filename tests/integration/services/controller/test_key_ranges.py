@@ -24,6 +24,7 @@ from scalable.storage.registry import get_storage
 from scalable.wire.records.batch import Record, encode_batch
 from tests.support.services.aged_topics import split
 from tests.support.services.consumer_group import Group
+from tests.support.services.pending import block_keys
 from tests.support.topology import ACTOR, drive, make_topic, read_layout, request
 
 pytestmark = pytest.mark.django_db
@@ -386,3 +387,21 @@ def test_database_rejects_ranges_with_a_gap() -> None:
     with pytest.raises(IntegrityError, match="cover each hash once"), transaction.atomic():  # noqa: PT012
         get_storage().divide_cursor(group.key(0), subscription="s", parts=[(0, 9), (11, 65_535)])
         connection.check_constraints()
+
+
+@pytest.mark.parametrize(("is_due", "is_in_parent"), [(True, False), (True, True), (False, False)])
+def test_pending_backlog_is_shared_if_it_is_due(is_due: bool, is_in_parent: bool) -> None:
+    group = Application("a", "b")
+    group.run(1)
+    keys = [key for key, name in group.locate().items() if name == "a"]
+    group.publish(keys * 5)
+    block_keys(group, keys, "due" if is_due else "waiting")
+    group.work(group.units("b"))
+    if is_in_parent:
+        group.reshape()
+    for seconds in range(2, 8):
+        for name in "ab":
+            group.release_all(name)
+        group.balancer.run({group.subscription_id: ["a", "b"]}, now_seconds=seconds)
+    owners = group.locate()
+    assert sum(owners[key] == "b" for key in keys) == pytest.approx(len(keys) / 2 if is_due else 0, rel=0.1)
