@@ -14,12 +14,14 @@ from scalable.client.connection import logger, race, requested_delay_seconds
 from scalable.client.consumer.base import LastAttempt
 from scalable.client.consumer.message import Message
 from scalable.client.consumer.queue.consumer import NegativeAckBackoff
+from scalable.client.consumer.stream.receive_queue import StreamReceiveQueue
 from scalable.client.errors import DeserializationError
 from scalable.client.serializers import deserialize
 from scalable.client.transactions.work import aborts
 from scalable.client.worker.dead_letters import DeadLetters
 from scalable.client.worker.dispatch import BaseDispatcher, StreamConsumers, needs_operator
 from scalable.client.worker.handler import Failure, Handler, describe, identify, report_failure
+from scalable.client.worker.lanes import Lane, Lanes
 from scalable.client.worker.waiting import Budget, Entry, KeyQueue
 from scalable.domain.errors import DeadLetterFailed
 from scalable.domain.keyspace import key_hash
@@ -50,6 +52,7 @@ class _State(Enum):
 class _Key:
     name: Hashable
     queue: KeyQueue
+    lane: Lane[_Key]
     state: _State = _State.WAITING
     retry: LastAttempt | None = None
     """Set if the key's oldest message has failed."""
@@ -72,14 +75,15 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         self._budget = Budget()
         self._keys: dict[Hashable, _Key] = {}
         self._last_received: _Key | None = None
-        self._ready: OrderedDict[_Key, None] = OrderedDict()
-        self._due_retries: OrderedDict[_Key, None] = OrderedDict()
+        self._lanes = Lanes[_Key]()
+        self._paused_claims: set[StreamReceiveQueue] = set()
+        """These claim no more while claimed messages wait for a handler."""
         self._withheld: dict[_Key, None] = {}
         """The keys that wait for a lease or a callback."""
         self._is_calling_back = False
         if self._control.callbacks:
             self._control.callbacks.call_in_worker = handler.call_back
-        self._running = self._running_retries = 0
+        self._running = 0
         self._unfinished: dict[_Key, Entry] = {}
         self._aborted: OrderedDict[Hashable, LastAttempt] = OrderedDict()
         """The failures that the server may have missed, because an abort took their messages away."""
@@ -88,7 +92,7 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         self._next_alone: _Key | None = None
         """The key that waits for the running handlers to end."""
         self._runs_alone = False
-        self._retries_yield_until = self._last_started_at = 0.0
+        self._last_started_at = 0.0
 
     async def run(self) -> None:
         await race(self._dispatch(), self._follow_consumer(), self._review())
@@ -113,10 +117,14 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
             self._changed.clear()
             while self._has_free_slot and self._control.failure is None:
                 has_received = self._receive()
+                if has_received and self._should_look_further():
+                    continue
                 if key := self._choose():
                     self._start(key)
                 elif not has_received:
                     break
+            while self._paused_claims and not self._lanes.catching_up.ready:
+                self._paused_claims.pop().set_claims_paused(False)
             if self._control.has_due_callbacks() and not self._is_calling_back:
                 self._is_calling_back = True
                 self._spawn(self._call_back)
@@ -133,7 +141,7 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
     def _resume_withheld(self) -> None:
         for key in [each for each in self._withheld if each.queue.entries[0].stream.may_start()]:
             del self._withheld[key]
-            (self._due_retries if key.retry else self._ready)[key] = None
+            key.lane.ready[key] = None
 
     @property
     def _has_free_slot(self) -> bool:
@@ -171,11 +179,21 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         if key := self._keys.get(name):
             key.queue.add(entry)
         else:
-            key = self._keys[name] = _Key(name, KeyQueue(self._budget))
+            key = self._keys[name] = _Key(name, KeyQueue(self._budget), self._lanes.new)
             key.queue.add(entry)
             self._schedule(key)
         self._last_received = key
         return True
+
+    def _should_look_further(self) -> bool:
+        """Return whether to receive more before choosing, because new messages come after the claimed ones.
+
+        A new message of a key that catches up ends the search, or its whole backlog would be read.
+        """
+        key = self._last_received
+        if self._lanes.new.ready or key is None or not key.queue.entries:
+            return False
+        return key.lane is not self._lanes.catching_up or key.queue.entries[-1].is_claimed
 
     def _make_room(self) -> bool:
         """Pause the last message's key if it crowds out the others. Return False to wait for it instead."""
@@ -224,30 +242,33 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         aborted = self._aborted.pop(_identify_in_epoch(entry), None) if self._aborted else None
         if aborted and aborted.failures > (last.failures if last else 0):
             self._retry_after_abort(key, aborted)
-        elif last is None:
-            self._ready[key] = None
-        else:
+            return
+        if last is not None:
             key.retry = LastAttempt(
                 last.state, last.failures, CRASHED.reason if last.state == "running" else last.error
             )
-            self._due_retries[key] = None
+            key.lane = self._lanes.retries
+        elif entry.is_claimed:
+            key.lane = self._lanes.catching_up
+            if entry.stream.queue not in self._paused_claims:
+                self._paused_claims.add(entry.stream.queue)
+                entry.stream.queue.set_claims_paused(True)
+        else:
+            key.lane = self._lanes.new
+        key.lane.ready[key] = None
 
     def _unschedule(self, key: _Key) -> None:
         if self._next_alone is key:
             self._next_alone = None
         self._withheld.pop(key, None)
-        self._ready.pop(key, None)
-        self._due_retries.pop(key, None)
+        key.lane.ready.pop(key, None)
 
     def _choose(self) -> _Key | None:
-        """Prefer retries, but leave half of the handlers and half of the time to the keys that work."""
+        self._lanes.charge(monotonic())
         if key := self._next_alone:
             self._next_alone = None
             return key
-        has_share = 2 * self._running_retries < self._concurrency and monotonic() >= self._retries_yield_until
-        if self._due_retries and (has_share or not (self._ready or self._control.peek(1))):
-            return self._due_retries.popitem(last=False)[0]
-        return self._ready.popitem(last=False)[0] if self._ready else None
+        return self._lanes.pop()
 
     def _start(self, key: _Key) -> None:
         if self._drop_reassigned(key) or self._give_up_if_exhausted(key):
@@ -259,14 +280,14 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
             self._runs_alone = True
         key.state, self._last_started_at = _State.RUNNING, monotonic()
         self._running += 1
-        self._running_retries += key.retry is not None
+        key.lane.running += 1
         self._unfinished[key] = entry = key.queue.pop()
         self._spawn(self._attempt, key, entry)
 
     # Attempts
 
     async def _attempt(self, key: _Key, entry: Entry) -> None:
-        is_retry, last = key.retry is not None, key.retry or _NO_ATTEMPT
+        lane, last = key.lane, key.retry or _NO_ATTEMPT
         # Count a crash in advance, but only if no other message can be its cause.
         is_recorded = not key.is_suspect or await _store_attempt(
             entry, LastAttempt("running", last.failures + self._runs_alone, last.error)
@@ -285,11 +306,12 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
                 self._retry_later(key, last)
         self._runs_alone = False
         self._running -= 1
-        self._running_retries -= is_retry
+        self._lanes.charge(monotonic())
+        lane.running -= 1
         self._changed.set()
 
     async def _handle(self, key: _Key, entry: Entry) -> None:
-        started_at, last_abort = monotonic(), aborts.last
+        last_abort = aborts.last
         try:
             failure = await self._call(entry.message)
         except asyncio.CancelledError:
@@ -301,8 +323,6 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         if failure is None:
             self._finish(key, entry.message)
             return
-        if key.retry is not None:
-            self._retries_yield_until = max(self._retries_yield_until, 2 * monotonic() - started_at)
         key.retry = _plan_retry(key.retry, failure)
         key.queue.add(entry, first=True)
         if aborts.last != last_abort and not failure.is_conflict:

@@ -40,6 +40,11 @@ class Entry(NamedTuple):
         size_bytes = max(MIN_MESSAGE_BYTES, message_bytes(message.key, message.value, message.properties))
         return cls(message, stream, (stream, message.message_id.segment_id), size_bytes, monotonic())
 
+    @property
+    def is_claimed(self) -> bool:
+        """Whether the message was pending. No range has the generation of a claim."""
+        return self.message.generation < 0
+
 
 class Budget:
     """Counts the waiting bytes, and pauses a segment that has no room left."""

@@ -28,9 +28,16 @@ MAX_HELD_MESSAGES = 50_000
 MAX_UNSENT_RECORDS = 10_000
 MAX_LOOK_AHEAD = 10_000
 """A consumer stops reading after this many messages in a row whose keys are with other consumers."""
+MIN_CLAIMED_MESSAGES = 16
 MAX_CLAIMED_MESSAGES = 4_096
 MAX_CLAIMED_RETRIES = 256
 MAX_ERROR_LENGTH = 500
+
+NEW_SHARE = 0.8
+"""The part of a consumer that the messages of its ranges get while pending messages wait too."""
+NEW_PER_CLAIMED = round(NEW_SHARE / (1 - NEW_SHARE))
+CLAIM_SECONDS = 1.0
+"""A claim is sized to last about this long, because other messages wait for it."""
 
 HOLD_AFTER_SECONDS = 1.0
 """How long a range waits for acknowledgements before it is left. This only saves writes."""
@@ -272,7 +279,13 @@ class PendingMessages:
         self._foreign: Collection[int] = ()
         self._paused: set[int] = set()
         self._returning: set[int] = set()
-        """The keys that catch up. Setting more of their messages aside would keep them blocked forever."""
+        """The blocked keys that catch up."""
+        self._returning_room = 0
+        """How many of their messages may be set aside. It is less than was claimed, so they do catch up."""
+        self.owed_messages = 0
+        """How many messages the ranges may deliver before the next claim, if they have any."""
+        self._claim_limit = MIN_CLAIMED_MESSAGES
+        self._claimed_count, self._claimed_at = 0, -inf
         self._retries: dict[int, Location] = {}
         self._looked_ahead = 0
         self._requested_at, self._claim_at, self._poll_at = -inf, inf, inf
@@ -286,7 +299,7 @@ class PendingMessages:
             return Verdict.WAIT if self.bound == "keys" else Verdict.DELIVER
         must_wait = (
             self.bound
-            or key_id in self._returning
+            or (self._returning_room <= 0 and key_id in self._returning)
             or not self.can_record
             or (self._looked_ahead >= MAX_LOOK_AHEAD and key_id in self._foreign)
         )
@@ -299,12 +312,16 @@ class PendingMessages:
 
     def on_delivered(self) -> None:
         self._looked_ahead = 0
+        if self.owed_messages:
+            self.owed_messages -= 1
+            self._on_change()
 
     def set_aside(self, record: Record) -> None:
         """Make a message of a blocked key, or a delayed one, pending without a holder."""
         self._changes.records.append(record)
         self._changes.set_aside.add(record.key_id)
         self._looked_ahead += record.key_id in self._foreign
+        self._returning_room -= record.key_id in self._returning
         self._is_urgent |= not self.can_record
         self._on_change()
 
@@ -405,6 +422,8 @@ class PendingMessages:
     def start_request(self, ranges: Sequence[RangeProgress], *, max_messages: int, now: float) -> SyncRequest:
         """Build the next request from all owned ranges, with all of their unconfirmed progress."""
         self._sent, self._changes = self._changes, _Changes()
+        if max_messages:
+            self._resize_claims(now)
         self.request = SyncRequest(
             request_id=self._next_id,
             member_epoch=self.member_epoch,
@@ -412,7 +431,7 @@ class PendingMessages:
             records=self._sent.records,
             holdings=[self._describe(key_id, now) for key_id in self._sent.holdings],
             acknowledged=self._sent.acknowledged,
-            max_messages=max(0, min(max_messages, MAX_CLAIMED_MESSAGES, MAX_HELD_MESSAGES - self.held_count)),
+            max_messages=max(0, min(max_messages, self._claim_limit, MAX_HELD_MESSAGES - self.held_count)),
             max_retries=max(0, MAX_CLAIMED_RETRIES - len(self._retries)),
             wants_keys=self._needs_keys or now >= self._poll_at,
             keeps_keys=self.keeps_keys,
@@ -420,6 +439,12 @@ class PendingMessages:
         self._next_id, self._requested_at = self._next_id + 1, now
         self._is_urgent = self._needs_keys = False
         return self.request
+
+    def _resize_claims(self, now: float) -> None:
+        seconds = now - self._claimed_at
+        fitting = self._claimed_count * CLAIM_SECONDS / seconds if seconds > 0 else inf
+        limit = min(fitting, 2 * self._claim_limit, MAX_CLAIMED_MESSAGES)
+        self._claim_limit = max(MIN_CLAIMED_MESSAGES, int(limit))
 
     def _describe(self, key_id: int, now: float) -> Holding:
         attempt, due_at = self._sent.holdings[key_id] or (None, now)
@@ -455,14 +480,25 @@ class PendingMessages:
                 self._retries[claim.key_id] = claim.attempt.location
             if claim.is_complete and claim.key_id not in changed:
                 self.blocked.discard(claim.key_id)
+        self._returning &= self.blocked
         if request.max_messages:
-            self._returning = self.blocked.intersection(each.key_id for each in claims if not each.attempt)
+            self._plan_turn(claims, now, has_more=response.wait_ms == 0)
             self._claim_at = inf if response.wait_ms is None else now + response.wait_ms / 1_000
         else:
             self._claim_at = min(self._claim_at, now)
         if self._returning or response.wait_ms == 0:
             self._claim_at = -inf
         return claims
+
+    def _plan_turn(self, claims: Sequence[Claim], now: float, *, has_more: bool) -> None:
+        """Decide what the ranges may do until the next claim."""
+        self._claimed_count, self._claimed_at = sum(len(each.locations) for each in claims), now
+        counts = {each.key_id: len(each.locations) for each in claims if not each.attempt}
+        if not (counts and has_more):  # Otherwise, the keys that were left out only wait for their turn.
+            self._returning.clear()
+        self._returning |= self.blocked.intersection(counts)
+        self._returning_room = int(NEW_SHARE * sum(counts.values()))
+        self.owed_messages = NEW_PER_CLAIMED * sum(counts.values()) if self._returning or has_more else 0
 
     def _repeat_without(self, lost: Sequence[Record]) -> None:
         sent, changes, dropped = self._sent, self._changes, set(lost)

@@ -3,6 +3,7 @@
 import os
 from collections.abc import Callable
 from dataclasses import replace
+from math import inf
 from typing import Any
 
 import msgspec
@@ -57,6 +58,35 @@ def test_ranges_without_keys_do_not_divide_all_of_a_deep_backlog(style: Style) -
     assert simulate(scenario).most_divided_segments <= 16  # Of 31.
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("concurrency", [1, 4])
+def test_healthy_keys_keep_up_while_others_fail_slowly_and_recover(concurrency: int) -> None:
+    """The healthy keys need about 70 % of the handlers, and the others 15 %."""
+    scenario = replace(
+        OUTAGE,
+        concurrency=concurrency,
+        handler_seconds=0.2 * concurrency,
+        failing=0.2,
+        timeout_seconds=2,
+        outage_seconds=200,
+        seconds=300,
+        messages=1_250,
+        publish_rounds=1_250,
+        backlog=0,
+    )
+    entries = simulate(scenario).journal.entries.values()
+    healthy = [each for each in entries if not each.siblings[0].failures]
+    assert max(each.started_at - each.published_at for each in healthy) < 10
+    assert all(each.started_at < 250 for each in entries if each.failures)
+
+
+@pytest.mark.slow
+def test_retries_and_recovered_keys_do_not_wait_for_a_backlog() -> None:
+    scenario = replace(OUTAGE, failing=0.1, outage_seconds=40, seconds=40, messages=800, backlog=1)
+    entries = simulate(scenario).journal.entries.values()
+    assert max(each.siblings[1].started_at for each in entries if each.failures) < 100  # Of 160 s.
+
+
 # Faults that the simulation must notice
 
 JOIN_DURING_A_BATCH = replace(
@@ -71,9 +101,14 @@ JOIN_DURING_A_BATCH = replace(
     slowest_seconds=0.2,
     commit_seconds=20,
     retry_seconds=10,
+    outage_seconds=inf,
+    timeout_seconds=0,
     max_delay_seconds=0.005,
     has_callbacks=False,
     events=((4, "join"),),
+)
+OUTAGE = replace(
+    JOIN_DURING_A_BATCH, style="worker", concurrency=1, retry_seconds=2, has_tight_bounds=False, events=()
 )
 
 

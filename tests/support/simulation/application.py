@@ -89,6 +89,8 @@ class Application:
         self.running += 1
         try:
             await asyncio.sleep(simulation.draw_duration())
+            if entry.failures and simulation.is_failing(entry):
+                await asyncio.sleep(self._scenario.timeout_seconds)
         except asyncio.CancelledError:
             entry.holder = None
             raise

@@ -32,6 +32,8 @@ class Entry:
 
     key: str | None
     location: Location
+    published_at: float = 0.0
+    started_at: float = 0.0
     holder: object = None
     last_handler: object = None
     is_acknowledged: bool = False
@@ -58,9 +60,9 @@ class Journal:
         self.entries: dict[Location, Entry] = {}
         self._keys: dict[object, list[Entry]] = {}
 
-    def publish(self, key: str | None, location: Location) -> None:
+    def publish(self, key: str | None, location: Location, now: float) -> None:
         siblings = self._keys.setdefault(key or location, [])
-        self.entries[location] = entry = Entry(key, location, siblings=siblings)
+        self.entries[location] = entry = Entry(key, location, now, siblings=siblings)
         siblings.append(entry)
 
     def start(self, entry: Entry, application: object, now: float, *, is_worker: bool) -> None:
@@ -78,6 +80,7 @@ class Journal:
                 raise Violation(Check.ORDER, f"{event} after {later.last_handler} got {later}")
             later.is_acknowledged = False  # A key repeats only as a whole suffix.
         entry.holder = entry.last_handler = application
+        entry.started_at = now
         entry.is_acknowledged = entry.may_repeat = False
 
     def lose(self, application: object, is_stored: Callable[[Entry], bool]) -> None:
@@ -96,7 +99,7 @@ class Journal:
         """Start again with new entries, so that late acknowledgements of the old ones have no effect."""
         old, self.entries, self._keys = self.entries, {}, {}
         for location, entry in old.items():
-            self.publish(entry.key, location)
+            self.publish(entry.key, location, entry.published_at)
             self.entries[location].is_evicted = entry.is_evicted
 
     def list_heads(self) -> Iterator[Entry]:

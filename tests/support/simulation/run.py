@@ -37,7 +37,6 @@ DISCONNECTED_SECONDS = 3
 RECONNECT_SECONDS = 7
 RANGES_PER_CONSUMER = 4
 MAX_SECONDS = 5_000
-PUBLISH_ROUNDS = 8
 TIGHT_BOUNDS = {
     "scalable.client.worker.waiting.KEY_FRACTION": 1 / 4_096,
     "scalable.domain.subscriptions.pending.MAX_UNSENT_RECORDS": 4,
@@ -121,7 +120,8 @@ class Simulation:
         return self.scenario.handler_seconds * self._durations.uniform(0.5, 1.5)
 
     def is_failing(self, entry: Entry) -> bool:
-        return self._is_outage and self._failing[entry.key or entry.location]
+        is_outage = self._is_outage and self.loop.time() < self.scenario.outage_seconds
+        return is_outage and self._failing[entry.key or entry.location]
 
     async def run(self) -> None:
         scenario = self.scenario
@@ -133,8 +133,8 @@ class Simulation:
         for _ in range(scenario.consumers):
             self._join()
         last_at = max([scenario.seconds, *(at for at, _ in scenario.events)]) + 1
-        for _ in range(PUBLISH_ROUNDS):
-            count = -(-(scenario.messages - backlog) // PUBLISH_ROUNDS)
+        for _ in range(scenario.publish_rounds):
+            count = -(-(scenario.messages - backlog) // scenario.publish_rounds)
             self.loop.call_at(self._random.uniform(0, last_at), self._publish, count)
         for at, event in scenario.events:
             self.loop.call_at(at, self._disturb, event)
@@ -161,7 +161,7 @@ class Simulation:
         return any(each.absent_until > self.loop.time() for each in self._list_members() + self._list_live())
 
     def _is_finished(self) -> bool:
-        """The outage ends only after the healthy keys have finished, so it must not hold them up."""
+        """An outage can last until the healthy keys have finished, so it must not hold them up."""
         waiting = [each for each in self.journal.entries.values() if each.is_open and not each.holder]
         if all(map(self.is_failing, waiting)):
             self._is_outage = False
@@ -200,7 +200,7 @@ class Simulation:
             routed[self._layout.find_active(hash16).segment_id].append(key)
         for segment_id, keys in routed.items():
             for offset, key in enumerate(keys, ends[segment_id]):
-                self.journal.publish(key, (segment_id, offset))
+                self.journal.publish(key, (segment_id, offset), self.loop.time())
                 self._failing.setdefault(
                     key or (segment_id, offset), self._random.random() < self.scenario.failing
                 )

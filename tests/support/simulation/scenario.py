@@ -1,7 +1,7 @@
 """The workload, the applications and the disturbances that a seed stands for."""
 
 from dataclasses import dataclass
-from math import exp, log
+from math import exp, inf, log
 from random import Random
 from typing import Literal, Self, TypeVar
 
@@ -36,6 +36,9 @@ class Scenario:
         backlog: The fraction of the messages that is published before the first consumer starts.
         slowest_seconds: How long the handler takes for one of the messages.
         failing: The fraction of the keys that fail in a worker, until all others are finished.
+        outage_seconds: When those keys recover at the latest, even if others are not finished.
+        timeout_seconds: How much longer a retry takes if it fails.
+        publish_rounds: At how many random times the other messages are published.
         retry_seconds: The delay that a failing handler asks for, or None for the default backoff.
         max_delay_seconds: For each frame, notification and service call.
         has_tight_bounds: Whether a few messages reach the limits that normally take thousands.
@@ -61,6 +64,9 @@ class Scenario:
     has_callbacks: bool
     seconds: float
     events: tuple[tuple[float, Event], ...]
+    outage_seconds: float
+    timeout_seconds: float
+    publish_rounds: int = 8
     backlog_changes: int = 0
 
     @classmethod
@@ -97,6 +103,8 @@ class Scenario:
             seconds=seconds,
             events=tuple((at, pick(EVENTS)) for at in sorted(times)),
             has_callbacks=random.random() < 0.25,
+            outage_seconds=pick({inf: 1, scale(1, seconds): 1}),
+            timeout_seconds=pick({0.0: 1, scale(0.1, 3): 1}),
         )
 
     def draw_key(self, random: Random) -> str | None:

@@ -162,6 +162,10 @@ class KeySharedConsumer(StreamConsumer):
     def prepare(self, entry: DeliveredEntry) -> bool:
         return self._pending.admit(entry) and super().prepare(entry)
 
+    def refill(self) -> None:
+        super().refill()
+        self._pending.on_all_sent()
+
     def settle(self, chosen: Selection) -> None:
         super().settle(chosen)
         self._pending.on_acknowledged(entry for entry, _ in chosen)

@@ -306,6 +306,10 @@ class SessionConsumer(Consumer, Generic[S]):
             and len(self._requests) < MAX_WAITING_REQUESTS
         )
 
+    @property
+    def has_unsent(self) -> bool:
+        return bool(self._inbox or self.outbox)
+
     async def wait_until_ready(self) -> None:
         while not self.has_capacity and not self.is_ended:
             self._ready.clear()

@@ -15,6 +15,7 @@ from scalable.domain.keyspace import HashRange, bucket_hash, segment_hash
 from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.domain.subscriptions.pending import (
     MAX_HELD_MESSAGES,
+    NEW_PER_CLAIMED,
     Claim,
     Location,
     PendingMessages,
@@ -47,6 +48,8 @@ class PendingEntries:
         self._segments: Mapping[int, HashRange] = {}
         self._withheld: list[Ack] = []
         self._passed: dict[Cursor, int] = {}
+        self._has_new_messages = False
+        """Whether a range has delivered anything since the last claim."""
 
     async def refresh(self, keys: Iterable[KeyRange]) -> None:
         """Prepare for a new assignment with these ranges. Raises ConsumerClosed."""
@@ -78,6 +81,7 @@ class PendingEntries:
         verdict = self._decide(cursor, entry, is_delayed=is_delayed)
         if verdict is Verdict.DELIVER:
             self.rule.on_delivered()
+            self._has_new_messages = True
         elif verdict is Verdict.WAIT:
             cursor.parked.append(entry)
         else:
@@ -99,6 +103,10 @@ class PendingEntries:
         if entry.hash16 is None and self.rule.blocked:  # An encrypted batch can have any key.
             return Verdict.WAIT
         return self.rule.decide(entry.key_id)
+
+    def on_all_sent(self) -> None:
+        if self.rule.owed_messages:  # The ranges leave the rest of their turn to the next claim.
+            self._changed.set()
 
     def hold_received(self, cursor: Cursor) -> None:
         """Take the entries that the client has received out of a range, unless it must wait for them."""
@@ -187,6 +195,8 @@ class PendingEntries:
 
     @property
     def _has_room(self) -> bool:
+        if self.rule.owed_messages and self._consumer.has_unsent:
+            return False
         has_unsent = any(each.is_recorded and each.pending for each in self._consumer.outbox)
         return not has_unsent and not self._consumer.is_closing
 
@@ -221,6 +231,8 @@ class PendingEntries:
         ]
         self._passed, self._withheld = {}, []
         max_messages = consumer.allowance.limit if self._has_room else 0
+        if max_messages and self._has_new_messages:  # The ranges read one allowance in each turn.
+            max_messages, self._has_new_messages = max(1, max_messages // NEW_PER_CLAIMED), False
         return self.rule.start_request(ranges, max_messages=max_messages, now=time.monotonic())
 
     def _add_claimed(self, claims: Sequence[Claim], entries: Sequence[DeliveredEntry]) -> None:

@@ -96,6 +96,7 @@ class StreamReceiveQueue:
         self._rotation: deque[OwnedRange] = deque()
         """The ranges that have buffered messages, in round-robin order."""
         self._paused_segments: set[int] = set()
+        self._are_claims_paused = False
         self._turn_numbers = count()
         self._releasable: dict[OwnedRange, None] = {}
         self.released: list[Released] = []
@@ -424,6 +425,10 @@ class StreamReceiveQueue:
     def resume(self, message: Message) -> None:
         self.pending.resume(key_id_of(message))
 
+    def set_claims_paused(self, paused: bool) -> None:
+        self._are_claims_paused = paused
+        self.on_sync_due()
+
     def record_attempt(self, message: Message, attempt: LastAttempt) -> None:
         if self.is_unfinished(message):
             self.hold([message])
@@ -448,7 +453,13 @@ class StreamReceiveQueue:
 
     @property
     def _has_room(self) -> bool:
-        return not (self.held.buffer or self._paused_segments) and self.observer.may_claim()
+        is_busy = self.held.buffer or self._paused_segments or self._are_claims_paused
+        return not (is_busy or self._is_turn_of_ranges) and self.observer.may_claim()
+
+    @property
+    def _is_turn_of_ranges(self) -> bool:
+        verdicts = (self.pending.decide(key_id_of(each.buffer[0])) for each in self._rotation)
+        return self.pending.owed_messages > 0 and any(each is not Verdict.WAIT for each in verdicts)
 
     @property
     def next_sync_at(self) -> float:
@@ -528,6 +539,7 @@ class StreamReceiveQueue:
         if owned.buffer:
             self._rotation.remove(owned)
             self._free_bytes(owned.buffered_bytes)
+            self.on_sync_due()
         owned.clear_buffer()
 
     def _free_bytes(self, size_bytes: int) -> None:
@@ -538,7 +550,8 @@ class StreamReceiveQueue:
     @property
     def is_screening(self) -> bool:
         """Whether pending messages affect what comes next. If so, `peek` can set messages aside."""
-        return bool(self.held.buffer or self.pending.blocked or self.pending.bound)
+        pending = self.pending
+        return bool(self.held.buffer or pending.blocked or pending.bound or pending.owed_messages)
 
     def peek(self, limit: int) -> list[Message]:
         """Return the messages that `next_messages` would, and leave them in the buffer."""
@@ -592,7 +605,8 @@ class StreamReceiveQueue:
 
     def next_message(self) -> Message | None:
         """Return the next prefetched message, if any, rotating through the ranges."""
-        if self.held.buffer or self.pending.blocked or self.pending.bound:  # This saves a call per message.
+        pending = self.pending  # Repeating `is_screening` saves a call per message.
+        if self.held.buffer or pending.blocked or pending.bound or pending.owed_messages:
             return next(iter(self.next_messages(1)), None)
         if not self._rotation:
             return None

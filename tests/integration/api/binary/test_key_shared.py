@@ -12,6 +12,7 @@ import pytest
 
 from scalable.client import Admin
 from scalable.services.topics.lifecycle import TopicRecord
+from scalable.storage.registry import get_storage
 from tests.support.classic import (
     KEYS,
     by_key,
@@ -261,6 +262,28 @@ def test_held_messages_return_when_their_consumer_leaves(
     done = process([second], 4 * KEYS)
     assert by_key(done if keys else sorted(done)) == by_key(range(4 * KEYS))
     wait_for_backlog(admin, topic, 0)
+
+
+def test_other_keys_run_while_a_pending_backlog_clears(client: Any, admin: Admin, topic: TopicRecord) -> None:
+    first = subscribe(client, topic, receiver_queue_size=4)
+    old, new = range(0, 400 * KEYS, KEYS), range(400 * KEYS, 403 * KEYS)
+    send(client, topic, old, batch_messages=100)
+    receive(first, len(old))
+    split(topic, 0)
+    wait_until(
+        lambda: get_storage().total_set_aside(incarnation=topic.incarnation, subscription="s"), "the records"
+    )
+    first.close()
+    send(client, topic, new)
+
+    second, done = subscribe(client, topic, receiver_queue_size=4), list[int]()
+    while len(done) < len(old) + len(new):
+        (message,) = receive(second, 1)
+        time.sleep(0.005)
+        done.append(int(message.data()))
+        second.acknowledge(message)
+    assert by_key(done) == by_key([*old, *new])
+    assert {each % KEYS for each in done[-100:]} == {0}
 
 
 def test_skipped_message_of_a_finished_segment_is_not_sent_again(

@@ -1,0 +1,43 @@
+"""Share an ordered worker's handlers between new messages, retries and keys that catch up."""
+
+from collections import OrderedDict
+from typing import Generic, TypeVar
+
+from scalable.domain.subscriptions.pending import NEW_SHARE
+
+KeyT = TypeVar("KeyT")
+
+
+class Lane(Generic[KeyT]):
+    """One kind of work. Its `usage` is the handler time that it has had, divided by its share."""
+
+    def __init__(self, share: float) -> None:
+        self.share, self.usage, self.running = share, 0.0, 0
+        self.ready: OrderedDict[KeyT, None] = OrderedDict()
+
+
+class Lanes(Generic[KeyT]):
+    """Weighted fair queueing. It counts time, because one timeout can outlast a thousand successes."""
+
+    def __init__(self) -> None:
+        self.new = Lane[KeyT](NEW_SHARE)
+        self.retries = Lane[KeyT]((1 - NEW_SHARE) / 2)
+        self.catching_up = Lane[KeyT]((1 - NEW_SHARE) / 2)
+        self._all = self.retries, self.catching_up, self.new
+        self._charged_at = 0.0
+
+    def charge(self, now: float) -> None:
+        """Count the time of the running handlers. Call this before `pop`, and before one of them ends."""
+        seconds, self._charged_at = now - self._charged_at, now
+        for lane in self._all:
+            if lane.running:
+                lane.usage += lane.running * seconds / lane.share
+
+    def pop(self) -> KeyT | None:
+        """Take the next key of the lane that is furthest below its share."""
+        if not (waiting := [lane for lane in self._all if lane.ready]):
+            return None
+        chosen = min(waiting, key=lambda lane: (lane.usage, lane.running / lane.share))
+        for lane in self._all:  # A lane without work saves nothing up for later.
+            lane.usage = max(lane.usage, chosen.usage)
+        return chosen.ready.popitem(last=False)[0]
