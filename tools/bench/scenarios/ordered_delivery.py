@@ -69,6 +69,8 @@ class Trial:
         self.handled: set[int] = set()
         self.clients: list[asyncio.Task[None]] = []
         self.is_failing = False
+        self.failure_seconds = 0.0
+        self.failed_keys: set[int] = set()
         self.most_ranges = 0.0
 
     def start(self, client: Coroutine[Any, Any, None]) -> None:
@@ -103,13 +105,15 @@ class Trial:
                         await self._handle(await consumer.receive(1), index, 0)
                 consumer.acknowledge_all()
 
-    async def work(self, index: int, *, retries_together: bool = False) -> None:
+    async def work(self, index: int, handler_seconds: float = 0, *, retries_together: bool = False) -> None:
         async def handle(message: Message) -> None:
-            if self.is_failing and self.sent[int(message.value)][0] < 0:
+            if self.is_failing and (key := self.sent[int(message.value)][0]) < 0:
+                self.failed_keys.add(key)
+                await asyncio.sleep(self.failure_seconds)
                 raise Reject(
                     "down", delay_seconds=-perf_counter() % RETRY_SECONDS if retries_together else None
                 )
-            await self._handle(message, index, 0)
+            await self._handle(message, index, handler_seconds)
 
         await Worker(self._connect(), handle).run_async()
 
@@ -146,6 +150,11 @@ class Trial:
         """Return the sorted waits in seconds, which are infinite for unhandled messages."""
         started = {call.number: call.started for call in self.calls}
         return sorted(started.get(number, inf) - at for number, (key, at) in enumerate(self.sent) if key >= 0)
+
+    @property
+    def p99_seconds(self) -> float:
+        waits = self.list_healthy_waits()
+        return min(waits[len(waits) * 99 // 100], LIMIT_SECONDS)
 
 
 @asynccontextmanager
@@ -198,15 +207,10 @@ def _percent_handled(trial: Trial) -> float:
     return 100 * (1 - waits.count(inf) / len(waits))
 
 
-def _p99_seconds(trial: Trial) -> float:
-    waits = trial.list_healthy_waits()
-    return min(waits[len(waits) * 99 // 100], LIMIT_SECONDS)
-
-
 async def measure_failures(bench: Bench, node: LiveNode) -> list[Comparison]:
     styles = "failing keys", "timed commits", "pauses"
     control, *trials = await asyncio.gather(*(_disturb(bench, node, each) for each in ("healthy", *styles)))
-    p99_seconds = _p99_seconds(trials[0])
+    p99_seconds = trials[0].p99_seconds
     return [
         Comparison(
             label="Messages handled without failures",
@@ -226,7 +230,7 @@ async def measure_failures(bench: Bench, node: LiveNode) -> list[Comparison]:
             label="Healthy keys' p99 wait",
             unit="s",
             sides=("No failures", "600 keys fail"),
-            baseline=[_p99_seconds(control)],
+            baseline=[control.p99_seconds],
             product=[p99_seconds],
             required="" if p99_seconds < 2 else "<= 3",
             goal="<= 1.1",
