@@ -292,4 +292,7 @@ def write_suspects(subscription_id: int, end_offsets: Mapping[int, int]) -> None
 
 
 def delete_suspects(subscription_id: int, segment_ids: Collection[int]) -> None:
-    SegmentSuspects.objects.filter(subscription_id=subscription_id, segment_id__in=segment_ids).delete()
+    prepared.execute(
+        "DELETE FROM scalable_segmentsuspects WHERE subscription_id = %s AND segment_id = ANY(%s::bigint[])",
+        [subscription_id, list(segment_ids)],
+    )

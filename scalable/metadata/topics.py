@@ -102,9 +102,9 @@ def read(name: TopicName) -> TopicRecord:
     raise TopicNotFound(topic=str(name))
 
 
-def read_active(name: TopicName, *, including: int | None = None) -> TopicRecord:
-    """Like `read`, but the layout has only the active segments and the id `including`. Never store it."""
-    values = [[including], name.tenant, name.namespace, name.name]
+def read_active(name: TopicName, *, including: Collection[int] = ()) -> TopicRecord:
+    """Like `read`, but the layout has only the active segments and those in `including`. Never store it."""
+    values = [list(including), name.tenant, name.namespace, name.name]
     for row in prepared.execute(f"{_READ_ACTIVE} WHERE {_HAS_NAME}", values):
         return _to_record(row)
     raise TopicNotFound(topic=str(name))

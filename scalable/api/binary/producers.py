@@ -175,7 +175,7 @@ class Producer:
     def _prepare_topic(self, *, is_shared: bool) -> tuple[topics.TopicRecord, bool]:
         """Return the topic and whether it has the deduplication policy. Raise what would fail each send."""
         name, segment_id, _ = self._target
-        record = topics.read_active(name, including=segment_id)
+        record = topics.read_active(name, including=() if segment_id is None else [segment_id])
         if segment_id is not None and not record.layout.get(segment_id).is_active:
             raise errors.SegmentTerminated(segment_id=segment_id, epoch=record.epoch)
         if is_shared and is_leased(record.incarnation):

@@ -61,6 +61,7 @@ def request_split(
     """
     return _request(
         name=name,
+        parent_ids=[segment_id],
         planner=split_planner(segment_id, boundaries),
         expected_epoch=expected_epoch,
         actor=actor,
@@ -83,6 +84,7 @@ def request_merge(
     """
     return _request(
         name=name,
+        parent_ids=segment_ids,
         planner=merge_planner(segment_ids),
         expected_epoch=expected_epoch,
         actor=actor,
@@ -106,6 +108,7 @@ def request_rebucket(
     """
     return _request(
         name=name,
+        parent_ids=[segment_id],
         planner=rebucket_planner(segment_id, bucket_count),
         expected_epoch=expected_epoch,
         actor=actor,
@@ -143,6 +146,7 @@ def retry_operation(*, name: TopicName, operation_id: str, actor: str) -> Operat
         return operation
     return _request(
         name=name,
+        parent_ids=operation.plan.parent_ids,
         planner=_retry_planner(operation.plan),
         expected_epoch=None,
         actor=actor,
@@ -162,13 +166,15 @@ def _retry_planner(plan: LayoutChange) -> Planner:
 def _request(
     *,
     name: TopicName,
+    parent_ids: Sequence[int],
     planner: Planner,
     expected_epoch: int | None,
     actor: str,
     reason: str,
 ) -> OperationRecord:
     with transaction.atomic():
-        topic = topics.lock(name)
+        topics.lock_name(name)
+        topic = topics.read_active(name, including=parent_ids)
         if name.tenant == SYSTEM_TENANT:
             raise SegmentsProtected(topic=str(name))
         topic.check_epoch(expected_epoch)

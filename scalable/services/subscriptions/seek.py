@@ -351,7 +351,9 @@ def _count_skipped(
     lock_cursors(subscription, topic.layout)
     positions = {cursor: move.position for cursor, move in sorted(plan.moves.items())}
     ends = {cursor.key.segment_id: position for cursor, position in positions.items()}
-    passed = get_storage().count_unacknowledged_many(positions)
+    starts = {key: min(each.position for each in backlog.segments[key].cursors) for key in ends}
+    forward = {cursor: end for cursor, end in positions.items() if end > starts[cursor.key.segment_id]}
+    passed = get_storage().count_unacknowledged_many(forward)
     counts = {cursor.key.segment_id: count for cursor, count in passed.items()}
     if any(len(entry.cursors) > 1 for entry in backlog.segments.values()):
         divided = count_divided(topic.incarnation, ends, subscription=subscription.name)
