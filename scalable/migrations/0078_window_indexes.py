@@ -1,6 +1,6 @@
 from django.apps.registry import Apps
 from django.db import migrations
-from django.db.backends.postgresql.schema import DatabaseSchemaEditor
+from django.db.backends.base.schema import BaseDatabaseSchemaEditor
 from django.db.models import CASCADE, F, ForeignKey, Index, Model, Q
 
 FIELDS = ["subscription", "segment_id"]
@@ -21,27 +21,27 @@ REDUNDANT = {
 }
 
 
-def choose_mode(editor: DatabaseSchemaEditor) -> str:
+def choose_mode(editor: BaseDatabaseSchemaEditor) -> str:
     """Block no writers, unless the caller has opened a transaction, in which PostgreSQL cannot avoid that."""
     return "" if editor.connection.in_atomic_block else "CONCURRENTLY"
 
 
-def drop_indexes(apps: Apps, editor: DatabaseSchemaEditor) -> None:
+def drop_indexes(apps: Apps, editor: BaseDatabaseSchemaEditor) -> None:
     for name in (SET_ASIDE, *(index.name for _, index in INDEXES)):
         editor.execute(f"DROP INDEX {choose_mode(editor)} IF EXISTS {name}")
 
 
-def create_indexes(apps: Apps, editor: DatabaseSchemaEditor) -> None:
+def create_indexes(apps: Apps, editor: BaseDatabaseSchemaEditor) -> None:
     drop_indexes(apps, editor)  # An interrupted run leaves some behind, and one of them can be invalid.
     mode = choose_mode(editor)
     for model, index in INDEXES:
-        editor.add_index(apps.get_model("scalable", model), index, concurrently=bool(mode))
+        editor.execute(index.create_sql(apps.get_model("scalable", model), editor, concurrently=bool(mode)))
     editor.execute(f"CREATE INDEX {mode} {SET_ASIDE} ON {SET_ASIDE_COLUMNS}")
     for name in REDUNDANT:
         editor.execute(f"DROP INDEX {mode} IF EXISTS {name}")
 
 
-def restore_indexes(apps: Apps, editor: DatabaseSchemaEditor) -> None:
+def restore_indexes(apps: Apps, editor: BaseDatabaseSchemaEditor) -> None:
     drop_indexes(apps, editor)
     for name, columns in REDUNDANT.items():
         editor.execute(f"CREATE INDEX {choose_mode(editor)} IF NOT EXISTS {name} ON {columns}")

@@ -214,7 +214,7 @@ def _hash_appended(tail: _Tail, batches: Sequence[StoredBatch], budget: Budget) 
 
 
 def _extend_stretch(tail: _Tail, batch: StoredBatch, hashes: Sequence[int], *, after: int) -> None:
-    stretch = tail.stretches[batch.base_offset] = tail.open_stretches.pop(after, None) or Stretch()
+    stretch = tail.stretches[batch.base_offset] = tail.open_stretches.pop(after, Stretch())
     stretch.extend(batch, hashes)
     if not stretch.is_full:
         tail.open_stretches[stretch.end_offset] = stretch

@@ -672,7 +672,7 @@ def _evict(
                 batches = {
                     key: clipped
                     for key, ranges in plan(topic, expected).items()
-                    if (clipped := clip_ranges(ranges, 0, expected[key][-1][1]))
+                    if (clipped := clip_ranges(tuple(ranges), 0, expected[key][-1][1]))
                 }
                 deleted, unacknowledged = delete_batches(incarnation, batches)
                 quota_metadata.increment(

@@ -35,7 +35,7 @@ from scalable.api.sessions.producer import (
 from scalable.domain import errors
 from scalable.domain.access import Permission
 from scalable.domain.errors import ScalableError
-from scalable.domain.names import NamespaceName
+from scalable.domain.names import NamespaceName, TopicName
 from scalable.domain.producers import AccessMode
 from scalable.metadata import presence, topics
 from scalable.metadata.producers import is_leased
@@ -175,7 +175,7 @@ class Producer:
     def _prepare_topic(self, *, is_shared: bool) -> tuple[topics.TopicRecord, bool]:
         """Return the topic and whether it has the deduplication policy. Raise what would fail each send."""
         name, segment_id, _ = self._target
-        record = topics.read_active(name, including=() if segment_id is None else [segment_id])
+        record = _read_writable(name, segment_id)
         if segment_id is not None and not record.layout.get(segment_id).is_active:
             raise errors.SegmentTerminated(segment_id=segment_id, epoch=record.epoch)
         if is_shared and is_leased(record.incarnation):
@@ -353,7 +353,7 @@ class Producer:
             for waiting in self._pop(len(self._waiting)):
                 self._send_error(waiting, ServerError.TOPIC_TERMINATED, error)
         elif isinstance(error, errors.SegmentTerminated | errors.SegmentNotFound):
-            record = await node.call(topics.read_active, session.topic, including=route.segment_id)
+            record = await node.call(_read_writable, session.topic, route.segment_id)
             if record.incarnation != session.incarnation or record.layout.epoch == route.layout.epoch:
                 raise error
             self._route = route._replace(layout=record.layout)
@@ -442,3 +442,8 @@ async def close_producer(connection: Connection, command: commands.CloseProducer
     if producer := connection.table(Producer).get(command.producer_id):
         await producer.finish()
     connection.send(commands.Success(request_id=command.request_id))
+
+
+def _read_writable(name: TopicName, segment_id: int | None) -> topics.TopicRecord:
+    """Read the active segments, and the one that a V5 producer is tied to even if it is sealed."""
+    return topics.read_active(name, including=[] if segment_id is None else [segment_id])
