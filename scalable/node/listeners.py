@@ -29,9 +29,7 @@ def find_listener(topic: TopicName, segment_id: int | None = None) -> BinaryUrls
         return None
     if segment_id is None:
         return listeners.get(acquire_leadership(name=topic, node_id=node.id).url)
-    topology = watch.topology(incarnation=incarnation)
-    segment = topology.segments.get(segment_id) if topology else None
-    return listeners.get(segment.nodeUrl or "") if segment else None
+    return listeners.get(watch.find_node_url(incarnation=incarnation, segment_id=segment_id) or "")
 
 
 def choose_listener(found: BinaryUrls | None, *, needs_tls: bool) -> BinaryUrls:

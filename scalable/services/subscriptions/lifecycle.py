@@ -46,7 +46,7 @@ from scalable.services.subscriptions.cursors import (
     resolve_start,
     validate_position,
 )
-from scalable.services.subscriptions.reconcile import reconcile_after_seek
+from scalable.services.subscriptions.reconcile import reconcile_after_seek, reconcile_subscription
 from scalable.storage.registry import get_storage
 from scalable.storage.types import CursorState, SegmentKey
 from scalable.wire.replication import MAX_REPLICATED_SUBSCRIPTIONS
@@ -125,6 +125,9 @@ def create_subscription(
                 found = set_replicated(name=name, subscription=subscription, replicated=True, subject=subject)
             if roles:
                 found = subscription_roles.assign(subject, name, found.subscription_id, chosen)
+        if kind is SubscriptionType.STREAM and start != "earliest":
+            # Otherwise the first join would drain the history while it locks the whole topic's lease.
+            reconcile_subscription(subscription_id=found.subscription_id)
     subscription_roles.require(subject, name, found)
     subscriptions.check_type(found, kind)
     return found

@@ -17,7 +17,7 @@ from scalable.domain.attached import is_attached
 from scalable.domain.errors import NamespaceNotFound, TopicNotFound
 from scalable.domain.names import NamespaceName, TopicName
 from scalable.domain.segments import Segment, place_segments
-from scalable.metadata import attached, autoscale, operations, topics
+from scalable.metadata import attached, autoscale, operations, subscriptions, topics
 from scalable.metadata import watch as watch_metadata
 from scalable.metadata.clock import milliseconds
 from scalable.metadata.operations import OperationRecord
@@ -162,6 +162,18 @@ def topology(*, incarnation: int, detail: bool = False, known: Topology | None =
             return None
         segments = _segments(incarnation, head, known)
         return _state(incarnation, head, segments, _detail(incarnation, head) if detail else None)
+
+
+def find_node_url(*, incarnation: int, segment_id: int) -> str | None:
+    """Return the node that `topology` names for a segment, or None unless the segment is active.
+
+    A V5 queue consumer asks for every retained segment, so this must not read them all.
+    """
+    with suppress(TopicNotFound):
+        layout = subscriptions.read_layout(incarnation, (), with_active=True)
+        if segment_id in layout.segments and (head := _read_head(incarnation)):
+            return _frames(incarnation, list(layout.active), _node_urls(head))[segment_id].nodeUrl
+    return None
 
 
 def snapshot(state: Topology, *, session_id: str = "") -> Snapshot:

@@ -5,6 +5,7 @@ from functools import partial
 
 import httpx
 import pytest
+from django.conf import settings
 from django.test import Client
 
 from scalable.client import Admin, Checkpoint
@@ -16,6 +17,7 @@ from scalable.domain.topics import Layout
 from scalable.services import retention, transactions
 from scalable.services.access.authorization import mint_token
 from scalable.services.messages.publish import NewMessage, publish
+from scalable.services.topics import watch
 from scalable.wire.records.batch import Record
 from tests.support.growth import IN_ANY_PROCESS, assert_flat, make_old_topic, make_young_and_old
 from tests.support.services.aged_topics import split
@@ -131,3 +133,12 @@ def test_planning_a_replay_is_linear() -> None:
         group_by_lineage(slices_between(name, start, end), extents)
 
     assert_flat([make_extents(100), make_extents(1_000)], plan, counts=["calls"], factor=15, rounds=1)
+
+
+def test_looking_up_a_segment_does_not_read_the_history() -> None:
+    def look_up(old: OldTopic) -> None:
+        find = partial(watch.find_node_url, incarnation=old.topic.incarnation)
+        assert find(segment_id=0) is None
+        assert find(segment_id=old.topic.layout.active[0].segment_id) == settings.SCALABLE_NODE_URL
+
+    assert_flat(make_young_and_old(), look_up)
