@@ -107,7 +107,7 @@ class Schema:
 
     type: SchemaType
     data: bytes = b""
-    properties: Mapping[str, str] = field(default_factory=dict)
+    properties: Mapping[str, str] = field(default_factory=dict, hash=False)
 
     @classmethod
     def placeholder(cls, problem: str) -> Schema:

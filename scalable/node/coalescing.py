@@ -170,13 +170,23 @@ class CoalescedServices:
     def __init__(self, call: Call) -> None:
         self._call = call
         self.grouped = GroupedCalls(call)
+        self._equal_calls: ReadCoalescer[Hashable, Any] = ReadCoalescer()
         self._existence: ReadCoalescer[int, bool] = ReadCoalescer()
         self._owned = WriteBatcher(self._read_owned)  # It combines the segments that its callers ask for.
         self._versions: ReadCoalescer[tuple[Leader, int], AssignmentVersion] = ReadCoalescer()
         self._assignments: ReadCoalescer[tuple[Leader, int], Assignments] = ReadCoalescer()
-        self._placements: ReadCoalescer[Hashable, Mapping[int, str]] = ReadCoalescer()
         self._registrations = WriteBatcher(self._register_all)
         self._releases = WriteBatcher(self._release_all)
+
+    async def call(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        """Like `Node.call` for an idempotent service, but waiting calls with equal arguments run as one.
+
+        A V5 queue consumer, for example, sends nearly the same commands for thousands of segments at once.
+        The arguments must be hashable, and callers must not modify the result.
+        """
+        key = function, args, tuple(kwargs.items())
+        result: T = await self._equal_calls.read(key, lambda: self._call(function, *args, **kwargs))
+        return result
 
     async def topic_exists(self, incarnation: int) -> bool:
         return await self._existence.read(
@@ -220,14 +230,8 @@ class CoalescedServices:
         self, incarnation: int, node_urls: frozenset[str], segment_ids: frozenset[int]
     ) -> Mapping[int, str]:
         """Return the URL of the node that serves each segment's stream reads."""
-        return await self._placements.read(
-            (incarnation, node_urls, segment_ids),
-            lambda: self._call(
-                assignment.read_placement,
-                incarnation=incarnation,
-                node_urls=node_urls,
-                segment_ids=segment_ids,
-            ),
+        return await self.call(
+            assignment.read_placement, incarnation=incarnation, node_urls=node_urls, segment_ids=segment_ids
         )
 
     async def register(self, leader: Leader, subscription_id: int, session: ConsumerSession) -> None:

@@ -19,6 +19,7 @@ from scalable.metadata.access import AccessRules, LoginState, find_valid_logins
 from scalable.metadata.presence import ConnectionRecord
 from scalable.metadata.subscriptions import SubscriptionPath, read_roles
 from scalable.node import callers, fairness
+from scalable.node.coalescing import WriteBatcher
 from scalable.node.executor import Call
 from scalable.node.limits import ConnectionCounts, SegmentConnection
 from scalable.node.notifier import access_key, notifier
@@ -258,6 +259,7 @@ class PresenceTracker:
     def __init__(self, node_id: uuid.UUID, call: Call) -> None:
         self._node_id, self._call = node_id, call
         self._connections: dict[object, ConnectionRecord] = {}
+        self._inserts, self._deletes = WriteBatcher(self._insert_all), WriteBatcher(self._delete_all)
 
     async def add(
         self,
@@ -287,7 +289,7 @@ class PresenceTracker:
         )
         self._connections[socket] = record
         try:
-            await self._call(presence.insert, self._node_id, [record])
+            await self._inserts.write((incarnation, subscription_id), record)
         except (Error, ScalableError) as error:
             logger.info("Could not record the connection of %s yet: %s", name, error)
 
@@ -297,9 +299,17 @@ class PresenceTracker:
         if record is None:
             return
         try:
-            await self._call(presence.delete, [record.id])
+            await self._deletes.write(record.incarnation, record.id)
         except (Error, ScalableError) as error:
             logger.info("Could not record the disconnect of %s yet: %s", record.name, error)
+
+    async def _insert_all(self, _: object, records: Sequence[ConnectionRecord]) -> Sequence[None]:
+        await self._call(presence.insert, self._node_id, records)
+        return [None] * len(records)
+
+    async def _delete_all(self, _: object, connection_ids: Sequence[uuid.UUID]) -> Sequence[None]:
+        await self._call(presence.delete, connection_ids)
+        return [None] * len(connection_ids)
 
     async def reconcile(self) -> None:
         """Repair the rows after a failed write, a database restore or a long pause of this node."""

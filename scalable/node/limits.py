@@ -228,7 +228,7 @@ class ConnectionCounts:
     def _is_counted(self, reader: SegmentConnection | None) -> bool:
         """A group counts as often as it reads its most popular segment."""
         counts = self._readers.get(reader.group) if reader else None
-        return not (reader and counts) or counts[reader.segment_id] == max(counts.values())
+        return not (reader and counts) or all(each <= counts[reader.segment_id] for each in counts.values())
 
     def _find_paths(self, scope: Scope, granted: Collection[Scope] | None) -> tuple[str, ...]:
         """A connection without a scope counts for one of the tenants in which its role has grants.

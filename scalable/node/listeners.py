@@ -18,8 +18,8 @@ def read_listeners() -> dict[str, BinaryUrls]:
     return found | {node.url: node.binary_urls}
 
 
-def find_listener(topic: TopicName, segment_id: int | None = None) -> BinaryUrls | None:
-    """Return the listener of a segment's node, or else of the topic's leader.
+def find_listener(topic: TopicName) -> BinaryUrls | None:
+    """Return the listener of the topic's leader.
 
     Return None if any node will do. The client's next command then creates a missing topic, or reports it.
     """
@@ -27,9 +27,15 @@ def find_listener(topic: TopicName, segment_id: int | None = None) -> BinaryUrls
     incarnation = find_incarnation(topic) if len(listeners) > 1 else None
     if incarnation is None:
         return None
-    if segment_id is None:
-        return listeners.get(acquire_leadership(name=topic, node_id=node.id).url)
-    return listeners.get(watch.find_node_url(incarnation=incarnation, segment_id=segment_id) or "")
+    return listeners.get(acquire_leadership(name=topic, node_id=node.id).url)
+
+
+def find_segment_listeners(topic: TopicName) -> dict[int, BinaryUrls]:
+    """Return the listener of each active segment's node. For the other segments, any node will do."""
+    listeners = read_listeners()
+    incarnation = find_incarnation(topic) if len(listeners) > 1 else None
+    placement = {} if incarnation is None else watch.place_active_segments(incarnation=incarnation)
+    return {segment_id: listeners[url] for segment_id, url in placement.items() if url in listeners}
 
 
 def choose_listener(found: BinaryUrls | None, *, needs_tls: bool) -> BinaryUrls:

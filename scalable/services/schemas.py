@@ -298,7 +298,7 @@ def admit_consumer(*, topic: TopicName, schema: Schema, role: str, may_register:
 
 
 def _is_used(incarnation: int) -> bool:
-    has_messages = any(get_storage().sizes(incarnation=incarnation).values())
+    has_messages = get_storage().has_appends_since(incarnation=incarnation, time_ms=0)
     return has_messages or any(presence.count_clients(incarnation))
 
 

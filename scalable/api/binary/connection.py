@@ -72,6 +72,7 @@ class Connection(Lifetime):
         self._reader, self._writer = reader, FrameWriter(stream, self.fail)
         self._tables: dict[type, dict[int, Any]] = {}
         self._requests: set[asyncio.Task[None]] = set()
+        self._request_ended = asyncio.Event()
         self._ended = asyncio.Event()
         self._is_authenticated = self._can_refresh = False
         self._waiting_since: float | None = None
@@ -241,7 +242,8 @@ class Connection(Lifetime):
                 await work
             return
         while len(self._requests) >= MAX_REQUESTS:
-            await asyncio.wait(self._requests, return_when=asyncio.FIRST_COMPLETED)
+            self._request_ended.clear()
+            await self._request_ended.wait()
         try:
             work = HANDLERS[kind](self, command)
         except Exception as error:
@@ -250,10 +252,14 @@ class Connection(Lifetime):
             if work is not None:
                 task = self.spawn_detached(self._run_request(command, work))
                 self._requests.add(task)
-                task.add_done_callback(self._requests.discard)
+                task.add_done_callback(self._end_request)
                 if self._frame_memory.amount:  # The request keeps its command.
                     kept, self._frame_memory = self._frame_memory, memory.incoming.reservation()
                     task.add_done_callback(lambda _: kept.release())
+
+    def _end_request(self, task: asyncio.Task[None]) -> None:
+        self._requests.discard(task)
+        self._request_ended.set()
 
     async def _run_request(self, command: Message, work: Coroutine[Any, Any, None]) -> None:
         fairness.set_refusable(not isinstance(command, NEVER_REFUSED))

@@ -9,7 +9,12 @@ from scalable.domain.errors import FeatureUnsupported, InvalidName
 from scalable.domain.names import NamespaceName
 from scalable.domain.partitions import COORDINATOR_PARTITION, COORDINATORS_TOPIC
 from scalable.node.connections import Credentials, connection_registry
-from scalable.node.listeners import choose_listener, find_listener, reject_listener_name
+from scalable.node.listeners import (
+    choose_listener,
+    find_listener,
+    find_segment_listeners,
+    reject_listener_name,
+)
 from scalable.node.runtime import node
 from scalable.pulsar.protocol import commands
 from scalable.services.topics import watch
@@ -42,9 +47,12 @@ async def look_up(connection: Connection, command: commands.Lookup) -> None:
         target = parse_topic(command.topic)
         name = target.topic
         await authorize(connection, Permission.LOOKUP, topic_scope(name))
-        has_one_node = target.is_classic or target.segment_id is not None
-        found = await node.call(find_listener, name, target.segment_id) if has_one_node else None
-        if not has_one_node:  # A watch follows, which can be refused only by dropping the connection.
+        found = None
+        if target.segment_id is not None:
+            found = (await node.coalesced.call(find_segment_listeners, name)).get(target.segment_id)
+        elif target.is_classic:
+            found = await node.call(find_listener, name)
+        else:  # A watch follows, which can be refused only by dropping the connection.
             connection_registry.require_room(
                 Credentials(connection.subject, Permission.LOOKUP, topic_scope(name))
             )

@@ -30,7 +30,7 @@ async def admit_consumer(connection: Connection, topic: TopicName, command: comm
     """Check an authorized consumer's schema before it can create a subscription or take over any keys."""
     if (schema := _parse(command.schema)) is None:
         return
-    await node.call(
+    await node.coalesced.call(
         schemas.admit_consumer,
         topic=topic,
         schema=schema,

@@ -45,7 +45,7 @@ async def find_topic(
     await authorize(connection, permission, topic_scope(name))
     if create:
         return await node.call(find_incarnation, name=name, recreate=recreate)
-    return await node.call(get_incarnation, name)
+    return await node.coalesced.call(get_incarnation, name)
 
 
 # V5 clients do not say whether they are new. See docs/design/retention.md.

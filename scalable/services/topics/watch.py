@@ -164,16 +164,13 @@ def topology(*, incarnation: int, detail: bool = False, known: Topology | None =
         return _state(incarnation, head, segments, _detail(incarnation, head) if detail else None)
 
 
-def find_node_url(*, incarnation: int, segment_id: int) -> str | None:
-    """Return the node that `topology` names for a segment, or None unless the segment is active.
-
-    A V5 queue consumer asks for every retained segment, so this must not read them all.
-    """
+def place_active_segments(*, incarnation: int) -> dict[int, str]:
+    """Return the node URLs that `topology` gives the active segments, without reading the sealed ones."""
     with suppress(TopicNotFound):
-        layout = subscriptions.read_layout(incarnation, (), with_active=True)
-        if segment_id in layout.segments and (head := _read_head(incarnation)):
-            return _frames(incarnation, list(layout.active), _node_urls(head))[segment_id].nodeUrl
-    return None
+        if head := _read_head(incarnation):
+            layout = subscriptions.read_layout(incarnation, (), with_active=True)
+            return place_segments(layout.active, _node_urls(head), seed=incarnation)
+    return {}
 
 
 def snapshot(state: Topology, *, session_id: str = "") -> Snapshot:

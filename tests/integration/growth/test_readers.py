@@ -12,9 +12,10 @@ from scalable.client import Admin, Checkpoint
 from scalable.client.reading.planner import plan_step
 from scalable.client.reading.slices import group_by_lineage, slices_between
 from scalable.client.reading.topics import ExtentsPoller, ReadOptions, SourceTopic, TopicExtents
+from scalable.domain.schemas import Schema, SchemaType
 from scalable.domain.subscriptions.checkpoint import SegmentExtent
 from scalable.domain.topics import Layout
-from scalable.services import retention, transactions
+from scalable.services import retention, schemas, transactions
 from scalable.services.access.authorization import mint_token
 from scalable.services.messages.publish import NewMessage, publish
 from scalable.services.topics import watch
@@ -135,10 +136,12 @@ def test_planning_a_replay_is_linear() -> None:
     assert_flat([make_extents(100), make_extents(1_000)], plan, counts=["calls"], factor=15, rounds=1)
 
 
-def test_looking_up_a_segment_does_not_read_the_history() -> None:
+def test_v5_lookup_and_schema_check_of_a_segment_do_not_read_the_history() -> None:
     def look_up(old: OldTopic) -> None:
-        find = partial(watch.find_node_url, incarnation=old.topic.incarnation)
-        assert find(segment_id=0) is None
-        assert find(segment_id=old.topic.layout.active[0].segment_id) == settings.SCALABLE_NODE_URL
+        placement = watch.place_active_segments(incarnation=old.topic.incarnation)
+        assert placement == {each.segment_id: settings.SCALABLE_NODE_URL for each in old.topic.layout.active}
+        schemas.admit_consumer(
+            topic=old.name, schema=Schema(SchemaType.STRING), role="app", may_register=True
+        )
 
     assert_flat(make_young_and_old(), look_up)

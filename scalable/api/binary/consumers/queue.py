@@ -81,7 +81,7 @@ class QueueConsumer(SessionConsumer[QueueSession]):
             await schemas.admit_consumer(self.connection, self.topic, self.command)
         may_create = self.segment_id is None and self.command.force_topic_creation
         incarnation = await find_topic(self.connection, self.topic, Permission.CONSUME, create=may_create)
-        subscription = await node.call(
+        subscription = await node.coalesced.call(
             subscriptions.create_subscription,
             name=self.topic,
             subscription=self.command.subscription,

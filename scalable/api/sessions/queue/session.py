@@ -91,7 +91,7 @@ class QueueSession(SubscriptionSession):
 
     async def open(self, hello: Hello) -> None:
         consumer = validate_part(hello.consumer or "", "consumer")
-        self.subscription = await node.call(
+        self.subscription = await node.coalesced.call(
             subscriptions.find_subscription,
             name=self.topic,
             subscription=self.subscription_name,
@@ -120,7 +120,7 @@ class QueueSession(SubscriptionSession):
 
     async def confirm_type(self) -> None:
         """Call this once the consumer's presence is recorded. Until then, the type can change."""
-        await node.call(confirm_type, self.subscription)
+        await node.coalesced.call(confirm_type, self.subscription)
 
     async def receive(self, frame: Frame) -> None:
         if isinstance(frame, WatchDrained):
