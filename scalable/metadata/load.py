@@ -20,7 +20,7 @@ from scalable.domain.load import TEN_MINUTES, TIERS, Layer, LoadRecord, RollupTi
 from scalable.domain.names import TOPIC_SCHEME, TopicName
 from scalable.domain.segments import SegmentState
 from scalable.metadata import leases
-from scalable.metadata.clock import milliseconds, optional_milliseconds, to_datetime
+from scalable.metadata.clock import Milliseconds, milliseconds, optional_milliseconds, to_datetime
 from scalable.models import (
     LoadProgress,
     LoadRollup,
@@ -59,12 +59,18 @@ class SampledSegment:
     topic: SampledTopic
 
 
+_SegmentValues = tuple[int, int, int, int]
+"""A segment's id, its first and last hash, and its creation time in milliseconds."""
+
+
 def read_sampled_topics(incarnations: Collection[int]) -> list[SampledTopic]:
     topics = list(Topic.objects.select_related("namespace").filter(pk__in=incarnations))
-    segments: dict[int, list[Segment]] = {key: [] for key in incarnations}
+    segments: dict[int, list[_SegmentValues]] = {key: [] for key in incarnations}
     rows = Segment.objects.filter(topic_id__in=incarnations)
-    for row in rows.only("topic_id", "segment_id", "hash_start", "hash_end", "created_at"):
-        segments[row.topic_id].append(row)
+    for row in rows.values_list(
+        "topic_id", "segment_id", "hash_start", "hash_end", Milliseconds("created_at")
+    ):
+        segments[row[0]].append(row[1:])
     return [_sampled_topic(topic, segments[topic.pk]) for topic in topics]
 
 
@@ -74,18 +80,19 @@ def active_segments(*, above: int, limit: int) -> Iterator[SampledSegment]:
     rows = rows.exclude(topic__namespace__tenant=SYSTEM_TENANT).select_related("topic__namespace")
     rows = rows.exclude(topic__namespace__tenant__startswith=TENANT_PREFIX)  # The poller samples these.
     for row in rows.order_by("pk")[:limit]:
-        yield SampledSegment(row.pk, row.segment_id, _sampled_topic(row.topic, [row]))
+        values = row.segment_id, row.hash_start, row.hash_end, milliseconds(row.created_at)
+        yield SampledSegment(row.pk, row.segment_id, _sampled_topic(row.topic, [values]))
 
 
-def _sampled_topic(topic: Topic, segments: list[Segment]) -> SampledTopic:
+def _sampled_topic(topic: Topic, segments: list[_SegmentValues]) -> SampledTopic:
     namespace = topic.namespace
     return SampledTopic(
         name=TopicName(namespace.tenant, namespace.name, topic.name),
         incarnation=topic.pk,
         topic_policy=topic.auto_scale_policy,
         namespace_policy=namespace.auto_scale_policy,
-        ranges={row.segment_id: HashRange(row.hash_start, row.hash_end) for row in segments},
-        created_at_ms={row.segment_id: milliseconds(row.created_at) for row in segments},
+        ranges={key: HashRange(first, last) for key, first, last, _ in segments},
+        created_at_ms={key: time_ms for key, _, _, time_ms in segments},
         active_segments=topic.active_segments,
     )
 

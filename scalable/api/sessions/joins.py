@@ -4,7 +4,7 @@ A join takes several service calls. If thousands started together, each call wou
 other join. None would finish before the end, and the connected clients would wait as long for every read.
 """
 
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Hashable
 from contextlib import asynccontextmanager
 
 from django.conf import settings
@@ -29,17 +29,22 @@ def _create_pool(name: str) -> FairPool:
 _joins = _create_pool("joins")
 _follow_ups = _create_pool("follow-up joins")
 """For the data connections of consumers that have joined. They do not wait behind those that have not."""
+_joining_groups: set[Hashable] = set()
 
 
 @asynccontextmanager
 async def take_turn(
-    *, is_abandoned: Callable[[], bool] = lambda: False, is_follow_up: bool = False
+    *, is_abandoned: Callable[[], bool] = lambda: False, is_follow_up: bool = False, group: Hashable = None
 ) -> AsyncIterator[None]:
     """Wait for the caller's turn. The block must not wait for the client or for another turn.
 
     Pass `is_abandoned` if the task is not cancelled when its client leaves.
+    Joins that share all their service calls name a `group`. While one has a turn, the others need none.
     Raises TooManyRequests or Unavailable.
     """
+    if group in _joining_groups:
+        yield
+        return
     pool = _follow_ups if is_follow_up else _joins
     with pool.reservation() as turn:
         is_queued = not pool.has_room(turn.caller)
@@ -50,4 +55,9 @@ async def take_turn(
         if is_queued and node.timeline and (reason := node.not_ready_reason):
             raise Unavailable(reference=reason)
         fairness.set_refusable(False)
-        yield
+        if group is not None:
+            _joining_groups.add(group)
+        try:
+            yield
+        finally:
+            _joining_groups.discard(group)

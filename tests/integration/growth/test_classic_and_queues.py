@@ -12,7 +12,8 @@ import pytest
 
 from scalable.client import Admin, AsyncQueueConsumer
 from scalable.domain.keyspace import key_hash, segment_hash
-from scalable.domain.names import TopicName
+from scalable.domain.names import SegmentName, TopicName
+from scalable.pulsar.protocol import commands
 from scalable.services.subscriptions import seek
 from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey
@@ -28,6 +29,7 @@ from tests.support.growth import (
     make_young_and_old,
 )
 from tests.support.processes import LiveNode
+from tests.support.v5_consumers import V5Client
 from tests.support.values import non_null
 from tests.support.waiting import TIMEOUT_SECONDS, eventually, wait_until
 from tools.old_topic import OldTopic
@@ -130,6 +132,32 @@ def test_seek_reopens_segments_that_a_shared_consumer_never_attached(client: Any
     consumer = client.subscribe(classic.name_of(old.topic), "s", pulsar.ConsumerType.Shared)
     seek.seek(name=old.name, subscription="s", start="earliest")
     assert Counter(contents(classic.receive(consumer, len(old.records)))) == Counter(history(old))
+
+
+def test_v5_queue_consumer_subscribes_to_all_segments_with_shared_statements(live_node: LiveNode) -> None:
+    old = make_old_topic(segments=500)
+    segments = old.topic.layout.segments
+
+    def subscribe_to_all() -> None:
+        for key, segment in segments.items():
+            name = str(SegmentName(old.name, segment.hash_range, key))
+            client.send(
+                commands.Subscribe(
+                    request_id=key,
+                    consumer_id=key,
+                    topic=name,
+                    subscription="s",
+                    sub_type=commands.SubType.SHARED,
+                )
+            )
+        for _ in segments:
+            client.take(commands.Success)
+
+    with V5Client(live_node.binary_url, old.topic) as client:
+        assert count_work(subscribe_to_all)["statements"] < 2 * len(segments)
+        client.grant(10, segment_id=7)
+        seek.seek(name=old.name, subscription="s", start="earliest")
+        assert client.take(commands.Deliver).consumer_id == 7
 
 
 def test_queue_consumer_visits_neither_drained_nor_waiting_segments(live_node: LiveNode) -> None:

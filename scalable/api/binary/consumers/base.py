@@ -3,7 +3,7 @@
 import asyncio
 import logging
 import secrets
-from collections.abc import Coroutine, Iterable, Sequence
+from collections.abc import Coroutine, Hashable, Iterable, Sequence
 from typing import Any
 
 from scalable.api.binary.connection import Connection
@@ -39,6 +39,9 @@ class Consumer(Lifetime):
 
     After `fail`, the client gets CLOSE_CONSUMER. It then drops its buffer and subscribes again.
     """
+
+    join_group: Hashable = None
+    """See `take_turn`."""
 
     def __init__(self, connection: Connection, command: commands.Subscribe, target: Target) -> None:
         super().__init__()
@@ -155,6 +158,7 @@ class Consumer(Lifetime):
                 async with take_turn(
                     is_abandoned=lambda: self.is_closing or self.connection.is_closed,
                     is_follow_up=self.is_follow_up,
+                    group=self.join_group,
                 ):
                     await self.open()
                 if self.error is not None:

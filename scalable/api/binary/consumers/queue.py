@@ -65,6 +65,8 @@ class QueueConsumer(SessionConsumer[QueueSession]):
             self.is_follow_up,
             self.segment_connection,
         )
+        if self.segment_id is not None:
+            self.join_group = connection, self.topic, command.subscription
         self.session.is_listed = False
         self.session.max_attached = maxsize  # The node attaches only segments that exist.
         self.session.priority = command.priority_level
@@ -96,12 +98,12 @@ class QueueConsumer(SessionConsumer[QueueSession]):
         await self.session.confirm_type()
         self.refill()
         self.spawn(self._renew_claims())
+        self._segment_ids = expand_ranges(self.session.drained_at_start)
+        self.session.watch_drained()
         if self.segment_id is None:
-            self._segment_ids = expand_ranges(self.session.drained_at_start)
-            self.session.watch_drained()
             self._feed = feeds.join_incarnation(self, incarnation)
         else:
-            self._attach([self.segment_id])
+            self._attach({self.segment_id} - self._segment_ids)
 
     async def closed(self) -> None:
         if self._feed is not None:

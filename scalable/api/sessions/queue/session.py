@@ -24,7 +24,7 @@ from scalable.domain.errors import (
     TopicDeleted,
 )
 from scalable.domain.names import TopicName, validate_part
-from scalable.domain.ranges import Range, Ranges, count_offsets, expand_ranges, merge_ranges
+from scalable.domain.ranges import Range, Ranges, clip_ranges, count_offsets, expand_ranges, merge_ranges
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.metadata.subscriptions import SubscriptionRecord, confirm_type
 from scalable.node.runtime import node
@@ -113,10 +113,11 @@ class QueueSession(SubscriptionSession):
             )
             await self.confirm_type()
         self.follow(self.subscription.incarnation)
-        if self.segment_connection is None:
-            drained, retained = await node.call(queues.list_drained, self.subscription)
-            self.drained_at_start = tuple(drained)
-            self.max_attached = max(self.max_attached, 2 * count_offsets(retained))
+        drained, retained = await node.coalesced.call(queues.list_drained, self.subscription)
+        self.drained_at_start = tuple(drained)
+        if only := self.segment_connection:
+            self.drained_at_start = clip_ranges(self.drained_at_start, only.segment_id, only.segment_id + 1)
+        self.max_attached = max(self.max_attached, 2 * count_offsets(retained))
 
     async def confirm_type(self) -> None:
         """Call this once the consumer's presence is recorded. Until then, the type can change."""
