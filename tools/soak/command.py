@@ -31,6 +31,7 @@ from tools.soak.plan import (
     SETTINGS,
     WORKERS,
     SoakPlan,
+    old_topic_plan,
     transaction_plan,
 )
 from tools.soak.runner import Soak, show
@@ -39,8 +40,6 @@ DEFAULT_MINUTES = 5.0
 MIN_TRANSACTIONS = 200
 """Enough for even the shortest run to include aborts. A slow machine builds up a backlog until then."""
 MAX_MINUTES = 24 * 60.0
-INSPECTED_SEGMENTS_PER_SECOND = 300
-"""An inspection reads the whole layout and the full stats, so a larger topic is inspected less often."""
 MUST_BE_ZERO = (
     "lost",
     "reordered",
@@ -106,10 +105,9 @@ def run(options: argparse.Namespace, report: Report) -> int:
     plan = SoakPlan(seconds=(options.minutes or DEFAULT_MINUTES) * 60, seed=seed)
     if options.transactions:
         plan = transaction_plan(seconds=plan.seconds, seed=seed, min_transactions=MIN_TRANSACTIONS)
-    plan = replace(plan, pulsar=options.pulsar, pulsar_clients=options.pulsar_clients)
     if options.segments:
-        interval_seconds = plan.inspection_interval_seconds + options.segments / INSPECTED_SEGMENTS_PER_SECOND
-        plan = replace(plan, segments=options.segments, inspection_interval_seconds=interval_seconds)
+        plan = old_topic_plan(seconds=plan.seconds, seed=seed, segments=options.segments)
+    plan = replace(plan, pulsar=options.pulsar, pulsar_clients=options.pulsar_clients)
     if options.light:
         plan = replace(
             plan,

@@ -18,6 +18,10 @@ from tools.soak.journal import Entry, EntryKind
 from tools.soak.plan import TOPIC, Role, SoakPlan
 from tools.soak.verification import MessageKey, merged
 
+NOT_REWOUND = (Role.CHECKPOINT, Role.EXCLUSIVE)
+"""These start at the beginning instead. A checkpoint consumer keeps its own position, and Apache's client
+discards what it has acknowledged cumulatively, unless it has made the seek itself."""
+
 
 class History:
     """The segments and `messages` that the topic has before the clients start. There may be none."""
@@ -26,9 +30,8 @@ class History:
         self._plan, self._instance, self._admin = plan, instance, admin
         self.messages: set[MessageKey] = set()
         self.rewound_roles = [
-            role for role in plan.subscriptions if plan.segments and role is not Role.CHECKPOINT
+            role for role in plan.subscriptions if plan.segments and role not in NOT_REWOUND
         ]
-        """A checkpoint consumer keeps its own position, so it starts at the beginning instead."""
         self._rewound_below: Mapping[int, int] = {}
 
     def create(self) -> None:

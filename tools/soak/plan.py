@@ -106,7 +106,12 @@ class SoakPlan:
             several = {Role.STREAM: 2, Role.STREAM_PROCESSOR: SHARING_CONSUMERS, Role.QUEUE_PROCESSOR: 2}
             return dict.fromkeys((Role.PRODUCER, *CONSUMERS), 1) | several
         if self.pulsar_clients:
-            return dict.fromkeys((Role.PRODUCER, *CONSUMERS), 1) | {Role.STREAM: 2} | CLASSIC_ROLES | V5_ROLES
+            roles = (
+                dict.fromkeys((Role.PRODUCER, *CONSUMERS), 1) | {Role.STREAM: 2} | CLASSIC_ROLES | V5_ROLES
+            )
+            if self.segments:  # It would subscribe to every old segment again after each fault.
+                del roles[Role.V5_QUEUE]
+            return roles
         return {Role.PRODUCER: 4, Role.STREAM: SHARING_CONSUMERS, Role.QUEUE: 3, Role.CHECKPOINT: 1}
 
     def rate_of(self, role: Role) -> float:
@@ -160,4 +165,18 @@ def transaction_plan(*, seconds: float, seed: int, min_transactions: int) -> Soa
         mean_layout_change_pause_seconds=4.0,
         inspection_interval_seconds=2.0,
         mean_interruption_pause_seconds=12.0,
+    )
+
+
+def old_topic_plan(*, seconds: float, seed: int, segments: int) -> SoakPlan:
+    """Space the faults and inspections further apart, so that the replays make progress between them."""
+    return SoakPlan(
+        seconds,
+        seed,
+        segments=segments,
+        mean_kill_pause_seconds=12.0,
+        mean_application_fault_pause_seconds=20.0,
+        mean_layout_change_pause_seconds=10.0,
+        mean_interruption_pause_seconds=20.0,
+        inspection_interval_seconds=30.0,
     )
