@@ -50,7 +50,11 @@ from scalable.services.subscriptions.cursors import (
     validate_position,
 )
 from scalable.services.subscriptions.lifecycle import verify_session
-from scalable.services.subscriptions.reconcile import reconcile_after_seek, reconcile_locked
+from scalable.services.subscriptions.reconcile import (
+    change_assignment,
+    reconcile_after_seek,
+    reconcile_locked,
+)
 from scalable.storage.registry import get_storage
 from scalable.storage.types import Cursor, GroupPositions, SegmentKey
 
@@ -137,9 +141,7 @@ def restore(
     with transaction.atomic():
         locked = _lock_group(leader, subscription_id, checkpoint, session)
         resumption = _resume(checkpoint)
-        move_cursors(_moves(locked, resumption.positions))
-        subscriptions.clear_checkpoint_positions(subscription_id)
-        reconcile_after_seek(locked, segment_ids=set(resumption.positions), ended=resumption.ended)
+        _move_group(locked, resumption)
         generation = subscriptions.record_restore(subscription_id)
         events.publish(events.AssignmentChanged(subscription_id, locked.incarnation))
         result = Checkpoint(locked.incarnation, resumption.positions, generation)
@@ -269,6 +271,27 @@ def _lock_group(
     if session is not None:
         verify_session(subscription_id, session.consumer, session.session_id)
     return locked
+
+
+def _move_group(locked: SubscriptionRecord, resumption: Resumption) -> None:
+    """Write only what changes. An application restores on every start, usually close to its last commit."""
+    unchanged = {
+        each.segment_id
+        for each in get_storage().backlogs(incarnation=locked.incarnation, subscription=locked.name)
+        if each.position == each.frontier == resumption.positions.get(each.segment_id)
+        and each.missed_from is None
+    }
+    move_cursors(
+        _moves(locked, {key: at for key, at in resumption.positions.items() if key not in unchanged})
+    )
+    subscriptions.clear_checkpoint_positions(locked.subscription_id)
+    with change_assignment(locked, everything=True) as plan:
+        ended = set(map(KeyRange, resumption.ended))
+        changed = plan.drained ^ ended
+        plan.owned |= {
+            key: each.after_seek() for key, each in plan.owned.items() if each.owner or key in changed
+        }
+        plan.drained = ended
 
 
 def _resume(checkpoint: Checkpoint) -> Resumption:
