@@ -7,9 +7,13 @@ from collections.abc import Collection
 
 from django.db import connection, transaction
 
+from scalable.domain.stats import STEP_MS
+
 MAX_MEASUREMENT_INTERVAL_MS = 1_800_000
 MAX_DISCOVERED_TOPICS = 5_000
 MAX_UNSETTLED_TOPICS = 1_000
+SEALED_CURSORS_PER_STEP = 10_000
+"""A measurement reads every cursor. A topic skips a step for every this many in its sealed segments."""
 
 # The key share lock conflicts only with the deletion of the topic.
 _SCHEDULE = """
@@ -25,11 +29,19 @@ _DISCOVER = """
 SELECT topic.id FROM scalable_topic topic LEFT JOIN scalable_topicstats stats ON stats.topic_id = topic.id
 WHERE stats.active_segments IS DISTINCT FROM topic.active_segments LIMIT %s
 """
-_LIST_DUE = """
-SELECT ARRAY(SELECT topic_id FROM scalable_topicstats WHERE due_at_ms <= %(now_ms)s ORDER BY due_at_ms)
-    || ARRAY(
-    SELECT topic_id FROM scalable_topicstats
-    WHERE due_at_ms > %(now_ms)s
+_IS_RESTING = """coalesce((
+    SELECT steps > 0 AND measured_at_ms + (steps + 0.5) * %(step_ms)s > %(now_ms)s
+    FROM scalable_topic topic, LATERAL (
+        SELECT sealed_segments * count(*) / %(cursors)s AS steps
+        FROM scalable_subscription WHERE topic_id = topic.id) AS rest
+    WHERE topic.id = stats.topic_id AND sealed_segments > 0), false)"""
+_LIST_DUE = f"""
+SELECT ARRAY(
+    SELECT topic_id FROM scalable_topicstats stats
+    WHERE due_at_ms <= %(now_ms)s AND NOT {_IS_RESTING} ORDER BY due_at_ms
+) || ARRAY(
+    SELECT topic_id FROM scalable_topicstats stats
+    WHERE due_at_ms > %(now_ms)s AND NOT {_IS_RESTING}
       AND (backlog > 0 OR topic_id IN (SELECT incarnation FROM scalable_problem))
     ORDER BY measured_at_ms LIMIT %(limit)s)
 """
@@ -64,7 +76,15 @@ def list_due(*, now_ms: int) -> list[int]:
     Their lag can change without traffic: a delayed message becomes due, or a late acknowledgement arrives.
     """
     with connection.cursor() as cursor:
-        cursor.execute(_LIST_DUE, {"now_ms": now_ms, "limit": MAX_UNSETTLED_TOPICS})
+        cursor.execute(
+            _LIST_DUE,
+            {
+                "now_ms": now_ms,
+                "limit": MAX_UNSETTLED_TOPICS,
+                "step_ms": STEP_MS,
+                "cursors": SEALED_CURSORS_PER_STEP,
+            },
+        )
         return list(cursor.fetchone()[0])
 
 

@@ -136,7 +136,7 @@ def test_planning_a_replay_is_linear() -> None:
     assert_flat([make_extents(100), make_extents(1_000)], plan, counts=["calls"], factor=15, rounds=1)
 
 
-def test_v5_lookup_and_schema_check_of_a_segment_do_not_read_the_history() -> None:
+def test_v5_lookup_and_schema_check_of_a_segment_do_not_load_the_history() -> None:
     def look_up(old: OldTopic) -> None:
         placement = watch.place_active_segments(incarnation=old.topic.incarnation)
         assert placement == {each.segment_id: settings.SCALABLE_NODE_URL for each in old.topic.layout.active}
@@ -144,4 +144,4 @@ def test_v5_lookup_and_schema_check_of_a_segment_do_not_read_the_history() -> No
             topic=old.name, schema=Schema(SchemaType.STRING), role="app", may_register=True
         )
 
-    assert_flat(make_young_and_old(), look_up)
+    assert_flat(make_young_and_old(), look_up, counts=["statements", "rows", "calls"])

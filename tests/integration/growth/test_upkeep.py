@@ -10,13 +10,14 @@ from django.db import connection
 from scalable.domain.autoscale.evaluate import Snapshot, decide
 from scalable.domain.autoscale.policy import resolve
 from scalable.domain.load import LoadRecord, SegmentRates
+from scalable.domain.stats import STEP_MS
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.topics import Layout
-from scalable.metadata import topics
-from scalable.models import Topic
+from scalable.metadata import stats_schedule, topics
+from scalable.models import Topic, TopicStats
 from scalable.services import quotas, retention
 from scalable.services.messages.publish import NewMessage, publish
-from scalable.services.stats import metrics
+from scalable.services.stats import collector, metrics
 from scalable.services.stats.subscriptions import read_progress, subscription_stats
 from scalable.services.subscriptions.lifecycle import create_subscription
 from scalable.services.topics.lifecycle import delete_topic
@@ -53,6 +54,18 @@ def assert_linear(pair: list[OldTopic], action: Callable[[OldTopic], object]) ->
     small, large = (count_work(partial(action, each)) for each in pair)
     assert large["statements"] <= small["statements"] + 2
     assert large["calls"] <= LINEAR * small["calls"]
+
+
+def test_topic_with_many_sealed_cursors_is_measured_less_often(
+    pair: list[OldTopic], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(stats_schedule, "SEALED_CURSORS_PER_STEP", 150)
+    small, large = (each.topic.incarnation for each in pair)
+    collector.collect_stats()
+    at_ms = TopicStats.objects.get(pk=large).measured_at_ms or 0
+
+    due = [{small, large} & set(stats_schedule.list_due(now_ms=at_ms + n * STEP_MS)) for n in (1, 2, 3)]
+    assert due == [{small}, {small}, {small, large}]
 
 
 def test_stats_of_a_subscription_that_is_far_behind_are_linear(rest: Rest, pair: list[OldTopic]) -> None:

@@ -151,7 +151,7 @@ def test_only_missing_secrets_are_generated(
     for name in (*SECRETS, *FILE_SETTINGS):
         monkeypatch.delenv(name, raising=False)
     file = tmp_path / "given"
-    file.write_text("a secret")
+    file.write_text("a secret that is longer than 32 bytes")
     file.chmod(0o600)
     if configured:
         monkeypatch.setenv(configured, str(file))

@@ -112,9 +112,9 @@ def test_retry_with_idempotency_key_stores_once(rest: Rest) -> None:
 
 
 def test_publish_that_races_with_a_split_stores_once(rest: Rest, monkeypatch: pytest.MonkeyPatch) -> None:
-    stale, read_topic = [topics.read(NAME)], topics.read
+    stale, read_topic = [topics.read_active(NAME)], topics.read_active
     complete_operation(rest, f"{TOPIC}/split/1")
-    monkeypatch.setattr(topics, "read", lambda name: stale.pop() if stale else read_topic(name))
+    monkeypatch.setattr(topics, "read_active", lambda name: stale.pop() if stale else read_topic(name))
     assert {each["segmentId"] for each in publish_round(rest, "a")} == {0, 2, 3}
     assert histories(read(rest)) == {"a"}
 

@@ -46,10 +46,10 @@ def test_statements_per_request(segments: int, monkeypatch: pytest.MonkeyPatch) 
         "delete": count("DELETE", "?force=true"),
     } == {
         "create": 15 + (segments > 1),
-        "subscribe": 12 + segments,
+        "subscribe": 13,
         "get": 1,
         "stats": 1,
-        "split": 31,
-        "merge": 30,
+        "split": 32,
+        "merge": 31,
         "delete": 18,
     }
