@@ -45,7 +45,7 @@ def add_history(
     messages_per_segment: int = 2,
     make_value: Callable[[str, int], bytes] = lambda _, number: b"%d" % number,
 ) -> OldTopic:
-    """Split and merge an unused topic in turn, until it retains at least `segments` segments.
+    """Split and merge an idle topic in turn, until it retains at least `segments` segments.
 
     The number of active segments stays the same, and they stay empty. The changes are pseudo-random, so a
     larger topic begins with the history of a smaller one. Watchers are not notified.
@@ -63,7 +63,7 @@ def add_history(
         cursors = topics.list_subscription_names(topic.incarnation)
         stores = [NewStore(key, each.hash_range, cursors) for key, each in layout.segments.items()]
         get_storage().create(incarnation=topic.incarnation, stores=stores)
-        sealed = [each for each in layout.segments.values() if not each.is_active]
+        sealed = [each for each in layout.segments.values() if each.sealed_epoch > topic.epoch]
         batches = list(_make_batches(sealed, messages_per_segment, make_value))
         _append(topic, batches)
         _terminate(topic, [each.segment_id for each in sealed])

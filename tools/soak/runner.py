@@ -131,7 +131,7 @@ class Soak:
                 role,
                 kind=KINDS[role],
                 exclusive=exclusive,
-                initial_position="latest" if role in self._history.rewound_roles else "earliest",
+                initial_position=self._history.start_of(role),
             )
 
     async def _rewind(self) -> None:
