@@ -30,7 +30,8 @@ from tools.old_topic import KEYS, OldTopic, add_history
 from tools.sandbox import LiveNode
 
 ACTIVE_SEGMENTS, YOUNG_SEGMENTS = 16, 50
-OLD_SEGMENTS = int(os.environ.get("OLD_TOPIC_SEGMENTS", "5000"))
+OLD_SEGMENTS = 5_000
+"""The default size of the larger topic. In a still larger one, consumers replay this many of the newest."""
 MESSAGES_PER_SEGMENT = 2
 TAIL_MESSAGES = 100
 REPLAYED_SEGMENTS = 200
@@ -47,7 +48,8 @@ Costs = dict[str, float]
 class Reader(NamedTuple):
     take: Callable[[], tuple[str, bytes]]
     """Receives and acknowledges a message, and returns its key and value."""
-    rewind: Callable[[], object]
+    seek: Callable[[int], object]
+    """Moves to a time in Unix milliseconds."""
 
 
 @contextmanager
@@ -57,7 +59,7 @@ def read_with_sdk(kind: Any, node: LiveNode, admin: Admin, old: OldTopic) -> Ite
         return message.key, message.value
 
     with kind(node.url, old.name, SUBSCRIPTION, node.admin_token, initial_position="latest") as consumer:
-        yield Reader(take, partial(admin.seek, old.name, SUBSCRIPTION, 1))
+        yield Reader(take, partial(admin.seek, old.name, SUBSCRIPTION))
     admin.delete_subscription(old.name, SUBSCRIPTION, force=True)
 
 
@@ -70,7 +72,7 @@ def read_with_checkpoints(node: LiveNode, admin: Admin, old: OldTopic) -> Iterat
     with CheckpointConsumer(
         node.url, old.name, node.admin_token, group=SUBSCRIPTION, initial_position="latest"
     ) as consumer:
-        yield Reader(take, lambda: consumer.restore(admin.get_checkpoint_at(old.name, 1)))
+        yield Reader(take, lambda time_ms: consumer.restore(admin.get_checkpoint_at(old.name, time_ms)))
     admin.delete_subscription(old.name, SUBSCRIPTION, force=True)
 
 
@@ -82,7 +84,7 @@ def read_with_pulsar(kind: Any, node: LiveNode, admin: Admin, old: OldTopic) -> 
 
     with connect_pulsar(node) as client:
         consumer = client.subscribe(f"persistent://{old.name.path}", SUBSCRIPTION, kind)
-        yield Reader(take, partial(consumer.seek, pulsar.MessageId.earliest))
+        yield Reader(take, consumer.seek)
     admin.delete_subscription(old.name, SUBSCRIPTION, force=True)
 
 
@@ -94,7 +96,7 @@ def read_with_pulsar_reader(node: LiveNode, admin: Admin, old: OldTopic) -> Iter
 
     with connect_pulsar(node) as client:
         reader = client.create_reader(f"persistent://{old.name.path}", pulsar.MessageId.latest)
-        yield Reader(take, partial(reader.seek, pulsar.MessageId.earliest))
+        yield Reader(take, reader.seek)
 
 
 def connect_pulsar(node: LiveNode) -> AbstractContextManager[Any]:
@@ -128,6 +130,8 @@ class Side:
         self.label, self.name = f"{segments:,} segments", TopicName("public", "default", f"of-{segments}")
         admin.create_topic(self.name, initial_segments=ACTIVE_SEGMENTS)
         admin.set_policy(self.name, {"enabled": False})
+        add_history(self.name, segments=segments - OLD_SEGMENTS, messages_per_segment=MESSAGES_PER_SEGMENT)
+        self._replay_from_ms = now_ms() - 1
         self.old = add_history(self.name, segments=segments, messages_per_segment=MESSAGES_PER_SEGMENT)
         self._turns = count()
 
@@ -135,9 +139,9 @@ class Side:
         return KINDS[kind](self.node, self.admin, self.old)
 
     def count_replay_errors(self, kind: str) -> int:
-        """Seek from the end to the start, and count the messages that are then missing or out of order."""
+        """Seek back from the end, and count the messages that are then missing or out of order."""
         with self.read(kind) as reader:
-            reader.rewind()
+            reader.seek(self._replay_from_ms)
             received = [reader.take() for _ in self.old.records]
         missing = {(each.key, each.value) for each in self.old.records} - set(received)
         seen, reordered = Counter[str](), 0
@@ -266,7 +270,8 @@ def run(bench: Bench) -> Iterator[Comparison]:
     meter = CostMeter(node=node.process.pid, worker=worker.pid)
     with Admin(node.url, node.admin_token) as admin:
         young = Side(node, admin, meter, YOUNG_SEGMENTS)
-        old = Side(node, admin, meter, bench.size(OLD_SEGMENTS, quick=300))
+        segments = int(os.environ.get("OLD_TOPIC_SEGMENTS") or bench.size(OLD_SEGMENTS, quick=300))
+        old = Side(node, admin, meter, segments)
         execute("VACUUM ANALYZE")  # Otherwise autovacuum would do it during a measurement.
         compare = partial(compare_costs, bench, young, old)
         # The replays come first, while the topics have only the messages of their history.
@@ -295,12 +300,12 @@ def check_replays(bench: Bench, old: Side) -> Comparison:
         bench.begin(f"replay of {old.label} ({kind})")
         errors += old.count_replay_errors(kind)
     return Comparison(
-        label="Messages missing or out of order after a seek to the start",
+        label="Messages missing or out of order after a backward seek",
         unit="",
         product=[errors],
         required="<= 0",
         correctness=True,
-        note=f"Each of these consumers replayed all {old.label}: {', '.join(KINDS)}.",
+        note=f"Each of these consumers replayed {len(old.old.records):,} messages: {', '.join(KINDS)}.",
     )
 
 
