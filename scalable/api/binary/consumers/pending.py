@@ -14,6 +14,7 @@ from scalable.domain.errors import ConsumerClosed
 from scalable.domain.keyspace import HashRange, bucket_hash, segment_hash
 from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.domain.subscriptions.pending import (
+    CLAIM_SECONDS,
     MAX_HELD_MESSAGES,
     NEW_PER_CLAIMED,
     Claim,
@@ -176,6 +177,8 @@ class PendingEntries:
         while True:
             self._changed.clear()
             wait_seconds = self.rule.next_request_at(has_room=self._has_room) - time.monotonic()
+            if self.rule.owed_messages:  # A range can reach its end without delivering anything.
+                wait_seconds = min(wait_seconds, CLAIM_SECONDS)
             if wait_seconds <= 0:
                 async with self._syncing:
                     await self._sync()
@@ -195,7 +198,7 @@ class PendingEntries:
 
     @property
     def _has_room(self) -> bool:
-        if self.rule.owed_messages and self._consumer.has_unsent:
+        if self.rule.owed_messages and (self._consumer.has_unsent or self._consumer.has_unread):
             return False
         has_unsent = any(each.is_recorded and each.pending for each in self._consumer.outbox)
         return not has_unsent and not self._consumer.is_closing

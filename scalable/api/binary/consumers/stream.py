@@ -360,6 +360,17 @@ class StreamConsumer(SessionConsumer[StreamSession]):
     def is_current(self, cursor: Cursor) -> bool:
         return self.cursors.get(cursor.key) is cursor and cursor.state is not State.RELEASED
 
+    @property
+    def has_unread(self) -> bool:
+        """Whether a range is behind its log, and waits only for the client's permits or for a read."""
+        return any(
+            not reader.is_caught_up and (cursor in self._hungry or not reader.is_idle)
+            for key, cursor in self.cursors.items()
+            if cursor.state is State.READING
+            and not cursor.parked
+            and (reader := self.session.readers.get(key))
+        )
+
     def refill(self) -> None:
         permits = min(self.permits, settings.SCALABLE_CONSUME_MAX_PERMITS)
         if self.is_key_shared and self._hungry:  # Busy ranges take short turns.
