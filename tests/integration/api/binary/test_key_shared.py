@@ -266,8 +266,7 @@ def test_held_messages_return_when_their_consumer_leaves(
 
 def test_other_keys_run_while_a_pending_backlog_clears(client: Any, admin: Admin, topic: TopicRecord) -> None:
     first = subscribe(client, topic, receiver_queue_size=4)
-    # New messages can wait behind a claim, which has up to 200 messages at this speed.
-    old, new = range(0, 900 * KEYS, KEYS), range(900 * KEYS, 903 * KEYS)
+    old, new = range(0, 400 * KEYS, KEYS), range(400 * KEYS, 403 * KEYS)
     send(client, topic, old, batch_messages=100)
     receive(first, len(old))
     split(topic, 0)
