@@ -44,10 +44,10 @@ class History:
     def create(self) -> None:
         self._admin.set_retention(TOPIC, -1)
         with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as process:
-            extend = partial(process.submit, _extend, self._instance.environment)
-            extend(self._plan.segments - REPLAYED_SEGMENTS, is_replayed=False).result()
+            extend = partial(_extend, self._instance.environment)
+            process.submit(extend, self._plan.segments - REPLAYED_SEGMENTS, is_replayed=False).result()
             self._target = self._read_end()
-            self.messages = extend(self._plan.segments, is_replayed=True).result()
+            self.messages = process.submit(extend, self._plan.segments, is_replayed=True).result()
 
     def start_of(self, role: Role) -> Literal["latest"] | Checkpoint:
         return self._target if self._plan.segments and role in NOT_REWOUND else "latest"

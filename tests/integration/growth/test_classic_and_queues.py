@@ -138,7 +138,7 @@ def test_v5_queue_consumer_subscribes_to_all_segments_with_shared_statements(liv
     old = make_old_topic(segments=500)
     segments = old.topic.layout.segments
 
-    def subscribe_to_all() -> None:
+    def subscribe_to_all(client: V5Client) -> None:
         for key, segment in segments.items():
             name = str(SegmentName(old.name, segment.hash_range, key))
             client.send(
@@ -154,7 +154,7 @@ def test_v5_queue_consumer_subscribes_to_all_segments_with_shared_statements(liv
             client.take(commands.Success)
 
     with V5Client(live_node.binary_url, old.topic) as client:
-        assert count_work(subscribe_to_all)["statements"] < 2 * len(segments)
+        assert count_work(partial(subscribe_to_all, client))["statements"] < 2 * len(segments)
         client.grant(10, segment_id=7)
         seek.seek(name=old.name, subscription="s", start="earliest")
         assert client.take(commands.Deliver).consumer_id == 7
