@@ -2,12 +2,13 @@
 
 import time
 from collections.abc import Callable, Mapping
+from contextlib import nullcontext
 from math import inf
 from typing import Any
 
 from django.core.management.base import CommandError
 from django.core.management.commands import migrate
-from django.db import OperationalError, connections
+from django.db import OperationalError, connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations.recorder import MigrationRecorder
 from psycopg.errors import DeadlockDetected, LockNotAvailable
@@ -83,8 +84,10 @@ class Command(migrate.Command):
         """Wait for each lock only briefly, because all statements on its table would queue behind it."""
         deadline = time.monotonic() + MAX_WAIT_SECONDS
         while True:
+            # A non-atomic migration that times out must not abort a transaction of the caller.
+            savepoint = transaction.atomic(connection.alias) if connection.in_atomic_block else nullcontext()
             try:
-                with connection.execute_wrapper(_limit_lock_wait):
+                with savepoint, connection.execute_wrapper(_limit_lock_wait):
                     return self._migrate(connection, options)
             except OperationalError as error:
                 if not isinstance(error.__cause__, LockNotAvailable | DeadlockDetected):
