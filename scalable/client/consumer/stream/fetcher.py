@@ -267,10 +267,13 @@ class StreamFetcher:
         self._wake.set()
 
     def _is_stale_attachment(self, owned: OwnedRange) -> bool:
-        """Return whether the range was divided, or has moved to another node, even if it moved back."""
+        """Return whether the range is gone, or has moved to another node, even if it moved back.
+
+        A node keeps the reader of a drained range until it is detached, so a replay would collect thousands.
+        """
         if not self._is_attached(owned):
             return False
-        return not self._accepts_deliveries(owned) if self._receive_queue.has(owned) else bool(owned.parts)
+        return not (self._receive_queue.has(owned) and self._accepts_deliveries(owned))
 
     def _is_attached(self, owned: OwnedRange) -> bool:
         return self._attachments.get(owned.key) is owned and owned.key not in self._detaching
