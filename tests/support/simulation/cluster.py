@@ -100,6 +100,7 @@ class Cluster:
             (base.SubscriptionSession, "_watch_topic", _skip),
             (controller, "take_turn", lambda **_: nullcontext()),
             (dispatcher, "tail_cache", self.readers),
+            (notifier, "_watches", {}),  # A failed run leaves its readers subscribed.
             (dispatcher, "DeliveryStages", _Stages),
             (pending_session, "DeliveryStages", _Stages),
             (pending_session, "_locks", {}),
