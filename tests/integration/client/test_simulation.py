@@ -170,3 +170,7 @@ def test_restored_fault_is_found(
     with pytest.raises(Violation) as raised:
         simulate(scenario)
     assert raised.value.check is check
+
+
+def test_worker_that_is_stopped_while_it_joins_keeps_no_keys() -> None:
+    simulate(Scenario.draw(524))
