@@ -36,6 +36,8 @@ DEFAULT_TIME_LIMIT_SECONDS = 30 * 60.0
 CLOSE_SECONDS = 10.0
 CLEAN_UP_SECONDS = 1.0
 """How long a stopping worker waits for the handlers that it has cancelled."""
+JOIN_SECONDS = 1.0
+"""How long a stopping worker lets its join finish. A cancelled join keeps its keys for the grace period."""
 EXIT_SECONDS = 15.0
 """How long stuck handlers may keep a useless process alive."""
 STUCK_EXIT_SECONDS = 30.0
@@ -167,7 +169,7 @@ class Worker:
         supervisor = asyncio.create_task(self._dispatcher.supervise())
         with self._handling_signals() if handle_signals else nullcontext():
             try:
-                await race(self._serve(), _wait(self._stopping))
+                await race(self._serve(), self._wait_for_stop())
             finally:
                 abandoned = await self._shut_down(supervisor)
         if abandoned:
@@ -191,7 +193,13 @@ class Worker:
         ConsumerControl(self._consumer).attach_worker()
         await self._consumer.start()
         self._started.set_result(None)
-        await race(self._dispatcher.run(), self._raise_failure())
+        if not self._stopping.is_set():
+            await race(self._dispatcher.run(), self._raise_failure())
+
+    async def _wait_for_stop(self) -> None:
+        await self._stopping.wait()
+        if not self._started.done():
+            await asyncio.sleep(JOIN_SECONDS)
 
     async def _raise_failure(self) -> None:
         raise await ConsumerControl(self._consumer).wait_for_failure()

@@ -59,7 +59,6 @@ from scalable.wire.frames import (
 )
 from scalable.wire.frames.controller import split_sync
 
-CANCELLED_LEAVE_SECONDS = 1.0
 LEAVE_SECONDS = 5.0
 """The time allowed for leaving the subscription, in addition to the flush timeout."""
 MAX_LEAVE_RETRY_SECONDS = 1.0
@@ -98,7 +97,6 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
         self._has_waits = asyncio.Event()
         self._receive_queue.on_wait = self._has_waits.set
         self._is_sync_due, self._is_registered = asyncio.Event(), asyncio.Event()
-        self._has_sent_registration = False
         self._receive_queue.on_sync_due = self._is_sync_due.set
         self._receive_queue.on_ranges_changed = self._wake_fetchers
         self._hold_sender = HoldSender(
@@ -179,13 +177,8 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
             async with self._backoff.within(timeout_seconds):
                 with self._poll_timer:
                     await self._wait_until_assigned()
-        except BaseException as error:
-            try:
-                # The server may already have given it keys, which would wait for the grace period.
-                if isinstance(error, asyncio.CancelledError) and self._has_sent_registration:
-                    await self._leave(self._task, CANCELLED_LEAVE_SECONDS)
-            finally:
-                await self._stop()
+        except BaseException:
+            await self._stop()
             raise
 
     async def _wait_until_assigned(self) -> None:
@@ -353,7 +346,6 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
                 await race(self._receive_frames(connection), self._leave_after_flush(connection))
             else:
                 await connection.send(self._registration())
-                self._has_sent_registration = True
                 work = [
                     self._receive_frames(connection),
                     self._report(connection),
