@@ -49,8 +49,8 @@ class LogWindow:
     newest_log_id: int = 0
     waiting: Sequence[Head] = ()
     """The sealed logs that lie ahead, sorted. A head can be out of date, but is never too high."""
-    seeks: int | None = None
-    """How many seeks the subscription had had. The next one invalidates the window."""
+    seek_id: int | None = None
+    """Identifies the subscription's last seek. The next one invalidates the window."""
 
     def advance(self, logs: Mapping[int, OrderedLog], *, reached_us: int = 0) -> Self:
         """Return the window after a read that has examined `logs`, and passed batches up to a timestamp."""
@@ -62,7 +62,7 @@ class LogWindow:
                 offsets[key] = log.offset
             elif not log.is_finished:
                 insort(waiting, Head(log.timestamp_us or 0, key, log.offset))
-        return type(self)(offsets, newest_log_id, waiting, self.seeks).widen(reached_us, LOOKAHEAD_LOGS)
+        return type(self)(offsets, newest_log_id, waiting, self.seek_id).widen(reached_us, LOOKAHEAD_LOGS)
 
     def widen(self, timestamp_us: int, further_logs: int = 0) -> Self:
         """Return a window that includes all logs with a batch at or before a timestamp."""

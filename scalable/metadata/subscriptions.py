@@ -362,11 +362,9 @@ def increment_generations(subscription_ids: Collection[int]) -> None:
     prepared.execute(_INCREMENT_GENERATIONS, [list(subscription_ids)])
 
 
-def count_seek(subscription_id: int) -> None:
-    """Record that a cursor of a locked subscription may have moved back."""
-    prepared.execute(
-        "UPDATE scalable_subscription SET seeks = seeks + 1 WHERE id = %s RETURNING id", [subscription_id]
-    )
+def record_seek(locked: SubscriptionRecord) -> None:
+    """Tell the subscription's readers that a cursor was reset."""
+    prepared.execute("SELECT segment_record_seek(%s::bigint, %s::text)", [locked.incarnation, locked.name])
 
 
 def write_type(subscription_id: int, kind: SubscriptionType) -> SubscriptionRecord:

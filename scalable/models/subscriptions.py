@@ -21,7 +21,7 @@ class Subscription(models.Model):
     An `exclusive` STREAM subscription assigns only whole segments. `was_shared` is set by a rejoin of ranges,
     a Key_Shared consumer and a change of type, which can all leave many batches partly acknowledged.
     `has_deferred` is set once such a consumer has set a delayed message aside.
-    `seeks` counts the changes that may have moved a cursor back.
+    `seek_id` is PostgreSQL's id of the last transaction that reset a cursor.
     """
 
     topic = models.ForeignKey(Topic, on_delete=models.CASCADE, related_name="subscriptions")
@@ -40,7 +40,7 @@ class Subscription(models.Model):
     restored_generation = models.BigIntegerField(default=0)
     assignment_generation = models.BigIntegerField(default=0)
     assigned_epoch = models.BigIntegerField(db_default=-1)
-    seeks = models.PositiveBigIntegerField(db_default=0)
+    seek_id = models.PositiveBigIntegerField(db_default=0)
     missed_messages = models.PositiveBigIntegerField(db_default=0)
     skipped_messages = models.PositiveBigIntegerField(db_default=0)
     remote_consumers = models.PositiveIntegerField(db_default=0, default=0)

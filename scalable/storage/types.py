@@ -283,8 +283,8 @@ class OrderedPage(NamedTuple):
 
     logs: dict[int, OrderedLog]
     batches: list[OrderedBatch]
-    seeks: int | None
-    """The subscription's number of seeks."""
+    seek_id: int | None
+    """Identifies the subscription's last seek."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -160,8 +160,8 @@ class OrderedReader:
                 permits = await sink.wait_for_permits()
                 await self._stages.wait_for_room()
                 watch.clear()
-                logs, seeks, reached_us = await self._deliver_round(window, permits, sink)
-                if seeks != window.seeks:
+                logs, seek_id, reached_us = await self._deliver_round(window, permits, sink)
+                if seek_id != window.seek_id:
                     # This raises, unless the seek has moved only cursors that the reader has never seen.
                     window = await self.find_unacknowledged()
                     continue
@@ -224,16 +224,16 @@ class OrderedReader:
     async def _deliver_round(
         self, window: LogWindow, permits: int, sink: OrderedSink
     ) -> tuple[dict[int, OrderedLog], int | None, int]:
-        """Return the logs with their next offsets, the number of seeks, and the last timestamp read or 0."""
+        """Return the logs with their next offsets, the last seek's id, and the last timestamp read or 0."""
         room, max_bytes = self._stages.measure_room()
         room = min(permits, room)
         read = _OrderedRead(self._topic, self.incarnation, self.segment_id, self._subscription, window, room)
         with memory.outgoing.reservation() as reservation:
             await reservation.acquire(ordered.PAGE_BYTES)
-            logs, batches, seeks = await self._stages.read(read, reservation)
+            logs, batches, seek_id = await self._stages.read(read, reservation)
             self._check_cursors(logs)
-            if seeks != window.seeks:
-                return logs, seeks, 0
+            if seek_id != window.seek_id:
+                return logs, seek_id, 0
             for key, stored, unread in batches:
                 await fairness.current().wait_for_time_slice()
                 taken, next_offset = unread, stored.base_offset + stored.count
@@ -249,7 +249,7 @@ class OrderedReader:
                     self._stages.record([(key, messages, size_bytes)])
                     if not await sink.deliver(OrderedBatch(key, stored, taken)) or min(room, max_bytes) <= 0:
                         break
-        return logs, seeks, batches[-1].stored.timestamp_us if batches else 0
+        return logs, seek_id, batches[-1].stored.timestamp_us if batches else 0
 
 
 def _take_offsets(ranges: Ranges, count: int) -> Ranges:

@@ -113,7 +113,7 @@ def settle_window(
     """
     examined: dict[int, OrderedLog] = {}
     while True:
-        logs, _, seeks = read(
+        logs, _, seek_id = read(
             name=name,
             incarnation=incarnation,
             segment_id=segment_id,
@@ -121,11 +121,11 @@ def settle_window(
             window=window,
             max_messages=0,
         )
-        if window.seeks not in (None, seeks):
+        if window.seek_id not in (None, seek_id):
             window = LogWindow()
             continue
         examined |= logs
-        window = replace(window, seeks=seeks).advance(logs)
+        window = replace(window, seek_id=seek_id).advance(logs)
         if window.offsets.keys() <= examined.keys():
             return window, examined
 

@@ -238,7 +238,7 @@ def _announce_skips(locked: SubscriptionRecord, skipped: Mapping[Cursor, Range])
 def _restart_at(locked: SubscriptionRecord, moves: Mapping[Cursor, Move]) -> None:
     move_cursors(moves)
     if moves:
-        subscriptions.count_seek(locked.subscription_id)
+        subscriptions.record_seek(locked)
     if locked.type is SubscriptionType.STREAM:
         moved = {cursor.key.segment_id for cursor in moves}
         delete_suspects(locked.subscription_id, moved)

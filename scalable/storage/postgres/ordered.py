@@ -87,9 +87,9 @@ class OrderedLogs(PostgresBase):
             "max_bytes": max_bytes,
             "max_batches": max_batches,
         }
-        logs, batches, seeks = {}, [], None
+        logs, batches, seek_id = {}, [], None
         for row in prepared.run(_READ, parameters, prepare=True).fetchall():
-            key, timestamp_us, offset, end, log_id, fence, seeks, unread, payload, location, version = row
+            key, timestamp_us, offset, end, log_id, fence, seek_id, unread, payload, location, version = row
             if log_id is not None:
                 logs[key] = OrderedLog(log_id, offset, timestamp_us, end, fence)
             else:
@@ -98,7 +98,7 @@ class OrderedLogs(PostgresBase):
                     offset, end - offset, payload or b"", None, location, timestamp_us, schema_version=version
                 )
                 batches.append(OrderedBatch(key, batch, [(each.lower, each.upper) for each in unread]))
-        return OrderedPage(logs, batches, seeks)
+        return OrderedPage(logs, batches, seek_id)
 
     def locate(
         self, target: EntryId, *, incarnation: int, segment_id: int | None, by_timestamp: bool = True

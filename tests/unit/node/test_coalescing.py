@@ -5,7 +5,7 @@ from collections.abc import Sequence
 
 import pytest
 
-from scalable.node.coalescing import MAX_BATCH_SIZE, ReadCoalescer, WriteBatcher
+from scalable.node.coalescing import MAX_BATCH_SIZE, CoalescedServices, ReadCoalescer, WriteBatcher
 
 pytestmark = pytest.mark.asyncio
 
@@ -151,3 +151,15 @@ async def test_shutdown_cancels_all_callers() -> None:
         results = await asyncio.gather(first, second, return_exceptions=True)
     assert [type(result) for result in results] == [asyncio.CancelledError] * 2
     assert await batcher.write("a", 2) == 2
+
+
+async def test_only_calls_with_equal_arguments_run_as_one() -> None:
+    calls = []
+
+    def service(*, name: str) -> str:
+        calls.append(name)
+        return name
+
+    services, names = CoalescedServices(asyncio.to_thread), ["a", "b"] * 50
+    assert await asyncio.gather(*(services.call(service, name=name) for name in names)) == names
+    assert sorted(calls) == ["a", "b"]

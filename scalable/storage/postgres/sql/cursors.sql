@@ -540,6 +540,14 @@ BEGIN
 END
 $$;
 
+-- Tell the readers of a locked subscription to examine its finished logs again. A transaction writes the row only once.
+CREATE FUNCTION segment_record_seek(p_incarnation bigint, p_subscription text) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+    UPDATE scalable_subscription SET seek_id = txid_current()
+    WHERE topic_id = p_incarnation AND name = p_subscription AND seek_id <> txid_current();
+END
+$$;
+
 -- Move a cursor to any retained offset, discard its pending ranges and increment its incarnation.
 CREATE FUNCTION segment_seek(
     p_incarnation bigint, p_segment_id bigint, p_subscription text, p_hashes integer[],
@@ -567,6 +575,9 @@ BEGIN
     DELETE FROM segment_pending p WHERE p.cursor_id = target_id;
     DELETE FROM segment_position p WHERE p.cursor_id = target_id;
     PERFORM segment_start_cursor(log, target_id, cursor_incarnation, new_position);
+    IF new_position < log.end_offset THEN  -- This can reopen a finished log, and a node of 0.3 does not record that.
+        PERFORM segment_record_seek(p_incarnation, p_subscription);
+    END IF;
 END
 $$;
 

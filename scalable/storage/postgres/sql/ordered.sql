@@ -26,7 +26,7 @@ $$;
 -- With a subscription, start no earlier than its cursors. If they are divided, the lowest counts.
 --
 -- The first rows describe the logs, and only they have a log id. They give the offset at which reading starts, the timestamp
--- of its batch and the final offset if there are any, the cursor's incarnation and the subscription's number of seeks.
+-- of its batch and the final offset if there are any, the cursor's incarnation and the id of the subscription's last seek.
 -- Each further row is a batch. `unread` has the offsets to deliver. If it is empty, because they are aborted or
 -- acknowledged, there is no payload.
 CREATE FUNCTION segment_merge_logs(
@@ -34,7 +34,7 @@ CREATE FUNCTION segment_merge_logs(
     until_stamp bigint, until_segment bigint, max_messages bigint, max_bytes bigint, max_batches integer
 ) RETURNS TABLE (
     segment bigint, stamp bigint, at_offset bigint, until_offset bigint, described_log_id bigint, cursor_incarnation bigint,
-    seek_count bigint, unread int8multirange, batch_payload bytea, location jsonb, schema_version integer
+    last_seek_id bigint, unread int8multirange, batch_payload bytea, location jsonb, schema_version integer
 )
 LANGUAGE plpgsql STABLE
 SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET jit = off
@@ -56,7 +56,7 @@ DECLARE
     has_schemas boolean := EXISTS (SELECT FROM scalable_topicschema s WHERE s.topic_id = p_incarnation);
 BEGIN
     IF p_subscription IS NOT NULL THEN
-        SELECT s.seeks INTO seek_count FROM scalable_subscription s WHERE s.topic_id = p_incarnation AND s.name = p_subscription;
+        SELECT s.seek_id INTO last_seek_id FROM scalable_subscription s WHERE s.topic_id = p_incarnation AND s.name = p_subscription;
     END IF;
     FOR target IN
         SELECT l.log_id, l.segment_id, l.start_offset, l.end_offset, (
