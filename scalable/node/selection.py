@@ -1,20 +1,23 @@
-"""Select the records of a batch that the reader of a key range needs."""
+"""Select the records of a batch that a queue consumer or the reader of a key range needs."""
 
 import threading
 from collections import OrderedDict
-from collections.abc import Sequence
-from typing import NamedTuple
+from collections.abc import Callable, Sequence
+from typing import NamedTuple, TypeVar, cast
 
 from scalable.domain.errors import BatchInvalid
 from scalable.domain.ranges import Ranges, clip_ranges
 from scalable.domain.subscriptions.key_ranges import ALL_HASHES, Hashes
 from scalable.node.decoding import LOOP_BYTES
 from scalable.services.decoding import is_encrypted_batch
-from scalable.storage.types import StoredBatch
+from scalable.storage.types import ClaimedBatch, StoredBatch
 from scalable.wire.records import reserved
 from scalable.wire.records.batch import decode_batch
 from scalable.wire.records.header import peek_uncompressed_bytes
-from scalable.wire.records.slices import HashIndex, hash_single_record
+from scalable.wire.records.slices import DecodedBatch, HashIndex, hash_single_record
+
+B = TypeVar("B", StoredBatch, ClaimedBatch)
+D = TypeVar("D", bound=DecodedBatch)
 
 CACHE_BYTES = 64 * 1024 * 1024
 RECORD_OVERHEAD_BYTES = 300
@@ -33,7 +36,7 @@ class Selection(NamedTuple):
     scanned: int
 
 
-def estimate_decoded_bytes(batch: StoredBatch) -> int:
+def estimate_decoded_bytes(batch: StoredBatch | ClaimedBatch) -> int:
     return peek_uncompressed_bytes(batch.payload) + batch.count * RECORD_OVERHEAD_BYTES
 
 
@@ -48,7 +51,7 @@ def hash_records(batch: StoredBatch) -> Sequence[int] | None:
         hash16, properties = hash_single_record(batch.payload, offset=batch.base_offset)
         if reserved.ENCRYPTION.encode() not in properties:
             return (hash16,)
-    index = _indexes.get(batch)
+    index = _decoded.get(batch, _Index)
     return None if index.hidden else index.hashes
 
 
@@ -57,7 +60,7 @@ def select(batch: StoredBatch, hashes: Hashes, *, first_offset: int, acknowledge
 
     Raises BatchInvalid, or KeysHidden for a part of a segment.
     """
-    index, base, scanned = _indexes.get(batch), batch.base_offset, batch.count
+    index, base, scanned = _decoded.get(batch, _Index), batch.base_offset, batch.count
     positions, hidden = index.find(hashes), index.hidden
     passed = clip_ranges(acknowledged, base, base + batch.count)
     if passed or first_offset > base:
@@ -78,6 +81,15 @@ def select(batch: StoredBatch, hashes: Hashes, *, first_offset: int, acknowledge
             positions, scanned = positions[:half], positions[half]
 
 
+def decode_claimed(batch: ClaimedBatch) -> DecodedBatch:
+    """Decode a batch, unless it is cached. Thread-safe. Raises BatchInvalid."""
+    return _decoded.get(batch, _decode_without_hashes)
+
+
+def _decode_without_hashes(batch: ClaimedBatch) -> DecodedBatch:
+    return DecodedBatch(batch.payload)
+
+
 class _Index(HashIndex):
     def __init__(self, batch: StoredBatch) -> None:
         super().__init__(batch.payload, base_offset=batch.base_offset)
@@ -85,20 +97,20 @@ class _Index(HashIndex):
         self.hidden = {position for position, record in enumerate(records) if is_encrypted_batch(record)}
 
 
-class _IndexCache:
+class _DecodedCache:
     """The most recently decoded batches. Their content is the key, so an entry is never outdated."""
 
     def __init__(self) -> None:
-        self._entries: OrderedDict[tuple[int, bytes], tuple[_Index, int]] = OrderedDict()
+        self._entries: OrderedDict[tuple[object, int, bytes], tuple[DecodedBatch, int]] = OrderedDict()
         self._size_bytes = 0
         self._lock = threading.Lock()
 
-    def get(self, batch: StoredBatch) -> _Index:
-        key = batch.base_offset, batch.payload
-        if entry := self._entries.get(key):
-            return entry[0]
+    def get(self, batch: B, decode: Callable[[B], D]) -> D:
+        key = decode, batch.base_offset, batch.payload
+        if cached := self._entries.get(key):
+            return cast("D", cached[0])
         size_bytes = len(batch.payload) + estimate_decoded_bytes(batch) + INDEX_OVERHEAD_BYTES
-        entry = _Index(batch), size_bytes
+        entry = decode(batch), size_bytes
         with self._lock:
             if self._entries.setdefault(key, entry) is entry:
                 self._size_bytes += size_bytes
@@ -107,4 +119,4 @@ class _IndexCache:
         return entry[0]
 
 
-_indexes = _IndexCache()
+_decoded = _DecodedCache()

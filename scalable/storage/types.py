@@ -533,6 +533,11 @@ class ClaimRequest(msgspec.Struct, frozen=True):
     claimants: Sequence[Claimant]
     max_messages: int
     max_bytes: int
+    cached: Mapping[int, Mapping[int, int]] = {}
+    """The batches whose payloads the caller has, by segment id and base offset. They are returned empty.
+
+    Each of their claimed messages counts towards `max_bytes` with the given size.
+    """
 
 
 class ClaimAck(NamedTuple):

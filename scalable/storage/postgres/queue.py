@@ -22,10 +22,11 @@ from scalable.utils.prepared import Row
 CLAIM = """
 SELECT r.ordinality - 1, claimed.* FROM ROWS FROM (jsonb_to_recordset(%(requests)s::jsonb) AS (
     incarnation bigint, subscription text, segment_ids bigint[], claimants jsonb, max_messages bigint,
-    max_bytes bigint)) WITH ORDINALITY AS r,
+    max_bytes bigint, cached jsonb)) WITH ORDINALITY AS r,
 LATERAL segment_claim(
-    r.incarnation, r.subscription, r.segment_ids, r.claimants, r.max_messages, r.max_bytes,
-    %(max_ranges)s::integer, %(max_ahead)s::integer, %(wait)s::boolean) AS claimed
+    r.incarnation, r.subscription, r.segment_ids, jsonb_set(r.claimants, '{0,cached}', r.cached),
+    r.max_messages, r.max_bytes, %(max_ranges)s::integer, %(max_ahead)s::integer, %(wait)s::boolean
+) AS claimed
 """
 _ACKNOWLEDGE_CLAIMS = """
 SELECT segment_acknowledge_claims(
@@ -208,7 +209,14 @@ def _claim_results(rows: Sequence[Row]) -> dict[int, ClaimResult]:
             location = location and EntryLocation(*location)
             batches.append(
                 ClaimedBatch(
-                    offset, count, payload, tuple(sorted(parts)), location, timestamp_us, claimant, version
+                    offset,
+                    count,
+                    payload or b"",
+                    tuple(sorted(parts)),
+                    location,
+                    timestamp_us,
+                    claimant,
+                    version,
                 )
             )
         results[segment_id] = ClaimResult(tuple(batches), *row[11:-1])

@@ -2,8 +2,7 @@
 
 import struct
 from bisect import bisect_left, bisect_right
-from collections.abc import Sequence, Set
-from itertools import chain
+from collections.abc import Sequence
 
 from crc32c import crc32c
 
@@ -73,29 +72,48 @@ def hash_single_record(batch: bytes, *, offset: int) -> tuple[int, bytes]:
 #
 # A consumer receives a new batch with only the records that it claimed, or those of its key range.
 
-Ranges = Sequence[tuple[int, int]]
+_ROW_NUMBERS_BYTES = 24
 _Row = tuple[int, int, int, bytes, bytes, bytes, int]
 """A record's position, event time and value length, its encoded key, value and properties, and sequence."""
 
 
-def divide_records(batch: bytes, parts: Sequence[Ranges]) -> list[bytes]:
-    """Return a batch for each of the disjoint `parts`, which are ascending ranges of positions [first, end).
+class DecodedBatch:
+    """A stored batch, decoded once for all the consumers that get a part of it. Raises BatchInvalid."""
 
-    The result keeps the rest of the header. To compress better, it has one sub-block, and sequence ids only
-    if a Pulsar client sent it. Raises BatchInvalid if the batch is corrupt or the result would be too large.
-    """
-    header = check_batch(batch)
-    selections = [[position for bounds in ranges for position in range(*bounds)] for ranges in parts]
-    rows = {row[0]: row for row in _select_rows(batch, header, sorted(chain.from_iterable(selections)))}
-    return [_encode_rows(header, [rows[position] for position in each]) for each in selections]
+    def __init__(self, batch: bytes) -> None:
+        self.payload, self.header = batch, check_batch(batch)
+        self._rows: list[_Row] = []
+        self.max_record_bytes = 0
+        """No record is larger before compression."""
+        start = self.header.size
+        for entry in self.header.buckets:
+            plain = decompress(batch[start : start + entry.stored_bytes], entry, self.header.codec)
+            start += entry.stored_bytes
+            try:
+                rows, record_bytes = _read_rows(plain, self.header, entry.count)
+            except (struct.error, IndexError) as error:
+                raise BatchInvalid(problem=f"a sub-block cannot be decoded: {error}") from error
+            self._rows += rows
+            self.max_record_bytes = max(self.max_record_bytes, record_bytes)
+        self._rows.sort()
+        if [row[0] for row in self._rows] != list(range(self.header.count)):
+            raise BatchInvalid(problem="its record positions are missing or repeated")
+
+    def select(self, positions: Sequence[int]) -> bytes:
+        """Return a batch of the records at ascending positions. Raises BatchInvalid if it would be too large.
+
+        It keeps the rest of the header. To compress better, it has one sub-block, and sequence ids only if a
+        Pulsar client sent it.
+        """
+        return _encode_rows(self.header, [self._rows[position] for position in positions])
 
 
-class HashIndex:
-    """A stored batch, decoded once for the readers of all its key ranges. Raises BatchInvalid."""
+class HashIndex(DecodedBatch):
+    """Finds the records of each key range."""
 
     def __init__(self, batch: bytes, *, base_offset: int) -> None:
-        self.header = header = check_batch(batch)
-        self._rows = _select_rows(batch, header, list(range(header.count)))
+        super().__init__(batch)
+        header = self.header
         if header.mode is Mode.KEYED:
             hashes = [bucket_hash(encoded_key_hash(row[3])) for row in self._rows]
         else:
@@ -111,26 +129,6 @@ class HashIndex:
         return sorted(
             self._positions[bisect_left(self.hashes, hashes[0]) : bisect_right(self.hashes, hashes[1])]
         )
-
-    def select(self, positions: Sequence[int]) -> bytes:
-        """Like `divide_records`, for one part with ascending positions."""
-        return _encode_rows(self.header, [self._rows[position] for position in positions])
-
-
-def _select_rows(batch: bytes, header: BatchHeader, selected: list[int]) -> list[_Row]:
-    wanted, start = set(selected), header.size
-    rows: list[_Row] = []
-    for entry in header.buckets:
-        plain = decompress(batch[start : start + entry.stored_bytes], entry, header.codec)
-        start += entry.stored_bytes
-        try:
-            rows += _read_rows(plain, header, entry.count, wanted)
-        except (struct.error, IndexError) as error:
-            raise BatchInvalid(problem=f"a sub-block cannot be decoded: {error}") from error
-    rows.sort()
-    if [row[0] for row in rows] != selected:
-        raise BatchInvalid(problem="its record positions are missing or repeated")
-    return rows
 
 
 def _encode_rows(header: BatchHeader, rows: Sequence[_Row]) -> bytes:
@@ -151,7 +149,8 @@ def _encode_rows(header: BatchHeader, rows: Sequence[_Row]) -> bytes:
     return head + stored
 
 
-def _read_rows(plain: bytes, header: BatchHeader, count: int, wanted: Set[int]) -> list[_Row]:
+def _read_rows(plain: bytes, header: BatchHeader, count: int) -> tuple[list[_Row], int]:
+    """Return a sub-block's rows, and an upper bound for the bytes of one."""
     if plain[0] & ~HAS_PROPERTIES:
         raise BatchInvalid(problem=f"a sub-block has unknown flags {plain[0]:#04x}")
     u16, u32, i64 = column_formats(count)
@@ -172,21 +171,11 @@ def _read_rows(plain: bytes, header: BatchHeader, count: int, wanted: Set[int]) 
     value_sizes = (
         [0 if each == NULL_LENGTH else each for each in lengths] if NULL_LENGTH in lengths else lengths
     )
-    key_bounds, value_bounds, property_bounds = map(columns.bounds, (key_sizes, value_sizes, property_sizes))
+    sizes = key_sizes, value_sizes, property_sizes
+    keys, values, properties = map(columns.slices, sizes)
     columns.check_end()
-    return [
-        (
-            position,
-            event_times[index],
-            lengths[index],
-            plain[key_bounds[index] : key_bounds[index + 1]],
-            plain[value_bounds[index] : value_bounds[index + 1]],
-            plain[property_bounds[index] : property_bounds[index + 1]],
-            sequences[index],
-        )
-        for index, position in enumerate(positions)
-        if position in wanted
-    ]
+    rows = list(zip(positions, event_times, lengths, keys, values, properties, sequences, strict=True))
+    return rows, _ROW_NUMBERS_BYTES + sum(max(each, default=0) for each in sizes)
 
 
 def _pack_rows(rows: Sequence[_Row], mode: Mode) -> bytes:

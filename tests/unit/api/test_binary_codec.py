@@ -17,7 +17,7 @@ from scalable.pulsar.protocol.records import split_entry, to_records
 from scalable.wire.records import reserved
 from scalable.wire.records.batch import Record, decode_batch, encode_batch
 from scalable.wire.records.header import BatchAttributes, decode_header
-from scalable.wire.records.slices import divide_records
+from scalable.wire.records.slices import DecodedBatch
 from tests.support.binary_producer import batch_entry, single_entry
 from tests.support.layouts import initial
 
@@ -133,7 +133,7 @@ def test_attributes_survive_selections() -> None:
     batch = encode_batch(records, published_at_ms=1, bucket_starts=[0x8000], attributes=attributes)
 
     assert decode_batch(batch) == records
-    assert decode_header(divide_records(batch, [[(1, 3)]])[0]).attributes == attributes
+    assert decode_header(DecodedBatch(batch).select([1, 2])).attributes == attributes
     for size in range(decode_header(batch).size):
         with pytest.raises(BatchInvalid):
             decode_header(batch[:size])
@@ -143,14 +143,14 @@ def test_part_of_a_pulsar_clients_batch_keeps_its_sequence_ids() -> None:
     records = [Record("k", b"v", sequence) for sequence in range(7, 12)]
     batch = encode_batch(records, published_at_ms=1, attributes=BatchAttributes("p"))
 
-    assert decode_batch(divide_records(batch, [[(1, 3)]])[0]) == records[1:3]
+    assert decode_batch(DecodedBatch(batch).select([1, 2])) == records[1:3]
 
 
 def test_unbatched_selection_keeps_its_entries() -> None:
     records = [Record("k", b"v", sequence) for sequence in range(7, 12)]
     batch = encode_batch(records, published_at_ms=1, attributes=BatchAttributes("p", is_unbatched=True))
 
-    selected = deliver(divide_records(batch, [[(1, 2), (3, 5)]])[0])
+    selected = deliver(DecodedBatch(batch).select([1, 3, 4]))
 
     assert [split_entry(each).metadata.sequence_id for each in selected] == [8, 10, 11]
 

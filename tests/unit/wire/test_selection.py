@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from scalable.domain.errors import BatchInvalid
 from scalable.wire.records.batch import Codec, Record, decode_batch, decode_header, encode_batch
-from scalable.wire.records.slices import divide_records
+from scalable.wire.records.slices import DecodedBatch
 
 texts = st.text(max_size=4)
 values = st.none() | st.binary(max_size=9)
@@ -24,7 +24,7 @@ def test_selected_records_are_unchanged(
     ]
     batch = encode_batch(records, published_at_ms=7, codec=codec, bucket_starts=(20_000, 40_000))
     chosen = sorted(data.draw(st.sets(st.integers(0, len(records) - 1), min_size=1)))
-    (selected,) = divide_records(batch, [[(index, index + 1) for index in chosen]])
+    selected = DecodedBatch(batch).select(chosen)
     assert decode_batch(selected) == [replace(records[index], sequence=-1) for index in chosen]
     assert decode_header(selected).published_at_ms == 7
 
@@ -33,11 +33,11 @@ def test_selected_records_are_unchanged(
 def test_parts_are_about_as_large_as_the_batch(codec: Codec) -> None:
     records = [Record(f"user-{n}", b'{"order": %d, "state": "paid"}' % n**5, n) for n in range(1_000)]
     batch = encode_batch(records, published_at_ms=7, codec=codec)
-    parts = divide_records(batch, [[(first, first + 100)] for first in range(0, 1_000, 100)])
+    parts = [DecodedBatch(batch).select(range(first, first + 100)) for first in range(0, 1_000, 100)]
     assert sum(map(len, parts)) <= 1.1 * len(batch)
 
 
 def test_corruption_does_not_get_a_valid_checksum() -> None:
     batch = encode_batch([Record("k", b"value")] * 2, published_at_ms=7)
     with pytest.raises(BatchInvalid):
-        divide_records(batch[:-1] + b"!", [[(1, 2)]])
+        DecodedBatch(batch[:-1] + b"!")

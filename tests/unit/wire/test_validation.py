@@ -13,7 +13,7 @@ from scalable.domain.errors import BatchInvalid, BatchTooLarge, MessageTooLarge,
 from scalable.domain.subscriptions.key_ranges import ALL_HASHES
 from scalable.wire.records.batch import MAX_PROPERTIES, Codec, Record, decode_batch, encode_batch
 from scalable.wire.records.header import BatchHeader, Mode, decode_header, encode_header
-from scalable.wire.records.slices import HashIndex, divide_records
+from scalable.wire.records.slices import DecodedBatch, HashIndex
 from scalable.wire.records.validation import validate_batch
 
 RECORDS = [
@@ -63,7 +63,7 @@ def test_every_reader_decodes_a_valid_batch(batch: bytes, index: int, byte: int)
         sequences = [record.sequence for record in decode_batch(changed)]
         assert sequences == [7, sequences[1], 10] == sorted(set(sequences))
         assert len(HashIndex(changed, base_offset=0).find(ALL_HASHES)) == 3
-        assert len(decode_batch(divide_records(changed, [[(1, 3)]])[0])) == 2
+        assert len(decode_batch(DecodedBatch(changed).select([1, 2]))) == 2
 
 
 def is_valid(batch: bytes) -> bool:

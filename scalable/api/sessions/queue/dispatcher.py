@@ -13,6 +13,7 @@ from time import monotonic
 
 from scalable.api.sessions.queue.acks import store_acks
 from scalable.api.sessions.queue.reader import Attachment, QueueReader, ReaderOwner, Turn, claim
+from scalable.api.sessions.queue.recent import RecentBatches
 from scalable.domain.errors import ScalableError, SegmentNotFound
 from scalable.domain.names import TopicName
 from scalable.domain.ranges import expand_ranges
@@ -92,6 +93,7 @@ class QueueDispatcher:
         self._max_turns = 1
         """Doubles while a backlog lasts, so that a single message does not involve every idle consumer."""
         self._claims_are_small = True
+        self._recent = RecentBatches()
         self._acks = WriteBatcher(store_acks)
 
     def wake(self) -> None:
@@ -241,7 +243,7 @@ class QueueDispatcher:
 
     async def _serve(self, turns: Sequence[Turn]) -> None:
         try:
-            results = await claim(turns, is_small=self._claims_are_small)
+            results = await claim(turns, self._recent, is_small=self._claims_are_small)
         except Exception as error:
             for turn in turns[:1] if isinstance(error, SegmentNotFound) else turns:
                 turn.reader.owner.claim_failed(error)

@@ -13,12 +13,13 @@ from typing import Any, NamedTuple, Protocol
 from msgspec.structs import replace
 
 from scalable.api.sessions.base import QueueSink
+from scalable.api.sessions.queue.recent import RecentBatches
 from scalable.api.sessions.window import SendWindow
 from scalable.domain.errors import BatchInvalid, PulsarUnavailable, ScalableError, StoredBatchLost
 from scalable.domain.names import TopicName
 from scalable.domain.ranges import clip_ranges, merge_ranges, subtract_ranges
 from scalable.metadata.subscriptions import SubscriptionRecord
-from scalable.node import decoding, memory
+from scalable.node import decoding, memory, selection
 from scalable.node.cursor_writer import Lane
 from scalable.node.delivery import DeliveryStages, Prepared
 from scalable.node.runtime import node
@@ -34,8 +35,7 @@ from scalable.storage.types import (
 )
 from scalable.utils.budget import Budget
 from scalable.wire.frames import DeliveredRange, QueueDelivery
-from scalable.wire.records.header import peek_uncompressed_bytes
-from scalable.wire.records.slices import divide_records
+from scalable.wire.records.slices import DecodedBatch
 
 logger = logging.getLogger(__name__)
 
@@ -94,6 +94,7 @@ class _Batch(NamedTuple):
     attachment: Attachment
     incarnation: int
     batch: ClaimedBatch
+    cached: DecodedBatch | None
 
     @property
     def ranges(self) -> Sequence[ClaimedRange]:
@@ -118,12 +119,12 @@ class Turn(NamedTuple):
         )
 
 
-async def claim(turns: Sequence[Turn], *, is_small: bool) -> Mapping[int, ClaimResult]:
+async def claim(turns: Sequence[Turn], recent: RecentBatches, *, is_small: bool) -> Mapping[int, ClaimResult]:
     """Claim from the first turn's segments, and queue a frame per consumer. Never waits for a consumer.
 
     A claim that probably `is_small` shares its commit with those of other subscriptions.
     """
-    read = _ClaimRead(turns)
+    read = _ClaimRead(turns, recent)
     async with AsyncExitStack() as locks:
         for turn in turns:
             await locks.enter_async_context(turn.reader.claiming)
@@ -146,8 +147,11 @@ class _ClaimRead:
 
     _request: ClaimRequest
 
-    def __init__(self, turns: Sequence[Turn]) -> None:
+    def __init__(self, turns: Sequence[Turn], recent: RecentBatches) -> None:
         self._turns, self._owner = turns, turns[0].reader.owner
+        self._recent = recent
+        self._cached: dict[tuple[int, int], DecodedBatch] = {}
+        """Keeps the batches that the request names from being freed while the statement runs."""
         self._claimed: list[_Batch] = []
         self.claimed_at = 0.0
         self.results: Mapping[int, ClaimResult] = {}
@@ -160,18 +164,22 @@ class _ClaimRead:
         wait_seconds = lease_seconds * DOWNLOAD_LEASE_FRACTION
         with page_memory:  # The sinks count the deliveries afterwards.
             await page_memory.acquire(PAGE_BYTES)
+            self._cached = self._recent.find(self._turns[0].attachments)
             self._request = self._build_request(*stages.measure_room())
             if is_small and (results := await self._claim_in_group()):
                 page_memory.release()
                 claims, uncut = await stages.finish(self, self._accept(results), timeout_seconds=wait_seconds)
             else:
                 claims, uncut = await stages.read(self, page_memory, timeout_seconds=wait_seconds)
-        return (
-            await decoding.run(partial(_cut_all, uncut), size_bytes=_bytes_to_cut(uncut)) if uncut else claims
-        )
+        if not uncut:
+            return claims
+        return await decoding.run(partial(_cut_all, uncut, self._recent), size_bytes=_bytes_to_cut(uncut))
 
     def _build_request(self, room: int, room_bytes: int) -> ClaimRequest:
         segment_ids = list(self._turns[0].attachments)
+        cached: dict[int, dict[int, int]] = {}
+        for (segment_id, base_offset), batch in self._cached.items():
+            cached.setdefault(segment_id, {})[base_offset] = batch.max_record_bytes
         return ClaimRequest(
             self._owner.subscription.incarnation,
             self._owner.subscription.name,
@@ -179,6 +187,7 @@ class _ClaimRead:
             [turn.to_claimant(segment_ids) for turn in self._turns],
             max_messages=min(room, sum(turn.max_messages for turn in self._turns)),
             max_bytes=min(room_bytes, PAGE_BYTES),
+            cached=cached,
         )
 
     async def _claim_in_group(self) -> Mapping[int, ClaimResult] | None:
@@ -194,11 +203,13 @@ class _ClaimRead:
 
     def _accept(self, results: Mapping[int, ClaimResult]) -> list[tuple[int, ClaimedBatch]]:
         self.results = results
-        self._claimed = [
-            _Batch(self._turns[batch.claimant].attachments[segment_id], result.incarnation, batch)
-            for segment_id, result in results.items()
-            for batch in result.batches
-        ]
+        for segment_id, result in results.items():
+            for batch in result.batches:
+                if cached := self._cached.get((segment_id, batch.base_offset)):
+                    batch = replace(batch, payload=cached.payload)
+                attachment = self._turns[batch.claimant].attachments[segment_id]
+                self._claimed.append(_Batch(attachment, result.incarnation, batch, cached))
+        self._cached = {}
         return [(each.attachment.segment_id, each.batch) for each in self._claimed]
 
     def assemble(self, prepared: Iterator[Prepared[ClaimedBatch]]) -> tuple[list[_Claim], list[_Batch]]:
@@ -206,7 +217,7 @@ class _ClaimRead:
         batches: list[_Batch] = []
         covered: dict[tuple[int, int], list[tuple[int, int]]] = {}
         for claimed in self._claimed:
-            attachment, incarnation, _ = claimed
+            attachment, incarnation, _, cached = claimed
             if (each := next(prepared, None)) is None or each.error:
                 self.unprepared.append((claimed, each.error if each else None))
                 continue
@@ -220,11 +231,13 @@ class _ClaimRead:
                     kept += [part._replace(first=first, end=end) for first, end in rest]
                 batch = replace(batch, ranges=tuple(kept))
             if batch.ranges:
-                batches.append(_Batch(attachment, incarnation, batch))
+                batches.append(_Batch(attachment, incarnation, batch, cached))
         if covered:  # Only a seek or a deletion rejects this, and it removes the claims too.
             acks = [ClaimAck(*cursor, merge_ranges(ranges)) for cursor, ranges in covered.items()]
             queues.acknowledge_all(subscription=self._owner.subscription, acks=acks)
-        return ([], batches) if _bytes_to_cut(batches) > decoding.LOOP_BYTES else (_cut_all(batches), [])
+        if _bytes_to_cut(batches) > decoding.LOOP_BYTES:
+            return [], batches
+        return _cut_all(batches, self._recent), []
 
 
 class QueueReader:
@@ -380,25 +393,40 @@ def _by_stored_batch(batches: Sequence[_Batch]) -> list[list[_Batch]]:
 
 
 def _bytes_to_cut(batches: Sequence[_Batch]) -> int:
-    stored = (parts[0].batch for parts in _by_stored_batch(batches))
-    return sum(peek_uncompressed_bytes(each.payload) for each in stored if _count_claimed(each) < each.count)
+    size_bytes = 0
+    for parts in _by_stored_batch(batches):
+        _, _, stored, cached = parts[0]
+        if _count_claimed(stored) < stored.count:
+            whole_bytes = selection.estimate_decoded_bytes(stored)
+            claimed = sum(_count_claimed(each.batch) for each in parts)
+            size_bytes += min(whole_bytes, claimed * cached.max_record_bytes) if cached else whole_bytes
+    return size_bytes
 
 
-def _cut_all(batches: Sequence[_Batch]) -> list[_Claim]:
+def _cut_all(batches: Sequence[_Batch], recent: RecentBatches) -> list[_Claim]:
     budget = Budget()
-    return [each for parts in _by_stored_batch(batches) for each in _cut(parts, budget)]
+    return [each for parts in _by_stored_batch(batches) for each in _cut(parts, recent, budget)]
 
 
-def _cut(parts: Sequence[_Batch], budget: Budget) -> Iterator[_Claim]:
-    """Reduce a stored batch to each consumer's messages. Once the budget is spent, they must do that."""
-    stored = parts[0].batch
+def _cut(parts: Sequence[_Batch], recent: RecentBatches, budget: Budget) -> Iterator[_Claim]:
+    """Reduce a stored batch to each consumer's messages. Without a budget to decode it, they must do that."""
+    attachment, _, stored, decoded = parts[0]
     base, payloads = stored.base_offset, [stored.payload] * len(parts)
-    if _count_claimed(stored) < stored.count and not budget.is_spent:
-        budget.charge(stored.payload)
-        positions = [[(each.first - base, each.end - base) for each in part.ranges] for part in parts]
+    if _count_claimed(stored) < stored.count and (decoded or not budget.is_spent):
         with suppress(BatchInvalid):  # Send it whole. The consumer reports a corrupt batch with its location.
-            payloads = divide_records(stored.payload, positions)
-    for (attachment, incarnation, batch), payload in zip(parts, payloads, strict=True):
+            if decoded is None:
+                budget.charge(stored.payload)
+                decoded = selection.decode_claimed(stored)
+            payloads = [
+                decoded.select([at - base for each in part.ranges for at in range(each.first, each.end)])
+                for part in parts
+            ]
+            last = parts[-1].ranges[-1]
+            if last.deliveries == 1 and last.end == base + stored.count:  # Only a retry needs it again.
+                recent.discard(attachment.segment_id, base)
+            else:
+                recent.add(attachment.segment_id, base, decoded)
+    for (attachment, incarnation, batch, _), payload in zip(parts, payloads, strict=True):
         ranges = tuple(DeliveredRange(*each) for each in batch.ranges)
         delivery = QueueDelivery(
             attachment.segment_id, incarnation, base, ranges, payload, batch.timestamp_us

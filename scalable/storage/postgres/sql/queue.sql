@@ -54,6 +54,7 @@ $$;
 
 -- Claim messages from several segments, in the given order, until max_messages or max_bytes is reached.
 -- `claimants` is a list of Claimant objects. Each continues in a segment where the previous one reached its limit.
+-- The first may also carry ClaimRequest.cached, the batches that need no payload. Nodes of version 0.3 do not send it.
 --
 -- Return a row for each claimed range, and then a row without a range that describes the segment's cursor. Consecutive
 -- ranges of a batch carry its payload once. Starting a write costs more than a row does, so the segments share the writes.
@@ -80,6 +81,8 @@ DECLARE
     target      record;
     slot        integer;
     taker       jsonb;
+    cached      jsonb;
+    range_bytes bigint;
     candidate   record;
     log         segment_log;
     state       segment_position;
@@ -117,6 +120,7 @@ BEGIN
         scanned := 0;
         next_due_at := NULL;
         claimed_segment_id := log.segment_id;
+        cached := claimants #> ARRAY['0', 'cached', log.segment_id::text];
 
         FOR turn IN 0 .. jsonb_array_length(claimants) - 1 LOOP
             claimant := turn;
@@ -129,7 +133,9 @@ BEGIN
             IF target.has_due THEN
                 FOR candidate IN
                     SELECT p.first_offset, p.end_offset, p.batch_offset, p.due_at, p.deliveries, b.count, b.appended_at,
-                           coalesce(b.payload, segment_payload(b.payload_table, b.payload_id), '') AS payload,
+                           (cached -> b.base_offset::text)::bigint AS message_bytes,
+                           CASE WHEN cached -> b.base_offset::text IS NULL
+                               THEN coalesce(b.payload, segment_payload(b.payload_table, b.payload_id), '') END AS payload,
                            segment_location(b.log_id, b.ledger_id, b.entry_id, b.entry_bytes, b.checksum) AS location,
                            p.unreported + (NOT p.reported)::integer AS unreported
                     FROM segment_pending p, LATERAL (
@@ -140,9 +146,11 @@ BEGIN
                     state.due_floor := candidate.due_at;
                     batch_payload := CASE WHEN candidate.batch_offset IS DISTINCT FROM batch_base THEN candidate.payload END;
                     batch_location := CASE WHEN batch_payload IS NOT NULL THEN candidate.location END;
-                    is_full := bytes < max_bytes AND (coalesce(batch_location[3]::integer, octet_length(batch_payload)) > bytes) IS TRUE;
+                    range_bytes := coalesce(batch_location[3]::integer, octet_length(batch_payload),
+                                            candidate.message_bytes * least(candidate.end_offset - candidate.first_offset, remaining));
+                    is_full := bytes < max_bytes AND (range_bytes > bytes) IS TRUE;
                     EXIT WHEN is_full;
-                    bytes := bytes - coalesce(batch_location[3]::integer, octet_length(batch_payload), 0);
+                    bytes := bytes - coalesce(range_bytes, 0);
                     batch_base := candidate.batch_offset;
                     batch_count := candidate.count;
                     batch_stamp := CASE WHEN log.stamped THEN segment_microseconds(candidate.appended_at) ELSE 0 END;
@@ -170,7 +178,9 @@ BEGIN
                 unreported_count := 0;
                 FOR candidate IN
                     SELECT b.base_offset, b.count, b.deliver_at_ms, b.appended_at,
-                           coalesce(b.payload, segment_payload(b.payload_table, b.payload_id), '') AS payload,
+                           (cached -> b.base_offset::text)::bigint AS message_bytes,
+                           CASE WHEN cached -> b.base_offset::text IS NULL
+                               THEN coalesce(b.payload, segment_payload(b.payload_table, b.payload_id), '') END AS payload,
                            segment_location(b.log_id, b.ledger_id, b.entry_id, b.entry_bytes, b.checksum) AS location,
                            segment_batch_outcome(b.log_id, b.base_offset, b.transaction_id) AS outcome
                     FROM segment_batch b
@@ -196,9 +206,11 @@ BEGIN
                     ELSE
                         batch_payload := CASE WHEN candidate.base_offset IS DISTINCT FROM batch_base THEN candidate.payload END;
                         batch_location := CASE WHEN batch_payload IS NOT NULL THEN candidate.location END;
-                        is_full := bytes < max_bytes AND (coalesce(batch_location[3]::integer, octet_length(batch_payload)) > bytes) IS TRUE;
+                        range_bytes := coalesce(batch_location[3]::integer, octet_length(batch_payload),
+                                                candidate.message_bytes * least(claim_end - claim_first, remaining));
+                        is_full := bytes < max_bytes AND (range_bytes > bytes) IS TRUE;
                         EXIT WHEN is_full;
-                        bytes := bytes - coalesce(batch_location[3]::integer, octet_length(batch_payload), 0);
+                        bytes := bytes - coalesce(range_bytes, 0);
                         batch_base := candidate.base_offset;
                         batch_count := candidate.count;
                         batch_stamp := CASE WHEN log.stamped THEN segment_microseconds(candidate.appended_at) ELSE 0 END;
