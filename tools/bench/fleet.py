@@ -8,8 +8,9 @@ from concurrent.futures import ThreadPoolExecutor
 from threading import Thread
 from typing import Any, Self, TypeVar
 
-from scalable.client import Admin, AsyncQueueConsumer, AsyncStreamConsumer
-from tools.bench.messages import DeliveryError
+from scalable.client import Admin, AsyncQueueConsumer, AsyncStreamConsumer, Producer
+from tools.bench.harness import CostMeter
+from tools.bench.messages import DeliveryError, Pair, verify
 from tools.bench.results import Comparison
 from tools.bench.traffic import SUBSCRIPTION
 from tools.sandbox import LiveNode
@@ -107,6 +108,15 @@ def create_topics(node: LiveNode, count: int) -> list[str]:
         list(threads.map(admin.create_topic, names))
         list(threads.map(admin.create_subscription, names, [SUBSCRIPTION] * count))
     return names
+
+
+def run_jobs(meter: CostMeter, producer: Producer, fleet: Fleet, jobs: Sequence[Pair]) -> dict[str, float]:
+    with meter.measure(len(jobs)) as costs:
+        producer.submit_batch(jobs)
+        producer.flush()
+        received = fleet.wait_for(len(jobs))
+    verify((value for values in received for value in values), [len(jobs)], ordered=False)
+    return costs
 
 
 def paced(items: Iterable[T], *, per_second: float) -> Iterator[T]:

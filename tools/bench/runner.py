@@ -6,8 +6,9 @@ import logging
 import multiprocessing
 import os
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
+from contextlib import contextmanager
 from datetime import date
 
 import django
@@ -28,7 +29,9 @@ def run_scenario(name: str, *, quick: bool, parts: Sequence[str]) -> Result:
         return process.submit(_run, name, quick, parts).result()
 
 
-def _run(name: str, quick: bool, parts: Sequence[str]) -> Result:
+@contextmanager
+def open_bench(*, quick: bool, parts: Sequence[str] = ()) -> Iterator[Bench]:
+    """Start temporary servers, and point this process at them for the rest of its life."""
     os.dup2(sys.stderr.fileno(), sys.stdout.fileno())  # Standard output is reserved for the results.
     sandbox = Sandbox(durable=True)
     try:
@@ -38,11 +41,16 @@ def _run(name: str, quick: bool, parts: Sequence[str]) -> Result:
         django.setup()
         logging.disable(logging.INFO)  # A line per request or split would bury the progress.
         call_command("migrate", verbosity=0)
+        yield bench
+    finally:
+        sandbox.stop()
+
+
+def _run(name: str, quick: bool, parts: Sequence[str]) -> Result:
+    with open_bench(quick=quick, parts=parts) as bench:
         scenario = importlib.import_module(f"tools.bench.scenarios.{catalog.module_name(name)}")
         gc.freeze()  # The measured clients should not pay for scanning Django's objects.
         comparisons = list(scenario.run(bench))
-    finally:
-        sandbox.stop()
     return Result(
         scenario=name,
         method=catalog.description(name),

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from functools import partial
 
 from scalable.client import AsyncQueueConsumer, Producer
-from tools.bench.fleet import Fleet, cost_rows
+from tools.bench.fleet import Fleet, cost_rows, run_jobs
 from tools.bench.harness import Bench, CostMeter
 from tools.bench.messages import MessageSource, verify
 from tools.bench.results import Comparison
@@ -31,7 +31,9 @@ def run(bench: Bench) -> Iterator[Comparison]:
                 for _ in range(count)
             )
             theirs, ours = bench.interleave(
-                size, partial(work_on_pgmq, pgmq, count, jobs), partial(work, meter, producer, fleet, jobs)
+                size,
+                partial(work_on_pgmq, pgmq, count, jobs),
+                partial(run_jobs, meter, producer, fleet, jobs),
             )
         yield Comparison(
             label=f"Single jobs, {size}",
@@ -43,15 +45,6 @@ def run(bench: Bench) -> Iterator[Comparison]:
             product=[1 / each["seconds"] for each in ours],
         )
         yield from cost_rows("job", size, ours)
-
-
-def work(meter: CostMeter, producer: Producer, fleet: Fleet, jobs: Batch) -> dict[str, float]:
-    with meter.measure(len(jobs)) as costs:
-        producer.submit_batch(jobs)
-        producer.flush()
-        received = fleet.wait_for(len(jobs))
-    verify((value for values in received for value in values), [len(jobs)], ordered=False)
-    return costs
 
 
 def work_on_pgmq(pgmq: PgmqSide, consumers: int, jobs: Batch) -> dict[str, float]:

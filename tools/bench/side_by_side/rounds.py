@@ -125,7 +125,7 @@ def read(side: Side, topic: str, count: int, seconds: float = float("inf")) -> R
     return reading
 
 
-def _rates(bench: Bench, side: Side, size_bytes: int, seconds: float) -> dict[str, float]:
+def measure_rates(bench: Bench, side: Side, size_bytes: int, seconds: float) -> dict[str, float]:
     bench.flush_disk()
     with side.topic() as topic:
         count, produced = produce_for(side, topic, size_bytes=size_bytes, seconds=seconds)
@@ -142,8 +142,8 @@ def throughput(bench: Bench, sides: Sequence[Side], size: str) -> list[dict[str,
     if not bench.quick:
         bench.report(f"  throughput, {size}: warm-up")
         for side in sides:
-            _rates(bench, side, SIZES[size], bench.round_seconds / 3)
-    measures = (partial(_rates, bench, side, SIZES[size], bench.round_seconds) for side in sides)
+            measure_rates(bench, side, SIZES[size], bench.round_seconds / 3)
+    measures = (partial(measure_rates, bench, side, SIZES[size], bench.round_seconds) for side in sides)
     results = bench.interleave(f"throughput, {size}", *measures, warm_up_rounds=0)
     return [{action: [each[action] for each in rounds] for action in rounds[0]} for rounds in results]
 

@@ -1,0 +1,82 @@
+"""Measure this code and the last release in turns, each with its own SDK, node and database.
+
+The release comes from the Git history. It gets a copy of this package, so the same code measures both.
+"""
+
+import gc
+import multiprocessing
+import os
+import shutil
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from multiprocessing.connection import Connection
+from pathlib import Path
+from typing import TypeVar, cast
+
+from launch.processes.process import LaunchError
+from tools.bench.harness import Bench
+from tools.bench.runner import open_bench
+from tools.sandbox import LiveNode
+
+T = TypeVar("T")
+
+COMMIT = "d0def5d7"
+SIDES = (f"0.3 ({COMMIT})", "Now")
+ROOT = Path(__file__).resolve().parents[2]
+
+
+class Versions:
+    def __init__(self, bench: Bench, release: Connection) -> None:
+        self._bench, self._release, self._node = bench, release, _start_node(bench)
+
+    def interleave(self, label: str, measure: Callable[[Bench, LiveNode], T]) -> list[list[T]]:
+        """Return the rounds of the release and those of this code. `measure` must be picklable."""
+
+        def measure_release() -> T:
+            self._release.send(measure)
+            return cast(T, self._release.recv())
+
+        return self._bench.interleave(label, measure_release, lambda: measure(self._bench, self._node))
+
+
+@contextmanager
+def start_versions(bench: Bench) -> Iterator[Versions]:
+    directory = bench.directory / COMMIT
+    _check_out(directory)
+    environment = {name: value for name, value in os.environ.items() if name not in bench.environment}
+    environment["PYTHONPATH"] = str(directory)
+    ours, theirs = multiprocessing.Pipe()
+    argv = [sys.executable, "-m", __name__, str(theirs.fileno())]
+    with subprocess.Popen(argv, cwd=directory, env=environment, pass_fds=[theirs.fileno()]), ours:
+        theirs.close()
+        ours.send(bench.quick)
+        yield Versions(bench, ours)
+
+
+def _check_out(directory: Path) -> None:
+    archive = directory.with_suffix(".zip")
+    if subprocess.run(["git", "archive", "--output", archive, COMMIT], cwd=ROOT).returncode:
+        raise LaunchError(f"this scenario needs commit {COMMIT}", "run it in a clone with the full history")
+    shutil.unpack_archive(archive, directory)
+    shutil.copytree(ROOT / "tools/bench", directory / "tools/bench", dirs_exist_ok=True)
+
+
+def _start_node(bench: Bench) -> LiveNode:
+    bench.start_background_tasks()
+    return bench.node()
+
+
+def _serve(scenario: Connection) -> None:
+    """Run the scenario's measurements on the release, until the scenario closes the connection."""
+    with open_bench(quick=scenario.recv()) as bench, suppress(EOFError):
+        node = _start_node(bench)
+        gc.freeze()  # As in the scenario's process.
+        while True:
+            measure = scenario.recv()
+            scenario.send(measure(bench, node))
+
+
+if __name__ == "__main__":
+    _serve(Connection(int(sys.argv[1])))
