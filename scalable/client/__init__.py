@@ -1,30 +1,10 @@
 """The Python SDK. Plain class names block; `Async*` classes are for asyncio."""
 
-from scalable.client.admin.async_client import AsyncAdmin
-from scalable.client.admin.client import Admin, BatchPage
-from scalable.client.blocking.consumers import (
-    CheckpointConsumer,
-    MultiTopicQueueConsumer,
-    MultiTopicStreamConsumer,
-    QueueConsumer,
-    StreamConsumer,
-)
+from importlib import import_module
+from typing import TYPE_CHECKING
+
 from scalable.client.blocking.producer import Producer
-from scalable.client.blocking.transactions import Transaction, TransactionClient
 from scalable.client.connection import ConnectionLost, FrameOverLimit, ServiceAddress
-from scalable.client.consumer.key_callbacks import KeySet
-from scalable.client.consumer.message import Message
-from scalable.client.consumer.multi_topic.queue import AsyncMultiTopicQueueConsumer, MultiTopicQueueMessage
-from scalable.client.consumer.multi_topic.stream import (
-    AsyncMultiTopicStreamConsumer,
-    MultiTopicMessage,
-    PositionVector,
-)
-from scalable.client.consumer.options import ConsumerOptions, QueueOptions, StreamOptions, SubscriptionOptions
-from scalable.client.consumer.queue.consumer import AsyncQueueConsumer, NegativeAckBackoff
-from scalable.client.consumer.queue.segment import QueueMessage
-from scalable.client.consumer.stream.checkpoint import AsyncCheckpointConsumer
-from scalable.client.consumer.stream.consumer import AsyncStreamConsumer, Positions
 from scalable.client.credentials import TokenFile
 from scalable.client.errors import (
     AcknowledgementOverdue,
@@ -40,17 +20,82 @@ from scalable.client.producer.batches import BatchLimits, MessageId
 from scalable.client.producer.producer import AsyncProducer
 from scalable.client.producer.shutdown import install_sigterm_handler
 from scalable.client.producer.validation import OutgoingMessage
-from scalable.client.schemas import SchemaDecoder
 from scalable.client.serializers import JSON, TEXT, Serializer
-from scalable.client.transactions.client import AsyncTransaction, AsyncTransactionClient
 from scalable.client.watch import AsyncNamespaceWatch, AsyncTopologyWatch, TopicsChange, Topology
-from scalable.client.worker.handler import Reject, extend_deadline
-from scalable.client.worker.worker import Worker
 from scalable.domain import errors as _errors
 from scalable.domain.errors import *  # noqa: F403
 from scalable.domain.names import NamespaceName, TopicName
 from scalable.domain.subscriptions.checkpoint import Checkpoint, checkpoint_from_text
 from scalable.domain.subscriptions.checkpoint import merge as merge_checkpoints
+
+# The other clients load on first use. With httpx, they would double the import time of a producer.
+if TYPE_CHECKING:
+    from scalable.client.admin.async_client import AsyncAdmin
+    from scalable.client.admin.client import Admin, BatchPage
+    from scalable.client.blocking.consumers import (
+        CheckpointConsumer,
+        MultiTopicQueueConsumer,
+        MultiTopicStreamConsumer,
+        QueueConsumer,
+        StreamConsumer,
+    )
+    from scalable.client.blocking.transactions import Transaction, TransactionClient
+    from scalable.client.consumer.key_callbacks import KeySet
+    from scalable.client.consumer.message import Message
+    from scalable.client.consumer.multi_topic.queue import (
+        AsyncMultiTopicQueueConsumer,
+        MultiTopicQueueMessage,
+    )
+    from scalable.client.consumer.multi_topic.stream import (
+        AsyncMultiTopicStreamConsumer,
+        MultiTopicMessage,
+        PositionVector,
+    )
+    from scalable.client.consumer.options import (
+        ConsumerOptions,
+        QueueOptions,
+        StreamOptions,
+        SubscriptionOptions,
+    )
+    from scalable.client.consumer.queue.consumer import AsyncQueueConsumer, NegativeAckBackoff
+    from scalable.client.consumer.queue.segment import QueueMessage
+    from scalable.client.consumer.stream.checkpoint import AsyncCheckpointConsumer
+    from scalable.client.consumer.stream.consumer import AsyncStreamConsumer, Positions
+    from scalable.client.schemas import SchemaDecoder
+    from scalable.client.transactions.client import AsyncTransaction, AsyncTransactionClient
+    from scalable.client.worker.handler import Reject, extend_deadline
+    from scalable.client.worker.worker import Worker
+else:
+    _LAZY_MODULES = (
+        "admin.async_client",
+        "admin.client",
+        "blocking.consumers",
+        "blocking.transactions",
+        "consumer.key_callbacks",
+        "consumer.message",
+        "consumer.multi_topic.queue",
+        "consumer.multi_topic.stream",
+        "consumer.options",
+        "consumer.queue.consumer",
+        "consumer.queue.segment",
+        "consumer.stream.checkpoint",
+        "consumer.stream.consumer",
+        "schemas",
+        "transactions.client",
+        "worker.handler",
+        "worker.worker",
+    )
+
+    def __getattr__(name: str) -> object:
+        if name in __all__:
+            for module in _LAZY_MODULES:
+                if name in (members := vars(import_module(f"{__name__}.{module}"))):
+                    return globals().setdefault(name, members[name])
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
+    def __dir__() -> list[str]:
+        return sorted({*globals(), *__all__})
+
 
 __all__ = [
     "JSON",

@@ -134,7 +134,8 @@ class ServiceAddress:
         token: The bearer token, or a function that returns the current one. Defaults to `SCALABLE_TOKEN`,
             then to the file `SCALABLE_TOKEN_FILE`.
         tls: The context for HTTPS nodes. By default it is built from `SCALABLE_TLS_CA` (which replaces the
-            system trust store), `SCALABLE_TLS_CERT` and `SCALABLE_TLS_KEY`.
+            system trust store), `SCALABLE_TLS_CERT` and `SCALABLE_TLS_KEY`. All clients share that
+            context, so pass your own instead of changing it.
 
     Raises:
         ValueError: A URL or the token is malformed.
@@ -146,9 +147,8 @@ class ServiceAddress:
     ) -> None:
         self.urls = _parse_urls((os.environ.get("SCALABLE_URL") or DEFAULT_URL) if url is None else url)
         self.credentials = Credentials(token)
-        self.tls = tls or (
-            environment_context(os.environ) if any("https:" in candidate for candidate in self.urls) else None
-        )
+        uses_tls = any(urlsplit(each).scheme == "https" for each in self.urls)
+        self.tls = tls or (environment_context(os.environ) if uses_tls else None)
         self._current_index = next(
             (index for index, each in enumerate(self.urls) if each not in silent_nodes), 0
         )

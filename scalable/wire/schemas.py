@@ -14,7 +14,7 @@ from contextlib import suppress
 from decimal import Decimal
 from functools import partial
 from sys import maxsize
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 from msgspec.structs import replace
@@ -31,7 +31,9 @@ from scalable.domain.schemas import (
 from scalable.domain.strict_json import load_json, unique_keys
 from scalable.wire.records import reserved
 from scalable.wire.records.batch import Record
-from scalable.wire.rest import SchemaInfo
+
+if TYPE_CHECKING:  # A producer needs none of the REST responses, which are slow to import.
+    from scalable.wire.rest import SchemaInfo
 
 Decode = Callable[[bytes], Any]
 

@@ -4,7 +4,8 @@ import socket
 import ssl
 import struct
 import sys
-from collections.abc import Mapping
+from collections.abc import Hashable, Mapping
+from functools import lru_cache
 from pathlib import Path
 
 # TCP
@@ -70,7 +71,7 @@ def client_context(*, ca_file: str = "", cert_file: str = "", key_file: str = ""
 
 
 def environment_context(environment: Mapping[str, str]) -> ssl.SSLContext:
-    """Create a TLS context from the SCALABLE_TLS_* variables.
+    """Return the TLS context for the SCALABLE_TLS_* variables. Callers share it until a file changes.
 
     Raises OSError, naming the variable, if a file is unreadable or invalid.
     """
@@ -78,11 +79,25 @@ def environment_context(environment: Mapping[str, str]) -> ssl.SSLContext:
     for part, path in files.items():
         if path:
             _check_readable(TLS_SETTINGS[part], path)
+    system = ssl.get_default_verify_paths()
+    versions = tuple(_read_version(path) for path in (*files.values(), system.cafile, system.capath) if path)
     try:
-        return client_context(**files)
+        return _shared_context(versions, **files)
     except ssl.SSLError as error:
         configured = ", ".join(f"{TLS_SETTINGS[part]}={path}" for part, path in files.items() if path)
         raise OSError(f"{configured} cannot be used: {error}") from error
+
+
+@lru_cache(maxsize=8)
+def _shared_context(_versions: Hashable, **files: str) -> ssl.SSLContext:
+    """Loading the system trust store takes about 60 ms."""
+    return client_context(**files)
+
+
+def _read_version(path: str) -> Hashable:
+    """Follow links, because Kubernetes rotates a secret by replacing one."""
+    status = Path(path).stat()
+    return path, status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns
 
 
 def _check_readable(name: str, path: str) -> None:

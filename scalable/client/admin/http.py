@@ -7,7 +7,7 @@ import ssl
 import time
 import uuid
 from contextlib import nullcontext
-from functools import cache, partial
+from functools import partial
 from types import TracebackType
 from typing import Any, Self, TypeVar
 from urllib.parse import quote
@@ -57,12 +57,6 @@ Json = dict[str, Any]
 ResultT = TypeVar("ResultT")
 
 
-@cache
-def _public_ca_context() -> ssl.SSLContext:
-    """Return httpx's default for a client that ignores the environment. It takes 60 ms to load."""
-    return httpx.create_ssl_context(trust_env=False)
-
-
 class RestClient:
     """Sends requests with failover and raises error responses as exceptions."""
 
@@ -78,11 +72,11 @@ class RestClient:
         self._retry_timeout_seconds = retry_timeout_seconds
         self._timeout_seconds = timeout_seconds
         self._authorization: dict[str, str] | None = None
-        is_loopback = self._address.is_loopback
         create_pool = partial(
             httpx.Client,
-            trust_env=not is_loopback,
-            verify=self._address.tls or (_public_ca_context() if is_loopback else True),
+            trust_env=not self._address.is_loopback,
+            # Even for plain HTTP, httpx would load its trust store. An empty context trusts nobody.
+            verify=self._address.tls or ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT),
         )
         http = self._http = PerProcess(create_pool)
         urls = self._address.urls

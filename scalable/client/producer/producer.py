@@ -43,7 +43,6 @@ from scalable.client.producer.validation import (
     require_no_inherited_sequence,
     require_unused_sequence,
 )
-from scalable.client.schemas import register_schema
 from scalable.client.serializers import SentT, Serializer, TypedSerializer, validate_serializer
 from scalable.client.tracing import find_tracer
 from scalable.client.transactions.work import BaseTransaction, work_of
@@ -54,6 +53,7 @@ from scalable.domain.errors import (
 )
 from scalable.domain.names import TopicName, validate_part
 from scalable.domain.producers import DeduplicationExpiry
+from scalable.domain.schemas import Schema
 from scalable.domain.subscriptions.checkpoint import Checkpoint
 from scalable.wire import frames
 
@@ -223,8 +223,13 @@ class AsyncProducer(Generic[SentT]):
 
     async def _register_schema(self) -> None:
         if isinstance(typed := self._serializer, TypedSerializer):
-            version = await asyncio.to_thread(register_schema, self._address, self.topic, typed.schema)
+            version = await asyncio.to_thread(self._request_version, typed.schema)
             self._serializer, self._needs_version = replace(typed, version=version), False
+
+    def _request_version(self, schema: Schema) -> int:
+        from scalable.client.schemas import register_schema  # Only a typed producer needs the REST client.
+
+        return register_schema(self._address, self.topic, schema)
 
     def _flush_at_exit(self, loop: asyncio.AbstractEventLoop) -> None:
         self._exit_flusher.add(

@@ -1,0 +1,52 @@
+"""A short-lived client repeats no expensive set-up."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from scalable import client
+from scalable.client import ServiceAddress
+from tests.support.certificates import Authority
+from tests.support.values import non_null
+
+URL = "https://127.0.0.1"
+
+
+def test_producer_is_imported_without_the_other_clients() -> None:
+    code = "import sys; from scalable.client import Producer; print(*sys.modules)"
+    loaded = set(subprocess.check_output([sys.executable, "-c", code], text=True).split())
+    assert not loaded & {"httpx", "scalable.client.admin", "scalable.client.consumer", "scalable.wire.rest"}
+
+
+def test_only_public_names_load_on_demand() -> None:
+    assert [name for name in client.__all__ if not hasattr(client, name)] == []
+    assert not hasattr(client, "asyncio")
+
+
+@pytest.mark.parametrize("variable", ["SCALABLE_TLS_CA", "SSL_CERT_FILE"])
+def test_clients_share_a_trust_store_until_it_is_rotated(
+    variable: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv(variable, str(link := tmp_path / "trusted.pem"))
+    for name in ("old-ca", "new-ca"):
+        link.unlink(missing_ok=True)
+        link.symlink_to(Authority(tmp_path, name).file)
+        context = non_null(ServiceAddress(URL).tls)
+        assert name in str(context.get_ca_certs())
+        assert ServiceAddress(URL).tls is context
+
+
+@pytest.mark.parametrize("variable", ["SCALABLE_TLS_CERT", "SCALABLE_TLS_KEY"])
+def test_new_client_reads_an_overwritten_certificate_or_key(
+    variable: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    issued = Authority(tmp_path, "ca").issue("orders")
+    files = {"SCALABLE_TLS_CERT": issued.cert, "SCALABLE_TLS_KEY": issued.key}
+    for name, path in files.items():
+        monkeypatch.setenv(name, str(path))
+    ServiceAddress(URL)
+    files[variable].write_text("invalid")
+    with pytest.raises(OSError, match="cannot be used"):
+        ServiceAddress(URL)
