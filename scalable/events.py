@@ -174,10 +174,11 @@ def remove_listener(listener: Listener) -> None:
 
 def publish(event: Event) -> None:
     """Deliver an event when the current transaction commits. A rollback discards the event."""
-    transaction.on_commit(partial(_deliver, event), robust=True)
+    transaction.on_commit(partial(deliver, event), robust=True)
 
 
-def _deliver(event: Event) -> None:
+def deliver(event: Event) -> None:
+    """Deliver the event of a change that has committed. Unlike `publish`, it works on the event loop."""
     for listener in tuple(_listeners):
         try:
             listener(event)

@@ -13,7 +13,6 @@ from math import inf
 from time import monotonic
 from typing import NamedTuple
 
-import psycopg
 from django.conf import settings
 from django.db import DEFAULT_DB_ALIAS, OperationalError
 from prometheus_client import Counter, Histogram
@@ -22,7 +21,7 @@ from scalable.domain.errors import DiskFull, Unavailable
 from scalable.domain.names import TopicName
 from scalable.metadata.engine.deadlines import SHORT_STATEMENT_SECONDS
 from scalable.node import fairness, lanes, pubsub
-from scalable.node.database import LoopConnection
+from scalable.node.database import Connector, LoopConnection
 from scalable.node.executor import Call
 from scalable.node.fairness import Caller, TenantAllocation
 from scalable.node.notifier import notifier, segment_key
@@ -118,7 +117,7 @@ class Appender:
         self._uploads: dict[PendingAppend, asyncio.Task[None]] = {}
         self._loop: asyncio.AbstractEventLoop | None = None
         self._direct: tuple[LoopConnection, OptimisticAppends] | None = None
-        self._cannot_connect = False
+        self._connector = Connector("appends")
         self._active_until = 0.0
 
     @property
@@ -131,16 +130,9 @@ class Appender:
 
     async def connect(self, timeline: int) -> None:
         """Give the main lane its own connection until that fails. Without one, it uses a service thread."""
-        try:
-            database = await LoopConnection.open(timeline)
-        except psycopg.Error as error:
-            if not self._cannot_connect:
-                logger.warning(
-                    "Could not open the connection for appends. Using the pool meanwhile: %s", error
-                )
-            self._cannot_connect = True
+        if (database := await self._connector.try_open(timeline)) is None:
             return
-        self._direct, self._cannot_connect = (database, OptimisticAppends(database.call)), False
+        self._direct = database, OptimisticAppends(database.call)
         try:
             await database.wait_closed()
         finally:

@@ -6,19 +6,21 @@ it alone. See docs/design/group-commit.md.
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
 from time import monotonic
-from typing import Any, TypeVar
+from typing import Any, Literal, TypeVar
 
 from django.db import InterfaceError, OperationalError
 from prometheus_client import Histogram
 
 from scalable.domain.errors import Unavailable
 from scalable.node import fairness, lanes
+from scalable.node.database import Connector, LoopConnection
 from scalable.node.executor import Call
 from scalable.node.fairness import Caller, TenantAllocation
+from scalable.utils.prepared import AsyncExecute
 
 R = TypeVar("R")
 T = TypeVar("T")
@@ -42,6 +44,8 @@ GROUP_REQUESTS = Histogram(
 
 Service = Callable[[Sequence[R]], Sequence[T | None]]
 """Writes requests in one commit. It returns None for each that it leaves out."""
+QueueService = Callable[[AsyncExecute, Sequence[R]], Awaitable[Sequence[T | None]]]
+"""Like `Service`, on the event loop."""
 
 
 class Lane(Enum):
@@ -53,7 +57,7 @@ class Lane(Enum):
 
 @dataclass(slots=True, eq=False)
 class _PendingWrite:
-    service: Service[Any, Any]
+    service: Callable[..., Any]
     request: object
     outcome: asyncio.Future[Any]
     caller: Caller
@@ -73,17 +77,45 @@ class CursorWriter:
         self._lanes = lanes.Lanes("cursors", self._write)
         # A lane counts as a tenant that has no thread yet, so it can use the threads that are kept for those.
         self._allocations = {lane: TenantAllocation(f"({lane.name.lower()})", limited=False) for lane in Lane}
+        self._connector = Connector("queues")
+        self._database: LoopConnection | None = None
 
-    async def try_write(self, lane: Lane, service: Service[R, T], request: R, *, rows: int) -> T | None:
+    @property
+    def is_connected(self) -> bool:
+        return self._database is not None
+
+    async def connect(self, timeline: int) -> None:
+        """Give the queue lane a connection until that fails. Without one, it hands every request back."""
+        if (database := await self._connector.try_open(timeline)) is None:
+            return
+        self._database = database
+        try:
+            await database.wait_closed()
+        finally:
+            self._database = None
+            database.close()
+
+    async def try_write(
+        self, lane: Literal[Lane.STREAMS, Lane.ORDERED], service: Service[R, T], request: R, *, rows: int
+    ) -> T | None:
         """Return a request's outcome after the commit, or None if the caller must write it alone.
 
         `rows` estimates its cost. After an error or a cancellation, it may still be stored.
         """
+        outcome: T | None = await self._submit(lane, service, request, rows)
+        return outcome
+
+    async def try_write_queue(self, service: QueueService[R, T], request: R, *, rows: int) -> T | None:
+        """Like `try_write`, in the queue lane. Every job waits for it twice, so it uses no thread."""
+        outcome: T | None = await self._submit(Lane.QUEUES, service, request, rows)
+        return outcome
+
+    async def _submit(self, lane: Lane, service: Callable[..., Any], request: object, rows: int) -> Any:
         if rows > MAX_REQUEST_ROWS:
             return None
         caller = fairness.current()
         await caller.wait_for_time_slice()
-        future: asyncio.Future[T | Exception | None] = asyncio.get_running_loop().create_future()
+        future: asyncio.Future[object] = asyncio.get_running_loop().create_future()
         pending = _PendingWrite(service, request, future, caller, rows, rows * ROW_BYTES)
         self._lanes.put(lane, pending, run_as=self._allocations[lane])
         if isinstance(outcome := await future, Exception):
@@ -99,7 +131,7 @@ class CursorWriter:
         for service in dict.fromkeys(each.service for each in group):
             if writes := [each for each in group if each.service is service and not each.outcome.done()]:
                 started_at = monotonic()
-                outcomes = await self._store(service, [each.request for each in writes])
+                outcomes = await self._store(lane, service, [each.request for each in writes])
                 lanes.charge(writes, monotonic() - started_at)
                 for pending, outcome in zip(writes, outcomes, strict=True):
                     pending.finish(outcome)
@@ -107,11 +139,20 @@ class CursorWriter:
             return 0
         return min((len(group) - 1) * PAUSE_SECONDS, MAX_PAUSE_SECONDS)
 
-    async def _store(self, service: Service[R, T], requests: Sequence[R]) -> Sequence[T | Exception | None]:
+    async def _store(
+        self, lane: Lane, service: Callable[..., Any], requests: Sequence[object]
+    ) -> Sequence[object]:
+        writing: Awaitable[Sequence[object]]
+        if lane is not Lane.QUEUES:
+            writing = self._call(service, requests)
+        elif self._database is not None and self._database.check():
+            writing = service(self._database.execute, requests)
+        else:
+            return [None] * len(requests)
         GROUP_REQUESTS.observe(len(requests))
         try:
-            return await self._call(service, requests)
-        except (OperationalError, InterfaceError) as error:  # The outcome is unknown.
+            return await writing
+        except (OperationalError, InterfaceError, Unavailable) as error:  # The outcome is unknown.
             return [error] * len(requests)
         except Exception:  # Alone, only the request that caused it fails.
             logger.warning("Could not write a group of cursors. Writing them separately", exc_info=True)

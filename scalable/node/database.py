@@ -1,13 +1,15 @@
-"""A database connection that the event loop drives, for the statement that every message waits for.
+"""A database connection that the event loop drives, for the statements that every message waits for.
 
 Two thread switches and a psycopg cursor take longer than a short statement. This module therefore uses
 `psycopg.pq`, the wrapper of libpq's asynchronous interface. See docs/design/group-commit.md.
 """
 
 import asyncio
+import logging
 import os
+from collections.abc import Mapping, Sequence
 from time import monotonic
-from typing import Any, Self
+from typing import Any, NoReturn, Self
 
 import psycopg
 from django.db import DEFAULT_DB_ALIAS, connections
@@ -23,6 +25,9 @@ from scalable.metadata.engine.deadlines import (
     limit_statements,
 )
 from scalable.utils.futures import wait_for_result
+from scalable.utils.prepared import Row
+
+logger = logging.getLogger(__name__)
 
 POLL_SECONDS = 0.1
 """How often a waiting statement checks its deadline."""
@@ -31,12 +36,12 @@ _DESCRIBE = "SELECT scalable_current_timeline(), current_setting('transaction_re
 
 
 class LoopConnection:
-    """Calls one SQL function at a time on one timeline. Any error closes the connection."""
+    """Runs one statement at a time on one timeline. Any error closes the connection."""
 
     def __init__(self, connection: WatchedConnection, timeline: int) -> None:
         self._connection, self._libpq, self._timeline = connection, connection.pgconn, timeline
         self._rows = Transformer(connection)
-        self._prepared: set[str] = set()
+        self._prepared: dict[str, bytes] = {}
         self._loop = asyncio.get_running_loop()
         self._waiter: asyncio.Future[None] | None = None
         self._failure: Exception | None = None
@@ -65,7 +70,7 @@ class LoopConnection:
     def close(self, failure: Exception | None = None) -> None:
         """Fail the running call. It may still take effect."""
         if self._failure is None:
-            self._failure = failure or Unavailable(reference="append interrupted")
+            self._failure = failure or Unavailable(reference="statement interrupted")
             self._loop.remove_reader(self._socket)
             self._loop.remove_writer(self._socket)
             os.close(self._socket)
@@ -79,39 +84,50 @@ class LoopConnection:
     async def call(self, function: str, *arguments: str | bytes | None) -> Any:
         """Call a function in its own transaction, and return its result after the commit.
 
-        The function must not return NULL. Raises Django's database errors, or Unavailable after `close`.
+        Raises Django's database errors, or Unavailable after `close`.
         """
-        try:
-            await self._send(function, arguments)
-            self._rows.set_pgresult(await self._receive())
-            ((value,),) = self._rows.load_rows(0, 1, tuple)
-            if value is None:
-                raise _timeline_error(self._timeline)
-        except BaseException:  # After a failover, the connection may also point to a read-only server.
-            self.close()
-            with connections.create_connection(DEFAULT_DB_ALIAS).wrap_database_errors:
-                raise
-        return value
+        call = f"{function}({', '.join([f'${number + 1}' for number in range(len(arguments))])})"
+        rows = await self._run(f"SELECT {call}", arguments)
+        if not rows:
+            self._fail(_timeline_error(self._timeline))
+        return rows[0][0]
 
-    async def _send(self, function: str, arguments: tuple[str | bytes | None, ...]) -> None:
+    async def execute(self, statement: str, values: Mapping[str, str | int]) -> list[Row]:
+        """Like `call`, for a SELECT with named parameters and no clause after FROM. Return its rows.
+
+        If a pooler has switched to another timeline, it has no effect and no rows.
+        """
+        placeholders = {name: f"${number}" for number, name in enumerate(values, start=1)}
+        return await self._run(statement % placeholders, [str(each) for each in values.values()])
+
+    async def _run(self, statement: str, arguments: Sequence[str | bytes | None]) -> list[Row]:
+        if self._connection.session is None:  # A pooler can switch servers between two statements.
+            # PostgreSQL checks a condition without columns before it runs anything else.
+            statement += f" WHERE (SELECT scalable_current_timeline()) = {self._timeline}"
+        try:
+            await self._send(statement, arguments)
+            self._rows.set_pgresult(result := await self._receive())
+            return self._rows.load_rows(0, result.ntuples, tuple)
+        except BaseException as error:
+            self._fail(error)
+
+    def _fail(self, error: BaseException) -> NoReturn:
+        self.close()  # After a failover, the connection may also point to a read-only server.
+        with connections.create_connection(DEFAULT_DB_ALIAS).wrap_database_errors:
+            raise error
+
+    async def _send(self, statement: str, arguments: Sequence[str | bytes | None]) -> None:
         self._require_open()
         values = [each.encode() if isinstance(each, str) else each for each in arguments]
         formats = [pq.Format.BINARY if isinstance(each, bytes) else pq.Format.TEXT for each in arguments]
         if self._connection.prepare_threshold is None:
-            statement = self._build_statement(function, len(values))
-            self._libpq.send_query_params(statement, values, None, formats, pq.Format.BINARY)
+            self._libpq.send_query_params(statement.encode(), values, None, formats, pq.Format.BINARY)
             return
-        if function not in self._prepared:
-            self._libpq.send_prepare(function.encode(), self._build_statement(function, len(values)))
+        if (name := self._prepared.get(statement)) is None:
+            name = self._prepared[statement] = b"loop_%d" % len(self._prepared)
+            self._libpq.send_prepare(name, statement.encode())
             await self._receive()
-            self._prepared.add(function)
-        self._libpq.send_query_prepared(function.encode(), values, formats, pq.Format.BINARY)
-
-    def _build_statement(self, function: str, arguments: int) -> bytes:
-        call = f"{function}({', '.join(f'${number + 1}' for number in range(arguments))})"
-        if self._connection.session is None:  # A pooler can switch servers between two statements.
-            call = f"CASE WHEN scalable_current_timeline() = {self._timeline} THEN {call} END"
-        return f"SELECT {call}".encode()
+        self._libpq.send_query_prepared(name, values, formats, pq.Format.BINARY)
 
     async def _receive(self) -> PGresult:
         """Finish sending the statement, and wait until the server is ready for the next one."""
@@ -180,6 +196,26 @@ class LoopConnection:
     def _require_open(self) -> None:
         if self._failure is not None:
             raise self._failure
+
+
+class Connector:
+    """Opens the connections of one lane, and logs only the first of consecutive failures."""
+
+    def __init__(self, purpose: str) -> None:
+        self._purpose, self._is_failing = purpose, False
+
+    async def try_open(self, timeline: int) -> LoopConnection | None:
+        try:
+            database = await LoopConnection.open(timeline)
+        except psycopg.Error as error:
+            if not self._is_failing:
+                logger.warning(
+                    "Could not open the connection for %s. Using the pool meanwhile: %s", self._purpose, error
+                )
+            self._is_failing = True
+            return None
+        self._is_failing = False
+        return database
 
 
 def _connect(timeline: int) -> WatchedConnection:

@@ -174,6 +174,7 @@ class Node:
             "poll", self.poller.step, every_seconds=settings.SCALABLE_WATCH_RESYNC_SECONDS / poll.STEPS
         )
         self._start_task("append_connection", partial(self.appender.connect, self.timeline))
+        self._start_task("queue_connection", partial(self.cursors.connect, self.timeline))
         self._start_task(
             "quota_credits", self.appender.renew_credits, every_seconds=quotas.RENEWAL_INTERVAL_SECONDS
         )

@@ -4,7 +4,7 @@ For a lookup by key, building and planning a query takes much longer than runnin
 therefore use this module instead of the ORM. See docs/design/storage.md.
 """
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass
 from typing import Any, Generic, Self, TypeVar
@@ -15,6 +15,8 @@ from django.db.backends.utils import CursorDebugWrapper, CursorWrapper
 
 Row = tuple[Any, ...]
 Values = Sequence[Any] | Mapping[str, Any]
+AsyncExecute = Callable[[str, Mapping[str, str | int]], Awaitable[list[Row]]]
+"""Like `execute`, on the event loop. It returns after the statement's own commit."""
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
 

@@ -21,6 +21,7 @@ from scalable.metadata import subscriptions, topics
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.storage.registry import get_storage
 from scalable.storage.types import ClaimAck, ClaimAcks, ClaimRequest, ClaimResult, Ranges, SegmentKey
+from scalable.utils.prepared import AsyncExecute
 
 NO_SEGMENT = -1
 MAX_SEGMENTS = 128
@@ -34,29 +35,39 @@ def claim(
 
     Raises SegmentNotFound (for the first segment only), TopicDeleted or SubscriptionNotFound.
     """
-    (results,) = get_storage().claim_segments([request], wait=True)
+    results = get_storage().claim_segments(request)
     if not results:
         raise _not_found_error(topic, subscription, request.segment_ids[0])
-    _publish_drained(subscription, results)
+    for event in _list_drain_events(subscription, results):
+        events.publish(event)
     return results
 
 
-def try_claim(
+async def try_claim(
+    execute: AsyncExecute,
     requests: Sequence[tuple[SubscriptionRecord, ClaimRequest]],
 ) -> list[Mapping[int, ClaimResult] | None]:
     """Claim for many subscriptions in one commit. Return None where `claim` would wait or raise."""
-    claimed = get_storage().claim_segments([request for _, request in requests], wait=False)
+    claimed = await get_storage().try_claim_segments(execute, [request for _, request in requests])
     for (subscription, _), results in zip(requests, claimed, strict=True):
-        _publish_drained(subscription, results)
+        for event in _list_drain_events(subscription, results):
+            events.deliver(event)
     return [results or None for results in claimed]
 
 
-def try_acknowledge(requests: Sequence[tuple[SubscriptionRecord, Sequence[ClaimAck]]]) -> list[set[int]]:
+async def try_acknowledge(
+    execute: AsyncExecute, requests: Sequence[tuple[SubscriptionRecord, Sequence[ClaimAck]]]
+) -> list[set[int]]:
     """Acknowledge for many subscriptions in one commit. Return the indexes of each one's written entries.
 
     Pass the other entries to `acknowledge_all`.
     """
-    return _acknowledge_merged(requests, wait=False)
+    merged = [_merge_by_segment(*each) for each in requests]
+    written = await get_storage().try_acknowledge_claims(execute, merged)
+    return [
+        _find_written(acks, sent, segment_ids)
+        for (_, acks), sent, segment_ids in zip(requests, merged, written, strict=True)
+    ]
 
 
 def acknowledge_all(
@@ -70,8 +81,9 @@ def acknowledge_all(
     while waiting:
         indexes = list(islice(waiting, MAX_SEGMENTS))
         first = indexes[0]
-        (written,) = _acknowledge_merged([(subscription, [acks[index] for index in indexes])], wait=True)
-        for each in written:
+        page = [acks[index] for index in indexes]
+        sent = _merge_by_segment(subscription, page)
+        for each in _find_written(page, sent, get_storage().acknowledge_claims(sent)):
             del waiting[indexes[each]]
         if first in waiting:
             try:
@@ -81,26 +93,20 @@ def acknowledge_all(
     return errors
 
 
-def _acknowledge_merged(
-    requests: Sequence[tuple[SubscriptionRecord, Sequence[ClaimAck]]], *, wait: bool
-) -> list[set[int]]:
-    merged = [ClaimAcks(each.incarnation, each.name, _merge_by_segment(acks)) for each, acks in requests]
-    written = get_storage().acknowledge_claims(merged, wait=wait)
-    indexes = []
-    for (_, acks), sent, segment_ids in zip(requests, merged, written, strict=True):
-        cursors = {ack.segment_id: ack.incarnation for ack in sent.acks if ack.segment_id in segment_ids}
-        indexes.append({i for i, ack in enumerate(acks) if cursors.get(ack.segment_id) == ack.incarnation})
-    return indexes
+def _find_written(acks: Sequence[ClaimAck], sent: ClaimAcks, segment_ids: Sequence[int]) -> set[int]:
+    cursors = {ack.segment_id: ack.incarnation for ack in sent.acks if ack.segment_id in segment_ids}
+    return {i for i, ack in enumerate(acks) if cursors.get(ack.segment_id) == ack.incarnation}
 
 
-def _merge_by_segment(acks: Sequence[ClaimAck]) -> list[ClaimAck]:
+def _merge_by_segment(subscription: SubscriptionRecord, acks: Sequence[ClaimAck]) -> ClaimAcks:
     """Leave out those whose cursor incarnation differs from that of their segment's first."""
     merged: dict[int, tuple[int, list[tuple[int, int]]]] = {}
     for ack in acks:
         incarnation, ranges = merged.setdefault(ack.segment_id, (ack.incarnation, []))
         if ack.incarnation == incarnation:
             ranges += ack.ranges
-    return [ClaimAck(segment_id, *each) for segment_id, each in merged.items()]
+    distinct = [ClaimAck(segment_id, *each) for segment_id, each in merged.items()]
+    return ClaimAcks(subscription.incarnation, subscription.name, distinct)
 
 
 def acknowledge(
@@ -180,11 +186,15 @@ def renew(
     return 0
 
 
-def _publish_drained(subscription: SubscriptionRecord, results: Mapping[int, ClaimResult]) -> None:
-    """Notify the other consumers of the segments that are drained."""
-    for segment_id, result in results.items():
-        if result.drained:
-            _publish_change(subscription, segment_id)
+def _list_drain_events(
+    subscription: SubscriptionRecord, results: Mapping[int, ClaimResult]
+) -> list[events.QueueChanged]:
+    """The other nodes' consumers must learn that a segment is drained."""
+    return [
+        events.QueueChanged(subscription.subscription_id, key)
+        for key, each in results.items()
+        if each.drained
+    ]
 
 
 def list_drained(subscription: SubscriptionRecord) -> tuple[Ranges, Ranges]:

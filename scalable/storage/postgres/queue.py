@@ -17,7 +17,7 @@ from scalable.storage.types import (
     SegmentKey,
 )
 from scalable.utils import prepared
-from scalable.utils.prepared import Row
+from scalable.utils.prepared import AsyncExecute, Row
 
 CLAIM = """
 SELECT r.ordinality - 1, claimed.* FROM ROWS FROM (jsonb_to_recordset(%(requests)s::jsonb) AS (
@@ -69,7 +69,7 @@ class QueueDispatch(PostgresBase):
         request = ClaimRequest(
             key.incarnation, subscription, [key.segment_id], [claimant], permits, max_bytes
         )
-        (results,) = self.claim_segments([request], wait=True)
+        results = self.claim_segments(request)
         if not results:
             self._raise_missing(key, subscription)
         return results[key.segment_id]
@@ -80,43 +80,39 @@ class QueueDispatch(PostgresBase):
         drained, retained = ([(each.lower, each.upper) for each in ids] for ids in row)
         return drained, retained
 
-    def claim_segments(
-        self, requests: Sequence[ClaimRequest], *, wait: bool
-    ) -> list[Mapping[int, ClaimResult]]:
+    def claim_segments(self, request: ClaimRequest) -> Mapping[int, ClaimResult]:
         """Like `claim`, for many segments and consumers in one commit. Return the results by segment id.
 
-        A segment is left out once the limits are reached, or if its cursor is busy or missing. Without its
-        first segment, a request has no results. A single request may `wait` for that segment's cursor.
+        It waits for the first segment's cursor, and has no results if that is missing. Another segment is
+        left out once the limits are reached, or if its cursor is busy or missing.
         """
-        parameters = {
-            "requests": to_json(requests),
-            "max_ranges": MAX_PENDING_RANGES,
-            "max_ahead": MAX_BATCHES_AHEAD,
-            "wait": wait,
-        }
+        rows = prepared.execute(CLAIM, _claim_parameters([request], wait=True))
+        return _claim_results([row[1:] for row in rows])
+
+    async def try_claim_segments(
+        self, execute: AsyncExecute, requests: Sequence[ClaimRequest]
+    ) -> list[Mapping[int, ClaimResult]]:
+        """Like `claim_segments`, for many requests in one commit. One that would wait has no results."""
         rows: list[list[Row]] = [[] for _ in requests]
-        for row in prepared.execute(CLAIM, parameters):
+        for row in await execute(CLAIM, _claim_parameters(requests, wait=False)):
             rows[row[0]].append(row[1:])
         return [_claim_results(each) for each in rows]
 
-    def acknowledge_claims(self, requests: Sequence[ClaimAcks], *, wait: bool) -> list[Sequence[int]]:
-        """Acknowledge messages in one commit. Return the ids of each request's written segments.
+    def acknowledge_claims(self, request: ClaimAcks) -> Sequence[int]:
+        """Acknowledge messages in one commit. Return the ids of the written segments.
 
         A segment is left out if its cursor is missing or reset, or if a message was never dispatched. Use
-        `acknowledge_ranges` for it. Busy cursors and `wait` are handled as in `claim_segments`.
+        `acknowledge_ranges` for it. Busy cursors are handled as in `claim_segments`.
         """
-        records = [
-            {
-                "incarnation": incarnation,
-                "subscription": subscription,
-                "segment_ids": [ack.segment_id for ack in acks],
-                "cursor_incarnations": [ack.incarnation for ack in acks],
-                "offsets": [multirange(ack.ranges) for ack in acks],
-            }
-            for incarnation, subscription, acks in requests
-        ]
-        rows = prepared.execute(_ACKNOWLEDGE_CLAIMS, {"requests": to_json(records), "wait": wait})
-        return [written for (written,) in rows]
+        ((written,),) = prepared.execute(_ACKNOWLEDGE_CLAIMS, _ack_parameters([request], wait=True))
+        return list(written)
+
+    async def try_acknowledge_claims(
+        self, execute: AsyncExecute, requests: Sequence[ClaimAcks]
+    ) -> list[Sequence[int]]:
+        """Like `acknowledge_claims`, for many requests in one commit. One that would wait writes nothing."""
+        rows = await execute(_ACKNOWLEDGE_CLAIMS, _ack_parameters(requests, wait=False))
+        return [written for (written,) in rows] if rows else [() for _ in requests]
 
     def renew(
         self,
@@ -191,6 +187,29 @@ class QueueDispatch(PostgresBase):
         if rejected:
             self._raise_missing(key, subscription)
         return int(messages)
+
+
+def _claim_parameters(requests: Sequence[ClaimRequest], *, wait: bool) -> dict[str, str | int]:
+    return {
+        "requests": to_json(requests),
+        "max_ranges": MAX_PENDING_RANGES,
+        "max_ahead": MAX_BATCHES_AHEAD,
+        "wait": wait,
+    }
+
+
+def _ack_parameters(requests: Sequence[ClaimAcks], *, wait: bool) -> dict[str, str | int]:
+    records = [
+        {
+            "incarnation": incarnation,
+            "subscription": subscription,
+            "segment_ids": [ack.segment_id for ack in acks],
+            "cursor_incarnations": [ack.incarnation for ack in acks],
+            "offsets": [multirange(ack.ranges) for ack in acks],
+        }
+        for incarnation, subscription, acks in requests
+    ]
+    return {"requests": to_json(records), "wait": wait}
 
 
 def _claim_results(rows: Sequence[Row]) -> dict[int, ClaimResult]:

@@ -12,6 +12,7 @@ from scalable.domain.errors import Unavailable
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.metadata import subscriptions
 from scalable.metadata.subscriptions import SubscriptionRecord
+from scalable.metadata.timelines import current_timeline
 from scalable.node.cursor_writer import CursorWriter, Lane
 from scalable.node.executor import ServiceExecutor
 from scalable.services.messages import queues, streams
@@ -19,6 +20,7 @@ from scalable.storage.types import ClaimAck, Claimant, ClaimRequest, CursorAck
 from tests.support.services.aged_topics import split, subscribe
 from tests.support.services.transactional_writes import send
 from tests.support.topology import make_topic
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.django_db(transaction=True)
 Subscriptions = list[SubscriptionRecord]
@@ -47,7 +49,11 @@ def database(records: Subscriptions) -> Iterator[psycopg.Connection]:
 async def writer(records: Subscriptions) -> AsyncIterator[CursorWriter]:
     executor = ServiceExecutor(threads=1)
     writer = CursorWriter(executor.call)
+    connected = asyncio.create_task(writer.connect(await executor.call(current_timeline)))
+    await eventually(lambda: writer.is_connected)
     yield writer
+    connected.cancel()
+    await asyncio.wait([connected])
     writer.stop()
     await asyncio.to_thread(executor.close)
 
@@ -82,6 +88,20 @@ async def test_acknowledgements_share_a_commit_without_the_locked_and_rejected_o
         await interrupted
 
 
+async def test_queue_lane_hands_requests_back_while_it_has_no_connection(
+    writer: CursorWriter, records: Subscriptions, database: psycopg.Connection
+) -> None:
+    record, claimants = records[0], [Claimant("x", 1, ["x"], [1], [600])]
+    request = record, ClaimRequest(record.incarnation, record.name, [0], claimants, 1, 10**6)
+    assert await writer.try_write_queue(queues.try_claim, request, rows=1)
+    database.execute(
+        "SELECT pg_terminate_backend(pid) FROM pg_stat_activity "
+        "WHERE datname = current_database() AND pid <> pg_backend_pid() AND query ~ 'segment_claim'"
+    )
+    await eventually(lambda: not writer.is_connected)
+    assert await writer.try_write_queue(queues.try_claim, request, rows=1) is None
+
+
 async def test_consumers_of_several_queues_claim_and_acknowledge_together(
     writer: CursorWriter, records: Subscriptions, database: psycopg.Connection
 ) -> None:
@@ -91,7 +111,7 @@ async def test_consumers_of_several_queues_claim_and_acknowledge_together(
         (each, ClaimRequest(each.incarnation, each.name, [0, 1], claimants, 99, 10**6)) for each in records
     ]
     *claimed, locked = await asyncio.gather(
-        *(writer.try_write(Lane.QUEUES, queues.try_claim, each, rows=1) for each in requests)
+        *(writer.try_write_queue(queues.try_claim, each, rows=1) for each in requests)
     )
     assert (locked, count_commits(database)) == (None, 1)
     acks = []
@@ -103,7 +123,7 @@ async def test_consumers_of_several_queues_claim_and_acknowledge_together(
         ack, stale = partial(ClaimAck, 0, results[0].incarnation), ClaimAck(0, -1, [(1, 2)])
         acks.append((record, [ack([(0, 1)]), stale, ack([(2, 4)])]))
     written = await asyncio.gather(
-        *(writer.try_write(Lane.QUEUES, queues.try_acknowledge, each, rows=1) for each in acks)
+        *(writer.try_write_queue(queues.try_acknowledge, each, rows=1) for each in acks)
     )
     assert written == [{0, 2}, {0, 2}]
     pending = set(database.execute("SELECT session, first_offset, end_offset FROM segment_pending"))

@@ -97,8 +97,10 @@ async def test_long_statement_is_awaited_and_silent_one_given_up(
 
 @pytest.mark.parametrize("database", ["pooled"], indirect=True)
 async def test_nothing_is_written_after_a_pooler_has_switched_servers(database: LoopConnection) -> None:
-    await database.call("looped.add", "before")
+    statement = "SELECT added FROM unnest(ARRAY[%(name)s::text]) AS name, LATERAL looped.add(name) AS added"
+    assert await database.execute(statement, {"name": "before"}) == [("before",)]
     execute("UPDATE scalable_timeline SET fingerprint = 'another server ' || id")
+    assert await database.execute(statement, {"name": "after"}) == []
     with pytest.raises(OperationalError, match="no longer on timeline"):
         await database.call("looped.add", "after")
     assert execute("SELECT name FROM looped.name") == [("before",)]

@@ -92,7 +92,7 @@ class ClaimModel:
 
     def acknowledge_claims(self, ranges: list[tuple[int, int]]) -> None:
         ack = ClaimAck(self.key.segment_id, self.incarnation, ranges)
-        if self.storage.acknowledge_claims([ClaimAcks(self.key.incarnation, "s", [ack])], wait=False)[0]:
+        if self.storage.acknowledge_claims(ClaimAcks(self.key.incarnation, "s", [ack])):
             for first, end in ranges:
                 self._set_acknowledged(first, end)
         else:

@@ -4,7 +4,6 @@ from collections.abc import Sequence
 
 from scalable.domain.errors import ScalableError
 from scalable.metadata.subscriptions import SubscriptionRecord
-from scalable.node.cursor_writer import Lane
 from scalable.node.runtime import node
 from scalable.services.messages import queues
 from scalable.storage.types import ClaimAck
@@ -18,9 +17,7 @@ async def store_acks(
     acks = [ack for request in requests for ack in request]
     origins = [(number, index) for number, request in enumerate(requests) for index in range(len(request))]
     rows = sum([end - first for ack in acks for first, end in ack.ranges])
-    written = await node.cursors.try_write(
-        Lane.QUEUES, queues.try_acknowledge, (subscription, acks), rows=rows
-    )
+    written = await node.cursors.try_write_queue(queues.try_acknowledge, (subscription, acks), rows=rows)
     if rest := [i for i in range(len(acks)) if not written or i not in written]:
         rejected = await node.call(
             queues.acknowledge_all, subscription=subscription, acks=[acks[i] for i in rest]

@@ -20,7 +20,6 @@ from scalable.domain.names import TopicName
 from scalable.domain.ranges import clip_ranges, merge_ranges, subtract_ranges
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.node import decoding, memory, selection
-from scalable.node.cursor_writer import Lane
 from scalable.node.delivery import DeliveryStages, Prepared
 from scalable.node.runtime import node
 from scalable.services.messages import queues
@@ -193,7 +192,7 @@ class _ClaimRead:
     async def _claim_in_group(self) -> Mapping[int, ClaimResult] | None:
         self.claimed_at, rows = monotonic(), CLAIM_ROWS + len(self._request.segment_ids)
         request = self._owner.subscription, self._request
-        return await node.cursors.try_write(Lane.QUEUES, queues.try_claim, request, rows=rows)
+        return await node.cursors.try_write_queue(queues.try_claim, request, rows=rows)
 
     def fetch(self) -> list[tuple[int, ClaimedBatch]]:
         self.claimed_at, owner = monotonic(), self._owner
