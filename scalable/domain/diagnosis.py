@@ -310,6 +310,14 @@ def _describe_cause(lag: Lag, found: Explanation) -> tuple[str, str]:
             f"It has reached the limit of {limit}, so healthy keys wait too.",
             "Find the reason in the list of blocked keys. Repair it and retry them, or skip their messages.",
         ),
+        "unacknowledged_limit": (
+            f"Consumer {found.consumer} holds {found.limit or 0:,} or more messages, and receives nothing new"
+            " at that many unacknowledged entries."
+            if found.consumer
+            else f"Segment {found.segment_id} has reached the limit of {found.limit or 0:,} unacknowledged"
+            " deliveries, so new messages wait.",
+            "Make the consumers acknowledge or reject every message, or prefetch fewer.",
+        ),
         "failing_keys": (
             f"Many keys are failing ({found.keys or 0:,}).",
             "More consumers would not help. Read the blocked keys' errors, repair the cause, and retry them.",

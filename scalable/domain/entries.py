@@ -15,6 +15,9 @@ MAX_SEGMENT_ID = (PART_BIT >> OFFSET_BITS) - 1
 MAX_OFFSET = (1 << OFFSET_BITS) - 2**16 - 1
 """This leaves room to add the index of a record to the id of its batch."""
 
+MAX_UNACKNOWLEDGED_ENTRIES = 100_000
+"""A consumer with this many receives nothing new."""
+
 
 class EntryId(NamedTuple):
     """Pulsar's ledger id and entry id. Ids of one topic compare in commit order.

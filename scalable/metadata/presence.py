@@ -78,6 +78,12 @@ def list_connection_ids(node_id: uuid.UUID) -> set[uuid.UUID]:
     return set(ClientConnection.objects.filter(node_id=node_id).values_list("pk", flat=True))
 
 
+def find_pulsar_consumer(incarnation: int, subscription_id: int, names: Collection[str]) -> str | None:
+    """Return one of these consumers that is connected with Pulsar's protocol."""
+    rows = live_connections().filter(incarnation=incarnation, subscription_id=subscription_id, name__in=names)
+    return rows.exclude(client_version="").values_list("name", flat=True).first()
+
+
 def live_connections() -> QuerySet[ClientConnection]:
     """Return the connections to nodes whose heartbeat has not timed out."""
     cutoff = controller.heartbeat_cutoff(settings.SCALABLE_NODE_TIMEOUT_SECONDS)

@@ -11,8 +11,6 @@ INDEXES = [
     ("assignment", Index(fields=FIELDS, condition=IS_OWNED, name="assignment_owned")),
     ("assignment", Index(fields=FIELDS, condition=Q(hash_start__gt=0), name="assignment_divided")),
 ]
-SET_ASIDE = "segment_position_with_set_aside"
-SET_ASIDE_COLUMNS = "segment_position ((cursor_id + 0), incarnation, position, revision) WHERE set_aside > 0"
 # A unique index starts with each of these columns. With stale statistics, PostgreSQL prefers the shorter index, and
 # reads all segments of a topic to find one.
 REDUNDANT = {
@@ -27,8 +25,8 @@ def choose_mode(editor: BaseDatabaseSchemaEditor) -> str:
 
 
 def drop_indexes(apps: Apps, editor: BaseDatabaseSchemaEditor) -> None:
-    for name in (SET_ASIDE, *(index.name for _, index in INDEXES)):
-        editor.execute(f"DROP INDEX {choose_mode(editor)} IF EXISTS {name}")
+    for _, index in INDEXES:
+        editor.execute(f"DROP INDEX {choose_mode(editor)} IF EXISTS {index.name}")
 
 
 def create_indexes(apps: Apps, editor: BaseDatabaseSchemaEditor) -> None:
@@ -36,7 +34,6 @@ def create_indexes(apps: Apps, editor: BaseDatabaseSchemaEditor) -> None:
     mode = choose_mode(editor)
     for model, index in INDEXES:
         editor.execute(index.create_sql(apps.get_model("scalable", model), editor, concurrently=bool(mode)))
-    editor.execute(f"CREATE INDEX {mode} {SET_ASIDE} ON {SET_ASIDE_COLUMNS}")
     for name in REDUNDANT:
         editor.execute(f"DROP INDEX {mode} IF EXISTS {name}")
 

@@ -49,6 +49,7 @@ from scalable.services.subscriptions.cursors import delete_cursors
 from scalable.services.subscriptions.pending import end_evicted_retry_delays
 from scalable.services.subscriptions.reconcile import reconcile_subscriptions
 from scalable.storage.postgres import disk
+from scalable.storage.postgres.trim_search import TrimSearch
 from scalable.storage.pulsar import catalog, payloads
 from scalable.storage.registry import get_storage
 from scalable.storage.types import MAX_TRIM_BYTES, SPARE_NOTHING, CursorBacklog, CursorUsage, Spare
@@ -446,7 +447,7 @@ def _topic_space(topic: QuotaRecord, *, local_only: bool) -> int:
     limit = _tightest_limit(topic, local_only=local_only)
     # Eviction locks the topic, which would break the lock order inside a caller's transaction.
     if limit.is_reached and not connection.in_atomic_block:
-        enforce_size(topic.incarnation, max_rounds=ADMISSION_EVICTION_ROUNDS)
+        enforce_size(topic.incarnation, max_rounds=ADMISSION_EVICTION_ROUNDS, extra_steps=0)
         limit = _tightest_limit(topic, local_only=local_only)
     if topic.quota.action == "reject":
         _require_space(str(topic.name), limit)
@@ -529,20 +530,29 @@ Plan = Callable[[QuotaRecord, Among], Batches]
 
 MAX_EVICTION_ROUNDS = 50
 BATCHES_PER_ROUND = 1_000
+EXTRA_SEARCH_STEPS = 10
 
 
-def expire_messages(incarnation: int) -> None:
+def expire_messages(incarnation: int, *, seconds: float = math.inf) -> None:
     """Delete the messages that have been deliverable for longer than the topic's TTL."""
-    _evict(incarnation, lambda _: _plan_expiry, counter="expired_messages")
+    search = TrimSearch(incarnation, "ttl", extra_steps=EXTRA_SEARCH_STEPS)
+    _evict(incarnation, lambda _: partial(_plan_expiry, search), counter="expired_messages", seconds=seconds)
 
 
-def enforce_size(incarnation: int, *, max_rounds: int = MAX_EVICTION_ROUNDS) -> None:
+def enforce_size(
+    incarnation: int,
+    *,
+    max_rounds: int = MAX_EVICTION_ROUNDS,
+    extra_steps: int = EXTRA_SEARCH_STEPS,
+    seconds: float = math.inf,
+) -> None:
     """Delete a topic's oldest messages to meet its storage and backlog quotas, if its settings allow that."""
+    searches = TrimSearch(incarnation, "size", extra_steps=extra_steps), TrimSearch(incarnation, "backlog")
 
     def measure(topic: QuotaRecord) -> Plan:
-        return partial(_plan_size, usage=_measure_for_quota(topic))
+        return partial(_plan_size, *searches, usage=_measure_for_quota(topic))
 
-    _evict(incarnation, measure, counter="dropped_messages", max_rounds=max_rounds)
+    _evict(incarnation, measure, counter="dropped_messages", max_rounds=max_rounds, seconds=seconds)
 
 
 def trim_acknowledged(incarnation: int, *, target_bytes: int, on_disk: bool = False) -> None:
@@ -550,15 +560,16 @@ def trim_acknowledged(incarnation: int, *, target_bytes: int, on_disk: bool = Fa
 
     With `on_disk`, the size is that on PostgreSQL's disk, and the history that is in Pulsar stays.
     """
+    search = TrimSearch(incarnation, "disk" if on_disk else "size", extra_steps=EXTRA_SEARCH_STEPS)
 
     def measure(_: QuotaRecord) -> Plan:
         excess_bytes = _measure_size(incarnation, on_disk=on_disk) - target_bytes
-        return partial(_oldest_acknowledged, size_bytes=excess_bytes, on_disk=on_disk)
+        return partial(_oldest_acknowledged, search, size_bytes=excess_bytes, on_disk=on_disk)
 
     _evict(incarnation, measure, counter="dropped_messages")
 
 
-def _plan_expiry(topic: QuotaRecord, among: Among) -> Batches:
+def _plan_expiry(search: TrimSearch, topic: QuotaRecord, among: Among) -> Batches:
     if topic.quota.message_ttl_seconds is None:
         return {}
     cutoff_ms = milliseconds(database_now()) - topic.quota.message_ttl_seconds * 1000
@@ -566,23 +577,26 @@ def _plan_expiry(topic: QuotaRecord, among: Among) -> Batches:
         incarnation=topic.incarnation, time_ms=cutoff_ms, kept=True, segment_ids=among
     )
     queues = queue_names(subscriptions.list_for_topic(topic.incarnation))
-    return _oldest(topic, _below(ends), spare=Spare(queues=queues, due_after_ms=cutoff_ms))
+    spare = Spare(queues=queues, due_after_ms=cutoff_ms)
+    return _oldest(topic, _search(search, among, ends, spare), spare=spare)
 
 
-def _plan_size(topic: QuotaRecord, among: Among, *, usage: TopicUsage) -> Batches:
+def _plan_size(
+    search: TrimSearch, backlog_search: TrimSearch, topic: QuotaRecord, among: Among, *, usage: TopicUsage
+) -> Batches:
     may_drop = topic.quota.action == "drop_oldest"
     for limit in usage.compare(topic.quota):
         if limit.is_reached and limit.quota == "storage":
             if acknowledged := _oldest_acknowledged(
-                topic, among, limit.reclaim_bytes, despite_forever=may_drop
+                search, topic, among, limit.reclaim_bytes, despite_forever=may_drop
             ):
                 return acknowledged
-            if may_drop:
-                ends = dict.fromkeys(subscriptions.read_layout(topic.incarnation, among).segments, maxsize)
-                return _oldest(topic, _below(ends), limit.reclaim_bytes)
+            if may_drop and search.is_exhausted:
+                segments = subscriptions.read_layout(topic.incarnation, among).segments
+                return _oldest(topic, {key: [(0, maxsize)] for key in segments}, limit.reclaim_bytes)
         elif limit.is_reached and may_drop:
             slowest = max(usage.backlogs, key=lambda name: usage.backlogs[name])
-            return _oldest_in_backlog(topic, among, slowest, limit.reclaim_bytes)
+            return _oldest_in_backlog(backlog_search, topic, among, slowest, limit.reclaim_bytes)
     return {}
 
 
@@ -591,28 +605,37 @@ def _measure_size(incarnation: int, *, on_disk: bool) -> int:
     return size_bytes - catalog.stored_bytes([incarnation]) if on_disk else size_bytes
 
 
-def _oldest_in_backlog(topic: QuotaRecord, among: Among, subscription: str, size_bytes: int) -> Batches:
+def _oldest_in_backlog(
+    search: TrimSearch, topic: QuotaRecord, among: Among, subscription: str, size_bytes: int
+) -> Batches:
     """Select the start of a backlog, or first the messages before it that no other queue needs."""
     positions: dict[int, int] = {}
     for cursor in get_storage().backlogs(
         incarnation=topic.incarnation, subscription=subscription, segment_ids=among
     ):
         positions[cursor.segment_id] = min(cursor.position, positions.get(cursor.segment_id, maxsize))
-    batches = _oldest(topic, {key: (start, maxsize) for key, start in positions.items()}, size_bytes)
-    earlier = _below({key: positions[key] for key in batches})
-    return _oldest(topic, earlier, spare=read_constraints(topic.incarnation, batches).spare) or batches
+    batches = _oldest(topic, {key: [(start, maxsize)] for key, start in positions.items()}, size_bytes)
+    spare = read_constraints(topic.incarnation, batches).spare
+    earlier = _search(search, among, {key: positions[key] for key in batches}, spare)
+    return _oldest(topic, earlier, spare=spare) or batches
 
 
 def _oldest_acknowledged(
-    topic: QuotaRecord, among: Among, size_bytes: int, *, despite_forever: bool = False, on_disk: bool = False
+    search: TrimSearch,
+    topic: QuotaRecord,
+    among: Among,
+    size_bytes: int,
+    *,
+    despite_forever: bool = False,
+    on_disk: bool = False,
 ) -> Batches:
     def select(ends: Mapping[int, int], spare: Spare = SPARE_NOTHING) -> Batches:
         if on_disk:
             ends = catalog.find_local_ends(topic.incarnation, ends, max_batches=BATCHES_PER_ROUND)
-        return _oldest(topic, _below(ends), size_bytes, spare)
+        return _oldest(topic, _search(search, among, ends, spare), size_bytes, spare)
 
     constraints = read_constraints(topic.incarnation, among)
-    if constraints.retention_seconds < 0 and not despite_forever:
+    if size_bytes <= 0 or (constraints.retention_seconds < 0 and not despite_forever):
         return {}
     if constraints.holders:
         unretained = replace(constraints, retention_seconds=0)
@@ -629,13 +652,16 @@ def _oldest_acknowledged(
     return select(unneeded)
 
 
-def _below(ends: Mapping[int, int]) -> dict[int, tuple[int, int]]:
-    return {segment_id: (0, end) for segment_id, end in ends.items()}
+def _search(search: TrimSearch, among: Among, ends: Mapping[int, int], spare: Spare) -> Batches:
+    """Return the ranges to select from. Under the lock, they are those that were found without it."""
+    if among is None:
+        search.advance(ends, spare)
+    return search.list_found(ends)
 
 
 def _oldest(
     topic: QuotaRecord,
-    ranges: Mapping[int, tuple[int, int]],
+    ranges: Batches,
     size_bytes: int = MAX_TRIM_BYTES,
     spare: Spare = SPARE_NOTHING,
 ) -> Batches:
@@ -654,8 +680,9 @@ def _evict(
     *,
     counter: str,
     max_rounds: int = MAX_EVICTION_ROUNDS,
+    seconds: float = math.inf,
 ) -> None:
-    has_dropped = False
+    has_dropped, deadline = False, time.monotonic() + seconds
     for _ in range(max_rounds):
         topic = quota_metadata.read(incarnation)
         if not (expected := measure(topic)(topic, None)):
@@ -684,6 +711,8 @@ def _evict(
             )
             reconcile_subscriptions(topic_id=incarnation)  # A sealed segment may now be drained.
             has_dropped = True
+        if time.monotonic() >= deadline:
+            break
     if has_dropped:
         end_evicted_retry_delays(incarnation)
 
@@ -740,6 +769,8 @@ def _expire_subscription(subscription: SubscriptionRecord) -> None:
 # Sweeps
 
 MAX_TRIMMED_TOPICS = 100
+TOPIC_SHARE = 0.5
+"""The part of a sweep that one topic can take."""
 
 
 def sweep_quotas(*, seconds: float) -> None:
@@ -753,7 +784,8 @@ def sweep_quotas(*, seconds: float) -> None:
     steps: list[Step] = []
     while keys:
         page, keys = keys[:TOPICS_PER_QUERY], keys[TOPICS_PER_QUERY:]
-        steps += _plan_sweep({topic.incarnation: topic.quota for topic in quota_metadata.read_many(page)})
+        quotas = {topic.incarnation: topic.quota for topic in quota_metadata.read_many(page)}
+        steps += _plan_sweep(quotas, seconds * TOPIC_SHARE)
         if time.monotonic() >= deadline - seconds / 2:
             break
     steps += [partial(_sweep_namespace, key, limit) for key, _, limit in quota_metadata.limited_namespaces()]
@@ -791,7 +823,7 @@ def reclaim_disk_space() -> None:
         payload_tables.reclaim()
 
 
-def _plan_sweep(quotas: Mapping[int, Quota]) -> Iterator[Step]:
+def _plan_sweep(quotas: Mapping[int, Quota], topic_seconds: float) -> Iterator[Step]:
     """Find what these topics need, with a constant number of queries."""
     if expiring := {key: quota for key, quota in quotas.items() if quota.subscription_expiry_seconds}:
         yield from _plan_subscription_expiry(expiring)
@@ -802,14 +834,15 @@ def _plan_sweep(quotas: Mapping[int, Quota]) -> Iterator[Step]:
     expired = get_storage().find_topics_stored_before(cutoffs_ms)
     for key, size_bytes in get_storage().topic_sizes(incarnations=list(quotas)).items():
         if key in expired or size_bytes >= quotas[key].smallest_limit_bytes:
-            yield partial(_sweep_topic, key, quotas[key])
+            yield partial(_sweep_topic, key, quotas[key], topic_seconds)
 
 
-def _sweep_topic(incarnation: int, quota: Quota) -> None:
+def _sweep_topic(incarnation: int, quota: Quota, seconds: float) -> None:
+    deadline = time.monotonic() + seconds
     if quota.message_ttl_seconds is not None:
-        expire_messages(incarnation)
+        expire_messages(incarnation, seconds=seconds)
     if quota.limits_topic_size:
-        enforce_size(incarnation)
+        enforce_size(incarnation, seconds=deadline - time.monotonic())
 
 
 def _sweep_namespace(namespace_id: int, limit_bytes: int) -> None:

@@ -24,6 +24,7 @@ from scalable.domain.errors import (
     TopicNotFound,
 )
 from scalable.domain.names import SegmentName
+from scalable.domain.ranges import count_offsets
 from scalable.domain.replication import GapCause, is_reserved
 from scalable.domain.retention import (
     MAX_PAUSE_INTERVALS,
@@ -48,6 +49,7 @@ from scalable.services.replication.progress import preserve
 from scalable.services.subscriptions.backlog import count_backlogs, count_divided, index_backlogs
 from scalable.services.subscriptions.reconcile import reconcile_subscriptions
 from scalable.services.topics.lifecycle import delete_stores
+from scalable.storage.postgres.trim_search import TrimSearch
 from scalable.storage.registry import get_storage
 from scalable.storage.types import CursorBacklog, Ranges, SegmentStats, Spare
 
@@ -68,6 +70,12 @@ Batches = Mapping[int, Ranges]
 class Deleted(NamedTuple):
     messages: int
     unacknowledged: int
+
+
+class TrimResult(NamedTuple):
+    rounds: int
+    has_work: bool
+    is_revisiting: bool
 
 
 def _no_probe() -> None:
@@ -183,13 +191,14 @@ def sweep_due_topics(*, seconds: float = 0) -> list[int]:
     """Sweep batches of due topics for about `seconds`, and return their incarnations.
 
     At least one batch is swept. Each topic is rescheduled first, so a failing topic cannot starve the
-    others.
+    others. The topics of a batch share the time, and one with more work is due again in the next batch.
     """
     swept: list[int] = []
     deadline = time.monotonic() + seconds
     while due := retention_metadata.take_due(limit=TOPICS_PER_BATCH, interval_seconds=_interval_seconds()):
-        for incarnation, idle_sweeps in _skip_unexpired(due).items():
-            _try_to_sweep(incarnation, idle_sweeps, seconds)
+        expired = _skip_unexpired(due)
+        for index, (incarnation, idle_sweeps) in enumerate(expired.items()):
+            _try_to_sweep(incarnation, idle_sweeps, (deadline - time.monotonic()) / (len(expired) - index))
         swept += due
         if time.monotonic() >= deadline:
             break
@@ -217,21 +226,22 @@ def _skip_unexpired(due: Mapping[int, int]) -> dict[int, int]:
 
 
 def sweep_topic(*, incarnation: int, idle_sweeps: int = 0, seconds: float = math.inf) -> None:
-    """Trim a bounded amount, and prune for about `seconds`. If work remains, the topic stays due.
+    """Trim and prune for about `seconds`. If work remains, the topic stays due.
 
     `idle_sweeps` counts the consecutive sweeps that found little or nothing to do.
 
     Raises TopicNotFound.
     """
     state = _read_state(incarnation)
-    trimmed = trim_topic(incarnation=incarnation, state=state)
-    pruned = prune_topic(incarnation=incarnation, state=state, seconds=seconds)
+    deadline = time.monotonic() + seconds
+    trimmed = trim_topic(incarnation=incarnation, state=state, seconds=seconds / 2)
+    pruned = prune_topic(incarnation=incarnation, state=state, seconds=deadline - time.monotonic())
     retention_metadata.trim_operations(incarnation)
-    if trimmed >= ROUNDS_PER_SWEEP or 0 < len(pruned) < len(state.prunable):
+    if trimmed.has_work or 0 < len(pruned) < len(state.prunable):
         retention_metadata.sweep_soon(incarnation)
     else:
         has_sealed = len(state.layout.active) < len(state.layout.segments)
-        is_busy = has_sealed or (trimmed > 0 and not _is_trickle(state))
+        is_busy = has_sealed or trimmed.is_revisiting or (trimmed.rounds > 0 and not _is_trickle(state))
         if (count := 0 if is_busy else idle_sweeps + 1) != idle_sweeps:
             _reschedule([incarnation], count, retention_seconds=state.constraints.retention_seconds)
 
@@ -372,51 +382,62 @@ def _finish(incarnation: int, pruned: Sequence[int]) -> None:
 # Trimming
 
 
-def trim_topic(*, incarnation: int, state: RetentionState | None = None) -> int:
-    """Delete eligible messages from the start of each segment, and return the number of rounds.
+def trim_topic(
+    *, incarnation: int, state: RetentionState | None = None, seconds: float = math.inf
+) -> TrimResult:
+    """Delete eligible messages from the start of each segment, for at least a round and about `seconds`.
 
     Each round holds the topic lock only briefly.
 
     Raises TopicNotFound.
     """
     state = state or _read_state(incarnation)
-    rounds = 0
-    for group in _group_trimmable(state):
-        while rounds < ROUNDS_PER_SWEEP and _find_expired(
-            incarnation, group, state.constraints, max_batches=1
-        ):
-            rounds += 1
-            with transaction.atomic():
-                topics.lock_row(incarnation)
-                constraints = read_constraints(incarnation, [each.segment_id for each in group])
-                batches = _find_expired(incarnation, group, constraints, max_batches=BATCHES_PER_ROUND)
-                if not delete_batches(incarnation, batches).messages:
-                    break
-    return rounds
+    search, deadline, rounds = TrimSearch(incarnation, "retention"), time.monotonic() + seconds, 0
+    for group in _plan_rounds(state, search):
+        if rounds >= ROUNDS_PER_SWEEP or (rounds and time.monotonic() >= deadline):
+            break
+        rounds += 1
+        if group and not _trim_round(incarnation, group, search):
+            break  # The state is out of date.
+    return TrimResult(rounds, search.has_work, search.is_revisiting)
 
 
-def _group_trimmable(state: RetentionState) -> Iterator[list[Segment]]:
-    """Yield the segments that share their rounds: many with a few expired messages, or a few with many."""
-    group: list[Segment] = []
-    candidates = 0
-    for _, segment in sorted(state.layout.segments.items()):
-        if messages := state.constraints.count_trimmable(segment):
-            group.append(segment)
-            candidates += min(messages, BATCHES_PER_ROUND)
-        if len(group) >= SEGMENTS_PER_ROUND or candidates >= CANDIDATES_PER_ROUND:
-            yield group
-            group, candidates = [], 0
-    if group:
+def _plan_rounds(state: RetentionState, search: TrimSearch) -> Iterator[list[Segment]]:
+    """Yield the segments of each round: many with a few expired messages, or a few with many.
+
+    A round has none if the search has only skipped waiting jobs.
+    """
+    constraints, segments = state.constraints, state.layout.segments
+    ends = {
+        key: constraints.trim_point(each)
+        for key, each in segments.items()
+        if constraints.count_trimmable(each)
+    }
+    search.advance(ends, constraints.spare)
+    while search.has_work:
+        group: list[Segment] = []
+        candidates = 0
+        for key, ranges in sorted(search.list_found(ends).items()):
+            if len(group) >= SEGMENTS_PER_ROUND or candidates >= CANDIDATES_PER_ROUND:
+                yield group
+                group, candidates = [], 0
+            group.append(segments[key])
+            candidates += min(count_offsets(ranges), BATCHES_PER_ROUND)
         yield group
+        search.advance(ends, constraints.spare)
 
 
-def _find_expired(
-    incarnation: int, segments: Sequence[Segment], constraints: Constraints, *, max_batches: int
-) -> Batches:
-    ranges = {segment.segment_id: (0, constraints.trim_point(segment)) for segment in segments}
-    return get_storage().find_deletable(
-        incarnation=incarnation, ranges=ranges, max_batches=max_batches, spare=constraints.spare
+@transaction.atomic
+def _trim_round(incarnation: int, group: Sequence[Segment], search: TrimSearch) -> int:
+    topics.lock_row(incarnation)
+    constraints = read_constraints(incarnation, [each.segment_id for each in group])
+    batches = get_storage().find_deletable(
+        incarnation=incarnation,
+        ranges=search.list_found({each.segment_id: constraints.trim_point(each) for each in group}),
+        max_batches=BATCHES_PER_ROUND,
+        spare=constraints.spare,
     )
+    return delete_batches(incarnation, batches).messages
 
 
 def delete_batches(incarnation: int, batches: Batches) -> Deleted:

@@ -22,7 +22,7 @@ MAX_ACKNOWLEDGED_RANGES = 1_000
 """The default limit on the length of `CursorState.acknowledged`."""
 
 MAX_PENDING_RANGES = 100_000
-"""A cursor with this many delivered but unacknowledged ranges stops dispatching new messages."""
+"""A cursor with this many claimed ranges stops dispatching new messages."""
 
 MAX_HELD_RANGES = 100_000
 """The most separate offset ranges that a transaction can hold on one cursor."""
@@ -512,6 +512,13 @@ class SegmentLag(NamedTuple):
     ranges: Sequence[tuple[int, int, int | None]]
     """Each key range's first and last hash, and when the message at its frontier was stored."""
     set_aside: int
+
+
+class ClaimCount(NamedTuple):
+    segment_id: int
+    consumer: str
+    ranges: int
+    messages: int
 
 
 class Claimant(msgspec.Struct, frozen=True):

@@ -33,6 +33,7 @@ Cause = Literal[
     "slow_job",
     "disconnected_consumer",
     "blocked_limit",
+    "unacknowledged_limit",
     "failing_keys",
     "failing_message",
     "held_keys",
@@ -122,6 +123,7 @@ class Explanation(Struct, frozen=True, rename="camel", omit_defaults=True):
     keys: int | None = None
     attempts: int | None = None
     bound: Bound | None = None
+    limit: int | None = None
     watch: Watch | None = None
 
 
@@ -157,8 +159,10 @@ class Lag:
     job: StreamJob | None = None
 
     def update(self, known: Explanation | None) -> Explanation:
-        """Keep a cause that the key ranges have shown. Otherwise, find one in the current rates."""
-        if known and (known.consumer or known.obstacle or known.keys or known.offset is not None):
+        """Keep a cause that the key ranges or claims have shown. Otherwise, find one in the current rates."""
+        if known and (
+            known.consumer or known.obstacle or known.keys or known.limit or known.offset is not None
+        ):
             return known
         return replace(self._explain_by_rates(), watch=known.watch if known else None)
 

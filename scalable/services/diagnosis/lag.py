@@ -1,12 +1,14 @@
 """Find the lagging subscriptions and their causes. See docs/design/diagnosis.md."""
 
 import logging
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from time import monotonic
 
 from msgspec import convert
 
 from scalable.domain.diagnosis import Finding, Problem, describe_lag
+from scalable.domain.entries import MAX_UNACKNOWLEDGED_ENTRIES
 from scalable.domain.errors import ScalableError
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.lag import (
@@ -21,7 +23,7 @@ from scalable.domain.subscriptions.lag import (
     find_oldest,
 )
 from scalable.metadata import diagnosis as facts
-from scalable.metadata import pending, subscriptions
+from scalable.metadata import pending, presence, subscriptions
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.stats import SubscriptionSummary
 from scalable.metadata.subscriptions import SubscriptionRecord
@@ -33,7 +35,7 @@ from scalable.services.subscriptions.counting import read_batches
 from scalable.services.subscriptions.key_ranges import sample_hashes
 from scalable.storage.pulsar import payloads
 from scalable.storage.registry import get_storage
-from scalable.storage.types import SegmentKey
+from scalable.storage.types import MAX_PENDING_RANGES, SegmentKey
 from scalable.wire.records.batch import decode_batch
 
 logger = logging.getLogger(__name__)
@@ -53,7 +55,8 @@ def find_lag_problems(*, now_ms: int, stored: Iterable[Problem]) -> Iterator[Fin
     deadline = monotonic() + WORK_SECONDS
     for resource, summary in lagging:
         lag, explanation = _to_lag(summary), None
-        if summary.consumers and summary.type != SubscriptionType.QUEUE:
+        may_be_at_limit = lag.backlog >= min(MAX_PENDING_RANGES, MAX_UNACKNOWLEDGED_ENTRIES)
+        if summary.consumers and (summary.type != SubscriptionType.QUEUE or may_be_at_limit):
             explanation = known.get((summary.incarnation, summary.name))
             if monotonic() < deadline and (record := subscriptions.find(summary.incarnation, summary.name)):
                 try:
@@ -81,7 +84,9 @@ def _to_lag(summary: SubscriptionSummary) -> Lag:
     )
 
 
-def _inspect(record: SubscriptionRecord, lag: Lag, previous: Watch | None, now_ms: int) -> Explanation:
+def _inspect(record: SubscriptionRecord, lag: Lag, previous: Watch | None, now_ms: int) -> Explanation | None:
+    if record.type is SubscriptionType.QUEUE:
+        return _find_claim_limit(record)
     layout = subscriptions.read_layout(record.incarnation)
     backlog = read_backlog(record, layout, Scan(cpu_seconds=SCAN_CPU_SECONDS))
     # The pending messages are aged last, so that they come first among messages of the same batch.
@@ -102,6 +107,21 @@ def _inspect(record: SubscriptionRecord, lag: Lag, previous: Watch | None, now_m
         previous=previous,
         now_ms=now_ms,
     )
+
+
+def _find_claim_limit(record: SubscriptionRecord) -> Explanation | None:
+    ranges, messages = Counter[int](), Counter[str]()
+    for each in get_storage().count_claims(incarnation=record.incarnation, subscription=record.name):
+        ranges[each.segment_id] += each.ranges
+        messages[each.consumer] += each.messages
+    for segment_id, count in ranges.items():
+        if count >= MAX_PENDING_RANGES:
+            return Explanation("unacknowledged_limit", segment_id, limit=MAX_PENDING_RANGES)
+    # Only the consumer's node knows how many entries these messages form.
+    full = [name for name, count in messages.items() if count >= MAX_UNACKNOWLEDGED_ENTRIES]
+    if name := presence.find_pulsar_consumer(record.incarnation, record.subscription_id, full):
+        return Explanation("unacknowledged_limit", consumer=name, limit=MAX_UNACKNOWLEDGED_ENTRIES)
+    return None
 
 
 def _read_blockage(record: SubscriptionRecord, backlog: Backlog) -> Blockage | None:

@@ -214,7 +214,7 @@ def _skip_oldest(link: LinkRecord, size_bytes: int) -> int:
     starts = {cursor.segment_id: max(cursor.position, cursor.start_offset) for cursor in cursors}
     oldest = storage.find_deletable(
         incarnation=link.incarnation,
-        ranges={segment_id: (start, maxsize) for segment_id, start in starts.items()},
+        ranges={segment_id: [(start, maxsize)] for segment_id, start in starts.items()},
         size_bytes=size_bytes,
         max_batches=MAX_DROPPED_BATCHES,
     )

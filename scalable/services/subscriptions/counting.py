@@ -77,9 +77,17 @@ class Unacknowledged:
     """
 
     def __init__(
-        self, incarnation: int, cursors: Sequence[CursorBacklog], *, for_owner: bool = False
+        self,
+        incarnation: int,
+        cursors: Sequence[CursorBacklog],
+        *,
+        for_owner: bool = False,
+        max_ranges: int | None = None,
     ) -> None:
-        """With `for_owner`, leave out the pending messages. Raises SegmentStoreMissing."""
+        """With `for_owner`, leave out the pending messages. Raises SegmentStoreMissing.
+
+        Alternatively, `max_ranges` ends the offsets where any cursor has had that many pending ranges.
+        """
         self.cursors, self.store = cursors, SegmentKey(incarnation, cursors[0].segment_id)
         self._starts = [cursor.first_hash for cursor in cursors[1:]]
         end, limit, runs = cursors[0].stable_offset, MAX_PENDING_RANGES // len(cursors), {}
@@ -89,7 +97,13 @@ class Unacknowledged:
             for each in cursors
             if (each.acknowledged or each.set_aside) and firsts[each.hashes] < each.frontier
         ]
-        if scattered:
+        if scattered and max_ranges:
+            heads = get_storage().list_unacknowledged(
+                self.store, subscription=cursors[0].subscription, max_ranges=max_ranges
+            )
+            end = min([end, *(each[-1][1] for each in heads.values())])
+            runs = {hashes: subtract_ranges([(0, end)], tuple(each)) for hashes, each in heads.items()}
+        elif scattered:
             found = get_storage().cursors(
                 self.store, subscription=cursors[0].subscription, max_ranges=limit, for_owner=for_owner
             )

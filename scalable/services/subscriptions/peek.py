@@ -86,8 +86,8 @@ def peek(*, name: TopicName, subscription: str, count: int) -> PeekResult:
 def _messages(
     subscription: SubscriptionRecord, backlog: SegmentBacklog, count: int, scan: Scan
 ) -> Iterator[PeekedMessage]:
-    unread = Unacknowledged(subscription.incarnation, backlog.cursors)
     page_batches = count if len(backlog.cursors) == 1 else PAGE_BATCHES
+    unread = Unacknowledged(subscription.incarnation, backlog.cursors, max_ranges=max(count, PAGE_BATCHES))
     for batch, offsets in unread.read_messages(scan, page_bytes=PAGE_BYTES, page_batches=page_batches):
         found = _decode(backlog.segment.segment_id, batch, offsets[:count]) if offsets else []
         yield from found

@@ -6,7 +6,7 @@ import msgspec
 
 from scalable.domain.errors import SegmentStoreMissing, SegmentTerminated, SubscriptionNotFound
 from scalable.domain.subscriptions.key_ranges import ALL_HASHES, Hashes
-from scalable.storage.types import MAX_ACKNOWLEDGED_RANGES, CursorState, Ranges, SegmentKey
+from scalable.storage.types import MAX_ACKNOWLEDGED_RANGES, CursorState, Ranges, SegmentKey, Spare
 from scalable.utils import prepared
 from scalable.utils.prepared import Row
 
@@ -55,7 +55,7 @@ class PostgresBase:
     def _require_cursor(
         self, key: SegmentKey, subscription: str, hashes: Hashes = ALL_HASHES
     ) -> tuple[CursorState, int, int]:
-        cursors, start_offset, end_offset = self._read_cursors(key, subscription, hashes)
+        cursors, start_offset, end_offset = self._read_cursors(key, subscription, hashes, max_ranges=0)
         if not cursors or cursors[0].hashes != hashes:
             raise SubscriptionNotFound(subscription=subscription)
         return cursors[0], start_offset, end_offset
@@ -82,6 +82,10 @@ def range_parameters(ranges: Ranges | None) -> dict[str, object]:
     if ranges is None:
         return {"firsts": None, "ends": None}
     return {"firsts": [first for first, _ in ranges], "ends": [end for _, end in ranges]}
+
+
+def spare_parameters(spare: Spare) -> dict[str, object]:
+    return {"holders": list(spare.holders), "queues": list(spare.queues), "due_after_ms": spare.due_after_ms}
 
 
 def to_json(value: object) -> str:

@@ -1,6 +1,7 @@
 """Track which messages each subscription has acknowledged."""
 
 from collections.abc import Iterable, Mapping, Sequence
+from sys import maxsize
 
 from scalable.domain.errors import (
     CursorReset,
@@ -80,6 +81,14 @@ _OFFSET_STATES = """
 SELECT * FROM segment_offset_states(
     %(incarnation)s::bigint, %(segment_id)s::bigint, %(cursors)s::text[], %(hash)s::integer,
     %(offsets)s::bigint[])
+"""
+_FIRST_UNACKNOWLEDGED = """
+SELECT c.hash_start, c.hash_end, (
+    SELECT coalesce(range_agg(int8range(p.first_offset, p.end_offset)), '{}')
+    FROM segment_list_pending(at, %(max_ranges)s::integer) AS p
+) + CASE WHEN at.ranges > %(max_ranges)s THEN '{}' ELSE multirange(int8range(at.frontier, NULL)) END
+FROM segment_log l JOIN segment_cursor c USING (log_id), segment_current_position(c.cursor_id) AS at
+WHERE l.incarnation = %(incarnation)s AND l.segment_id = %(segment_id)s AND c.subscription = %(subscription)s
 """
 _FIND_HOLD = "SELECT 1 FROM transaction_hold WHERE subscription_id = %s LIMIT 1"
 _DIVIDE = """
@@ -174,6 +183,19 @@ class CursorStore(PostgresBase):
         """Return one cursor, or None if it does not exist. A shorthand for `cursors`."""
         found = self.cursors(key, subscription=subscription, within=hashes)
         return next((each for each in found if each.hashes == hashes), None)
+
+    def list_unacknowledged(
+        self, key: SegmentKey, *, subscription: str, max_ranges: int
+    ) -> Mapping[Hashes, Ranges]:
+        """Return each cursor's unacknowledged offsets, up to `maxsize`.
+
+        If a cursor has more than `max_ranges` pending ranges, its offsets end with the last of those.
+        """
+        parameters = {**key_parameters(key), "subscription": subscription, "max_ranges": max_ranges}
+        return {
+            (first, last): [(each.lower, each.upper or maxsize) for each in offsets]
+            for first, last, offsets in prepared.execute(_FIRST_UNACKNOWLEDGED, parameters, prepare=False)
+        }
 
     def has_holds(self, *, subscription_id: int) -> bool:
         """Return whether an open transaction holds any of a subscription's messages."""

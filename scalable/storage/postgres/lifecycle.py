@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 from sys import maxsize
 
 from scalable.storage.postgres import disk
-from scalable.storage.postgres.base import multirange, raise_for_error, range_parameters
+from scalable.storage.postgres.base import multirange, raise_for_error, range_parameters, spare_parameters
 from scalable.storage.postgres.stats import StorageStats
 from scalable.storage.types import (
     MAX_TRIM_BYTES,
@@ -26,8 +26,9 @@ _TERMINATE = """
 SELECT error, final_offset FROM segment_terminate(
     %(incarnation)s::bigint, %(segment_id)s::bigint)
 """
-_CANDIDATES = """segment_deletable(
-    log, low, high, %(holders)s::text[], %(queues)s::text[], %(due_after_ms)s::bigint, {limit}::integer)"""
+_CANDIDATES = """(SELECT * FROM segment_examine(
+    log, low, high, %(holders)s::text[], %(queues)s::text[], %(due_after_ms)s::bigint, {limit}::integer)
+    WHERE is_deletable)"""
 # Reading `max_batches` from each of thousands of logs would take too long. Any sample of that size reaches at
 # least as far as the oldest batches do, so logs that begin later need only their first batch read.
 _DELETABLE = f"""
@@ -36,7 +37,7 @@ WITH heads AS (
     FROM unnest(%(segment_ids)s::bigint[], %(firsts)s::bigint[], %(ends)s::bigint[])
          AS requested (segment_id, low, high)
     JOIN segment_log log ON log.incarnation = %(incarnation)s AND log.segment_id = requested.segment_id
-    CROSS JOIN LATERAL (SELECT * FROM {_CANDIDATES.format(limit=1)} LIMIT 1) b
+    CROSS JOIN LATERAL (SELECT * FROM {_CANDIDATES.format(limit=1)} AS head LIMIT 1) b
     WHERE log.kept_bytes > 0 OR least(high, log.end_offset) > greatest(low, log.start_offset)
     ORDER BY b.appended_at, log.segment_id LIMIT %(max_batches)s
 ), sample AS (
@@ -91,7 +92,7 @@ class SegmentLifecycle(StorageStats):
         self,
         *,
         incarnation: int,
-        ranges: Mapping[int, tuple[int, int]],
+        ranges: Mapping[int, Ranges],
         max_batches: int,
         size_bytes: int = maxsize,
         spare: Spare = SPARE_NOTHING,
@@ -99,15 +100,14 @@ class SegmentLifecycle(StorageStats):
         """Select a topic's oldest batches until they total `size_bytes` or reach `MAX_TRIM_BYTES`.
 
         Return their offsets by segment id. A batch qualifies only if its last message is within the offsets
-        [first, end) that `ranges` lists for its segment, and is stable.
+        [first, end) that `ranges` lists for its segment, and is stable. Only the first `max_batches` of a
+        range are examined, and none after a first one that is spared. `TrimSearch` finds suitable ranges.
         """
         parameters = {
             "incarnation": incarnation,
-            "segment_ids": list(ranges),
-            **range_parameters(list(ranges.values())),
-            "holders": list(spare.holders),
-            "queues": list(spare.queues),
-            "due_after_ms": spare.due_after_ms,
+            "segment_ids": [key for key, parts in ranges.items() for _ in parts],
+            **range_parameters([part for parts in ranges.values() for part in parts]),
+            **spare_parameters(spare),
             "max_batches": max_batches,
             "size_bytes": size_bytes,
             "max_inline_bytes": MAX_TRIM_BYTES,
@@ -163,6 +163,6 @@ class SegmentLifecycle(StorageStats):
     def _trim(
         self, incarnation: int, segment_ids: Sequence[int], before_offset: int, max_batches: int
     ) -> bool:
-        ranges = dict.fromkeys(segment_ids, (0, before_offset))
+        ranges = dict.fromkeys(segment_ids, ((0, before_offset),))
         batches = self.find_deletable(incarnation=incarnation, ranges=ranges, max_batches=max_batches)
         return bool(self.delete_batches(incarnation=incarnation, batches=batches))

@@ -19,9 +19,8 @@ _COUNT = f"SELECT id, min(ARRAY[segment, at_offset]), count(*) FROM ({_LIST}) AS
 _CURSORS = "segment_log l JOIN segment_cursor c USING (log_id), segment_current_position(c.cursor_id) AS at"
 _OLDEST = f"""
 SELECT p.key_id FROM {_CURSORS}, LATERAL (
-    SELECT key_id, batch_offset, first_offset FROM segment_pending
-     WHERE at.set_aside > 0 AND cursor_id = c.cursor_id AND key_id IS NOT NULL
-       AND due_at <= statement_timestamp() ORDER BY due_at, first_offset LIMIT 1) AS p
+    SELECT key_id, batch_offset, first_offset FROM segment_list_due(at, 1, only_set_aside => true)
+     WHERE at.set_aside > 0 AND due_at <= statement_timestamp() LIMIT 1) AS p
  WHERE l.incarnation = %s AND c.subscription = %s
  ORDER BY (SELECT greatest(appended_at, segment_due_at(deliver_at_ms)) FROM segment_batch
             WHERE log_id = l.log_id AND base_offset = p.batch_offset), p.first_offset LIMIT 1

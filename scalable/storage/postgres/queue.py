@@ -8,6 +8,7 @@ from scalable.storage.types import (
     MAX_PENDING_RANGES,
     ClaimAcks,
     Claimant,
+    ClaimCount,
     ClaimedBatch,
     ClaimedRange,
     ClaimRequest,
@@ -36,6 +37,12 @@ FROM jsonb_to_recordset(%(requests)s::jsonb) AS r (
     offsets int8multirange[])
 """
 _LIST_DRAINED = "SELECT drained, retained FROM segment_list_drained(%s::bigint, %s::text)"
+_COUNT_CLAIMS = """
+SELECT l.segment_id, p.consumer, count(*), sum(p.end_offset - p.first_offset)::bigint
+FROM segment_log l JOIN segment_cursor c USING (log_id), segment_current_position(c.cursor_id) AS at,
+     segment_list_claims(c.cursor_id, at.position, at.frontier) AS p
+WHERE l.incarnation = %s AND c.subscription = %s AND at.ranges > 0 GROUP BY 1, 2
+"""
 _UPDATE_CLAIMS = """
 SELECT rejected, messages FROM segment_update_claims(
     %(incarnation)s::bigint, %(segment_id)s::bigint, %(subscription)s::text, %(session)s::text,
@@ -60,7 +67,7 @@ class QueueDispatch(PostgresBase):
 
         Redeliveries and delayed messages come first, in the order they became due, followed by new
         messages. If any message is due, at least one is claimed despite the limits. No new messages are
-        claimed while the cursor has `MAX_PENDING_RANGES` delivered but unacknowledged ranges.
+        claimed while the cursor has `MAX_PENDING_RANGES` claimed ranges.
 
         A batch in Pulsar has a location instead of its payload.
         """
@@ -79,6 +86,11 @@ class QueueDispatch(PostgresBase):
         (row,) = prepared.execute(_LIST_DRAINED, [incarnation, subscription])
         drained, retained = ([(each.lower, each.upper) for each in ids] for ids in row)
         return drained, retained
+
+    def count_claims(self, *, incarnation: int, subscription: str) -> list[ClaimCount]:
+        """Count each consumer's claims in each segment."""
+        rows = prepared.execute(_COUNT_CLAIMS, [incarnation, subscription], prepare=False)
+        return [ClaimCount(*row) for row in rows]
 
     def claim_segments(self, request: ClaimRequest) -> Mapping[int, ClaimResult]:
         """Like `claim`, for many segments and consumers in one commit. Return the results by segment id.

@@ -86,7 +86,7 @@ class ProgressStore(PostgresBase):
             "subscription": subscription,
             "segment_ids": list(ranges),
             "ranges": [multirange(each) for each in ranges.values()],
-            "max_ranges": MAX_PENDING_RANGES // 2,  # A cursor at the limit would dispatch no new messages.
+            "max_ranges": MAX_PENDING_RANGES // 2,
         }
         rows = prepared.run(_FOLLOW_RANGES, parameters, prepare=True).fetchall()
         return {segment_id: position for segment_id, position in rows if position is not None}

@@ -62,8 +62,7 @@ SELECT l.incarnation, c.subscription, l.segment_id, max(log_end),
            SELECT min(greatest((extract(epoch FROM appended_at) * 1000)::bigint, deliver_at_ms)) FROM (
                (SELECT b.appended_at, greatest(b.deliver_at_ms, p.retry_at_ms) AS deliver_at_ms
                 FROM (
-                    SELECT p.batch_offset, {_RETRY_AT_MS} AS retry_at_ms FROM segment_pending p
-                    WHERE p.cursor_id = c.cursor_id AND p.due_at >= at.due_floor ORDER BY p.due_at LIMIT 100
+                    SELECT p.batch_offset, {_RETRY_AT_MS} AS retry_at_ms FROM segment_list_due(at, 100) p
                 ) p, LATERAL (
                     SELECT b.appended_at, b.deliver_at_ms FROM segment_batch b
                     WHERE b.log_id = l.log_id AND b.base_offset = p.batch_offset LIMIT 1) b)
@@ -89,8 +88,7 @@ CROSS JOIN LATERAL segment_current_position(c.cursor_id) AS at
 CROSS JOIN LATERAL segment_stable_offset(l) AS log_end
 LEFT JOIN LATERAL (
     SELECT (extract(epoch FROM b.appended_at) * 1000)::bigint AS stored_at_ms, greatest(b.deliver_at_ms, (
-        SELECT {_RETRY_AT_MS} FROM segment_pending p
-        WHERE at.ranges > 0 AND p.cursor_id = c.cursor_id AND p.first_offset = at.position)) AS deliver_at_ms
+        SELECT {_RETRY_AT_MS} FROM segment_list_pending(at, 1) p WHERE at.ranges > 0)) AS deliver_at_ms
     FROM segment_batch b
     WHERE at.position < log_end AND b.log_id = l.log_id
       AND b.base_offset <= (SELECT segment_pass_aborted(l.log_id, at.position))

@@ -15,7 +15,7 @@ from scalable.api.binary.names import Target, transaction_id
 from scalable.api.sessions.queue.session import QueueSession
 from scalable.api.sessions.stream.session import StreamSession
 from scalable.api.sessions.transactions import HoldsSession
-from scalable.domain.entries import EntryId, bit_ranges
+from scalable.domain.entries import MAX_UNACKNOWLEDGED_ENTRIES, EntryId, bit_ranges
 from scalable.domain.errors import FeatureUnsupported, ReaderTooSlow, ScalableError, SubscriptionInUse
 from scalable.domain.ranges import Range, Ranges, has_offset, merge_ranges
 from scalable.domain.subscriptions.key_ranges import KeyRange
@@ -30,9 +30,8 @@ from scalable.wire.records.header import peek_is_unbatched
 
 S = TypeVar("S", QueueSession, StreamSession)
 
-MAX_UNACKNOWLEDGED_ENTRIES = 100_000
 MAX_WAITING_REQUESTS = 10_000
-"""A consumer that reaches one of these limits receives nothing new."""
+"""A consumer that reaches this limit receives nothing new."""
 MAX_KEPT_BYTES = 16 * 1024 * 1024
 NO_RANGE = 0
 """The fence of a stream's pending message. No range has this generation."""

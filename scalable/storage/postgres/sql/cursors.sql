@@ -81,6 +81,31 @@ BEGIN
 END
 $$;
 
+-- Return a cursor's first pending ranges by offset.
+CREATE FUNCTION segment_list_pending(state segment_position, max_ranges integer) RETURNS SETOF segment_pending
+LANGUAGE plpgsql STABLE ROWS 100
+SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET jit = off
+SET plan_cache_mode = force_generic_plan AS $$
+BEGIN
+    RETURN QUERY
+    SELECT * FROM segment_pending p WHERE p.cursor_id = state.cursor_id AND p.first_offset >= state.position
+    ORDER BY p.first_offset LIMIT least(max_ranges, state.ranges);
+END
+$$;
+
+-- Return those that are due first.
+CREATE FUNCTION segment_list_due(state segment_position, max_ranges integer, only_set_aside boolean DEFAULT false)
+RETURNS SETOF segment_pending LANGUAGE plpgsql STABLE ROWS 100
+SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET jit = off
+SET plan_cache_mode = force_generic_plan AS $$
+BEGIN
+    RETURN QUERY
+    SELECT * FROM segment_pending p
+    WHERE p.cursor_id = state.cursor_id AND p.due_at >= state.due_floor AND (p.key_id IS NOT NULL OR NOT only_set_aside)
+    ORDER BY p.due_at, p.first_offset LIMIT max_ranges;
+END
+$$;
+
 -- Replace a cursor's state. The new position is the first pending offset, or the frontier if none is pending.
 CREATE FUNCTION segment_save_position(before segment_position, INOUT after segment_position) LANGUAGE plpgsql
 SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off AS $$
@@ -96,6 +121,11 @@ BEGIN
             WHERE p.cursor_id = before.cursor_id AND p.first_offset >= segment_ordered_position(before) AND p.key_id IS NULL
               AND after.ranges > after.set_aside
             ORDER BY p.first_offset LIMIT 1), after.frontier);
+        INSERT INTO segment_set_aside_cursor
+        SELECT c.cursor_id, (SELECT l.incarnation FROM segment_log l WHERE l.log_id = c.log_id), c.subscription
+        FROM segment_cursor c WHERE c.cursor_id = before.cursor_id ON CONFLICT DO NOTHING;
+    ELSIF before.set_aside > 0 THEN
+        DELETE FROM segment_set_aside_cursor c WHERE c.cursor_id = before.cursor_id;
     END IF;
     IF after IS NOT DISTINCT FROM before THEN
         RETURN;
@@ -296,7 +326,7 @@ CREATE FUNCTION segment_acknowledged_ranges(
 ) RETURNS int8range[] LANGUAGE plpgsql STABLE
 SET enable_seqscan = off SET enable_bitmapscan = off AS $$
 BEGIN
-    IF state.ranges = 0 THEN
+    IF state.pending = state.frontier - state.position AND state.set_aside = 0 THEN
         RETURN '{}';
     END IF;
     RETURN coalesce((
@@ -574,6 +604,7 @@ BEGIN
     END IF;
     DELETE FROM segment_pending p WHERE p.cursor_id = target_id;
     DELETE FROM segment_position p WHERE p.cursor_id = target_id;
+    DELETE FROM segment_set_aside_cursor c WHERE c.cursor_id = target_id;
     PERFORM segment_start_cursor(log, target_id, cursor_incarnation, new_position);
     IF new_position < log.end_offset THEN  -- This can reopen a finished log, and a node of 0.3 does not record that.
         PERFORM segment_record_seek(p_incarnation, p_subscription);
@@ -615,7 +646,7 @@ BEGIN
     SET session = NULL, consumer = NULL, deliveries = p.deliveries - (p.due_at > revoked_at)::integer,
         reported = p.reported OR p.due_at > revoked_at,
         due_at = greatest(clock_timestamp(), state.due_floor)
-    WHERE p.cursor_id = state.cursor_id AND p.session IS NOT NULL AND p.first_offset >= target;
+    WHERE p.cursor_id + 0 = state.cursor_id AND p.session IS NOT NULL AND p.first_offset + 0 >= target;
     cursor_position := (segment_save_position(before, state)).position;
 END
 $$;

@@ -1,5 +1,23 @@
 -- Holds: acknowledgements that wait for the end of a transaction. See docs/design/transactions.md.
 
+-- Return the pending ranges that overlap each part of the offsets. Any number of waiting jobs can lie between the parts.
+CREATE FUNCTION segment_find_pending(p_cursor_id bigint, p_log_id bigint, offsets int8multirange)
+RETURNS SETOF segment_pending LANGUAGE plpgsql STABLE
+SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET jit = off
+SET plan_cache_mode = force_generic_plan AS $$
+BEGIN
+    RETURN QUERY
+    SELECT overlapping.* FROM unnest(offsets) AS part, LATERAL (
+        SELECT * FROM segment_pending p
+        WHERE p.cursor_id = p_cursor_id AND p.first_offset < upper(part) AND p.end_offset > lower(part)
+          AND p.first_offset >= coalesce((
+              SELECT a.first_offset FROM segment_pending a
+              WHERE a.cursor_id = p_cursor_id AND a.first_offset BETWEEN segment_batch_at(p_log_id, lower(part)) AND lower(part)
+              ORDER BY a.first_offset DESC LIMIT 1), lower(part))
+        OFFSET 0) AS overlapping;
+END
+$$;
+
 -- Return whether all the offsets are unacknowledged. A trim moves the cursor past those that it deletes.
 CREATE FUNCTION segment_is_unacknowledged(state segment_position, log segment_log, offsets int8multirange)
 RETURNS boolean LANGUAGE plpgsql STABLE AS $$
@@ -9,19 +27,16 @@ BEGIN
         RETURN true;  -- No acknowledged message follows the first offset.
     END IF;
     offsets := offsets - multirange(int8range(state.frontier, NULL)) - (
-        SELECT coalesce(range_agg(int8range(p.first_offset, p.end_offset)), '{}') FROM segment_pending p
-        WHERE p.cursor_id = state.cursor_id AND p.first_offset >= segment_batch_at(log.log_id, lower(offsets))
-          AND p.first_offset < upper(offsets));
+        SELECT coalesce(range_agg(int8range(p.first_offset, p.end_offset)), '{}') FROM segment_find_pending(state.cursor_id, log.log_id, offsets) AS p);
     IF isempty(offsets) THEN
         RETURN true;
     END IF;
     -- A hold applies to all parts of a divided range, but only one of them has a message that is set aside.
     RETURN offsets <@ (
         SELECT coalesce(range_agg(int8range(p.first_offset, p.end_offset)), '{}')
-        FROM segment_cursor own JOIN segment_cursor part USING (log_id, subscription)
-        JOIN segment_pending p ON p.cursor_id = part.cursor_id
-        WHERE own.cursor_id = state.cursor_id AND p.key_id IS NOT NULL
-          AND p.first_offset >= lower(offsets) AND p.first_offset < upper(offsets));
+        FROM segment_cursor own JOIN segment_cursor part USING (log_id, subscription),
+             segment_find_pending(part.cursor_id, log.log_id, offsets) AS p
+        WHERE own.cursor_id = state.cursor_id AND p.key_id IS NOT NULL);
 END
 $$;
 
@@ -122,10 +137,8 @@ BEGIN
             END IF;
         END LOOP;
         IF max_deliveries IS NOT NULL THEN
-            PERFORM FROM segment_pending p
-            WHERE p.cursor_id = cursor.cursor_id AND p.first_offset >= segment_batch_at(cursor.log_id, lower(hold.offsets))
-              AND p.first_offset < upper(hold.offsets) AND int8range(p.first_offset, p.end_offset) && hold.offsets
-              AND p.deliveries - p.unreported > max_deliveries;
+            PERFORM FROM segment_find_pending(cursor.cursor_id, cursor.log_id, hold.offsets) AS p
+            WHERE p.deliveries - p.unreported > max_deliveries;
             cause := CASE WHEN FOUND THEN 'dead' ELSE cause END;
         END IF;
         IF upper(hold.offsets) > greatest(state.frontier, hold.position) THEN
@@ -231,8 +244,8 @@ BEGIN
         ELSE
             UPDATE segment_pending p
             SET session = NULL, consumer = NULL, due_at = greatest(statement_timestamp(), before.due_floor)
-            WHERE p.cursor_id = hold.cursor_id AND p.session = p_id::text
-              AND p.first_offset >= lower(hold.offsets) AND p.first_offset < upper(hold.offsets);
+            WHERE p.cursor_id + 0 = hold.cursor_id AND p.session = p_id::text
+              AND p.first_offset + 0 >= lower(hold.offsets) AND p.first_offset + 0 < upper(hold.offsets);
             -- A seek has already redelivered the messages of a void hold.
             CONTINUE WHEN NOT FOUND AND before.incarnation <> hold.cursor_incarnation;
             CONTINUE WHEN NOT hold.restarts AND NOT hold.reassigned;  -- Its consumer sends the messages again.
@@ -285,9 +298,7 @@ BEGIN
             SELECT offsets * (multirange(int8range(state.frontier, NULL))
                               + coalesce(range_agg(int8range(p.first_offset, p.end_offset)), '{}'))
                    - segment_aborted_offsets(cursor.log_id, lower(offsets), upper(offsets))
-            INTO offsets FROM segment_pending p
-            WHERE p.cursor_id = cursor.cursor_id AND p.first_offset >= segment_batch_at(cursor.log_id, lower(offsets))
-              AND p.first_offset < upper(offsets);
+            INTO offsets FROM segment_find_pending(cursor.cursor_id, cursor.log_id, offsets) AS p;
         END IF;
         RETURN NEXT;
     END LOOP;

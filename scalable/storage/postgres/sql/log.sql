@@ -278,6 +278,8 @@ BEGIN
     DELETE FROM segment_batch WHERE log_id = ANY (logs);
     DELETE FROM segment_aborted WHERE log_id = ANY (logs);
     DELETE FROM segment_log WHERE log_id = ANY (logs);
+    DELETE FROM segment_trim_search
+    WHERE incarnation = p_incarnation AND NOT EXISTS (SELECT FROM segment_log WHERE incarnation = p_incarnation);
     DELETE FROM segment_stamp
     WHERE incarnation = p_incarnation AND NOT EXISTS (SELECT FROM segment_log WHERE incarnation = p_incarnation);
 END

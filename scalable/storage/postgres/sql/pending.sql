@@ -105,23 +105,13 @@ BEGIN
 END
 $$;
 
--- Count a subscription's messages that are set aside. Few cursors have any, so skip backward through their index
--- instead of visiting every retained segment.
+-- Count a subscription's messages that are set aside.
 CREATE FUNCTION segment_total_set_aside(p_incarnation bigint, p_subscription text) RETURNS bigint LANGUAGE plpgsql STABLE
 SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off SET plan_cache_mode = force_generic_plan AS $$
 BEGIN
     RETURN (
-        WITH RECURSIVE counts (cursor_id, set_aside) AS (
-            SELECT 9223372036854775807, 0
-            UNION ALL
-            SELECT previous.* FROM counts, LATERAL (
-                SELECT p.cursor_id, p.set_aside FROM segment_position p WHERE p.set_aside > 0 AND p.cursor_id + 0 < counts.cursor_id
-                ORDER BY p.cursor_id + 0 DESC LIMIT 1) AS previous
-        )
-        SELECT coalesce(sum(counts.set_aside), 0) FROM counts,
-        LATERAL (SELECT * FROM segment_cursor WHERE cursor_id = counts.cursor_id OFFSET 0) AS c,
-        LATERAL (SELECT * FROM segment_log WHERE log_id = c.log_id OFFSET 0) AS l
-        WHERE c.subscription = p_subscription AND l.incarnation = p_incarnation);
+        SELECT coalesce(sum((segment_current_position(c.cursor_id)).set_aside), 0) FROM segment_set_aside_cursor c
+        WHERE c.incarnation = p_incarnation AND c.subscription = p_subscription);
 END
 $$;
 

@@ -55,9 +55,8 @@ BEGIN
                     SELECT min(lower(h.offsets)) FROM transaction_hold h
                     WHERE h.cursor_id = target_id AND h.cursor_incarnation = cursor.incarnation
                 ), (
-                    SELECT min(p.first_offset) FROM segment_pending p
-                    WHERE p.cursor_id = target_id AND p.first_offset BETWEEN cursor_position AND positions[i]
-                      AND p.session IS NOT NULL AND p.due_at > clock_timestamp()));
+                    SELECT min(p.first_offset) FROM segment_list_claims(target_id, cursor_position, positions[i]) AS p
+                    WHERE p.due_at > clock_timestamp()));
                 before := segment_current_position(target_id);
                 cursor_position := (segment_save_position(
                     before, segment_acknowledge_range(before, log.log_id, before.position, target, false))).position;
@@ -92,9 +91,8 @@ BEGIN
         SELECT range_agg(h.offsets) FROM transaction_hold h
         WHERE h.cursor_id = cursor.cursor_id AND h.cursor_incarnation = cursor.incarnation
     ), '{}') - coalesce((
-        SELECT range_agg(int8range(p.first_offset, p.end_offset)) FROM segment_pending p
-        WHERE p.cursor_id = cursor.cursor_id AND p.first_offset BETWEEN before.position AND upper(covered)
-          AND p.session IS NOT NULL AND p.due_at > clock_timestamp()
+        SELECT range_agg(int8range(p.first_offset, p.end_offset))
+        FROM segment_list_claims(cursor.cursor_id, before.position, upper(covered)) AS p WHERE p.due_at > clock_timestamp()
     ), '{}')) LOOP
         EXIT WHEN after.ranges >= max_ranges AND lower(part) > after.frontier;
         after := segment_advance_frontier(after, cursor.log_id, lower(part));

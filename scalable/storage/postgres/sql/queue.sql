@@ -1,9 +1,23 @@
 -- Queue dispatch: sessions claim messages from a shared cursor for a limited time.
+--
+-- Only the index of claims has `cursor_id + 0` and `first_offset + 0`, so a query that names them visits no waiting job.
 
 -- Convert a delivery time to a timestamp, capped at the year 9999 to avoid overflow.
 CREATE FUNCTION segment_due_at(deliver_at_ms bigint) RETURNS timestamptz
 LANGUAGE sql IMMUTABLE STRICT AS $$
     SELECT to_timestamp(least(deliver_at_ms, 253402300799000) / 1000.0)
+$$;
+
+-- Return a cursor's claims that start in [low, high), including the expired ones.
+CREATE FUNCTION segment_list_claims(p_cursor_id bigint, low bigint, high bigint) RETURNS SETOF segment_pending
+LANGUAGE plpgsql STABLE
+SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET jit = off
+SET plan_cache_mode = force_generic_plan AS $$
+BEGIN
+    RETURN QUERY
+    SELECT * FROM segment_pending p
+    WHERE p.session IS NOT NULL AND p.cursor_id + 0 = p_cursor_id AND p.first_offset + 0 >= low AND p.first_offset + 0 < high;
+END
 $$;
 
 -- Lock a subscription's cursors and return their ids in the order of segment_ids, with NULL for a missing or busy one.
@@ -108,12 +122,12 @@ BEGIN
         slot := target.i - 1;
         log := target.log;
         state := target.state;
-        -- Ranges that were never delivered do not count towards the limit, or delayed messages would stop the queue.
-        -- Only claims maintain their number, so count them again before the limit takes effect.
+        -- Only claims count towards the limit, or waiting jobs would stop the queue. `undelivered` estimates the other
+        -- ranges. Only this function maintains it, so count the claims before the limit can take effect.
         state.undelivered := least(state.undelivered, state.ranges);
-        IF state.ranges - state.undelivered >= max_ranges THEN
-            SELECT count(*) INTO state.undelivered FROM segment_pending p
-            WHERE p.cursor_id = state.cursor_id AND p.first_offset >= state.position AND p.deliveries = 0;
+        IF state.ranges - state.undelivered + max_ahead >= max_ranges THEN
+            SELECT state.ranges - count(*) INTO state.undelivered
+            FROM segment_list_claims(state.cursor_id, state.position, state.frontier);
         END IF;
         now_at := greatest(started_at, state.due_floor);  -- Tolerate a clock that jumps back.
         remaining := NULL;
@@ -132,7 +146,7 @@ BEGIN
 
             IF target.has_due THEN
                 FOR candidate IN
-                    SELECT p.first_offset, p.end_offset, p.batch_offset, p.due_at, p.deliveries, b.count, b.appended_at,
+                    SELECT p.first_offset, p.end_offset, p.batch_offset, p.due_at, p.deliveries, p.session, b.count, b.appended_at,
                            (cached -> b.base_offset::text)::bigint AS message_bytes,
                            CASE WHEN cached -> b.base_offset::text IS NULL
                                THEN coalesce(b.payload, segment_payload(b.payload_table, b.payload_id), '') END AS payload,
@@ -160,7 +174,7 @@ BEGIN
                     delivery_count := candidate.deliveries + 1;
                     unreported_count := candidate.unreported;
                     state := segment_split_pending(state, log.log_id, claim_end);
-                    state.undelivered := greatest(0, state.undelivered - (candidate.deliveries = 0 AND claim_end = candidate.end_offset)::integer);
+                    state.undelivered := greatest(0, state.undelivered - (candidate.session IS NULL AND claim_end = candidate.end_offset)::integer);
                     UPDATE segment_pending p
                     SET session = taker['sessions'] ->> slot, consumer = taker ->> 'consumer', due_at = lease_end, deliveries = delivery_count,
                         reported = false, unreported = unreported_count
@@ -381,8 +395,8 @@ BEGIN
             UPDATE segment_pending p
             SET due_at = due, deliveries = p.deliveries - delivery_decrement, reported = p.reported OR p_reported,
                 session = CASE WHEN keep_claims THEN p.session END, consumer = CASE WHEN keep_claims THEN p.consumer END
-            WHERE p.cursor_id = cursor.cursor_id AND p.session = p_session
-              AND p.first_offset >= greatest(firsts[i], state.position) AND p.first_offset < ends[i]
+            WHERE p.cursor_id + 0 = cursor.cursor_id AND p.session = p_session
+              AND p.first_offset + 0 >= greatest(firsts[i], state.position) AND p.first_offset + 0 < ends[i]
             RETURNING p.end_offset - p.first_offset AS count
         )
         SELECT coalesce(sum(held.count), 0) INTO changed FROM held;

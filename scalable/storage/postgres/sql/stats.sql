@@ -33,16 +33,13 @@ BEGIN
     RETURN QUERY
     SELECT l.segment_id, c.subscription::text, ahead, segment_bytes_from(l.log_id, ahead),
            CASE WHEN at.pending = 0 THEN 0 ELSE coalesce((
-               SELECT sum(p.end_offset - p.first_offset) FROM segment_pending p
-               WHERE p.cursor_id = c.cursor_id AND p.first_offset >= at.position
-                 AND p.session IS NOT NULL AND p.due_at > clock_timestamp()), 0) END::bigint,
+               SELECT sum(p.end_offset - p.first_offset) FROM segment_list_claims(c.cursor_id, at.position, at.frontier) AS p
+               WHERE p.due_at > clock_timestamp()), 0) END::bigint,
            at.pending,
            CASE WHEN at.pending = 0 THEN 0 ELSE (
-               SELECT coalesce(sum(p.messages * b.message_bytes) * at.pending / sum(p.messages), 0) FROM (
-                   SELECT batch_offset, end_offset - first_offset AS messages FROM segment_pending
-                   WHERE cursor_id = c.cursor_id AND first_offset >= at.position ORDER BY first_offset LIMIT 1000
-               ) p, LATERAL (
-                   SELECT segment_batch_bytes(b)::numeric / count AS message_bytes
+               SELECT coalesce(sum(b.messages * b.message_bytes) * at.pending / sum(b.messages), 0)
+               FROM segment_list_pending(at, 1000) AS p, LATERAL (
+                   SELECT p.end_offset - p.first_offset AS messages, segment_batch_bytes(b)::numeric / count AS message_bytes
                    FROM segment_batch b WHERE log_id = l.log_id AND base_offset = p.batch_offset LIMIT 1) b
            ) END::bigint,
            c.hash_start, c.hash_end

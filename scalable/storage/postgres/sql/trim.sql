@@ -1,12 +1,12 @@
 -- Trimming: select batches and delete them. See docs/design/storage.md.
 
--- List a log's first stable batches whose last message is in [low, high), except those that must be spared:
+-- List a log's first stable batches whose last message is in [low, high). All are deletable except these, which are spared:
 --
 -- * a batch with a message that one of the cursors in `holders` has not acknowledged;
 -- * a batch that is delayed until due_after_ms or later, unless there are `queues` and all have acknowledged it.
-CREATE FUNCTION segment_deletable(
+CREATE FUNCTION segment_examine(
     log segment_log, low bigint, high bigint, holders text[], queues text[], due_after_ms bigint, max_batches integer
-) RETURNS TABLE (offsets int8range, appended_at timestamptz, size_bytes integer, inline_bytes integer)
+) RETURNS TABLE (offsets int8range, appended_at timestamptz, size_bytes integer, inline_bytes integer, is_deletable boolean)
 LANGUAGE plpgsql STABLE
 SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET jit = off
 SET plan_cache_mode = force_generic_plan AS $$
@@ -26,11 +26,8 @@ BEGIN
     high := least(high, segment_stable_offset(log));
     RETURN QUERY
     SELECT int8range(b.base_offset, b.base_offset + b.count), b.appended_at,
-           segment_batch_bytes(b), coalesce(octet_length(b.payload), 0)
-    FROM segment_batch b
-    WHERE b.log_id = log.log_id AND b.base_offset >= (SELECT segment_batch_at(log.log_id, low)) AND b.base_offset < high
-      AND b.base_offset + b.count > low AND b.base_offset + b.count <= high
-      AND CASE
+           segment_batch_bytes(b), coalesce(octet_length(b.payload), 0),
+      CASE
           WHEN segment_batch_outcome(b.log_id, b.base_offset, b.transaction_id) = 'aborted' THEN true
           WHEN b.base_offset + b.count > CASE WHEN b.deliver_at_ms >= due_after_ms THEN queue_frontier ELSE holder_frontier END
           THEN false
@@ -38,7 +35,62 @@ BEGIN
               SELECT FROM segment_pending p
               WHERE p.cursor_id = ANY (CASE WHEN b.deliver_at_ms >= due_after_ms THEN queue_ids ELSE holder_ids END)
                 AND p.first_offset >= b.base_offset AND p.first_offset < b.base_offset + b.count OFFSET 0) END
+    FROM segment_batch b
+    WHERE b.log_id = log.log_id AND b.base_offset >= (SELECT segment_batch_at(log.log_id, low)) AND b.base_offset < high
+      AND b.base_offset + b.count > low AND b.base_offset + b.count <= high
     ORDER BY b.base_offset LIMIT max_batches;
+END
+$$;
+
+-- In each log, skip the spared batches from `lows` on. Return the offset reached, and whether a deletable batch is there.
+-- After max_batches in all, only one batch of each further log is examined.
+CREATE FUNCTION segment_skip_spared(
+    p_incarnation bigint, segment_ids bigint[], lows bigint[], highs bigint[], holders text[], queues text[],
+    due_after_ms bigint, max_batches integer
+) RETURNS TABLE (segment bigint, first_offset bigint, next_offset bigint, skipped integer, has_deletable boolean)
+LANGUAGE plpgsql STABLE
+SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET jit = off
+SET plan_cache_mode = force_generic_plan AS $$
+DECLARE
+    log   segment_log;
+    batch record;
+BEGIN
+    FOR i IN 1 .. cardinality(segment_ids) LOOP
+        segment := segment_ids[i];
+        SELECT * INTO log FROM segment_log l WHERE l.incarnation = p_incarnation AND l.segment_id = segment;
+        CONTINUE WHEN NOT FOUND;
+        first_offset := segment_first_offset(log);
+        next_offset := greatest(first_offset, lows[i]);
+        skipped := 0;
+        has_deletable := false;
+        WHILE next_offset < least(highs[i], log.end_offset) LOOP
+            -- The first batch is usually deletable, so the pages start small and double.
+            FOR batch IN
+                SELECT * FROM segment_examine(
+                    log, next_offset, highs[i], holders, queues, due_after_ms, greatest(1, least(skipped, max_batches - skipped)))
+            LOOP
+                has_deletable := batch.is_deletable;
+                EXIT WHEN has_deletable;
+                next_offset := upper(batch.offsets);
+                skipped := skipped + 1;
+            END LOOP;
+            EXIT WHEN NOT FOUND OR has_deletable OR skipped >= max_batches;
+        END LOOP;
+        max_batches := max_batches - skipped;
+        RETURN NEXT;
+    END LOOP;
+END
+$$;
+
+-- List a log's delayed batches that were due before a time, earliest first.
+CREATE FUNCTION segment_list_overdue(p_log_id bigint, due_before_ms bigint, max_batches integer) RETURNS SETOF int8range
+LANGUAGE plpgsql STABLE
+SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET jit = off
+SET plan_cache_mode = force_generic_plan AS $$
+BEGIN
+    RETURN QUERY
+    SELECT int8range(b.base_offset, b.base_offset + b.count) FROM segment_batch b
+    WHERE b.log_id = p_log_id AND b.deliver_at_ms < due_before_ms ORDER BY b.deliver_at_ms LIMIT max_batches;
 END
 $$;
 

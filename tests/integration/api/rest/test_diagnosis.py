@@ -4,6 +4,7 @@ import uuid
 from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
+from uuid import uuid4
 
 import pytest
 from django.db import connection
@@ -12,11 +13,13 @@ from django.test.utils import CaptureQueriesContext
 
 from scalable.domain.names import TopicName
 from scalable.domain.replication import SUBSCRIPTION_PREFIX, GapCause
+from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.metadata import topics
 from scalable.metadata.clock import database_now
 from scalable.metadata.cluster import ScheduleEntry
 from scalable.metadata.replication.links import record_gap
 from scalable.models import (
+    ClientConnection,
     Heartbeat,
     LoadWatermark,
     Node,
@@ -37,8 +40,11 @@ from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey
 from tests.support.rest.client import NAMESPACE, Rest, complete_operation
 from tests.support.scaling import evaluate_at_rate
-from tests.support.services.aged_topics import set_retention
+from tests.support.services.aged_topics import set_retention, subscribe
+from tests.support.services.consumer_group import elect_leader
 from tests.support.services.replication import add_link
+from tests.support.topology import make_topic
+from tools.waiting_jobs import add_jobs
 
 PROBLEMS = "/admin/v2/scalable-problems"
 ORDERS = f"{NAMESPACE}/orders"
@@ -161,6 +167,39 @@ def test_lag_follows_the_inherited_threshold(rest: Rest, announced: Announced) -
     assert rest.error("POST", f"{ORDERS}/thresholds", {"lagSeconds": 0}) == (400, "invalid_parameter")
     call(rest, "DELETE", f"{SETTINGS}/thresholds")
     assert causes(rest) == ["no_consumers"]
+
+
+@pytest.mark.parametrize(
+    ("limit", "text"),
+    [("MAX_PENDING_RANGES", "Segment 0 has"), ("MAX_UNACKNOWLEDGED_ENTRIES", "Consumer c holds")],
+)
+def test_queue_at_a_limit_names_it(
+    rest: Rest, monkeypatch: pytest.MonkeyPatch, limit: str, text: str
+) -> None:
+    monkeypatch.setattr(f"scalable.services.diagnosis.lag.{limit}", 3)
+    topic = make_topic("orders", segments=1)
+    subscribe(topic, kind=SubscriptionType.QUEUE)
+    add_jobs(topic.incarnation, 5, "new")
+    elect_leader(topic)
+    Node.objects.update(heartbeat_at=database_now() + timedelta(hours=1))
+    ClientConnection.objects.create(
+        id=uuid4(),
+        node=Node.objects.all()[0],
+        incarnation=topic.incarnation,
+        subscription_id=Subscription.objects.get(name="s").pk,
+        name="c",
+        connected_at_ms=1,
+        client_version="Pulsar-Java",
+    )
+    storage, key = get_storage(), SegmentKey(topic.incarnation, 0)
+    storage.claim(
+        key, subscription="s", consumer="c", session="c", max_messages=3, max_bytes=9_999, lease_seconds=600
+    )
+    (problem,) = diagnose(rest)
+    assert problem["details"]["cause"] == "unacknowledged_limit"
+    assert text in problem["summary"]
+    storage.return_claims(key, subscription="s", session="c", ranges=[(0, 3)], delay_seconds=600)
+    assert "unacknowledged_limit" not in causes(rest)
 
 
 def test_idle_backlog_is_watched_until_its_topic_is_deleted(rest: Rest, announced: Announced) -> None:

@@ -172,5 +172,5 @@ def test_trimming_runs_in_bounded_rounds(monkeypatch: pytest.MonkeyPatch, storag
     acknowledge(topic, 9)
     retention.sweep_topic(incarnation=topic.incarnation)
     assert storage.stats(SegmentKey(topic.incarnation, 0)).start_offset == 6
-    assert topic.incarnation in retention.sweep_due_topics()  # The remaining work is due immediately.
+    assert topic.incarnation in retention.sweep_due_topics(seconds=600)  # The rest is due immediately.
     assert storage.stats(SegmentKey(topic.incarnation, 0)).start_offset == 9

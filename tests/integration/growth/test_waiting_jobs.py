@@ -1,0 +1,208 @@
+"""Delayed jobs, waiting retries and pending messages add nothing to the cost of other work."""
+
+from collections.abc import Callable
+from functools import partial
+from sys import maxsize
+from typing import Any
+
+import pytest
+from django.db import connection
+
+from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.domain.subscriptions.key_ranges import KeyRange
+from scalable.metadata.topics import TopicRecord
+from scalable.services import quotas, retention
+from scalable.services.subscriptions.peek import peek
+from scalable.storage.postgres import trim_search
+from scalable.storage.registry import get_storage
+from scalable.storage.types import CursorChange, KeyScan, NewStore, Ranges, SegmentKey
+from tests.support.growth import assert_flat, count_work
+from tests.support.rest.client import NAMESPACE
+from tests.support.services.aged_topics import set_retention, subscribe
+from tests.support.services.quotas import limit
+from tests.support.topology import make_topic
+from tools.waiting_jobs import JobState, add_jobs
+
+pytestmark = [pytest.mark.django_db, pytest.mark.slow]
+
+SIZES = 1_100, 6_000
+"""Both exceed the sample that the stats read."""
+
+
+@pytest.fixture(autouse=True)
+def small_bounds(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(trim_search, "REVISITED_BATCHES", 20)
+    monkeypatch.setattr("scalable.storage.postgres.queue.MAX_PENDING_RANGES", 2_000)
+
+
+def execute(statement: str) -> None:
+    with connection.cursor() as cursor:
+        cursor.execute(statement)
+
+
+def look_empty() -> None:
+    """Leave the statistics of a vacuum that found only dead rows."""
+    execute("UPDATE pg_class SET reltuples = 0, relpages = 10 WHERE relname LIKE 'segment_pending%'")
+
+
+def analyze() -> None:
+    execute("ANALYZE segment_pending")
+
+
+def make_queue(waiting: int, state: JobState = "delayed") -> TopicRecord:
+    topic = make_topic(f"with-{waiting}", segments=1)
+    set_retention(topic, 86_400)
+    subscribe(topic, kind=SubscriptionType.QUEUE)
+    add_jobs(topic.incarnation, waiting, state)
+    return topic
+
+
+def to_key(topic: TopicRecord) -> SegmentKey:
+    return SegmentKey(topic.incarnation, 0)
+
+
+def set_quota(topic: TopicRecord, **quota: Any) -> None:
+    limit(f"{NAMESPACE}/{topic.name.name}/quota", **quota)
+
+
+def finish(topic: TopicRecord, ranges: Ranges) -> None:
+    get_storage().acknowledge_ranges(to_key(topic), subscription="s", generation=None, ranges=ranges)
+
+
+def count_stored(topic: TopicRecord) -> int:
+    key = to_key(topic)
+    return get_storage().count_visible(key, first=0, end=get_storage().stats(key).end_offset)
+
+
+def size_bytes(topic: TopicRecord) -> int:
+    return get_storage().sizes(incarnation=topic.incarnation)[0]
+
+
+def assert_flat_in_database(pair: list[TopicRecord], action: Callable[[TopicRecord], object]) -> None:
+    assert_flat(pair, action, counts=("statements", "buffers", "examined_rows"), factor=2, rounds=2)
+
+
+def run_job(topic: TopicRecord) -> None:
+    storage, key = get_storage(), to_key(topic)
+    add_jobs(topic.incarnation, 1, "new")
+    (batch,) = storage.claim(
+        key, subscription="s", consumer="c", session="c", max_messages=9, max_bytes=999, lease_seconds=600
+    ).batches
+    assert storage.renew(key, subscription="s", session="c", lease_seconds=600, ranges=[(0, maxsize)]) == 1
+    assert storage.return_claims(key, subscription="s", session="c", ranges=None) == 1
+    finish(topic, [(batch.base_offset, batch.base_offset + 1)])
+
+
+def read_stats(topic: TopicRecord) -> None:
+    get_storage().usage(incarnation=topic.incarnation)
+    get_storage().lags(incarnations=[topic.incarnation])
+
+
+def peek_at(topic: TopicRecord) -> None:
+    assert [each.offset for each in peek(name=topic.name, subscription="s", count=2).messages] == [0, 1]
+
+
+def delete_finished(delete: Callable[..., object], topic: TopicRecord) -> None:
+    before = size_bytes(topic)
+    add_jobs(topic.incarnation, 10, "finished")
+    delete(incarnation=topic.incarnation)
+    assert size_bytes(topic) <= before
+
+
+@pytest.mark.parametrize(("state", "set_statistics"), [("delayed", analyze), ("retrying", look_empty)])
+def test_waiting_jobs_cost_nothing(state: JobState, set_statistics: Callable[[], None]) -> None:
+    pair = [make_queue(size, state) for size in SIZES]
+    set_statistics()
+    for action in run_job, read_stats, peek_at:
+        assert_flat_in_database(pair, action)
+    assert_flat_in_database(pair, partial(delete_finished, retention.sweep_topic))
+    assert_flat_in_database(pair, partial(delete_finished, partial(quotas.trim_acknowledged, target_bytes=0)))
+    if state == "delayed":
+        for topic in pair:
+            set_quota(topic, messageTtlSeconds=600)
+        assert_flat_in_database(pair, partial(delete_finished, quotas.expire_messages))
+    assert tuple(map(count_stored, pair)) == SIZES
+
+
+def set_aside(topic: TopicRecord, offsets: range, subscription: str = "s") -> None:
+    change = CursorChange(passed=[], set_aside={at: at % 50 for at in offsets}, finished={})
+    get_storage().set_aside(
+        incarnation=topic.incarnation, subscription=subscription, changes={KeyRange(0): change}
+    )
+
+
+def test_pending_messages_cost_nothing() -> None:
+    def work(topic: TopicRecord) -> None:
+        storage, incarnation = get_storage(), topic.incarnation
+        end = storage.stats(to_key(topic)).end_offset
+        add_jobs(incarnation, 4, "new")
+        for offset in end + 2, end, end + 1:
+            finish(topic, [(offset, offset + 1)])
+        set_aside(topic, range(end + 3, end + 4))
+        assert storage.list_set_aside(incarnation=incarnation, subscription="s", scans=[KeyScan(7, None, 5)])
+        assert storage.find_oldest_key(incarnation=incarnation, subscription="s") == 0
+
+    pair = [make_topic(f"with-{size}", segments=1) for size in SIZES]
+    for topic, size in zip(pair, SIZES, strict=True):
+        subscribe(topic)
+        add_jobs(topic.incarnation, size, "new")
+        set_aside(topic, range(size))
+    for set_statistics in analyze, look_empty:
+        set_statistics()
+        for action in work, read_stats, peek_at:
+            assert_flat_in_database(pair, action)
+
+
+def test_pending_limit_visits_no_other_subscription() -> None:
+    def count() -> None:
+        assert get_storage().total_set_aside(incarnation=topic.incarnation, subscription="0") == 3
+
+    topic, names = make_topic("busy", segments=1), [str(number) for number in range(60)]
+    add_jobs(topic.incarnation, 3, "new")
+    store = NewStore(0, topic.layout.get(0).hash_range, tuple(names))
+    get_storage().create(incarnation=topic.incarnation, stores=[store])
+    for name in names:
+        set_aside(topic, range(3), name)
+    assert min(count_work(count)["buffers"] for _ in range(3)) < len(names)
+
+
+def test_jobs_that_finish_among_waiting_ones_are_deleted(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(trim_search, "MAX_SKIPPED_BATCHES", 30)
+    topic = make_queue(100)
+    delete_finished(retention.sweep_topic, topic)
+    finish(topic, [(3, 4), (30, 80), (99, 100)])
+    for _ in range(7):
+        retention.sweep_topic(incarnation=topic.incarnation)
+    assert count_stored(topic) == 48
+
+
+def test_ttl_finds_an_expired_job_at_once() -> None:
+    topic = make_queue(200)
+    set_quota(topic, messageTtlSeconds=600)
+    delete_finished(quotas.expire_messages, topic)
+    execute("UPDATE segment_batch SET deliver_at_ms = 1 WHERE base_offset = 150")
+    quotas.expire_messages(topic.incarnation)
+    assert count_stored(topic) == 199
+
+
+def test_quota_drops_a_waiting_job_only_if_none_is_finished() -> None:
+    def enforce(limit_bytes: int) -> int:
+        set_quota(topic, storageBytes=limit_bytes, action="drop_oldest")
+        for _ in range(12):
+            quotas.enforce_size(topic.incarnation, extra_steps=0)
+        assert size_bytes(topic) < limit_bytes
+        return get_storage().stats(to_key(topic)).first_offset
+
+    topic = make_queue(100)
+    delete_finished(partial(quotas.trim_acknowledged, target_bytes=0), topic)
+    finish(topic, [(70, 100)])
+    assert enforce(size_bytes(topic)) == 0
+    assert enforce(size_bytes(topic) // 2) > 0
+
+
+def test_sweep_without_time_gives_each_topic_one_round(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(retention, "BATCHES_PER_ROUND", 5)
+    pair = [make_queue(size, "finished") for size in (50, 5)]
+    retention.sweep_due_topics(seconds=0)
+    assert [get_storage().stats(to_key(each)).start_offset for each in pair] == [5, 5]
+    assert pair[0].incarnation in retention.sweep_due_topics(seconds=0)
