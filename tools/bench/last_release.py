@@ -57,7 +57,7 @@ def start_versions(bench: Bench) -> Iterator[Versions]:
 
 def _check_out(directory: Path) -> None:
     archive = directory.with_suffix(".zip")
-    if subprocess.run(["git", "archive", "--output", archive, COMMIT], cwd=ROOT).returncode:
+    if subprocess.run(["git", "archive", "--output", archive, COMMIT], cwd=ROOT, check=False).returncode:
         raise LaunchError(f"this scenario needs commit {COMMIT}", "run it in a clone with the full history")
     shutil.unpack_archive(archive, directory)
     shutil.copytree(ROOT / "tools/bench", directory / "tools/bench", dirs_exist_ok=True)
