@@ -12,6 +12,8 @@ from pathlib import Path
 from typing import Any, Literal
 from uuid import uuid4
 
+import httpx
+
 from launch.embedded.pulsar import DOWNLOAD_TIMEOUT_SECONDS, SILENCE_MS
 from launch.java import java_environment
 from launch.processes.process import ROOT, LaunchError
@@ -20,7 +22,10 @@ from launch.template import cached_template
 PROJECT = ROOT / "flink"
 
 Source = Mapping[str, object]
-"""The argument for each method of the source's builder, or a list of several. Durations are milliseconds."""
+"""The argument for each method of the source's builder, or a list of several.
+
+Durations are milliseconds. A timestamp assigner is the name of a field of the JSON values.
+"""
 
 
 @cache
@@ -132,6 +137,17 @@ class Job:
     def results(self) -> list[Any]:
         self.check()
         return [value for _, value in self.written("result")]
+
+    def pending_records(self) -> int | None:
+        """Return the sum over the readers, as Flink's autoscaler gets it, or None until Flink has one."""
+        self.check()
+        with httpx.Client(base_url=self.cluster.call("url"), timeout=60, trust_env=False) as client:
+            if not (vertices := client.get(f"/jobs/{self.id}").raise_for_status().json()["vertices"]):
+                return None
+            vertex = vertices[0]["id"]
+            path = f"/jobs/{self.id}/vertices/{vertex}/subtasks/metrics?get=Source__topic-0.pendingRecords"
+            metrics = client.get(path).raise_for_status().json()
+        return int(metrics[0]["sum"]) if metrics else None
 
     def checkpoint(self) -> str:
         return str(self.cluster.call("checkpoint", id=self.id))

@@ -1,8 +1,9 @@
 """The scenario that every stream processing engine must pass: count flights by the hour while a topic scales.
 
 The job under test reads the topic from its start. It counts the messages in tumbling windows of `WINDOW_MS`
-by their event time, with a watermark that is `MAX_DELAY_MS` behind. A value is JSON whose `number` counts the
-messages from 0. The splits and merges need a Celery worker.
+by their departure, with a watermark that is `MAX_DELAY_MS` behind. A value is JSON with `departure_ms`, and a
+`number` that counts the messages from 0. The departure is also the event time, unless `event_times` is false.
+The splits and merges need a Celery worker.
 
     with FlightWindows(node.url, node.admin_token) as scenario:
         scenario.write_backlog()
@@ -43,6 +44,9 @@ class Flight(NamedTuple):
     departure_ms: int
     origin: str
 
+    def to_json(self, number: int) -> str:
+        return json.dumps({"number": number, "departure_ms": self.departure_ms, "origin": self.origin})
+
 
 @cache
 def _flights_by_hour() -> list[list[Flight]]:
@@ -58,8 +62,9 @@ def _flights_by_hour() -> list[list[Flight]]:
 class FlightWindows:
     """Creates the topic, writes the flights and judges the job. `sent` has the flights by their `number`."""
 
-    def __init__(self, url: str, token: str, topic: str = "flights") -> None:
+    def __init__(self, url: str, token: str, topic: str = "flights", *, event_times: bool = True) -> None:
         self.topic = topic
+        self._event_times = event_times
         self.sent: list[Flight] = []
         self._hours = iter(_flights_by_hour())
         with ExitStack() as stack:
@@ -76,14 +81,17 @@ class FlightWindows:
         self._clients.close()
 
     def write_backlog(self) -> None:
-        """Write through three splits and two merges, which leave segments 8 and 6. The latter is idle."""
+        """Write through three splits and two merges, which leave segments 8 and 6. The latter is idle.
+
+        The flights are loaded in bulk, so one segment stores many hours before the next stores the first.
+        """
         for segment_id in (0, 1, 2):
-            self._send()
+            self._load()
             self._admin.split(self.topic, segment_id)
         for segment_ids in ((4, 5), (3, 7)):
-            self._send()
+            self._load()
             self._admin.merge(self.topic, segment_ids)
-        self._send()
+        self._load()
 
     def run_live(
         self,
@@ -138,9 +146,10 @@ class FlightWindows:
     def _send_around_transactions(self, open_seconds: float) -> None:
         """Block the hot key's segment with two transactions while the others move on. One of them aborts."""
         flight = self.sent[-1]._replace(key=HOT_KEY)
+        time_ms = self._event_time_ms(flight)
         committed, aborted = (self._transactions.begin(timeout_seconds=TIMEOUT_SECONDS) for _ in range(2))
-        for transaction, value in ((committed, self._record(flight)), (aborted, '{"number": -1}')):
-            self._producer.send(HOT_KEY, value, event_time_ms=flight.departure_ms, transaction=transaction)
+        for transaction, value in ((committed, self._record(flight)), (aborted, flight.to_json(-1))):
+            self._producer.send(HOT_KEY, value, event_time_ms=time_ms, transaction=transaction)
         self._send()
         time.sleep(open_seconds)
         aborted.abort()
@@ -148,14 +157,21 @@ class FlightWindows:
 
     def _send(self, *, to_idle_range: bool = False) -> None:
         for _ in range(STEP_HOURS):
-            self._producer.send_batch(
-                [
-                    OutgoingMessage(flight.key, self._record(flight), event_time_ms=flight.departure_ms)
-                    for flight in next(self._hours)
-                    if to_idle_range or not IDLE_RANGE.contains(segment_hash(key_hash(flight.key)))
-                ]
-            )
+            self._producer.send_batch(self._next_hour(to_idle_range=to_idle_range))
+
+    def _load(self) -> None:
+        self._producer.send_batch([message for _ in range(STEP_HOURS) for message in self._next_hour()])
+
+    def _next_hour(self, *, to_idle_range: bool = False) -> list[OutgoingMessage]:
+        return [
+            OutgoingMessage(flight.key, self._record(flight), event_time_ms=self._event_time_ms(flight))
+            for flight in next(self._hours)
+            if to_idle_range or not IDLE_RANGE.contains(segment_hash(key_hash(flight.key)))
+        ]
+
+    def _event_time_ms(self, flight: Flight) -> int:
+        return flight.departure_ms if self._event_times else 0
 
     def _record(self, flight: Flight) -> str:
         self.sent.append(flight)
-        return json.dumps({"number": len(self.sent) - 1, "origin": flight.origin})
+        return flight.to_json(len(self.sent) - 1)

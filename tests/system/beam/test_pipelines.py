@@ -48,6 +48,24 @@ with beam.Pipeline(options=PipelineOptions()) as pipeline:
     pipeline | ReadFromTopic("flights", {}) | beam.Map(copy) | WriteToTopic("counts", schema_topic="flights")
 """
 
+COUNT_BY_VALUE = """
+import json
+import apache_beam as beam
+from apache_beam.options.pipeline_options import PipelineOptions
+from scalable.beam import ReadFromTopic, WriteToTopic
+
+with beam.Pipeline(options=PipelineOptions()) as pipeline:
+    (
+        pipeline
+        | ReadFromTopic("flights", end="latest")
+        | beam.Map(lambda each: beam.window.TimestampedValue(1, json.loads(each.value)["departure_ms"] / 1e3))
+        | beam.WindowInto(beam.window.FixedWindows(3600))
+        | beam.combiners.Count.Globally().without_defaults()
+        | beam.Map(lambda count, window=beam.DoFn.WindowParam: (str(window.start.micros // 1000), str(count)))
+        | WriteToTopic("counts")
+    )
+"""
+
 
 class Runner:
     """Runs one pipeline at a time from `flights` to `counts`, as a role with the least permissions."""
@@ -115,6 +133,14 @@ def test_guide_counts_flights_while_the_topic_scales(runner: Runner, scenario: F
 
     runner.admin.revoke_on_topic("flights", "pipeline")
     assert "Forbidden" in runner.failure()
+
+
+@pytest.mark.usefixtures("celery_worker_process")
+def test_bounded_read_counts_flights_by_the_time_in_their_values(runner: Runner, live_node: LiveNode) -> None:
+    with FlightWindows(live_node.url, live_node.admin_token, event_times=False) as scenario:
+        scenario.write_backlog()
+    assert runner.start(COUNT_BY_VALUE).wait(300) == 0, runner.process.log.tail(40)
+    assert {(int(start), int(count)) for start, count in runner.output()} == {*scenario.true_counts().items()}
 
 
 def test_pipeline_that_is_killed_during_a_split_loses_nothing(

@@ -1,5 +1,6 @@
 """The Flink source on a MiniCluster. Unless a test says otherwise, its role may only consume."""
 
+import json
 import os
 import re
 import shutil
@@ -65,6 +66,11 @@ class Topic:
             producer.send_batch(
                 [OutgoingMessage(key_of(number), str(number), event_time_ms=number) for number in numbers]
             )
+
+    def load(self, numbers: Iterable[int]) -> None:
+        """Send JSON values in bulk, without event times."""
+        with Producer(self.node.url, self.name, self.node.admin_token) as producer:
+            producer.send_batch([(f"k{number % 50}", json.dumps({"number": number})) for number in numbers])
 
     def store(self, *batches: bytes) -> None:
         append_batches(get_storage(), SegmentKey(self.record.incarnation, 0), batches, producer=None)
@@ -140,12 +146,17 @@ def topic(live_node: LiveNode) -> Topic:
 
 
 @pytest.mark.usefixtures("celery_worker_process")
-def test_flight_windows_are_exact_after_a_kill_and_a_rescale(flink: Cluster, live_node: LiveNode) -> None:
+@pytest.mark.parametrize("field", [None, "departure_ms"], ids=["event times", "values"])
+def test_flight_windows_are_exact_after_a_kill_and_a_rescale(
+    flink: Cluster, live_node: LiveNode, field: str | None
+) -> None:
     jobs: list[Job] = []
     checkpoints: dict[int, str] = {}
 
     def start(readers: int, restore: str | None) -> None:
-        flights = source(live_node.url, "flights", setMaxOutOfOrderness=MAX_DELAY_MS)
+        flights = source(
+            live_node.url, "flights", setMaxOutOfOrderness=MAX_DELAY_MS, setTimestampAssigner=field
+        )
         jobs.append(
             flink.submit(flights, kind="windows", readers=readers, restore=restore, windowMs=WINDOW_MS)
         )
@@ -156,14 +167,52 @@ def test_flight_windows_are_exact_after_a_kill_and_a_rescale(flink: Cluster, liv
         return [window for job in jobs for _, window in job.written("result")]
 
     def restart() -> None:
-        flink.kill()
-        flink.start()
+        if field:  # A new JVM is costly, so only one case gets one.
+            flink.call("cancel")
+        else:
+            flink.kill()
+            flink.start()
         start(5, checkpoints[max(checkpoints)])
 
-    with FlightWindows(live_node.url, live_node.admin_token) as scenario:
+    with FlightWindows(live_node.url, live_node.admin_token, event_times=not field) as scenario:
         scenario.write_backlog()
         start(4, None)
         scenario.run_live(closed, restart=restart)
+
+
+def test_windows_by_the_values_are_exact_on_a_bulk_load(flink: Cluster, topic: Topic) -> None:
+    topic.split(0, 10_000, 30_000, 50_000)
+    topic.load(range(6_000))
+    topic.merge(1, 2)
+    topic.split(3)
+    topic.load(range(6_000, 12_001))
+    by_value = topic.source(setTimestampAssigner="number", setMaxOutOfOrderness=0)
+    job = flink.submit(by_value, kind="windows", windowMs=100)
+    wait_until(lambda: watermark(job) == 11_999)
+    assert job.results() == [[start, 100] for start in range(0, 12_000, 100)]
+
+
+def test_savepoint_keeps_its_watermark_unless_the_assigner_is_new(flink: Cluster, topic: Topic) -> None:
+    topic.load([1_001])
+    by_publish_time = flink.submit(topic.source(setMaxOutOfOrderness=0))
+    wait_until(lambda: watermark(by_publish_time))
+    savepoint = by_publish_time.stop()
+    topic.load([2_001])
+    by_value = topic.source(setTimestampAssigner="number", setMaxOutOfOrderness=0)
+    changed = flink.submit(by_value, restore=savepoint)
+    assert wait_until(lambda: watermark(changed)) == 2_000
+    restored = flink.submit(by_value, restore=changed.stop())
+    assert wait_until(lambda: watermark(restored)) == 2_000
+
+
+def test_assigner_can_give_no_timestamp_or_fail_the_job(flink: Cluster, topic: Topic) -> None:
+    topic.store(encode_batch([Record(None, None)], published_at_ms=9_000))
+    topic.load([1_001])
+    job = flink.submit(topic.source(setTimestampAssigner="number", setMaxOutOfOrderness=0))
+    assert wait_until(lambda: watermark(job)) == 1_000
+    assert len(job.results()) == 2
+    append(topic.record, 0, "not JSON")
+    assert_fails(job, "assigner failed at offset 2 of segment 0")
 
 
 def test_slow_job_rescales_in_a_backlog_without_loss_or_disorder(flink: Cluster, topic: Topic) -> None:
@@ -188,6 +237,17 @@ def test_slow_job_rescales_in_a_backlog_without_loss_or_disorder(flink: Cluster,
     keyed = list(filter(key_of, read))
     assert sorted(keyed, key=lambda each: each % 50) == sorted(keyed, key=lambda each: (each % 50, each))
     assert {subtask for subtask, _ in job.written("result")} == {0, 1, 2}
+    wait_until(lambda: job.pending_records() == 0, "no pending records")
+
+
+def test_pending_records_grow_while_the_job_is_stuck(flink: Cluster, topic: Topic) -> None:
+    """The readers share a segment, which has more messages than they can buffer."""
+    topic.store(encode_batch([Record(None, b"0")] * 30_000, published_at_ms=1))
+    job = flink.submit(topic.source(), readers=2, sleepMs=3_600_000)
+    wait_until(lambda: job.pending_records() == pytest.approx(30_000, abs=200), "the backlog")
+    topic.split(0, 10_000)
+    topic.send(range(1_000))
+    wait_until(lambda: job.pending_records() == pytest.approx(31_000, abs=200), "the new messages")
 
 
 def test_reader_merges_segments_by_time_for_the_jobs_own_strategy(flink: Cluster, topic: Topic) -> None:

@@ -13,6 +13,7 @@ import java.util.Map;
 import java.util.Scanner;
 import java.util.concurrent.atomic.LongAdder;
 import org.apache.flink.api.common.JobID;
+import org.apache.flink.api.common.eventtime.SerializableTimestampAssigner;
 import org.apache.flink.api.common.eventtime.Watermark;
 import org.apache.flink.api.common.eventtime.WatermarkStrategy;
 import org.apache.flink.api.common.serialization.SimpleStringSchema;
@@ -50,7 +51,7 @@ public final class JobRunner {
     var settings =
         Map.of(
             "rest.bind-address", "127.0.0.1", "rest.bind-port", "0", "jobmanager.bind-host", "127.0.0.1",
-            "pekko.ask.timeout", "5 min", "heartbeat.timeout", "5 min");
+            "pekko.ask.timeout", "5 min", "heartbeat.timeout", "5 min", "metrics.fetcher.update-interval", "200 ms");
     var builder = new MiniClusterConfiguration.Builder().setConfiguration(Configuration.fromMap(settings));
     try (var cluster = new MiniCluster(builder.setNumSlotsPerTaskManager(16).build())) {
       cluster.start();
@@ -86,6 +87,7 @@ public final class JobRunner {
         COUNT.reset();
         yield "";
       }
+      case "url" -> "http://127.0.0.1:" + cluster.getRestAddress().get().getPort();
       case "count" -> COUNT.sum();
       case "heap" -> {
         System.gc();
@@ -146,11 +148,26 @@ public final class JobRunner {
       for (int index = 0; index < arguments.length; index++) {
         var type = method.getParameterTypes()[index];
         var value = arguments.length == 1 ? calls.get(name) : calls.getAsJsonArray(name).get(index);
-        arguments[index] = type == Duration.class ? Duration.ofMillis(value.getAsLong()) : JSON.fromJson(value, type);
+        if (type == Duration.class) {
+          arguments[index] = Duration.ofMillis(value.getAsLong());
+        } else if (type == SerializableTimestampAssigner.class) {
+          arguments[index] = assigner(value.getAsString());
+        } else {
+          arguments[index] = JSON.fromJson(value, type);
+        }
       }
       method.invoke(builder, arguments);
     }
     return builder;
+  }
+
+  private static SerializableTimestampAssigner<TopicMessage> assigner(String name) {
+    return (message, timestampMs) ->
+        message.value == null ? SerializableTimestampAssigner.NO_TIMESTAMP : field(message, name);
+  }
+
+  private static long field(TopicMessage message, String name) {
+    return JSON.fromJson(new String(message.value, UTF_8), JsonObject.class).get(name).getAsLong();
   }
 
   private static DataStream<TopicMessage> messages(StreamExecutionEnvironment environment, Command command)
@@ -190,7 +207,7 @@ public final class JobRunner {
     @Override
     public void processElement(TopicMessage message, Context context, Collector<Long> output) throws IOException {
       var last = getRuntimeContext().getState(new ValueStateDescriptor<>("last", Types.LONG));
-      long number = JSON.fromJson(new String(message.value, UTF_8), JsonObject.class).get("number").getAsLong();
+      long number = field(message, "number");
       if (last.value() != null && number <= last.value()) {
         throw new IllegalStateException(message.key + " has " + number + " after " + last.value());
       }

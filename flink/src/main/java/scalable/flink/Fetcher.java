@@ -28,11 +28,14 @@ final class Fetcher {
   private static final Logger LOG = LoggerFactory.getLogger(Fetcher.class);
   private static final long MIN_POLL_INTERVAL_MS = 200;
   private static final long MAX_JOB_POLLS_PER_SECOND = 100;
+  private static final long BACKLOG_INTERVAL_NANOS = 5_000_000_000L;
   private static final int ALL_PAGES_BYTES = 16 << 20;
   private static final int MAX_PAGE_BYTES = 1 << 20;
   private static final int CHUNK_BYTES = 1 << 20;
   private static final int CHUNK_MESSAGES = 1_000;
   private static final Set<String> SEGMENT_GONE = Set.of("segment_not_found", "segment_store_missing");
+
+  record Timestamped(TopicMessage message, long timestampMs) {}
 
   /**
    * The next messages to emit, if any.
@@ -42,7 +45,7 @@ final class Fetcher {
    * @param timeMs the lanes' time after these messages
    */
   record Chunk(
-      Queue<TopicMessage> messages,
+      Queue<Timestamped> messages,
       List<Lane> lanes,
       Finished finished,
       Map<Long, Long> positions,
@@ -53,7 +56,8 @@ final class Fetcher {
   }
 
   interface Output {
-    void put(Chunk chunk) throws InterruptedException;
+    /** Returns false if there is no room after a short wait. */
+    boolean offer(Chunk chunk) throws InterruptedException;
   }
 
   /** Ends a round early, because a segment was pruned or the database restarted. The next round judges that. */
@@ -64,6 +68,7 @@ final class Fetcher {
   private final Options options;
   private final Topic topic;
   private final LongSupplier topicTimeMs;
+  private final Backlog backlog;
   private final Output output;
   private final long pollIntervalMs;
   private List<Lane> lanes;
@@ -73,11 +78,12 @@ final class Fetcher {
   private long grewAtNanos = System.nanoTime();
 
   /** {@code topicTimeMs} returns the highest timestamp that any reader is known to have read. */
-  Fetcher(Options options, Topic topic, List<Lane> lanes, LongSupplier topicTimeMs, Output output) {
+  Fetcher(Options options, Topic topic, List<Lane> lanes, LongSupplier topicTimeMs, Backlog backlog, Output output) {
     this.options = options;
     this.topic = topic;
     this.lanes = lanes;
     this.topicTimeMs = topicTimeMs;
+    this.backlog = backlog;
     this.output = output;
     int readers = Lane.COUNT / lanes.size();
     pollIntervalMs = Math.max(MIN_POLL_INTERVAL_MS, 1_000 * readers / MAX_JOB_POLLS_PER_SECOND);
@@ -165,6 +171,20 @@ final class Fetcher {
     LOG.warn("{} Skipping them.", loss);
   }
 
+  private long timestampMs(TopicMessage message) {
+    if (options.timestampAssigner == null) {
+      return message.timestampMs();
+    }
+    try {
+      return options.timestampAssigner.extractTimestamp(message, message.timestampMs());
+    } catch (RuntimeException error) {
+      throw new IllegalStateException(
+          "The timestamp assigner failed at offset %d of segment %d. Return NO_TIMESTAMP for such messages."
+              .formatted(message.offset, message.segmentId),
+          error);
+    }
+  }
+
   /** Reads up to the end offsets of one snapshot: parents first, and otherwise by timestamp. */
   private final class Round {
     private final Snapshot snapshot;
@@ -178,8 +198,9 @@ final class Fetcher {
         new PriorityQueue<>(Comparator.comparingLong(cursor -> cappedTimeMs(cursor.decoded.element())));
     private final long unreadSegments;
     private Map<Long, Long> changed = new HashMap<>();
-    private Queue<TopicMessage> messages = new ArrayDeque<>();
+    private Queue<Timestamped> messages = new ArrayDeque<>();
     private long messageBytes;
+    private long estimatedAtNanos;
 
     Round(Snapshot snapshot) {
       this.snapshot = snapshot;
@@ -200,6 +221,7 @@ final class Fetcher {
     }
 
     void read() throws InterruptedException, StaleSnapshot {
+      estimateBacklog(snapshot);
       openReadable();
       for (Cursor cursor; (cursor = open.poll()) != null; ) {
         add(cursor.decoded.remove());
@@ -236,14 +258,15 @@ final class Fetcher {
     }
 
     /** Checkpoints keep the time, so one timestamp in the future would make all later messages late. */
-    private long cappedTimeMs(TopicMessage message) {
-      return Math.min(message.timestampMs(), Math.min(message.publishedAtMs, startedAtMs));
+    private long cappedTimeMs(Timestamped next) {
+      return Math.min(next.timestampMs, Math.min(next.message.publishedAtMs, startedAtMs));
     }
 
-    private void add(TopicMessage message) throws InterruptedException {
-      messages.add(message);
+    private void add(Timestamped next) throws InterruptedException {
+      var message = next.message;
+      messages.add(next);
       changed.put(message.segmentId, message.offset + 1);
-      timeMs = Math.max(timeMs, cappedTimeMs(message));
+      timeMs = Math.max(timeMs, cappedTimeMs(next));
       messageBytes += message.key == null ? 0 : message.key.length();
       messageBytes += message.value == null ? 0 : message.value.length;
       message.properties.forEach((name, value) -> messageBytes += name.length() + value.length());
@@ -254,16 +277,40 @@ final class Fetcher {
 
     void flush(boolean isIdle) throws InterruptedException {
       positions.putAll(changed);
-      output.put(new Chunk(messages, lanes, snapshot.finished(), changed, timeMs, isIdle));
+      backlog.countFetched(messages.size());
+      var chunk = new Chunk(messages, lanes, snapshot.finished(), changed, timeMs, isIdle);
+      do { // A slow job's round can take hours, and the topic grows meanwhile.
+        if (System.nanoTime() - estimatedAtNanos >= BACKLOG_INTERVAL_NANOS) {
+          estimateBacklog(topic.snapshot(snapshot.finished()));
+        }
+      } while (!output.offer(chunk));
       changed = new HashMap<>();
       messages = new ArrayDeque<>();
       messageBytes = 0;
     }
 
+    /** The keys of unfetched messages are unknown, so each lane counts its share of a segment's hashes. */
+    private void estimateBacklog(Snapshot latest) {
+      double unfetched = 0;
+      for (var segment : latest.segments().values()) {
+        if (snapshot.finished().segments().containsKey(segment.id())) {
+          continue;
+        }
+        var range = segment.range();
+        long reached = Math.max(segment.extent().startOffset(), positions.getOrDefault(segment.id(), 0L));
+        for (var lane : lanes) {
+          double unread = segment.extent().endOffset() - Math.max(reached, lane.position(segment.id()));
+          unfetched += Math.max(0, unread) * lane.sharedHashes(range) / (range.end() - range.start() + 1);
+        }
+      }
+      backlog.setUnfetched(Math.round(unfetched));
+      estimatedAtNanos = System.nanoTime();
+    }
+
     /** Holds one page of a segment. It decodes one batch at a time, because they can be compressed. */
     private final class Cursor {
       private final Segment segment;
-      private final Queue<TopicMessage> decoded = new ArrayDeque<>();
+      private final Queue<Timestamped> decoded = new ArrayDeque<>();
       private ByteBuffer batches = ByteBuffer.allocate(0);
       private long nextOffset;
 
@@ -279,8 +326,11 @@ final class Fetcher {
             long baseOffset = batches.getLong();
             var batch = BatchDecoder.take(batches, batches.getInt());
             if (baseOffset < end) {
-              decoded.addAll(BatchDecoder.decode(segment.id(), baseOffset, batch));
-              decoded.removeIf(message -> message.offset >= end || !isUnread(message));
+              for (var message : BatchDecoder.decode(segment.id(), baseOffset, batch)) {
+                if (message.offset < end && isUnread(message)) {
+                  decoded.add(new Timestamped(message, timestampMs(message)));
+                }
+              }
             }
             continue;
           }

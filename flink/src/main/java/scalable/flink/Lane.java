@@ -16,8 +16,10 @@ import scalable.flink.Topic.Snapshot;
  *
  * @param checkpoint has every known segment that overlaps the lane, or none before a start at the earliest
  * @param timeMs the timestamp from which the watermark follows
+ * @param isTimeAssigned whether a timestamp assigner chose that time. Savepoints of version 0.3 lack it.
  */
-record Lane(int index, Checkpoint checkpoint, long timeMs) implements SourceSplit, Serializable {
+record Lane(int index, Checkpoint checkpoint, long timeMs, boolean isTimeAssigned)
+    implements SourceSplit, Serializable {
   static final int COUNT = 128;
   static final int WIDTH = 65_536 / COUNT;
   static final long NO_TIME = Long.MIN_VALUE;
@@ -31,8 +33,20 @@ record Lane(int index, Checkpoint checkpoint, long timeMs) implements SourceSpli
     return range.start() / WIDTH <= index && index <= range.end() / WIDTH;
   }
 
+  int sharedHashes(HashRange range) {
+    return Math.max(0, Math.min(range.end() + 1, (index + 1) * WIDTH) - Math.max(range.start(), index * WIDTH));
+  }
+
   long position(long segmentId) {
     return checkpoint.positions().getOrDefault(segmentId, 0L);
+  }
+
+  /**
+   * Forgets the time if the job has gained or lost its timestamp assigner since the savepoint. For example,
+   * today's publish time would make the rest of a backlog late if its values are from last year.
+   */
+  Lane withTimeAssigned(boolean isAssigned) {
+    return isAssigned == isTimeAssigned ? this : new Lane(index, checkpoint, NO_TIME, isAssigned);
   }
 
   /** Applies its reader's progress. After a rescale, a lane can be ahead of that. */
@@ -40,7 +54,7 @@ record Lane(int index, Checkpoint checkpoint, long timeMs) implements SourceSpli
     var positions = new HashMap<>(checkpoint.positions());
     positions.replaceAll((id, position) -> Math.max(position, reached.getOrDefault(id, 0L)));
     var advanced = new Checkpoint(checkpoint.incarnation(), checkpoint.timeline(), positions);
-    return new Lane(index, advanced, Math.max(timeMs, reachedMs));
+    return new Lane(index, advanced, Math.max(timeMs, reachedMs), isTimeAssigned);
   }
 
   /** Puts back the positions that {@link #follow} has dropped because their segments are finished. */
@@ -51,7 +65,8 @@ record Lane(int index, Checkpoint checkpoint, long timeMs) implements SourceSpli
         positions.put(segment.id(), segment.extent().endOffset());
       }
     }
-    return new Lane(index, new Checkpoint(checkpoint.incarnation(), checkpoint.timeline(), positions), timeMs);
+    var complete = new Checkpoint(checkpoint.incarnation(), checkpoint.timeline(), positions);
+    return new Lane(index, complete, timeMs, isTimeAssigned);
   }
 
   /** Adds the new segments, and drops the pruned and the finished ones. */
@@ -63,7 +78,7 @@ record Lane(int index, Checkpoint checkpoint, long timeMs) implements SourceSpli
         positions.put(id, checkpoint.positions().isEmpty() ? segment.extent().startOffset() : position(id));
       }
     }
-    return new Lane(index, snapshot.at(positions), timeMs);
+    return new Lane(index, snapshot.at(positions), timeMs, isTimeAssigned);
   }
 
   /** Returns the position of the slowest lane in each segment that one of them overlaps. */

@@ -3,6 +3,7 @@ package scalable.flink;
 import java.io.Serializable;
 import java.time.Duration;
 import java.util.List;
+import org.apache.flink.api.common.eventtime.SerializableTimestampAssigner;
 
 /** What {@link ScalableSourceBuilder} has collected. An option without a value is null. */
 final class Options implements Serializable, Cloneable {
@@ -21,6 +22,7 @@ final class Options implements Serializable, Cloneable {
   String subscription;
   long startMs = EARLIEST;
   boolean failOnDataLoss = true;
+  SerializableTimestampAssigner<TopicMessage> timestampAssigner;
   Duration maxOutOfOrderness;
   Duration idleTimeout;
 

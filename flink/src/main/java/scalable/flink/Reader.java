@@ -9,6 +9,7 @@ import java.util.TreeMap;
 import java.util.concurrent.ArrayBlockingQueue;
 import java.util.concurrent.BlockingQueue;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.TimeUnit;
 import java.util.stream.Stream;
 import org.apache.flink.api.common.eventtime.Watermark;
 import org.apache.flink.api.common.functions.util.ListCollector;
@@ -18,6 +19,7 @@ import org.apache.flink.api.connector.source.SourceReader;
 import org.apache.flink.api.connector.source.SourceReaderContext;
 import org.apache.flink.core.io.InputStatus;
 import scalable.flink.Fetcher.Chunk;
+import scalable.flink.Fetcher.Timestamped;
 
 /** Emits what its {@link Fetcher} has read, and records how far it got. It never blocks the task's thread. */
 final class Reader<T> implements SourceReader<T, Lane> {
@@ -40,6 +42,7 @@ final class Reader<T> implements SourceReader<T, Lane> {
 
   // Shared with the fetcher's thread.
   private final BlockingQueue<Chunk> chunks = new ArrayBlockingQueue<>(MAX_CHUNKS);
+  private final Backlog backlog = new Backlog();
   private volatile CompletableFuture<Void> available = new CompletableFuture<>();
   private volatile long topicTimeMs = Lane.NO_TIME;
   private volatile Throwable failure;
@@ -51,14 +54,17 @@ final class Reader<T> implements SourceReader<T, Lane> {
   }
 
   @Override
-  public void start() {}
+  public void start() {
+    context.metricGroup().setPendingRecordsGauge(backlog);
+  }
 
   @Override
   public void addSplits(List<Lane> added) {
     if (thread != null) {
       throw new IllegalStateException("A reader got lanes after it had started.");
     }
-    lanes = Stream.concat(lanes.stream(), added.stream()).toList();
+    var adopted = added.stream().map(lane -> lane.withTimeAssigned(options.timestampAssigner != null));
+    lanes = Stream.concat(lanes.stream(), adopted).toList();
   }
 
   @Override
@@ -72,10 +78,10 @@ final class Reader<T> implements SourceReader<T, Lane> {
   private void fetch(List<Lane> assigned) {
     try {
       if (assigned.isEmpty()) {
-        put(Chunk.NO_LANES);
+        offer(Chunk.NO_LANES);
       } else {
         var topic = new Topic(options, context.getIndexOfSubtask());
-        new Fetcher(options, topic, assigned, () -> topicTimeMs, this::put).run();
+        new Fetcher(options, topic, assigned, () -> topicTimeMs, backlog, this::offer).run();
       }
     } catch (Throwable error) {
       failure = error;
@@ -83,9 +89,10 @@ final class Reader<T> implements SourceReader<T, Lane> {
     }
   }
 
-  private void put(Chunk next) throws InterruptedException {
-    chunks.put(next);
+  private boolean offer(Chunk next) throws InterruptedException {
+    boolean isAccepted = chunks.offer(next, 1, TimeUnit.SECONDS);
     available.complete(null);
+    return isAccepted;
   }
 
   @Override
@@ -125,12 +132,14 @@ final class Reader<T> implements SourceReader<T, Lane> {
     return InputStatus.MORE_AVAILABLE;
   }
 
-  private void emit(TopicMessage message, ReaderOutput<T> output) throws IOException {
+  private void emit(Timestamped next, ReaderOutput<T> output) throws IOException {
+    var message = next.message();
     positions.put(message.segmentId, message.offset + 1);
+    backlog.countEmitted();
     context.metricGroup().getIOMetricGroup().getNumRecordsInCounter().inc();
     converter.convert(message, new ListCollector<>(records));
     for (T record : records) {
-      output.collect(record, message.timestampMs());
+      output.collect(record, next.timestampMs());
     }
     records.clear();
   }

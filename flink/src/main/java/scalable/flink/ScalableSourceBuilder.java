@@ -6,6 +6,7 @@ import static java.util.Objects.requireNonNullElse;
 import java.net.URI;
 import java.time.Duration;
 import java.util.Arrays;
+import org.apache.flink.api.common.eventtime.SerializableTimestampAssigner;
 import org.apache.flink.api.common.serialization.DeserializationSchema;
 import org.apache.flink.api.common.typeinfo.TypeInformation;
 import org.apache.flink.types.Row;
@@ -105,6 +106,20 @@ public final class ScalableSourceBuilder {
   /** With false, the job skips unread messages that were deleted, and logs a warning. */
   public ScalableSourceBuilder setFailOnDataLoss(boolean fail) {
     options.failOnDataLoss = fail;
+    return this;
+  }
+
+  /**
+   * Chooses each message's timestamp, for example from its value. The source merges the segments by it.
+   *
+   * <p>Use this with {@link #setMaxOutOfOrderness}. An assigner in a {@code WatermarkStrategy} runs only after
+   * that merge, so one segment's backlog would make the messages of the others late.
+   *
+   * @param assigner gets a message and its {@link TopicMessage#timestampMs}, on another thread than the task's.
+   *     It returns Unix milliseconds, or {@code NO_TIMESTAMP} for a message that must not move the watermark.
+   */
+  public ScalableSourceBuilder setTimestampAssigner(SerializableTimestampAssigner<TopicMessage> assigner) {
+    options.timestampAssigner = requireNonNull(assigner);
     return this;
   }
 

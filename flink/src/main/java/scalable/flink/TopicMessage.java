@@ -46,7 +46,7 @@ public final class TopicMessage {
   /** The version of the topic's schema that describes the value, or null. */
   public Long schemaVersion;
 
-  /** Returns the timestamp that Flink gets: the event time, or else the publish time. */
+  /** Returns the timestamp that Flink gets by default: the event time, or else the publish time. */
   public long timestampMs() {
     return eventTimeMs != 0 ? eventTimeMs : publishedAtMs;
   }
