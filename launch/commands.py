@@ -11,6 +11,7 @@ from typing import NoReturn
 from launch import check, demo, pulsar_storage, testing
 from launch.addresses import LOCAL_ONLY, Addresses, resolve_addresses
 from launch.data_directory import DataDirectory
+from launch.demo.load_report import request_load_report
 from launch.instance import Instance
 from launch.ports import HOST
 from launch.processes.process import ROOT, LaunchError
@@ -150,6 +151,7 @@ def _serve(instance: Instance, *, with_demo: bool, with_pulsar: bool) -> NoRetur
         demo.main(["--pulsar"] if with_pulsar else [], instance.running)  # It prints its own errors.
         instance.start_traffic()
         print_banner(instance)
+        request_load_report(instance.running, reporter(sys.stdout))
     while True:
         signal.pause()
 

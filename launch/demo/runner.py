@@ -188,7 +188,7 @@ class Demo:
             due, previous = due + rate * min(now - previous, MAX_BURST_SECONDS), now
 
     async def _send(self, producer: AsyncProducer, event: Event) -> None:
-        delivered = await producer.submit(event.key, event.value)
+        delivered = await producer.submit(event.key, event.value, event_time_ms=event.time_ms)
         self.sent += 1
         self.peak_backlog = max(self.peak_backlog, self.backlog)
         delivered.add_done_callback(lambda done: self._on_receipt(event, done))

@@ -8,6 +8,7 @@ import json
 import zipfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from datetime import datetime, timedelta
 from importlib.metadata import PackageNotFoundError, distribution
 from itertools import islice
 from operator import itemgetter
@@ -30,13 +31,16 @@ class Event:
     number: int
     key: str | None
     value: bytes
+    time_ms: int
+    """The time of the scheduled departure, or of the observation."""
 
 
 def event(number: int, row: Mapping[str, str], *, key: str) -> Event:
     """Build an event from a CSV row. `key` names the key column."""
     fields = {name: _typed(name, text) for name, text in row.items()}
     value = json.dumps({"number": number, **fields}, separators=(",", ":")).encode()
-    return Event(number, None if row[key] in MISSING else row[key], value)
+    time = datetime.fromisoformat(row["time_hour"]) + timedelta(minutes=int(row.get("minute", 0)))
+    return Event(number, None if row[key] in MISSING else row[key], value, int(time.timestamp()) * 1000)
 
 
 def _typed(name: str, text: str) -> str | int | float | None:

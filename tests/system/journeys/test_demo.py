@@ -10,10 +10,11 @@ from typing import Any, TextIO
 
 import pytest
 
-from launch.data_directory import exclusive_lock
+from launch.data_directory import DataDirectory, exclusive_lock
 from launch.embedded import remove_postgres
 from launch.ports import free_port
 from launch.processes.process import ROOT
+from scalable.client import Admin
 from tests.support.certificates import LOCAL, Authority
 from tests.support.children import user_environment
 from tests.support.chromium import CHROMIUM
@@ -109,3 +110,15 @@ def test_sample_traffic_follows_a_failed_demo(launched: Launched) -> None:
     output = launched.output.read_text()
     assert output.index("is already running") < output.index("sample traffic started")
     assert output.count("login-link") == 1
+
+
+@pytest.mark.nightly
+def test_load_report_appears_without_a_request(launched: Launched) -> None:
+    """The lock skips the demo, so the report is about the sample traffic."""
+    with exclusive_lock(launched.data / "demo-flights.lock", "another demo", ""):
+        launched.start(without="--no-replicator")
+        wait_until(lambda: "today's" in launched.output.read_text(), timeout_seconds=300)
+    services = DataDirectory(launched.data).running()
+    assert services is not None
+    with Admin(services.url, services.admin_token) as admin:
+        wait_until(lambda: admin.list_daily_reports(namespace="public/demo")["reports"], timeout_seconds=200)

@@ -32,7 +32,10 @@ from scalable.domain.errors import TopicNotFound
 from scalable.domain.keyspace import key_hash, segment_hash
 from scalable.domain.names import TopicName
 from scalable.domain.topics import Layout
+from tests.support.client.topic_reader import stored_records
 from tests.support.processes import LiveNode
+
+FIRST_DEPARTURE_MS = 1_357_035_300_000  # 1 January 2013, 05:15 in New York
 
 
 def test_flights_are_ordered_and_keyed_by_tail_number() -> None:
@@ -51,6 +54,9 @@ def test_flights_are_ordered_and_keyed_by_tail_number() -> None:
         for row in rows
     ]
     assert order == sorted(set(order))
+    times_ms = [flight.time_ms for flight in flights]
+    assert times_ms == sorted(times_ms)
+    assert times_ms[0] == FIRST_DEPARTURE_MS
     assert [row["number"] for row in rows] == list(range(3_000))
     assert all(flight.key == row["tailnum"] for flight, row in zip(flights, rows, strict=True))
     assert any(flight.key is None for flight in flights)
@@ -76,6 +82,10 @@ async def test_concurrent_demo_on_same_topic_is_rejected(live_node: LiveNode, tm
             await Demo(plan_for(1_000), services).run()
         assert "--stream" in str(caught.value.hint)
         assert admin.get_topic(topic)["incarnation"] == before
+        while not (stored := await asyncio.to_thread(stored_records, admin, str(topic))):
+            assert not running.done()
+            await asyncio.sleep(0.1)
+        assert stored[0].event_time_ms == FIRST_DEPARTURE_MS
         assert not running.done()
     running.cancel()
     await asyncio.gather(running, return_exceptions=True)
@@ -208,7 +218,7 @@ def test_audit_detects_loss_duplicates_and_reordering() -> None:
     assert audited(0, 2, 1).out_of_order == 1
     assert audited(0, 2, 1, key=None).out_of_order == 0
     audit = audited()
-    audit.record_produced(Event(0, None, b""))
+    audit.record_produced(Event(0, None, b"", 0))
     assert audit.produced == 1
 
 
