@@ -9,7 +9,7 @@ preserve order, so each task sorts its rows: by the `orderBy` columns, then by t
 
 A repeated write could be given other rows. Its sequence ids therefore start at a digest of the rows, so that
 the last stored id tells whether they are the same. If not, a batch fails. A stream must get past the epoch,
-so it stores all of the new rows.
+so it stores all of the new rows. So does a batch that writes a stream's epoch from `foreachBatch`.
 
 An abort does not free sequence ids. A transactional write therefore derives them from the attempt number
 instead of the epoch.
@@ -21,6 +21,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import warnings
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -78,6 +79,11 @@ _PROPERTIES_TEXT = " properties"
 _NO_SCHEMA_TOPIC = (
     "Each topic numbers its own schemas. Name the topic that schema_version refers to in the column"
     " schema_topic. To use the target's latest schema, drop schema_version."
+)
+_TIMES_IN_PARTS = (
+    "Rows with an event_time are written in several parts, which are not stored in time order. A job that"
+    " reads the topic with a watermark can drop them as late. To keep time order, call by_key(frame, parts=1)"
+    " and set the option orderBy to event_time."
 )
 _QUERY = "sql.streaming.queryId"
 _EPOCH = "streaming.sql.batchId"
@@ -203,14 +209,22 @@ class _Writer:
             producer = f"{name}-t{part}"  # The two modes number their rows differently.
             if attempt is not None:
                 return asyncio.run(_send(options, producer, epoch, rows, fingerprint, attempt))
-            if fingerprint:
-                asyncio.run(_require_committed(options, producer, fingerprint))
+            if fingerprint and not asyncio.run(_has_committed(options, producer, fingerprint)):
+                if not _is_micro_batch(epoch):
+                    raise OtherRows(fingerprint)
+                logger.warning("Skipping epoch %d of %s, which was committed with other rows.", epoch, name)
             return WriteResult(0)
 
     def _publish(
         self, producer: str, epoch: int, rows: Iterator[pa.Table], fingerprint: Fingerprint | None
     ) -> WriteResult:
-        return asyncio.run(_send(self._options, producer, epoch, rows, fingerprint))
+        try:
+            return asyncio.run(_send(self._options, producer, epoch, rows, fingerprint))
+        except OtherRows as error:
+            if not _is_micro_batch(epoch):
+                raise
+            logger.warning("Epoch %d of %s now has other rows, so some may be stored twice.", epoch, producer)
+            return asyncio.run(_send(self._options, f"{producer}-{error.digest:x}", epoch, rows, fingerprint))
 
     def _commit(self, messages: Sequence[WriterCommitMessage | None]) -> None:
         results = [message for message in messages if isinstance(message, WriteResult)]
@@ -253,15 +267,6 @@ class TopicStreamWriter(_Writer, DataSourceStreamArrowWriter):
         name, epoch = self._name(_property(_QUERY)), int(_property(_EPOCH))
         return self._write(name, epoch, iterator, compare=not self._options.transactional)
 
-    def _publish(
-        self, producer: str, epoch: int, rows: Iterator[pa.Table], fingerprint: Fingerprint | None
-    ) -> WriteResult:
-        try:
-            return super()._publish(producer, epoch, rows, fingerprint)
-        except OtherRows as error:
-            logger.warning("Epoch %d of %s now has other rows, so some may be stored twice.", epoch, producer)
-            return super()._publish(f"{producer}-{error.digest:x}", epoch, rows, fingerprint)
-
     def commit(self, messages: list[WriterCommitMessage | None], batchId: int) -> None:  # noqa: N803
         self._commit(messages)
 
@@ -278,7 +283,8 @@ class TopicStreamWriter(_Writer, DataSourceStreamArrowWriter):
 def by_key(frame: DataFrame, *, parts: int = DEFAULT_PARTS) -> DataFrame:
     """Partition rows by key so that each key stays in order and a repeated write can be deduplicated.
 
-    Call this as the last step before writing.
+    Call this as the last step before writing. Each part is stored by its own task, so there is no order
+    between parts. This function therefore warns if rows with an `event_time` get several.
 
     Args:
         frame: Rows with a `value` column and optionally a `key`. Rows without a key are partitioned by value.
@@ -289,6 +295,8 @@ def by_key(frame: DataFrame, *, parts: int = DEFAULT_PARTS) -> DataFrame:
     """
     if not 1 <= parts <= MAX_PARTS:
         raise ValueError(f"Expected 1 to {MAX_PARTS} parts, got {parts}.")
+    if parts > 1 and "event_time" in frame.columns:
+        warnings.warn(_TIMES_IN_PARTS, stacklevel=2)
     digest = sf.md5(sf.col("value").cast("binary"))
     routing_key = sf.coalesce(sf.col("key"), digest) if "key" in frame.columns else digest
     part = sf.pmod(sf.hash(routing_key), sf.lit(parts))  # The formula that repartition() uses.
@@ -342,6 +350,11 @@ def _property(name: str) -> str:
     if value is None:
         raise RuntimeError(f"Spark did not set the task property {name}, which deduplication requires.")
     return value
+
+
+def _is_micro_batch(epoch: int) -> bool:
+    """Return whether the epoch is a stream's current one. Spark also tells the tasks of `foreachBatch`."""
+    return _task().getLocalProperty(_EPOCH) == str(epoch)
 
 
 def _sort_keys(columns: Sequence[str], order: Sequence[str]) -> list[str]:
@@ -418,11 +431,10 @@ async def _send(
     return WriteResult(rows, producer.checkpoint(), None if attempt is None else attempt.transaction_id)
 
 
-async def _require_committed(options: SinkOptions, name: str, fingerprint: Fingerprint) -> None:
-    """Raise ValueError unless the producer's last attempt wrote these rows."""
+async def _has_committed(options: SinkOptions, name: str, fingerprint: Fingerprint) -> bool:
+    """Return whether the producer's last attempt wrote these rows."""
     async with _open_producer(options, name) as producer:
-        if producer.last_sequence % MAX_ROWS != fingerprint.sequences(0, MAX_ROWS)[-1]:
-            raise OtherRows(fingerprint)
+        return producer.last_sequence % MAX_ROWS == fingerprint.sequences(0, MAX_ROWS)[-1]
 
 
 @asynccontextmanager

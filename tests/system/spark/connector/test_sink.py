@@ -169,6 +169,8 @@ def test_changed_partitioning_is_rejected(
         write(frame, live_node, target, producer="another")
     with pytest.raises(ValueError, match="1 to 255 parts"):
         by_key(frame, parts=256)
+    with pytest.warns(UserWarning, match="not stored in time order"):
+        by_key(frame.withColumn("event_time", sf.current_timestamp()))
 
 
 @contextmanager

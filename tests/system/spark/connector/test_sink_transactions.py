@@ -57,8 +57,13 @@ def query(live_node: LiveNode, tmp_path: Path) -> Iterator[Query]:
         yield Query(live_node, admin, tmp_path)
 
 
-def run_task(driver: TopicStreamWriter | TopicWriter, part: int, keys: str, *, epoch: int = 0) -> WriteResult:
-    properties = {"sql.streaming.queryId": "query", "streaming.sql.batchId": str(epoch)}
+def run_task(
+    driver: TopicStreamWriter | TopicWriter, part: int, keys: str, *, epoch: int | None = 0
+) -> WriteResult:
+    """`epoch` is the micro-batch that runs the task, or None outside a stream."""
+    properties = (
+        {} if epoch is None else {"sql.streaming.queryId": "query", "streaming.sql.batchId": str(epoch)}
+    )
     task = SimpleNamespace(partitionId=lambda: part, getLocalProperty=properties.get)
     rows = [{"key": key, "value": "", PART: {"part": part, "parts": 2}} for key in keys]
     with patch.object(TaskContext, "get", return_value=task):
@@ -104,7 +109,7 @@ def test_epoch_that_spans_two_attempts_is_not_committed(query: Query) -> None:
 def test_named_batch_refuses_other_rows_in_the_same_epoch(query: Query, transactional: str) -> None:
     def write(keys: str, **options: str) -> None:
         driver = query.start_batch(transactional=transactional, **options)
-        driver.commit([run_task(driver, 0, keys)])
+        driver.commit([run_task(driver, 0, keys, epoch=None)])
 
     write("ab")
     write("ba")
@@ -116,6 +121,19 @@ def test_named_batch_refuses_other_rows_in_the_same_epoch(query: Query, transact
     with pytest.raises(ValueError, match="epoch"):
         write("ef")
     assert query.visible() == "abcd"
+
+
+@pytest.mark.parametrize(("transactional", "stored"), [("true", "abz"), ("false", "abcdz")])
+def test_foreach_batch_gets_past_a_replay_that_differs(
+    query: Query, caplog: pytest.LogCaptureFixture, transactional: str, stored: str
+) -> None:
+    for epoch, keys in ((0, "ab"), (0, "cd"), (0, "cd"), (1, "z")):
+        driver = query.start_batch(transactional=transactional, epoch=str(epoch))
+        driver.commit([run_task(driver, 0, keys, epoch=epoch)])
+    with pytest.raises(ValueError, match="other rows"):  # The option epoch does not follow the stream.
+        run_task(driver, 0, "y", epoch=2)
+    assert query.visible() == stored
+    assert "other rows" in caplog.text
 
 
 @pytest.mark.parametrize("replayed", ["c", "cd", "0ab"])
