@@ -268,8 +268,10 @@ def describe_lag(resource: Resource, subscription: str, lag: Lag, explanation: E
 
 def _describe_job(job: StreamJob) -> tuple[str, str]:
     subject = f"Its {job.engine.title()} job"
-    if not job.is_running:
+    if job.state != "running":
         fix = "Start the job again. If it is retired, delete the subscription to release its messages."
+        if job.state == "finished":
+            return f"{subject} finished its last run, and has not run since.", fix
         return f"{subject} has stopped or cannot reach the server.", fix
     remedy = {
         "spark": "raise or remove its limit per trigger, or set minPartitions and add executors",

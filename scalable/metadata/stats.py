@@ -42,7 +42,13 @@ from scalable.domain.stats import (
 from scalable.domain.subscriptions.assignment import Ownership, SubscriptionType
 from scalable.domain.subscriptions.blocked_keys import PendingCounts
 from scalable.domain.subscriptions.dead_letters import REDRIVE_PREFIX
-from scalable.domain.subscriptions.jobs import INTERVALS_BEHIND, RUNNING_SECONDS, Engine, StreamJob
+from scalable.domain.subscriptions.jobs import (
+    INTERVALS_BEHIND,
+    MAX_INTERVAL_MS,
+    RUNNING_SECONDS,
+    Engine,
+    StreamJob,
+)
 from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.metadata import presence, subscriptions
 from scalable.metadata.clock import milliseconds, seconds_from_now
@@ -340,7 +346,12 @@ def filter_lagging(rows: QuerySet[Subscription]) -> QuerySet[Subscription]:
     for prefix in _INTERNAL_PREFIXES:
         rows = rows.exclude(name__startswith=prefix)
     rows = rows.alias(threshold=_LAG_THRESHOLD_SECONDS)
-    interval_ms = Case(When(_HAS_RUNNING_JOB, "job_interval_ms"), default=0, output_field=BigIntegerField())
+    interval_ms = Case(
+        When(job_finished=True, then=MAX_INTERVAL_MS),
+        When(_HAS_RUNNING_JOB, "job_interval_ms"),
+        default=0,
+        output_field=BigIntegerField(),
+    )
     limit_ms = F("threshold") * 1000 + INTERVALS_BEHIND * interval_ms
     return rows.filter(threshold__gt=0, stats__lag_ms__gte=limit_ms)
 
@@ -361,7 +372,10 @@ def _to_job(row: Subscription, is_running: bool) -> StreamJob | None:
     if row.job_seen_at is None:
         return None
     return StreamJob(
-        cast("Engine", row.job_engine), milliseconds(row.job_seen_at), row.job_interval_ms, is_running
+        cast("Engine", row.job_engine),
+        milliseconds(row.job_seen_at),
+        row.job_interval_ms,
+        "finished" if row.job_finished else "running" if is_running else "stopped",
     )
 
 

@@ -805,12 +805,13 @@ def mark_active(subscription_id: int) -> None:
     prepared.execute(_MARK_ACTIVE, [subscription_id])
 
 
-def record_hold(subscription_id: int, engine: Engine | None, interval_ms: int) -> None:
+def record_hold(subscription_id: int, engine: Engine | None, interval_ms: int, *, finished: bool) -> None:
     Subscription.objects.filter(pk=subscription_id).update(
         idle_since=None,
         job_engine=engine,
         job_seen_at=ClockTimestamp() if engine else None,
         job_interval_ms=interval_ms,
+        job_finished=finished and engine is not None,
     )
 
 

@@ -47,6 +47,7 @@ class Subscription(models.Model):
     job_engine = models.CharField(max_length=10, null=True)
     job_seen_at = models.DateTimeField(null=True)
     job_interval_ms = models.BigIntegerField(db_default=0)
+    job_finished = models.BooleanField(db_default=False)
     idle_since = models.DateTimeField(null=True)
     created_at = models.DateTimeField()
 

@@ -24,20 +24,28 @@ class QueryHold:
     Spark does not tell a source its trigger interval either, so this class measures it.
     """
 
-    def __init__(self, options: ReadOptions, subscription: str, checkpoints: Checkpoints) -> None:
+    def __init__(
+        self, options: ReadOptions, subscription: str, checkpoints: Checkpoints, *, min_interval_ms: int
+    ) -> None:
         self._options, self._subscription, self._checkpoints = options, subscription, checkpoints
+        self._min_interval_ms = min_interval_ms
+        self._is_finished = False
+        self._sending = threading.Lock()  # A slow renewal must not undo the report that the run has finished.
         self._triggered_at = time.monotonic()
         self._moved_at = float("-inf")
         self._intervals_seconds: deque[float] = deque(maxlen=REMEMBERED_TRIGGERS)
         self._closed = threading.Event()
         threading.Thread(target=self._renew, name="scalable-hold", daemon=True).start()
 
-    def on_trigger(self, checkpoints: Checkpoints, *, is_urgent: bool) -> None:
-        """Release the messages before the checkpoints, at most every few seconds unless it is urgent."""
+    def on_trigger(self, checkpoints: Checkpoints, *, is_urgent: bool, is_finished: bool) -> None:
+        """Release the messages before the checkpoints, at most every few seconds unless it is urgent.
+
+        `is_finished` means that an `availableNow` run has committed all of its messages.
+        """
         now = time.monotonic()
         self._intervals_seconds.append(now - self._triggered_at)
-        self._triggered_at, self._checkpoints = now, checkpoints
-        if is_urgent or now >= self._moved_at + MOVE_SECONDS:
+        self._triggered_at, self._checkpoints, self._is_finished = now, checkpoints, is_finished
+        if is_urgent or is_finished or now >= self._moved_at + MOVE_SECONDS:
             self._moved_at = now
             self._send(move=True)
 
@@ -58,9 +66,9 @@ class QueryHold:
         # current one does not count, or a query that hangs would never lag.
         if len(intervals) < REMEMBERED_TRIGGERS:
             intervals.append(time.monotonic() - self._triggered_at)
-        interval_ms = min(MAX_INTERVAL_MS, round(1000 * max(intervals)))
+        interval_ms = min(MAX_INTERVAL_MS, max(self._min_interval_ms, round(1000 * max(intervals))))
         for name, checkpoint in self._checkpoints.items():
-            with suppress(ReadOnly):  # A read-only server deletes no messages.
+            with self._sending, suppress(ReadOnly):  # A read-only server deletes no messages.
                 get_admin(self._options).hold_checkpoint(
                     name,
                     self._subscription,
@@ -68,4 +76,5 @@ class QueryHold:
                     read_from=None if move else {},
                     engine="spark",
                     interval_ms=interval_ms,
+                    finished=self._is_finished,
                 )

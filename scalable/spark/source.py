@@ -28,7 +28,7 @@ from pyspark.sql.streaming.datasource import (
 )
 from pyspark.sql.types import StructType
 
-from scalable.client.reading.planner import Checkpoints, Extents, plan_step
+from scalable.client.reading.planner import Checkpoints, Extents, find_oldest_ms, plan_step
 from scalable.client.reading.slices import (
     SegmentSlice,
     divide,
@@ -44,6 +44,8 @@ from scalable.spark.holds import QueryHold
 from scalable.spark.options import FORMAT, SourceOptions, parse_offset, sink_options, source_options
 from scalable.spark.rows import SCHEMA, to_rows
 from scalable.spark.sink import TopicStreamWriter, TopicWriter
+
+MIN_IDLE_SECONDS, MAX_IDLE_SECONDS = 0.01, 0.25
 
 
 @dataclass
@@ -115,6 +117,7 @@ class TopicStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         self._hold: QueryHold | None = None
         self._initial: dict[str, Any] | None = None
         self._is_new_query = False
+        self._polled_at = self._idle_seconds = 0.0
 
     def initialOffset(self) -> dict[str, Any]:
         """Resolve the starting option for a new query.
@@ -141,11 +144,14 @@ class TopicStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         Spark calls this after committing the micro-batch that ended at `start`. It calls `commit` only when
         another micro-batch follows, which would leave a backlog on an idle topic.
         """
+        self._back_off()
         starts = {name: each for name, each in self._to_checkpoints(start).items() if name in self._topics}
         extents = self._target or self._fetch_extents(starts)
         # A topic that was added to `subscribe` needs a start in Spark's log, so this micro-batch is empty.
         added = {name: self._start(name, each) for name, each in extents.items() if name not in starts}
         ends = starts if added else self._plan(starts, extents, _max_messages(limit))
+        if ends != starts:
+            self._idle_seconds = 0.0
         offset = self._to_offset({**ends, **added})
         if start == self._initial and ends != starts:
             offset["initial"], self._is_new_query = start, True
@@ -155,10 +161,16 @@ class TopicStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
             return offset
         subscription = self._options.subscription or start.get("subscription", self._generated_name)
         is_pruned = any(starts[name].positions.keys() - extents[name].segments.keys() for name in starts)
-        is_finished = self._target is not None and ends == starts
+        is_finished = self._target is not None and ends == starts and not added
         held = {**starts, **added}
-        self._open_hold(subscription, held).on_trigger(held, is_urgent=is_pruned or is_finished)
+        self._open_hold(subscription, held).on_trigger(held, is_urgent=is_pruned, is_finished=is_finished)
         return {**offset, "subscription": subscription}
+
+    def _back_off(self) -> None:
+        """Wait longer after each poll that found nothing. By default, Spark asks again after 10 ms."""
+        time.sleep(max(0.0, self._polled_at + self._idle_seconds - time.monotonic()))
+        self._polled_at = time.monotonic()
+        self._idle_seconds = min(MAX_IDLE_SECONDS, max(MIN_IDLE_SECONDS, 2 * self._idle_seconds))
 
     def _plan(self, starts: Checkpoints, extents: Extents, limit: int | None) -> Checkpoints:
         if self._options.is_total_limit:
@@ -167,7 +179,12 @@ class TopicStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
 
     def _open_hold(self, subscription: str, checkpoints: Checkpoints) -> QueryHold:
         if self._hold is None:
-            self._hold = QueryHold(self._options, subscription, checkpoints)
+            # The messages that have waited for a scheduled run do not make that run slow.
+            scheduled = {name: each for name, each in checkpoints.items() if name in (self._target or {})}
+            oldest_ms, now_ms = find_oldest_ms(self._options, scheduled) if scheduled else (0, 0)
+            self._hold = QueryHold(
+                self._options, subscription, checkpoints, min_interval_ms=now_ms - oldest_ms
+            )
             weakref.finalize(self, self._hold.close)
         return self._hold
 

@@ -1168,6 +1168,7 @@ class Backlogs(TypedDict):
 class StreamJob(TypedDict):
     """The job that holds a subscription. It is `running` if it was seen in the last minute.
 
+    A scheduled job that has completed its run is `finished` instead, until the next one starts.
     `intervalMs` is the time between its triggers or checkpoints.
     """
 
@@ -1175,6 +1176,7 @@ class StreamJob(TypedDict):
     lastSeenAtMs: int
     intervalMs: int
     running: bool
+    finished: NotRequired[bool]
 
 
 class SubscriptionSummary(Diagnosed):

@@ -250,7 +250,8 @@ def _serialize_job(job: StreamJob) -> rest.StreamJob:
         "engine": job.engine,
         "lastSeenAtMs": job.seen_at_ms,
         "intervalMs": job.interval_ms,
-        "running": job.is_running,
+        "running": job.state == "running",
+        "finished": job.state == "finished",
     }
 
 

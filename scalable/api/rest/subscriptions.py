@@ -719,6 +719,7 @@ class HoldBody(ReaderCheckpointBody):
     """A checkpoint in its JSON form. A job adds its `engine`, and repeats the request every few seconds.
 
     `intervalMs` is the time between the job's triggers or checkpoints. Twice that does not count as lagging.
+    A scheduled job ends each run with `finished`. Until its next request, two days do not count as lagging.
     With `readFrom`, only the messages from these offsets up to the checkpoint are released, and the
     subscription stops at the first gap. If it is empty, an existing subscription keeps its position.
     """
@@ -726,6 +727,7 @@ class HoldBody(ReaderCheckpointBody):
     read_from: Annotated[dict[SegmentIdText, Identifier], Meta(max_length=1_000)] | None = None
     engine: Engine | None = None
     interval_ms: Annotated[int, Meta(ge=0, le=MAX_INTERVAL_MS)] = 0
+    finished: bool = False
 
 
 @api.put(
@@ -747,6 +749,7 @@ def hold_checkpoint(
         read_from=None if firsts is None else {int(key): offset for key, offset in firsts.items()},
         engine=body.engine,
         interval_ms=body.interval_ms,
+        finished=body.finished,
         subject=subject,
     )
     return {

@@ -131,7 +131,8 @@ def subscriptions(
     invocation.output.rows(rows, SUBSCRIPTION_COLUMNS, empty="No subscriptions.")
     for row in rows:
         if job := row["job"]:
-            holder = f"{'running' if job['running'] else 'stopped'} {job['engine'].title()} job"
+            state = "finished" if job.get("finished") else "running" if job["running"] else "stopped"
+            holder = f"{state} {job['engine'].title()} job"
             seen = format_timestamp(job["lastSeenAtMs"])
             invocation.output.note(
                 f"{row['topic']}/{row['name']} is held by a {holder}, last seen at {seen}."

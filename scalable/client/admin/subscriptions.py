@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, Literal, cast
 
 from scalable.client.admin.http import Json, RestClient, decode_body, page_items, topic_path
-from scalable.domain.errors import InvalidParameter
+from scalable.domain.errors import InvalidParameter, UnknownField
 from scalable.domain.names import TopicName
 from scalable.domain.strict_json import load_shallow_json
 from scalable.domain.subscriptions.checkpoint import Checkpoint, checkpoint_from_json
@@ -144,6 +145,7 @@ class SubscriptionAdmin(RestClient):
         read_from: Mapping[int, int] | None = None,
         engine: Engine | None = None,
         interval_ms: int = 0,
+        finished: bool = False,
     ) -> rest.RetentionHold:
         """Retain the messages after a checkpoint, for a reader that uses `read_batches`.
 
@@ -155,6 +157,7 @@ class SubscriptionAdmin(RestClient):
                 is empty, an existing subscription keeps its position.
             engine: Shows the reader as a job of this engine, which counts as running for the next minute.
             interval_ms: The time between the job's triggers or checkpoints, at most a day.
+            finished: The job has completed a scheduled run, so messages may wait two days for the next one.
 
         Raises:
             SubscriptionTypeMismatch: The existing subscription has an incompatible type.
@@ -163,7 +166,11 @@ class SubscriptionAdmin(RestClient):
             DatabaseRolledBack: Messages before the checkpoint were lost.
         """
         hold = {**checkpoint.to_json(), "readFrom": read_from, "engine": engine, "intervalMs": interval_ms}
-        return self._result(rest.RetentionHold, "PUT", _path(topic, subscription, "checkpoint"), json=hold)
+        path = _path(topic, subscription, "checkpoint")
+        if finished:
+            with suppress(UnknownField):  # A node of version 0.3 cannot record this.
+                return self._result(rest.RetentionHold, "PUT", path, json={**hold, "finished": True})
+        return self._result(rest.RetentionHold, "PUT", path, json=hold)
 
     def get_subscription_replication(
         self, topic: TopicName | str, subscription: str

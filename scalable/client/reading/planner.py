@@ -11,6 +11,9 @@ from scalable.domain.subscriptions.checkpoint import Checkpoint, SegmentExtent
 Checkpoints = Mapping[TopicName, Checkpoint]
 Extents = Mapping[TopicName, TopicExtents]
 
+UNUSED_SHARE = 0.05
+"""A step may leave this much of its limit unused, which saves requests."""
+
 
 def plan_step(
     options: ReadOptions,
@@ -29,14 +32,69 @@ def plan_step(
     for name, start in starts.items():
         SourceTopic(options, name).check_start(start, extents[name])
     allowed = {name: _limit(extents[name], start, max_segment_messages) for name, start in starts.items()}
-    ends = _advance(starts, allowed, max_messages)
+    ends = _advance(starts, allowed)
+    if max_messages is not None and sum(_count(starts, ends, extents)) > max_messages:
+        ends = _take_oldest(options, starts, ends, extents, max_messages)
     if not (behind := [name for name, end in ends.items() if extents[name].has_messages_after(end)]):
         return ends
-    limits = _align(options, ends, behind)
-    aligned = _advance(starts, {name: extents[name].up_to(limits[name].positions) for name in starts})
+    aligned = _advance(starts, _up_to(extents, _align(options, ends, behind)))
     if aligned != starts or any(extents[name].blocks(start) for name, start in starts.items()):
         return aligned
     return ends  # The database clock was set back, so a child looks older than its parent.
+
+
+def find_oldest_ms(options: ReadOptions, checkpoints: Checkpoints) -> tuple[int, int]:
+    """Return when the oldest message after the checkpoints was stored, and the time on the same clock now.
+
+    Without such a message, both are the current time.
+    """
+    found = [get_admin(options).find_oldest_unread(name, each) for name, each in checkpoints.items()]
+    now_ms = found[-1]["nowMs"]
+    return min(filter(None, (each["storedAtMs"] for each in found)), default=now_ms), now_ms
+
+
+def _take_oldest(
+    options: ReadOptions, starts: Checkpoints, ends: Checkpoints, extents: Extents, limit: int
+) -> Checkpoints:
+    """Shorten a step to its oldest `limit` messages, with a binary search for their storage time.
+
+    A share of the limit for each segment would not do. All segments stop at the time at which the first one
+    has used up its share, so a hot key or a burst would leave most of the limit unused.
+    """
+    within, beyond, room = starts, ends, limit
+    if len(_count(starts, ends, extents)) > 1:
+        low_ms, _ = find_oldest_ms(options, starts)
+        # The step cannot end later than where one segment alone fills it.
+        furthest = _advance(starts, {name: _limit(extents[name], starts[name], limit) for name in starts})
+        time_ms = high_ms = find_oldest_ms(options, furthest)[0] + 1
+        while time_ms > low_ms and room > limit * UNUSED_SHARE and len(_count(within, beyond, extents)) > 1:
+            tried = _advance(starts, _up_to(extents, _cut(options, beyond, time_ms)))
+            if (count := sum(_count(starts, tried, extents))) <= limit:
+                low_ms, within, room = time_ms, tried, limit - count
+            else:
+                high_ms, beyond = time_ms, tried
+            time_ms = (low_ms + high_ms) // 2
+    # The segments share the rest. One millisecond alone can have more messages than the limit.
+    filled = _advance(within, _up_to(extents, beyond), room)
+    return filled if room == limit or sum(_count(starts, filled, extents)) <= limit else within
+
+
+def _count(starts: Checkpoints, ends: Checkpoints, extents: Extents) -> list[int]:
+    """Return the number of messages in each segment that has any between the checkpoints."""
+    counts = (
+        offset - extents[name].first_unread(starts[name], key)
+        for name, end in ends.items()
+        for key, offset in end.positions.items()
+    )
+    return [count for count in counts if count > 0]
+
+
+def _up_to(extents: Extents, ends: Checkpoints) -> Extents:
+    return {name: extents[name].up_to(end.positions) for name, end in ends.items()}
+
+
+def _cut(options: ReadOptions, ends: Checkpoints, time_ms: int) -> Checkpoints:
+    return {name: SourceTopic(options, name).cut(end, time_ms) for name, end in ends.items()}
 
 
 def _limit(extents: TopicExtents, start: Checkpoint, messages: int | None) -> TopicExtents:
@@ -123,7 +181,5 @@ def _align(options: ReadOptions, ends: Checkpoints, behind: Sequence[TopicName])
     admin = get_admin(options)
     if len(ends) == 1:  # This takes one request instead of two.
         return {name: admin.align_checkpoint(name, end) for name, end in ends.items()}
-    times = (admin.find_oldest_unread(name, ends[name])["storedAtMs"] for name in behind)
-    if (oldest_ms := min(filter(None, times), default=None)) is None:
-        return ends
-    return {name: SourceTopic(options, name).cut(end, oldest_ms + 1) for name, end in ends.items()}
+    oldest_ms, _ = find_oldest_ms(options, {name: ends[name] for name in behind})
+    return _cut(options, ends, oldest_ms + 1)

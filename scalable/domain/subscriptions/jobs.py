@@ -12,13 +12,18 @@ INTERVALS_BEHIND = 2
 
 
 class StreamJob(NamedTuple):
-    """`interval_ms` is the time between the job's triggers or checkpoints."""
+    """`interval_ms` is the time between the job's triggers or checkpoints.
+
+    A scheduled job is `finished` between its runs. Only its scheduler knows when the next one is due, so it
+    is allowed the longest interval.
+    """
 
     engine: Engine
     seen_at_ms: int
     interval_ms: int
-    is_running: bool
+    state: Literal["running", "finished", "stopped"]
 
     @property
     def expected_lag_ms(self) -> int:
-        return INTERVALS_BEHIND * self.interval_ms if self.is_running else 0
+        intervals_ms = {"running": self.interval_ms, "finished": MAX_INTERVAL_MS, "stopped": 0}
+        return INTERVALS_BEHIND * intervals_ms[self.state]

@@ -168,7 +168,7 @@ class Lag:
 
     def _explain_by_rates(self) -> Explanation:
         if self.job:
-            return Explanation("slow_job" if self.job.is_running else "stopped_job")
+            return Explanation("slow_job" if self.job.state == "running" else "stopped_job")
         if not self.consumers:
             return Explanation("no_consumers")
         if self.suggested_consumers > self.consumers:

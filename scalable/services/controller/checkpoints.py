@@ -197,6 +197,7 @@ def hold(
     read_from: Mapping[int, int] | None = None,
     engine: Engine | None = None,
     interval_ms: int = 0,
+    finished: bool = False,
     subject: Subject | None = None,
 ) -> CheckpointResult:
     """Move a group without consumers to a checkpoint, in either direction. Create it if necessary.
@@ -239,7 +240,7 @@ def hold(
         for key in released:
             if (first := max(read_from[key], floors[key])) < (end := checkpoint.positions.get(key, 0)):
                 moves[key] = _release(locked, key, first, end)
-    subscriptions.record_hold(locked.subscription_id, engine, interval_ms)
+    subscriptions.record_hold(locked.subscription_id, engine, interval_ms, finished=finished)
     if moves:
         schedule_measurement_on_commit(incarnation)
     held = Checkpoint(incarnation, floors | moves, timeline=current_timeline())

@@ -144,6 +144,26 @@ def test_job_lags_only_after_two_intervals_or_when_it_stops(rest: Rest) -> None:
     assert rest.call("PUT", path, {**hold, "engine": "storm"}).status_code == 400
 
 
+def test_scheduled_job_lags_only_if_a_run_fails_or_none_follows(rest: Rest) -> None:
+    def hold_and_exit(*, finished: bool) -> None:
+        hold = {"incarnation": Topic.objects.get(name="orders").pk, "positions": {}, "engine": "spark"}
+        call(rest, "PUT", f"{ORDERS}/subscriptions/job/checkpoint", {**hold, "finished": finished})
+        Subscription.objects.update(job_seen_at=F("job_seen_at") - timedelta(hours=1))
+
+    fill(rest, ORDERS, 5)
+    hold_and_exit(finished=True)
+    age_messages(25 * 3600)
+    assert (causes(rest), subscription_row(rest)) == ([], ("healthy", False))
+
+    hold_and_exit(finished=False)
+    assert (causes(rest), subscription_row(rest)) == (["stopped_job"], ("lag", True))
+
+    hold_and_exit(finished=True)
+    age_messages(49 * 3600)
+    (problem,) = diagnose(rest)
+    assert problem["summary"].endswith("Its Spark job finished its last run, and has not run since.")
+
+
 @pytest.mark.slow
 def test_lag_follows_the_inherited_threshold(rest: Rest, announced: Announced) -> None:
     fill(rest, ORDERS, 5, subscription="billing")

@@ -18,7 +18,7 @@ from pyspark.sql import SparkSession
 from launch.processes.logs import SLOW_SPARK_START
 from launch.processes.process import ManagedProcess, ProcessSpec
 from launch.template import cached_template
-from scalable.client import Admin, Producer
+from scalable.client import Admin, OutgoingMessage, Producer
 from scalable.spark import decode_value
 from tests.support.client.topic_reader import stored_records
 from tests.support.flight_windows import FlightWindows
@@ -89,16 +89,21 @@ def test_flights_are_counted_once_through_scaling_and_a_kill(
 
 
 @pytest.mark.usefixtures("session", "celery_worker_process")
-def test_guide_copies_in_key_order_and_writes_updates(
-    admin: Admin, live_node: LiveNode, tmp_path: Path
-) -> None:
-    """One trigger must read a backlog that is not in alphabetical order, across a split."""
+def test_guide_copies_in_order_and_writes_updates(admin: Admin, live_node: LiveNode, tmp_path: Path) -> None:
+    """One trigger must read a backlog that is not in alphabetical order, across a split.
+
+    The flights after the split have many keys, so only their event times give their order.
+    """
+
+    def flight(key: str, delay: int, *, time_ms: int) -> OutgoingMessage:
+        return OutgoingMessage(key, json.dumps({"dep_delay": delay}), event_time_ms=time_ms)
+
     for topic in ("flights", "delays", "totals"):
         admin.create_topic(topic)
     with Producer(live_node.url, "flights", live_node.admin_token) as producer:
-        producer.send_batch([("N1", json.dumps({"dep_delay": delay})) for delay in range(12_000)])
+        producer.send_batch(flight("N1", delay, time_ms=1) for delay in range(12_000))
         admin.split("flights", 0)
-        producer.send("N1", '{"dep_delay": 12000}')
+        producer.send_batch(flight(f"N{each}", 12_000 + each, time_ms=1 + each) for each in range(20))
     (tmp_path / "admin-token").write_text(live_node.admin_token)
     guide = page("how-to/spark-connector").replace("http://127.0.0.1:8080", live_node.url)
     guide = guide.replace('".data/', f'"{tmp_path}/').replace(".start()", ".trigger(once=True).start()")
@@ -108,12 +113,18 @@ def test_guide_copies_in_key_order_and_writes_updates(
     names: dict[str, Any] = {}
 
     exec(copy, names)
-    assert [int(each.value or "") for each in stored_records(admin, "delays")] == list(range(12_001))
+    assert [int(each.value or "") for each in stored_records(admin, "delays")] == list(range(12_020))
 
     exec(update, names)
+    for commit in (tmp_path / "totals" / "commits").iterdir():  # As after a crash that follows the write.
+        commit.unlink()
     admin.publish_messages("flights", [{"key": "N1", "value": "{}"}])
-    exec(update, names)
-    assert [each.value for each in stored_records(admin, "totals")] == [b"12001", b"12002"]
+    other_rows = update.replace("by_key(frame)", "by_key(frame.replace('12001', 'replayed'))")
+    exec(other_rows.replace("once=True", "availableNow=True"), names)
+    totals = [each.value for each in stored_records(admin, "totals") if each.key == "N1"]
+    assert totals == [b"12001", b"replayed", b"12002"]
+    jobs = [each["job"] for each in admin.get_stats_summary("flights")["subscriptions"]]
+    assert any(job and job["finished"] for job in jobs)
 
 
 @pytest.fixture(scope="module")

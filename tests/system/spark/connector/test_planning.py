@@ -4,6 +4,8 @@ import json
 import time
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
+from itertools import islice
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -203,6 +205,58 @@ def test_trigger_limit_covers_all_topics(source: Source, a: TopicRecord, b: Topi
     append(a, 0)
     append(b, *range(1, 8))
     assert source.stream({}, subscribe="a,b", maxOffsetsPerTrigger=4) == [[0, 1, 2, 3], [4, 5, 6, 7]]
+
+
+@pytest.mark.parametrize(
+    "batches",
+    [
+        pytest.param([(0, 7), (1, 1), (2, 1), (3, 1)] * 4, id="hot key"),
+        pytest.param([(0, 5), (1, 5), (2, 25), (3, 5)], id="bursts"),
+    ],
+)
+def test_trigger_fills_its_limit_with_the_oldest_messages(
+    source: Source, batches: list[tuple[int, int]]
+) -> None:
+    topics, values = [make_topic(name, segments=2) for name in "ab"], iter(range(40))
+    for place, size in batches:
+        append(topics[place // 2], *islice(values, size), segment_id=place % 2)
+    found = source.stream({}, subscribe="a,b", maxOffsetsPerTrigger=15)
+    assert found == [list(range(15)), list(range(15, 30)), list(range(30, 40))]
+
+
+def test_idle_query_backs_off_until_a_message_arrives(
+    source: Source, a: TopicRecord, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pauses_seconds: list[float] = []
+    clock = SimpleNamespace(monotonic=lambda: sum(pauses_seconds), sleep=pauses_seconds.append)
+    monkeypatch.setattr("scalable.spark.source.time", clock)
+    reader = source.make(topic="a", holdRetention=False).streamReader(StructType())
+    offset = reader.initialOffset()
+    for _ in range(10):
+        offset = reader.latestOffset(offset, reader.getDefaultReadLimit())
+    assert pauses_seconds[-2:] == pytest.approx([0.25, 0.25])
+    append(a, 0)
+    for _ in range(2):
+        offset = reader.latestOffset(offset, reader.getDefaultReadLimit())
+    assert (offset["positions"], pauses_seconds[-1]) == ({"0": 1}, 0)
+
+
+def test_scheduled_run_reports_its_wait_and_its_end(
+    source: Source, a: TopicRecord, live_node: LiveNode
+) -> None:
+    append(a, 0)
+    stored_ms = append(a, 1)
+    reader = source.make(topic="a").streamReader(StructType())
+    reader.prepareForTriggerAvailableNow()
+    offset, jobs = reader.initialOffset(), list[Any]()
+    waited_ms = milliseconds(database_now()) - stored_ms
+    with Admin(live_node.url, live_node.admin_token) as admin:
+        for _ in range(2):
+            offset = reader.latestOffset(offset, reader.getDefaultReadLimit())
+            jobs.append(admin.get_stats_summary("a")["subscriptions"][0]["job"])
+    reader.stop()
+    assert [(job["running"], job["finished"]) for job in jobs] == [(True, False), (False, True)]
+    assert jobs[0]["intervalMs"] >= waited_ms
 
 
 def test_topics_advance_to_the_same_time(source: Source, a: TopicRecord, b: TopicRecord) -> None:

@@ -34,6 +34,7 @@ function status(row) {
   // A lag becomes a problem only once its cause is known.
   const progress = row.lagging ? pill("Lagging", "warning") : pill("Keeping up", "success");
   if (row.consumerCount > 0 || row.job?.running) return statusPill(row) ?? progress;
+  if (row.job?.finished) return statusPill(row) ?? pill("Between runs");
   return statusPill(row) ?? pill(row.job ? "Job stopped" : "No consumers");
 }
 

@@ -1,0 +1,11 @@
+"""Record that a scheduled job has finished its run, so that it does not count as stopped."""
+
+from django.db import migrations, models
+
+
+class Migration(migrations.Migration):
+    dependencies = [("scalable", "0081_schema_pruning")]
+
+    operations = [
+        migrations.AddField("subscription", "job_finished", models.BooleanField(db_default=False)),
+    ]
