@@ -294,12 +294,9 @@ def _build_encoder(schema: Schema) -> Callable[[bytes], bytes]:
         case SchemaType.JSON | SchemaType.AVRO:
             return _build_avro_encoder(schema)
         case SchemaType.PROTOBUF_NATIVE:
-            from google.protobuf.json_format import Parse
+            from scalable.wire.protobuf import build_protobuf_encoder
 
-            root = load_protobuf(schema)
-            return lambda text: Parse(
-                text, root(), descriptor_pool=root.DESCRIPTOR.file.pool
-            ).SerializeToString()
+            return build_protobuf_encoder(load_protobuf(schema))
         case kind if form := _NUMBER_FORMATS.get(kind):
             expected = {"?": bool, ">f": float, ">d": float}.get(form, int)
             return lambda text: struct.pack(form, msgspec.json.decode(text, type=expected))
@@ -357,7 +354,6 @@ def _build_loss_finder(schema: Schema) -> Callable[[bytes], str | None]:
 
 
 def _find_unknown_fields(root: Any, value: bytes) -> str | None:
-    message = root.FromString(value)
-    size_bytes = message.ByteSize()
-    message.DiscardUnknownFields()
-    return None if message.ByteSize() == size_bytes else "fields of the original that its schema lacks"
+    from scalable.wire.protobuf import has_unknown_fields
+
+    return "fields of the original that its schema lacks" if has_unknown_fields(root, value) else None

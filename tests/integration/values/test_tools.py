@@ -7,9 +7,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from google.protobuf.type_pb2 import Field
 
 from scalable.client import Admin, Producer
 from scalable.domain.errors import Forbidden, ValueUnencodable
+from scalable.wire.schemas import describe_protobuf
 from tests.support.cli import Command
 from tests.support.processes import token
 from tests.support.rest.client import NAMESPACE, Rest
@@ -132,7 +134,16 @@ def test_schema_is_registered_from_a_class(admin: Admin, command: Command) -> No
     )
     assert '"title"' in command("produce", TOPIC, "-m", '{"title": "shop"}').err
     command("produce", TOPIC, "-m", '{"name": "shop"}')
-    assert decoded(admin) == [{"name": "shop"}]
+    assert [each["name"] for each in decoded(admin)] == ["shop"]
+
+
+def test_search_finds_protobufs_zero_values(admin: Admin) -> None:
+    admin.register_schema(TOPIC, "PROTOBUF_NATIVE", describe_protobuf(Field))
+    other = {"packed": True, "number": 1, "kind": "TYPE_BOOL"}
+    admin.publish_messages(TOPIC, [{"key": "zero", "value": {"name": "a"}}, {"key": "other", "value": other}])
+    for name, zero in (("packed", "false"), ("number", "0"), ("kind", "TYPE_UNKNOWN")):
+        found = admin.browse_messages(TOPIC, fields={name: zero})["messages"]
+        assert [each["key"] for each in found] == ["zero"]
 
 
 def test_redrive_takes_javas_dead_letters_of_its_subscription_and_resets_their_counter(admin: Admin) -> None:

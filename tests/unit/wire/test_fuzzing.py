@@ -202,8 +202,9 @@ WIDE = [{"type": "TYPE_STRING"}] * 3_000
         ([CHILDREN | {"type": "TYPE_GROUP"}, *WIDE], lambda count: b"\x0b\x0c" * count),
         ([CHILDREN | {"type_name": ".Node.Entry"}, *WIDE], lambda count: nest(1, b"") * count),
         ([CHILDREN, ANY, *WIDE], lambda count: nest(2, pack(nest(1, b"") * count))),
+        ([CHILDREN, CHILDREN | {"name": LONG_NAME}], lambda count: nest(1, b"") * count),
     ],
-    ids=["field name", "enum symbol", "wide message", "group", "map", "any"],
+    ids=["field name", "enum symbol", "wide message", "group", "map", "any", "omitted field"],
 )
 def test_protobuf_value_that_expands_too_far_is_refused(
     decode: Target, fields: list[dict[str, Any]], build: Callable[[int], bytes]

@@ -9,6 +9,8 @@ from typing import Any
 import msgspec
 import pytest
 from google.protobuf import api_pb2
+from google.protobuf.any_pb2 import Any as Packed
+from google.protobuf.type_pb2 import Option
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -17,8 +19,15 @@ from scalable.domain.errors import ValueUndecodable, ValueUnencodable
 from scalable.domain.schemas import Schema, SchemaType
 from scalable.wire.avro.decoding import build_avro_decoder
 from scalable.wire.records.batch import Record
-from scalable.wire.schemas import build_decoder, build_encoder, build_formatter, parse_schema
-from tests.support.schemas import ORDER, encode_avro, protobuf_definition, record
+from scalable.wire.schemas import (
+    build_decoder,
+    build_edit_check,
+    build_encoder,
+    build_formatter,
+    describe_protobuf,
+    parse_schema,
+)
+from tests.support.schemas import ORDER, encode_avro, record
 
 PEARS = {"item": "pear", "count": 3, "note": "ripe"}
 
@@ -33,9 +42,9 @@ def avro_schema(definition: object) -> Schema:
         (Schema(SchemaType.AVRO, ORDER.encode()), encode_avro(ORDER, PEARS), PEARS),
         (Schema(SchemaType.JSON, ORDER.encode()), json.dumps(PEARS).encode(), PEARS),
         (
-            Schema(SchemaType.PROTOBUF_NATIVE, protobuf_definition().encode()),
-            api_pb2.Api(name="shop", methods=[api_pb2.Method(request_streaming=True)]).SerializeToString(),
-            {"name": "shop", "methods": [{"request_streaming": True}]},
+            Schema(SchemaType.PROTOBUF_NATIVE, describe_protobuf(api_pb2.Mixin).encode()),
+            api_pb2.Mixin(name="shop").SerializeToString(),
+            {"name": "shop", "root": ""},
         ),
         (Schema(SchemaType.STRING), "päron".encode(), "päron"),
         (Schema(SchemaType.INT32), b"\xff\xff\xff\xfe", -2),
@@ -50,6 +59,29 @@ def avro_schema(definition: object) -> Schema:
 )
 def test_value_is_decoded(schema: Schema, value: bytes, expected: object) -> None:
     assert build_decoder(schema)(Record(None, value)) == expected
+
+
+OPTION = Schema(SchemaType.PROTOBUF_NATIVE, describe_protobuf(Option).encode())
+
+
+def envelope(type_url: str, payload: bytes) -> bytes:
+    return Option(name="id", value=Packed(type_url=type_url, value=payload)).SerializeToString()
+
+
+def test_any_of_an_unknown_type_is_shown_as_bytes_and_survives_an_edit() -> None:
+    stored = Record(None, envelope("/google.protobuf.Option", envelope("/shop.Order", b"\xff\0")))
+    text = build_formatter(OPTION, max_bytes=1_000)(stored)
+    assert json.loads(text)["value"] == {
+        "@type": "/google.protobuf.Option",
+        "name": "id",
+        "value": {"@type": "/shop.Order", "valueBase64": "/wA="},
+    }
+    assert build_edit_check(OPTION)(stored) is None
+    assert build_encoder(OPTION)(Record(None, text.encode())).value == stored.value
+
+
+def test_edit_may_not_lose_an_unknown_field_inside_an_any() -> None:
+    assert build_edit_check(OPTION)(Record(None, envelope("/google.protobuf.Option", b"\x78\1")))
 
 
 def test_record_may_have_the_name_of_a_complex_type() -> None:
