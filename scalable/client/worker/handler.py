@@ -82,12 +82,21 @@ class Failure(NamedTuple):
 
 def report_failure(message: BaseMessage, error: BaseException) -> Failure:
     """Log why a message failed."""
-    if isinstance(error, Reject):
-        logger.info("The handler rejected %s: %s", describe(message), error.reason)
-        return Failure(error.reason, error.delay_seconds)
+    errors = _ungroup(error)
+    if isinstance(first := errors[0], Reject) and all(isinstance(each, Reject) for each in errors):
+        logger.info("The handler rejected %s: %s", describe(message), first.reason)
+        return Failure(first.reason, first.delay_seconds)
     logger.error("Could not handle %s", describe(message), exc_info=error)
-    reason = "".join(traceback.format_exception_only(error)).strip()
-    return Failure(reason, is_conflict=isinstance(error, TransactionConflict))
+    reasons = dict.fromkeys("".join(traceback.format_exception_only(each)).strip() for each in errors)
+    is_conflict = all(isinstance(each, TransactionConflict) for each in errors)
+    return Failure("; ".join(reasons), is_conflict=is_conflict)
+
+
+def _ungroup(error: BaseException) -> list[BaseException]:
+    """The text of a group, such as that of `asyncio.TaskGroup`, does not say what failed."""
+    if isinstance(error, BaseExceptionGroup):
+        return [inner for each in error.exceptions for inner in _ungroup(each)]
+    return [error]
 
 
 def describe(message: BaseMessage) -> str:

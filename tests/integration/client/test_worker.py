@@ -88,6 +88,8 @@ def test_dead_letter_keeps_the_last_reason_and_a_redrive_drops_it(
         "exit": lambda _: SystemExit(3),
         "iteration": lambda _: StopIteration(),
         "cancelled": lambda _: asyncio.CancelledError(),
+        "group": lambda _: ExceptionGroup("a", [OSError("down"), ExceptionGroup("b", [KeyError(1)] * 2)]),
+        "rejected in a group": lambda _: ExceptionGroup("a", [Reject("declined")]),
     }
     publish(live_node, topic, *[(key, "1") for key in errors], ("undecodable", "{"))
 
@@ -96,7 +98,7 @@ def test_dead_letter_keeps_the_last_reason_and_a_redrive_drops_it(
 
     options = {"serializer": JSON, "max_deliveries": 2, "negative_ack_backoff": NO_DELAY}
     with Worker(queues.member(live_node, topic, "a", **options), handle, concurrency=3):
-        letters = dead_letters(live_node, admin, topic, 7)
+        letters = dead_letters(live_node, admin, topic, len(errors) + 1)
     assert {each.key: each.properties["failure-reason"] for each in letters} == {
         "rejected": "attempt 2",
         "raised": "KeyError: 'customer'",
@@ -104,12 +106,14 @@ def test_dead_letter_keeps_the_last_reason_and_a_redrive_drops_it(
         "exit": "SystemExit: 3",
         "iteration": "StopIteration",
         "cancelled": "asyncio.exceptions.CancelledError",
+        "group": "OSError: down; KeyError: 1",
+        "rejected in a group": "declined",
         "undecodable": "msgspec.DecodeError: Input data was truncated",
     }
     assert {(each.value, each.properties["deliveries"]) for each in letters} == {(b"1", "2"), (b"{", "2")}
     assert backlog(admin, topic) == 0
-    assert admin.redrive(topic, "tasks")["redriven"] == 7
-    assert [each["properties"] for each in admin.peek(topic, "tasks", count=7)] == [{}] * 7
+    assert admin.redrive(topic, "tasks")["redriven"] == len(letters)
+    assert [each["properties"] for each in admin.peek(topic, "tasks", count=len(letters))] == [{}] * 7
 
 
 def test_rejection_just_before_closing_keeps_its_reason(
