@@ -22,6 +22,8 @@ if TYPE_CHECKING:
 STORAGE_SETTING = "SCALABLE_SPARK_STORAGE"
 CHECKPOINT = "load-report/checkpoint"
 HISTORY = "load-report/history"
+STAGING = "staging"
+"""The folder in each generation of the checkpoint where new files wait to be moved to the history."""
 RESULTS = "results"
 CONNECT_TIMEOUT_SECONDS = 3
 SILENCE_TIMEOUT_SECONDS = 15

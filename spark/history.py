@@ -7,7 +7,9 @@ can leave several rows for the same minute, so readers apply `deduplicate`.
 from __future__ import annotations
 
 import logging
+import os
 import re
+import shutil
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -16,7 +18,8 @@ from datetime import UTC, date, datetime, timedelta, timezone
 from functools import reduce
 from itertools import compress
 from operator import and_
-from typing import TypeVar
+from tempfile import TemporaryFile
+from typing import IO, TypeVar
 from uuid import uuid4
 
 import pyarrow as pa
@@ -27,9 +30,17 @@ from pyspark.errors import PySparkException
 from pyspark.sql import Column, DataFrame, SparkSession
 from pyspark.sql import functions as sf
 
-from scalable.domain.jobs import MAX_UTC_OFFSET
+from scalable.domain.jobs import MAX_UTC_OFFSET, history_zone
 from scalable.domain.keyspace import KEYSPACE_SIZE
-from scalable.locations import delete_tree, make_parent, resolve_location
+from scalable.locations import (
+    CHECKPOINT,
+    HISTORY,
+    STAGING,
+    delete_tree,
+    list_names,
+    make_parent,
+    resolve_location,
+)
 
 logger = logging.getLogger("spark.history")
 
@@ -70,6 +81,7 @@ REQUIRED_COLUMNS = frozenset(
 )
 """A file that lacks one of these columns is skipped."""
 CHECK_THREADS = 8
+COPY_CHUNK_BYTES = 8 * 1024 * 1024
 T = TypeVar("T")
 
 
@@ -167,12 +179,36 @@ def describe_last_day(location: str) -> str:
 
 
 def recorded_files(location: str, *, first: date, last: date) -> RecordedFiles:
-    """List the files from day `first` to day `last` inclusive and check their footers."""
+    """List the files from day `first` to day `last` inclusive and check their footers.
+
+    A past day's files that the reporter has yet to move to the history count as unreadable.
+    """
+    yesterday = datetime.now(history_zone(os.environ)).date() - timedelta(days=1)
+    # List these first, so that a file that moves meanwhile is in at least one list.
+    staged = _list_staged(location, first, min(last, yesterday))
+    found = check_files(resolve_location(location)[0], _list_files(location, first, last))
+    return RecordedFiles(found.readable, tuple(sorted({*found.unreadable, *staged} - {*found.readable})))
+
+
+def _list_files(location: str, first: date, last: date) -> list[str]:
     files, directory = resolve_location(location)
     days = [path for day, path in sorted(list_days(files, directory)) if first <= day <= last]
-    return check_files(
-        files, [path for day_directory in days for path in parquet_files(files, day_directory)]
-    )
+    return [path for day_directory in days for path in parquet_files(files, day_directory)]
+
+
+def _list_staged(location: str, first: date, last: date) -> list[str]:
+    if not location.endswith(HISTORY):  # No reporter writes to this history.
+        return []
+    checkpoint = location.removesuffix(HISTORY) + CHECKPOINT
+    paths: list[str] = []
+    for generation in list_names(checkpoint):
+        with suppress(FileNotFoundError, NotADirectoryError):  # The reporter deletes an emptied folder.
+            paths += _list_files(f"{checkpoint}/{generation}/{STAGING}", first, last)
+    return list(map(_relative_name, paths))
+
+
+def _relative_name(path: str) -> str:
+    return "/".join(path.split("/")[-2:])  # day=.../file.parquet
 
 
 def skip_corrupt_files(location: str, recorded: RecordedFiles, work: Callable[[RecordedFiles], T]) -> T:
@@ -193,10 +229,13 @@ def skip_corrupt_files(location: str, recorded: RecordedFiles, work: Callable[[R
 def check_files(
     files: fs.FileSystem, paths: Sequence[str], check: Callable[[pq.ParquetFile], bool] | None = None
 ) -> RecordedFiles:
-    """Sort files into readable and unreadable. The default check reads only the footer."""
+    """Sort files into readable and unreadable. The default check reads only the footer.
+
+    Only a malformed file is unreadable. Raises OSError if the store fails.
+    """
     with ThreadPoolExecutor(CHECK_THREADS) as pool:
         results = list(pool.map(lambda path: _passes(files, path, check or _has_valid_schema), paths))
-    names = ["/".join(path.split("/")[-2:]) for path in paths]  # day=.../file.parquet
+    names = list(map(_relative_name, paths))
     unreadable = tuple(name for name, passed in zip(names, results, strict=True) if not passed)
     if unreadable:
         logger.warning("Skipping %d unreadable history files: %s", len(unreadable), ", ".join(unreadable))
@@ -206,17 +245,27 @@ def check_files(
 def parquet_files(files: fs.FileSystem, directory: str) -> list[str]:
     """List a directory's Parquet files, excluding temporary and hidden ones."""
     infos = files.get_file_info(fs.FileSelector(directory))
-    visible = (info for info in infos if not info.base_name.startswith(("_", ".")))
+    visible = (info for info in infos if info.is_file and not info.base_name.startswith(("_", ".")))
     return sorted(info.path for info in visible if info.base_name.endswith(".parquet"))
 
 
 def _passes(files: fs.FileSystem, path: str, check: Callable[[pq.ParquetFile], bool]) -> bool:
+    with suppress(OSError), files.open_input_file(path) as stream:
+        if _parses(stream, check):
+            return True
+    # Arrow raises OSError both for malformed content and for a failed request. To tell them apart, copy the
+    # file, which can only fail for the second reason, and judge the copy.
+    with files.open_input_stream(path) as stream, TemporaryFile() as copy:
+        shutil.copyfileobj(stream, copy, COPY_CHUNK_BYTES)
+        return _parses(copy, check)
+
+
+def _parses(stream: IO[bytes], check: Callable[[pq.ParquetFile], bool]) -> bool:
     try:
-        with (
-            files.open_input_file(path) as stream,
-            pq.ParquetFile(stream, page_checksum_verification=True) as file,
-        ):
+        with pq.ParquetFile(stream, page_checksum_verification=True) as file:
             return check(file)
+    except MemoryError:  # Arrow's is also an ArrowException, but says nothing about the file.
+        raise
     except (OSError, ValueError, pa.ArrowException):
         return False
 
@@ -243,7 +292,10 @@ def read_recorded(session: SparkSession, location: str, recorded: RecordedFiles)
     """Load the readable files, dropping invalid and duplicate rows."""
     if not recorded.readable:
         return session.createDataFrame([], READ_SCHEMA)
-    reader = session.read.schema(READ_SCHEMA).option("basePath", location)
+    # A cluster's defaults could otherwise make Spark skip a file silently, even after a failed request.
+    reader = session.read.schema(READ_SCHEMA).options(
+        basePath=location, ignoreCorruptFiles=False, ignoreMissingFiles=False
+    )
     rows = reader.parquet(*(escape_glob(f"{location}/{name}") for name in recorded.readable))
     return deduplicate(rows.where(_is_valid_row()))
 

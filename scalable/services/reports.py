@@ -33,10 +33,11 @@ class Summary(NamedTuple):
     report: ReportRecord
     totals: Totals
 
-    @property
-    def is_complete(self) -> bool:
-        created = datetime.fromtimestamp(self.report.created_at_ms / 1000, settings.SCALABLE_HISTORY_ZONE)
-        return created.date() > self.report.day
+
+def is_complete(report: ReportRecord) -> bool:
+    """Return whether the job ran after the day's end, and read all of the day's files."""
+    created = datetime.fromtimestamp(report.created_at_ms / 1000, settings.SCALABLE_HISTORY_ZONE)
+    return created.date() > report.day and not report.unreadable_files
 
 
 def today() -> date:
@@ -100,12 +101,12 @@ def list_topics(
     descending: bool,
     limit: int,
     offset: int,
-) -> list[TopicDay]:
-    """Return a page of a report's topics. Raises ReportNotFound."""
-    _find(day)
+) -> tuple[ReportRecord, list[TopicDay]]:
+    """Return a report and a page of its topics. Raises ReportNotFound."""
+    report = _find(day)
     topics = selector.select(authorization.visible_scopes(subject=subject))
     found = reports.page(topics, day, sort=sort, descending=descending, limit=limit, offset=offset)
-    return [_hide_keys(topic, subject) for topic in found]
+    return report, [_hide_keys(topic, subject) for topic in found]
 
 
 def _find(day: date) -> ReportRecord:

@@ -2175,7 +2175,7 @@ class ReportMeasures(TypedDict):
 
 
 class ReportSummary(ReportMeasures):
-    """A day's totals. A report is `complete` if it was created after the day's end.
+    """A day's totals. A report is `complete` if it was created after the day's end, and skipped no file.
 
     The recorded load lies between `fromMs` and `toMs`. `unreadableFiles` counts skipped history files.
     """
@@ -2247,9 +2247,11 @@ class TopicReport(ReportMeasures):
     `minutes` is the time with traffic. `skew` is the busiest segment's rate divided by the mean.
     It is null if the segments changed in every minute with incoming messages.
     `splitThresholds` are those of the topic's policy when the report was created.
+    `complete` is that of the day's report. Nodes of version 0.3 omit it.
     """
 
     topic: str
+    complete: NotRequired[bool]
     minutes: int
     peakRate: float
     skew: float | None

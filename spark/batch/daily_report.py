@@ -210,6 +210,7 @@ def _report(session: SparkSession, options: argparse.Namespace, recorded: Record
     for part in (topic_points(minutes, from_ms=from_ms, step_ms=step_ms), busiest_keys(rows), hot_keys(rows)):
         table = table.join(part, list(_TOPIC), "left")
     output = f"{options.into or f'{options.output}/day={options.day}'}/{TOPICS_FILE}"
+    table = table.withColumn("unreadable_files", sf.lit(len(recorded.unreadable)))
     table.write.json(output, mode="overwrite")
     return {**result, "report": output, "fromMs": from_ms, "toMs": to_ms, "stepMs": step_ms}
 

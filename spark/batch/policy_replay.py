@@ -208,6 +208,7 @@ def _run(session: SparkSession, options: argparse.Namespace, recorded: RecordedF
     results = replay_topics(rows, candidates, _setup(options)).cache()
     # coalesce(1) would run every replay in a single task.
     ordered = results.repartition(1).sortWithinPartitions("topic", "policy")
+    ordered = ordered.withColumn("unreadable_files", sf.lit(len(recorded.unreadable)))
     output = options.into or f"{options.output}/{options.namespace or 'all'}/{options.day}-{last}"
     ordered.write.mode("overwrite").parquet(f"{output}/results.parquet")
     write_csv(ordered, f"{output}/results.csv")

@@ -15,7 +15,15 @@ from uuid import uuid4
 import msgspec
 from pyarrow import fs
 
-from scalable.locations import delete_tree, list_names, make_parent, read_bytes, resolve_location, write_bytes
+from scalable.locations import (
+    STAGING,
+    delete_tree,
+    list_names,
+    make_parent,
+    read_bytes,
+    resolve_location,
+    write_bytes,
+)
 from spark.streaming.lease import ReporterLease
 from spark.streaming.shard import STATE_VERSION
 
@@ -46,9 +54,9 @@ class Generation(NamedTuple):
 def open_checkpoint(
     location: str, lease: ReporterLease, *, partitions: int, reset: bool = False
 ) -> Generation:
-    """Create a generation and delete the others. It is empty on `reset`, or if the newest is incompatible.
+    """Create a generation and delete the others.
 
-    Raises OSError or LeaseLost.
+    It has no state on `reset`, or if the newest is incompatible. Raises OSError or LeaseLost.
     """
     earlier = [f"{location}/{name}" for name in list_names(location) if _OWN_NAME.fullmatch(name)]
     lease.renew()  # This proves that the list has no successor's generation, however long we pause now.
@@ -65,6 +73,8 @@ def open_checkpoint(
         manifest = stored
     elif earlier:
         logger.warning("Cannot resume from %s. Rereading the retained samples", location)
+        if complete:  # The samples behind these history files may no longer be retained.
+            _copy(f"{max(complete)}/{STAGING}", f"{own}/{STAGING}")
     lease.renew()
     write_bytes(f"{own}/{MANIFEST}", msgspec.json.encode(manifest))
     _delete(complete)

@@ -23,7 +23,7 @@ from pyspark.sql.streaming.query import StreamingQuery
 from scalable.client import TokenFile
 from scalable.client.reading.topics import TopicChanged
 from scalable.domain.errors import DatabaseRolledBack, ScalableError
-from scalable.locations import is_s3
+from scalable.locations import STAGING, is_s3
 from scalable.spark.options import DriverTokenFile
 from spark.errors import summarize_error
 from spark.history import History
@@ -136,7 +136,7 @@ class Pipeline:
         self._start("rates", summaries, self._rates_sink, trigger_ms=0)
 
     def start_minutes(self) -> None:
-        options, staging = self._options, f"{self._checkpoint}/staging"
+        options, staging = self._options, f"{self._checkpoint}/{STAGING}"
         history = (
             History(options.history, staging=staging, kept_days=options.history_days, zone=options.zone)
             if options.history_days > 0

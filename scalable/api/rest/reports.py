@@ -1,6 +1,7 @@
 """The daily reports. A caller sees the topics that it may look up, and the keys of those that it may read."""
 
 from datetime import date
+from functools import partial
 from typing import Annotated
 
 from msgspec import Meta
@@ -73,7 +74,7 @@ class TopicReportsQuery(TopicSelectorQuery):
 @api.get(f"{REPORT}/topics", Permission.AUTHENTICATED, errors=[ReportNotFound])
 def list_topic_reports(day: str, query: TopicReportsQuery, subject: Subject) -> rest.TopicReportPage:
     """List a day's load, capacity and busiest keys for each of the caller's topics."""
-    found = reports.list_topics(
+    report, found = reports.list_topics(
         subject=subject,
         selector=query.to_selector(),
         day=_parse_day(day),
@@ -82,7 +83,8 @@ def list_topic_reports(day: str, query: TopicReportsQuery, subject: Subject) -> 
         limit=query.fetch_limit,
         offset=query.offset,
     )
-    return {"topics": query.page(found, _serialize_topic), "nextOffset": query.next_offset(found)}
+    serialize = partial(_serialize_topic, is_complete=reports.is_complete(report))
+    return {"topics": query.page(found, serialize), "nextOffset": query.next_offset(found)}
 
 
 def _parse_day(text: str) -> date:
@@ -97,7 +99,7 @@ def _serialize_summary(summary: Summary) -> rest.ReportSummary:
     return {
         "day": str(report.day),
         "createdAtMs": report.created_at_ms,
-        "complete": summary.is_complete,
+        "complete": reports.is_complete(report),
         "fromMs": report.from_ms,
         "toMs": report.to_ms,
         "stepMs": report.step_ms,
@@ -119,9 +121,10 @@ def _serialize_measures(measured: Totals | TopicDay) -> rest.ReportMeasures:
     }
 
 
-def _serialize_topic(day: TopicDay) -> rest.TopicReport:
+def _serialize_topic(day: TopicDay, *, is_complete: bool) -> rest.TopicReport:
     return {
         "topic": day.topic,
+        "complete": is_complete,
         **_serialize_measures(day),
         "minutes": day.minutes,
         "peakRate": round(day.peak_rate, DECIMALS),

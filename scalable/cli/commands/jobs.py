@@ -96,8 +96,10 @@ def list_jobs(
     invocation: Invocation, admin: Admin, /, kind: str | None, state: str | None, limit: int
 ) -> None:
     """List jobs, newest first."""
-    rows = [_row(job) for job in admin.list_jobs(kind=kind or "", state=state or "", limit=limit)]
-    invocation.output.rows(rows, COLUMNS, empty="No jobs.")
+    found = admin.list_jobs(kind=kind or "", state=state or "", limit=limit)
+    invocation.output.rows([_row(job) for job in found], COLUMNS, empty="No jobs.")
+    for job in found:
+        _warn_if_incomplete(invocation, job)
 
 
 @jobs.command()
@@ -105,7 +107,9 @@ def list_jobs(
 @with_admin
 def get(invocation: Invocation, admin: Admin, /, job_id: str) -> None:
     """Show a job's state, progress and result."""
-    invocation.output.document(admin.get_job(job_id))
+    job = admin.get_job(job_id)
+    invocation.output.document(job)
+    _warn_if_incomplete(invocation, job)
 
 
 @jobs.command()
@@ -139,12 +143,22 @@ def download(invocation: Invocation, admin: Admin, /, job_id: str, file: str, pa
 
     FILE defaults to the job's main result, such as results.csv.
     """
-    name = file or next(iter((admin.get_job(job_id)["result"] or {}).get("files", ())), "")
+    job = admin.get_job(job_id)
+    name = file or next(iter((job["result"] or {}).get("files", ())), "")
     if not name:
         raise click.UsageError("The job has no result files. Check its state with `jobs get`.")
     target = path or Path(name)
     target.write_bytes(admin.get_job_file(job_id, name))
     invocation.output.done(f"Wrote {target}", file=name, path=str(target))
+    _warn_if_incomplete(invocation, job)
+
+
+def _warn_if_incomplete(invocation: Invocation, job: rest.Job) -> None:
+    if unreadable := (job["result"] or {}).get("unreadable"):
+        invocation.output.warn(
+            f"The result of job {job['jobId']} is incomplete, because Spark could not read "
+            f"{len(unreadable)} of its history files, such as {unreadable[0]}."
+        )
 
 
 def _row(job: rest.Job) -> dict[str, Any]:
@@ -200,6 +214,7 @@ def _follow(invocation: Invocation, admin: Admin, job: rest.Job) -> int:
             time.sleep(POLL_SECONDS)
             job = admin.get_job(job["jobId"])
     _show_result(invocation, job)
+    _warn_if_incomplete(invocation, job)
     return 0 if job["state"] == JobState.SUCCEEDED else FAILED
 
 

@@ -33,6 +33,9 @@ def list_reports(invocation: Invocation, admin: Admin, target: Target | None) ->
     found = admin.list_daily_reports(**_select(target))["reports"]
     empty = "No reports. Create one with `jobs daily-report`."
     invocation.output.rows(found, ("day", "complete", "topicCount", *MEASURES), empty=empty)
+    for report in found:
+        if report["unreadableFiles"]:
+            _warn_if_incomplete(invocation, report)
 
 
 @reports.command()
@@ -61,6 +64,7 @@ def topics(
 
     found = fetch_all(fetch_page, limit, page_size=MAX_PAGE_SIZE)
     invocation.output.rows(found, ("topic", *MEASURES), empty=f"No load was recorded on {chosen}.")
+    _warn_if_incomplete(invocation, admin.get_daily_report(chosen, **_select(target)))
 
 
 @reports.command()
@@ -69,9 +73,20 @@ def topics(
 @with_admin
 def recommendations(invocation: Invocation, admin: Admin, target: Target | None, day: date | None) -> None:
     """List what to change, judging by a day's load."""
-    found = admin.get_daily_report(day or _latest_day(admin), **_select(target))["recommendations"]
+    report = admin.get_daily_report(day or _latest_day(admin), **_select(target))
     columns = ("topic", "advice", "finding", "changes", "key")
-    invocation.output.rows(found, columns, empty="No recommendations.")
+    invocation.output.rows(report["recommendations"], columns, empty="No recommendations.")
+    _warn_if_incomplete(invocation, report)
+
+
+def _warn_if_incomplete(invocation: Invocation, report: rest.ReportSummary) -> None:
+    if count := report["unreadableFiles"]:
+        reason = f"Spark could not read {count} of its history files"
+    elif not report["complete"]:
+        reason = "it was created before the day's end"
+    else:
+        return
+    invocation.output.warn(f"The report of {report['day']} is incomplete, because {reason}.")
 
 
 def _select(target: Target | None) -> dict[str, Any]:

@@ -2,6 +2,8 @@
 
 from datetime import date
 
+from scalable.domain.jobs import JobKind, JobState
+from scalable.services import jobs
 from tests.support.cli import Command
 from tests.support.reports import AT_LIMIT, create_topic, store_report, topic_day
 
@@ -16,3 +18,18 @@ def test_commands_read_the_latest_report_unless_given_a_day(command: Command) ->
     assert [day["messages"] for day in command("-o", "json", "reports", "list").body] == [7, 1_000]
     assert command("-o", "json", "reports", "topics", ORDERS, "--day", "2025-03-04").body[0]["messages"] == 7
     assert "Allow up to 4 segments" in command("reports", "recommendations", "public/default").text
+    assert not command("reports", "topics").err
+
+
+def test_report_with_a_skipped_file_is_incomplete_everywhere(command: Command) -> None:
+    store_report(date(2025, 3, 5), topic_day(ORDERS, create_topic(ORDERS)), unreadable=["a.parquet"])
+    for name in ("list", "topics"):
+        assert command("-o", "json", "reports", name).body[0]["complete"] is False
+    for name in ("list", "topics", "recommendations"):
+        assert "could not read 1 of its history files" in command("reports", name).err
+
+    job_id = jobs.start_job(kind=JobKind.COMPACT, options={}, actor="beat").job_id
+    jobs.claim_job(job_id=job_id, runner="test")
+    jobs.end_job(job_id=job_id, runner="test", state=JobState.SUCCEEDED, result={"unreadable": ["a.parquet"]})
+    for arguments in (["list"], ["get", job_id], ["watch", job_id]):
+        assert "is incomplete" in command("jobs", *arguments).err

@@ -156,7 +156,7 @@ def finish_jobs() -> None:
     results: list[tuple[JobKind, dict[str, Any]]] = [
         (JobKind.COMPACT, {"unknown": [None]}),
         (JobKind.COMPACT, {"days": 1, "files": 7, "unreadable": ["a.parquet"]}),
-        (JobKind.POLICY_REPLAY, {"files": ["results.csv"], "policies": [policy]}),
+        (JobKind.POLICY_REPLAY, {"files": ["results.csv"], "policies": [policy], "unreadable": ["a", "b"]}),
         (JobKind.DAILY_REPORT, {"notice": "No load was recorded on 2025-01-01."}),
         (JobKind.DAILY_REPORT, {"day": "2025-01-02", "report": "topics.json"}),
     ]
@@ -198,4 +198,5 @@ async def test_start_follow_and_cancel_job_and_read_results(console: Console) ->
     link = page.get_by_role("link", name="Open report")
     await expect(link).to_have_attribute("href", f"{console.node.url}/reports?day=2025-01-02")
     await click(page, "Compare policies")
+    await expect(page.get_by_role("dialog")).to_contain_text("could not read 2 history files")
     await expect(page.locator("dialog td")).to_have_text(["Your policy", "0.50%", "–", "3"])

@@ -36,7 +36,7 @@ def record_day(day: date) -> None:
         CLICKS, create_topic(CLICKS), hot_key=KEY, hot_key_minutes=20, keys=(KeyShare(KEY, 0.7, 0.8),), **load
     )
     record_history("orders", RATES)
-    store_report(day, orders, clicks, fromMs=from_ms, toMs=to_ms, createdAtMs=to_ms)
+    store_report(day, orders, clicks, fromMs=from_ms, toMs=to_ms, createdAtMs=to_ms, unreadable=["a"])
 
 
 async def test_create_report_and_apply_its_recommendation(console: Console) -> None:
@@ -54,6 +54,7 @@ async def test_create_report_and_apply_its_recommendation(console: Console) -> N
 
     await expect(page.locator("#totals strong")).to_have_text(["10k", "40 min", "2", "0"])
     await expect(page.get_by_role("img", name="Messages in: 34.5k/s. Capacity: 23k/s")).to_be_visible()
+    await expect(page.locator("#headline")).to_contain_text("This result is incomplete")
     await page.locator("#topics").get_by_role("link", name=CLICKS).click()
     await expect(page.locator("#topic-facts li")).to_have_text(f"{KEY}70% to 80%")
     await console.check_accessibility()
@@ -63,7 +64,7 @@ async def test_create_report_and_apply_its_recommendation(console: Console) -> N
     async with page.expect_download() as download:
         await page.get_by_role("button", name="CSV").click()
     rows = csv.DictReader((await (await download.value).path()).read_text("utf-8-sig").splitlines())
-    assert [row["messages"] for row in rows] == ["9000", "1000"]
+    assert [(row["messages"], row["complete"]) for row in rows] == [("9000", "false"), ("1000", "false")]
 
     await page.get_by_role("link", name="Simulate and apply").click()
     await expect(page.get_by_label("Maximum segments")).to_have_value("4")

@@ -1,5 +1,6 @@
 """Writing and reading the load history."""
 
+import socket
 from collections.abc import Callable, Mapping
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -7,11 +8,13 @@ from pathlib import Path
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
+from pyarrow import fs
 from pyspark.sql import DataFrame, SparkSession
 
 from scalable.domain.jobs import history_zone
+from scalable.locations import CHECKPOINT, HISTORY, STAGING
 from spark.batch.compact import compact
-from spark.history import SCHEMA, History, read_history, recorded_files
+from spark.history import SCHEMA, History, check_files, read_history, recorded_files
 from tests.system.spark.recorded import DAY, START_MS, minute, record
 
 TOPIC = "public/default/flights"
@@ -56,6 +59,28 @@ def add_corrupt_file(directory: Path, name: str) -> None:
 
 def add_file(directory: Path, name: str, table: pa.Table) -> None:
     pq.write_table(table, directory / f"{name}.parquet")
+
+
+def test_store_error_is_not_taken_for_a_malformed_file() -> None:
+    with socket.socket() as refusing:
+        refusing.bind(("127.0.0.1", 0))
+        files = fs.S3FileSystem(
+            endpoint_override=f"http://127.0.0.1:{refusing.getsockname()[1]}",
+            region="us-east-1",
+            anonymous=True,
+            retry_strategy=fs.AwsStandardS3RetryStrategy(max_attempts=1),
+        )
+        with pytest.raises(OSError, match="NETWORK_CONNECTION"):
+            check_files(files, [f"bucket/day={DAY}/0.parquet"])
+
+
+def test_day_is_incomplete_until_the_reporter_has_moved_its_files(tmp_path: Path) -> None:
+    history = str(tmp_path / HISTORY)
+    staging = record(tmp_path / CHECKPOINT / "generation-1" / STAGING, [minute(TOPIC, 0, 0, 1.0)])
+    (waiting,) = recorded_files(history, first=DAY, last=DAY).unreadable
+    History(history, staging=str(staging)).publish()
+    found = recorded_files(history, first=DAY, last=DAY)
+    assert (found.readable, found.unreadable) == ((waiting,), ())
 
 
 @pytest.mark.spark

@@ -1,5 +1,6 @@
 """Batch jobs with corrupt history files, invalid directories and write failures."""
 
+import csv
 import errno
 import os
 from datetime import timedelta
@@ -12,6 +13,7 @@ import pytest
 from py4j.protocol import Py4JJavaError
 from pyspark.sql import SparkSession
 
+from scalable.locations import read_bytes
 from spark.batch import compact, daily_report, policy_replay
 from spark.errors import summarize_error
 from spark.history import DAY_MS, RecordedFiles, read_recorded, recorded_files
@@ -73,6 +75,8 @@ def test_replay_skips_corrupt_file(session: SparkSession, history: Path, tmp_pat
     result = policy_replay.run(session.newSession(), options)
     assert [policy["topics"] for policy in result["policies"]] == [2]
     assert result["unreadable"] == [DAMAGED]
+    rows = csv.DictReader(read_bytes(f"{result['results']}/results.csv").decode().splitlines())
+    assert {row["unreadable_files"] for row in rows} == {"1"}
 
 
 def test_compaction_leaves_corrupt_file_in_place(session: SparkSession, history: Path) -> None:

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from scalable.domain.errors import LeaseLost
-from scalable.locations import read_bytes, write_bytes
+from scalable.locations import STAGING, read_bytes, write_bytes
 from scalable.models import LoadProgress
 from scalable.models import ReporterLease as LeaseRow
 from spark.streaming.checkpoint import MANIFEST, open_checkpoint
@@ -57,3 +57,8 @@ def test_incompatible_checkpoint_is_replaced(live_node: LiveNode, tmp_path: Path
         manifest.with_name("state").touch()
         fresh = Path(open_checkpoint(str(tmp_path), lease, partitions=2).location)
         assert set(tmp_path.rglob("*")) == {fresh, fresh / MANIFEST, tmp_path / "unrelated"}
+
+    waiting = f"{STAGING}/day=2025-03-05/0.parquet"
+    write_bytes(f"{fresh}/{waiting}", b"history")
+    reset = open_checkpoint(str(tmp_path), lease, partitions=2, reset=True)
+    assert read_bytes(f"{reset.location}/{waiting}") == b"history"

@@ -16,6 +16,7 @@ import {
   remoteTable,
   timestamp,
 } from "../kit/index.js";
+import { unreadableBanner } from "../reports/unreadable.js";
 import { CUSTOM_POLICY, JOB_NAMES, startJobButton } from "./start_job.js";
 
 const STATES = {
@@ -58,10 +59,10 @@ function cancel({ jobId }) {
   });
 }
 
-function comparePolicies(policies, notice = "Replay a day on which the topics had traffic.") {
-  const content = h("div");
+function comparePolicies(policies, unreadable, notice = "Replay a day on which the topics had traffic.") {
+  const table = h("div");
   const decimal = (value, unit) => (Number.isFinite(value) ? value.toFixed(2) + unit : "–");
-  localTable(content, {
+  localTable(table, {
     label: "Policies",
     prefix: "policies-",
     key: (row) => row.policy,
@@ -80,6 +81,7 @@ function comparePolicies(policies, notice = "Replay a day on which the topics ha
     ],
     empty: () => emptyState({ title: "No recorded load", text: notice }),
   }).update(policies);
+  const content = h("div", { class: "stack" }, unreadableBanner(unreadable.length), table);
   openDialog({ title: "Policy comparison", content, wide: true });
 }
 
@@ -103,7 +105,10 @@ function outcome(job) {
     notice && h("span", { title: notice }, pill("No recorded load", "warning")),
     report && day && button("Open report", { icon: "chart-column", href: pageUrl("reports", { day }) }),
     policies &&
-      button("Compare policies", { icon: "table", onclick: () => comparePolicies(policies, notice) }),
+      button("Compare policies", {
+        icon: "table",
+        onclick: () => comparePolicies(policies, unreadable, notice),
+      }),
     // A compaction counts its input files instead of listing output files.
     Array.isArray(files)
       ? files.map((name) => fileLink(job.jobId, name))

@@ -2,7 +2,6 @@
 
 import {
   api,
-  banner,
   byId,
   can,
   config,
@@ -21,6 +20,7 @@ import { mountJob } from "../reports/job.js";
 import { recommendationCards } from "../reports/recommendations.js";
 import { mountTopic, TOPIC_COLUMNS } from "../reports/topics.js";
 import { totalTiles, trendCharts } from "../reports/trend.js";
+import { unreadableBanner } from "../reports/unreadable.js";
 
 const INTERVAL_MS = 60_000;
 const get = (path, query) =>
@@ -49,7 +49,11 @@ async function loadTopics(page) {
 }
 
 function missing({ day, today, report }) {
-  if (report) return emptyState({ title: `These topics have no recorded load on ${longDay(day)}` });
+  if (report)
+    return [
+      unreadableBanner(report.unreadableFiles),
+      emptyState({ title: `These topics have no recorded load on ${longDay(day)}` }),
+    ];
   const when = can("superuser")
     ? "It runs every night, or now if you ask."
     : "It runs every night, and a superuser can start it sooner.";
@@ -74,11 +78,7 @@ function headline({ day, complete, fromMs, toMs, createdAtMs, unreadableFiles },
         `${format.period(fromMs, toMs)} (${format.timeZone()}) · Created ${format.relative(createdAtMs)}`,
       ),
     ),
-    unreadableFiles > 0 &&
-      banner({
-        tone: "warning",
-        text: `Spark could not read ${format.count(unreadableFiles, "history file")}, so the numbers may be too low.`,
-      }),
+    unreadableBanner(unreadableFiles),
   ];
 }
 

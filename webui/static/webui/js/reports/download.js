@@ -2,7 +2,7 @@
 
 import { api, button, config, download, menu, toast } from "../kit/index.js";
 
-const NUMBERS = [
+const COLUMNS = [
   "messages",
   "minutes",
   "peakRate",
@@ -14,13 +14,14 @@ const NUMBERS = [
   "segmentHours",
   "neededHours",
   "savedHours",
+  "complete",
 ];
 const FORMATS = {
   csv: {
     label: "Totals per topic (CSV)",
     type: "text/csv",
-    head: `\ufefftopic,${NUMBERS}\r\n`,
-    line: (row) => `"${row.topic.replaceAll('"', '""')}",${NUMBERS.map((name) => row[name])}\r\n`,
+    head: `\ufefftopic,${COLUMNS}\r\n`,
+    line: (row) => `"${row.topic.replaceAll('"', '""')}",${COLUMNS.map((name) => row[name])}\r\n`,
   },
   jsonl: {
     label: "All data (JSON Lines)",

@@ -2,6 +2,7 @@
 
 import { api, banner, button, can, h, live, pageUrl, poll, render, toast } from "../kit/index.js";
 import { longDay } from "./days.js";
+import { unreadableBanner } from "./unreadable.js";
 
 const KIND = "daily_report";
 const INTERVAL_MS = 2000;
@@ -23,7 +24,10 @@ function progress({ state, options, tasks }) {
 function outcome({ error, result }) {
   const actions = button("View jobs", { href: pageUrl("schedules", { view: "jobs" }) });
   if (error) return banner({ tone: "danger", title: "The last report failed", text: error, actions });
-  return result?.notice && banner({ tone: "warning", text: result.notice });
+  return (
+    result?.notice &&
+    (unreadableBanner(result.unreadable?.length) || banner({ tone: "warning", text: result.notice }))
+  );
 }
 
 /** Show the latest job in `element`. Return a function that makes the button for a day. */

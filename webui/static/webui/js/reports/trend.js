@@ -45,7 +45,9 @@ export function trendCharts({ reports, today, day: selected }, selectDay) {
     const highest = Math.max(...days.map((day) => byDay.get(day)?.[name] ?? 0));
     function bar(day) {
       const report = byDay.get(day);
-      const value = report ? formatValue(report[name]) + (report.complete ? "" : " so far") : "no report";
+      const value = report
+        ? formatValue(report[name]) + (report.complete ? "" : " (incomplete)")
+        : "no report";
       const title = `${shortDay(day)}: ${value}`;
       // The day picker serves the keyboard, with three stops instead of ninety.
       return h(
