@@ -1,5 +1,7 @@
 """Tenants, namespaces, access, the audit log and topic settings."""
 
+from urllib.parse import quote
+
 import httpx
 import pytest
 from playwright.async_api import Locator, Page, expect
@@ -37,6 +39,10 @@ async def test_create_configure_and_delete_tenant_and_namespace(console: Console
     await expect(field_error(page, "tenant")).to_contain_text("already exists")
     await submit(page, tenant="acme")
     await expect(page.locator("#admin-roles")).to_contain_text("user:ada")
+    await click(page, "Edit admin roles")
+    console.call("POST", "tenants/acme", {"adminRoles": ["ops"]})
+    await submit(page, adminRoles="user:ada\nuser:bob")
+    await expect(page.locator("#admin-roles .pill")).to_have_text(["ops", "user:bob"])
     await click(page, "Create namespace")
     await submit(page, namespace="shop")
     await expect(page.locator("#namespaces")).to_contain_text("acme/shop")
@@ -91,6 +97,16 @@ async def test_add_user_with_grant_and_mint_token(console: Console) -> None:
     await expect(dialog).to_have_count(0)
     await console.check_accessibility()
     await console.screenshot("users")
+    vera = page.locator("tbody tr", has_text="vera")
+    await click(vera, "Manage")
+    await click(vera, "Change status")
+    console.call("POST", "users/vera", {"active": False})
+    await submit(page)
+    await expect(dialog).to_have_count(0)
+    assert {each["username"]: each["active"] for each in console.call("GET", "users")["users"]}[
+        "vera"
+    ] is False
+    console.call("POST", "users/vera", {"active": True})
     await page.get_by_role("link", name="View grants").click()
     await expect(page.locator("tbody tr")).to_contain_text("user:verapublic/defaultnamespaceconsume")
 
@@ -162,7 +178,13 @@ async def test_configure_and_force_delete_topic(console: Console) -> None:
     await click(page, "Edit Storage backend")
     await submit(page)
     await expect(page.locator("[data-key=backend]")).to_contain_text("PostgreSQLSet here")
+    await click(page, "Edit Storage backend")
+    console.call("DELETE", f"{ORDERS}/storagePolicy")
+    await submit(page)
+    await expect(page.locator("[data-key=backend]")).to_contain_text("PostgreSQLDefault")
     await click(page, "Edit properties")
+    properties["added"] = "meanwhile"
+    console.call("PUT", f"{ORDERS}/properties", properties)
     await submit(page, properties=(await page.input_value("textarea")).replace("sales", "shop"))
     await expect(page.locator("#properties")).to_contain_text("shop")
     assert console.topic("orders")["properties"] == properties | {"team": "shop"}
@@ -172,6 +194,12 @@ async def test_configure_and_force_delete_topic(console: Console) -> None:
     await expect(page.locator("#permissions tbody tr")).to_contain_text([HOSTILE_NAME, "Inherited"])
     await console.check_accessibility()
     await console.screenshot("topic-settings")
+    await click(page.locator("#permissions"), "Edit")
+    console.call("POST", f"{ORDERS}/permissions/{quote(HOSTILE_NAME)}", ["lookup"])
+    await page.check("[value=read]")
+    await submit(page)
+    await expect(page.get_by_role("dialog")).to_have_count(0)
+    assert set(console.call("GET", f"{ORDERS}/permissions")[HOSTILE_NAME]) == {"lookup", "read"}
 
     async with AsyncStreamConsumer(console.node.url, "orders", "billing", console.node.admin_token):
         await click(page.locator("#delete"), "Delete topic")

@@ -54,6 +54,31 @@ async def test_details_of_a_dead_letter_show_its_reason(console: Console) -> Non
     await console.check_accessibility()
 
 
+async def test_copying_and_editing_keep_every_other_byte(console: Console) -> None:
+    page = console.page
+    values = ['{"item":\r\n"lamp"}\r\n', "\ufefflamp\r\n\u240d\n\r\0" + "x " * 35_000]
+    console.call("PUT", TOPIC)
+    console.call("POST", MESSAGES, [{"value": value} for value in values])
+    await page.context.grant_permissions(["clipboard-read", "clipboard-write"])
+    for offset, value in enumerate(values):
+        await console.open_topic("orders", f"messages?message=0:{offset}")
+        if offset:  # As over plain HTTP.
+            await page.evaluate("navigator.clipboard.writeText = undefined")
+        await click(page, "Copy value")
+        await expect(page.get_by_text("Press Ctrl+C" if offset else "Copied to the")).to_be_attached()
+        if offset:
+            await page.keyboard.press("ControlOrMeta+C")
+        assert await page.evaluate("navigator.clipboard.readText()") == value
+        await click(page, "Edit and resend")
+        field = page.locator("dialog [name=value]")
+        await field.fill((await field.input_value()).replace("lamp", "desk"))
+        await console.screenshot("edit-value")
+        await click(page, "Resend")
+        await expect(page.get_by_text("Stored in segment")).to_be_visible()
+        (copy,) = console.call("GET", f"{MESSAGES}?order=newest&count=1&maxValueBytes=100000")["messages"]
+        assert copy["value"] == value.replace("lamp", "desk")
+
+
 async def test_origin_in_another_namespace_must_be_entered(console: Console) -> None:
     page, dialog, foreign = console.page, console.page.get_by_role("dialog"), "public/default-2/payments"
     for path in (

@@ -59,6 +59,15 @@ async def test_add_test_mute_and_delete_a_webhook(working: Console) -> None:
         await working.check_accessibility()
         assert SECRET_PATH not in await page.content()
 
+    await page.get_by_role("button", name="More").press("Enter")
+    await page.get_by_role("button", name="Edit…").press("Enter")
+    working.call("POST", "webhooks/on-call", {"kinds": ["loss"]})
+    await dialog.get_by_label("Scope").fill("public")
+    await page.keyboard.press("Enter")
+    await expect(dialog).to_have_count(0)
+    (saved,) = working.call("GET", "webhooks")["webhooks"]
+    assert (saved["scope"], saved["kinds"]) == ("public", ["loss"])
+
     await page.get_by_role("button", name="Mute").press("Enter")
     await dialog.get_by_label("Duration").press("Enter")
     await expect(webhooks).to_contain_text("Muted")

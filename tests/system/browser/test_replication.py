@@ -52,6 +52,13 @@ async def test_manage_replication(console: Console) -> None:
     await dialog.get_by_label("Backlog quota").fill("2 GiB")
     await submit()
     await expect(rules).to_contain_text("2 GiB")
+    await choose(rules, "Edit rule")
+    (rule,) = console.call("GET", "scalable-replication")["rules"]
+    path = f"scalable/{rule['scope']}/replication/peers/{rule['peer']}"
+    console.call("PUT", path, {"backlogQuotaBytes": 3 * 2**30})
+    await submit()
+    await expect(dialog).to_have_count(0)
+    assert console.call("GET", "scalable-replication")["rules"][0]["backlogQuotaBytes"] == 3 * 2**30
     await choose(rules, "Remove rule")
     await submit()
     await expect(topics).to_contain_text("No replicated topics")

@@ -52,8 +52,9 @@ async def test_backlog_and_blocked_segments_update(console: Console) -> None:
 
     await page.get_by_role("button", name="Roles…").click()
     await dialog.get_by_label("Roles", exact=True).fill("billing-app, user:ada")
+    console.call("PUT", f"{ORDERS}/subscriptions/shop%2Fbilling/roles", ["audit"])
     await page.keyboard.press("Enter")
-    await expect(page.locator("#subscription-roles")).to_contain_text("Belongs tobilling-appuser:ada")
+    await expect(page.locator("#subscription-roles")).to_contain_text("Belongs toauditbilling-appuser:ada")
 
     await page.get_by_role("button", name="Delete…").click()
     await dialog.get_by_label("to confirm").fill("shop/billing")

@@ -9,6 +9,7 @@ import {
   emptyState,
   h,
   localTable,
+  mergeItems,
   parseName,
   pill,
   poll,
@@ -50,8 +51,7 @@ export const grantButtons = (grant) => [
 export function openGrant({ role, scope, actions = [] } = {}) {
   const dialog = actionDialog({
     title: "Grant permissions",
-    description:
-      "A grant applies to everything in its scope. It replaces the role's previous grant on that scope.",
+    description: "A grant applies to everything in its scope.",
     fields: [
       { ...ROLE_FIELD, value: role, readonly: Boolean(role) },
       {
@@ -84,16 +84,34 @@ export function openGrant({ role, scope, actions = [] } = {}) {
         help: "Lookup shows topics and their stats, but no messages. Read adds the messages, and changes nothing. Consume adds subscriptions of the role's own. Admin allows everything except replication.",
       },
     ],
-    request: (grant) => ({
-      method: "POST",
-      path: scopePath(grant.scope, "permissions", grant.role),
-      body: grant.actions,
-    }),
+    request: grantRequest,
+    send: (grant) => saveGrant(grant, actions),
     cli: (grant) => ["permissions", "grant", grant.scope, grant.role, ...grant.actions],
     successMessage: "Granted the permissions.",
   });
   if (!scope) suggestScopes(dialog.querySelector("[name=scope]"));
   dialog.querySelector("input:not([readonly])").focus();
+}
+
+function grantRequest({ role, scope, actions }) {
+  const path = scopePath(scope, "permissions", role);
+  return actions.length > 0 ? { method: "POST", path, body: actions } : { method: "DELETE", path };
+}
+
+/** Return each role's actions on a scope, without inherited ones. */
+async function readDirectGrants(scope) {
+  const query = scopeLevel(scope) === "topic" ? { inherited: false } : {};
+  return new Map(Object.entries(await api.get(scopePath(scope, "permissions"), query)));
+}
+
+async function saveGrant({ role, scope, actions }, shown) {
+  const latest = (await readDirectGrants(scope)).get(role) ?? [];
+  if (shown.length === 0 && latest.some((action) => !actions.includes(action)))
+    throw new api.ApiError(409, {
+      reason: `Role ${role} already has a grant on ${scope}: ${latest.join(", ")}.`,
+      hint: "Select these permissions too, or edit that grant.",
+    });
+  return api.send(grantRequest({ role, scope, actions: mergeItems(shown, actions, latest) }));
 }
 
 function parseActions(actions) {
@@ -106,7 +124,7 @@ function openRevoke({ role, scope }) {
     title: "Revoke grant",
     danger: true,
     description: `Role ${role} loses its grant on ${scope}. The server closes the connections that depend on it. Other grants still apply.`,
-    request: () => ({ method: "DELETE", path: scopePath(scope, "permissions", role) }),
+    request: () => grantRequest({ role, scope, actions: [] }),
     cli: () => ["permissions", "revoke", scope, role],
     successMessage: "Revoked the grant.",
   });
@@ -144,9 +162,8 @@ export function showPermissions(scope) {
   });
 
   async function load() {
-    const path = scopePath(scope, "permissions");
-    const all = await api.get(path);
-    const direct = new Map(Object.entries(isTopic ? await api.get(path, { inherited: false }) : all));
+    const all = await api.get(scopePath(scope, "permissions"));
+    const direct = isTopic ? await readDirectGrants(scope) : new Map(Object.entries(all));
     return Object.entries(all).map(([role, effective]) => ({
       role,
       scope,

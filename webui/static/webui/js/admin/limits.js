@@ -78,7 +78,7 @@ function limitCell(scope, name, status) {
   );
 }
 
-function openEditor(scope, name, { limit }) {
+function openEditor(scope, name, { limit, isDefault }) {
   const [label, , help] = LIMITS[name];
   const unit = name.includes("Bytes") ? SIZE : COUNT;
   const chosen = ({ mode, value }) => ({ custom: value, unlimited: UNLIMITED, default: null })[mode];
@@ -105,6 +105,7 @@ function openEditor(scope, name, { limit }) {
         parse: (text) => Math.ceil(unit.parse(text)),
       },
     ],
+    isUnchanged: (values) => chosen(values) === (isDefault ? null : (limit ?? UNLIMITED)),
     request: (values) => ({
       method: "POST",
       path: scopePath(scope, "limits"),

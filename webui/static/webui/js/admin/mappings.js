@@ -81,6 +81,7 @@ export function openSetMapping(mapping) {
     title: mapping ? `Role of ${mapping.name}` : "Add mapping",
     submitLabel: "Save",
     fields: [...(mapping ? [] : nameFields), roleField],
+    isUnchanged: ({ role }) => role === mapping?.role,
     request: (values) => ({ method: "PUT", path: "roleMappings", body: { ...mapping, ...values } }),
     cli: ({ kind = mapping.kind, name = mapping.name, role }) => ["mappings", "set", kind, name, role],
     successMessage: "Saved the mapping.",

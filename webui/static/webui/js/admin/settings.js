@@ -250,6 +250,7 @@ function openEditor(scope, setting, { own, value }) {
         parse: (text) => (name === "sessionGraceSeconds" ? unit.parse(text) : Math.ceil(unit.parse(text))),
       },
     ].filter(Boolean),
+    isUnchanged: (values) => chosen(values) === own,
     request: (values) => toRequest(scope, setting, chosen(values)),
     cli: (values) => toCommand(scope, setting, chosen(values)),
     successMessage: "Saved the setting.",

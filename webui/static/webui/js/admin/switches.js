@@ -46,6 +46,7 @@ function switchRow(namespace, { label, resource, command, help, body }, enabled)
       submitLabel: "Save",
       description: help,
       fields: [{ name: "state", label: "Setting", type: "select", options: STATES, value: current }],
+      isUnchanged: ({ state }) => state === current,
       request: ({ state }) =>
         state === "default"
           ? { method: "DELETE", path }

@@ -1,6 +1,6 @@
 /** Dialogs that create, change and delete tenants and namespaces. */
 
-import { actionDialog, api, pageUrl, parseName } from "../kit/index.js";
+import { actionDialog, api, mergeItems, pageUrl, parseName } from "../kit/index.js";
 import { scopePath, scopeUrl } from "./scopes.js";
 
 const ADMIN_ROLES_FIELD = {
@@ -41,11 +41,16 @@ export function openCreateTenant() {
 }
 
 export function openAdminRoles(tenant, roles) {
+  const request = (body) => ({ method: "POST", path: scopePath(tenant), body });
   actionDialog({
     title: `Edit tenant ${tenant}`,
     submitLabel: "Save",
     fields: [{ ...ADMIN_ROLES_FIELD, value: roles.join("\n"), errorCodes: ["invalid_name"] }],
-    request: (body) => ({ method: "POST", path: scopePath(tenant), body }),
+    request,
+    async send({ adminRoles }) {
+      const latest = await api.get(scopePath(tenant));
+      return api.send(request({ adminRoles: mergeItems(roles, adminRoles, latest.adminRoles) }));
+    },
     cli: ({ adminRoles }) => [
       "tenants",
       "update",

@@ -5,6 +5,7 @@ import {
   api,
   button,
   config,
+  editedFields,
   emptyState,
   h,
   menu,
@@ -173,7 +174,7 @@ function openChangeStatus(user) {
         when: ({ active, superuser }) => (user.external ? !active : user.superuser && !(active && superuser)),
       },
     ],
-    request: (body) => userRequest("POST", user.username, body),
+    request: (values) => userRequest("POST", user.username, editedFields(user, values)),
     cli: ({ active, superuser, keepIssued }) => [
       "users",
       "update",

@@ -1,6 +1,16 @@
 /** Dialogs that create, change, mute and delete a webhook. */
 
-import { actionDialog, api, banner, button, codeBlock, h, openDialog, params } from "../kit/index.js";
+import {
+  actionDialog,
+  api,
+  banner,
+  button,
+  codeBlock,
+  editedFields,
+  h,
+  openDialog,
+  params,
+} from "../kit/index.js";
 import { parseScope, suggestScopes } from "./scopes.js";
 import { DURATION } from "./units.js";
 
@@ -23,7 +33,7 @@ export function openWebhook(webhook) {
   const request = ({ name, url, ...body }) => ({
     method: webhook ? "POST" : "PUT",
     path: api.path("webhooks", name),
-    body: { url: url || undefined, ...body },
+    body: { url: url || undefined, ...editedFields(webhook ?? {}, body) },
   });
   const dialog = actionDialog({
     title: webhook ? `Edit ${webhook.name}` : "Add webhook",

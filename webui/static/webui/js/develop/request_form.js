@@ -52,9 +52,10 @@ export function requestForm({ method, path, parameters = [], requestBody }, sche
     render(
       output,
       h("p", { role: "status" }, pill(`Status ${status}`, status < 400 ? "success" : "danger")),
-      text && h("div", { class: "output" }, codeBlock(text.slice(0, MAX_RESPONSE_CHARACTERS), "response")),
+      text &&
+        h("div", { class: "output" }, codeBlock(text, "response", text.slice(0, MAX_RESPONSE_CHARACTERS))),
       text.length > MAX_RESPONSE_CHARACTERS &&
-        h("p", { class: "muted" }, "The response is truncated. Use curl to get all of it."),
+        h("p", { class: "muted" }, "The response is truncated. Copy it to get all of it."),
     );
   }
 

@@ -123,16 +123,20 @@ export function segmented({ label, options, value, onchange }) {
   );
 }
 
-/** Preformatted text with a copy button. */
-export function codeBlock(text, label = "code", content = text) {
+/**
+ * Preformatted text with a copy button.
+ * @param {string|(() => Promise<string>)} source The text to copy, or a function that loads it.
+ * @param {string} [label] @param {any} [content] What to show, if that is shortened or formatted.
+ */
+export function codeBlock(source, label = "code", content = source) {
   async function copy({ currentTarget }) {
     try {
-      await navigator.clipboard.writeText(text);
-      toast("Copied to the clipboard.");
-    } catch {
-      // The clipboard is unavailable over plain HTTP.
-      getSelection()?.selectAllChildren(currentTarget.previousElementSibling);
-      toast("Press Ctrl+C to copy the selected text.", "accent");
+      await copyText(
+        typeof source === "function" ? await source() : source,
+        currentTarget.previousElementSibling,
+      );
+    } catch (error) {
+      toast(error.message, "danger");
     }
   }
   return h(
@@ -141,6 +145,23 @@ export function codeBlock(text, label = "code", content = text) {
     h("pre", {}, content),
     button("", { icon: "copy", variant: "quiet", "aria-label": `Copy ${label}`, onclick: copy }),
   );
+}
+
+async function copyText(text, display) {
+  try {
+    await navigator.clipboard.writeText(text);
+    toast("Copied to the clipboard.");
+  } catch {
+    // Over plain HTTP, only the user's own copy command can write to the clipboard.
+    getSelection()?.selectAllChildren(display);
+    const selected = String(getSelection());
+    display.oncopy = (event) => {
+      if (String(getSelection()) !== selected) return;
+      event.clipboardData.setData("text/plain", text);
+      event.preventDefault();
+    };
+    toast("Press Ctrl+C to copy the selected text.", "accent");
+  }
 }
 
 /** Like `codeBlock`, with syntax highlighting. */

@@ -15,6 +15,8 @@
  * @property {boolean} [danger]
  * @property {(values: object) => Promise<any>} [send] Replaces sending `request`, for actions with several
  *   requests.
+ * @property {(values: object) => boolean} [isUnchanged] If true, nothing is sent, because the request could
+ *   only undo someone else's change.
  * @property {any} [buttons] Further buttons, before the submit button.
  * @property {string} [successMessage]
  * @property {(response: any, values: object) => void} [onSuccess] All polls reload afterwards.
@@ -135,8 +137,10 @@ export function actionForm(action) {
   async function apply(values) {
     setPending({ request: true });
     try {
-      const response = await send(values);
-      if (action.successMessage) toast(action.successMessage);
+      const isUnchanged = action.isUnchanged?.(values);
+      const response = isUnchanged ? null : await send(values);
+      if (isUnchanged) toast("You made no changes.", "accent");
+      else if (action.successMessage) toast(action.successMessage);
       action.onSuccess?.(response, values);
       live.refresh();
     } catch (error) {

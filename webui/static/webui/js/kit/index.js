@@ -5,6 +5,7 @@ export * as api from "./api.js";
 export * from "./charts.js";
 export * from "./components.js";
 export * from "./dom.js";
+export * from "./edits.js";
 export * as format from "./format.js";
 export * from "./forms.js";
 export * from "./live.js";

@@ -175,6 +175,15 @@ function deadLetterBanner(message) {
   });
 }
 
+/** Return the whole value, without the indentation and the escapes of its display. */
+async function textToCopy(message, view) {
+  const whole = await readWhole(message);
+  if (view === "Hex") return hexDump(valueBytes(whole));
+  const text = view === "Decoded" ? whole.decoded : (whole.valueBase64 ?? whole.value);
+  if (text === null) throw new Error(whole.decodingProblem);
+  return text;
+}
+
 function valueViewer(message) {
   const Hex = hexDump(valueBytes(message));
   const raw = isBinary(message)
@@ -184,7 +193,11 @@ function valueViewer(message) {
   const views = { Decoded: decoded && (indentJson(decoded) ?? decoded), ...raw };
   const names = Object.keys(views).filter((name) => views[name] !== null);
   const output = scrollable("Value");
-  const show = (name) => render(output, codeBlock(visible(views[name]), "value"));
+  const show = (name) =>
+    render(
+      output,
+      codeBlock(() => textToCopy(message, name), "value", visible(views[name])),
+    );
   show(names[0]);
   return [
     h(

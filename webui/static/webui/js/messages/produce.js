@@ -4,7 +4,7 @@ import { actionDialog, parsePairs, toast } from "../kit/index.js";
 import { topic } from "../topic/store.js";
 import { indentJson, requireJson } from "./json_text.js";
 import { findOrigin, originFields, selectedRequest } from "./redrive.js";
-import { isBinary } from "./values.js";
+import { editable, isBinary } from "./values.js";
 
 const publishRequest = (body) => ({ method: "POST", path: topic.path("messages"), body });
 
@@ -28,18 +28,24 @@ const contentFields = ({ key, type, value } = {}) => [
     value: type,
     options: { text: "Text", json: "JSON", binary: "Binary (Base64)", null: "Null" },
   },
-  {
-    name: "value",
-    label: "Value",
-    type: "textarea",
-    rows: 6,
-    value,
-    errorCodes: ["message_too_large", "value_unencodable"],
-    help: "If the topic has a schema, it encodes text and JSON. Binary values are stored as they are.",
-    when: (values) => values.type !== "null",
-    parse: parseValue,
-  },
+  valueField(editable(value ?? "")),
 ];
+
+/** @param {ReturnType<typeof editable>} value */
+const valueField = ({ text, symbol, restore }) => ({
+  name: "value",
+  label: "Value",
+  type: "textarea",
+  rows: 6,
+  value: text,
+  errorCodes: ["message_too_large", "value_unencodable"],
+  help: [
+    symbol && `${symbol} stands for a carriage return. `,
+    "If the topic has a schema, it encodes text and JSON. Binary values are stored as they are.",
+  ],
+  when: (values) => values.type !== "null",
+  parse: (edited, values) => parseValue(restore(edited), values),
+});
 
 export function openProduce(onSent) {
   actionDialog({
@@ -76,11 +82,11 @@ export function openResend(message, onSent) {
   const isJson = !isBytes && /^\s*[[{]/.test(value) && indentJson(value) !== null;
   const type = value === null ? "null" : isBytes ? "binary" : isJson ? "json" : "text";
 
-  /** Send only what has changed. Form controls normalize line breaks, and cannot tell an empty key from none. */
+  /** Send only what has changed. The key's field drops line breaks, and cannot tell an empty key from none. */
   function request(values) {
     const { key, properties, ...content } = toMessage(values);
     const keepsKey = (key ?? "") === (message.key ?? "").replace(/[\r\n]/g, "");
-    const keepsValue = values.type === type && values.value === value?.replace(/\r\n?/g, "\n");
+    const keepsValue = values.type === type && (values.value ?? null) === value;
     const edited = { ...(!keepsKey && { key }), ...(!keepsValue && content), properties };
     const body = { segmentId: message.segmentId, offset: message.offset, edited };
     return origin ? selectedRequest(values, [body]) : { method: "POST", path: topic.path("resend"), body };

@@ -7,6 +7,7 @@ import { h, pill } from "../kit/index.js";
 const INVISIBLE = /(?![\n\t\u200c\u200d])[\p{Cc}\p{Cf}\p{Zl}\p{Zp}]/gu;
 const PREVIEW_CHARACTERS = 200;
 const BYTES_PER_ROW = 16;
+const CARRIAGE_RETURN_SYMBOL = 0x240d;
 
 const hex = (value, digits) => value.toString(16).padStart(digits, "0");
 const hexBytes = (bytes) => Array.from(bytes, (byte) => hex(byte, 2)).join(" ");
@@ -22,6 +23,22 @@ export const visible = (text) =>
       .map((unit) => `\\u${hex(unit.charCodeAt(0), 4)}`)
       .join(""),
   );
+
+/**
+ * Return the `text` for a textarea, which cannot hold carriage returns, and a function that restores them.
+ * If the line ends differ, a `symbol` that is not in the value stands for each carriage return.
+ * @returns {{text: string, symbol?: string, restore: (text: string) => string}}
+ */
+export function editable(value) {
+  if (!value.includes("\r")) return { text: value, restore: (text) => text };
+  if (!/\r(?!\n)|(?<!\r)\n/.test(value))
+    return { text: value.replaceAll("\r", ""), restore: (text) => text.replaceAll("\n", "\r\n") };
+  const used = new Set(value);
+  let code = CARRIAGE_RETURN_SYMBOL;
+  while (used.has(String.fromCodePoint(code)) || !String.fromCodePoint(code).isWellFormed()) code++;
+  const symbol = String.fromCodePoint(code);
+  return { text: value.replaceAll("\r", symbol), symbol, restore: (text) => text.replaceAll(symbol, "\r") };
+}
 
 export function valueBytes(message) {
   return isBinary(message)

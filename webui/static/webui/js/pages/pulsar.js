@@ -6,6 +6,7 @@ import {
   banner,
   button,
   byId,
+  editedFields,
   emptyState,
   format,
   h,
@@ -110,7 +111,11 @@ function openEdit(cluster) {
     title: `Edit ${cluster.name}`,
     submitLabel: "Save",
     fields: settingsFields(cluster),
-    ...withHiddenToken((body) => ({ method: "POST", path: clusterPath(cluster.name), body })),
+    ...withHiddenToken((values) => ({
+      method: "POST",
+      path: clusterPath(cluster.name),
+      body: editedFields(cluster, values),
+    })),
     cli: (values) => [
       "pulsar",
       "update",

@@ -8,6 +8,16 @@ const PEM_FILES = {
   clientKey: ["--client-key", "client.key"],
 };
 
+/** Merging the changes instead could send the user's token to an address that the user has not seen. */
+async function requireUnchanged(name, shown) {
+  const latest = (await api.get("peers")).peers.find((peer) => peer.name === name);
+  if (["url", "caCertificate", "clientCertificate"].some((field) => latest?.[field] !== shown[field]))
+    throw new api.ApiError(409, {
+      reason: shown.name ? `Someone else has changed peer ${name}.` : `Peer ${name} already exists.`,
+      hint: "Reload the page, and edit the peer.",
+    });
+}
+
 export function openSetPeer(peer = {}) {
   const request = ({ name, ...body }) => ({
     method: "PUT",
@@ -61,7 +71,10 @@ export function openSetPeer(peer = {}) {
       pem("clientKey", "Client key", "Only for mutual TLS."),
     ],
     request: (values) => request({ ...values, token: "TOKEN", clientKey: values.clientKey && "KEY" }),
-    send: (values) => api.send(request(values)),
+    async send(values) {
+      await requireUnchanged(values.name, peer);
+      return api.send(request(values));
+    },
     cli: (values) => [
       "peers",
       "set",

@@ -2,7 +2,7 @@
 
 import { parseScope, scopeLevel, scopePath } from "../admin/scopes.js";
 import { SIZE } from "../admin/units.js";
-import { actionDialog, config } from "../kit/index.js";
+import { actionDialog, api, config } from "../kit/index.js";
 
 const rulePath = ({ scope, peer }, ...parts) => scopePath(scope, "replication", "peers", peer, ...parts);
 const command = (verb, { scope, peer }, ...options) => [
@@ -19,7 +19,38 @@ function parseTarget(text) {
   return scope;
 }
 
+async function findRule({ scope, peer }) {
+  for (let offset = 0; offset !== null; ) {
+    const { rules, nextOffset } = await api.get("scalable-replication", {
+      [scopeLevel(scope)]: scope,
+      offset,
+    });
+    const found = rules.find((rule) => rule.scope === scope && rule.peer === peer);
+    if (found || rules.length === 0) return found;
+    offset = nextOffset;
+  }
+}
+
 export function openEnable(peerNames, rule) {
+  const shownBytes = rule?.backlogQuotaBytes ?? 10 * 2 ** 30;
+  const request = ({ scope, peer, ...body }) => ({
+    method: "PUT",
+    path: rulePath({ scope, peer }),
+    body,
+    timeoutMs: 60_000,
+  });
+
+  async function send(values) {
+    const latest = await findRule(values);
+    if (rule && !latest)
+      throw new api.ApiError(409, {
+        reason: "Someone else has removed this rule.",
+        hint: "Enable replication again if you need it.",
+      });
+    const { backlogQuotaBytes } = latest && values.backlogQuotaBytes === shownBytes ? latest : values;
+    return api.send(request({ ...values, backlogQuotaBytes }));
+  }
+
   actionDialog({
     title: rule ? "Edit rule" : "Enable replication",
     submitLabel: "Save",
@@ -53,17 +84,13 @@ export function openEnable(peerNames, rule) {
         name: "backlogQuotaBytes",
         label: "Backlog quota per topic",
         required: true,
-        value: SIZE.format(rule?.backlogQuotaBytes ?? 10 * 2 ** 30),
+        value: SIZE.format(shownBytes),
         parse: (text) => Math.ceil(SIZE.parse(text)),
         help: "Above this size, the oldest messages are not replicated and the topic reports a gap.",
       },
     ],
-    request: ({ scope, peer, ...body }) => ({
-      method: "PUT",
-      path: rulePath({ scope, peer }),
-      body,
-      timeoutMs: 60_000,
-    }),
+    request,
+    send,
     cli: (values) =>
       command(
         "enable",

@@ -34,6 +34,7 @@ function openMode({ topicMode }) {
     fields: [
       { ...MODE_FIELD, options: { inherit: "Same as the cluster", ...MODES }, value: topicMode ?? "inherit" },
     ],
+    isUnchanged: ({ mode }) => mode === (topicMode ?? "inherit"),
     request: ({ mode }) => ({
       method: "PUT",
       path: topic.path("attachment"),

@@ -13,6 +13,7 @@ import {
   facts,
   format,
   h,
+  mergeFields,
   onAction,
   pageUrl,
   parsePairs,
@@ -52,6 +53,8 @@ function openProperties(current) {
         parse: parseObject,
         help: "Enter a JSON object with string values.",
       };
+  const path = topic.path("properties");
+  const request = (body) => ({ method: "PUT", path, body });
   actionDialog({
     title: "Edit properties",
     submitLabel: "Save",
@@ -65,7 +68,8 @@ function openProperties(current) {
         ...editor,
       },
     ],
-    request: ({ properties }) => ({ method: "PUT", path: topic.path("properties"), body: properties }),
+    request: ({ properties }) => request(properties),
+    send: async ({ properties }) => api.send(request(mergeFields(current, properties, await api.get(path)))),
     cli: ({ properties }) => [
       "topics",
       "properties",

@@ -1,7 +1,19 @@
 /** Dialogs that create, move and delete a subscription. */
 
 import { openSetExclusive } from "../diagnosis/lag.js";
-import { actionDialog, api, button, can, facts, format, h, pageUrl, params, pill } from "../kit/index.js";
+import {
+  actionDialog,
+  api,
+  button,
+  can,
+  facts,
+  format,
+  h,
+  mergeItems,
+  pageUrl,
+  params,
+  pill,
+} from "../kit/index.js";
 import { isReserved } from "../stats/subscriptions.js";
 import { topic } from "./store.js";
 
@@ -179,6 +191,7 @@ export function subscriptionRoles({ name, roles }) {
 }
 
 function openRoles(name, current) {
+  const request = (body) => ({ method: "PUT", path: topic.subscriptionPath(name, "roles"), body });
   actionDialog({
     title: `Roles of ${name}`,
     submitLabel: "Save",
@@ -193,11 +206,11 @@ function openRoles(name, current) {
         help: "They also need the consume permission. * stands for every role that has it.",
       },
     ],
-    request: ({ roles }) => ({
-      method: "PUT",
-      path: topic.subscriptionPath(name, "roles"),
-      body: roles,
-    }),
+    request: ({ roles }) => request(roles),
+    async send({ roles }) {
+      const latest = await api.get(topic.subscriptionPath(name));
+      return api.send(request(mergeItems(current, roles, latest.roles)));
+    },
     cli: ({ roles }) => command("set-roles", name, ...roles),
     successMessage: `Saved ${name}.`,
   });
@@ -223,6 +236,7 @@ function openReplication(name, { replicated, createdByPeer, exchangedAtMs, confl
         help: "Share its progress with the topic's peers, so that consumers can move between the installations.",
       },
     ],
+    isUnchanged: ({ enabled }) => enabled === replicated,
     request: ({ enabled }) => ({
       method: enabled ? "PUT" : "DELETE",
       path: topic.subscriptionPath(name, "replication"),
