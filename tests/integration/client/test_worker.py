@@ -113,7 +113,8 @@ def test_dead_letter_keeps_the_last_reason_and_a_redrive_drops_it(
     assert {(each.value, each.properties["deliveries"]) for each in letters} == {(b"1", "2"), (b"{", "2")}
     assert backlog(admin, topic) == 0
     assert admin.redrive(topic, "tasks")["redriven"] == len(letters)
-    assert [each["properties"] for each in admin.peek(topic, "tasks", count=len(letters))] == [{}] * len(letters)
+    redriven = admin.peek(topic, "tasks", count=len(letters))
+    assert [each["properties"] for each in redriven] == [{}] * len(letters)
 
 
 def test_rejection_just_before_closing_keeps_its_reason(
