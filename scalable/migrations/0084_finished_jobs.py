@@ -4,7 +4,7 @@ from django.db import migrations, models
 
 
 class Migration(migrations.Migration):
-    dependencies = [("scalable", "0081_schema_pruning")]
+    dependencies = [("scalable", "0083_waiting_messages")]
 
     operations = [
         migrations.AddField("subscription", "job_finished", models.BooleanField(db_default=False)),
