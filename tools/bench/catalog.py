@@ -11,7 +11,7 @@ ORDERED_DELIVERY_PARTS = ("failures", "outage", "pending", "backlogs", "key-shar
 GROUPS = {
     "elasticity": ("elasticity", "ordered-delivery"),
     "pulsar": PULSAR,
-    "growth": ("old-topics", "many-consumers", "waiting-jobs", "outages", "one-message"),
+    "growth": ("old-topics", "many-consumers", "waiting-jobs", "outages", "one-message", "write-capacity"),
     "scaling": ("steady-state", "segments", "producers", "quiet-topic", "two-nodes", "idle"),
     "fleet": (
         "idle-consumers",

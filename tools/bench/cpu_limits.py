@@ -1,0 +1,40 @@
+"""Limit a node's CPU time with a Linux control group, as Docker and Kubernetes do."""
+
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from uuid import uuid4
+
+from launch.processes.process import LaunchError
+from tools.bench.harness import Bench
+from tools.sandbox import LiveNode
+
+ROOT = Path("/sys/fs/cgroup")
+PERIOD_US = 100_000
+"""The kernel's default."""
+
+
+@contextmanager
+def limited_node(bench: Bench, *, cores: float) -> Iterator[LiveNode]:
+    """Start a node, and limit it once it is ready. Stop it and remove its group afterwards."""
+    name = f"scalable-bench-{uuid4().hex[:12]}"
+    if (ROOT / "cgroup.controllers").exists():  # Version 2
+        quota, unlimited = ROOT / name / "cpu.max", "max"
+    else:
+        quota, unlimited = ROOT / "cpu" / name / "cpu.cfs_quota_us", "-1"
+    with ExitStack() as stack:
+        try:
+            quota.parent.mkdir()
+            stack.callback(quota.parent.rmdir)
+            quota.write_text(str(round(cores * PERIOD_US)))
+        except OSError as error:
+            raise LaunchError(
+                f"cannot limit the CPU time of a node: {error}",
+                f"run this scenario as root on Linux, with a writable {ROOT}. "
+                "With cgroup v2, its cgroup.subtree_control must list `cpu`",
+            ) from error
+        node = bench.node()
+        stack.callback(node.process.stop)
+        stack.callback(quota.write_text, unlimited)
+        quota.with_name("cgroup.procs").write_text(str(node.process.pid))
+        yield node
