@@ -1,7 +1,7 @@
 """The stages that every message passes on its way to a consumer. See docs/design/delivery.md."""
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from itertools import islice
 from math import inf
 from typing import Generic, NamedTuple, Protocol, TypeVar
@@ -28,6 +28,7 @@ B = TypeVar("B", StoredBatch, ClaimedBatch)
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
 
+Pages = Sequence[ReadResult | ScalableError]
 Sent = tuple[int, int, int]
 """A segment id, and the messages and bytes that a consumer got from it."""
 
@@ -66,7 +67,7 @@ class DeliveryStages:
         self._topic, self._incarnation = topic, incarnation
         self._replicated = subscription if subscription and subscription.replicated else None
         self.is_filtered = self._replicated is not None
-        """Whether every batch must pass `read`, which may cut it. Other readers can then use none of them."""
+        """Whether the batches of a shared read or of the tail cache must pass `filter_pages`."""
         self._throttle = Throttle.for_delivery(topic)
 
     async def wait_for_room(self) -> None:
@@ -84,19 +85,19 @@ class DeliveryStages:
         memory: Reservation | None = None,
         *,
         timeout_seconds: float = inf,
-        keys: Collection[KeyRange] = (),
+        shared: bool = False,
     ) -> T:
         """Fetch batches, load their payloads and filter them. Without Pulsar, this is one service call.
 
         It releases `memory` before it waits for Pulsar, whose outage must not stop the role's other topics.
-        With `keys`, the filter can ignore the messages of other key ranges.
+        A `shared` read also serves other subscriptions, so it is not filtered.
         """
-        fetched, results = await node.call(self._fetch_and_try_to_finish, read, keys)
+        fetched, results = await node.call(self._fetch_and_try_to_finish, read, shared)
         if results:
             return results[0]
         if memory is not None:
             memory.release()
-        return await self.finish(read, fetched, timeout_seconds=timeout_seconds, keys=keys)
+        return await self.finish(read, fetched, timeout_seconds=timeout_seconds, shared=shared)
 
     async def finish(
         self,
@@ -104,13 +105,19 @@ class DeliveryStages:
         fetched: Sequence[tuple[int, B]],
         *,
         timeout_seconds: float,
-        keys: Collection[KeyRange] = (),
+        shared: bool = False,
     ) -> T:
         """Like `read`, for batches that are already fetched."""
         timeout_seconds = min(timeout_seconds, settings.SCALABLE_PULSAR_TIMEOUT_SECONDS)
         entries = await payloads.download_async(_locations(fetched), timeout_seconds=timeout_seconds)
-        prepared = self._prepare(fetched, entries, keys)
-        return await node.call(read.assemble, prepared) if self._replicated else read.assemble(prepared)
+        prepared = self._prepare(fetched, entries, shared=shared)
+        if self.is_filtered and not shared:
+            return await node.call(read.assemble, prepared)
+        return read.assemble(prepared)
+
+    async def filter_pages(self, read: "PageRead", keys: Collection[KeyRange]) -> Pages:
+        """Filter pages that are in memory. The filter can ignore the messages outside the `keys`."""
+        return await node.call(read.assemble, self._prepare(read.list_batches(), {}, keys=keys))
 
     def record(self, sent: Sequence[Sent]) -> None:
         """Count a delivery towards the rate limits and the statistics."""
@@ -135,15 +142,17 @@ class DeliveryStages:
         return page
 
     def _fetch_and_try_to_finish(
-        self, read: Read[B, T], keys: Collection[KeyRange]
+        self, read: Read[B, T], shared: bool
     ) -> tuple[Sequence[tuple[int, B]], list[T]]:
         fetched = read.fetch()
-        return fetched, [] if _locations(fetched) else [read.assemble(self._prepare(fetched, {}, keys))]
+        if _locations(fetched):
+            return fetched, []
+        return fetched, [read.assemble(self._prepare(fetched, {}, shared=shared))]
 
     def _prepare(
-        self, fetched: Sequence[tuple[int, B]], entries: Entries, keys: Collection[KeyRange] = ()
+        self, fetched: Sequence[tuple[int, B]], entries: Entries, *, shared: bool = False, keys: Collection[KeyRange] = ()
     ) -> Iterator[Prepared[B]]:
-        replicas = DeliveryFilter(self._replicated, fetched, keys) if self._replicated else None
+        replicas = DeliveryFilter(self._replicated, fetched, keys) if self._replicated and not shared else None
         for segment_id, batch in fetched:
             try:
                 loaded = payloads.fill(segment_id, batch, entries)
@@ -179,26 +188,29 @@ class PageRead:
     requests: Sequence[ReadRequest]
     max_bytes: int
     max_batches: int
-    _pages: Sequence[ReadResult | ScalableError] = field(default=(), init=False)
+    pages: Pages = ()
 
     def fetch(self) -> list[tuple[int, StoredBatch]]:
-        self._pages = streams.read_index(
+        self.pages = streams.read_index(
             name=self.topic,
             incarnation=self.incarnation,
             requests=self.requests,
             max_bytes=self.max_bytes,
             max_batches=self.max_batches,
         )
+        return self.list_batches()
+
+    def list_batches(self) -> list[tuple[int, StoredBatch]]:
         return [
             (request.segment_id, batch)
-            for request, page in zip(self.requests, self._pages, strict=False)
+            for request, page in zip(self.requests, self.pages, strict=False)
             if isinstance(page, ReadResult)
             for batch in page.batches
         ]
 
     def assemble(self, prepared: Iterator[Prepared[StoredBatch]]) -> list[ReadResult | ScalableError]:
         pages, budget = list[ReadResult | ScalableError](), Budget()
-        for request, page in zip(self.requests, self._pages, strict=False):
+        for request, page in zip(self.requests, self.pages, strict=False):
             if isinstance(page, ScalableError) or not page.batches:
                 pages.append(page)
             elif not budget.is_spent and (batches := list(islice(prepared, len(page.batches)))):

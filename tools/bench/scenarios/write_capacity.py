@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 
 import psutil
 
-from scalable.client import Admin, AsyncProducer, BatchLimits
+from scalable.client import Admin, AsyncProducer, BatchLimits, install_sigterm_handler
 from scalable.domain.keyspace import KEYSPACE_SIZE
 from scalable.domain.names import TopicName
 from scalable.services.messages import streams
@@ -35,6 +35,8 @@ from tools.sandbox import LiveNode
 
 NODES, NODE_CORES = 4, 0.1
 PRODUCERS, BATCH_MESSAGES = 2, 10
+PENDING_MESSAGES = 8_000
+"""Enough to keep all nodes busy. With the default, a round would mostly wait for the last flush."""
 SETTLE_SECONDS, MEASURE_SECONDS = 2.0, 5.0
 
 
@@ -58,7 +60,7 @@ class Load:
 
     async def produce(self) -> None:
         async def send(source: MessageSource) -> None:
-            async with AsyncProducer(*self._target, limits=BatchLimits(BATCH_MESSAGES)) as producer:
+            async with AsyncProducer(*self._target, limits=BatchLimits(BATCH_MESSAGES), max_pending_messages=PENDING_MESSAGES) as producer:
                 while not self.stopping.is_set():
                     await producer.submit_batch(source.take(1_000))
 
@@ -141,6 +143,7 @@ def compare(label: str, rounds: Sequence[tuple[Phase, Phase]], required: str = "
 
 
 def run(bench: Bench) -> Iterator[Comparison]:
+    install_sigterm_handler()
     with ExitStack() as stack:
         nodes = [stack.enter_context(limited_node(bench, cores=NODE_CORES)) for _ in range(NODES)]
         bench.processes.worker(concurrency=1)

@@ -10,6 +10,7 @@ import logging
 from bisect import bisect_left, bisect_right
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from copy import copy
 from functools import partial
 from itertools import islice
 from sys import maxsize
@@ -23,7 +24,7 @@ from scalable.domain.names import TopicName
 from scalable.domain.ranges import Ranges, clip_ranges
 from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.node import decoding, memory, shared_reads
-from scalable.node.delivery import DeliveryStages, PageRead, Sent
+from scalable.node.delivery import DeliveryStages, PageRead, Pages, Sent
 from scalable.node.runtime import node
 from scalable.node.selection import KeysHidden, Selection, estimate_decoded_bytes, is_oversized, select
 from scalable.node.shared_reads import Place, SharedRead
@@ -153,7 +154,7 @@ class SegmentReader:
 
     def on_page(self, page: ReadResult) -> None:
         """Record the bounds of the log, and move past any trimmed or aborted messages."""
-        self._pass_invisible(page)
+        self.pass_invisible(page)
         self.informed_at = next(shared_reads.ticks)
         self._pinned_at = page.stable_offset if page.stable_offset < page.end_offset else None
         self.end_offset, self._terminated = max(self.end_offset, page.end_offset), page.terminated
@@ -164,9 +165,9 @@ class SegmentReader:
             self.stale = False
             self.on_page(page)
         else:
-            self._pass_invisible(page)
+            self.pass_invisible(page)
 
-    def _pass_invisible(self, page: ReadResult) -> None:
+    def pass_invisible(self, page: ReadResult) -> None:
         if self.offset < page.start_offset:
             self.move_to(page.start_offset)
         visible = max(self.offset, page.batches[0].base_offset if page.batches else page.next_offset)
@@ -235,6 +236,9 @@ SHARE_PAUSES = 8
 """How often hashing a round's pages may use up that time and continue."""
 SKIPPED_SECONDS = 1.0
 """How often readers report the offsets that they have skipped."""
+
+Sources = dict[SegmentReader, Iterable[StoredBatch]]
+"""The batches that each reader of a round may take."""
 
 
 class _Round:
@@ -365,7 +369,12 @@ class Dispatcher:
             readers, misses = self._choose_readers()
             if not readers:
                 return
-            current = self._deliver_round(readers, await self._read(misses) if misses else {})
+            pages = await self._read(misses) if misses else {}
+            if self.stages.is_filtered:
+                sources = await self._filter(readers, pages)
+            else:
+                sources = {each: self._next_batches(each, pages.get(each)) for each in readers}
+            current = self._deliver_round(sources, pages)
             if current.oversized:
                 await self._deliver_oversized(*current.oversized)
 
@@ -408,19 +417,14 @@ class Dispatcher:
             self.retry_held()
 
     def _get_cached(self, reader: SegmentReader) -> StoredBatch | None:
-        if self.stages.is_filtered:
-            return None
         return tail_cache.get(self._incarnation, reader.key.segment_id, reader.offset)
-
-    def _shares_reads(self, reader: SegmentReader) -> bool:
-        return not reader.is_whole and not self.stages.is_filtered
 
     def _choose_readers(self) -> tuple[list[SegmentReader], list[SegmentReader]]:
         """Return the readers of the next round, and those of them that need the database."""
         readers, misses = [], []
         for reader in list(islice(self._ready, ROUND_READERS)):
             if reader.stale or not self._get_cached(reader):
-                if self._shares_reads(reader) and (
+                if not reader.is_whole and (
                     read := shared_reads.find(self._incarnation, reader.place)
                 ):
                     del self._ready[reader]
@@ -446,7 +450,7 @@ class Dispatcher:
             reader.stale = False  # Reset it first, so that a change during the read is not lost.
             groups.setdefault(reader.place, []).append(reader)
         requests = [ReadRequest(*at, max(map(self._count_wanted, group))) for at, group in groups.items()]
-        shared = [reader.place for reader in readers if self._shares_reads(reader)]
+        shared = [reader.place for reader in readers if not reader.is_whole]
         with shared_reads.announce(self._incarnation, shared) as reads:
             results = await self._read_pages(requests, [reader.key for reader in readers])
             outcomes = dict(zip(groups, results, strict=False))
@@ -469,7 +473,7 @@ class Dispatcher:
 
     def _count_wanted(self, reader: SegmentReader) -> int:
         """A stale reader that can continue in the cache needs only the bounds of the log."""
-        return 1 if self._shares_reads(reader) and self._get_cached(reader) else reader.wanted_offsets
+        return 1 if not reader.is_whole and self._get_cached(reader) else reader.wanted_offsets
 
     async def _share_pages(self, reads: Mapping[Place, SharedRead]) -> None:
         """Hash the start of each page for all readers, however little of it this consumer will take."""
@@ -491,33 +495,84 @@ class Dispatcher:
 
     async def _read_pages(
         self, requests: Sequence[ReadRequest], keys: Sequence[KeyRange]
-    ) -> Sequence[ReadResult | ScalableError]:
-        max_bytes, max_batches = ROUND_BYTES, ROUND_BATCHES
-        if all(key.is_whole for key in keys):  # A part of a segment delivers less than it reads.
-            max_bytes = min(max_bytes, self.window.room_bytes)
-        elif not self.stages.is_filtered:
-            max_batches = SHARED_OFFSETS
-        read = PageRead(self._topic, self._incarnation, requests, max_bytes, max_batches)
+    ) -> Pages:
+        read = PageRead(self._topic, self._incarnation, requests, *self._measure_room(keys))
         try:
-            return await self.stages.read(read, self._round_memory, keys=keys)
+            return await self.stages.read(read, self._round_memory, shared=True)
         except ScalableError as error:
             return [error] * len(requests)
 
-    def _deliver_round(
+    def _measure_room(self, keys: Sequence[KeyRange]) -> tuple[int, int]:
+        """Return the bytes and batches to read. A part of a segment delivers less than it reads."""
+        if all(key.is_whole for key in keys):
+            return min(ROUND_BYTES, self.window.room_bytes), ROUND_BATCHES
+        return ROUND_BYTES, SHARED_OFFSETS
+
+    async def _filter(
         self, readers: Sequence[SegmentReader], pages: Mapping[SegmentReader, ReadResult]
+    ) -> Sources:
+        """Remove what a replica has acknowledged from the next batches of as many readers as fit."""
+        keys = [each.key for each in readers]
+        (room_bytes, _), room_batches = self._measure_room(keys), ROUND_BATCHES
+        sources: Sources = {}
+        own: dict[SegmentReader, ReadResult] = {}
+        for reader in readers:
+            if not reader.active or (reader.stale and reader not in pages):
+                continue
+            if batches := self._peek(reader, pages.get(reader), room_bytes, room_batches):
+                end = batches[-1].base_offset + batches[-1].count
+                own[reader] = ReadResult(
+                    batches=batches, start_offset=0, next_offset=end, end_offset=end, stable_offset=end, terminated=False
+                )
+                room_bytes -= sum(len(batch.payload) for batch in batches)
+                room_batches -= len(batches)
+                if min(room_bytes, room_batches) <= 0:
+                    break
+            else:
+                sources[reader] = ()
+        requests = [ReadRequest(*reader.place) for reader in own]
+        read = PageRead(self._topic, self._incarnation, requests, ROUND_BYTES, ROUND_BATCHES, [*own.values()])
+        try:
+            outcomes = await self.stages.filter_pages(read, keys) if own else []
+        except ScalableError as error:
+            outcomes = [error] * len(own)
+        for reader, outcome in zip(own, outcomes, strict=False):
+            if isinstance(outcome, ReadResult):
+                reader.pass_invisible(outcome)
+                sources[reader] = outcome.batches
+            elif reader.active:
+                self._on_error(reader, outcome)
+        return sources
+
+    def _peek(
+        self, reader: SegmentReader, page: ReadResult | None, room_bytes: int, room_batches: int
+    ) -> tuple[StoredBatch, ...]:
+        """Move a reader to its next batch, and return those that it would take from there."""
+        next(self._next_batches(reader, page), None)
+        ahead, batches = copy(reader), []
+        for batch in islice(self._next_batches(ahead, page), max(1, min(reader.permits, room_batches))):
+            batches.append(batch)
+            ahead.move_to(batch.base_offset + batch.count)
+            room_bytes -= len(batch.payload)
+            if room_bytes <= 0 or ahead.offset - reader.offset >= reader.wanted_offsets:
+                break
+        return tuple(batches)
+
+    def _deliver_round(
+        self, sources: Sources, pages: Mapping[SegmentReader, ReadResult]
     ) -> _Round:
         """Serve readers in order until the round is full. The others go first in the next round."""
         current, served = _Round(self.window, self.stages), []
-        for reader in readers:
+        for reader, batches in sources.items():
             if current.is_full:
                 break
             page = pages.get(reader)
             if not reader.active or (page is None and reader.stale):
                 continue
             if page is None:
-                tail_cache.hits += self._take(reader, self._cached_batches(reader), current)
+                tail_cache.hits += self._take(reader, batches, current)
             else:
-                tail_cache.misses += self._take(reader, self._page_batches(reader, page), current)
+                tail_cache.misses += self._take(reader, batches, current)
             served.append(reader)
         self._send_round(current, served)
         return current
@@ -546,9 +601,8 @@ class Dispatcher:
 
     def _cached_batches(self, reader: SegmentReader) -> Iterator[StoredBatch]:
         """Yield the next batches, each of which the caller must take. Move past those of other key ranges."""
-        shares_reads = self._shares_reads(reader)
         while batch := self._get_cached(reader):
-            if not shares_reads or not (stretch := tail_cache.get_stretch(self._incarnation, *reader.place)):
+            if reader.is_whole or not (stretch := tail_cache.get_stretch(self._incarnation, *reader.place)):
                 yield batch
                 continue
             end_offset = stretch.end_offset
@@ -560,10 +614,10 @@ class Dispatcher:
                 yield batch
             reader.move_to(end_offset)
 
-    def _page_batches(self, reader: SegmentReader, page: ReadResult) -> Iterator[StoredBatch]:
-        if self._shares_reads(reader):
+    def _next_batches(self, reader: SegmentReader, page: ReadResult | None) -> Iterator[StoredBatch]:
+        if page is None or not reader.is_whole:
             yield from self._cached_batches(reader)
-        for batch in page.batches:
+        for batch in page.batches if page else ():
             if batch.base_offset + batch.count > reader.offset:
                 yield batch
 
@@ -598,7 +652,7 @@ class Dispatcher:
     def _add(
         self, reader: SegmentReader, batch: StoredBatch, selection: Selection | None, current: _Round
     ) -> None:
-        if selection is not None and not self.stages.is_filtered:
+        if selection is not None and not batch.is_cut:
             tail_cache.share(self._incarnation, reader.key.segment_id, batch, after=batch.base_offset)
         if taken := reader.take(batch, selection):
             current.add(*taken)
