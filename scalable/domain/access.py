@@ -192,10 +192,19 @@ def allowed(subject: Subject, permission: Permission, scope: Scope, grants: Gran
     return any(permission in implied(grants.get(outer, frozenset())) for outer in scope.enclosing)
 
 
-def allowed_as_worker(
-    permission: Permission, scope: Scope, grants: Grants, by_role: Mapping[str, Grants]
-) -> bool:
-    """Return whether a grant to `workers_role` gives the holder of `grants` a permission on a topic.
+def index_worker_grants(by_role: Mapping[str, Grants]) -> Mapping[Scope, Grants]:
+    """Return for each topic what the workers of other topics may do in it, by those topics."""
+    prefix, index = workers_role(""), dict[Scope, dict[Scope, frozenset[Permission]]]()
+    for role, grants in by_role.items():
+        for scope, permissions in grants.items() if role.startswith(prefix) else ():
+            if scope.topic:
+                source = Scope(scope.tenant, scope.namespace, role.removeprefix(prefix))
+                index.setdefault(scope, {})[source] = permissions
+    return index
+
+
+def allowed_as_worker(permission: Permission, grants: Grants, worker_grants: Grants) -> bool:
+    """Return whether a topic's entry in `index_worker_grants` gives the holder of `grants` a permission.
 
     A topic's workers are the roles that may both produce to it and consume it.
     """
@@ -204,18 +213,7 @@ def allowed_as_worker(
         held = implied(frozenset().union(*(grants.get(outer, ()) for outer in source.enclosing)))
         return {Permission.PRODUCE, Permission.CONSUME} <= held
 
-    if not scope.topic:
-        return False
-    namespace = Scope(scope.tenant, scope.namespace)
-    if is_worker(namespace):
-        roles = [role for role in by_role if role.startswith(workers_role(""))]
-    else:
-        roles = [
-            workers_role(source.topic)
-            for source in grants
-            if (source.tenant, source.namespace) == (scope.tenant, scope.namespace) and is_worker(source)
-        ]
-    return any(permission in implied(by_role.get(role, {}).get(scope, frozenset())) for role in roles)
+    return any(permission in implied(given) and is_worker(source) for source, given in worker_grants.items())
 
 
 def is_among(subject: Subject, roles: Collection[str]) -> bool:

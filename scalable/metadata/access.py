@@ -1,7 +1,7 @@
 """Queries for tenants, grants, service tokens and console users."""
 
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from uuid import UUID, uuid4
@@ -13,7 +13,15 @@ from django.db import connection
 from django.db.models import Exists, OuterRef, Q, QuerySet, Value
 from django.db.models.functions import Concat
 
-from scalable.domain.access import SYSTEM_TENANT, Grants, Permission, Scope, Subject, user_role
+from scalable.domain.access import (
+    SYSTEM_TENANT,
+    Grants,
+    Permission,
+    Scope,
+    Subject,
+    index_worker_grants,
+    user_role,
+)
 from scalable.domain.errors import TenantNotFound, TokenNotFound, UserExists, UserNotFound
 from scalable.domain.identity import EXTERNAL_USER_PREFIX, ExternalName, RoleMapping, is_external_user
 from scalable.domain.names import NamespaceName, TopicName
@@ -131,16 +139,34 @@ class AccessRules:
     mappings: dict[ExternalName, RoleMapping] = field(default_factory=dict, kw_only=True)
     cutoffs: dict[str, float] = field(default_factory=dict, kw_only=True)
     """By a user's role, the Unix time up to which its tokens are invalid."""
+    worker_grants: Mapping[Scope, Grants] = field(default_factory=dict, kw_only=True)
 
     def grants_of(self, subject: Subject) -> Grants:
         """Return the combined grants of all the subject's roles."""
         if not subject.mappings:
             return self.grants.get(subject.role, {})
-        combined: dict[Scope, frozenset[Permission]] = {}
-        for role in subject.roles:
-            for scope, permissions in self.grants.get(role, {}).items():
-                combined[scope] = combined.get(scope, frozenset()) | permissions
-        return combined
+        return _CombinedGrants([self.grants.get(role, {}) for role in subject.roles])
+
+
+class _CombinedGrants(Grants):
+    """A view of several roles' grants. A copy would make each check linear in their number."""
+
+    def __init__(self, parts: Sequence[Grants]) -> None:
+        self._parts = parts
+
+    def __getitem__(self, scope: Scope) -> frozenset[Permission]:
+        if found := [part[scope] for part in self._parts if scope in part]:
+            return frozenset().union(*found)
+        raise KeyError(scope)
+
+    def __iter__(self) -> Iterator[Scope]:
+        return iter(set[Scope]().union(*self._parts))
+
+    def __len__(self) -> int:
+        return len(set[Scope]().union(*self._parts))
+
+    def __bool__(self) -> bool:
+        return any(self._parts)
 
 
 @dataclass(frozen=True, slots=True)
@@ -184,6 +210,7 @@ def read_rules() -> AccessRules:
         _revoked_token_ids(),
         inactive=frozenset(map(user_role, inactive)),
         mappings=read_mappings(),
+        worker_grants=index_worker_grants(granted),
         cutoffs={row.role: row.changed_at.timestamp() for row in TokenCutoff.objects.all()},
     )
 

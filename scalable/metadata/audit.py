@@ -130,7 +130,7 @@ def distinct_values(column: IndexedColumn, *, limit: int) -> list[str]:
 
 def delete_expired(*, before: datetime, limit: int) -> int:
     """Delete up to `limit` events older than `before` and return the count."""
-    oldest = AuditEvent.objects.filter(at__lt=before).order_by("id").values("id")[:limit]
+    oldest = AuditEvent.objects.filter(at__lt=before).order_by("at").values("id")[:limit]
     return AuditEvent.objects.filter(id__in=oldest).delete()[0]
 
 

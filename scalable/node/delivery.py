@@ -150,9 +150,16 @@ class DeliveryStages:
         return fetched, [read.assemble(self._prepare(fetched, {}, shared=shared))]
 
     def _prepare(
-        self, fetched: Sequence[tuple[int, B]], entries: Entries, *, shared: bool = False, keys: Collection[KeyRange] = ()
+        self,
+        fetched: Sequence[tuple[int, B]],
+        entries: Entries,
+        *,
+        shared: bool = False,
+        keys: Collection[KeyRange] = (),
     ) -> Iterator[Prepared[B]]:
-        replicas = DeliveryFilter(self._replicated, fetched, keys) if self._replicated and not shared else None
+        replicas = (
+            DeliveryFilter(self._replicated, fetched, keys) if self._replicated and not shared else None
+        )
         for segment_id, batch in fetched:
             try:
                 loaded = payloads.fill(segment_id, batch, entries)

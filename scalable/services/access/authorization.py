@@ -191,7 +191,7 @@ def has_permission(
         known = known or rules.current()
         grants = known.grants_of(subject)
         return allowed(subject, permission, scope, grants) or allowed_as_worker(
-            permission, scope, grants, known.grants
+            permission, grants, known.worker_grants.get(scope, {})
         )
     return allowed(subject, permission, scope, {})
 

@@ -254,7 +254,7 @@ def _positions(subscription_id: int, found: AssignmentSnapshot) -> dict[KeyRange
     """
     segment_ids = {unit.key.segment_id for unit in found.units}
     rows = get_storage().backlogs(
-        incarnation=found.incarnation, subscription=found.name, segment_ids=segment_ids
+        incarnation=found.incarnation, subscription=found.name, segment_ids=segment_ids, exact=False
     )
     if found.type is not SubscriptionType.CHECKPOINT:
         return {row.key_range: max(row.position, row.passed) for row in rows}

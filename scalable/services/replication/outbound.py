@@ -268,6 +268,7 @@ class LinkCursors:
             incarnation=self._lease.incarnation,
             subscription=self._name,
             segment_ids=None if self._unconfirmed is None else self._unconfirmed.union(segment_ids),
+            exact=False,
         )
         return {row.segment_id: row for row in rows}
 

@@ -442,7 +442,10 @@ def _get_max_runs(subscription: SubscriptionRecord) -> int:
 def _list_cursors(subscription: SubscriptionRecord, layout: Layout) -> dict[int, list[CursorBacklog]]:
     by_id = defaultdict(list)
     for row in get_storage().backlogs(
-        incarnation=subscription.incarnation, subscription=subscription.name, segment_ids=layout.segments
+        incarnation=subscription.incarnation,
+        subscription=subscription.name,
+        segment_ids=layout.segments,
+        exact=False,
     ):
         by_id[row.segment_id].append(row)
     return by_id

@@ -309,6 +309,7 @@ def release_consumers(locked: SubscriptionRecord, names: Collection[str], *, van
             incarnation=locked.incarnation,
             subscription=locked.name,
             segment_ids={key.segment_id for key in lost},
+            exact=False,
         )
         ends = {
             cursor.segment_id: cursor.end_offset

@@ -238,7 +238,7 @@ class _TopicState:
         found: dict[tuple[str, int], list[CursorBacklog]] = {}
         segment_ids = {key.segment_id for each in self.plans for key in self._list_drainable(each)}
         for cursor in get_storage().backlogs(
-            incarnation=self._incarnation, subscription=self._only, segment_ids=segment_ids
+            incarnation=self._incarnation, subscription=self._only, segment_ids=segment_ids, exact=False
         ):
             if cursor.terminated and cursor.ordered_offset >= cursor.end_offset:
                 found.setdefault((cursor.subscription, cursor.segment_id), []).append(cursor)

@@ -143,12 +143,13 @@ _USAGE_OF_TOPICS = """
 SELECT id, found.* FROM unnest(%(incarnations)s::bigint[]) AS id, segment_usage(id, NULL) AS found
 """
 _OF_SEGMENTS = """
-SELECT * FROM segment_cursor_backlogs(%(incarnation)s::bigint, %(subscription)s::text, %(ids)s::bigint[])
+SELECT * FROM segment_cursor_backlogs(
+    %(incarnation)s::bigint, %(subscription)s::text, %(ids)s::bigint[], %(exact)s::boolean)
 """
 _OF_SUBSCRIPTIONS = """
 SELECT id, found.*
 FROM unnest(%s::bigint[], %s::text[], %s::text[]) AS wanted (id, name, segment_ids),
-     segment_cursor_backlogs(id, name, segment_ids::bigint[]) AS found
+     segment_cursor_backlogs(id, name, segment_ids::bigint[], false) AS found
 """
 
 SIZES: Query[dict[int, int]] = Query("SELECT * FROM segment_sizes(%(incarnation)s::bigint)", dict)
@@ -200,16 +201,24 @@ class StorageStats(PostgresBase):
         return dict(prepared.run(_TOPIC_SIZES, parameters, prepare=False).fetchall())
 
     def backlogs(
-        self, *, incarnation: int, subscription: str | None = None, segment_ids: Collection[int] | None = None
+        self,
+        *,
+        incarnation: int,
+        subscription: str | None = None,
+        segment_ids: Collection[int] | None = None,
+        exact: bool = True,
     ) -> Sequence[CursorBacklog]:
         """Return the backlog of each of a topic's cursors, sorted by segment, subscription and hash.
 
-        Without `segment_ids`, the cost grows with the number of retained segments.
+        Without `segment_ids`, the cost grows with the number of retained segments. With them, a caller
+        that needs no `exact` backlog saves counting the aborted messages that are far ahead of a cursor.
         """
         values: dict[str, object] = {"incarnation": incarnation, "subscription": subscription}
         if segment_ids is None:
             return BACKLOGS.parse(lookups.look_up(BACKLOGS.statement, values))
-        return BACKLOGS.parse(lookups.look_up(_OF_SEGMENTS, values | {"ids": sorted(segment_ids)}))
+        return BACKLOGS.parse(
+            lookups.look_up(_OF_SEGMENTS, values | {"ids": sorted(segment_ids), "exact": exact})
+        )
 
     def usage(self, *, incarnation: int, subscription: str | None = None) -> Sequence[CursorUsage]:
         """Return byte backlogs and claim counts for the same cursors as `backlogs`."""
@@ -241,7 +250,7 @@ class StorageStats(PostgresBase):
     def backlogs_by_subscription(
         self, keys: Mapping[tuple[int, str], Collection[int]]
     ) -> Mapping[tuple[int, str], Sequence[CursorBacklog]]:
-        """Return `backlogs`, given the segment ids by incarnation and subscription."""
+        """Return inexact `backlogs`, given the segment ids by incarnation and subscription."""
         found: dict[tuple[int, str], list[CursorBacklog]] = {key: [] for key in keys}
         columns = [
             [incarnation for incarnation, _ in keys],

@@ -13,13 +13,19 @@ import pytest
 
 from scalable.api.sessions.stream import dispatcher
 from scalable.domain.keyspace import KEYSPACE_SIZE
+from scalable.domain.ranges import Ranges
+from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.key_ranges import KeyRange, message_hash
+from scalable.metadata import subscriptions
+from scalable.metadata.replication import progress
+from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.node import delivery
 from scalable.node.notifier import notifier, segment_key
 from scalable.node.tail_cache import tail_cache
 from scalable.services import transactions
 from scalable.services.messages import appends
-from scalable.services.subscriptions.lifecycle import OwnershipClaim, ReadPosition
+from scalable.services.replication.progress import TopicStreams
+from scalable.services.subscriptions.lifecycle import OwnershipClaim, ReadPosition, create_subscription
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.postgres.appends import validate_batches
 from scalable.storage.types import AppendRequest, StoredBatch
@@ -31,6 +37,7 @@ from tests.support.services.transactional_writes import abort, commit
 from tests.support.services.transactions import OWNER, begin
 from tests.support.simulation.cluster import blocking
 from tests.support.topology import make_topic
+from tests.support.values import non_null
 
 pytestmark = [pytest.mark.slow, pytest.mark.django_db]
 
@@ -43,10 +50,11 @@ class Consumer:
 
     is_ended = False
 
-    def __init__(self, topic: TopicRecord, key: KeyRange, permits: int) -> None:
+    def __init__(
+        self, topic: TopicRecord, subscription: SubscriptionRecord, key: KeyRange, permits: int
+    ) -> None:
         self.received: list[int] = []
         self.position, self.is_drained = 0, False
-        subscription = SimpleNamespace(incarnation=topic.incarnation, replicated=False)
         ownership: Any = SimpleNamespace(subscription=subscription, verify=self.verify)
         sink: Any = self
         self.dispatcher = dispatcher.Dispatcher(
@@ -77,10 +85,16 @@ class Consumer:
 class Group:
     """A topic with one segment, and consumers with equal key ranges."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, size: int, *, permits: int = PERMITS) -> None:
+    def __init__(
+        self, loop: asyncio.AbstractEventLoop, size: int, *, permits: int = PERMITS, replicated: bool = False
+    ) -> None:
         self.loop, self.topic = loop, make_topic(f"of-{size}", segments=1)
         keys = KeyRange(0).divide(range(0, KEYSPACE_SIZE, KEYSPACE_SIZE // size))
-        self.consumers = [Consumer(self.topic, key, permits) for key in keys]
+        create_subscription(name=self.topic.name, subscription="s", kind=SubscriptionType.STREAM)
+        if replicated:
+            progress.enable(self.subscription.subscription_id, created_by_peer=False)
+        subscription = self.subscription
+        self.consumers = [Consumer(self.topic, subscription, key, permits) for key in keys]
         self.expected: dict[Consumer, list[int]] = {each: [] for each in self.consumers}
         self.tasks = {each: loop.create_task(each.dispatcher.deliver()) for each in self.consumers}
         self.other_tasks = [
@@ -89,6 +103,17 @@ class Group:
             for work in (each.dispatcher.start_readers, each.dispatcher.report_skipped)
         ]
         self.end_offset = 0
+        self.covered: set[int] = set()
+
+    @property
+    def subscription(self) -> SubscriptionRecord:
+        return non_null(subscriptions.find(self.topic.incarnation, "s"))
+
+    def cover(self, ranges: Ranges) -> None:
+        """Let a replica acknowledge offsets that are still to be stored."""
+        covered = TopicStreams(self.topic.incarnation).cover_local({0: ranges})
+        progress.merge(self.subscription.subscription_id, covered)
+        self.covered |= {offset for run in ranges for offset in range(*run)}
 
     def store(
         self, counts: Sequence[int], transaction_id: UUID | None = None, *, is_visible: bool = True
@@ -103,7 +128,8 @@ class Group:
             self.end_offset += count
             for offset, key in keys.items() if is_visible else ():
                 owner = self.consumers[message_hash(key, offset) * len(self.consumers) // KEYSPACE_SIZE]
-                self.expected[owner].append(offset)
+                if offset not in self.covered:
+                    self.expected[owner].append(offset)
         valid = validate_batches(0, [each.payload for each in batches])
         reference = transactions.build_reference(OWNER, transaction_id) if transaction_id else None
         appends.append(self.topic.name, AppendRequest(self.topic.incarnation, valid, None, "idle", reference))
@@ -145,7 +171,7 @@ async def call(function: Callable[..., object], *arguments: object) -> object:
 
 @pytest.fixture
 def make_group(monkeypatch: pytest.MonkeyPatch) -> Iterator[MakeGroup]:
-    def make(size: int, **options: int) -> Group:
+    def make(size: int, **options: Any) -> Group:
         runner = asyncio.Runner(loop_factory=asyncio.new_event_loop)
         groups.append(Group(runners.enter_context(runner).get_loop(), size, **options))
         return groups[-1]
@@ -170,6 +196,14 @@ def test_backlog_is_read_and_hashed_once(make_group: MakeGroup) -> None:
         for _ in range(2):
             group.store([1] * 1_000)
     assert_flat(groups, Group.catch_up, counts=["statements", "rows", "calls"], rounds=1)
+
+
+def test_replicated_backlog_is_read_and_filtered_once(make_group: MakeGroup) -> None:
+    groups = [make_group(2, replicated=True), make_group(16, replicated=True)]
+    for group in groups:
+        group.cover(((100, 200),))
+        group.store([1] * 1_000)
+    assert_flat(groups, Group.catch_up, counts=["rows", "calls"], factor=2, rounds=1)
 
 
 def test_live_message_wakes_only_its_owner(make_group: MakeGroup) -> None:
@@ -209,17 +243,24 @@ def test_consumer_that_leaves_during_its_read_holds_up_nobody(make_group: MakeGr
 
 
 @pytest.mark.parametrize("cache_bytes", [1, 8_000, 2**20])
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize(("seed", "replicated"), [(0, False), (1, False), (2, True)])
 def test_consumers_at_any_pace_get_exactly_their_messages(
-    make_group: MakeGroup, monkeypatch: pytest.MonkeyPatch, settings: Any, cache_bytes: int, seed: int
+    make_group: MakeGroup,
+    monkeypatch: pytest.MonkeyPatch,
+    settings: Any,
+    cache_bytes: int,
+    seed: int,
+    replicated: bool,
 ) -> None:
     settings.SCALABLE_TAIL_CACHE_BYTES = cache_bytes
     monkeypatch.setattr("scalable.node.tail_cache.STRETCH_RECORDS", 16)
     monkeypatch.setattr(dispatcher, "SKIPPED_SECONDS", 0)
-    random, group = Random(seed), make_group(8, permits=1)
+    random, group = Random(seed), make_group(8, permits=1, replicated=replicated)
+    if replicated:
+        group.cover(tuple((first, first + 15) for first in range(0, 1_000, 40)))
     paused, *others = group.consumers
     endings: list[Callable[[], None]] = []
-    for _ in range(80):
+    for _ in range(40 if replicated else 80):
         counts = random.choices([1, 3, 70], [30, 5, 1], k=random.randint(1, 4))
         if (chance := random.random()) < 0.5:
             group.publish(counts)

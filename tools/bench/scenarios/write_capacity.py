@@ -37,7 +37,7 @@ NODES, NODE_CORES = 4, 0.1
 PRODUCERS, BATCH_MESSAGES = 2, 10
 PENDING_MESSAGES = 8_000
 """Enough to keep all nodes busy. With the default, a round would mostly wait for the last flush."""
-SETTLE_SECONDS, MEASURE_SECONDS = 2.0, 5.0
+SETTLE_SECONDS, MEASURE_SECONDS = 2.0, 4.0
 
 
 class Phase(NamedTuple):
@@ -60,7 +60,9 @@ class Load:
 
     async def produce(self) -> None:
         async def send(source: MessageSource) -> None:
-            async with AsyncProducer(*self._target, limits=BatchLimits(BATCH_MESSAGES), max_pending_messages=PENDING_MESSAGES) as producer:
+            async with AsyncProducer(
+                *self._target, limits=BatchLimits(BATCH_MESSAGES), max_pending_messages=PENDING_MESSAGES
+            ) as producer:
                 while not self.stopping.is_set():
                     await producer.submit_batch(source.take(1_000))
 
@@ -118,7 +120,9 @@ def split_under_load(nodes: Sequence[LiveNode], seconds: float, *, classic: bool
     return before, after
 
 
-def compare(label: str, rounds: Sequence[tuple[Phase, Phase]], required: str = "", goal: str = "") -> Comparison:
+def compare(
+    label: str, rounds: Sequence[tuple[Phase, Phase]], required: str = "", goal: str = ""
+) -> Comparison:
     def describe(figure: Callable[[Phase], float], unit: str) -> str:
         before, after = (median(map(figure, phases)) for phases in zip(*rounds, strict=True))
         return f"{before:,.0f}{unit} before the split and {after:,.0f}{unit} after it"

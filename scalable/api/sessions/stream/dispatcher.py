@@ -424,9 +424,7 @@ class Dispatcher:
         readers, misses = [], []
         for reader in list(islice(self._ready, ROUND_READERS)):
             if reader.stale or not self._get_cached(reader):
-                if not reader.is_whole and (
-                    read := shared_reads.find(self._incarnation, reader.place)
-                ):
+                if not reader.is_whole and (read := shared_reads.find(self._incarnation, reader.place)):
                     del self._ready[reader]
                     self._waiting.add(reader)
                     read.waiters.append(partial(self._resume, reader))
@@ -493,9 +491,7 @@ class Dispatcher:
                     budget, pauses = None, pauses + 1
                     await asyncio.sleep(0)
 
-    async def _read_pages(
-        self, requests: Sequence[ReadRequest], keys: Sequence[KeyRange]
-    ) -> Pages:
+    async def _read_pages(self, requests: Sequence[ReadRequest], keys: Sequence[KeyRange]) -> Pages:
         read = PageRead(self._topic, self._incarnation, requests, *self._measure_room(keys))
         try:
             return await self.stages.read(read, self._round_memory, shared=True)
@@ -522,7 +518,12 @@ class Dispatcher:
             if batches := self._peek(reader, pages.get(reader), room_bytes, room_batches):
                 end = batches[-1].base_offset + batches[-1].count
                 own[reader] = ReadResult(
-                    batches=batches, start_offset=0, next_offset=end, end_offset=end, stable_offset=end, terminated=False
+                    batches=batches,
+                    start_offset=0,
+                    next_offset=end,
+                    end_offset=end,
+                    stable_offset=end,
+                    terminated=False,
                 )
                 room_bytes -= sum(len(batch.payload) for batch in batches)
                 room_batches -= len(batches)
@@ -558,9 +559,7 @@ class Dispatcher:
                 break
         return tuple(batches)
 
-    def _deliver_round(
-        self, sources: Sources, pages: Mapping[SegmentReader, ReadResult]
-    ) -> _Round:
+    def _deliver_round(self, sources: Sources, pages: Mapping[SegmentReader, ReadResult]) -> _Round:
         """Serve readers in order until the round is full. The others go first in the next round."""
         current, served = _Round(self.window, self.stages), []
         for reader, batches in sources.items():

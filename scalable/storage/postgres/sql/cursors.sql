@@ -364,8 +364,7 @@ BEGIN
                c.incarnation::bigint, c.generation, segment_acknowledged_ranges(at, low, max_ranges, for_owner),
                ARRAY[c.hash_start, c.hash_end], offsets.stable, log.start_offset
         FROM segment_stable_offset(log) AS offsets (stable)
-        LEFT JOIN segment_cursor c ON c.log_id = log.log_id AND c.subscription = coalesce(p_subscription, c.subscription)
-            AND c.hash_start >= p_hashes[1] AND c.hash_end <= p_hashes[2]
+        LEFT JOIN segment_log_cursors(log.log_id, p_subscription) AS c ON c.hash_start >= p_hashes[1] AND c.hash_end <= p_hashes[2]
         LEFT JOIN LATERAL segment_current_position(c.cursor_id) AS at ON true
         ORDER BY c.subscription, c.hash_start;
     END IF;
@@ -651,9 +650,19 @@ BEGIN
 END
 $$;
 
+-- Return a log's cursors, or only those of one subscription. With OR, a generic plan would always examine all.
+CREATE FUNCTION segment_log_cursors(p_log_id bigint, p_subscription text) RETURNS SETOF segment_cursor
+LANGUAGE sql STABLE AS $$
+    SELECT * FROM segment_cursor WHERE log_id = p_log_id AND p_subscription IS NULL
+    UNION ALL
+    SELECT * FROM segment_cursor WHERE log_id = p_log_id AND subscription = p_subscription
+$$;
+
 -- Return the backlogs of a topic's cursors. A subscription or a list of segments selects among them.
-CREATE FUNCTION segment_cursor_backlogs(p_incarnation bigint, p_subscription text, p_segment_ids bigint[] DEFAULT NULL)
-RETURNS TABLE (
+-- Unless is_exact, `aborted` counts only the next 100 aborted ranges of each cursor.
+CREATE FUNCTION segment_cursor_backlogs(
+    p_incarnation bigint, p_subscription text, p_segment_ids bigint[] DEFAULT NULL, is_exact boolean DEFAULT true
+) RETURNS TABLE (
     segment bigint, cursor_name text, cursor_position bigint, acknowledged bigint, log_start bigint, log_end bigint,
     terminated boolean, stable_offset bigint, aborted bigint, next_offset bigint, frontier bigint, first_offset bigint,
     missed_from bigint, first_hash integer, last_hash integer, set_aside integer, passed bigint
@@ -665,7 +674,10 @@ BEGIN
     SELECT l.segment_id, c.subscription::text, at.position, at.frontier - at.position - at.pending,
            l.start_offset, bounds.log_end, l.end_offset IS NOT NULL, coalesce(bounds.pin, bounds.log_end),
            CASE WHEN bounds.has_aborted THEN segment_count_offsets(segment_aborted_offsets(
-               l.log_id, at.frontier, coalesce(bounds.pin, bounds.log_end))) ELSE 0 END,
+               l.log_id, at.frontier, least(bounds.pin, bounds.log_end, (
+                   SELECT a.end_offset FROM segment_aborted a
+                   WHERE NOT is_exact AND a.log_id = l.log_id AND a.end_offset > at.frontier
+                   ORDER BY a.end_offset OFFSET 99 LIMIT 1)))) ELSE 0 END,
            CASE WHEN bounds.has_aborted THEN segment_pass_aborted(l.log_id, at.position) ELSE at.position END,
            at.frontier, CASE WHEN l.kept_bytes > 0 THEN segment_first_offset(l) ELSE l.start_offset END, at.missed_from,
            c.hash_start, c.hash_end, at.set_aside,
@@ -681,9 +693,8 @@ BEGIN
                (SELECT true FROM segment_aborted a WHERE a.log_id = l.log_id LIMIT 1) AS has_aborted
         OFFSET 0) AS bounds
     -- OFFSET 0 forces one index lookup per log, however small the tables were when this was planned.
-    CROSS JOIN LATERAL (SELECT * FROM segment_cursor WHERE log_id = l.log_id OFFSET 0) AS c
+    CROSS JOIN LATERAL (SELECT * FROM segment_log_cursors(l.log_id, p_subscription) OFFSET 0) AS c
     CROSS JOIN LATERAL segment_current_position(c.cursor_id) AS at
-    WHERE p_subscription IS NULL OR c.subscription = p_subscription
     ORDER BY l.segment_id, c.subscription, c.hash_start;
 END
 $$;

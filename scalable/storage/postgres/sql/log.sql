@@ -124,6 +124,8 @@ DECLARE
     total_batches integer := 0;
     is_full       boolean := false;
     end_unknown   boolean;
+    stored_at     timestamptz;
+    schema_period tstzrange := 'empty';
 BEGIN
     FOR i IN 1 .. cardinality(segment_ids) LOOP
         SELECT l AS log,
@@ -144,11 +146,11 @@ BEGIN
         next_offset := first_offset;
         terminated := log.end_offset IS NOT NULL;
         end_unknown := true;
-        FOR at_offset, end_offset, size_bytes, payload, payload_table, payload_id, origin, location, stamp, schema_version, outcome IN
+        FOR at_offset, end_offset, size_bytes, payload, payload_table, payload_id, origin, location, stamp, stored_at, outcome IN
             SELECT b.base_offset, b.base_offset + b.count, segment_batch_bytes(b), b.payload, b.payload_table, b.payload_id, b.origin,
                    segment_location(b.log_id, b.ledger_id, b.entry_id, b.entry_bytes, b.checksum),
                    CASE WHEN log.stamped THEN segment_microseconds(b.appended_at) ELSE 0 END,
-                   CASE WHEN target.has_schemas THEN segment_schema_at(p_incarnation, b.appended_at) END,
+                   b.appended_at,
                    CASE WHEN target.has_aborted THEN segment_batch_outcome(b.log_id, b.base_offset, b.transaction_id) END
             FROM segment_batch b
             WHERE b.log_id = log.log_id AND b.base_offset + b.count > first_offset AND b.base_offset >= coalesce((
@@ -163,6 +165,9 @@ BEGIN
                 is_full := total_batches > 0 AND total_bytes > max_bytes;
                 EXIT WHEN is_full;
                 payload := coalesce(payload, segment_payload(payload_table, payload_id), '');
+                IF target.has_schemas AND NOT schema_period @> stored_at THEN
+                    SELECT * INTO schema_version, schema_period FROM segment_schema_period(p_incarnation, stored_at);
+                END IF;
                 RETURN NEXT;
             END IF;
             total_batches := total_batches + 1;
@@ -294,6 +299,7 @@ SET enable_seqscan = off SET enable_bitmapscan = off SET plan_cache_mode = force
 DECLARE
     target_id   bigint;
     has_schemas boolean := EXISTS (SELECT FROM scalable_topicschema s WHERE s.topic_id = p_incarnation);
+    schema_period tstzrange := 'empty';
     batch       record;
     total_bytes bigint := 0;
 BEGIN
@@ -310,7 +316,9 @@ BEGIN
         location := batch.location;
         outcome := coalesce(segment_batch_outcome(target_id, at_offset, batch.transaction_id), 'committed');
         written_in := batch.transaction_id;
-        schema_version := CASE WHEN has_schemas THEN segment_schema_at(p_incarnation, batch.appended_at) END;
+        IF has_schemas AND NOT schema_period @> batch.appended_at THEN
+            SELECT * INTO schema_version, schema_period FROM segment_schema_period(p_incarnation, batch.appended_at);
+        END IF;
         RETURN NEXT;
     END LOOP;
 END

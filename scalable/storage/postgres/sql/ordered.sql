@@ -54,6 +54,7 @@ DECLARE
     messages    bigint := 0;
     total_bytes bigint := 0;
     has_schemas boolean := EXISTS (SELECT FROM scalable_topicschema s WHERE s.topic_id = p_incarnation);
+    schema_period tstzrange := 'empty';
 BEGIN
     IF p_subscription IS NOT NULL THEN
         SELECT s.seek_id INTO last_seek_id FROM scalable_subscription s WHERE s.topic_id = p_incarnation AND s.name = p_subscription;
@@ -120,7 +121,9 @@ BEGIN
             messages := messages + batch.count;
             batch_payload := coalesce(batch.payload, segment_payload(batch.payload_table, batch.payload_id), '');
             location := batch.location;
-            schema_version := CASE WHEN has_schemas THEN segment_schema_at(p_incarnation, times[i]) END;
+            IF has_schemas AND NOT schema_period @> times[i] THEN
+                SELECT * INTO schema_version, schema_period FROM segment_schema_period(p_incarnation, times[i]);
+            END IF;
         END IF;
         RETURN NEXT;
         EXIT WHEN messages >= max_messages;

@@ -44,7 +44,8 @@ BEGIN
         END IF;
         -- A message that was skipped, evicted or hidden meanwhile must not come back.
         unread := CASE WHEN change.offsets = '{}' THEN '{}' ELSE
-            segment_ordered_offsets(before) - segment_aborted_offsets(change.log_id, before.frontier, change.stable) END;
+            segment_ordered_offsets(before) - segment_aborted_offsets(
+                change.log_id, before.frontier, (SELECT max(at) + 1 FROM unnest(change.offsets) AS at)) END;
         FOR run IN SELECT unnest(change.passed) LOOP
             after := segment_acknowledge_range(after, change.log_id, lower(run), upper(run), true);
         END LOOP;

@@ -106,6 +106,7 @@ DECLARE
     allowed     bigint;
     remaining   bigint;
     scanned     integer;
+    schema_period tstzrange := 'empty';
 BEGIN
     FOR target IN
         SELECT locked.i, stored.log, newest.state, newest.ctid, newest.ranges > 0 AND (
@@ -168,7 +169,9 @@ BEGIN
                     batch_base := candidate.batch_offset;
                     batch_count := candidate.count;
                     batch_stamp := CASE WHEN log.stamped THEN segment_microseconds(candidate.appended_at) ELSE 0 END;
-                    schema_version := CASE WHEN target.has_schemas THEN segment_schema_at(p_incarnation, candidate.appended_at) END;
+                    IF target.has_schemas AND NOT schema_period @> candidate.appended_at THEN
+                        SELECT * INTO schema_version, schema_period FROM segment_schema_period(p_incarnation, candidate.appended_at);
+                    END IF;
                     claim_first := candidate.first_offset;
                     claim_end := least(candidate.end_offset, claim_first + remaining);
                     delivery_count := candidate.deliveries + 1;
@@ -228,7 +231,9 @@ BEGIN
                         batch_base := candidate.base_offset;
                         batch_count := candidate.count;
                         batch_stamp := CASE WHEN log.stamped THEN segment_microseconds(candidate.appended_at) ELSE 0 END;
-                        schema_version := CASE WHEN target.has_schemas THEN segment_schema_at(p_incarnation, candidate.appended_at) END;
+                        IF target.has_schemas AND NOT schema_period @> candidate.appended_at THEN
+                            SELECT * INTO schema_version, schema_period FROM segment_schema_period(p_incarnation, candidate.appended_at);
+                        END IF;
                         claim_end := least(claim_end, claim_first + remaining);
                         new_pending := new_pending || ROW(
                             state.cursor_id, claim_first, claim_end, batch_base, lease_end, 1,

@@ -2,7 +2,8 @@
 
 -- Return the version that was current at a time. If there was none, return the first that became current later.
 CREATE FUNCTION segment_schema_at(p_incarnation bigint, p_time timestamptz) RETURNS integer
-LANGUAGE plpgsql STABLE AS $$
+LANGUAGE plpgsql STABLE
+SET enable_sort = off SET plan_cache_mode = force_generic_plan AS $$
 BEGIN
     RETURN coalesce(
         (SELECT s.version FROM scalable_topicschema s
@@ -11,6 +12,22 @@ BEGIN
         (SELECT s.version FROM scalable_topicschema s
          WHERE s.topic_id = p_incarnation AND s.created_at > p_time AND (s.deleted_at <= s.created_at) IS NOT TRUE
          ORDER BY s.version LIMIT 1));
+END
+$$;
+
+-- Return `segment_schema_at`, and a period around that time in which the result stays the same.
+-- A lookup passes all newer versions, so a reader of old messages repeats it only when it leaves the period.
+CREATE FUNCTION segment_schema_period(p_incarnation bigint, p_time timestamptz, OUT found_version integer, OUT period tstzrange)
+LANGUAGE plpgsql STABLE
+SET enable_seqscan = off SET enable_bitmapscan = off SET plan_cache_mode = force_generic_plan AS $$
+BEGIN
+    found_version := segment_schema_at(p_incarnation, p_time);
+    -- Older versions do not matter while the one that was found is current.
+    SELECT tstzrange(max(change.at) FILTER (WHERE change.at <= p_time), min(change.at) FILTER (WHERE change.at > p_time))
+    INTO period FROM scalable_topicschema s, LATERAL (VALUES (s.created_at), (s.deleted_at)) AS change (at)
+    WHERE s.topic_id = p_incarnation AND s.version >= coalesce((
+        SELECT f.version FROM scalable_topicschema f
+        WHERE f.topic_id = p_incarnation AND f.version = found_version AND f.created_at <= p_time), 0);
 END
 $$;
 

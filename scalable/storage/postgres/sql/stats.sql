@@ -45,11 +45,10 @@ BEGIN
            c.hash_start, c.hash_end
     FROM segment_log l
     -- OFFSET 0 forces one index lookup per log, however small the tables were when this was planned.
-    CROSS JOIN LATERAL (SELECT * FROM segment_cursor WHERE log_id = l.log_id OFFSET 0) AS c
+    CROSS JOIN LATERAL (SELECT * FROM segment_log_cursors(l.log_id, p_subscription) OFFSET 0) AS c
     CROSS JOIN LATERAL segment_current_position(c.cursor_id) AS at
     CROSS JOIN LATERAL greatest(l.start_offset, segment_batch_at(l.log_id, at.frontier)) AS ahead
     WHERE l.incarnation = p_incarnation
-      AND (p_subscription IS NULL OR c.subscription = p_subscription)
     ORDER BY l.segment_id, c.subscription, c.hash_start;
 END
 $$;

@@ -46,8 +46,8 @@ BEGIN
     RETURN coalesce((
         SELECT range_agg(int8range(a.first_offset, a.end_offset) * int8range(low, high)) FROM segment_aborted a
         WHERE a.log_id = p_log_id AND a.end_offset > low AND a.end_offset <= coalesce((
-            SELECT min(last.end_offset) FROM segment_aborted last
-            WHERE last.log_id = p_log_id AND last.end_offset >= high), high)), '{}');
+            SELECT last.end_offset FROM segment_aborted last
+            WHERE last.log_id = p_log_id AND last.end_offset >= high ORDER BY last.end_offset LIMIT 1), high)), '{}');
 END
 $$;
 
