@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from functools import cached_property, partial
+from typing import Any
 
 import pytest
 from django.db import connection
@@ -30,7 +31,7 @@ BATCH = encode_batch([Record(None, b"value")], published_at_ms=1)
 PAGE_BATCHES = 100
 
 
-def execute(statement: str, *values: object) -> None:
+def execute(statement: str, *values: Any) -> None:
     with connection.cursor() as cursor:
         cursor.execute(statement, values)
 
