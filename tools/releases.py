@@ -14,7 +14,6 @@ from typing import Any, NamedTuple
 import django
 from django.core.management import call_command
 from django.db import connection
-from django.db.migrations.loader import MigrationLoader
 
 from scalable.domain.versions import OLDEST_COMPATIBLE_VERSION, VERSION, is_older
 from tools import interface
@@ -186,12 +185,8 @@ def _compare_schema(released: Mapping[str, Any], sandbox: Sandbox) -> Iterator[t
 
     yield from compare_functions(released["functions"], schema.list_signatures(schema.read_source()))
     if versions.find_last_migration() != released["migration"]:
-        # Django cannot migrate an empty database to a migration that has been squashed.
-        found = MigrationLoader(None).disk_migrations
-        squashed = {each.replaces[-1]: key for key, each in found.items() if each.replaces}
-        target = ("scalable", released["migration"])
         sandbox.start()
-        call_command("migrate", *squashed.get(target, target), verbosity=0)
+        call_command("migrate", "scalable", released["migration"], verbosity=0)
         old = read_catalog()
         call_command("migrate", "scalable", verbosity=0)
         yield from compare_tables(old, read_catalog())

@@ -1,8 +1,11 @@
-"""Create the schema and the initial data of a new database."""
+"""Create the schema and the initial data of a new database.
+
+Keep the name of this file: every database of version 0.3 has it in `django_migrations`.
+"""
 
 import re
 import uuid
-from importlib import import_module
+from typing import Any
 
 import django.contrib.postgres.constraints
 import django.contrib.postgres.functions
@@ -16,6 +19,7 @@ from django.contrib.postgres.operations import BtreeGistExtension, TrigramExtens
 from django.db import migrations, models
 from django.db.backends.base.schema import BaseDatabaseSchemaEditor
 from django.db.migrations.state import StateApps
+from django.utils import timezone
 
 import scalable.models.credentials
 
@@ -352,94 +356,70 @@ DROP = f"DROP TABLE {TABLES} CASCADE; DROP SEQUENCE segment_payload_id"
 def finish_tables(apps: StateApps, schema_editor: BaseDatabaseSchemaEditor) -> None:
     """Create the indexes and foreign keys now, so that Django records the migration in its transaction.
 
-    Otherwise an interruption could leave all tables behind, with only some migrations marked as applied.
+    Otherwise an interruption could leave all tables behind, without the record that it was applied.
     """
     while schema_editor.deferred_sql:
         schema_editor.execute(schema_editor.deferred_sql.pop(0), None)
 
 
 def create_initial_data(apps: StateApps, schema_editor: BaseDatabaseSchemaEditor) -> None:
-    import_module("scalable.migrations.0003_initial_data").create_initial_data(apps, schema_editor)
-    import_module("scalable.migrations.0016_split_samples_topic").split_samples_topic(apps, schema_editor)
+    """Create the built-in tenants and namespaces, and the topic of load samples, already split in eight."""
+    now, child_ids, width = timezone.now(), list(range(1, 9)), 65536 // 8
+
+    def create(model: str, **fields: Any) -> Any:
+        return apps.get_model("scalable", model).objects.create(created_at=now, **fields)
+
+    apps.get_model("scalable", "AccessStamp").objects.create(id=1, stamp=uuid.uuid4())
+    create("Tenant", name="public")
+    create("Tenant", name="system")
+    create("Namespace", tenant="public", name="default")
+    # The load pipeline never needs samples that are more than an hour old.
+    namespace = create("Namespace", tenant="system", name="load", retention_seconds=3600)
+    topic = create(
+        "Topic",
+        namespace=namespace,
+        name="samples",
+        epoch=1,
+        revision=2,
+        next_segment_id=9,
+        active_segments=8,
+        sealed_segments=1,
+        quota={"storage_bytes": 2**30, "action": "drop_oldest"},  # In case the load pipeline stops.
+    )
+    create(
+        "Segment",
+        topic=topic,
+        segment_id=0,
+        hash_start=0,
+        hash_end=65535,
+        state="SEALED",
+        created_epoch=0,
+        sealed_epoch=1,
+        sealed_at=now,
+        child_ids=child_ids,
+    )
+    for segment_id in child_ids:
+        create(
+            "Segment",
+            topic=topic,
+            segment_id=segment_id,
+            hash_start=(segment_id - 1) * width,
+            hash_end=segment_id * width - 1,
+            state="ACTIVE",
+            parent_ids=[0],
+            created_epoch=1,
+        )
+    schema_editor.execute("""
+        INSERT INTO segment_log (incarnation, segment_id, hash_start, hash_end, end_offset, terminated_at)
+        SELECT topic_id, segment_id, hash_start, hash_end, CASE state WHEN 'SEALED' THEN 0 END, sealed_at
+          FROM scalable_segment ORDER BY segment_id
+    """)
+    # Pending checks would block later schema changes in the same transaction.
+    schema_editor.connection.check_constraints()
 
 
 class Migration(migrations.Migration):
     initial = True
-    replaces = [
-        ("scalable", "0001_models"),
-        ("scalable", "0002_sql_tables"),
-        ("scalable", "0003_initial_data"),
-        ("scalable", "0004_presence"),
-        ("scalable", "0005_consumer_sessions"),
-        ("scalable", "0006_quotas"),
-        ("scalable", "0007_unreported_deliveries"),
-        ("scalable", "0008_producers"),
-        ("scalable", "0009_timelines"),
-        ("scalable", "0010_topic_tombstones"),
-        ("scalable", "0011_stats_history"),
-        ("scalable", "0012_rollup_rates"),
-        ("scalable", "0013_activity_indexes"),
-        ("scalable", "0014_cluster_health"),
-        ("scalable", "0015_load_ingestion"),
-        ("scalable", "0016_split_samples_topic"),
-        ("scalable", "0017_transactions"),
-        ("scalable", "0018_pin_floor"),
-        ("scalable", "0019_peers"),
-        ("scalable", "0020_batch_origin"),
-        ("scalable", "0021_replication_sources"),
-        ("scalable", "0022_pulsar_storage"),
-        ("scalable", "0023_replicated_subscriptions"),
-        ("scalable", "0024_attached_clusters"),
-        ("scalable", "0025_topic_migrations"),
-        ("scalable", "0026_producer_roles"),
-        ("scalable", "0027_process_restarts"),
-        ("scalable", "0028_kept_batches"),
-        ("scalable", "0029_covered_ranges"),
-        ("scalable", "0030_idle_tasks"),
-        ("scalable", "0031_payload_tables"),
-        ("scalable", "0032_binary_protocol"),
-        ("scalable", "0033_stamps"),
-        ("scalable", "0034_schemas"),
-        ("scalable", "0035_backlog_exact"),
-        ("scalable", "0036_limits"),
-        ("scalable", "0037_identity"),
-        ("scalable", "0038_connection_segments"),
-        ("scalable", "0039_namespace_switches"),
-        ("scalable", "0040_narrower_grants"),
-        ("scalable", "0041_repeated_deliveries"),
-        ("scalable", "0042_sought_stamps"),
-        ("scalable", "0043_token_revocation"),
-        ("scalable", "0044_problems"),
-        ("scalable", "0045_releases"),
-        ("scalable", "0046_webhooks"),
-        ("scalable", "0047_key_ranges"),
-        ("scalable", "0048_keyless_hashes"),
-        ("scalable", "0049_default_profile"),
-        ("scalable", "0050_sizing"),
-        ("scalable", "0051_shared_subscriptions"),
-        ("scalable", "0052_consumer_state"),
-        ("scalable", "0053_pinned_ranges"),
-        ("scalable", "0054_quiet_topics"),
-        ("scalable", "0055_node_usage"),
-        ("scalable", "0056_suspects"),
-        ("scalable", "0057_idempotency_expiry"),
-        ("scalable", "0058_schema_strategy"),
-        ("scalable", "0059_producer_leases"),
-        ("scalable", "0060_hold_restarts"),
-        ("scalable", "0061_remove_sought_stamps"),
-        ("scalable", "0062_requested_tombstones"),
-        ("scalable", "0063_deferred_messages"),
-        ("scalable", "0064_key_shared_connections"),
-        ("scalable", "0065_reporter_lease"),
-        ("scalable", "0066_daily_reports"),
-        ("scalable", "0067_known_consumers"),
-        ("scalable", "0068_silent_connections"),
-        ("scalable", "0069_skipped_ranges"),
-        ("scalable", "0070_consumer_resets"),
-        ("scalable", "0071_pending_messages"),
-        ("scalable", "0072_schema_deletion_times"),
-        ("scalable", "0073_stream_jobs"),
-    ]
     dependencies = [("auth", "0012_alter_user_first_name_max_length")]
     operations = [
         BtreeGistExtension(),

@@ -2,7 +2,7 @@ from django.db import migrations, models
 
 
 class Migration(migrations.Migration):
-    dependencies = [("scalable", "0073_stream_jobs")]
+    dependencies = [("scalable", "0001_squashed_0073")]
     operations = [
         migrations.CreateModel(
             "MessageLoss",

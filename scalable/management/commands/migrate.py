@@ -32,10 +32,11 @@ PROCESSES_RUNNING = """\
 Migrating to {build} could break these running processes: {names}.
 Only an earlier release from {oldest} on can keep running. A version with a + is not a release.
 Stop all server processes, and run this command again. Nothing has been changed."""
-PRE_RELEASE_MIGRATION = ("scalable", "0001_initial")
+FIRST_MIGRATION = "0001_squashed_0073"
+"""Version 0.3 records it both in a new database and in one that it has upgraded."""
 INCOMPATIBLE_DATABASE = """\
-This database was created by a pre-release version of Scalable Topics and cannot be upgraded.
-Its contents have not been changed, and the version that created it can still read them.
+This database is older than version 0.3, so this version cannot upgrade it. Nothing has been changed.
+Check out commit d0def5d7, and follow its docs/how-to/upgrade.md. Then run this command again.
 To start with an empty database, run `./run up --data-dir NEW_DIRECTORY` or move the old data directory away.
 If you set DATABASE_URL, point it at a new database."""
 
@@ -54,7 +55,10 @@ class Command(migrate.Command):
         is_read_only = options["plan"] or options["check_unapplied"] or options["prune"]
         if is_empty and not is_read_only:
             claim_schema(connection)
-        if PRE_RELEASE_MIGRATION in MigrationRecorder(connection).applied_migrations():
+        applied = {
+            name for app, name in MigrationRecorder(connection).applied_migrations() if app == "scalable"
+        }
+        if applied and FIRST_MIGRATION not in applied:
             raise CommandError(INCOMPATIBLE_DATABASE)
         if is_read_only:
             super().handle(*args, **options)

@@ -7,16 +7,10 @@ from typing import Any
 import pytest
 from django.core.management import CommandError, call_command
 from django.db import ProgrammingError, connection
-from django.db.migrations.executor import MigrationExecutor
-from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.recorder import MigrationRecorder
 from django.test.utils import CaptureQueriesContext
 
 from scalable.metadata import schema
-from scalable.models import Topic
-from scalable.storage.registry import get_storage
-from scalable.wire.records.batch import Record, encode_batch
-from tests.support.storage import append_batches, new_store, read_all
 from tools.releases import read_catalog
 
 pytestmark = pytest.mark.django_db
@@ -44,53 +38,13 @@ def test_migrations_match_models() -> None:
 
 
 @pytest.mark.slow
-def test_replaced_migrations_lead_to_the_schema_of_the_squashed_one() -> None:
+def test_database_with_records_of_deleted_migrations_is_upgraded() -> None:
     triggers, catalog = fetch_value(TRIGGERS), read_catalog()
-    call_command("migrate", "scalable", "zero", verbosity=0)
-    executor = MigrationExecutor(connection)
-    executor.loader = MigrationLoader(connection, replace_migrations=False)
-    executor.migrate([("scalable", "0003_initial_data")])
-    # The test never commits, and deferred checks of the initial data would block later schema changes.
-    connection.check_constraints()
-    fetch_value(
-        "INSERT INTO segment_batch SELECT log_id, 0, 3, 0, 0, NULL, 0, 0, 1, 'x', now() FROM segment_log"
-        " RETURNING count"
-    )
+    call_command("migrate", "scalable", "0074", verbosity=0)
+    for name in ("0001_models", "0073_stream_jobs"):
+        MigrationRecorder(connection).record_applied("scalable", name)
     call_command("migrate", verbosity=0)
-    assert fetch_value(TRIGGERS) == triggers
-    assert read_catalog() == catalog
-    assert str(Topic.objects.get()) == "system/load/samples"
-    ends = fetch_value("SELECT array_agg(end_offset ORDER BY segment_id) FROM segment_log")
-    assert ends == [3, *[None] * 8], "existing samples stay readable in the sealed parent"
-
-
-@pytest.mark.slow
-def test_upgrade_moves_a_cursor_that_a_trim_left_behind() -> None:
-    call_command("migrate", "scalable", "0026", verbosity=0)
-    with connection.cursor() as cursor:
-        cursor.execute("""
-            INSERT INTO segment_log OVERRIDING SYSTEM VALUE VALUES (-1, -1, 0, 0, 65535, 10);
-            INSERT INTO segment_cursor OVERRIDING SYSTEM VALUE VALUES (-1, -1, 'jobs');
-            INSERT INTO segment_position VALUES (-1, 1, 2, 0, 14, 3, 2);
-            INSERT INTO segment_pending VALUES (-1, 2, 4, 0, now(), 1), (-1, 12, 13, 10, now(), 1)
-        """)
-    call_command("migrate", verbosity=0)
-    state = "SELECT ARRAY[position, frontier, pending, ranges] FROM segment_current_position(-1)"
-    assert fetch_value(state) == [12, 14, 1, 1]
-
-
-@pytest.mark.slow
-def test_payloads_survive_a_downgrade_and_an_upgrade() -> None:
-    storage, batch = get_storage(), encode_batch([Record("k", bytes(10_000))], published_at_ms=0)
-    key = new_store(storage)
-    append_batches(storage, key, [batch], producer=None)
-    call_command("migrate", "scalable", "0030", verbosity=0)
-    assert fetch_value("SELECT payload FROM segment_batch") == batch
-    call_command("migrate", verbosity=0)
-    append_batches(storage, key, [batch], producer=None)
-    assert len(read_all(storage, key)) == 2
-    assert storage.trim(key, before_offset=2, max_batches=2) == 2
-    assert fetch_value("SELECT count(*) FROM segment_batch") == 0
+    assert (fetch_value(TRIGGERS), read_catalog()) == (triggers, catalog)
 
 
 def test_current_functions_are_not_reinstalled() -> None:
@@ -157,10 +111,10 @@ def test_interrupted_first_migration_resumes_beside_another_application() -> Non
     assert fetch_value("SELECT count(*) FROM auth_user") == 0
 
 
-def test_pre_release_database_is_rejected_without_writes() -> None:
+def test_older_database_is_rejected_without_writes() -> None:
     recorder = MigrationRecorder(connection)
     recorder.flush()
-    recorder.record_applied("scalable", "0001_initial")
-    with CaptureQueriesContext(connection) as queries, pytest.raises(CommandError, match="--data-dir"):
+    recorder.record_applied("scalable", "0001_models")
+    with CaptureQueriesContext(connection) as queries, pytest.raises(CommandError, match="commit d0def5d7"):
         call_command("migrate", verbosity=0)
     assert {query["sql"].split()[0] for query in queries} == {"SELECT"}

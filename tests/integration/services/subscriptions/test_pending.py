@@ -5,7 +5,6 @@ from itertools import count
 from typing import Any
 
 import pytest
-from django.core.management import call_command
 from django.db import connection
 
 from scalable.domain.errors import ConsumersIncompatible, PositionInvalid
@@ -219,19 +218,3 @@ def test_bound_is_reported_but_refuses_nothing(
     monkeypatch.setattr(module, name, 1)
     assert non_null(group.leave_x_behind(Holding(X, None), wants_keys=True).keys).bound == bound
     assert group.claim() == [0, 2, 4]
-
-
-@pytest.mark.slow
-def test_upgrade_returns_the_deferred_messages_to_their_range(group: Consumers) -> None:
-    split(group.topic, 0)
-    group.leave_x_behind(FAILED)
-    group.leave("a")
-    connection.check_constraints()
-    call_command("migrate", "scalable", "0070", verbosity=0)
-    with connection.cursor() as cursor:
-        cursor.execute("UPDATE segment_pending SET deferred_hash = %s", [bucket_hash(X)])
-        cursor.execute("UPDATE scalable_assignment SET drained = true WHERE segment_id = 0")
-    connection.check_constraints()
-    call_command("migrate", verbosity=0)
-    group.join("b")
-    assert (group.owners(), backlog(group.topic)[0]) == ({0: "b"}, 3)
