@@ -37,6 +37,38 @@ else:
 MAX_FILTER_VALUES = 200
 
 
+class MergingForm(ModelForm):
+    """Keeps the current value of each field that the user did not touch.
+
+    A browser posts all fields. Correcting an email address could otherwise reactivate a user whom someone
+    else has deactivated since the page was loaded.
+    """
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        for name, field in self.fields.items():
+            is_omitted = self.is_bound and field.hidden_widget().value_omitted_from_data(
+                self.data, self.files, self.add_initial_prefix(name)
+            )
+            field.show_hidden_initial = self.instance.pk is not None and not (field.disabled or is_omitted)
+
+    def full_clean(self) -> None:
+        untouched = [
+            field
+            for name, field in self.fields.items()
+            if self.is_bound and field.show_hidden_initial and name not in self.changed_data
+        ]
+        for field in untouched:  # Django takes a disabled field's value from the row.
+            field.disabled = True
+        super().full_clean()
+        for field in untouched:
+            field.disabled = False
+
+
+class UserForm(MergingForm, themed_forms.UserChangeForm):  # type: ignore[misc]
+    pass
+
+
 class AuditedAdmin(StrictModelAdmin):
     """Records changes to users in the audit log, without passwords."""
 
@@ -87,7 +119,7 @@ class AuditedUserAdmin(AuditedAdmin, BaseUserAdmin):
         ("Important dates", {"fields": ("last_login", "date_joined")}),
     )
     list_filter = ("is_staff", "is_superuser", "is_active")
-    form = themed_forms.UserChangeForm
+    form = UserForm
     add_form = themed_forms.UserCreationForm
     add_fieldsets = UserAdmin.add_fieldsets
     change_password_form = themed_forms.AdminPasswordChangeForm
@@ -132,7 +164,7 @@ def _validate_by_dry_run(call: Callable[[], None]) -> None:
         raise forms.ValidationError(f"{error.reason} {error.hint}") from error
 
 
-class GrantForm(ModelForm):
+class GrantForm(MergingForm):
     actions = forms.MultipleChoiceField(
         choices=[(action, action) for action in ACTIONS], widget=widgets.UnfoldAdminSelectMultipleWidget
     )
@@ -189,7 +221,7 @@ class GrantAdmin(StrictModelAdmin):
         grants.revoke_all(chosen=chosen, actor=get_actor(request))
 
 
-class TenantForm(ModelForm):
+class TenantForm(MergingForm):
     class Meta:
         model = Tenant
         fields = ("admin_roles",)

@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Callable, Iterator
+from html.parser import HTMLParser
 from typing import Any
 
 import pytest
@@ -102,6 +103,52 @@ def test_create_update_and_delete_grant(ada: Client) -> None:
     )
     events = AuditEvent.objects.order_by("pk").values_list("actor", "action")
     assert set(events) == {("user:ada", "grant.set"), ("user:ada", "grant.remove")}
+
+
+class OpenForm(HTMLParser):
+    """The inputs of a page, as a browser would post them."""
+
+    def __init__(self, page: str) -> None:
+        super().__init__()
+        self.values: dict[str, Any] = {}
+        self.feed(page)
+
+    def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
+        found = dict(attrs)
+        is_off = "disabled" in found or (found.get("type") == "checkbox" and "checked" not in found)
+        if tag == "input" and (name := found.get("name")) and not is_off:
+            self.values.setdefault(name, []).append("on" if "checked" in found else found.get("value", ""))
+
+
+def test_user_form_keeps_a_concurrent_deactivation(ada: Client) -> None:
+    bob = User.objects.create_superuser("bob")
+    address = f"{USERS}{bob.pk}/change/"
+    values = OpenForm(page := ada.get(address).text).values
+    assert bob.password not in page
+    User.objects.filter(pk=bob.pk).update(is_active=False, is_superuser=False)
+    del values["is_staff"]
+    values = OpenForm(ada.post(address, values | {"email": "mistyped"}).text).values
+    assert ada.post(address, values | {"email": "bob@example.com"}).status_code == 302
+    bob.refresh_from_db()
+    assert bob.email == "bob@example.com"
+    assert (bob.is_active, bob.is_superuser, bob.is_staff) == (False, False, False)
+
+
+def test_grant_and_tenant_forms_keep_a_concurrent_revocation(ada: Client) -> None:
+    both = ["consume", "produce"]
+    grants.grant(scope=TOPIC, role="worker", actions=both, actor="test")
+    address = f"{GRANTS}{Grant.objects.get().pk}/change/"
+    values = OpenForm(ada.get(address).text).values | {"actions": both}
+    grants.grant(scope=TOPIC, role="worker", actions=["consume"], actor="test")
+    assert ada.post(address, values | {"role": "other"}).status_code == 302
+    assert list(Grant.objects.values_list("role", "actions")) == [("other", ["consume"])]
+
+    tenants.update_tenant(tenant="public", admin_roles=["boss", "chief"], actor="test")
+    address = f"{ROOT}scalable/tenant/{Tenant.objects.get(name='public').pk}/change/"
+    values = OpenForm(ada.get(address).text).values | {"admin_roles": "boss,chief"}
+    tenants.update_tenant(tenant="public", admin_roles=["boss"], actor="test")
+    assert ada.post(address, values).status_code == 302
+    assert Tenant.objects.get(name="public").admin_roles == ["boss"]
 
 
 def test_users_are_audited_without_their_passwords(ada: Client) -> None:
