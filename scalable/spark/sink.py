@@ -210,7 +210,8 @@ class _Writer:
             if attempt is not None:
                 return asyncio.run(_send(options, producer, epoch, rows, fingerprint, attempt))
             if fingerprint and not asyncio.run(_has_committed(options, producer, fingerprint)):
-                if not _is_micro_batch(epoch):
+                # A query with a new checkpoint also starts at 0, and its rows must not be skipped.
+                if epoch == 0 or not _is_micro_batch(epoch):
                     raise OtherRows(fingerprint)
                 logger.warning("Skipping epoch %d of %s, which was committed with other rows.", epoch, name)
             return WriteResult(0)

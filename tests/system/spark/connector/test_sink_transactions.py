@@ -127,13 +127,20 @@ def test_named_batch_refuses_other_rows_in_the_same_epoch(query: Query, transact
 def test_foreach_batch_gets_past_a_replay_that_differs(
     query: Query, caplog: pytest.LogCaptureFixture, transactional: str, stored: str
 ) -> None:
-    for epoch, keys in ((0, "ab"), (0, "cd"), (0, "cd"), (1, "z")):
+    for epoch, keys in ((1, "ab"), (1, "cd"), (1, "cd"), (2, "z")):
         driver = query.start_batch(transactional=transactional, epoch=str(epoch))
         driver.commit([run_task(driver, 0, keys, epoch=epoch)])
     with pytest.raises(ValueError, match="other rows"):  # The option epoch does not follow the stream.
-        run_task(driver, 0, "y", epoch=2)
+        run_task(driver, 0, "y", epoch=3)
     assert query.visible() == stored
     assert "other rows" in caplog.text
+
+
+def test_foreach_batch_with_a_new_checkpoint_is_not_skipped_as_a_replay(query: Query) -> None:
+    driver = query.start_batch(transactional="true")
+    driver.commit([run_task(driver, 0, "ab")])
+    with pytest.raises(ValueError, match="its own producer name"):
+        run_task(query.start_batch(transactional="true"), 0, "cd")
 
 
 @pytest.mark.parametrize("replayed", ["c", "cd", "0ab"])
