@@ -46,6 +46,8 @@ logger = logging.getLogger("spark.history")
 
 KEPT_DAYS = 30
 MAX_STAGED_FILES = 5_000
+DROPPED_FILE = "dropped.parquet"
+"""An empty file that stands for a day's deleted files. Jobs list it as unreadable."""
 DAY_MS = 86_400_000
 MAX_MEASUREMENT = 1e15
 """Larger rates and counts are treated as corrupt."""
@@ -139,12 +141,16 @@ class History:
             logger.warning("Could not write the load history. The next micro-batch tries again: %s", error)
 
     def _move_staged(self) -> None:
-        files, staging = resolve_location(self._staging)
-        staged = [path for _, day in sorted(list_days(files, staging)) for path in parquet_files(files, day)]
-        for path in staged[:-MAX_STAGED_FILES]:
+        files, _ = resolve_location(self._staging)
+        staged = _list_files(self._staging, date.min, date.max)
+        excess = [path for path in staged if not path.endswith(DROPPED_FILE)][:-MAX_STAGED_FILES]
+        for path in excess:
             logger.warning("Too many files wait for the load history. Deleting %s", path)
+            files.open_output_stream(f"{path.rpartition('/')[0]}/{DROPPED_FILE}").close()
             files.delete_file(path)
-        _move_files(staged[-MAX_STAGED_FILES:], self._staging, self._location)
+        if excess:
+            staged = _list_files(self._staging, date.min, date.max)
+        _move_files(staged, self._staging, self._location)
         if staged:
             delete_tree(self._staging)
 

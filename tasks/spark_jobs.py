@@ -97,6 +97,10 @@ class _Attempt:
         self._job = job
         self._runner = runner
         self._deadline = time.monotonic() + TIME_LIMIT_SECONDS
+        # Read this before Spark lists the files, because the reporter can catch up while the job runs.
+        self._recorded_until_ms = (
+            reports.read_recorded_until_ms() if job.kind is JobKind.DAILY_REPORT else None
+        )
 
     def drive(self) -> None:
         """Start the subprocess, monitor it and save the outcome."""
@@ -162,6 +166,7 @@ class _Attempt:
         """Save the outcome, or return False if the database is unavailable. Safe to repeat."""
         try:
             if result and "report" in result:
+                result = {**result, "recordedUntilMs": self._recorded_until_ms}
                 jobs.import_report(job_id=self._job.job_id, runner=self._runner, result=result)
             jobs.end_job(
                 job_id=self._job.job_id, runner=self._runner, state=state, result=result, error=error

@@ -625,6 +625,10 @@ def read_watermark_ms(reporter: str) -> int:
     return 0 if row is None else milliseconds(row.watermark)
 
 
+def read_query_watermark_ms(query: str) -> int | None:
+    return LoadProgress.objects.filter(query=query).values_list("watermark_ms", flat=True).first()
+
+
 def record_batch(batch: ReportedStatus, *, now_ms: int) -> None:
     """Store a micro-batch and add its counts, unless it or a later one is already stored."""
     with connection.cursor() as cursor:

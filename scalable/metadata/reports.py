@@ -1,7 +1,7 @@
 """Queries for the daily reports. Each read takes the topics that the caller may see."""
 
 from collections.abc import Iterable, Mapping
-from datetime import date
+from datetime import date, timedelta
 from itertools import islice
 from typing import Any, NamedTuple
 
@@ -9,9 +9,10 @@ import msgspec
 from django.db.models import Count, F, Max, Q, QuerySet, Sum
 
 from scalable.domain.reports import Order, TopicDay
-from scalable.models import DailyReport, Topic, TopicReport
+from scalable.models import DailyReport, LoadGap, Topic, TopicReport
 
 ROWS_PER_STATEMENT = 200
+KEPT_GAP_DAYS = 1_000
 _SUMMED = ("messages", "overloaded_minutes", "segment_hours", "needed_hours", "saved_hours")
 _ORDERS: Mapping[Order, str] = {
     "messages": "messages",
@@ -32,6 +33,7 @@ class ReportRecord(NamedTuple):
     to_ms: int
     step_ms: int
     unreadable_files: int
+    lacks_samples: bool
 
 
 class Totals(NamedTuple):
@@ -72,6 +74,18 @@ def delete_old(*, keep: int) -> None:
     """Delete all but the most recently created reports."""
     kept = DailyReport.objects.order_by("-created_at_ms")[:keep]
     DailyReport.objects.exclude(day__in=kept.values("day")).delete()
+
+
+def add_gap(*, first: date, last: date) -> None:
+    """Record that these days lack samples, and forget very old gaps."""
+    count = min((last - first).days + 1, KEPT_GAP_DAYS)
+    days = (last - timedelta(days=back) for back in range(count))
+    LoadGap.objects.bulk_create((LoadGap(day=day) for day in days), ignore_conflicts=True)
+    LoadGap.objects.filter(day__lte=last - timedelta(days=KEPT_GAP_DAYS)).delete()
+
+
+def has_gap(day: date) -> bool:
+    return LoadGap.objects.filter(day=day).exists()
 
 
 def list_reports() -> list[ReportRecord]:

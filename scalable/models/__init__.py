@@ -35,7 +35,7 @@ from scalable.models.replication import (
     ReplicationSource,
     SubscriptionReplication,
 )
-from scalable.models.reports import DailyReport, TopicReport
+from scalable.models.reports import DailyReport, LoadGap, TopicReport
 from scalable.models.schemas import TopicSchema
 from scalable.models.stats import StatsGap, SubscriptionDelta, SubscriptionStats, TopicDelta, TopicStats
 from scalable.models.subscriptions import (
@@ -75,6 +75,7 @@ __all__ = [
     "IdempotentRequest",
     "Installation",
     "KnownConsumer",
+    "LoadGap",
     "LoadProgress",
     "LoadRollup",
     "LoadWatermark",

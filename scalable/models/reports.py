@@ -14,6 +14,16 @@ class DailyReport(models.Model):
     to_ms = models.BigIntegerField()
     step_ms = models.IntegerField()
     unreadable_files = models.IntegerField()
+    lacks_samples = models.BooleanField(db_default=False)
+
+    def __str__(self) -> str:
+        return str(self.day)
+
+
+class LoadGap(models.Model):
+    """A day of which some samples never reached the load reporter."""
+
+    day = models.DateField(primary_key=True)
 
     def __str__(self) -> str:
         return str(self.day)

@@ -38,6 +38,7 @@ from scalable.metadata.clock import database_now, milliseconds, to_datetime
 from scalable.metadata.load import RollupRecord, TopicPolicies
 from scalable.metadata.topics import TopicRecord
 from scalable.services.policies import resolve_auto_scale_policy
+from scalable.services.reports import record_gap
 from scalable.wire import rest
 from scalable.wire.load import MAX_TIME_MS, ReportedStatus, parse_loads, parse_rollups
 
@@ -343,6 +344,10 @@ def _roll_up_next(now_ms: int) -> bool:
 def report_pipeline_status(*, batch: ReportedStatus) -> None:
     """Record a micro-batch whose partitions have all been reported. A repeated one is not counted again."""
     now_ms = milliseconds(database_now())
+    if batch.missing:
+        to_ms = min(batch.watermark_ms or now_ms, now_ms)
+        from_ms = min(load_metadata.read_query_watermark_ms(batch.query) or to_ms, to_ms)
+        record_gap(from_ms=from_ms, to_ms=to_ms)
     if batch.batch_id is None:
         load_metadata.record_idle(batch.query, watermark_ms=batch.watermark_ms, now_ms=now_ms)
     else:

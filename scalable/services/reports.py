@@ -15,9 +15,9 @@ from scalable.domain.autoscale.policy import AutoScalePolicy
 from scalable.domain.errors import ReportNotFound
 from scalable.domain.names import TopicName
 from scalable.domain.reports import Order, Recommendation, TopicDay, recommend
-from scalable.metadata import reports
+from scalable.metadata import load, reports
 from scalable.metadata.access import TopicSelector
-from scalable.metadata.clock import database_now
+from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.reports import ReportRecord, Totals
 from scalable.services.access import authorization
 from scalable.services.policies import MALFORMED_POLICY_ERRORS, resolve_auto_scale_policy
@@ -35,9 +35,24 @@ class Summary(NamedTuple):
 
 
 def is_complete(report: ReportRecord) -> bool:
-    """Return whether the job ran after the day's end, and read all of the day's files."""
-    created = datetime.fromtimestamp(report.created_at_ms / 1000, settings.SCALABLE_HISTORY_ZONE)
-    return created.date() > report.day and not report.unreadable_files
+    """Return whether the job ran after the day's end, and had all of the day's samples and files."""
+    is_over = _to_day(report.created_at_ms) > report.day
+    return is_over and not report.unreadable_files and not report.lacks_samples
+
+
+def read_recorded_until_ms() -> int | None:
+    """Return how far the load reporter has written the history, or None if none has ever run."""
+    watermark_ms = load.read_query_watermark_ms("minutes")
+    return watermark_ms and min(watermark_ms, milliseconds(database_now()))
+
+
+def record_gap(*, from_ms: int, to_ms: int) -> None:
+    """Record that the load reporter has missed samples between these times."""
+    reports.add_gap(first=_to_day(from_ms), last=_to_day(to_ms))
+
+
+def _to_day(time_ms: int) -> date:
+    return datetime.fromtimestamp(time_ms / 1000, settings.SCALABLE_HISTORY_ZONE).date()
 
 
 def today() -> date:
@@ -57,13 +72,15 @@ def list_thresholds() -> dict[int, list[float]]:
 @transaction.atomic
 def store_report(*, result: Mapping[str, Any], topics: bytes) -> None:
     """Replace a day's report with a job's result and its `TOPICS_FILE`. Raises msgspec.DecodeError."""
+    day, until_ms = date.fromisoformat(result["day"]), result.get("recordedUntilMs")
     report = ReportRecord(
-        day=date.fromisoformat(result["day"]),
+        day=day,
         created_at_ms=result["createdAtMs"],
         from_ms=result["fromMs"],
         to_ms=result["toMs"],
         step_ms=result["stepMs"],
         unreadable_files=len(result["unreadable"]),
+        lacks_samples=reports.has_gap(day) or (until_ms is not None and _to_day(until_ms) <= day),
     )
     reports.replace(report, BytesIO(topics))
     reports.delete_old(keep=KEPT_REPORTS)

@@ -2175,7 +2175,7 @@ class ReportMeasures(TypedDict):
 
 
 class ReportSummary(ReportMeasures):
-    """A day's totals. A report is `complete` if it was created after the day's end, and skipped no file.
+    """A day's totals. A report is `complete` if the whole day had been recorded, and it skipped no file.
 
     The recorded load lies between `fromMs` and `toMs`. `unreadableFiles` counts skipped history files.
     """

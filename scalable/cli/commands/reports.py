@@ -83,7 +83,7 @@ def _warn_if_incomplete(invocation: Invocation, report: rest.ReportSummary) -> N
     if count := report["unreadableFiles"]:
         reason = f"Spark could not read {count} of its history files"
     elif not report["complete"]:
-        reason = "it was created before the day's end"
+        reason = "the load reporter had not recorded the whole day"
     else:
         return
     invocation.output.warn(f"The report of {report['day']} is incomplete, because {reason}.")

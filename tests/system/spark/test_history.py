@@ -74,6 +74,24 @@ def test_store_error_is_not_taken_for_a_malformed_file() -> None:
             check_files(files, [f"bucket/day={DAY}/0.parquet"])
 
 
+def test_day_stays_incomplete_after_waiting_files_were_dropped(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("spark.history.MAX_STAGED_FILES", 1)
+    rows = pa.Table.from_pylist([minute(TOPIC, 0, 0, 1.0)], schema=SCHEMA)
+    (staged := tmp_path / STAGING / f"day={DAY}").mkdir(parents=True)
+    for name in "xyz":
+        add_file(staged, name, rows)
+    (location := tmp_path / "history").touch()  # Nothing can be moved there.
+    history = History(str(location), staging=str(staged.parent))
+    for _ in range(3):
+        history.publish()
+    location.unlink()
+    history.publish()
+    found = recorded_files(str(location), first=DAY, last=DAY)
+    assert (found.readable, found.unreadable) == ((f"day={DAY}/z.parquet",), (f"day={DAY}/dropped.parquet",))
+
+
 def test_day_is_incomplete_until_the_reporter_has_moved_its_files(tmp_path: Path) -> None:
     history = str(tmp_path / HISTORY)
     staging = record(tmp_path / CHECKPOINT / "generation-1" / STAGING, [minute(TOPIC, 0, 0, 1.0)])

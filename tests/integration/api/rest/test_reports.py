@@ -2,12 +2,16 @@
 
 from datetime import date, timedelta
 from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from scalable.domain.jobs import JobKind
 from scalable.domain.reports import KeyShare
-from scalable.services import jobs, reports
+from scalable.services import jobs, load, reports
+from scalable.wire.load import ReportedStatus
+from tasks import spark_jobs
 from tests.support.reports import AT_LIMIT, create_topic, job_result, store_report, topic_day
 from tests.support.rest.client import ROOT, Rest
 
@@ -83,6 +87,42 @@ def test_oldest_reports_are_deleted(rest: Rest, monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr(reports, "KEPT_REPORTS", 1)
     store_report(DAY + timedelta(days=1), createdAtMs=2**42)
     assert [each["day"] for each in rest.json(REPORTS)["reports"]] == ["2025-03-06"]
+
+
+def report_progress(query: Any, *, hour: int, missing: int = 0) -> None:
+    at_ms = job_result(DAY)["fromMs"] + hour * 3_600_000
+    batch = ReportedStatus(
+        reporter="spark", query=query, query_id="q", batch_id=hour, watermark_ms=at_ms, missing=missing
+    )
+    load.report_pipeline_status(batch=batch)
+
+
+def test_report_is_incomplete_if_the_reporter_was_behind_at_its_start(
+    rest: Rest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def start(*_: str) -> Mock:
+        report_progress("minutes", hour=25)
+        return Mock(returncode=0)
+
+    (empty := tmp_path / "topics.json").touch()
+    monkeypatch.setattr(spark_jobs, "build_arguments", lambda _: [])
+    monkeypatch.setattr(spark_jobs, "start", start)
+    monkeypatch.setattr(spark_jobs, "_stop", Mock())
+    monkeypatch.setattr(jobs, "delete_orphaned_results", Mock())
+    monkeypatch.setattr(spark_jobs, "read_status", lambda *_: {"result": job_result(DAY, report=str(empty))})
+    report_progress("minutes", hour=16)
+    for is_complete in (False, True):
+        spark_jobs.run_job(jobs.start_job(kind=JobKind.DAILY_REPORT, options={}, actor="test").job_id)
+        assert rest.json(f"{REPORTS}/{DAY}")["complete"] is is_complete
+
+
+def test_days_with_lost_samples_are_incomplete(rest: Rest) -> None:
+    report_progress("rates", hour=30)
+    report_progress("rates", hour=50, missing=7)
+    report_progress("rates", hour=100)
+    for later in range(4):
+        store_report(DAY + timedelta(days=later))
+    assert [each["complete"] for each in rest.json(REPORTS)["reports"]] == [True, False, False, True]
 
 
 def test_only_the_jobs_owner_replaces_a_report(rest: Rest, tmp_path: Path) -> None:
