@@ -119,11 +119,19 @@ def audit_actions() -> Rows:
 
 
 @table
-def provisional() -> Rows:
-    yield "Interface", "Provisional parts"
-    yield "Sections of the REST API", ", ".join(interface.PROVISIONAL_SECTIONS)
-    yield "SDK classes", _code(*interface.PROVISIONAL_EXPORTS)
-    yield "`Admin` and `AsyncAdmin` methods", _code(*sorted(interface.PROVISIONAL_METHODS))
+def stable_sdk() -> Rows:
+    yield "Part", "Stable names"
+    for name, members in interface.STABLE["classes"].items():
+        yield _code(name), _code(*members)
+    yield "Functions and constants", _code(*interface.STABLE["functions_and_constants"])
+    yield "Errors, with their fields and codes", _code(*interface.STABLE["errors"])
+
+
+@table
+def stable_operations() -> Rows:
+    yield "Section", "Stable operations"
+    for section, names in interface.STABLE["operations"].items():
+        yield section, _code(*names)
 
 
 @table

@@ -5,7 +5,8 @@ import inspect
 import json
 import re
 import subprocess
-from collections.abc import Callable, Iterator, Mapping
+import tomllib
+from collections.abc import Callable, Collection, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -13,34 +14,18 @@ import griffe
 import msgspec
 
 from scalable import client, outbox
-from scalable.client.admin import attached, cluster, diagnosis, jobs, migration, reports, segments, webhooks
 from scalable.domain.errors import BY_CODE
 from tools.go import build_program
 
-STABLE_SINCE = "0.3.0"
+STABLE_SINCE = "0.4.0"
 RELEASED = Path(__file__).with_name("last_release")
 SDK_FILE, REST_FILE = "sdk.txt", "openapi.json"
 OASDIFF = ("github.com/oasdiff/oasdiff", "1.39.0")
 """Built when the stable REST API first differs from the release."""
 
-PROVISIONAL_SECTIONS = (
-    *("Migrations", "Load", "Problems", "Nodes", "Jobs", "Webhooks", "Attached Pulsar clusters"),
-    *("Segments (system)", "Pulsar tools", "Between peers"),
-)
-PROVISIONAL_EXPORTS = (
-    *("AsyncNamespaceWatch", "AsyncTopologyWatch", "SchemaDecoder", "ServiceAddress"),
-    *("TopicsChange", "Topology"),
-)
-_PROVISIONAL_SUBJECTS = (
-    *(attached.AttachmentAdmin, cluster.ClusterAdmin, diagnosis.DiagnosisAdmin, jobs.JobAdmin),
-    *(migration.MigrationAdmin, reports.ReportAdmin, segments.SegmentAdmin, segments.TopologyAdmin),
-    webhooks.WebhookAdmin,
-)
-PROVISIONAL_METHODS = {
-    *(name for subject in _PROVISIONAL_SUBJECTS for name in vars(subject) if not name.startswith("_")),
-    *("get_loads", "get_load_history", "report_loads", "report_load_progress", "report_load_history"),
-    *("claim_reporter_lease", "release_reporter_lease", "list_nodes", "list_led_topics", "get_metrics"),
-}
+STABLE = tomllib.loads(Path(__file__).with_name("stable.toml").read_text())
+STABLE_EXPORTS = {*STABLE["functions_and_constants"], *STABLE["errors"], *STABLE["classes"]}
+STABLE_OPERATIONS = {name for section in STABLE["operations"].values() for name in section}
 _PUBLIC = re.compile(r"[A-Za-z]\w*|__(a?(enter|exit|iter|next)|call|contains|getitem|len)__")
 
 
@@ -48,24 +33,42 @@ def write(directory: Path) -> None:
     """Write the stable interface of this code. Django must be set up."""
     from scalable.api.rest.openapi import openapi_schema
 
-    exports = {name: getattr(module, name) for module in (client, outbox) for name in module.__all__}
-    codes = "".join(f"    {code} = ...\n" for code in sorted(BY_CODE))
     directory.mkdir(exist_ok=True)
-    (directory / SDK_FILE).write_text(f"{describe_sdk(exports)}class error_codes:\n{codes}")
-    (directory / REST_FILE).write_text(describe_rest(openapi_schema()))
+    (directory / SDK_FILE).write_text(describe_sdk(read_exports(), stable_only=True))
+    (directory / REST_FILE).write_text(describe_rest(openapi_schema(), STABLE_OPERATIONS))
 
 
-def compare(old: Path, new: Path) -> Iterator[tuple[str, str]]:
-    """Yield the name and description of each breaking change between two results of `write`."""
-    yield from compare_sdk((old / SDK_FILE).read_text(), (new / SDK_FILE).read_text())
-    if (old / REST_FILE).read_text() != (new / REST_FILE).read_text():
-        yield from compare_rest(old / REST_FILE, new / REST_FILE)
+def compare(released: Path, scratch: Path) -> Iterator[tuple[str, str]]:
+    """Yield the name and description of each change that breaks what `write` recorded for a release.
+
+    The record decides what is protected, so taking a name out of `stable.toml` does not allow its removal.
+    """
+    from scalable.api.rest.openapi import openapi_schema
+
+    yield from compare_sdk((released / SDK_FILE).read_text(), describe_sdk(read_exports()))
+    old = (released / REST_FILE).read_text()
+    new = describe_rest(openapi_schema(), list_operations(json.loads(old)))
+    if old != new:
+        (scratch / REST_FILE).write_text(new)
+        yield from compare_rest(released / REST_FILE, scratch / REST_FILE)
 
 
-def describe_sdk(exports: Mapping[str, Any]) -> str:
+def read_exports() -> dict[str, Any]:
+    return {name: getattr(module, name) for module in (client, outbox) for name in module.__all__}
+
+
+def list_operations(schema: Mapping[str, Any]) -> set[str]:
+    return {each["operationId"] for methods in schema["paths"].values() for each in methods.values()}
+
+
+def describe_sdk(exports: Mapping[str, Any], *, stable_only: bool = False) -> str:
     """Return a flat stub, in which it does not matter which module or private base class has the code."""
+
+    def is_included(name: str) -> bool:
+        return not stable_only or name.removeprefix("Async") in STABLE_EXPORTS
+
     lines = []
-    for name in sorted(exports.keys() - PROVISIONAL_EXPORTS):
+    for name in sorted(filter(is_included, exports)):
         if inspect.isclass(value := exports[name]):
             bases = [
                 base.__name__
@@ -73,13 +76,16 @@ def describe_sdk(exports: Mapping[str, Any]) -> str:
                 if base.__name__ in exports or base.__module__ == "builtins"
             ]
             lines.append(f"class {name}({', '.join(bases)}):")
-            lines += [f"    {line}" for line in list(_describe_members(value)) or ["..."]]
+            only = STABLE["classes"].get(name.removeprefix("Async")) if stable_only else None
+            lines += [f"    {line}" for line in list(_describe_members(value, only)) or ["..."]]
         else:
             lines.append(_describe(name, value))
+    lines.append("class error_codes:")
+    lines += [f"    {code} = ..." for code in sorted(BY_CODE) if is_included(BY_CODE[code].__name__)]
     return "\n".join(lines) + "\n"
 
 
-def _describe_members(owner: type[Any]) -> Iterator[str]:
+def _describe_members(owner: type[Any], only: Collection[str] | None) -> Iterator[str]:
     names: set[str] = set()
     for base in owner.__mro__:
         if base.__module__.partition(".")[0] == owner.__module__.partition(".")[0]:
@@ -87,8 +93,8 @@ def _describe_members(owner: type[Any]) -> Iterator[str]:
             if inspect.isfunction(constructor := vars(base).get("__init__")):
                 code = dis.get_instructions(constructor)
                 names.update(each.argval for each in code if each.opname == "STORE_ATTR")
-    if owner in (client.Admin, client.AsyncAdmin):
-        names -= PROVISIONAL_METHODS
+    if only is not None:
+        names = {name for name in names if name in only or name.startswith("__")}
     if issubclass(owner, client.ScalableError) and owner is not client.ScalableError:
         names -= set(dir(client.ScalableError))
     elif inspect.isfunction(owner.__init__) or issubclass(owner, msgspec.Struct):
@@ -128,12 +134,12 @@ def compare_sdk(old: str, new: str) -> Iterator[tuple[str, str]]:
         yield f"{change.obj.path}{parameter}", f"has changed: {change.kind.value.lower()}"
 
 
-def describe_rest(schema: Mapping[str, Any]) -> str:
-    """Return the stable operations without their prose, with one line per path and type."""
+def describe_rest(schema: Mapping[str, Any], operations: Collection[str]) -> str:
+    """Return these operations without their prose, with one line per path and type."""
     paths = {
         path: stable
         for path, methods in schema["paths"].items()
-        if (stable := {m: each for m, each in methods.items() if each["tags"][0] not in PROVISIONAL_SECTIONS})
+        if (stable := {m: each for m, each in methods.items() if each["operationId"] in operations})
     }
     kept = {key: schema[key] for key in ("openapi", "info", "components")} | {"paths": paths}
     text = json.dumps(kept, sort_keys=True, separators=(",", ":"))

@@ -172,11 +172,11 @@ def check(sandbox: Sandbox) -> int:
         print(f"The schema is not compared, because the upgrade from {version} needs a full stop.")
     else:
         problems.update(_compare_schema(released, sandbox))
-    if is_older(version, interface.STABLE_SINCE):
+    # Even without a promise of stability, the old SDK and nodes call new nodes during a rolling upgrade.
+    if is_older(version, interface.STABLE_SINCE) and is_older(version, OLDEST_COMPATIBLE_VERSION):
         print(f"The interface is not compared, because {version} had no stable one.")
     else:
-        interface.write(sandbox.directory / "interface")
-        problems.update(interface.compare(interface.RELEASED, sandbox.directory / "interface"))
+        problems.update(interface.compare(interface.RELEASED, sandbox.directory))
     return report(problems, version=version, accepted=released["accepted"])
 
 

@@ -15,9 +15,27 @@ from tools import interface
 TOPIC = "/admin/v2/scalable/{tenant}/{namespace}/{topic}"
 
 
+def test_stable_exports_and_operations_exist() -> None:
+    assert not interface.STABLE_EXPORTS - interface.read_exports().keys()
+    assert not interface.STABLE_OPERATIONS - interface.list_operations(openapi_schema())
+
+
+@pytest.mark.slow
+def test_recorded_name_is_protected_even_if_it_is_not_listed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with monkeypatch.context() as earlier:
+        earlier.setitem(interface.STABLE["classes"], "Admin", ["list_webhooks", "create_webhook"])
+        interface.write(tmp_path / "released")
+    monkeypatch.delattr(WebhookAdmin, "list_webhooks")
+    assert list(dict(interface.compare(tmp_path / "released", tmp_path))) == ["sdk.Admin.list_webhooks"]
+
+
 def test_only_breaking_changes_to_the_stable_sdk_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
     exports = {name: getattr(client, name) for name in client.__all__}
-    old = interface.describe_sdk(exports)
+    monkeypatch.setattr(client.Producer, "unlisted", lambda self: None, raising=False)
+    old = interface.describe_sdk(exports, stable_only=True)
+    monkeypatch.delattr(client.Producer, "unlisted")
     del exports["Topology"]
     monkeypatch.delattr(WebhookAdmin, "list_webhooks")
     monkeypatch.setattr(client.Producer, "added", lambda self: None, raising=False)
@@ -43,15 +61,15 @@ def test_only_breaking_changes_to_the_stable_sdk_are_found(monkeypatch: pytest.M
 )
 def test_only_breaking_changes_to_the_stable_rest_api_are_found(tmp_path: Path) -> None:
     old, new, schema = tmp_path / "old.json", tmp_path / "new.json", copy.deepcopy(openapi_schema())
-    old.write_text(interface.describe_rest(schema))
+    old.write_text(interface.describe_rest(schema, interface.STABLE_OPERATIONS))
     paths, subscription = schema["paths"], schema["components"]["schemas"]["SubscriptionSummary"]
     del paths["/admin/v2/schedules"]
     subscription["properties"]["added"] = {"type": "string"}
-    new.write_text(interface.describe_rest(schema))
+    new.write_text(interface.describe_rest(schema, interface.STABLE_OPERATIONS))
     assert not dict(interface.compare_rest(old, new))
 
     del paths[TOPIC]["delete"], subscription["properties"]["msgBacklog"]
     paths[TOPIC]["get"]["parameters"].append({"in": "query", "name": "added", "required": True, "schema": {}})
-    new.write_text(interface.describe_rest(schema))
+    new.write_text(interface.describe_rest(schema, interface.STABLE_OPERATIONS))
     found = dict(interface.compare_rest(old, new))
     assert {"deleteTopic", "getTopic", "getStatsSummary"} <= {name.partition(".")[0] for name in found}
