@@ -182,6 +182,7 @@ nav:
   - Development:
       - design/testing.md
       - design/launcher.md
+      - development/benchmarks.md
       - development/soak.md
       - development/pulsar-tests.md
       - development/hot-tables.md

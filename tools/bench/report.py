@@ -9,6 +9,7 @@ from pathlib import Path
 
 import matplotlib
 from matplotlib.figure import Figure
+from msgspec.structs import replace
 
 from tools.bench import catalog, sizing
 from tools.bench.results import Comparison, Result, format_value, load, results_before, rows_before, to_json
@@ -51,6 +52,7 @@ def draw(rows: Sequence[Comparison], path: Path) -> None:
 ROOT = Path(__file__).resolve().parents[2]
 RESULTS = Path("docs/benchmarks")
 PAGE = Path("docs/reference/benchmarks.md")
+DETAILS = Path("docs/development/benchmarks.md")
 README = Path("README.md")
 CAPACITY_GUIDE = Path("docs/how-to/capacity.md")
 HEADLINES = {
@@ -69,6 +71,10 @@ HEADLINES = {
 """The labels of the rows in the README, and their titles there."""
 LEVEL_RATIO = 1.15
 """A smaller difference from a peer has changed its direction between machines."""
+GROWTH = (*catalog.GROUPS["growth"], "segments", "producers", "batch-control")
+"""The scenarios of the section "How costs grow"."""
+COUNT_BASELINES = ("Ideal", "Allowed")
+"""A baseline with such a name is an expected count, not a measurement."""
 TARGETS = ("Required", "Goal", "Status")
 UNKNOWN_CAUSE = "The cause has not been analyzed."
 GENERATED = re.compile(
@@ -88,13 +94,14 @@ def publish(results: Sequence[Result], root: Path = ROOT) -> None:
 
 
 def documents(root: Path = ROOT) -> dict[Path, str]:
-    """Return the text that the benchmarks page, the README and the capacity guide should have."""
+    """Return the text that the benchmark pages, the README and the capacity guide should have."""
     results = _stored_results(root)
     causes = tomllib.loads((root / RESULTS / "causes.toml").read_text())
     sections = [block for name, result in results.items() for block in _section(result, causes.get(name, {}))]
     generated = {
-        PAGE: [[*_many_clients(results), *sections]],
-        README: [[*_elasticity(results), *_summary(results)]],
+        PAGE: [[*_summary(results)], [*_peers(results)], [*_growth(results)]],
+        DETAILS: [[*_many_clients(results), *sections]],
+        README: [[*_elasticity(results), *_headlines(results)]],
     }
     if results.keys() >= set(sizing.SCENARIOS):
         generated[CAPACITY_GUIDE] = _capacity([results[name] for name in sizing.SCENARIOS])
@@ -103,7 +110,7 @@ def documents(root: Path = ROOT) -> dict[Path, str]:
 
 def plain_text(result: Result) -> str:
     lines = [f"\n{result.scenario}" + (" (quick run: the values are not reliable)" if result.quick else "")]
-    for row in result.comparisons:
+    for row in map(_as_count, result.comparisons):
         is_judged = row.required and (row.correctness or not result.quick)
         verdict = f" (required {row.required}: {_status(row)})" if is_judged else ""
         lines.append(f"  {row.label}: {_figure(row)}{verdict}")
@@ -115,7 +122,23 @@ def plain_text(result: Result) -> str:
 
 def _stored_results(root: Path) -> dict[str, Result]:
     paths = {name: root / RESULTS / f"{name}.json" for name in catalog.names()}
-    return {name: load(path) for name, path in paths.items() if path.exists()}
+    stored = {name: load(path) for name, path in paths.items() if path.exists()}
+    return {
+        name: replace(each, comparisons=list(map(_as_count, each.comparisons)))
+        for name, each in stored.items()
+    }
+
+
+def _as_count(row: Comparison) -> Comparison:
+    """Turn a ratio to an expected count into the count: `>= 0.875` of 16 consumers becomes `>= 14`."""
+    if row.sides[0] not in COUNT_BASELINES:
+        return row
+
+    def scale(condition: str) -> str:
+        sign, _, limit = condition.partition(" ")
+        return condition and f"{sign} {float(limit) * row.baseline_median:g}"
+
+    return replace(row, baseline=(), required=scale(row.required), goal=scale(row.goal))
 
 
 def _insert(parts: Iterable[Iterable[str]], document: str) -> str:
@@ -218,53 +241,146 @@ def _elasticity(results: Mapping[str, Result]) -> Iterator[str]:
         "In `./run bench elasticity`, one consumer falls behind on a topic with default settings, and 15 more"
         " join it.\nThe load is 500 messages a second on 1,000 keys, and each message takes 20 ms."
     )
-    rows = (row for row in result.comparisons if row.label.startswith("Time to catch up"))
-    yield _table(
-        ("Measure", "Baseline", "Baseline's result", "Scalable Topics", "Difference"),
-        ((row.label, row.sides[0], *_values(row), _difference(row)) for row in rows),
-    )
+    yield _difference_table("Baseline", filter(_is_repeated, _catch_up_times(result)))
     failures = " ".join(f"**Missed: {row.label}.**" for row in result.comparisons if row.is_failure)
     verdict = failures or "No message was repeated or reordered."
-    yield f"{verdict} See the [method and all results]({PAGE.as_posix()}#elasticity)."
+    yield f"{verdict} See the [method and all results]({DETAILS.as_posix()}#elasticity)."
 
 
-def _summary(results: Mapping[str, Result]) -> list[str]:
+def _headlines(results: Mapping[str, Result]) -> list[str]:
     """Show the `HEADLINES` that have been measured, and the largest loss against any peer."""
-    compared = [result for result in results.values() if any(map(_has_peer, result.comparisons))]
-    rows = [row for result in compared for row in result.comparisons if _has_peer(row)]
+    compared = [result for result in results.values() if _peer_rows(result)]
+    rows = [row for result in compared for row in _peer_rows(result) if _is_repeated(row)]
     rows.sort(key=lambda row: row.speedup)
     if not rows:
         return []
     shown = [(title, row) for label, title in HEADLINES.items() for row in rows if row.label == label]
-    if rows[0].speedup < 1 and all(row is not rows[0] for _, row in shown):
+    if _is_loss(rows[0]) and all(row is not rows[0] for _, row in shown):
         shown.append((rows[0].label, rows[0]))
-    losses = sum(row.speedup < 1 for row in rows)
+    wins, level, losses = _tally(rows)
     return [
         "The next table compares one node with a peer on the same machine. Both sync to disk, and each serves"
         " one Python process.\nUnless a row says otherwise, each has its own client, and Pulsar is a"
-        " standalone with its default journal wait of 1 ms.\nTake median latency as about level with"
-        " that Pulsar's, because the difference has reversed on another machine.",
-        _table(
-            ("Measure", "Peer", "Peer's result", "Scalable Topics", "Difference"),
-            ((title, row.sides[0], *_values(row), _peer_difference(row)) for title, row in shown),
-        ),
-        f"{_measured(compared)} Scalable Topics is slower in {losses} of"
-        f" [all {len(rows)} comparisons]({PAGE.as_posix()}) with Pulsar, pgmq and NATS."
-        + (" The table includes the largest loss." if losses else ""),
+        " standalone with its default journal wait of 1 ms.\nThe difference in median latency"
+        " from that Pulsar has reversed on another machine.",
+        _difference_table("Peer", (replace(row, label=title) for title, row in shown)),
+        f"{_measured(compared)} Of the [{len(rows)} comparisons]({PAGE.as_posix()}) with Pulsar, pgmq and"
+        f" NATS that have several rounds, Scalable Topics is faster in {wins}, about level in {level} and"
+        f" slower in {losses}." + (" The table includes the largest loss." if losses else ""),
     ]
 
 
+def _summary(results: Mapping[str, Result]) -> Iterator[str]:
+    peers: dict[str, list[Comparison]] = {}
+    for result in results.values():
+        for row in _peer_rows(result):
+            peers.setdefault(row.sides[0], []).append(row)
+    yield (
+        "The table counts the comparisons in which Scalable Topics is faster or slower than a peer."
+        f' A difference below {LEVEL_RATIO}x is "about level", because it can reverse on another machine.'
+    )
+    lines = []
+    for peer, rows in peers.items():
+        rows.sort(key=lambda row: row.speedup)
+        extremes = (f"{_title(row)}: {_difference(row)}" for row in (rows[-1], rows[0]))
+        lines.append((peer, *map(str, _tally(rows)), *extremes))
+    yield _table(("Peer", "Faster", "About level", "Slower", "Best result", "Worst result"), lines)
+    if "elasticity" in results:
+        yield f"When consumers join a backlog on a topic with default settings ({_link('elasticity')}):"
+        yield _difference_table("Baseline", _catch_up_times(results["elasticity"]))
+    yield "The least favourable result of each [growth scenario](#how-costs-grow):"
+    worst = {
+        name: min(_growth_rows(results[name]), key=lambda row: row.speedup)
+        for name in GROWTH
+        if name in results
+    }
+    yield _table(
+        ("Scenario", "Measure", "From", "To", "Ratio"),
+        ((_link(name), _title(row), *row.sides, _change(row)) for name, row in worst.items()),
+    )
+    yield _measured([each for name, each in results.items() if name in GROWTH or _peer_rows(each)])
+
+
+def _peers(results: Mapping[str, Result]) -> Iterator[str]:
+    for result in results.values():
+        if rows := _peer_rows(result):
+            yield _introduction(result)
+            yield _difference_table("Peer", rows)
+
+
+def _growth(results: Mapping[str, Result]) -> Iterator[str]:
+    for result in (results[name] for name in GROWTH if name in results):
+        yield _introduction(result)
+        rows = _growth_rows(result)
+        for sides in dict.fromkeys(row.sides for row in rows):
+            yield _table(
+                ("Measure", *sides, "Ratio"),
+                ((_title(row), *_values(row), _change(row)) for row in rows if row.sides == sides),
+            )
+        yield "\n".join(f"* {row.label}: {_figure(row)}" for row in result.comparisons if not row.baseline)
+
+
+def _growth_rows(result: Result) -> list[Comparison]:
+    """Leave the counts of statements and rows, which have no unit, to the detailed page."""
+    return [row for row in _with_baseline(result) if row.unit]
+
+
+def _peer_rows(result: Result) -> list[Comparison]:
+    return [row for row in _with_baseline(result) if row.sides[1] == PRODUCT]
+
+
+def _catch_up_times(result: Result) -> list[Comparison]:
+    return [row for row in result.comparisons if row.label.startswith("Time to catch up")]
+
+
+def _introduction(result: Result) -> str:
+    first_line = result.method.partition("\n")[0]
+    return f"**{_link(result.scenario)}.** {first_line}"
+
+
+def _link(scenario: str) -> str:
+    return f"[{scenario}](../development/benchmarks.md#{scenario})"
+
+
+def _difference_table(other: str, rows: Iterable[Comparison]) -> str:
+    return _table(
+        ("Measure", other, f"{other}'s result", PRODUCT, "Difference"),
+        ((_title(row), row.sides[0], *_values(row), _difference(row)) for row in rows),
+    )
+
+
+def _title(row: Comparison) -> str:
+    return row.label if _is_repeated(row) else f"{row.label} (single round)"
+
+
+def _is_repeated(row: Comparison) -> bool:
+    return len(row.product) > 1
+
+
+def _is_level(row: Comparison) -> bool:
+    return 1 / LEVEL_RATIO < row.ratio < LEVEL_RATIO
+
+
+def _is_loss(row: Comparison) -> bool:
+    return row.speedup < 1 and not _is_level(row)
+
+
+def _tally(rows: Sequence[Comparison]) -> tuple[int, int, int]:
+    """Count the wins, the level results and the losses."""
+    level, losses = sum(map(_is_level, rows)), sum(map(_is_loss, rows))
+    return len(rows) - level - losses, level, losses
+
+
 def _difference(row: Comparison) -> str:
-    return f"**{1 / row.speedup:.2f}x slower**" if row.speedup < 1 else f"{row.speedup:.2f}x faster"
+    if _is_level(row):
+        return "about level"
+    return f"**{1 / row.speedup:.2f}x slower**" if _is_loss(row) else f"{row.speedup:.2f}x faster"
 
 
-def _peer_difference(row: Comparison) -> str:
-    is_level = 1 / LEVEL_RATIO < row.speedup < LEVEL_RATIO
-    return "about level" if is_level else _difference(row)
-
-
-def _has_peer(row: Comparison) -> bool:
-    return row.sides[1] == PRODUCT and row.sides[0] != "Ideal"
+def _change(row: Comparison) -> str:
+    if _is_level(row):
+        return "about level"
+    return f"**{_figure(row)}**" if _is_loss(row) else _figure(row)
 
 
 def _measured(results: Sequence[Result]) -> str:

@@ -20,8 +20,8 @@ def test_documents_are_generated_from_recorded_results() -> None:
 
 def test_publishing_shows_losses_and_their_causes(tmp_path: Path) -> None:
     (tmp_path / report.RESULTS).mkdir(parents=True)
-    (tmp_path / report.PAGE).parent.mkdir()
-    for path in (report.PAGE, report.README):
+    for path in (report.PAGE, report.DETAILS, report.README):
+        (tmp_path / path).parent.mkdir(exist_ok=True)
         shutil.copy(ROOT / path, tmp_path / path)
     (tmp_path / report.RESULTS / "causes.toml").write_text(
         '[latency]\nLatency = "A timer."\nREST = "Obsolete."'
@@ -29,6 +29,7 @@ def test_publishing_shows_losses_and_their_causes(tmp_path: Path) -> None:
     row = partial(Comparison, baseline=[1, 2, 90], product=[6, 6, 6], sides=("Theirs", "Scalable Topics"))
     comparisons = [
         row(label="REST split", unit="ms", required="<= 1", product=[1, 1, 1]),
+        row(label="Once", unit="ms", baseline=[1], product=[9]),
         row(label="A small loss", unit="ms", product=[3, 3, 3]),
         row(label="Latency (asyncio)", unit="ms", required="<= 1"),
     ]
@@ -63,9 +64,15 @@ def test_publishing_shows_losses_and_their_causes(tmp_path: Path) -> None:
                 date="2026-01-02",
                 machine="test",
                 comparisons=[
-                    row(label="Single jobs, 50 queue consumers", unit="jobs/s", product=[1.9]),
+                    row(label="Single jobs, 50 queue consumers", unit="jobs/s", product=[1.9, 1.9]),
                     Comparison(label="A count", unit="", product=[21], required="<= 20"),
                 ],
+            ),
+            Result(
+                scenario="batch-control",
+                date="2026-01-02",
+                machine="test",
+                comparisons=[row(label="Batches", unit="msg/s", sides=("Old", "New"))],
             ),
         ],
         tmp_path,
@@ -82,8 +89,13 @@ def test_publishing_shows_losses_and_their_causes(tmp_path: Path) -> None:
         < readme.index("**Missed: Repeats.**")
         < readme.index("| Split a")
     )
-    assert "slower in 3 of [all 4 comparisons]" in readme
-    page = (tmp_path / report.PAGE).read_text()
+    assert "faster in 1, about level in 1 and slower in 2" in readme
+    overview = (tmp_path / report.PAGE).read_text()
+    assert "| Theirs | 1 | 1 | 3 | REST split: 2.00x faster | Once (single round): **9.00x" in overview
+    assert "| A small loss | Theirs | 2 ms | 3 ms | **1.50x slower** |" in overview
+    assert "| Batches | 2 msg/s | 6 msg/s | 3x |" in overview.partition("## How costs grow")[2]
+    page = (tmp_path / report.DETAILS).read_text()
+    assert "| Repeats |  | 6 | ≤ 0 |  | missed |" in page
     assert "**Missed: Latency (asyncio).** A timer." in page
     assert "| A count |  | 21 | ≤ 20 |  | missed |" in page
     assert "Obsolete." not in page
