@@ -313,12 +313,22 @@ def _describe_cause(lag: Lag, found: Explanation) -> tuple[str, str]:
             "Find the reason in the list of blocked keys. Repair it and retry them, or skip their messages.",
         ),
         "unacknowledged_limit": (
-            f"Consumer {found.consumer} holds {found.limit or 0:,} or more messages, and receives nothing new"
-            " at that many unacknowledged entries."
+            f"Consumer {found.consumer} has reached the limit of {found.limit or 0:,} unacknowledged"
+            " entries, so it receives nothing new."
             if found.consumer
             else f"Segment {found.segment_id} has reached the limit of {found.limit or 0:,} unacknowledged"
             " deliveries, so new messages wait.",
             "Make the consumers acknowledge or reject every message, or prefetch fewer.",
+        ),
+        "held_limit": (
+            f"Consumer {found.consumer} holds the limit of {found.limit or 0:,} pending messages,"
+            " so it gets no more of them, and its handovers wait.",
+            "Make it acknowledge smaller batches, or after a timeout. Restart it if it hangs.",
+        ),
+        "look_ahead_limit": (
+            f"Consumer {found.consumer} holds keys that have moved. Their new owner has reached the"
+            f" look-ahead limit of {found.limit or 0:,} messages, so its other keys wait too.",
+            f"Make {owner} acknowledge after a timeout. Restart it if it hangs.",
         ),
         "failing_keys": (
             f"Many keys are failing ({found.keys or 0:,}).",

@@ -504,11 +504,13 @@ class SegmentScan:
         done: The offsets that need no further scan.
         replay_end: A seek has asked for the messages below this offset, so progress does not apply to them.
         parts: Like `done`, for each part of a segment that is divided or has blocked keys.
+        page_start: Where the search for finished jobs among a queue's waiting ones continues.
     """
 
     done: Ranges = ()
     replay_end: int = 0
     parts: tuple[tuple[Hashes, Ranges], ...] = ()
+    page_start: int = 0
 
     def find_done(self, hashes: Hashes) -> Ranges:
         """Return what is done for a key range, which may have been divided or rejoined since the scan."""

@@ -45,9 +45,8 @@ SET {", ".join(f"{each} = excluded.{each}" for each in _FIELDS[1:])}
 """
 _POINT = f"point(k.key_hash >> 16, k.key_hash & {MAX_HASH})"
 _IN_RANGES = f"{_POINT} <@ ANY (%(ranges)s::text::box[])"
-_FOREIGN = f"""
-SELECT key_hash FROM {_KEYS} AND holder <> %(consumer)s AND key_id & {KEYLESS} = 0 AND {_IN_RANGES}
-"""
+_FOREIGN_KEYS = f"{_KEYS} AND holder <> %(consumer)s AND key_id & {KEYLESS} = 0 AND {_IN_RANGES}"
+_FOREIGN = f"SELECT key_hash FROM {_FOREIGN_KEYS}"
 # A delayed message has a row of its own, so several rows can have the hash of one key.
 _CLAIMABLE = f"""
 SELECT {_COLUMNS} FROM {_KEYS} AND has_waiting AND due_at_ms <= %(until_ms)s
@@ -260,6 +259,24 @@ def count_blocked(subscription_id: int) -> tuple[int, int]:
     statement = f"SELECT count(*), count(*) FILTER (WHERE {_HAS_FAILED}) FROM {_LISTED}"
     ((blocked, failing),) = prepared.execute(statement, {"id": subscription_id}, prepare=False)
     return blocked, failing
+
+
+def list_held(subscription_id: int, consumer: str, *, limit: int) -> list[PendingKey]:
+    statement = f"SELECT {_COLUMNS} FROM {_KEYS} AND holder = %(consumer)s LIMIT %(limit)s"
+    return _select(statement, id=subscription_id, consumer=consumer, limit=limit)
+
+
+def list_foreign(
+    subscription_id: int, consumer: str, layout: Layout, ranges: Collection[KeyRange], *, limit: int
+) -> list[PendingKey]:
+    """Return the keys of a consumer's `ranges` that other consumers hold."""
+    return _select(
+        f"SELECT {_COLUMNS} FROM {_FOREIGN_KEYS} LIMIT %(limit)s",
+        id=subscription_id,
+        consumer=consumer,
+        ranges=_to_boxes(layout, ranges),
+        limit=limit,
+    )
 
 
 def count_awaited(

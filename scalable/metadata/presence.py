@@ -78,10 +78,17 @@ def list_connection_ids(node_id: uuid.UUID) -> set[uuid.UUID]:
     return set(ClientConnection.objects.filter(node_id=node_id).values_list("pk", flat=True))
 
 
-def find_pulsar_consumer(incarnation: int, subscription_id: int, names: Collection[str]) -> str | None:
-    """Return one of these consumers that is connected with Pulsar's protocol."""
-    rows = live_connections().filter(incarnation=incarnation, subscription_id=subscription_id, name__in=names)
-    return rows.exclude(client_version="").values_list("name", flat=True).first()
+def write_at_entry_limit(node_id: uuid.UUID, connection_ids: Collection[uuid.UUID]) -> None:
+    """Record that exactly these of a node's consumers are at their limit of unacknowledged entries."""
+    rows = ClientConnection.objects.filter(node_id=node_id)
+    rows.filter(is_at_entry_limit=True).exclude(pk__in=connection_ids).update(is_at_entry_limit=False)
+    rows.filter(is_at_entry_limit=False, pk__in=connection_ids).update(is_at_entry_limit=True)
+
+
+def find_at_entry_limit(incarnation: int, subscription_id: int) -> str | None:
+    """Return the name of one such consumer."""
+    rows = _select(incarnation, subscription_id).filter(is_at_entry_limit=True)
+    return rows.values_list("name", flat=True).first()
 
 
 def live_connections() -> QuerySet[ClientConnection]:

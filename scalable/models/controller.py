@@ -63,6 +63,7 @@ class ClientConnection(models.Model):
     segment_ids = ArrayField(models.BigIntegerField(), db_default=[], blank=True)
     reader_group = models.CharField(max_length=255, db_default="", blank=True)
     is_key_shared = models.BooleanField(db_default=False)
+    is_at_entry_limit = models.BooleanField(db_default=False)
 
     def __str__(self) -> str:
         return self.name

@@ -4,7 +4,7 @@ import asyncio
 import logging
 import time
 import uuid
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import astuple, dataclass
 from typing import Protocol
@@ -251,7 +251,7 @@ PRESENCE_RECONCILE_SECONDS = 5.0
 
 
 class PresenceTracker:
-    """Writes once when a client connects and once when it disconnects.
+    """Writes when a client connects or disconnects, and while a consumer is at its limit of entries.
 
     A failed write does not affect the client. `reconcile` makes up for it.
     """
@@ -259,6 +259,8 @@ class PresenceTracker:
     def __init__(self, node_id: uuid.UUID, call: Call) -> None:
         self._node_id, self._call = node_id, call
         self._connections: dict[object, ConnectionRecord] = {}
+        self._limit_checks: dict[uuid.UUID, Callable[[], bool]] = {}
+        self._has_recorded_limits = False
         self._inserts, self._deletes = WriteBatcher(self._insert_all), WriteBatcher(self._delete_all)
 
     async def add(
@@ -273,6 +275,7 @@ class PresenceTracker:
         reader_group: str = "",
         segment_ids: Sequence[int] = (),
         is_key_shared: bool = False,
+        is_at_entry_limit: Callable[[], bool] | None = None,
     ) -> None:
         """Record a producer, or a consumer if `subscription_id` is set."""
         record = ConnectionRecord(
@@ -288,6 +291,8 @@ class PresenceTracker:
             is_key_shared,
         )
         self._connections[socket] = record
+        if is_at_entry_limit:
+            self._limit_checks[record.id] = is_at_entry_limit
         try:
             await self._inserts.write((incarnation, subscription_id), record)
         except (Error, ScalableError) as error:
@@ -298,6 +303,7 @@ class PresenceTracker:
         record = self._connections.pop(socket, None)
         if record is None:
             return
+        self._limit_checks.pop(record.id, None)
         try:
             await self._deletes.write(record.incarnation, record.id)
         except (Error, ScalableError) as error:
@@ -319,3 +325,11 @@ class PresenceTracker:
             await self._call(presence.delete, closed)
         if missing := [record for record in self._connections.values() if record.id not in stored]:
             await self._call(presence.insert, self._node_id, missing)
+        await self._record_limits()
+
+    async def _record_limits(self) -> None:
+        reached = [key for key, is_reached in self._limit_checks.items() if is_reached()]
+        self._has_recorded_limits |= bool(reached)  # A write that fails may still be stored.
+        if self._has_recorded_limits:
+            await self._call(presence.write_at_entry_limit, self._node_id, reached)
+            self._has_recorded_limits = bool(reached)

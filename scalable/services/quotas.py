@@ -547,12 +547,19 @@ def enforce_size(
     seconds: float = math.inf,
 ) -> None:
     """Delete a topic's oldest messages to meet its storage and backlog quotas, if its settings allow that."""
-    searches = TrimSearch(incarnation, "size", extra_steps=extra_steps), TrimSearch(incarnation, "backlog")
+    search = TrimSearch(incarnation, "size", extra_steps=extra_steps)
+    backlog_search = TrimSearch(incarnation, "backlog")
 
     def measure(topic: QuotaRecord) -> Plan:
-        return partial(_plan_size, *searches, usage=_measure_for_quota(topic))
+        return partial(_plan_size, search, backlog_search, usage=_measure_for_quota(topic))
 
     _evict(incarnation, measure, counter="dropped_messages", max_rounds=max_rounds, seconds=seconds)
+    if search.has_skipped:
+        quota = quota_metadata.read(incarnation).quota
+        if _measure_size(incarnation, on_disk=False) < (quota.storage_bytes or math.inf):
+            search.pause()
+        elif quota.action == "drop_oldest":
+            search.hand_over()
 
 
 def trim_acknowledged(incarnation: int, *, target_bytes: int, on_disk: bool = False) -> None:
@@ -567,6 +574,8 @@ def trim_acknowledged(incarnation: int, *, target_bytes: int, on_disk: bool = Fa
         return partial(_oldest_acknowledged, search, size_bytes=excess_bytes, on_disk=on_disk)
 
     _evict(incarnation, measure, counter="dropped_messages")
+    if search.has_skipped and _measure_size(incarnation, on_disk=on_disk) <= target_bytes:
+        search.pause()
 
 
 def _plan_expiry(search: TrimSearch, topic: QuotaRecord, among: Among) -> Batches:

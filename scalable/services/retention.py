@@ -11,6 +11,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
+from sys import maxsize
 from typing import NamedTuple
 
 from django.conf import settings
@@ -359,7 +360,7 @@ def _record_replication_gaps(incarnation: int, segment_id: int) -> None:
 def _remove_segments(incarnation: int, layout: Layout, pruned: Sequence[int]) -> None:
     # Lock all subscriptions first. `preserve` locks only the replicated ones, which would break the id order.
     keys = [each.subscription_id for each in subscriptions.list_for_topic(incarnation)]
-    preserve(subscriptions.lock_many(keys), pruned)
+    preserve(subscriptions.lock_many(keys), dict.fromkeys(pruned, ((0, maxsize),)))
     cursors = get_storage().backlogs(incarnation=incarnation, segment_ids=pruned)
     quotas.add_missed(incarnation, +count_backlogs(incarnation, layout, cursors, Scan()))
     stores = get_storage().segment_stats(incarnation=incarnation, segment_ids=pruned)

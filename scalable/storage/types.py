@@ -514,13 +514,6 @@ class SegmentLag(NamedTuple):
     set_aside: int
 
 
-class ClaimCount(NamedTuple):
-    segment_id: int
-    consumer: str
-    ranges: int
-    messages: int
-
-
 class Claimant(msgspec.Struct, frozen=True):
     """A consumer that claims up to `max_messages`. Each sequence has an item per segment of the request."""
 

@@ -34,6 +34,8 @@ Cause = Literal[
     "disconnected_consumer",
     "blocked_limit",
     "unacknowledged_limit",
+    "held_limit",
+    "look_ahead_limit",
     "failing_keys",
     "failing_message",
     "held_keys",

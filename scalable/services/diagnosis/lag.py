@@ -1,15 +1,16 @@
 """Find the lagging subscriptions and their causes. See docs/design/diagnosis.md."""
 
 import logging
-from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from time import monotonic
 
 from msgspec import convert
+from msgspec.structs import replace
 
 from scalable.domain.diagnosis import Finding, Problem, describe_lag
 from scalable.domain.entries import MAX_UNACKNOWLEDGED_ENTRIES
 from scalable.domain.errors import ScalableError
+from scalable.domain.keyspace import bucket_hash
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.lag import (
     Blockage,
@@ -22,6 +23,8 @@ from scalable.domain.subscriptions.lag import (
     Watch,
     find_oldest,
 )
+from scalable.domain.subscriptions.pending import MAX_HELD_MESSAGES, MAX_LOOK_AHEAD, PendingKey
+from scalable.domain.topics import Layout
 from scalable.metadata import diagnosis as facts
 from scalable.metadata import pending, presence, subscriptions
 from scalable.metadata.clock import database_now, milliseconds
@@ -86,20 +89,17 @@ def _to_lag(summary: SubscriptionSummary) -> Lag:
 
 def _inspect(record: SubscriptionRecord, lag: Lag, previous: Watch | None, now_ms: int) -> Explanation | None:
     if record.type is SubscriptionType.QUEUE:
-        return _find_claim_limit(record)
+        return _find_claim_limit(record) or _find_entry_limit(record)
     layout = subscriptions.read_layout(record.incarnation)
     backlog = read_backlog(record, layout, Scan(cpu_seconds=SCAN_CPU_SECONDS))
     # The pending messages are aged last, so that they come first among messages of the same batch.
     ranges, blockage = read_progress(record, backlog), _read_blockage(record, backlog)
     disconnected = subscriptions.disconnected_consumers(record.subscription_id)
-    if blockage and (
-        found := lag.explain_blockage(
-            blockage, ranges, disconnected=disconnected, previous=previous, now_ms=now_ms
-        )
-    ):
-        return found
+    found = blockage and lag.explain_blockage(
+        blockage, ranges, disconnected=disconnected, previous=previous, now_ms=now_ms
+    )
     oldest = find_oldest(ranges)
-    return lag.explain(
+    found = found or lag.explain(
         ranges,
         obstacle=_find_obstacle(record, ranges),
         keys=_sample_keys(record, oldest) if oldest else (),
@@ -107,21 +107,58 @@ def _inspect(record: SubscriptionRecord, lag: Lag, previous: Watch | None, now_m
         previous=previous,
         now_ms=now_ms,
     )
+    if found.cause not in ("held_keys", "stuck_message"):
+        return found
+    limit = _find_entry_limit(record)
+    if not limit and found.consumer and backlog.set_aside >= MAX_HELD_MESSAGES:
+        limit = _find_held_limit(record, found.consumer)
+    if not limit and backlog.set_aside >= MAX_LOOK_AHEAD:
+        limit = _find_look_ahead_limit(record, layout, ranges)
+    return replace(limit or found, watch=found.watch)
 
 
 def _find_claim_limit(record: SubscriptionRecord) -> Explanation | None:
-    ranges, messages = Counter[int](), Counter[str]()
-    for each in get_storage().count_claims(incarnation=record.incarnation, subscription=record.name):
-        ranges[each.segment_id] += each.ranges
-        messages[each.consumer] += each.messages
-    for segment_id, count in ranges.items():
+    claims = get_storage().count_claims(incarnation=record.incarnation, subscription=record.name)
+    for segment_id, count in claims.items():
         if count >= MAX_PENDING_RANGES:
             return Explanation("unacknowledged_limit", segment_id, limit=MAX_PENDING_RANGES)
-    # Only the consumer's node knows how many entries these messages form.
-    full = [name for name, count in messages.items() if count >= MAX_UNACKNOWLEDGED_ENTRIES]
-    if name := presence.find_pulsar_consumer(record.incarnation, record.subscription_id, full):
+    return None
+
+
+def _find_entry_limit(record: SubscriptionRecord) -> Explanation | None:
+    if name := presence.find_at_entry_limit(record.incarnation, record.subscription_id):
         return Explanation("unacknowledged_limit", consumer=name, limit=MAX_UNACKNOWLEDGED_ENTRIES)
     return None
+
+
+def _find_held_limit(record: SubscriptionRecord, consumer: str) -> Explanation | None:
+    keys = pending.list_held(record.subscription_id, consumer, limit=MAX_HELD_MESSAGES)
+    if _has_messages(record, keys, MAX_HELD_MESSAGES, held=True):
+        return Explanation("held_limit", consumer=consumer, limit=MAX_HELD_MESSAGES)
+    return None
+
+
+def _find_look_ahead_limit(
+    record: SubscriptionRecord, layout: Layout, ranges: Sequence[RangeProgress]
+) -> Explanation | None:
+    """Blame the holder of the oldest range's next key, if the owner has set aside all that it may."""
+    if (oldest := find_oldest(ranges)) is None or oldest.owner is None:
+        return None
+    owned = [each.key for each in ranges if each.owner == oldest.owner]
+    keys = pending.list_foreign(record.subscription_id, oldest.owner, layout, owned, limit=MAX_HELD_MESSAGES)
+    if not _has_messages(record, keys, MAX_LOOK_AHEAD, held=False):
+        return None
+    holders = {bucket_hash(each.key_hash): each.holder for each in keys}
+    first = min(_sample_keys(record, oldest), key=lambda key: key.offset, default=None)
+    if first and (holder := holders.get(first.bucket_hash)):
+        return Explanation("look_ahead_limit", consumer=holder, limit=MAX_LOOK_AHEAD)
+    return None
+
+
+def _has_messages(record: SubscriptionRecord, keys: Sequence[PendingKey], count: int, *, held: bool) -> bool:
+    return count == get_storage().count_key_messages(
+        incarnation=record.incarnation, subscription=record.name, keys=keys, held=held, limit=count
+    )
 
 
 def _read_blockage(record: SubscriptionRecord, backlog: Backlog) -> Blockage | None:

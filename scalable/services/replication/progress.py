@@ -18,7 +18,14 @@ from scalable.domain.errors import (
 )
 from scalable.domain.keyspace import FULL_RANGE, HashRange, key_hash, segment_hash
 from scalable.domain.names import TopicName
-from scalable.domain.ranges import Ranges, clip_ranges, intersect_ranges, merge_ranges, subtract_ranges
+from scalable.domain.ranges import (
+    Ranges,
+    clip_ranges,
+    count_offsets,
+    intersect_ranges,
+    merge_ranges,
+    subtract_ranges,
+)
 from scalable.domain.replication import (
     MAX_BLOCKED_HASHES,
     MAX_RANGES,
@@ -355,15 +362,21 @@ def collect(
     subscription: SubscriptionRecord,
     state: ReplicationState,
     identify: Identify,
-    among: Collection[int] | None = None,
+    among: Mapping[int, Ranges] | None = None,
 ) -> CollectedProgress:
     """Compute the progress since the last scans, without storing it. Raises TopicNotFound.
 
-    With `among`, only those segments are scanned, and the others keep their last scans.
+    With `among`, only those segments are scanned, and the others keep their last scans. A queue with
+    many waiting jobs is scanned in steps, but each includes the offsets in `among`.
     """
     wanted = ALL_SEGMENTS if among is None else merge_ranges((key, key + 1) for key in among)
     layout = topic.read_layout(merge_ranges([*state.finished, *subtract_ranges(ALL_SEGMENTS, wanted)]))
-    cursors, acknowledged, divided = _read_cursors(topic, subscription, layout)
+    divided: dict[int, dict[Hashes, Ranges]] = {}
+    page_starts: dict[int, int] = {}
+    if subscription.type is SubscriptionType.QUEUE:
+        cursors, acknowledged, page_starts = _read_queue(subscription, layout, state, among or {})
+    else:
+        cursors, acknowledged, divided = _read_cursors(topic, subscription, layout)
     before = {
         key: state.scans.get(key) or SegmentScan(((0, row.first_offset),)) for key, row in cursors.items()
     }
@@ -372,7 +385,10 @@ def collect(
         # Eviction moves these cursors past batches that the log keeps for a queue.
         done = {key: merge_ranges([*done[key], (0, row.start_offset)]) for key, row in cursors.items()}
     progress, done = topic.scan(acknowledged, done, identify)
-    after = {key: replace(scan, done=done[key], parts=()) for key, scan in before.items()}
+    after = {
+        key: replace(scan, done=done[key], parts=(), page_start=page_starts.get(key, 0))
+        for key, scan in before.items()
+    }
     for key, passed in divided.items():
         shared = 0, cursors[key].next_offset
         todo = {}
@@ -424,7 +440,11 @@ def cover_deleted(topic: TopicStreams, subscription: SubscriptionRecord) -> None
 def is_truncated(subscription: SubscriptionRecord, state: ReplicationState) -> bool:
     """Return whether a segment's acknowledgements have more gaps than the progress can describe."""
     topic, limit = TopicStreams(subscription.incarnation), _get_max_runs(subscription)
-    for segment_id, rows in _list_cursors(subscription, topic.read_layout(state.finished)).items():
+    layout = topic.read_layout(state.finished)
+    if subscription.type is SubscriptionType.QUEUE:
+        _, acknowledged, _ = _read_queue(subscription, layout, state, {})
+        return any(len(runs) >= limit for runs in acknowledged.values())
+    for segment_id, rows in _list_cursors(subscription, layout).items():
         room = limit - len(rows)
         if sum(map(len, _read_passed(topic, rows, limit).values())) > room:
             key = SegmentKey(topic.incarnation, segment_id)
@@ -469,6 +489,30 @@ def _read_cursors(
     )
 
 
+def _read_queue(
+    subscription: SubscriptionRecord, layout: Layout, state: ReplicationState, wanted: Mapping[int, Ranges]
+) -> tuple[dict[int, CursorBacklog], dict[int, Ranges], dict[int, int]]:
+    """Return each segment's cursor, the offsets known to be acknowledged, and the next `page_start`."""
+    cursors = {key: row for key, (row,) in _list_cursors(subscription, layout).items()}
+    acknowledged, page_starts = dict[int, Ranges](), dict[int, int]()
+    for key, row in cursors.items():
+        runs: Ranges = ()
+        if row.acknowledged:
+            scan = state.scans.get(key) or SegmentScan()
+            runs, next_start = get_storage().refresh_acknowledged(
+                SegmentKey(subscription.incarnation, key),
+                subscription=subscription.name,
+                known=scan.done,
+                wanted=wanted.get(key, ()),
+                page_start=scan.page_start,
+            )
+            runs = clip_ranges(runs, row.position, maxsize)
+            # Once all are found, the scan stays the same, so an idle queue causes no writes.
+            page_starts[key] = scan.page_start if count_offsets(runs) == row.acknowledged else next_start
+        acknowledged[key] = merge_ranges([(0, row.next_offset), *runs[:MAX_ACKNOWLEDGED_RANGES]])
+    return cursors, acknowledged, page_starts
+
+
 def _read_parts(key: SegmentKey, subscription: str, passed: Mapping[Hashes, Ranges]) -> dict[Hashes, Ranges]:
     """Cut the key ranges at their blocked hashes, so that pending messages leave no gaps in the others."""
     cursors = get_storage().read_blocked_hashes(key, subscription=subscription)
@@ -497,18 +541,21 @@ def _read_passed(topic: TopicStreams, rows: Sequence[CursorBacklog], limit: int)
     return {row.hashes: merge_ranges([(0, row.next_offset), *runs.get(row.hashes, ())]) for row in rows}
 
 
-def preserve(candidates: Iterable[SubscriptionRecord], segment_ids: Collection[int]) -> None:
+def preserve(candidates: Iterable[SubscriptionRecord], batches: Mapping[int, Ranges]) -> None:
     """Store replicated subscriptions' progress in some segments, before the batches that prove it go.
 
     The caller holds the topic lock.
     """
     if keys := [each.subscription_id for each in candidates if each.replicated]:
         for subscription in subscriptions.lock_many(keys):
-            store_locked(subscription, replay_ends={}, among=segment_ids)
+            store_locked(subscription, replay_ends={}, among=batches)
 
 
 def store_locked(
-    subscription: SubscriptionRecord, *, replay_ends: Mapping[int, int], among: Collection[int] | None = None
+    subscription: SubscriptionRecord,
+    *,
+    replay_ends: Mapping[int, int],
+    among: Mapping[int, Ranges] | None = None,
 ) -> None:
     """Store a locked subscription's progress, and exempt the offsets below `replay_ends` from progress."""
     state = progress_metadata.find_state(subscription.subscription_id) if subscription.replicated else None

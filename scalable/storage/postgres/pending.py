@@ -2,11 +2,12 @@
 
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
+from sys import maxsize
 
 from scalable.domain.errors import PositionInvalid
 from scalable.domain.ranges import merge_ranges
 from scalable.domain.subscriptions.key_ranges import Hashes, KeyRange
-from scalable.domain.subscriptions.pending import MAX_PENDING_MESSAGES, Location
+from scalable.domain.subscriptions.pending import MAX_PENDING_MESSAGES, Location, PendingKey
 from scalable.storage.postgres.base import PostgresBase, key_parameters, multirange, to_json
 from scalable.storage.types import CursorChange, HoldRequest, KeyScan, PendingMessage, Ranges, SegmentKey
 from scalable.utils import prepared
@@ -17,6 +18,18 @@ _TOTAL = "SELECT segment_total_set_aside(%s::bigint, %s::text)"
 _RESTORE_ORDER = "SELECT segment_restore_order(%s::bigint, %s::text)"
 _COUNT = f"SELECT id, min(ARRAY[segment, at_offset]), count(*) FROM ({_LIST}) AS found GROUP BY 1"
 _CURSORS = "segment_log l JOIN segment_cursor c USING (log_id), segment_current_position(c.cursor_id) AS at"
+_COUNT_HELD = f"""
+WITH cursors AS MATERIALIZED (
+    SELECT l.segment_id, c.* FROM {_CURSORS}
+     WHERE l.incarnation = %(incarnation)s AND c.subscription = %(subscription)s AND at.set_aside > 0)
+SELECT count(*) FROM (
+    SELECT FROM jsonb_to_recordset(%(keys)s::jsonb) AS k (key_id bigint, held_until bigint[])
+      JOIN cursors c ON k.key_id & 65535 BETWEEN c.hash_start AND c.hash_end, LATERAL (
+        SELECT FROM segment_pending p WHERE p.key_id = k.key_id AND p.cursor_id + 0 = c.cursor_id
+           AND p.first_offset {{side}} CASE sign(c.segment_id - k.held_until[1])
+               WHEN 0 THEN k.held_until[2] WHEN -1 THEN {maxsize} ELSE -1 END OFFSET 0) AS p
+     LIMIT %(limit)s) AS found
+"""
 _OLDEST = f"""
 SELECT p.key_id FROM {_CURSORS}, LATERAL (
     SELECT key_id, batch_offset, first_offset FROM segment_list_due(at, 1, only_set_aside => true)
@@ -89,6 +102,19 @@ class PendingStore(PostgresBase):
         """Like `list_set_aside`, but return only the oldest message and the number."""
         rows = prepared.execute(_COUNT, [incarnation, subscription, to_json(scans)]) if scans else []
         return {key_id: ((segment_id, offset), count) for key_id, (segment_id, offset), count in rows}
+
+    def count_key_messages(
+        self, *, incarnation: int, subscription: str, keys: Sequence[PendingKey], held: bool, limit: int
+    ) -> int:
+        """Count up to `limit` of these keys' `held` messages, or else of their waiting ones."""
+        parameters = {
+            "incarnation": incarnation,
+            "subscription": subscription,
+            "keys": to_json(keys),
+            "limit": limit,
+        }
+        statement = _COUNT_HELD.format(side="<=" if held else ">")
+        return int(prepared.execute(statement, parameters, prepare=False)[0][0])
 
     def total_set_aside(self, *, incarnation: int, subscription: str) -> int:
         """Count all pending messages of a subscription."""

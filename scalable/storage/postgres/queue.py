@@ -2,13 +2,12 @@
 
 from collections.abc import Mapping, Sequence
 
-from scalable.storage.postgres.base import PostgresBase, multirange, range_parameters, to_json
+from scalable.storage.postgres.base import PostgresBase, key_parameters, multirange, range_parameters, to_json
 from scalable.storage.types import (
     MAX_BATCHES_AHEAD,
     MAX_PENDING_RANGES,
     ClaimAcks,
     Claimant,
-    ClaimCount,
     ClaimedBatch,
     ClaimedRange,
     ClaimRequest,
@@ -38,10 +37,18 @@ FROM jsonb_to_recordset(%(requests)s::jsonb) AS r (
 """
 _LIST_DRAINED = "SELECT drained, retained FROM segment_list_drained(%s::bigint, %s::text)"
 _COUNT_CLAIMS = """
-SELECT l.segment_id, p.consumer, count(*), sum(p.end_offset - p.first_offset)::bigint
+SELECT l.segment_id, count(*)
 FROM segment_log l JOIN segment_cursor c USING (log_id), segment_current_position(c.cursor_id) AS at,
      segment_list_claims(c.cursor_id, at.position, at.frontier) AS p
-WHERE l.incarnation = %s AND c.subscription = %s AND at.ranges > 0 GROUP BY 1, 2
+WHERE l.incarnation = %s AND c.subscription = %s AND at.ranges > 0 GROUP BY 1
+"""
+SAMPLE_PAGE_RANGES = 5_000
+_SAMPLE = """
+SELECT acknowledged + (%(known)s::int8multirange - examined), next_start
+FROM segment_log l JOIN segment_cursor c USING (log_id), segment_sample_acknowledged(
+    log_id, segment_current_position(c.cursor_id), %(wanted)s::int8multirange, %(page_start)s::bigint,
+    %(page_size)s::integer)
+WHERE l.incarnation = %(incarnation)s AND l.segment_id = %(segment_id)s AND c.subscription = %(subscription)s
 """
 _UPDATE_CLAIMS = """
 SELECT rejected, messages FROM segment_update_claims(
@@ -87,10 +94,29 @@ class QueueDispatch(PostgresBase):
         drained, retained = ([(each.lower, each.upper) for each in ids] for ids in row)
         return drained, retained
 
-    def count_claims(self, *, incarnation: int, subscription: str) -> list[ClaimCount]:
-        """Count each consumer's claims in each segment."""
-        rows = prepared.execute(_COUNT_CLAIMS, [incarnation, subscription], prepare=False)
-        return [ClaimCount(*row) for row in rows]
+    def count_claims(self, *, incarnation: int, subscription: str) -> dict[int, int]:
+        """Count the claimed ranges by segment id."""
+        return dict(prepared.execute(_COUNT_CLAIMS, [incarnation, subscription], prepare=False))
+
+    def refresh_acknowledged(
+        self, key: SegmentKey, *, subscription: str, known: Ranges, wanted: Ranges, page_start: int
+    ) -> tuple[Ranges, int]:
+        """Update the `known` acknowledged offsets in a bounded step. Return them and the next `page_start`.
+
+        The result is exact for the `wanted` offsets, and among the oldest and the newest unfinished jobs.
+        Successive calls cover those in between.
+        """
+        parameters = {
+            **key_parameters(key),
+            "subscription": subscription,
+            "known": multirange(known),
+            "wanted": multirange(wanted),
+            "page_start": page_start,
+            "page_size": SAMPLE_PAGE_RANGES,
+        }
+        for offsets, next_start in prepared.execute(_SAMPLE, parameters, prepare=False):
+            return [(each.lower, each.upper) for each in offsets], next_start
+        return (), 0
 
     def claim_segments(self, request: ClaimRequest) -> Mapping[int, ClaimResult]:
         """Like `claim`, for many segments and consumers in one commit. Return the results by segment id.

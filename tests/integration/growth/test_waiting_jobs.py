@@ -8,10 +8,14 @@ from typing import Any
 import pytest
 from django.db import connection
 
+from scalable.domain.replication import find_selectors
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.key_ranges import KeyRange
+from scalable.metadata import subscriptions
+from scalable.metadata.replication import progress
 from scalable.metadata.topics import TopicRecord
 from scalable.services import quotas, retention
+from scalable.services.replication.subscriptions import synchronize
 from scalable.services.subscriptions.peek import peek
 from scalable.storage.postgres import trim_search
 from scalable.storage.registry import get_storage
@@ -207,3 +211,51 @@ def test_sweep_without_time_gives_each_topic_one_round(monkeypatch: pytest.Monke
     retention.sweep_due_topics(seconds=0)
     assert [get_storage().stats(to_key(each)).start_offset for each in pair] == [5, 5]
     assert pair[0].incarnation in retention.sweep_due_topics(seconds=0)
+
+
+def test_quota_drops_waiting_jobs_while_others_keep_finishing(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(quotas, "BATCHES_PER_ROUND", 10)
+    topic = make_queue(300)
+    limit_bytes = size_bytes(topic) // 2
+    set_quota(topic, storageBytes=limit_bytes, action="drop_oldest")
+    quotas.trim_acknowledged(topic.incarnation, target_bytes=0)
+    for _ in range(20):
+        add_jobs(topic.incarnation, 1, "finished")
+        quotas.enforce_size(topic.incarnation, max_rounds=3, extra_steps=0)
+    assert size_bytes(topic) < limit_bytes
+
+
+def test_trim_passes_undispatched_jobs_in_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(trim_search, "MAX_SKIPPED_BATCHES", 30)
+    monkeypatch.setattr(quotas, "EXTRA_SEARCH_STEPS", 0)
+    topic, frontier = make_queue(101, "new"), 0
+    execute("UPDATE segment_batch SET deliver_at_ms = 1e14 WHERE base_offset < 100")
+    set_quota(topic, messageTtlSeconds=600)
+    for _ in range(8):
+        quotas.expire_messages(topic.incarnation)
+        (cursor,) = get_storage().backlogs(incarnation=topic.incarnation)
+        assert cursor.frontier - frontier <= 31
+        frontier = cursor.frontier
+    assert count_stored(topic) == cursor.backlog == 100
+
+
+def test_replicated_queue_reports_its_progress_in_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+    def report(topic: TopicRecord) -> list[int]:
+        add_jobs(topic.incarnation, 1, "finished")
+        (record,) = subscriptions.list_for_topic(topic.incarnation)
+        synchronize(record)
+        (coverage,) = progress.read(record.subscription_id).values()
+        return [at for at in range(SIZES[0] + 1) if coverage.covers((0, at, find_selectors(None, at)))]
+
+    monkeypatch.setattr("scalable.storage.postgres.queue.SAMPLE_PAGE_RANGES", 200)
+    monkeypatch.setattr("scalable.services.replication.progress.PASS_BATCHES", 20)
+    pair = [make_queue(size) for size in SIZES]
+    for each in subscriptions.list_for_topics([topic.incarnation for topic in pair]):
+        progress.enable(each.subscription_id, created_by_peer=False)
+    assert_flat_in_database(pair, report)
+    topic = pair[0]
+    finish(topic, [(5, 6), (500, 501), (800, 801)])
+    retention.delete_batches(topic.incarnation, {0: [(800, 801)]})
+    for _ in range(5):
+        report(topic)
+    assert report(topic) == [5, 500, 800, SIZES[0]]

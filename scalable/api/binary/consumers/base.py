@@ -108,7 +108,13 @@ class Consumer(Lifetime):
             reader_group="" if subscription_id else _printable(self.command.subscription),
             segment_ids=() if self.segment_id is None else [self.segment_id],
             is_key_shared=self.command.sub_type == commands.SubType.KEY_SHARED,
+            is_at_entry_limit=lambda: self.is_at_entry_limit,
         )
+
+    @property
+    def is_at_entry_limit(self) -> bool:
+        """Whether it has so many unacknowledged entries that it receives nothing new."""
+        return False
 
     @property
     def initial_position(self) -> Edge:

@@ -297,10 +297,14 @@ class SessionConsumer(Consumer, Generic[S]):
         return self.is_closing
 
     @property
+    def is_at_entry_limit(self) -> bool:
+        return len(self.entries) >= MAX_UNACKNOWLEDGED_ENTRIES
+
+    @property
     def has_capacity(self) -> bool:
         return (
             not self._inbox
-            and len(self.entries) < MAX_UNACKNOWLEDGED_ENTRIES
+            and not self.is_at_entry_limit
             and not self.outbox
             and len(self._requests) < MAX_WAITING_REQUESTS
         )

@@ -20,6 +20,37 @@ BEGIN
 END
 $$;
 
+-- Examine the `wanted` offsets of a queue and three pages of its pending ranges: the first, the last, and the one
+-- from page_start. Return the acknowledged offsets among those, and the start of the next page, or 0 after the last.
+CREATE FUNCTION segment_sample_acknowledged(
+    p_log_id bigint, state segment_position, wanted int8multirange, page_start bigint, page_size integer,
+    OUT examined int8multirange, OUT acknowledged int8multirange, OUT next_start bigint
+) LANGUAGE plpgsql STABLE
+SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET jit = off
+SET plan_cache_mode = force_generic_plan AS $$
+DECLARE
+    low bigint;
+BEGIN
+    examined := wanted + multirange(int8range((
+        SELECT p.first_offset FROM segment_pending p WHERE p.cursor_id = state.cursor_id AND p.first_offset >= state.position
+        ORDER BY p.first_offset DESC OFFSET page_size LIMIT 1), NULL));
+    FOREACH low IN ARRAY ARRAY[0, page_start] LOOP
+        SELECT p.first_offset INTO next_start FROM segment_pending p
+        WHERE p.cursor_id = state.cursor_id AND p.first_offset >= greatest(low, state.position)
+        ORDER BY p.first_offset OFFSET page_size LIMIT 1;
+        examined := examined + multirange(int8range(low, next_start));
+    END LOOP;
+    next_start := coalesce(next_start, 0);
+    acknowledged := examined * multirange(int8range(0, state.frontier));
+    acknowledged := acknowledged - (
+        SELECT coalesce(range_agg(int8range(p.first_offset, p.end_offset)), '{}') FROM unnest(acknowledged) AS part, LATERAL (
+            SELECT * FROM segment_pending
+            WHERE cursor_id = state.cursor_id AND first_offset < upper(part)
+              AND first_offset >= (SELECT greatest(state.position, segment_batch_at(p_log_id, lower(part))))
+            ORDER BY first_offset OFFSET 0) AS p);
+END
+$$;
+
 -- Lock a subscription's cursors and return their ids in the order of segment_ids, with NULL for a missing or busy one.
 -- With `wait`, wait for the first cursor. The caller holds no other lock at that point, so any order is free of deadlocks.
 -- Without the first cursor, lock none.

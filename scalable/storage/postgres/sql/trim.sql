@@ -94,6 +94,38 @@ BEGIN
 END
 $$;
 
+-- A trim makes the batches that it passes pending on every queue that has not dispatched them. If a queue is more than
+-- max_batches behind one of these stable offsets, do that for max_batches in advance, and return true.
+CREATE FUNCTION segment_prepare_trim(p_incarnation bigint, segment_ids bigint[], offsets bigint[], max_batches integer)
+RETURNS boolean LANGUAGE plpgsql
+SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET jit = off AS $$
+DECLARE
+    queue  record;
+    state  segment_position;
+    target bigint;
+BEGIN
+    FOR queue IN
+        SELECT c.cursor_id, c.log_id, at.incarnation, at.frontier, wanted.high
+        FROM unnest(segment_ids, offsets) AS wanted (id, high), segment_find_logs(p_incarnation, ARRAY[wanted.id]) AS l,
+             scalable_subscription s, segment_log_cursors(l.log_id, s.name) AS c, segment_current_position(c.cursor_id) AS at
+        WHERE s.topic_id = p_incarnation AND s.type = 'QUEUE'
+          AND wanted.high - l.start_offset > max_batches AND wanted.high - at.frontier > max_batches
+    LOOP
+        SELECT b.base_offset INTO target FROM segment_batch b
+        WHERE b.log_id = queue.log_id AND b.base_offset >= queue.frontier AND b.base_offset < queue.high
+        ORDER BY b.base_offset OFFSET max_batches LIMIT 1;
+        CONTINUE WHEN NOT FOUND;
+        PERFORM FROM segment_cursor c WHERE c.cursor_id = queue.cursor_id FOR NO KEY UPDATE;
+        state := segment_current_position(queue.cursor_id);
+        IF state.incarnation = queue.incarnation THEN
+            PERFORM segment_save_position(state, segment_advance_frontier(state, queue.log_id, target));
+        END IF;
+        RETURN true;
+    END LOOP;
+    RETURN false;
+END
+$$;
+
 -- Delete the batches in `offsets` from several logs, and move each log's start offset and cursors past them.
 -- Earlier batches are kept, and remain pending on the cursors in `queues` that have not acknowledged them.
 -- The cursors' fencing tokens stay, so connected consumers continue undisturbed.

@@ -191,7 +191,7 @@ def test_lag_follows_the_inherited_threshold(rest: Rest, announced: Announced) -
 
 @pytest.mark.parametrize(
     ("limit", "text"),
-    [("MAX_PENDING_RANGES", "Segment 0 has"), ("MAX_UNACKNOWLEDGED_ENTRIES", "Consumer c holds")],
+    [("MAX_PENDING_RANGES", "Segment 0 has"), ("MAX_UNACKNOWLEDGED_ENTRIES", "Consumer c has reached")],
 )
 def test_queue_at_a_limit_names_it(
     rest: Rest, monkeypatch: pytest.MonkeyPatch, limit: str, text: str
@@ -209,7 +209,7 @@ def test_queue_at_a_limit_names_it(
         subscription_id=Subscription.objects.get(name="s").pk,
         name="c",
         connected_at_ms=1,
-        client_version="Pulsar-Java",
+        is_at_entry_limit=limit == "MAX_UNACKNOWLEDGED_ENTRIES",
     )
     storage, key = get_storage(), SegmentKey(topic.incarnation, 0)
     storage.claim(
@@ -219,6 +219,7 @@ def test_queue_at_a_limit_names_it(
     assert problem["details"]["cause"] == "unacknowledged_limit"
     assert text in problem["summary"]
     storage.return_claims(key, subscription="s", session="c", ranges=[(0, 3)], delay_seconds=600)
+    ClientConnection.objects.update(is_at_entry_limit=False)
     assert "unacknowledged_limit" not in causes(rest)
 
 

@@ -5,6 +5,7 @@ from datetime import timedelta
 from typing import Any
 
 import pytest
+from asgiref.sync import async_to_sync, sync_to_async
 from django.db import connection
 from django.db.models import F
 
@@ -15,6 +16,7 @@ from scalable.metadata import topics
 from scalable.metadata.clock import database_now
 from scalable.models import AuditEvent, ConsumerRegistration, Node, SubscriptionStats, TopicStats
 from scalable.node.cluster_metrics import lag_metrics
+from scalable.node.connections import PresenceTracker
 from scalable.services.controller.sessions import V5_PREFIX, report_disconnected
 from scalable.services.decoding import MESSAGE_COUNT_FIELD
 from scalable.services.diagnosis import lag, runs
@@ -335,6 +337,49 @@ def test_awaited_holder_is_named_and_released_once_its_messages_are_gone(rest: R
     assert rest.call("POST", release).status_code == 204
     assert [(each["state"], each["msgPending"]) for each in rest.json(BLOCKED)["keys"]] == [("ready", 1)]
     assert AuditEvent.objects.filter(action="subscription.release_key", outcome="done").count() == 1
+
+
+@pytest.mark.parametrize(
+    ("name", "limit", "cause"),
+    [("MAX_HELD_MESSAGES", 1, "held_limit"), ("MAX_LOOK_AHEAD", 3, "look_ahead_limit")],
+)
+def test_bound_of_a_consumer_is_named(
+    rest: Rest, monkeypatch: pytest.MonkeyPatch, name: str, limit: int, cause: str
+) -> None:
+    moving = next(key for key in KEYS if message_hash(key, 0) >= HALF)
+    group = start(rest, [moving] * 4)
+    block_keys(group, [moving], "held")
+    group.join("b")
+    group.release_all("a")
+    rest.call("POST", f"{ORDERS}/messages", [{"key": moving, "value": "v"}])
+    monkeypatch.setattr(lag, name, limit + 1)
+    diagnose(rest, at_seconds=0)
+    assert diagnose(rest, at_seconds=10)["cause"] == "held_keys"
+    monkeypatch.setattr(lag, name, limit)
+    found = diagnose(rest, at_seconds=20)
+    assert (found["cause"], found["consumer"], found["limit"]) == (cause, "a", limit)
+
+
+def test_entry_limit_is_named_while_the_node_reports_it(rest: Rest) -> None:
+    async def call(function: Any, /, *arguments: Any, **options: Any) -> Any:
+        return await sync_to_async(function)(*arguments, **options)
+
+    group, is_reached = start(rest), True
+    Node.objects.update(heartbeat_at=database_now() + timedelta(hours=1))
+    tracker = PresenceTracker(Node.objects.all()[0].pk, call)
+    async_to_sync(tracker.add)(
+        object(),
+        name="a",
+        incarnation=group.key(0).incarnation,
+        subscription_id=group.subscription_id,
+        is_at_entry_limit=lambda: is_reached,
+    )
+    diagnose(rest, at_seconds=0)
+    async_to_sync(tracker.reconcile)()
+    assert diagnose(rest, at_seconds=10)["cause"] == "unacknowledged_limit"
+    is_reached = False
+    async_to_sync(tracker.reconcile)()
+    assert diagnose(rest, at_seconds=20)["cause"] == "stuck_message"
 
 
 def test_consumers_that_must_finish_their_ranges_are_named(rest: Rest) -> None:

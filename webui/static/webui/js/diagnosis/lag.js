@@ -26,6 +26,8 @@ export function lagFixes(problem) {
     case "failing_message":
       return [message, blocked, skip()];
     case "held_keys":
+    case "held_limit":
+    case "look_ahead_limit":
       return [blocked, consumer];
     case "stuck_message": // The consumer may be healthy, so a skip is not the recommended fix.
       return [message, consumer, skip("")];
