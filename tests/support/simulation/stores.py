@@ -68,7 +68,7 @@ class MemoryStore:
             (autoscale, "schedule", None),
             (reconcile, "count_free_cursors", maxsize),
             (seek, "delete_suspects", None),
-            (subscriptions, "count_seek", None),
+            (subscriptions, "record_seek", None),
         ):
             patch.setattr(target, name, lambda *_, result=result, **__: result)
 
