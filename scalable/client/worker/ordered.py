@@ -319,10 +319,16 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         except BaseException:  # Such as a panic in an extension. It ends the worker, which records the count.
             key.retry = _plan_retry(key.retry, CRASHED)
             raise
+        transaction = await entry.stream.end_handler(entry.message)
         del self._unfinished[key]
         if failure is None:
-            self._finish(key, entry.message)
-            return
+            if transaction is None:
+                self._finish(key, entry.message)
+                return
+            if transaction.failure is None:
+                self._leave_to_transaction(key, entry)
+                return
+            failure = report_failure(entry.message, transaction.failure)
         key.retry = _plan_retry(key.retry, failure)
         key.queue.add(entry, first=True)
         if aborts.last != last_abort and not failure.is_conflict:
@@ -336,6 +342,11 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         except DeserializationError as error:
             return report_failure(message, error.__cause__ or error)
         return await self._handler.call(decoded)
+
+    def _leave_to_transaction(self, key: _Key, entry: Entry) -> None:
+        """The key waits on the server for the outcome. After an abort, it continues with this message."""
+        key.queue.add(entry, first=True)
+        self._retry_later(key, (key.retry or _NO_ATTEMPT)._replace(state="waiting"))
 
     def _retry_later(self, key: _Key, retry: LastAttempt) -> None:
         if _is_unfinished(entry := key.queue.entries[0]):

@@ -7,7 +7,8 @@ import logging
 import sys
 import threading
 from collections import Counter, defaultdict
-from collections.abc import Collection
+from collections.abc import Awaitable, Collection
+from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -18,11 +19,14 @@ from scalable.client import (
     Admin,
     AsyncMultiTopicStreamConsumer,
     AsyncStreamConsumer,
+    AsyncTransaction,
     AsyncTransactionClient,
     DeadLetterFailed,
     Message,
     Reject,
+    TransactionAborted,
     TransactionClient,
+    TransactionConflict,
     Worker,
 )
 from scalable.client.worker import waiting
@@ -403,10 +407,8 @@ async def test_acknowledgements_of_a_handler_cover_no_other_message(
     assert (journal.numbers, backlog(admin, topic)) == ({"slow": [0, 1], "quick": [2, 3, 4]}, 0)
 
 
-@pytest.mark.parametrize("is_blocking", [False, True])
-async def test_abort_disturbs_no_other_key(
-    live_node: LiveNode, admin: Admin, topic: str, is_blocking: bool
-) -> None:
+@pytest.mark.parametrize("style", ["async", "blocking", "flushed", "joined"])
+async def test_abort_disturbs_no_other_key(live_node: LiveNode, admin: Admin, topic: str, style: str) -> None:
     keys = ["slow", "bad", "a", "b", "c"]
     await publish(live_node, topic, [(key, "0") for key in keys])
     consumer, may_finish = member(live_node, topic, "a"), threading.Event()
@@ -416,13 +418,16 @@ async def test_abort_disturbs_no_other_key(
     def process(message: Message[bytes], transaction: Any) -> None:
         started.append(message.key)
         assert consumer.acknowledge(message, transaction=transaction)
+        if style == "flushed":
+            transaction.flush()
         if message.key == "bad":
             raise Reject("down", delay_seconds=600)
         if message.key == "slow":
             may_finish.wait(60)
 
     def handle_blocking(message: Message[bytes]) -> None:
-        with blocking_client.transaction() as transaction:
+        begun = blocking_client.begin()
+        with blocking_client.join(begun.transaction_id) if style == "joined" else begun as transaction:
             process(message, transaction)
         backlogs.append(backlog(admin, topic))
 
@@ -434,13 +439,51 @@ async def test_abort_disturbs_no_other_key(
     with TransactionClient(live_node.url, live_node.admin_token) as blocking_client:
         async with (
             AsyncTransactionClient(live_node.url, live_node.admin_token) as client,
-            running(consumer, handle_blocking if is_blocking else handle, concurrency=2),
+            running(consumer, handle if style == "async" else handle_blocking, concurrency=2),
         ):
             await eventually(lambda: len(backlogs) == 3)
             may_finish.set()
             await eventually(lambda: len(backlogs) == 4)
     assert Counter(started) == Counter(keys)
     assert backlogs == [4, 3, 2, 1]  # Each commit includes its acknowledgement.
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("ending", ["abort", "later abort", "later commit"])
+async def test_transaction_decides_about_the_message_although_the_handler_returns(
+    live_node: LiveNode, admin: Admin, topic: str, ending: str
+) -> None:
+    await publish(live_node, topic, [("a", "0"), ("a", "1"), ("b", "2")])
+    consumer, journal = member(live_node, topic, "a"), Journal()
+    async with AsyncTransactionClient(live_node.url, live_node.admin_token) as client:
+        transaction = await client.begin()
+
+        async def handle(message: Message[bytes]) -> None:
+            if not journal.count:
+                consumer.acknowledge(message, transaction=transaction)
+                if ending == "abort":
+                    await transaction.abort()
+            await journal.handle(message)
+
+        async with running(consumer, handle):
+            await eventually(lambda: "b" in journal.numbers and backlog(admin, topic) < 3)
+            elsewhere = client.join(transaction.transaction_id)
+            await (elsewhere.commit() if ending == "later commit" else elsewhere.abort())
+            await eventually(lambda: backlog(admin, topic) == 0)
+    assert journal.numbers == {"a": [0, 1] if ending == "later commit" else [0, 0, 1], "b": [2]}
+
+
+async def refuse_commit_on_failure(
+    client: AsyncTransactionClient, transaction: AsyncTransaction, handling: Awaitable[None]
+) -> None:
+    """A refused commit restarts the key range."""
+    try:
+        await handling
+    except Reject:
+        await client.join(transaction.transaction_id).abort()
+        with suppress(TransactionAborted, TransactionConflict):
+            await transaction.commit()
+        raise
 
 
 async def test_attempts_count_when_the_transaction_of_the_handler_aborts(
@@ -453,8 +496,7 @@ async def test_attempts_count_when_the_transaction_of_the_handler_aborts(
         async def handle(message: Message[bytes]) -> None:
             async with client.transaction() as transaction:
                 consumer.acknowledge_individually(message, transaction=transaction)
-                await transaction.flush()  # From here on, an abort restarts the range.
-                await journal.handle(message)
+                await refuse_commit_on_failure(client, transaction, journal.handle(message))
 
         async with running(consumer, handle, max_deliveries=3):
             await eventually(lambda: journal.count > 0 and backlog(admin, topic) == 0)
@@ -473,8 +515,7 @@ async def test_abort_of_another_handler_does_not_repeat_a_dead_letter(
         async def handle(message: Message[bytes]) -> None:
             async with client.transaction() as transaction:
                 consumer.acknowledge_individually(message, transaction=transaction)
-                await transaction.flush()  # From here on, an abort restarts the range.
-                await journal.handle(message)
+                await refuse_commit_on_failure(client, transaction, journal.handle(message))
 
         async with running(consumer, handle, max_deliveries=2, concurrency=3):
             await eventually(lambda: bool(journal.failures) and backlog(admin, topic) == 0)

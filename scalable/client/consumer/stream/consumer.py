@@ -18,7 +18,7 @@ from scalable.client.consumer.stream.receive_queue import AnyRange, RangePositio
 from scalable.client.credentials import Token
 from scalable.client.errors import AcknowledgementOverdue
 from scalable.client.serializers import ReceivedT, Serializer
-from scalable.client.transactions.work import BaseTransaction, work_of
+from scalable.client.transactions.work import BaseTransaction, TransactionWork, work_of
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.wire.frames import Register
@@ -58,12 +58,14 @@ class StreamControl:
         flush: Waits until the attempts are stored.
         may_start: Returns False while the consumer has no lease, or a callback is due.
         is_revoked: Returns whether the application was told that a message's key has left.
+        end_handler: See `StreamHolds.end_handler`.
     """
 
     queue: StreamReceiveQueue
     flush: Callable[[], Awaitable[bool]]
     may_start: Callable[[], bool]
     is_revoked: Callable[[Message], bool]
+    end_handler: Callable[[Message], Awaitable[TransactionWork | None]]
 
 
 class AsyncStreamConsumer(GroupMember[ReceivedT]):
@@ -102,7 +104,11 @@ class AsyncStreamConsumer(GroupMember[ReceivedT]):
         self._overdue: list[AnyRange] = []
         self._acknowledges_individually = False
         self._stream_control = StreamControl(
-            self._receive_queue, self._flush_pending, self._may_start, self._is_revoked
+            self._receive_queue,
+            self._flush_pending,
+            self._may_start,
+            self._is_revoked,
+            self._holds.end_handler,
         )
 
     def acknowledge(self, message: Message, *, transaction: BaseTransaction | None = None) -> bool:
@@ -134,8 +140,6 @@ class AsyncStreamConsumer(GroupMember[ReceivedT]):
             return self._holds.acknowledge(messages, work_of(transaction), cumulative=False)
         accepted = True
         for message in messages:
-            if self._holds.is_transactional:
-                self._holds.end_deferral(message)
             accepted &= self._receive_queue.acknowledge_individually(message)
         return accepted
 

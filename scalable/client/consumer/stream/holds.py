@@ -16,6 +16,7 @@ from scalable.client.consumer.message import Message
 from scalable.client.consumer.stream.held import HeldRange
 from scalable.client.consumer.stream.receive_queue import AnyRange, StreamReceiveQueue
 from scalable.client.consumer.worker_loop import WorkerLoop
+from scalable.client.producer.batches import MessageId
 from scalable.client.transactions.work import TransactionWork, aborts, current_caller
 from scalable.domain.errors import TransactionAborted, TransactionCommitted, TransactionConflict
 from scalable.domain.subscriptions.key_ranges import ALL_HASHES
@@ -30,6 +31,8 @@ class _Input:
     requests: set[Future[None]] = field(default_factory=set)
     rewind_on_abort: set[AnyRange] = field(default_factory=set)
     is_cumulative: bool = False
+    is_of_handler: bool = False
+    """Whether a worker retries the messages after an abort, before any later ones of their keys."""
 
 
 class StreamHolds:
@@ -42,6 +45,8 @@ class StreamHolds:
         """Ended transactions. The consumer must call `before_receive` before it returns another message."""
         self._peers: WeakSet[StreamHolds] = WeakSet([self])
         self._deferred: WeakKeyDictionary[TransactionWork, list[Message]] = WeakKeyDictionary()
+        self._running: dict[MessageId, TransactionWork] = {}
+        """The last transaction in which each running handler has acknowledged its message."""
         self._last_abort = aborts.last
         self.is_transactional = self._should_redeliver = False
 
@@ -61,28 +66,50 @@ class StreamHolds:
         return self._reserve(list(messages), work, cumulative=cumulative)
 
     def defer(self, messages: list[Message], work: TransactionWork, worker: WorkerLoop) -> bool:
-        """Reserve a handler's messages only when the transaction is about to commit.
-
-        An abort restarts every range in which it has reserved messages, and with it the worker's other keys.
-        """
+        """Reserve a handler's messages only when the transaction is flushed or about to commit."""
+        unfinished = list(filter(self._queue.is_unfinished, messages))
+        self._running |= {each.message_id: work for each in unfinished}
         # A joined transaction can be committed elsewhere at any time.
-        if work.is_joined or not all(map(self._queue.is_unfinished, messages)):
-            return self._reserve(messages, work, cumulative=False)
-        work.defer(self, partial(worker.call_async, partial(self._reserve_deferred, work)))
+        if work.is_joined or len(unfinished) < len(messages):
+            return self._reserve_for_handler(messages, work, is_commit=False)
+
+        async def start(is_commit: bool) -> None:
+            await worker.call_async(partial(self._reserve_deferred, work, is_commit=is_commit))
+
+        work.defer(self, start)
         self.is_transactional = work.has_acknowledgements = True
         self._deferred.setdefault(work, []).extend(messages)
         return True
 
-    def end_deferral(self, message: Message) -> None:
-        """Reserve a message for a transaction that outlasts its handler, while that is still possible."""
-        for work, messages in list(self._deferred.items()):
-            if any(each.message_id == message.message_id for each in messages):
-                with suppress(TransactionAborted, TransactionCommitted, TransactionConflict):  # It has ended.
-                    self._reserve_deferred(work)
+    async def end_handler(self, message: Message) -> TransactionWork | None:
+        """Return the transaction that was to acknowledge a handler's message, unless that is finished.
 
-    def _reserve_deferred(self, work: TransactionWork) -> None:
+        If it is still open, first reserve the message, so that nobody can claim it before the outcome.
+        """
+        if not self._running or (work := self._running.pop(message.message_id, None)) is None:
+            return None
+        if work.state == "OPEN":
+            with suppress(TransactionAborted, TransactionCommitted, TransactionConflict):  # It is ending.
+                self._reserve_deferred(work, is_commit=False)
+            await work.settle()
+        self.apply_outcomes()
+        return work if self._queue.is_unfinished(message) else None
+
+    def _reserve_deferred(self, work: TransactionWork, *, is_commit: bool) -> None:
         if messages := self._deferred.pop(work, None):
-            self._reserve(messages, work, cumulative=False)
+            self._reserve_for_handler(messages, work, is_commit=is_commit)
+
+    def _reserve_for_handler(
+        self, messages: list[Message], work: TransactionWork, *, is_commit: bool
+    ) -> bool:
+        # An abort restarts the range of a reserved message, and with it the worker's other keys, unless the
+        # message is pending. That takes another request, which a commit saves because it rarely fails.
+        if not is_commit:
+            for message in messages:
+                self._queue.hold([message])
+        accepted = self._reserve(messages, work, cumulative=False)
+        self._enlist(work).is_of_handler = True
+        return accepted
 
     def _reserve(self, messages: list[Message], work: TransactionWork, *, cumulative: bool) -> bool:
         self.apply_outcomes()
@@ -244,6 +271,8 @@ class StreamHolds:
 
     def _rewind(self, entry: _Input) -> None:
         for owned in entry.rewind_on_abort.union(entry.held):
+            if entry.is_of_handler and isinstance(owned, HeldRange):
+                continue
             for part in filter(self._queue.is_current, self._queue.find_parts(owned.key, owned.generation)):
                 if part in entry.held or self._has_unheld(part, part.unfinished_offsets()):
                     self._queue.rewind(part)
