@@ -63,6 +63,8 @@ class PendingHold:
     stored: Future[None] = field(default_factory=Future)
     shared: bool = False
     """See `Hold`."""
+    sync_id: int = 0
+    """The request about a stream's pending messages that must be stored first. `before_hold` waits for it."""
 
     def frames(self, max_deliveries: int | None) -> Iterator[Hold]:
         pages = (
@@ -103,7 +105,7 @@ class HoldSender:
         on_change: Callable[[], None],
         on_failure: Callable[[BaseException], None],
         on_rejected: Callable[[PendingHold], None] = lambda _: None,
-        before_hold: Callable[[], Awaitable[None]] | None = None,
+        before_hold: Callable[[int], Awaitable[None]] | None = None,
         max_deliveries: int | None = None,
     ) -> None:
         self._before_hold = before_hold
@@ -240,7 +242,7 @@ class HoldSender:
         if self._unsent.get(pending.transaction_id) is pending:
             del self._unsent[pending.transaction_id]
         if self._before_hold:
-            await self._before_hold()
+            await self._before_hold(pending.sync_id)
         for frame in pending.frames(self._max_deliveries):
             if error := await self._request(connection, frame):
                 self._on_rejected(pending)

@@ -237,7 +237,7 @@ class AsyncStreamConsumer(GroupMember[ReceivedT]):
         while self._hold_sender.is_busy:
             await self._changed.wait()
         self._holds.apply_outcomes()
-        await self._require_pending_stored()
+        await self._require_pending_stored(self._receive_queue.pending.flush())
         self._wake_fetchers()
         queue = self._receive_queue
         pending = queue.unconfirmed

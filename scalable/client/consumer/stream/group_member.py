@@ -464,16 +464,17 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
 
     async def _flush_pending(self) -> bool:
         """Wait until the changes to pending messages are stored. Return False if the session ends first."""
-        pending = self._receive_queue.pending
-        request_id = pending.flush()
-        while pending.confirmed_id < request_id:
+        return await self._wait_for_sync(self._receive_queue.pending.flush())
+
+    async def _wait_for_sync(self, request_id: int) -> bool:
+        while self._receive_queue.pending.confirmed_id < request_id:
             if self._state is State.CLOSED or self._task is None or self._task.done():
                 return False
             await self._changed.wait()
         return True
 
-    async def _require_pending_stored(self) -> None:
-        if not await self._flush_pending():
+    async def _require_pending_stored(self, request_id: int) -> None:
+        if not await self._wait_for_sync(request_id):
             self._raise_failure()
 
     async def _send_heartbeats(self, connection: Connection) -> None:

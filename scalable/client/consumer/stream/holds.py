@@ -114,6 +114,7 @@ class StreamHolds:
     def _reserve(self, messages: list[Message], work: TransactionWork, *, cumulative: bool) -> bool:
         self.apply_outcomes()
         pending = self._sender.next_hold(work)
+        pending.sync_id = self._queue.pending.flush()
         entry = self._enlist(work)
         entry.requests.add(pending.stored)
         self._sender.watch(work.transaction_id, partial(self._on_reported_end, work.transaction_id))
