@@ -1,4 +1,20 @@
-"""Answer a consumer's requests about pending messages, and read those that it claims."""
+"""Answer a consumer's requests about pending messages, and read those that it claims.
+
+A pending message is one that its key range has passed, so no range's reader will deliver it. The service
+`pending.sync` decides which of them a consumer gets, but returns only their locations. This module reads them
+from the log, after that transaction has committed. It serves the SDK and Pulsar's Key_Shared consumers.
+
+Invariants:
+
+* The deliveries are sorted by segment and offset, which is the order of every key.
+* A read is bounded and can fail, so a claim is cut before its first unread message. It must not name that
+  message, because the consumer acknowledges whatever is claimed without a delivery.
+* Cutting a claim needs no write. Its messages count as waiting until the consumer confirms that it has them.
+
+Example: the key "alice" is claimed with offset 3 of segment 0 and offset 0 of segment 1. The first message
+uses up the bytes of the response. The claim then names only that one and is not complete, so alice stays
+blocked. `wait_ms` is 0, which makes the consumer ask again as soon as it has room.
+"""
 
 import asyncio
 import logging
@@ -72,6 +88,7 @@ class PendingSession:
             self._stages.record(sent)
         claims, wait_ms = read.list_claims(), response.wait_ms
         if claims != response.claims:
+            # The rest is due at once. But if nothing could be read, asking again at once would only spin.
             wait_ms = 0 if claims else None
         return msgspec.structs.replace(response, claims=claims, wait_ms=wait_ms), read.deliveries
 
@@ -102,16 +119,20 @@ class _Read:
         for location in sorted(batches):
             by_batch.setdefault((location[0], batches[location]), []).append(location)
         self._unread = deque(by_batch.values())
+        """The claimed locations, with one list for each stored batch."""
         self._ended: set[int] = set()
+        """The keys with a message that was not read. Their later messages must not overtake it."""
         self.size_bytes = 0
         self.deliveries: list[Delivery] = []
         self.error: ScalableError | None = None
         self._done: set[Location] = set()
+        """The messages that have a delivery, or that turned out to be gone."""
 
     def list_requests(self) -> list[ReadRequest]:
         return [ReadRequest(*group[0], 1) for group in islice(self._unread, READ_BATCHES)]
 
     def add(self, pages: Sequence[ReadResult | ScalableError]) -> None:
+        """Take the pages for the first of `list_requests`. Those beyond the budget stay unread."""
         budget, ended = Budget(), self._ended
         for page in pages:
             if budget.is_spent:
@@ -159,6 +180,7 @@ class _Read:
         return page.next_offset
 
     def list_claims(self) -> list[Claim]:
+        """Return the claims, each cut before its first unread message. Leave out the empty ones."""
         return [
             each._replace(locations=done, is_complete=each.is_complete and done == each.locations)
             for each in self._claims

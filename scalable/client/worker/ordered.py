@@ -1,4 +1,30 @@
-"""Run a stream's messages in the order of each key. See docs/design/ordered-delivery.md#workers."""
+"""Run a stream's messages in the order of each key. See docs/design/ordered-delivery.md#workers.
+
+A stream consumer yields one sequence of messages, but a worker runs many handlers at once. The dispatcher
+therefore sorts the messages into a queue per key, and starts the first one of any key that is not running. A
+failed message does not wait here for its retry. It is *given back* with the rest of its key's queue: the
+messages become pending on the server, where they cost the worker no memory and survive its end.
+
+Invariants:
+
+* A key has at most one running handler, which has its oldest unfinished message.
+* Each message is acknowledged individually, after its handler has succeeded or its dead letter is stored. If
+  the handler has acknowledged it in a transaction, that is left to the commit.
+* A seek, a skip, an abort or a handover can take a queued message away at any time, and the lease can end.
+  `_may_start` therefore checks again just before the handler is called.
+
+Example: the key "alice" has offsets 0 and 3, and "bob" has 1 and 4.
+
+1. 0 and 1 start. 3 and 4 are queued behind them.
+2. 0 fails. `_retry_later` records the attempt and gives back 0 and 3. The dispatcher forgets alice, and the
+   consumer sets her later messages aside. 1 and 4 are not affected.
+3. A second later, alice's owner claims 0 alone. `_schedule` finds the attempt, and uses the lane for retries.
+4. 0 succeeds. 3 is claimed next, and runs in the lane of the keys that catch up.
+
+A *suspect* is a message that a crashed process may have been running. If the worker has `max_deliveries`, it
+stores a suspect's start before it calls the handler. One that has a start but no outcome then runs alone, so
+that another crash can be counted against it.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +55,7 @@ from scalable.domain.keyspace import key_hash
 T = TypeVar("T")
 
 REVIEW_SECONDS = 0.2
-"""How often the waiting messages are checked for a seek or a handover."""
+"""How often the queued messages are checked for a seek or a handover."""
 REVIEWED_KEYS_PER_SECOND = 20_000
 SLOW_KEY_SECONDS = 1.0
 """A key whose messages start within this time is never paused. Waiting is cheaper than setting more aside."""
@@ -63,7 +89,7 @@ class _Key:
 class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
     """Handles each key's messages one at a time, and gives a failed one back to the server until it is due.
 
-    Only `run` starts handlers, and a waiting message has no task. It can thus be left to another worker at
+    Only `run` starts handlers, and a queued message has no task. It can thus be left to another worker at
     any time.
     """
 
@@ -85,6 +111,7 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
             self._control.callbacks.call_in_worker = handler.call_back
         self._running = 0
         self._unfinished: dict[_Key, Entry] = {}
+        """The message that each running key has taken from its queue."""
         self._aborted: OrderedDict[Hashable, LastAttempt] = OrderedDict()
         """The failures that the server may have missed, because an abort took their messages away."""
         self._published: OrderedDict[Hashable, None] = OrderedDict()
@@ -98,6 +125,7 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         await race(self._dispatch(), self._follow_consumer(), self._review())
 
     async def hand_over(self, stuck: Collection[Hashable], delay_seconds: float) -> None:
+        """Delay the keys whose handlers still run. Only a `stuck` handler counts as a failure."""
         records, due_at = [], monotonic() + delay_seconds
         for key, entry in self._unfinished.items():
             attempt = key.retry or _NO_ATTEMPT
@@ -113,6 +141,7 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
             await self._dead_letters.close()
 
     async def _dispatch(self) -> None:
+        """Receive and start messages while a handler is free. The rest stay in the consumer's buffer."""
         while self._error is None:
             self._changed.clear()
             while self._has_free_slot and self._control.failure is None:
@@ -165,7 +194,7 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
             if self._dead_letters is not None:
                 await self._dead_letters.close_idle()
 
-    # Waiting messages
+    # Queued messages
 
     def _receive(self) -> bool:
         """Move one prefetched message to its key's queue. Return whether that was possible."""
@@ -186,9 +215,11 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         return True
 
     def _should_look_further(self) -> bool:
-        """Return whether to receive more before choosing, because new messages come after the claimed ones.
+        """Return whether to receive another message before choosing a key to start.
 
-        A new message of a key that catches up ends the search, or its whole backlog would be read.
+        The consumer yields claimed messages first. If each started at once, the lane of new messages would
+        stay empty and never get its share. So the search goes on until that lane has a key. A new message of
+        a key that catches up ends it too, or that key's whole backlog would be read.
         """
         key = self._last_received
         if self._lanes.new.ready or key is None or not key.queue.entries:
@@ -225,6 +256,7 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         return True
 
     def _give_back(self, key: _Key) -> None:
+        """Leave a key's queued messages to whoever claims it next. A running one stays here, and is held."""
         stream, running = key.queue.entries[0].stream, self._list_running(key)
         waiting = [key.queue.pop().message for _ in range(len(key.queue.entries))]
         stream.queue.give_back([*running, *waiting], keep=len(running))
@@ -232,6 +264,7 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
     # Scheduling
 
     def _schedule(self, key: _Key) -> None:
+        """Put a key in the lane that fits its oldest message, or forget the key if it has none."""
         key.state, key.retry = _State.WAITING, None
         if not key.queue.entries:
             del self._keys[key.name]
@@ -240,6 +273,7 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         is_suspect, last = entry.stream.queue.take_history(entry.message)
         key.is_suspect = is_suspect and self._dead_letters is not None
         aborted = self._aborted.pop(_identify_in_epoch(entry), None) if self._aborted else None
+        # An abort took this message away before its failure was stored. Store it now, instead of running it.
         if aborted and aborted.failures > (last.failures if last else 0):
             self._retry_after_abort(key, aborted)
             return
@@ -273,6 +307,8 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
     def _start(self, key: _Key) -> None:
         if self._drop_reassigned(key) or self._give_up_if_exhausted(key):
             return
+        # A process ended while this message ran, perhaps among others. Run it alone to see if it is the
+        # cause.
         if key.is_suspect and key.retry and key.retry.state == "running":
             if self._running:
                 self._next_alone = key
@@ -287,6 +323,7 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
     # Attempts
 
     async def _attempt(self, key: _Key, entry: Entry) -> None:
+        """Run a message in the slot that `_start` has taken, or put it back if it may not start now."""
         lane, last = key.lane, key.retry or _NO_ATTEMPT
         # Count a crash in advance, but only if no other message can be its cause.
         is_recorded = not key.is_suspect or await _store_attempt(
@@ -311,6 +348,7 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         self._changed.set()
 
     async def _handle(self, key: _Key, entry: Entry) -> None:
+        """Call the handler, and then acknowledge the message, give it back or dead-letter it."""
         last_abort = aborts.last
         try:
             failure = await self._call(entry.message)
@@ -319,6 +357,7 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         except BaseException:  # Such as a panic in an extension. It ends the worker, which records the count.
             key.retry = _plan_retry(key.retry, CRASHED)
             raise
+        # This is set if the handler acknowledged the message in a transaction that has not committed.
         transaction = await entry.stream.end_handler(entry.message)
         del self._unfinished[key]
         if failure is None:
@@ -331,6 +370,7 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
             failure = report_failure(entry.message, transaction.failure)
         key.retry = _plan_retry(key.retry, failure)
         key.queue.add(entry, first=True)
+        # A transaction aborted meanwhile. That may rewind the range, and so lose the record of this failure.
         if aborts.last != last_abort and not failure.is_conflict:
             self._retry_after_abort(key, key.retry)
         elif not self._give_up_if_exhausted(key):
@@ -349,6 +389,7 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         self._retry_later(key, (key.retry or _NO_ATTEMPT)._replace(state="waiting"))
 
     def _retry_later(self, key: _Key, retry: LastAttempt) -> None:
+        """Record an attempt at the first queued message and give the key back, or drop a lost message."""
         if _is_unfinished(entry := key.queue.entries[0]):
             entry.stream.queue.record_attempt(entry.message, retry)
             self._give_back(key)
@@ -406,7 +447,7 @@ def _remember(recent: OrderedDict[Hashable, T], identity: Hashable, value: T) ->
 
 
 def _identify_in_epoch(entry: Entry) -> Hashable:
-    """A seek changes the epoch, and so starts the count again."""
+    """A seek changes the epoch if any key is pending, and then starts the count again."""
     return identify(entry.message), entry.stream.queue.pending.member_epoch
 
 

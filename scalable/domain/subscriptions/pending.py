@@ -1,8 +1,34 @@
 """The rule of ordered delivery. See docs/design/ordered-delivery.md.
 
 A message may go to a consumer if every earlier unacknowledged message of its key is already with that
-consumer. Within a key range, its single owner ensures that. The messages that a range leaves behind are
-*pending*, and a consumer keeps track of them with `PendingMessages`.
+consumer. Within a key range, its single owner ensures that. But ranges move, segments end and handlers fail.
+If a range then waited for its last acknowledgement, one slow key would stop all the others.
+
+The range therefore passes such a message, which becomes *pending*: still unacknowledged, but stored in a row
+of its own. A pending message is *held* while a consumer has it, and *waiting* otherwise. A key is *blocked*
+for its range's owner while it has waiting messages or another holder. The owner *sets aside* the messages of
+a blocked key, so that they wait too, and *claims* them when the key is free.
+
+This module has the requests between a consumer and the topic's leader, and the consumer's side of the rule,
+`PendingMessages`. The leader's side is in `scalable.services.subscriptions.pending`.
+
+Invariants:
+
+* A key has at most one holder, which has its oldest pending messages. One location thus says which are held.
+* A consumer blocks a key at once when it gives messages back, but only a response unblocks it.
+* One request is in flight at a time. Changes made meanwhile go into the next one. The response knows nothing
+  of them, so they take precedence over it.
+
+Example: the key "alice" has offsets 0 and 3, and "carol" has offset 2. Their range moves from consumer A to B
+while A is still working on offset 0. Changes reach the leader through `start_request`.
+
+    A: hold(0)                      0 is held, so A can release the range.
+    B: load_keys()                  The response lists alice as foreign, which blocks her.
+    B: decide(carol) -> DELIVER     2 does not wait for alice.
+    B: decide(alice) -> SET_ASIDE
+    B: set_aside(3)                 3 is waiting.
+    A: acknowledge(0)               alice has no holder any more.
+    B: on_response() -> [claim]     B holds 3. Nothing else of alice waits, so she is unblocked.
 """
 
 from __future__ import annotations
@@ -277,9 +303,10 @@ class PendingMessages:
         self._held: dict[int, set[Location]] = {}
         self._changes = self._sent = _Changes()
         self._foreign: Collection[int] = ()
+        """The blocked keys that another consumer holds."""
         self._paused: set[int] = set()
         self._returning: set[int] = set()
-        """The blocked keys that catch up."""
+        """The keys that catch up: their messages are being claimed, but more of them are waiting."""
         self._returning_room = 0
         """How many of their messages may be set aside. It is less than was claimed, so they do catch up."""
         self.owed_messages = 0
@@ -287,14 +314,21 @@ class PendingMessages:
         self._claim_limit = MIN_CLAIMED_MESSAGES
         self._claimed_count, self._claimed_at = 0, -inf
         self._retries: dict[int, Location] = {}
+        """The held messages that were claimed with an earlier attempt, by key id."""
         self._looked_ahead = 0
+        # A claim asks for messages, and a poll for the blocked keys. -inf means at once, and inf never.
         self._requested_at, self._claim_at, self._poll_at = -inf, inf, inf
         self._is_urgent = self._needs_keys = False
 
     # The rule
 
     def decide(self, key_id: int) -> Verdict:
-        """Judge the next message of a range. Without `blocked` keys or a `bound`, all are delivered."""
+        """Judge the next message of a range. Without `blocked` keys or a `bound`, all are delivered.
+
+        A blocked key's message is normally set aside. The range waits instead if more rows would do harm: the
+        subscription has reached a bound, the key would never catch up, the next request is full, or the
+        consumer finds nothing but the keys of other holders.
+        """
         if key_id not in self.blocked:
             return Verdict.WAIT if self.bound == "keys" else Verdict.DELIVER
         must_wait = (
@@ -379,6 +413,7 @@ class PendingMessages:
         self._touch(key_id)
 
     def _touch(self, key_id: int) -> None:
+        """Have the next request say what the consumer holds of a key. Keep any unsent attempt."""
         self._changes.holdings.setdefault(key_id)
         self._on_change()
 
@@ -441,6 +476,7 @@ class PendingMessages:
         return self.request
 
     def _resize_claims(self, now: float) -> None:
+        """Size the next claim by how long the last one lasted. The limit at most doubles each time."""
         seconds = now - self._claimed_at
         fitting = self._claimed_count * CLAIM_SECONDS / seconds if seconds > 0 else inf
         limit = min(fitting, 2 * self._claim_limit, MAX_CLAIMED_MESSAGES)
@@ -463,11 +499,13 @@ class PendingMessages:
             self._repeat_without(response.lost)
             return []
         self.confirmed_id = request.request_id
+        # These keys got waiting messages after the request left, so the response cannot unblock them.
         changed = self._changes.set_aside | self._changes.given_back
         if keys := response.keys:
             self.blocked = {*keys.waiting, *keys.foreign, *changed, *self._paused}
             self._foreign, self._poll_at = set(keys.foreign), inf
             self.bound, self.is_awaited = keys.bound, keys.is_awaited
+        # Nobody announces that a key is free. Poll until a response shows that nothing is pending here.
         if self._poll_at == inf and (
             keys is None or keys.has_pending or self.blocked or self.keeps_keys or self._held
         ):
@@ -485,13 +523,19 @@ class PendingMessages:
             self._plan_turn(claims, now, has_more=response.wait_ms == 0)
             self._claim_at = inf if response.wait_ms is None else now + response.wait_ms / 1_000
         else:
+            # The request asked for no messages, so some may be due. Ask when there is room.
             self._claim_at = min(self._claim_at, now)
         if self._returning or response.wait_ms == 0:
             self._claim_at = -inf
         return claims
 
     def _plan_turn(self, claims: Sequence[Claim], now: float, *, has_more: bool) -> None:
-        """Decide what the ranges may do until the next claim."""
+        """Decide what the ranges may do until the next claim.
+
+        Suppose that a busy key has claimed 100 messages, and more are waiting. The ranges may then deliver
+        400 messages before the next claim, which is their share. They may set only 80 more of that key aside,
+        so its waiting messages get fewer with each claim. Retries count for neither number.
+        """
         self._claimed_count, self._claimed_at = sum(len(each.locations) for each in claims), now
         counts = {each.key_id: len(each.locations) for each in claims if not each.attempt}
         if not (counts and has_more):  # Otherwise, the keys that were left out only wait for their turn.
@@ -501,6 +545,7 @@ class PendingMessages:
         self.owed_messages = NEW_PER_CLAIMED * sum(counts.values()) if self._returning or has_more else 0
 
     def _repeat_without(self, lost: Sequence[Record]) -> None:
+        """The server stored nothing. Put the request's other changes back, before those made since."""
         sent, changes, dropped = self._sent, self._changes, set(lost)
         changes.records[:0] = (each for each in sent.records if each not in dropped)
         changes.acknowledged[:0] = sent.acknowledged

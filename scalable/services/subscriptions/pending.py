@@ -1,4 +1,30 @@
-"""Record who holds pending messages, and hand out the others. See docs/design/ordered-delivery.md."""
+"""Record who holds pending messages, and hand out the others. See docs/design/ordered-delivery.md.
+
+This is the leader's side of the rule in `scalable.domain.subscriptions.pending`, which defines the terms.
+Consumers never talk to each other, so a key passes between them through two kinds of rows. Each pending
+message has one in its range's cursor. Each key with such messages has a `PendingKey`: the messages up to
+`held_until` are with its `holder`, and the later ones are waiting.
+
+Invariants:
+
+* A request is one transaction under the subscription lock. A range thus passes a message in the same commit
+  that makes it pending, and two consumers cannot claim the same key.
+* Only a range's owner, in its current generation, makes messages pending. Of the consumers, only their holder
+  can acknowledge them.
+* A repeated request stores its changes once, but gets a fresh response.
+* A claim sets the `holder`, but only the consumer's next request moves `held_until`. A response that is lost
+  or cut short therefore skips no message.
+
+Example: the key "alice" has offsets 0 and 3 of segment 0, and its range moves from consumer A to B.
+
+    Request                     Pending offsets   holder   held_until   has_waiting
+    A records 0 and holds it    0                 A        (0, 0)       False
+    B sets 3 aside              0, 3              A        (0, 0)       True
+    A acknowledges 0            3                 None     None         True
+    B claims 3                  3                 B        None         True
+    B confirms that it has 3    3                 B        (0, 3)       False
+    B acknowledges 3            The key's row is deleted.
+"""
 
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
@@ -63,18 +89,21 @@ def sync(*, subscription_id: int, consumer: str, request: SyncRequest) -> SyncRe
         if member is None or member.epoch != request.member_epoch or member.request_id > request.request_id:
             return SyncResult(SyncResponse(request_id=request.request_id, is_fenced=True))
         work, positions = _Sync(locked, consumer, request, member.now_ms), dict[int, int]()
-        if member.request_id < request.request_id:
+        if member.request_id < request.request_id:  # Otherwise it is repeated, and already stored.
             if lost := work.find_lost():
                 return SyncResult(SyncResponse(request_id=request.request_id, lost=lost))
             pending.write_request_id(subscription_id, consumer, request.request_id)
             positions.update(work.store())
         result = work.respond()
+    # A range that has reached the end of a sealed segment may be drained, which lets its children start.
     if positions and get_storage().find_ended(incarnation=locked.incarnation, positions=positions):
         reconcile_subscription(subscription_id=subscription_id)
     return result
 
 
 class _Sync:
+    """One request, under the subscription lock. Its ranges may have been divided since it was built."""
+
     def __init__(self, locked: SubscriptionRecord, consumer: str, request: SyncRequest, now_ms: int) -> None:
         self._locked, self._id = locked, locked.subscription_id
         self._consumer, self._request, self._now_ms = consumer, request, now_ms
@@ -116,6 +145,7 @@ class _Sync:
     # Changes
 
     def find_lost(self) -> list[Record]:
+        """Return the records whose ranges the consumer no longer owns in that generation."""
         return [
             each
             for each in self._request.records
@@ -123,13 +153,14 @@ class _Sync:
         ]
 
     def store(self) -> Mapping[int, int]:
-        """Return the positions that the consumer's ranges have reached, by segment id."""
+        """Write the changes to the cursors and keys. Return the ranges' new positions, by segment id."""
         request = self._request
         recorded = {each.key_id: each for each in request.records}
         named = {*recorded, *(each.key_id for each in request.holdings)}
         keys = {each.key_id: each for each in pending.read_keys(self._id, named, claimant=self._consumer)}
         before = {key_id: msgspec.structs.replace(each) for key_id, each in keys.items()}
         keys |= {key_id: self._create_key(each) for key_id, each in recorded.items() if key_id not in keys}
+        # An owner can add waiting messages to a key that another consumer holds, but change nothing else.
         own = {
             key_id: each
             for key_id, each in keys.items()
@@ -141,6 +172,7 @@ class _Sync:
             if holding.key_id in own:
                 self._apply(own[holding.key_id], holding)
         for key in own.values():
+            # This frees a key that is finished or given back, and one whose claim was not confirmed.
             key.holder = self._consumer if key.held_until else None
             if key.attempt and (key.key_id, key.attempt.location) in finished:
                 key.attempt = None
@@ -171,6 +203,7 @@ class _Sync:
         key.due_at_ms = max(key.due_at_ms, self._now_ms + holding.delay_ms)  # Keys thus take turns.
 
     def _change_cursors(self, finished: Collection[tuple[int, Location]]) -> Mapping[int, int]:
+        """Pass offsets, add the new pending messages and delete the `finished` ones, in one statement."""
         changes: defaultdict[KeyRange, CursorChange] = defaultdict(CursorChange)
         for progress in self._request.ranges:
             for part in self._list_own_parts(progress) if progress.position or progress.ranges else ():
@@ -192,6 +225,7 @@ class _Sync:
     # The response
 
     def respond(self) -> SyncResult:
+        """Claim the keys that are due, and tell the consumer when to ask again."""
         request = self._request
         candidates = self._list_candidates()
         due = [each for each in candidates if each.due_at_ms <= self._now_ms]
@@ -200,10 +234,13 @@ class _Sync:
         is_page_full = len(due) == request.max_messages or sum(bool(each.attempt) for each in due) >= max(
             1, request.max_retries
         )
+        # More keys may be due behind a full page. Ask for them at once only if this page got somewhere, by
+        # claiming a key or by finding one empty. Keys that wait for transactions would cause a busy loop.
         if is_page_full and (claims or not all(each.has_waiting for each in due)):
             wait_ms = 0
         generation = self._locked.generation
         if request.has_changes or claims:
+            # A client that has seen this generation can then tell if the database is rolled back.
             subscriptions.increment_generations([self._id])
             generation += 1
         response = SyncResponse(
@@ -216,6 +253,7 @@ class _Sync:
         return SyncResult(response, batches)
 
     def _list_candidates(self) -> list[PendingKey]:
+        """Return the keys that the consumer may claim now or before its next poll, soonest first."""
         request = self._request
         parts = {part for each in request.ranges for part in self._list_own_parts(each)}
         staying = [part for part in parts if not self._owned[part].in_hand_over]
@@ -233,6 +271,10 @@ class _Sync:
         )
 
     def _claim(self, keys: Sequence[PendingKey]) -> tuple[list[Claim], dict[Location, int]]:
+        """Give each key an equal part of `max_messages`. Return the claims, and each message's batch.
+
+        Each scan asks for one message more than its limit, which shows whether the claim is complete.
+        """
         # A message that has failed comes alone, or each further failure would return the later ones again.
         limits = [1 if each.attempt else self._request.max_messages // len(keys) for each in keys]
         scans = [
@@ -246,6 +288,7 @@ class _Sync:
             elif any(each.is_held for each in messages):  # An earlier holder's transaction is still open.
                 key.due_at_ms = self._now_ms
             else:
+                # If the attempted message is gone, as after a skip, the next must not inherit its failures.
                 if key.attempt and key.attempt.location != messages[0].location:
                     key.attempt = None
                 key.holder, taken = (

@@ -1,4 +1,25 @@
-"""A classic client's Shared and Key_Shared consumers, which read all segments of a topic."""
+"""A classic client's Shared and Key_Shared consumers, which read all segments of a topic.
+
+A Shared consumer is a queue consumer. A Key_Shared consumer must keep each key in order while ranges move and
+segments split, but its client sees one topic and knows of neither. The node therefore joins a stream
+subscription on its behalf. `StreamConsumer` reads the assigned key ranges, `PendingEntries` applies the rule
+of ordered delivery, and `KeySharedConsumer` connects the two.
+
+Its invariants:
+
+* Every entry passes `PendingEntries.admit` just before it is sent.
+* Every acknowledgement of a range passes `PendingEntries.withhold`, so none overtakes the record of a pending
+  message. `flush` stores both, and precedes each release and each reservation by a transaction.
+* An abort sends only the transaction's messages again. Unlike in the SDK, it restarts no range. But if their
+  data was dropped to save memory, the consumer closes, and its client subscribes again.
+
+Example: segment 0 splits while the client has not acknowledged its last message, of the key "alice". The
+reader reaches the end, which calls `on_draining`. A second later, `_leave_ranges` makes that message pending,
+with this consumer as its holder. The range drains, and the consumer inherits its keys in the children. It can
+send alice's next message at once, because the earlier one is with the same client.
+
+See docs/design/pulsar-consumers.md.
+"""
 
 import asyncio
 from collections.abc import Sequence
@@ -179,6 +200,7 @@ class KeySharedConsumer(StreamConsumer):
         await super().flush()
 
     async def store_hold(self, transaction: UUID, cursors: list[HeldMessages]) -> None:
+        """Store a reservation. A pending message has no generation, so the member epoch fences it."""
         as_pending = partial(msgspec.structs.replace, fence=self._pending.rule.member_epoch, is_pending=True)
         await super().store_hold(
             transaction, [as_pending(each) if each.fence == NO_RANGE else each for each in cursors]
@@ -189,6 +211,11 @@ class KeySharedConsumer(StreamConsumer):
     # The client learns of an outcome before the poll does, and may act on it at once.
 
     def hold(self, transaction: UUID, command: commands.Ack) -> Pending:
+        """Reserve messages for a transaction.
+
+        One that still seems reserved may belong to a transaction that has just aborted. The outcomes are then
+        checked first, to avoid a false conflict.
+        """
         if all(self.select([each]) for each in command.message_ids) and not self._must_divide(transaction):
             return super().hold(transaction, command)
         return self._check_and_hold(transaction, command)
@@ -202,6 +229,7 @@ class KeySharedConsumer(StreamConsumer):
         await self.reserve(transaction, self.select_all(transaction, command.message_ids))
 
     def _must_divide(self, transaction: UUID) -> bool:
+        """Return whether a new transaction begins while a cursor has yet to follow its range's division."""
         return transaction not in self.outcomes.held and not self.cursors.keys() <= self.owned.keys()
 
     def can_divide(self, cursor: Cursor) -> bool:
@@ -220,6 +248,7 @@ class KeySharedConsumer(StreamConsumer):
             self.spawn(self._send_aborted_first())
 
     async def _send_aborted_first(self) -> None:
+        """Look for aborts while `may_send` is False, so that no later message overtakes their messages."""
         await self.outcomes.check()
         self._outcome_checks -= 1
         self.granted()
@@ -239,6 +268,10 @@ class KeySharedConsumer(StreamConsumer):
             self.follow_ownership()
 
     def _pass_foreign_holds(self, ended: Selection) -> None:
+        """Let the parts of a divided range pass each other's offsets that these transactions had reserved.
+
+        Every part inherits a reservation, and would have failed the commit by passing its offsets earlier.
+        """
         for cursor in [each for each in self.cursors.values() if each.foreign_holds]:
             offsets = cursor.foreign_holds.intersection(
                 entry.offsets[0] for entry, _ in ended if entry.key.segment_id == cursor.key.segment_id

@@ -1,4 +1,31 @@
-"""Apply the rule of ordered delivery to a Key_Shared consumer. See docs/design/pulsar-consumers.md."""
+"""Apply the rule of ordered delivery to a Key_Shared consumer. See docs/design/pulsar-consumers.md.
+
+Pulsar's clients know nothing of pending messages, so the node does for them what the SDK does for itself,
+with the same `PendingMessages`. `scalable.domain.subscriptions.pending` defines the terms. The difference is
+that the node cannot take an entry back out of a client's queue. It therefore applies the rule just before
+sending, and assumes that the application has every entry that was sent.
+
+An entry is one message, or one encrypted batch. Three of its fields are easy to confuse:
+
+    is_recorded   It is a pending message that this consumer holds, and belongs to no cursor.
+    pending       The bits of its unacknowledged messages, whether it is recorded or not.
+    held          The bits of the messages that an open transaction has reserved.
+
+Invariants:
+
+* Claimed entries are sorted into the outbox by segment and offset, so they precede later ones of their keys.
+* An entry that must wait is *parked* in its cursor, and so is every later entry of that range.
+* A range's progress passes its pending messages. It is therefore stored with their records or after them.
+* A message is not given back while the client has it, or a later one of its key.
+
+Example: the key "alice" has offsets 0 and 3, and "carol" has 2 and 5. Consumer A has sent only 0 when the
+range must move to B.
+
+1. A parks 2, 3 and 5. After a second, `hold_received` records 0, and A releases the range.
+2. B loads the blocked keys. `admit` then lets 2 and 5 through, and sets 3 aside.
+3. A's client acknowledges 0. `on_acknowledged` notes that for A's next request, which frees alice.
+4. B's next request claims 3, and `_add_claimed` puts it into the outbox.
+"""
 
 import asyncio
 import time
@@ -49,13 +76,14 @@ class PendingEntries:
         self._segments: Mapping[int, HashRange] = {}
         self._withheld: list[Ack] = []
         self._passed: dict[Cursor, int] = {}
+        """The offset after the last entry that each range has set aside since the last request."""
         self._has_new_messages = False
         """Whether a range has delivered anything since the last claim."""
 
     async def refresh(self, keys: Iterable[KeyRange]) -> None:
         """Prepare for a new assignment with these ranges. Raises ConsumerClosed."""
         member = await node.call(read_member, self._subscription.subscription_id, self._consumer.member_name)
-        if member is not None and not self._segments:
+        if member is not None and not self._segments:  # This is the first assignment.
             self.rule.reset(member.epoch)
         if member is None or member.epoch != self.rule.member_epoch:
             raise ConsumerClosed(consumer_id=self._consumer.command.consumer_id)
@@ -91,6 +119,8 @@ class PendingEntries:
                 key_id = identify_delayed(entry.key_id, entry.location)
                 record = Record(entry.location, cursor.generation, key_id, entry.deliver_at_ms, entry.hash32)
             self.rule.set_aside(record)
+            # Forget the entry, because a claim reads it again. It has used none of the client's permits, so
+            # the range may read another in its place.
             self._consumer.clear(entry, entry.pending)
             self._passed[cursor] = entry.offsets[0] + 1
             cursor.extra_permits = min(cursor.extra_permits + 1, MAX_EXTRA_PERMITS)
@@ -110,7 +140,11 @@ class PendingEntries:
             self._changed.set()
 
     def hold_received(self, cursor: Cursor) -> None:
-        """Take the entries that the client has received out of a range, unless it must wait for them."""
+        """Take the entries that the client has received out of a range, unless it must wait for them.
+
+        They become pending with this consumer as their holder, all or none. The range waits if one is an
+        encrypted batch, if they are too many, or if a transaction has reserved one during a handover.
+        """
         entries = [each for each in cursor.entries.values() if each.sending]
         # The next owner would wait for a transaction anyway, but the segment's children need not.
         is_handover = cursor.state is State.RELEASING
@@ -119,7 +153,7 @@ class PendingEntries:
             for entry in entries:
                 self.rule.hold(Record(entry.location, cursor.generation, entry.key_id))
                 del cursor.entries[entry.offsets[0]]
-                entry.key, entry.fence = KeyRange(entry.key.segment_id), NO_RANGE
+                entry.key, entry.fence = KeyRange(entry.key.segment_id), NO_RANGE  # Now it `is_recorded`.
             # A merge moves keys although nobody asked for them, so they can stay until the client reacts.
             self.rule.keeps_keys |= not is_handover
             self._consumer.store(cursor, passed=entries[-1].offsets[0] + 1)
@@ -134,11 +168,16 @@ class PendingEntries:
             self.let_keys_move()
 
     def let_keys_move(self) -> None:
+        """Stop claiming for the held keys that have another owner, now that the client has reacted."""
         self.rule.keeps_keys = False
         self.give_back_moved()
 
     def give_back_moved(self) -> None:
-        """Leave a moved key's unsent messages to its new owner, unless the client has a later one."""
+        """Leave a moved key's unsent messages to its new owner, unless the client has a later one.
+
+        Suppose that the consumer holds offsets 0 and 3 of such a key. If the client asks for 3 again, that
+        message goes to the new owner. If it asks only for 0, it gets 0 itself, because it still has 3.
+        """
         consumer = self._consumer
         moved = [
             each for each in consumer.outbox if each.is_recorded and each.pending and self._has_moved(each)
@@ -146,6 +185,7 @@ class PendingEntries:
         if not moved or self.rule.keeps_keys:
             return
         kept = (each for each in consumer.entries.values() if each.is_sent or each.held)
+        # The latest location of each key that the client has, or that a transaction has reserved.
         last = dict(sorted((each.key_id, each.location) for each in kept))
         firsts: dict[int, Location] = {}
         for entry in moved:
@@ -156,6 +196,7 @@ class PendingEntries:
             self.rule.give_back(key_id, first)
 
     def _has_moved(self, entry: DeliveredEntry) -> bool:
+        """Return whether an entry has a key that is in none of the ranges that the consumer is reading."""
         return entry.hash32 is not None and not any(
             cursor.state is State.READING
             and key.has_hash(bucket_hash(entry.hash32))
@@ -198,12 +239,14 @@ class PendingEntries:
 
     @property
     def _has_room(self) -> bool:
+        """Whether to claim more: the last claim is sent, and the ranges have had their share or are idle."""
         if self.rule.owed_messages and (self._consumer.has_unsent or self._consumer.has_unread):
             return False
         has_unsent = any(each.is_recorded and each.pending for each in self._consumer.outbox)
         return not has_unsent and not self._consumer.is_closing
 
     async def _sync(self) -> None:
+        """Make one request, or repeat an unanswered one. Then retry all that waited for the response."""
         consumer, request = self._consumer, self.rule.request or self._start_request()
         try:
             await consumer.flush_session()  # A key's earlier acknowledgements must precede its records.
@@ -225,6 +268,7 @@ class PendingEntries:
 
     def _start_request(self) -> SyncRequest:
         consumer = self._consumer
+        # The records are unconfirmed, so the frames of `store` come back through `withhold`.
         for cursor in filter(consumer.is_current, self._passed):
             consumer.store(cursor, passed=self._passed[cursor])
         ranges = [RangeProgress(*key, each.generation) for key, each in consumer.cursors.items()]

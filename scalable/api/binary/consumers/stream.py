@@ -1,6 +1,21 @@
 """A consumer of the key ranges that the controller has assigned to its name.
 
-It can run on a node other than the topic's leader, so it learns of its ownership from the database.
+Pulsar's clients know nothing of key ranges, so the node acts as the client of its own `StreamSession`. It
+attaches the ranges, converts their deliveries to Pulsar's entries, and converts acknowledgements back. It can
+run on a node other than the topic's leader, so it learns of its ownership from the database.
+
+Each range has a `Cursor`. A handover takes it from READING to RELEASING, where its unsent entries are
+*parked*, and back if the handover is cancelled. It becomes RELEASED only when the client has none of its
+entries.
+
+Invariants:
+
+* Only a READING cursor sends entries. A pending message that the consumer holds belongs to no cursor.
+* A release is final, and the acknowledgements are stored before it.
+* If a range gets a new generation while the client has entries of it, the consumer closes. Nothing else makes
+  a client drop its queue.
+
+`scalable.api.binary.consumers.pending` has an example of a handover.
 """
 
 import asyncio
@@ -106,6 +121,7 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         self._next_hold: _Hold | None = None
         self._skipped: dict[KeyRange, Ranges] = {}
         self._hungry: set[Cursor] = set()
+        """The cursors whose readers are due for permits in `refill`."""
         self._releasable: set[Cursor] = set()
         self._has_releasable = asyncio.Event()
 
@@ -172,12 +188,14 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         self.follow_ownership()
 
     def follow_ownership(self) -> None:
+        """Bring the cursors in line with `owned`: divide them, release or drop them, and add new ones."""
         if self.is_closing:
             return
         for key in self.cursors.keys() - self.owned.keys():
             self._follow_division(self.cursors[key])
         for cursor in list(self.cursors.values()):
             self._follow_owner(cursor)
+        # These cursors still have their old bounds. Acquiring their parts would deliver messages twice.
         undivided = self.cursors.keys() - self.owned.keys()
         for key, each in self.owned.items():
             is_new = each.owner == self.member_name and key not in self.cursors
@@ -208,6 +226,7 @@ class StreamConsumer(SessionConsumer[StreamSession]):
                         self.settle([(entry, bits)])
 
     def _follow_division(self, cursor: Cursor) -> None:
+        """Replace a cursor by one for each part, if its range was divided and its entries allow that now."""
         keys = sorted(filter(cursor.key.contains, self.owned))
         is_divided = sum(key.size for key in keys) == cursor.key.size
         is_ready = self.can_divide(cursor) and not self.postpones_division(cursor)
@@ -230,6 +249,7 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         return {key: each for key, each in parts.items() if (each.owner, each.generation) == own}
 
     def _follow_owner(self, cursor: Cursor) -> None:
+        """Start or cancel a cursor's handover, or drop it if it is lost. Raises GenerationSuperseded."""
         key, generation = cursor.key, cursor.generation
         parts, own = list(self._find_parts(key).values()), self._find_own_parts(cursor)
         newest = max((each.generation for each in parts), default=generation)
@@ -311,7 +331,7 @@ class StreamConsumer(SessionConsumer[StreamSession]):
                     )
 
     async def _report_waits(self) -> None:
-        """Tell a client that holds up a range. It may be waiting for just the messages that it holds up."""
+        """Tell a client that delays a range. It may be waiting for just the messages that it delays."""
         while True:
             since, draining = time.monotonic(), [each for each in self.cursors.values() if each.is_draining]
             await asyncio.sleep(settings.SCALABLE_BINARY_OVERDUE_SECONDS)
@@ -532,7 +552,7 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         return self.reserve(transaction, self.select_all(transaction, command.message_ids))
 
     def reserve(self, transaction: UUID, chosen: Selection) -> Coroutine[Any, Any, None]:
-        """Mark messages as held, and return the work that stores the hold.
+        """Reserve messages for a transaction, and return the work that stores the reservation.
 
         A client can send a command for each message. Those that arrive during a write share the next one.
         """

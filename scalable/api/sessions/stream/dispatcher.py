@@ -1,8 +1,29 @@
 """Deliver the key ranges of one stream session, subject to flow control.
 
-One task serves all readers in rounds. A round visits only the readers that are ready. It needs at most one
-database statement, for the batches that the tail cache lacks, and sends one delivery frame. The readers of a
-divided segment share their queries and hashes across sessions. See docs/design/stream-reads.md.
+A consumer attaches each range that it reads from this node, and gets a `SegmentReader` for it. There can be
+many, most of them idle, so one task serves all readers in rounds. A round visits only the readers that are
+ready. It reads the batches that the tail cache lacks in one database statement, and sends one delivery frame.
+The readers of a divided segment share their queries and hashes across sessions.
+
+The dispatcher knows nothing of blocked keys: the consumer applies the rule of ordered delivery. A reader just
+leaves out what was acknowledged or pending when it started, and treats both as acknowledged.
+
+Invariants:
+
+* A reader delivers nothing until the database has confirmed its owner and generation, and no transaction of
+  an earlier owner can still move its cursor.
+* It delivers in the order of the offsets, and stops before the messages of an open transaction.
+* It reports the offsets of other ranges that it passes, or the consumer could not move its cursor past them.
+* It can be detached during any `await`, so `active` is checked again before a frame is sent.
+
+Example: a batch has offsets 0 to 5, of which 0, 2, 3 and 5 are in a range. The previous owner still holds 0.
+
+1. `attach` creates the reader. `start_readers` verifies it, and learns from the cursor that 0 is passed.
+2. The consumer's permits make it ready. A round sends a new batch with 2, 3 and 5, which costs three permits.
+3. Offset 6 is appended for another range. The reader passes it, and `report_skipped` sends position 7.
+4. The segment is sealed. `_finish_round` sends `EndOfSegment`.
+
+See docs/design/stream-reads.md.
 """
 
 import asyncio
@@ -92,6 +113,7 @@ class SegmentReader:
         self.is_idle = True
         """False from `on_ready` until the end of the reader's round. Only the dispatcher then moves it."""
         self._pinned_at: int | None = None
+        """The offset at which an open transaction stops all readers of the log, if any."""
         self._terminated = False
         self._on_ready, self._on_passed = on_ready, on_passed
 
@@ -128,6 +150,7 @@ class SegmentReader:
         self.check_ready()
 
     def on_appended(self, first_offset: int, end_offset: int, hashes: Sequence[int] | None) -> None:
+        """Note an append. If its sorted `hashes` all miss this range, a reader at the tail just passes it."""
         self.end_offset = max(self.end_offset, end_offset)
         if hashes and self.is_idle and self.active and self.offset == first_offset and not self._terminated:
             first, last = self.key.hashes
@@ -168,6 +191,7 @@ class SegmentReader:
             self.pass_invisible(page)
 
     def pass_invisible(self, page: ReadResult) -> None:
+        """Move to a page's first batch. The offsets on the way count as aborted, unless they are trimmed."""
         if self.offset < page.start_offset:
             self.move_to(page.start_offset)
         visible = max(self.offset, page.batches[0].base_offset if page.batches else page.next_offset)
@@ -188,6 +212,7 @@ class SegmentReader:
             self._acknowledged = self._acknowledged[index:]
 
     def must_select(self, batch: StoredBatch) -> bool:
+        """Return whether a batch may have records to leave out. If not, it is sent without being decoded."""
         end = batch.base_offset + batch.count
         owns_all = self.is_whole or (batch.count == 1 and batch.base_offset == self.found_offset)
         return not owns_all or bool(self._acknowledged and clip_ranges(self._acknowledged, self.offset, end))
@@ -328,7 +353,7 @@ class Dispatcher:
         return reader
 
     def retry_held(self) -> None:
-        """Try again to start the readers that are held."""
+        """Try again to start the readers that wait for a transaction or a whole segment."""
         self._retries += 1
         self._starting.update(dict.fromkeys(self._held))
         self._held.clear()
@@ -363,7 +388,7 @@ class Dispatcher:
             self._has_ready.clear()
 
     async def _run_round(self) -> None:
-        """As variables of `deliver`, the batches would stay in memory while it waits."""
+        """Read and send one round. As a function of its own, it frees the batches before `deliver` waits."""
         with self._round_memory:  # The sink counts the deliveries afterwards.
             await self._round_memory.acquire(ROUND_BYTES)
             readers, misses = self._choose_readers()
@@ -424,6 +449,7 @@ class Dispatcher:
         readers, misses = [], []
         for reader in list(islice(self._ready, ROUND_READERS)):
             if reader.stale or not self._get_cached(reader):
+                # If another session is reading this page already, leave the round and wait for that.
                 if not reader.is_whole and (read := shared_reads.find(self._incarnation, reader.place)):
                     del self._ready[reader]
                     self._waiting.add(reader)
@@ -460,7 +486,7 @@ class Dispatcher:
         for place, group in groups.items():
             outcome = outcomes.get(place)
             for reader in group:
-                if outcome is None:
+                if outcome is None:  # Its page did not fit, so a later round must read it.
                     reader.mark_stale()
                 elif isinstance(outcome, ReadResult):
                     reader.on_page(outcome)
@@ -599,7 +625,11 @@ class Dispatcher:
             self._finish_round(reader)
 
     def _cached_batches(self, reader: SegmentReader) -> Iterator[StoredBatch]:
-        """Yield the next batches, each of which the caller must take. Move past those of other key ranges."""
+        """Yield the next batches, each of which the caller must take. Move past those of other key ranges.
+
+        A *stretch* is the cache's index of consecutive batches by hash. With one, the reader jumps from each
+        batch that has its keys to the next. Taking a batch moves the reader, which advances this loop.
+        """
         while batch := self._get_cached(reader):
             if reader.is_whole or not (stretch := tail_cache.get_stretch(self._incarnation, *reader.place)):
                 yield batch
@@ -657,12 +687,13 @@ class Dispatcher:
             current.add(*taken)
 
     def _restart(self, reader: SegmentReader) -> None:
-        """Load the next acknowledged ranges."""
+        """Start a reader again where it is, to load the acknowledged offsets beyond `known_until`."""
         reader.active, reader.requested_offset = False, reader.offset
         self._starting[reader] = None
         self._has_starting.set()
 
     def _hold_until_whole(self, reader: SegmentReader) -> None:
+        """Stop a reader before an encrypted batch, whose keys may belong to several ranges."""
         if reader.active:
             reader.active, reader.requested_offset = False, reader.offset
             self._ready.pop(reader, None)

@@ -1,4 +1,17 @@
-"""The stream consumer: delivery in key order, with cumulative or individual acknowledgements."""
+"""The stream consumer: delivery in key order, with cumulative or individual acknowledgements.
+
+This module has the public methods. The work is divided among its neighbours:
+
+    group_member    The socket to the topic's leader: assignments, leases and `sync` requests.
+    fetcher         A socket to each node that serves a range: deliveries, permits and acknowledgements.
+    receive_queue   Where those sockets meet. It chooses the next message. Start reading here.
+    owned_range     One key range's buffer and positions. Its `ledger` knows what is unacknowledged.
+    held            The pending messages that this consumer holds.
+    holds           The messages that open transactions have reserved.
+    announcer       The callbacks for keys that arrive and leave.
+
+See docs/design/ordered-delivery.md for the terms, and for an example that runs through these modules.
+"""
 
 from __future__ import annotations
 

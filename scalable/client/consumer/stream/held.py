@@ -1,4 +1,24 @@
-"""The pending messages that a stream consumer holds. Performs no I/O."""
+"""The pending messages that a stream consumer holds. Performs no I/O.
+
+A pending message is unacknowledged, but its key range has passed it. The consumer comes to hold one in two
+ways. `hold` takes a message that the application already has out of its range, for example before a handover.
+`add_claims` buffers waiting messages that the leader has handed out. The application notices neither: it
+acknowledges them like any others, also cumulatively, and even if the range is gone.
+
+`PendingMessages` knows the held messages by key, which the server needs. This module groups them by segment
+and by when the application got them, which acknowledgements need. Transactions are the subject of `holds`.
+
+Invariants:
+
+* `Holdings` has the same messages as `PendingMessages`. Whoever removes some there must `forget` them here.
+* A message from a range keeps its generation, and a claimed one gets a new, negative one. A copy that the
+  application has kept from an earlier delivery thus acknowledges nothing.
+* A message is given back together with the later ones of its key, so the held ones remain the oldest.
+
+Example: request 7 claims two messages of the key "alice", at offset 3 of segment 0 and offset 0 of segment 1.
+They enter the `buffer` in that order, and form two `HeldRange` objects of generation -7. If the first fails,
+`give_back` drops both, and they wait on the server again.
+"""
 
 from __future__ import annotations
 
@@ -27,6 +47,7 @@ class HeldRange:
     Attributes:
         key_ids: Those of the unacknowledged messages, by ascending offset.
         last_turn: The application receives all the messages before any turn with a higher number.
+        held_from: The first offset that a transaction has reserved. Cumulative acknowledgements wait there.
         recalled: The ranges whose handover has begun since.
     """
 
@@ -110,11 +131,15 @@ class Holdings:
             held.recalled.add(owned.assigned)
         for offset, key_id in key_ids.items():
             self._pending.hold(Record((owned.segment_id, offset), owned.generation, key_id))
-            owned.acknowledge_one(offset)
+            owned.acknowledge_one(offset)  # The range passes it. The record keeps it unacknowledged.
         owned.recorded_in = self._pending.covering_id
 
     def add_claims(self, claims: Sequence[Claim], messages: Iterable[Message], turns: Iterator[int]) -> None:
-        """Buffer those of the ordered messages that were claimed, and acknowledge the missing ones."""
+        """Buffer the messages of these claims. `messages` is sorted by location, and can have others too.
+
+        A claimed message that is missing was deleted, or acknowledged on a peer. It is acknowledged here, so
+        that its key can continue.
+        """
         wanted = {location: claim for claim in claims for location in claim.locations}
         for segment_id, group in groupby(messages, lambda each: each.message_id.segment_id):
             key_ids, turn = {}, next(turns)
@@ -163,6 +188,7 @@ class Holdings:
     def _acknowledge(self, held: HeldRange, offset: int) -> None:
         location = held.key.segment_id, offset
         self._pending.acknowledge(self._remove(held, location), location)
+        # The message stays in the index for a while, so that a repeated acknowledgement still finds it.
         self._finished.append((location, held))
         if len(self._finished) > MAX_FINISHED:
             location, held = self._finished.popleft()

@@ -1,4 +1,24 @@
-"""Track the stream messages that open transactions hold, and apply each outcome to the receive queue."""
+"""Track the stream messages that open transactions have reserved, and apply each outcome to the queue.
+
+An acknowledgement in a transaction only *reserves* a message, with a request that the protocol calls `hold`.
+A commit acknowledges the message, and after an abort it must come again. By then, the application may have
+later messages of its key. An abort therefore *rewinds* the range: the consumer drops its buffer, and reads
+from the cursor again under a new generation.
+
+A reserved message need not be pending. Here, only `HeldRange` and the queue's `hold` concern the pending
+messages that the consumer holds. The other names with "hold" or "held" concern reservations.
+
+Invariants:
+
+* A message is reserved by at most one transaction. A conflict makes the later one's commit fail.
+* An ordinary cumulative acknowledgement does not pass a reserved message before the commit.
+* A transaction can end on any thread, so its outcome is queued. It is applied before the next receive.
+* A reservation is sent only after the earlier changes to pending messages are stored.
+
+Example: the application has offsets 0, 2 and 3 of a range. It acknowledges 0 in a transaction, and then 2
+cumulatively without one. The range's position stays at 0. A commit moves it to 3. After an abort, all three
+messages are delivered again.
+"""
 
 from __future__ import annotations
 
@@ -112,6 +132,10 @@ class StreamHolds:
         return accepted
 
     def _reserve(self, messages: list[Message], work: TransactionWork, *, cumulative: bool) -> bool:
+        """Add messages to the transaction's next request. Return False if any of them has a conflict.
+
+        Each range reserves single offsets and, if `cumulative`, all before a position. Position 0 means none.
+        """
         self.apply_outcomes()
         pending = self._sender.next_hold(work)
         pending.sync_id = self._queue.pending.flush()
@@ -146,6 +170,7 @@ class StreamHolds:
     def _hold(
         self, entry: _Input, pending: PendingHold, owned: AnyRange, offsets: list[int], position: int
     ) -> None:
+        """Note a reservation in `pending`, the unsent request, and in `entry`, which awaits the outcome."""
         held = entry.held.setdefault(owned, HeldOffsets())
         if isinstance(owned, HeldRange):  # A position would cover the messages of other consumers.
             offsets += owned.unfinished_offsets(held.position, position)
@@ -181,6 +206,11 @@ class StreamHolds:
     def _find_conflict(
         self, entry: _Input, owned: AnyRange, offsets: list[int], position: int, first_named: int
     ) -> str | None:
+        """Return why the transaction cannot reserve the offsets and all before `position`, if it cannot.
+
+        A message may be acknowledged already, or reserved by another transaction. Or the position may skip
+        the input of an aborted transaction, before the first offset that the application has named.
+        """
         if not all(map(owned.is_unacknowledged, offsets)):
             return "acknowledged"
         others = [held for held in self._holds(owned) if held is not entry.held.get(owned)]
@@ -198,7 +228,7 @@ class StreamHolds:
     def before_receive(self) -> None:
         """Apply the ended transactions, and rewind past messages whose transaction aborted early.
 
-        A transaction that aborts before it acknowledges anything holds nothing on the server. The server
+        A transaction that aborts before it acknowledges anything has reserved nothing. The server
         therefore redelivers nothing, and the consumer has to ask for those messages again.
         """
         if self._outcomes:
@@ -227,11 +257,13 @@ class StreamHolds:
                 owned.consumed_at_abort = owned.consumed
 
     def _has_aborted_input(self, owned: AnyRange, *, before: int) -> bool:
+        """Return whether a message from before the last abort is neither acknowledged nor reserved."""
         start = max([owned.acknowledged, *(held.position for held in self._holds(owned))])
         end = min(before, owned.consumed_at_abort)
         return start < end and self._has_unheld(owned, owned.unfinished_offsets(start, end))
 
     def _has_unheld(self, owned: AnyRange, offsets: Iterable[int]) -> bool:
+        """Return whether any of these messages is unfinished, and reserved by no transaction."""
         holds = self._holds(owned)
         return any(
             owned.is_unacknowledged(each) and not any(held.covers(each) for held in holds) for each in offsets
@@ -271,6 +303,7 @@ class StreamHolds:
                 self._queue.review(owned)
 
     def _rewind(self, entry: _Input) -> None:
+        """Have an aborted transaction's input delivered again. A worker gives held messages back itself."""
         for owned in entry.rewind_on_abort.union(entry.held):
             if entry.is_of_handler and isinstance(owned, HeldRange):
                 continue
@@ -281,7 +314,7 @@ class StreamHolds:
     def request_redelivery(self) -> None:
         """Ask the server to deliver the rewound ranges again, under a new generation.
 
-        An abort does that by itself only for ranges in which the server had stored a hold. A new generation
+        An abort does that by itself only for ranges with a reservation on the server. A new generation
         rejects the acknowledgements in flight, so each range first waits for their confirmations.
         """
         if self._queue.rewound:

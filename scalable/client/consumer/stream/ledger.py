@@ -1,4 +1,9 @@
-"""Track which messages of a key range are unacknowledged, and what the server has yet to learn about that."""
+"""Track which messages of a key range are unacknowledged, and what the server has yet to learn about that.
+
+Example: the range has offsets 0, 2, 3 and 5, and the application acknowledges only 3. The `frontier` moves to
+4, and 0 and 2 are `overtaken`. The `position` stays at 0, so the server is also sent the runs [1, 2) and [3,
+4). The first of them belongs to another range, and only fills the gap.
+"""
 
 from __future__ import annotations
 

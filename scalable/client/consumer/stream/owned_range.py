@@ -1,4 +1,34 @@
-"""The state of a key range while it is assigned to this consumer. Performs no I/O."""
+"""The state of a key range while it is assigned to this consumer. Performs no I/O.
+
+A range has only some of its segment's messages, but its cursor counts all offsets. The owner therefore
+acknowledges every offset that it has passed, except those of its *unfinished* messages: the ones that the
+application has taken and not acknowledged. A message that becomes pending leaves the range, and counts as
+acknowledged here.
+
+Example: a batch has offsets 0 to 5, of which 0, 2, 3 and 5 are in this range.
+
+                            buffer      received   consumed   acknowledged
+    deliver(batch)          0 2 3 5     6          0          0
+    pop_messages(2)         3 5         6          3          0
+    acknowledge(1)          3 5         6          3          2    Offset 1 is another range's.
+    clear_buffer()                      3          3          2    The next attachment starts at 3.
+
+Invariants:
+
+* An object serves one generation. A redelivery needs a new generation, and so gets a new object.
+* The buffer ascends without a hole. A repeated delivery is ignored, and so is one after dropped messages.
+* A cumulative acknowledgement stops at the first message that a transaction has reserved.
+
+The fetcher moves a range through these states. A lost connection leads from any of them to the first.
+
+    State       Flags                           Ends when
+    detached                                    the range `wants_messages`, and `attach` is sent
+    reading     attached                        `clear_buffer` or `suspend` is called
+    ignoring    attached, has_gap               `detach` is sent
+    detaching   attached, has_gap, detaching    the node answers `detached`
+
+While the range is `suspended`, the fetcher takes none of these steps.
+"""
 
 from __future__ import annotations
 
@@ -69,8 +99,9 @@ class OwnedRange:
         """The offsets that an operator has acknowledged."""
         self.suspects_taken = 0
         self.held_from = maxsize
-        """The first offset that a transaction holds. Ordinary acknowledgements wait there for its commit."""
+        """The first offset that a transaction has reserved. Cumulative acknowledgements wait there."""
         self._deferred = 0
+        """The position that they would have reached. It takes effect after the commit."""
         self.consumed_at_abort = 0
         """The messages before this position may be the input of a transaction that aborted."""
         self.rewound = False
@@ -121,12 +152,14 @@ class OwnedRange:
         return self.ledger.frontier <= offset < self.consumed or offset in self.ledger.overtaken
 
     def is_recalled(self, offset: int) -> bool:
+        """Return whether a worker should leave this message to the next owner, rather than start it."""
         return self.is_releasing
 
     def unfinished_offsets(self, start: int = 0, end: int = maxsize) -> Iterator[int]:
         return map(itemgetter(0), self.ledger.unfinished(min(end, self.consumed), start))
 
     def _pass_gap(self) -> None:
+        """Acknowledge the offsets before the next message, such as those of other ranges."""
         if self.acknowledges and not self.rewound:
             self.ledger.pass_gap(self.received)
 
@@ -137,6 +170,8 @@ class OwnedRange:
         header, base = decode_header(delivery.batch), delivery.base_offset
         end = base + (delivery.stored_count or header.count)
         offsets = [base + each for each in delivery.positions] or range(base, end)
+        # A batch can begin before the requested offset. The node has charged permits for the messages from
+        # index `first` on, and those from `start` on are new to this range.
         first = bisect_left(offsets, delivery.first_offset) if delivery.first_offset > base else 0
         start = bisect_left(offsets, self.received, first) if self.received > base else first
         if self.has_gap:
@@ -309,13 +344,15 @@ class OwnedRange:
 
     @property
     def is_divisible(self) -> bool:
-        """Whether each unfinished message belongs to one known part, and no transaction holds any."""
+        """Whether each unfinished message belongs to one known part, and none is reserved."""
         hashes = map(itemgetter(1), self.ledger.unfinished(self.consumed))
         return self.held_from == maxsize and None not in hashes
 
     def divide(self) -> list[OwnedRange]:
         """Return the `parts`, each with its share of the messages. They continue where this range stops."""
         parts = sorted(map(self._make_part, self.parts), key=_key)
+        # These are unfinished although a later message is acknowledged. If the key of one is unknown, it
+        # could belong to any part, so none may pass it.
         for offset, key_id in self.ledger.overtaken.items():
             for part in parts if key_id is None else filter(None, [find_part(parts, bucket_hash(key_id))]):
                 part.ledger.overtaken[offset] = key_id

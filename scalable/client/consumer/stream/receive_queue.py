@@ -1,4 +1,29 @@
-"""A stream consumer's assignments, prefetched messages and acknowledgements. Performs no I/O."""
+"""A stream consumer's assignments, prefetched messages and acknowledgements. Performs no I/O.
+
+A consumer gets assignments and claimed messages from the topic's leader, and the messages of its key ranges
+from any number of nodes. When a key fails, its later messages can be in any of those sockets. The rule of
+ordered delivery is therefore applied here, at the moment when the application takes a message.
+`scalable.domain.subscriptions.pending` has the rule, and defines *pending*, *held* and *blocked*.
+
+A message is *unfinished* from that moment until the application acknowledges it. It belongs to an
+`OwnedRange`, or to a `HeldRange` once it is pending. `find` tells which.
+
+Invariants:
+
+* Claimed messages go to the application first. They are older than anything of their keys in the ranges.
+* If the subscription has pending messages, a new range is not read until its blocked keys are loaded.
+* A range passes a pending message as if it were acknowledged. The server would lose the message if it learned
+  that first, so while `pending` has unconfirmed changes, acknowledgements leave only through `start_sync`.
+* A stream's range is released only when it has no unfinished messages, and the server has confirmed that.
+
+Example of a handover: the application is working on offset 0 of a range, and 2, 3 and 5 are buffered.
+
+1. `apply` finds the range marked as releasing, and drops 2, 3 and 5. The fetcher detaches the range.
+2. A second later, `check_waits` moves 0 to a `HeldRange`.
+3. `start_sync` reports 0 as held, together with the position that passes it.
+4. After `on_synced`, `take_releasable` returns the range. Its next owner reads 2, 3 and 5.
+5. The application acknowledges 0 as usual. The next `start_sync` reports that, which frees the key.
+"""
 
 from __future__ import annotations
 
@@ -104,7 +129,7 @@ class StreamReceiveQueue:
         self.rewound: list[OwnedRange] = []
         """The ranges whose redelivery is yet to be requested."""
         self.waits: dict[OwnedRange, Wait] = {}
-        """The ranges whose unfinished messages can hold up others."""
+        """The ranges whose unfinished messages can delay a handover or the children of a segment."""
         self._held_wait = Wait()
         self.on_sync_due: Callable[[], None] = lambda: None
         """Called when `next_sync_at` may have changed."""
@@ -126,7 +151,11 @@ class StreamReceiveQueue:
         return self._order[1]
 
     def apply(self, assignment: Assignment) -> bool:
-        """Apply an assignment. Return False if it is older than the current one."""
+        """Apply an assignment. Return False if it is older than the current one.
+
+        An assignment lists all of the consumer's ranges. One that lies within a known range and has its
+        generation continues that range, perhaps as a part of a division. Any other starts afresh.
+        """
         order = (assignment.term, assignment.generation, assignment.epoch)
         if order < self._order:
             return False
@@ -147,7 +176,7 @@ class StreamReceiveQueue:
         for owned in list(self.owned.values()):
             if owned in kept:
                 self._update(owned, kept[owned])
-            elif any(map(owned.key.overlaps, map(_key_of, added))):
+            elif any(map(owned.key.overlaps, map(_key_of, added))):  # It starts again, as after a seek.
                 self.discard(owned)
             else:
                 self._replace(owned.segment_id, owned, ())
@@ -175,18 +204,21 @@ class StreamReceiveQueue:
         return remaining
 
     def _update(self, owned: OwnedRange, parts: Sequence[AssignedSegment]) -> None:
+        """Continue a range. `parts` is what the assignment lists of it: the range itself, or its parts."""
         if owned.assigned.url != parts[0].url:
             owned.on_connection_lost()
         owned.assigned, owned.suspended = parts[0], False
         owned.parts = () if parts[0].hashes == owned.key.hashes else parts
         self._drop_skipped(owned, merge_ranges(run for each in parts for run in each.skipped))
         has_lost_part = sum(_key_of(each).size for each in parts) < owned.key.size
+        # If a part is gone and its messages cannot be separated from the rest, all must be read again.
         if has_lost_part and not owned.is_divisible:
             self.rewind(owned)
         else:
             self.review(owned)
 
     def _drop_skipped(self, owned: OwnedRange, skipped: Ranges) -> None:
+        """Treat the offsets that an operator has newly skipped as acknowledged, wherever they are."""
         for first, end in subtract_ranges(skipped, owned.skipped):
             if first <= owned.acknowledged:
                 owned.acknowledge(end)
@@ -202,6 +234,7 @@ class StreamReceiveQueue:
         owned.skipped = skipped
 
     def _replace(self, segment_id: int, old: OwnedRange | None, new: Sequence[OwnedRange]) -> None:
+        """Add a range (no `old`), remove one (no `new`), or exchange one for its parts."""
         self.observer.on_replaced(old, new)
         others = [each for each in self.segments.get(segment_id, ()) if each is not old]
         if ranges := sorted([*others, *new], key=attrgetter("key")):
@@ -314,6 +347,7 @@ class StreamReceiveQueue:
             if is_releasing:
                 self._clear_buffer(owned)
                 self.held.give_back(self.held.buffer)
+                # A worker then gives back the held messages of these keys that it has not started.
                 for held in self.held:
                     held.recalled.add(owned.assigned)
             self.on_ranges_changed()
@@ -326,14 +360,16 @@ class StreamReceiveQueue:
         """Hold the unfinished messages that delay a handover or the children of a segment."""
         for owned, wait in self.waits.items():
             is_awaited = (owned.is_releasing or owned.is_exhausted) and not owned.rewound
-            is_free = owned.held_from == maxsize
+            is_free = owned.held_from == maxsize  # No transaction has reserved any of its messages.
             wait.observe(next(owned.unfinished_offsets(), None) if is_awaited and is_free else None, now)
             if now >= wait.started_at + HOLD_AFTER_SECONDS and not self._is_exclusive:
                 self._hold_unfinished(owned)
+        # Another consumer may wait for a key that this one holds. Time that too, for `list_overdue`.
         progress = self.pending.held_count, sum(each.consumed for each in self.owned.values())
         self._held_wait.observe(progress if self.pending.is_awaited and self.held.ranges else None, now)
 
     def _hold_unfinished(self, owned: OwnedRange) -> None:
+        """Hold all of a range's unfinished messages, or none if they are too many or a key is unknown."""
         limit = MAX_HELD_PER_RANGE + len(owned.ledger.overtaken)  # Those already have rows in the cursor.
         limit = max(0, min(limit, MAX_HELD_MESSAGES - self.pending.held_count))
         entries = list(islice(owned.ledger.unfinished(owned.consumed), limit + 1))
@@ -342,7 +378,7 @@ class StreamReceiveQueue:
             self.held.hold(owned, key_ids, self._end_turns())
 
     def list_overdue(self, now: float, limit_seconds: float) -> list[AnyRange]:
-        """Return the ranges whose messages have held up others for too long, once in each such period."""
+        """Return the ranges whose messages have delayed others for too long, once in each such period."""
         overdue = [owned for owned, wait in self.waits.items() if wait.is_overdue(now, limit_seconds)]
         return [*overdue, *(self.held if self._held_wait.is_overdue(now, limit_seconds) else ())]
 
@@ -453,11 +489,13 @@ class StreamReceiveQueue:
 
     @property
     def _has_room(self) -> bool:
+        """Whether the consumer should claim more pending messages now."""
         is_busy = self.held.buffer or self._paused_segments or self._are_claims_paused
         return not (is_busy or self._is_turn_of_ranges) and self.observer.may_claim()
 
     @property
     def _is_turn_of_ranges(self) -> bool:
+        """Whether the ranges have not had their share since the last claim, and one of them can go on."""
         verdicts = (self.pending.decide(key_id_of(each.buffer[0])) for each in self._rotation)
         return self.pending.owed_messages > 0 and any(each is not Verdict.WAIT for each in verdicts)
 
@@ -466,6 +504,11 @@ class StreamReceiveQueue:
         return self.pending.next_request_at(has_room=self._has_room)
 
     def start_sync(self, now: float, *, max_messages: int) -> SyncRequest:
+        """Build the next request. It names every range, because those decide which keys can be claimed.
+
+        A request with changes also repeats the acknowledgements that are in flight to other nodes. Otherwise,
+        a successor could claim a message while an earlier one of its key still counts as unacknowledged.
+        """
         ranges = []
         for owned in self.owned.values():
             acks = []
@@ -476,6 +519,11 @@ class StreamReceiveQueue:
         return self.pending.start_request(ranges, max_messages=max_messages * self._has_room, now=now)
 
     def on_synced(self, response: SyncResponse, deliveries: Iterable[Delivery], now: float) -> None:
+        """Apply a response: buffer its claimed messages, and let the ranges go on that waited for it.
+
+        If it has `lost` records, the server stored nothing. Their ranges are dropped, and the other ranges
+        send their acknowledgements again.
+        """
         request = self.pending.request
         if request is None or request.request_id != response.request_id:
             return
@@ -562,7 +610,12 @@ class StreamReceiveQueue:
         return list(islice(chain.from_iterable(owned.buffer for owned in self._rotation), limit))
 
     def _screen(self, owned: OwnedRange) -> Iterator[Message]:
-        """Yield the buffered messages that the rule allows. Set the others aside as late as possible."""
+        """Yield the buffered messages that the rule allows. Set the others aside as late as possible.
+
+        Only the head of a buffer can be set aside, and the application may not take all that it has peeked
+        at. A blocked message behind a deliverable one therefore stays, until `take` or a later call gets
+        there.
+        """
         decide = self.pending.decide
         while owned.buffer and decide(key_id_of(owned.buffer[0])) is Verdict.SET_ASIDE:
             self._set_aside(owned)
@@ -573,6 +626,7 @@ class StreamReceiveQueue:
                 yield message
 
     def _set_aside(self, owned: OwnedRange) -> None:
+        """Make the first buffered message pending, and let its range pass it."""
         message = self._pop(owned)
         self.pending.set_aside(Record(locate(message), owned.generation, key_id_of(message)))
         owned.recorded_in = self.pending.covering_id
@@ -670,6 +724,10 @@ class StreamReceiveQueue:
 
         It covers what the application received earlier from any range of the same segment. It also covers the
         earlier held messages of segments that have ended or moved, from which no later message may come.
+
+        Offsets do not tell what was earlier. Suppose that the application received 1 and 4 from one range,
+        and then 0 and 2 from another. Acknowledging 0 covers 1 and 4, but acknowledging 4 covers neither 0
+        nor 2. Each such run from one range is a numbered *turn*, so a turn and a position identify a moment.
         """
         positions = {owned: max(offsets) + 1 for owned, offsets in groups.items()}
         latest: dict[int, tuple[int, int]] = {}
