@@ -22,7 +22,7 @@ from scalable.utils.prepared import Row, Values
 
 T = TypeVar("T")
 
-_SQL_TYPES: Mapping[type, str] = {int: "bigint", float: "float8", str: "text", UUID: "uuid"}
+_SQL_TYPES: Mapping[type, str] = {bool: "boolean", int: "bigint", float: "float8", str: "text", UUID: "uuid"}
 _PLACEHOLDER = re.compile(r"%(?:\((\w+)\))?s")
 
 

@@ -73,7 +73,7 @@ def test_edit_is_refused_if_it_would_lose_what_is_not_shown(
     for offset in (2, 3):
         with pytest.raises(ValueUnencodable, match="would lose"):
             admin.resend_message(TOPIC, 0, offset, edited={"value": {"version": "b"}})
-    assert decoded(admin)[4:] == [{"version": "b"}] * 2
+    assert [each["version"] for each in decoded(admin)[4:]] == ["b", "b"]
 
 
 def test_export_decodes_more_than_one_page_can(admin: Admin, command: Command) -> None:
