@@ -32,7 +32,7 @@ Job = tuple[asyncio.Future[Any], Callable[[], Any], Reservation]
 class Call(Protocol):
     """The signature of `ServiceExecutor.call`."""
 
-    def __call__(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Awaitable[T]:
+    def __call__(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> Awaitable[T]:
         """Run `function` on a worker thread."""
 
 

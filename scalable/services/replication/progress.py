@@ -19,6 +19,7 @@ from scalable.domain.errors import (
 from scalable.domain.keyspace import FULL_RANGE, HashRange, key_hash, segment_hash
 from scalable.domain.names import TopicName
 from scalable.domain.ranges import (
+    Range,
     Ranges,
     clip_ranges,
     count_offsets,
@@ -362,7 +363,7 @@ def collect(
     subscription: SubscriptionRecord,
     state: ReplicationState,
     identify: Identify,
-    among: Mapping[int, Ranges] | None = None,
+    among: Mapping[int, Sequence[Range]] | None = None,
 ) -> CollectedProgress:
     """Compute the progress since the last scans, without storing it. Raises TopicNotFound.
 
@@ -490,7 +491,10 @@ def _read_cursors(
 
 
 def _read_queue(
-    subscription: SubscriptionRecord, layout: Layout, state: ReplicationState, wanted: Mapping[int, Ranges]
+    subscription: SubscriptionRecord,
+    layout: Layout,
+    state: ReplicationState,
+    wanted: Mapping[int, Sequence[Range]],
 ) -> tuple[dict[int, CursorBacklog], dict[int, Ranges], dict[int, int]]:
     """Return each segment's cursor, the offsets known to be acknowledged, and the next `page_start`."""
     cursors = {key: row for key, (row,) in _list_cursors(subscription, layout).items()}
@@ -499,14 +503,14 @@ def _read_queue(
         runs: Ranges = ()
         if row.acknowledged:
             scan = state.scans.get(key) or SegmentScan()
-            runs, next_start = get_storage().refresh_acknowledged(
+            found, next_start = get_storage().refresh_acknowledged(
                 SegmentKey(subscription.incarnation, key),
                 subscription=subscription.name,
                 known=scan.done,
                 wanted=wanted.get(key, ()),
                 page_start=scan.page_start,
             )
-            runs = clip_ranges(runs, row.position, maxsize)
+            runs = clip_ranges(found, row.position, maxsize)
             # Once all are found, the scan stays the same, so an idle queue causes no writes.
             page_starts[key] = scan.page_start if count_offsets(runs) == row.acknowledged else next_start
         acknowledged[key] = merge_ranges([(0, row.next_offset), *runs[:MAX_ACKNOWLEDGED_RANGES]])
@@ -541,7 +545,7 @@ def _read_passed(topic: TopicStreams, rows: Sequence[CursorBacklog], limit: int)
     return {row.hashes: merge_ranges([(0, row.next_offset), *runs.get(row.hashes, ())]) for row in rows}
 
 
-def preserve(candidates: Iterable[SubscriptionRecord], batches: Mapping[int, Ranges]) -> None:
+def preserve(candidates: Iterable[SubscriptionRecord], batches: Mapping[int, Sequence[Range]]) -> None:
     """Store replicated subscriptions' progress in some segments, before the batches that prove it go.
 
     The caller holds the topic lock.
@@ -555,7 +559,7 @@ def store_locked(
     subscription: SubscriptionRecord,
     *,
     replay_ends: Mapping[int, int],
-    among: Mapping[int, Ranges] | None = None,
+    among: Mapping[int, Sequence[Range]] | None = None,
 ) -> None:
     """Store a locked subscription's progress, and exempt the offsets below `replay_ends` from progress."""
     state = progress_metadata.find_state(subscription.subscription_id) if subscription.replicated else None

@@ -2,10 +2,12 @@
 
 import asyncio
 from collections.abc import Sequence
+from typing import cast
 
 import pytest
 
 from scalable.node.coalescing import MAX_BATCH_SIZE, CoalescedServices, ReadCoalescer, WriteBatcher
+from scalable.node.executor import Call
 
 pytestmark = pytest.mark.asyncio
 
@@ -160,6 +162,6 @@ async def test_only_calls_with_equal_arguments_run_as_one() -> None:
         calls.append(name)
         return name
 
-    services, names = CoalescedServices(asyncio.to_thread), ["a", "b"] * 50
+    services, names = CoalescedServices(cast("Call", asyncio.to_thread)), ["a", "b"] * 50
     assert await asyncio.gather(*(services.call(service, name=name) for name in names)) == names
     assert sorted(calls) == ["a", "b"]
