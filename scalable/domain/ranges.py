@@ -1,7 +1,7 @@
 """Sets of offsets, as half-open ranges [first, end)."""
 
 from bisect import bisect_right
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from itertools import chain
 from operator import itemgetter
 
@@ -21,7 +21,7 @@ def merge_ranges(ranges: Iterable[Range]) -> Ranges:
     return tuple(merged)
 
 
-def clip_ranges(ranges: Ranges, first: int, end: int) -> Ranges:
+def clip_ranges(ranges: Sequence[Range], first: int, end: int) -> Ranges:
     """Return the parts of the ranges within [first, end)."""
     index, parts = bisect_right(ranges, first, key=itemgetter(1)), []
     while index < len(ranges) and max(first, ranges[index][0]) < end:
