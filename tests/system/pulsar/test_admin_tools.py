@@ -77,7 +77,7 @@ def test_admin_client_and_cli_manage_a_topic_with_live_consumers(processes: Proc
     ):
         producer.send("key", b"value")
         reader.receive(60)
-        worker.receive(60)
+        worker.acknowledge(worker.receive(60))  # With an overdue job, it would disconnect as stalled.
         output = run_java(Path(__file__).with_name("AdminTools.java"), url, token, TOPIC, *COMMANDS)
     results = json.loads(output.splitlines()[-1])
 
