@@ -5,6 +5,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 
 from scalable.client.reading.topics import ReadOptions, SourceTopic, TopicExtents, get_admin
+from scalable.domain.errors import TopicDeleted
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.checkpoint import Checkpoint, SegmentExtent
 
@@ -46,9 +47,14 @@ def plan_step(
 def find_oldest_ms(options: ReadOptions, checkpoints: Checkpoints) -> tuple[int, int]:
     """Return when the oldest message after the checkpoints was stored, and the time on the same clock now.
 
-    Without such a message, both are the current time.
+    Without such a message, both are the current time. Raises TopicChanged.
     """
-    found = [get_admin(options).find_oldest_unread(name, each) for name, each in checkpoints.items()]
+    found = []
+    for name, checkpoint in checkpoints.items():
+        try:
+            found.append(get_admin(options).find_oldest_unread(name, checkpoint))
+        except TopicDeleted:
+            raise SourceTopic(options, name).changed() from None
     now_ms = found[-1]["nowMs"]
     return min(filter(None, (each["storedAtMs"] for each in found)), default=now_ms), now_ms
 

@@ -361,7 +361,7 @@ def test_bound_of_a_consumer_is_named(
 
 
 def test_entry_limit_is_named_while_the_node_reports_it(rest: Rest) -> None:
-    async def call(function: Any, /, *arguments: Any, **options: Any) -> Any:
+    async def call(function: Any, *arguments: Any, **options: Any) -> Any:
         return await sync_to_async(function)(*arguments, **options)
 
     group, is_reached = start(rest), True
