@@ -277,6 +277,6 @@ def test_protobuf_value_that_exhausts_memory_does_not_hide_the_others(rest: Rest
     # Each child gets its own copy of the long name.
     good, bomb = browse_decoded(rest, b"\x0a\x00", b"\x0a\x02\x10\x01" * 16_000)
 
-    assert good == ('{"children":[{}]}', None)
+    assert good == ('{"children":[{"children":[]}]}', None)
     assert "memory" in str(bomb[1]).lower()
     assert rest.json(f"{TOPIC}/messages?text=children&order=newest")["undecoded"] == 1
