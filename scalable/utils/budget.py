@@ -34,10 +34,12 @@ class Budget:
 
     @property
     def is_spent(self) -> bool:
+        elapsed_seconds = monotonic() - self._started_at
         return self._is_used and (
             min(self.size_bytes, self.records, self.batches) <= 0
-            or monotonic() - self._started_at >= self.elapsed_seconds
-            or cpu_time() - self._started_at_cpu >= self.cpu_seconds
+            or elapsed_seconds >= self.elapsed_seconds
+            # Reading the CPU clock takes a system call, and a step cannot have used more than its age.
+            or (elapsed_seconds >= self.cpu_seconds and cpu_time() - self._started_at_cpu >= self.cpu_seconds)
         )
 
     def charge(self, batch: bytes) -> None:
