@@ -162,6 +162,4 @@ __all__ = [
     "install_sigterm_handler",
     "merge_checkpoints",
 ]
-__all__ += [
-    name for name, value in vars(_errors).items() if isinstance(value, type) and issubclass(value, Exception)
-]
+__all__ += list(vars(_errors)["__all__"])

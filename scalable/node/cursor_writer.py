@@ -50,7 +50,7 @@ QueueService = Callable[[AsyncExecute, Sequence[R]], Awaitable[Sequence[T | None
 
 class Lane(Enum):
     STREAMS = auto()
-    ORDERED = auto()
+    COMMIT_ORDER = auto()
     QUEUES = auto()
     """A queue's claims and acknowledgements lock the same cursors, so they must take turns."""
 
@@ -96,7 +96,7 @@ class CursorWriter:
             database.close()
 
     async def try_write(
-        self, lane: Literal[Lane.STREAMS, Lane.ORDERED], service: Service[R, T], request: R, *, rows: int
+        self, lane: Literal[Lane.STREAMS, Lane.COMMIT_ORDER], service: Service[R, T], request: R, *, rows: int
     ) -> T | None:
         """Return a request's outcome after the commit, or None if the caller must write it alone.
 

@@ -4,10 +4,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from scalable.storage.postgres.appends import Appends, ProducerStore
+from scalable.storage.postgres.commit_order import CommitOrderLogs
 from scalable.storage.postgres.cursors import CursorStore
 from scalable.storage.postgres.lifecycle import SegmentLifecycle
 from scalable.storage.postgres.log import SegmentLog
-from scalable.storage.postgres.ordered import OrderedLogs
 from scalable.storage.postgres.pending import PendingStore
 from scalable.storage.postgres.poll import PolledVersions
 from scalable.storage.postgres.queue import QueueDispatch
@@ -21,7 +21,7 @@ class SegmentStorage(
     ProducerStore,
     SegmentLifecycle,
     SegmentLog,
-    OrderedLogs,
+    CommitOrderLogs,
     CursorStore,
     PendingStore,
     QueueDispatch,

@@ -11,8 +11,8 @@ import msgspec
 
 from scalable.domain import ranges as offset_sets
 from scalable.domain.access import Scope, Subject
+from scalable.domain.commit_order import CommitOrderLog
 from scalable.domain.keyspace import MAX_HASH, HashRange
-from scalable.domain.ordered import OrderedLog
 from scalable.domain.producers import NO_ROLE, DeduplicationExpiry
 from scalable.domain.subscriptions.key_ranges import ALL_HASHES, Hashes, KeyRange
 from scalable.domain.transactions import AbortReason, TransactionState
@@ -270,7 +270,7 @@ class ReadResult:
         return self.terminated and self.next_offset >= self.end_offset
 
 
-class OrderedBatch(NamedTuple):
+class CommitOrderBatch(NamedTuple):
     """A batch and its offsets to deliver. One that is aborted or acknowledged has none, and no payload."""
 
     segment_id: int
@@ -278,11 +278,11 @@ class OrderedBatch(NamedTuple):
     unread: Ranges
 
 
-class OrderedPage(NamedTuple):
+class CommitOrderPage(NamedTuple):
     """A window's logs by segment id, and their next batches in the order of their entry ids."""
 
-    logs: dict[int, OrderedLog]
-    batches: list[OrderedBatch]
+    logs: dict[int, CommitOrderLog]
+    batches: list[CommitOrderBatch]
     seek_id: int | None
     """Identifies the subscription's last seek."""
 

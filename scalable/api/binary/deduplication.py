@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from scalable.api.binary.entries import transcode, transcoding_cost
-from scalable.api.sessions.ordered import OrderedReader
+from scalable.api.sessions.commit_order import CommitOrderReader
 from scalable.api.sessions.producer import Accepted, AtomicProducerSession
 from scalable.domain.entries import EntryId
 from scalable.domain.errors import TransactionSequenceUsed
@@ -77,7 +77,7 @@ class _MarkingDeduplicator(Deduplicator):
             return False
         if use.is_exact:
             return True
-        reader = OrderedReader(self._session.topic, self._session.incarnation, segment_id=use.segment_id)
+        reader = CommitOrderReader(self._session.topic, self._session.incarnation, segment_id=use.segment_id)
         batch = await reader.find_batch(EntryId.of(0, use.segment_id, use.base_offset))
         if batch is None or entry.is_batch or not peek_is_unbatched(payload := batch.stored.payload):
             return False

@@ -47,7 +47,7 @@ from scalable.pulsar.protocol.frames import Head
 from scalable.pulsar.protocol.protobuf import Message
 from scalable.pulsar.protocol.records import split_entry
 from scalable.services import policies, quotas
-from scalable.services.messages import ordered, streams
+from scalable.services.messages import commit_order, streams
 from scalable.services.topics.dead_letters import create_initial_subscription
 from scalable.storage.postgres.disk import TOAST_THRESHOLD_BYTES
 from scalable.storage.types import AppendResult
@@ -184,7 +184,7 @@ class Producer:
             record.incarnation, [b"", bytes(TOAST_THRESHOLD_BYTES + 1)]
         )  # They can be on different disks.
         if segment_id is None:
-            ordered.start_commit_timestamps(name=name)
+            commit_order.start_commit_timestamps(name=name)
         return record, bool(
             policies.get_switch(name=NamespaceName(name.tenant, name.namespace), switch="deduplication")
         )

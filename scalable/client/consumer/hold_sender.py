@@ -55,7 +55,7 @@ class HeldOffsets:
 
 
 @dataclass(slots=True)
-class PendingHold:
+class ReservationRequest:
     """Acknowledgements that are sent together. The commit waits for `stored`."""
 
     transaction_id: str
@@ -104,15 +104,15 @@ class HoldSender:
         *,
         on_change: Callable[[], None],
         on_failure: Callable[[BaseException], None],
-        on_rejected: Callable[[PendingHold], None] = lambda _: None,
+        on_rejected: Callable[[ReservationRequest], None] = lambda _: None,
         before_hold: Callable[[int], Awaitable[None]] | None = None,
         max_deliveries: int | None = None,
     ) -> None:
         self._before_hold = before_hold
         self._address, self._membership, self._max_deliveries = address, membership, max_deliveries
         self._on_change, self._on_failure, self._on_rejected = on_change, on_failure, on_rejected
-        self._requests: deque[PendingHold | Redeliver] = deque()
-        self._unsent: dict[str, PendingHold] = {}
+        self._requests: deque[ReservationRequest | Redeliver] = deque()
+        self._unsent: dict[str, ReservationRequest] = {}
         self._watched: dict[str, tuple[float, Callable[[bool], None]]] = {}
         self._callbacks: asyncio.Queue[Callable[[], None]] = asyncio.Queue()
         self._wake = asyncio.Event()
@@ -136,7 +136,7 @@ class HoldSender:
             self._task.cancel()
         self._unsent.clear()
         while self._requests:
-            if isinstance(request := self._requests.popleft(), PendingHold):
+            if isinstance(request := self._requests.popleft(), ReservationRequest):
                 request.stored.set_exception(error)
 
     async def wait_stopped(self) -> None:
@@ -152,13 +152,13 @@ class HoldSender:
             with suppress(RuntimeError):  # The loop is closed.
                 self._task.get_loop().call_soon_threadsafe(self._callbacks.put_nowait, callback)
 
-    def next_hold(self, work: TransactionWork) -> PendingHold:
+    def next_hold(self, work: TransactionWork) -> ReservationRequest:
         """Return the transaction's unsent request, to which the caller adds messages."""
         pending = self._unsent.get(work.transaction_id)
         if pending is not None:
             work.require_open()
             return pending
-        pending = PendingHold(work.transaction_id)
+        pending = ReservationRequest(work.transaction_id)
         pending.stored.set_running_or_notify_cancel()  # A cancelled commit must not cancel it.
         work.track(pending.stored)
         work.has_acknowledgements = True
@@ -238,7 +238,7 @@ class HoldSender:
         self._requests.popleft()
         self._on_change()
 
-    async def _send_hold(self, connection: Connection, pending: PendingHold) -> None:
+    async def _send_hold(self, connection: Connection, pending: ReservationRequest) -> None:
         if self._unsent.get(pending.transaction_id) is pending:
             del self._unsent[pending.transaction_id]
         if self._before_hold:

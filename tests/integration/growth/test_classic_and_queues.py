@@ -61,7 +61,7 @@ def publish(node: LiveNode, old: OldTopic) -> SegmentKey:
     return SegmentKey(old.topic.incarnation, segment.segment_id)
 
 
-def test_ordered_consumers_examine_only_nearby_logs(live_node: LiveNode, client: Any) -> None:
+def test_commit_order_consumers_examine_only_nearby_logs(live_node: LiveNode, client: Any) -> None:
     both = make_young_and_old()
     readers = {
         each.name: client.create_reader(classic.name_of(each.topic), pulsar.MessageId.latest) for each in both

@@ -5,13 +5,13 @@ import itertools
 from contextlib import AsyncExitStack
 
 from scalable.domain.keyspace import key_hash, segment_hash
-from scalable.services.messages import ordered
+from scalable.services.messages import commit_order
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.wire.frames import Publish, Receipt, Welcome
 from scalable.wire.records.batch import Record, encode_batch
 from tests.support.processes import ProcessFactory
 from tests.support.services.aged_topics import split
-from tests.support.services.ordered import OrderedLog, set_clock_back
+from tests.support.services.commit_order import CommitOrderLog, set_clock_back
 from tests.support.storage import keys_within
 from tests.support.topology import append, make_topic, read_layout
 from tests.support.ws.peers import Peer, run_sync, socket
@@ -39,7 +39,7 @@ async def test_ids_ascend_while_timestamps_start_and_the_clock_is_set_back(proce
     topic = await run_sync(make_topic, "stamped", segments=5)
     keys = [keys_within(topic.layout.get(segment_id).hash_range, 1)[0] for segment_id in range(4)]
     sent: dict[str, list[str]] = {key: [] for key in [*keys, "direct"]}
-    log, stop = OrderedLog(topic), asyncio.Event()
+    log, stop = CommitOrderLog(topic), asyncio.Event()
 
     async def run_stage(*, reads: bool = True) -> None:
         goal = min(len(sent[key]) for key in keys) + STAGE_MESSAGES
@@ -55,7 +55,7 @@ async def test_ids_ascend_while_timestamps_start_and_the_clock_is_set_back(proce
             await peer.expect(Welcome)
             tasks.create_task(produce(peer, topic, key, sent[key], stop))
         await run_stage(reads=False)
-        await run_sync(ordered.start_commit_timestamps, name=topic.name)
+        await run_sync(commit_order.start_commit_timestamps, name=topic.name)
         earlier = len(await run_sync(log.catch_up, max_messages=1_000))
         await run_stage()
         await run_sync(split, topic, 0)

@@ -10,7 +10,7 @@ producer stops and the other two read the rest at full speed.
 * **Rounds.** A time is the median of three rounds, each given up after 120 seconds. Consumers at work are
   those that took a message within a second, in the worst round. Faults are summed over all rounds.
 * **Key_Shared.** The same `pulsar-client` code runs on Pulsar and on our binary listener.
-* **Skewed keys** follow a Zipf distribution in which the busiest key has 4 % of the messages. They run once.
+* **Skewed keys** follow a Zipf distribution in which the busiest key has 4 % of the messages.
 * **CPU.** With the autoscaler off, 16 consumers connect and read 240,000 stored messages. They take and
   acknowledge 500 at a time and sleep 0.2 ms for each, so that commits do not hide the cost of filtering.
 """
@@ -133,7 +133,6 @@ def run(bench: Bench) -> Iterator[Comparison]:
     bench.rounds = bench.size(ROUNDS, quick=1)
     yield from compare(bench, "SDK", load, (prepared, default), goal="<= 0.8")
     yield from compare(bench, "Key_Shared", load, start_key_shared(bench, node), goal="<= 1")
-    bench.rounds = 1
     yield from compare(
         bench, "SDK with skewed keys", replace(load, skew=SKEW), (prepared, default), goal="<= 0.8"
     )

@@ -11,9 +11,9 @@ from scalable.api.binary.entries import Entry
 from scalable.api.binary.names import Target
 from scalable.api.sessions.joins import take_turn
 from scalable.api.sessions.lifetime import Lifetime, known_error
+from scalable.domain.commit_order import LogWindow
 from scalable.domain.errors import FeatureUnsupported, FrameInvalid, ScalableError
 from scalable.domain.names import segment_suffix
-from scalable.domain.ordered import LogWindow
 from scalable.metadata.presence import NO_SUBSCRIPTION
 from scalable.node.limits import SegmentConnection
 from scalable.node.runtime import node

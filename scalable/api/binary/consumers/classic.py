@@ -38,7 +38,7 @@ from scalable.api.binary.consumers.queue import QueueConsumer
 from scalable.api.binary.consumers.stream import StreamConsumer
 from scalable.api.binary.names import Target
 from scalable.api.binary.topics import authorize, find_topic, topic_scope
-from scalable.api.sessions.ordered import Member
+from scalable.api.sessions.commit_order import Member
 from scalable.domain.access import Permission
 from scalable.domain.errors import FeatureUnsupported
 from scalable.domain.names import validate_part
@@ -49,7 +49,7 @@ from scalable.node.runtime import node
 from scalable.node.tail_cache import tail_cache
 from scalable.pulsar.protocol import commands
 from scalable.services.controller import sessions
-from scalable.services.messages import ordered
+from scalable.services.messages import commit_order
 from scalable.services.subscriptions.type_changes import change_type
 from scalable.services.topics.watch import find_for_consumer
 from scalable.wire.frames import Ack, Frame, HeldMessages
@@ -72,7 +72,7 @@ async def open_topic(consumer: Consumer, permission: Permission) -> int:
         incarnation = await find_topic(connection, topic, permission, create=False)
     await schemas.admit_consumer(connection, topic, command)
     if is_whole:
-        await node.call(ordered.start_commit_timestamps, name=topic)
+        await node.call(commit_order.start_commit_timestamps, name=topic)
     return incarnation
 
 

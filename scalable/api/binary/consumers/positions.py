@@ -10,15 +10,15 @@ from typing import NamedTuple
 
 from scalable.api.binary.connection import Connection
 from scalable.api.binary.entries import batch_entries
-from scalable.api.sessions.ordered import OrderedReader
+from scalable.api.sessions.commit_order import CommitOrderReader
+from scalable.domain.commit_order import CommitOrderLog
 from scalable.domain.entries import EARLIEST, LATEST, MIN_TIMESTAMP_US, PART_BIT, EntryId
 from scalable.domain.errors import BatchInvalid, FeatureUnsupported, SegmentNotFound, StoredBatchLost
-from scalable.domain.ordered import OrderedLog
 from scalable.domain.ranges import Ranges, merge_ranges, subtract_ranges
 from scalable.metadata.subscriptions import read_layout
 from scalable.node.runtime import node
 from scalable.pulsar.protocol import commands
-from scalable.services.messages import ordered
+from scalable.services.messages import commit_order
 from scalable.wire.records.header import decode_header
 
 MAX_PART_STEPS = 64
@@ -39,7 +39,7 @@ def parse_id(message_id: commands.MessageId) -> EntryId:
     return EntryId(message_id.ledger_id, message_id.entry_id)
 
 
-async def find_entries(reader: OrderedReader, target: EntryId) -> list[StoredEntry]:
+async def find_entries(reader: CommitOrderReader, target: EntryId) -> list[StoredEntry]:
     """Return the entries of the batch that an id points into, or none if there is no such batch."""
     if (batch := await reader.find_batch(target)) is None:
         return []
@@ -54,23 +54,23 @@ async def find_entries(reader: OrderedReader, target: EntryId) -> list[StoredEnt
     ]
 
 
-async def resolve_part(reader: OrderedReader, target: EntryId) -> EntryId:
+async def resolve_part(reader: CommitOrderReader, target: EntryId) -> EntryId:
     """Undo `EntryId.as_part`. Return any other id, or one whose batch is gone, as it is."""
     if not target.is_part or reader.segment_id is not None:
         return target
     timestamps = range(target.timestamp_us, LATEST.timestamp_us)[1 : MAX_PART_STEPS + 1]
     candidates = [EntryId(each, target.entry ^ PART_BIT) for each in timestamps]
-    stored = await node.call(ordered.filter_stored, candidates, incarnation=reader.incarnation)
+    stored = await node.call(commit_order.filter_stored, candidates, incarnation=reader.incarnation)
     return stored[0] if stored else target
 
 
-async def resolve_remainder(reader: OrderedReader, target: EntryId) -> EntryId:
+async def resolve_remainder(reader: CommitOrderReader, target: EntryId) -> EntryId:
     """Return the id of the original entry if `target` names the remainder of a partly acknowledged one."""
     entries = await find_entries(reader, target)
     return next((each.id for each in entries if each.offsets[-1] == target.offset), target)
 
 
-async def refuse_remainder(reader: OrderedReader, target: EntryId) -> None:
+async def refuse_remainder(reader: CommitOrderReader, target: EntryId) -> None:
     """Refuse to start at a remainder. The original entry has a lower id, so the client would pass over it."""
     if reader.segment_id is None and await resolve_remainder(reader, target) != target:
         raise FeatureUnsupported(
@@ -79,7 +79,7 @@ async def refuse_remainder(reader: OrderedReader, target: EntryId) -> None:
         )
 
 
-async def locate_id(reader: OrderedReader, target: EntryId, *, unread: int = 0) -> dict[int, int]:
+async def locate_id(reader: CommitOrderReader, target: EntryId, *, unread: int = 0) -> dict[int, int]:
     """Return the offsets of each segment's first entry at or above an id.
 
     If the id names an entry, and `unread` is its ack set, start at the first message whose bit is set.
@@ -102,13 +102,13 @@ async def locate_id(reader: OrderedReader, target: EntryId, *, unread: int = 0) 
     return offsets
 
 
-async def locate_time(reader: OrderedReader, time_ms: int) -> dict[int, int]:
+async def locate_time(reader: CommitOrderReader, time_ms: int) -> dict[int, int]:
     """Return the offsets of each segment's first entry that was published at or after a Unix time."""
     stored, corrections = await compare_clocks(reader, time_ms)
     return stored | corrections
 
 
-async def compare_clocks(reader: OrderedReader, time_ms: int) -> tuple[dict[int, int], dict[int, int]]:
+async def compare_clocks(reader: CommitOrderReader, time_ms: int) -> tuple[dict[int, int], dict[int, int]]:
     """Return the offsets at a time by the node's clock, and those that differ by the producers' clocks.
 
     The search goes back through the ancestors until every hash has a message from before the time, and then
@@ -137,7 +137,7 @@ async def compare_clocks(reader: OrderedReader, time_ms: int) -> tuple[dict[int,
 
 
 async def _search_published(
-    reader: OrderedReader, segment_id: int, time_ms: int, *, start: int, guess: int
+    reader: CommitOrderReader, segment_id: int, time_ms: int, *, start: int, guess: int
 ) -> int:
     """Search outwards from a guess in growing steps, and then bisect. Only payloads have publish times."""
 
@@ -161,7 +161,7 @@ async def _search_published(
 
 
 async def locate_start(
-    reader: OrderedReader, command: commands.Subscribe, connection: Connection
+    reader: CommitOrderReader, command: commands.Subscribe, connection: Connection
 ) -> dict[int, int]:
     if command.start_message_rollback_duration_sec > 0:
         return await locate_time(
@@ -181,9 +181,11 @@ async def locate_start(
     )
 
 
-async def find_last_id(reader: OrderedReader) -> commands.MessageId:
+async def find_last_id(reader: CommitOrderReader) -> commands.MessageId:
     """Return the id of the last message that a consumer can receive now."""
-    last = await node.call(ordered.last_entry, incarnation=reader.incarnation, segment_id=reader.segment_id)
+    last = await node.call(
+        commit_order.last_entry, incarnation=reader.incarnation, segment_id=reader.segment_id
+    )
     entries = [] if last is None else await find_entries(reader, last)
     if not entries:
         return _to_message_id(reader, EARLIEST)
@@ -193,12 +195,14 @@ async def find_last_id(reader: OrderedReader) -> commands.MessageId:
     return message_id
 
 
-async def find_id_before(reader: OrderedReader, logs: Mapping[int, OrderedLog]) -> commands.MessageId | None:
+async def find_id_before(
+    reader: CommitOrderReader, logs: Mapping[int, CommitOrderLog]
+) -> commands.MessageId | None:
     """Return an id just below the first entry at the logs' offsets, or None if there is no entry."""
-    first = await node.call(ordered.first_entry, logs, incarnation=reader.incarnation)
+    first = await node.call(commit_order.first_entry, logs, incarnation=reader.incarnation)
     return None if first is None else _to_message_id(reader, first._replace(entry=first.entry - 1))
 
 
-def _to_message_id(reader: OrderedReader, entry_id: EntryId) -> commands.MessageId:
+def _to_message_id(reader: CommitOrderReader, entry_id: EntryId) -> commands.MessageId:
     ledger_id = entry_id.timestamp_us if reader.segment_id is None else min(entry_id.timestamp_us, 0)
     return commands.MessageId(ledger_id=ledger_id, entry_id=entry_id.entry)

@@ -3,11 +3,11 @@
 from scalable.api.binary.connection import Connection
 from scalable.api.binary.consumers import positions
 from scalable.api.binary.consumers.base import Consumer, decode_ack_set
+from scalable.api.binary.consumers.commit_order import Reader, SoleConsumer
 from scalable.api.binary.consumers.delivery import SessionConsumer
-from scalable.api.binary.consumers.ordered import Reader, SoleConsumer
 from scalable.api.binary.consumers.subscribe import require_consumer
 from scalable.api.binary.handlers import handles
-from scalable.api.sessions.ordered import OrderedReader
+from scalable.api.sessions.commit_order import CommitOrderReader
 from scalable.domain.entries import EARLIEST, LATEST
 from scalable.domain.errors import FeatureUnsupported
 from scalable.metadata.subscriptions import SubscriptionRecord
@@ -47,7 +47,7 @@ async def seek(connection: Connection, command: commands.Seek) -> None:
     connection.send(commands.Success(request_id=command.request_id))
 
 
-async def _locate(reader: OrderedReader, command: commands.Seek) -> dict[int, int]:
+async def _locate(reader: CommitOrderReader, command: commands.Seek) -> dict[int, int]:
     if not command.HasField("message_id"):
         return await positions.locate_time(reader, command.message_publish_time)
     target = positions.parse_id(command.message_id)
@@ -112,8 +112,8 @@ def _subscription_of(consumer: Consumer) -> SubscriptionRecord:
     return consumer.subscription
 
 
-def _open_reader(consumer: Consumer) -> OrderedReader:
+def _open_reader(consumer: Consumer) -> CommitOrderReader:
     subscription = _subscription_of(consumer)
-    return OrderedReader(
+    return CommitOrderReader(
         consumer.topic, subscription.incarnation, segment_id=consumer.segment_id, subscription=subscription
     )

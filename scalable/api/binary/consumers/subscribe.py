@@ -3,7 +3,7 @@
 from scalable.api.binary.connection import Connection
 from scalable.api.binary.consumers.base import Consumer, Pending
 from scalable.api.binary.consumers.classic import KeySharedConsumer, SharedConsumer
-from scalable.api.binary.consumers.ordered import Reader, SoleConsumer
+from scalable.api.binary.consumers.commit_order import Reader, SoleConsumer
 from scalable.api.binary.consumers.queue import QueueConsumer
 from scalable.api.binary.consumers.segment import SegmentConsumer
 from scalable.api.binary.handlers import handles

@@ -18,8 +18,8 @@ from scalable.client.consumer.message import Message
 from scalable.client.consumer.multi_topic.base import BaseMultiTopicConsumer, TopicMember
 from scalable.client.consumer.options import StreamOptions, SubscriptionOptions
 from scalable.client.consumer.stream.consumer import AsyncStreamConsumer, Positions, StreamControl
-from scalable.client.consumer.stream.holds import StreamHolds
 from scalable.client.consumer.stream.receive_queue import RangePosition
+from scalable.client.consumer.stream.reservations import StreamReservations
 from scalable.client.credentials import Token
 from scalable.client.serializers import ReceivedT, Serializer, ValueT_co
 from scalable.client.transactions.work import BaseTransaction, aborts, work_of
@@ -126,7 +126,7 @@ PositionVector = Mapping[TopicName, Mapping[int, SegmentPosition]]
 
 
 class StreamMember(AsyncStreamConsumer, TopicMember):
-    def share_aborts(self, peers: WeakSet[StreamHolds]) -> None:
+    def share_aborts(self, peers: WeakSet[StreamReservations]) -> None:
         self._holds.join(peers)
 
     def share_callbacks(self, callbacks: KeyCallbacks | None) -> None:
@@ -189,7 +189,7 @@ class AsyncMultiTopicStreamConsumer(BaseMultiTopicConsumer[MultiTopicMessage[Rec
         **options: Unpack[StreamOptions],
     ) -> None:
         self._tracker = DeliveryTracker(lambda each: self._consumers[each.consumer].find_acknowledged(each))
-        self._holds: WeakSet[StreamHolds] = WeakSet()
+        self._holds: WeakSet[StreamReservations] = WeakSet()
         self._last_abort = aborts.last
         super().__init__(url, namespace, subscription, token, serializer, properties, options)
 

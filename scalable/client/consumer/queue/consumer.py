@@ -14,12 +14,12 @@ from scalable.client.connection import ConnectionLost, ServiceAddress, Urls, log
 from scalable.client.consumer.base import DEFAULT_TIMEOUT_SECONDS, SingleTopicConsumer, State, to_unix_ms
 from scalable.client.consumer.dead_letter import DeadLetterPublisher, validate_max_deliveries
 from scalable.client.consumer.demand import Demand
-from scalable.client.consumer.hold_sender import HoldSender, PendingHold
+from scalable.client.consumer.hold_sender import HoldSender, ReservationRequest
 from scalable.client.consumer.options import QueueOptions
 from scalable.client.consumer.queue.fetcher import TICK_FRACTION, QueueFetcher
-from scalable.client.consumer.queue.holds import QueueHolds
 from scalable.client.consumer.queue.isolation import mark_batches
 from scalable.client.consumer.queue.receive_queue import QueueReceiveQueue
+from scalable.client.consumer.queue.reservations import QueueReservations
 from scalable.client.consumer.queue.segment import Claimed, QueueMessage, QueueSegment
 from scalable.client.credentials import Token
 from scalable.client.fork import current_process, require_process
@@ -109,7 +109,7 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
             on_rejected=self._on_hold_rejected,
             max_deliveries=max_deliveries,
         )
-        self._holds = QueueHolds(
+        self._holds = QueueReservations(
             self._receive_queue, self._hold_sender, limits_attempts=max_deliveries is not None
         )
         self._dead_letters = self._make_dead_letters(url, token, options.get("dead_letter_topic"))
@@ -359,7 +359,7 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
         self._wake_fetchers()
         return extended
 
-    def _on_hold_rejected(self, rejected: PendingHold) -> None:
+    def _on_hold_rejected(self, rejected: ReservationRequest) -> None:
         self._holds.return_rejected(rejected)
         self._wake_fetchers()
 

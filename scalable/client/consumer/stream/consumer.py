@@ -71,7 +71,7 @@ class StreamControl:
         flush: Waits until the attempts are stored.
         may_start: Returns False while the consumer has no lease, or a callback is due.
         is_revoked: Returns whether the application was told that a message's key has left.
-        end_handler: See `StreamHolds.end_handler`.
+        end_handler: See `StreamReservations.end_handler`.
     """
 
     queue: StreamReceiveQueue

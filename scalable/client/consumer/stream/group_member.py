@@ -28,8 +28,8 @@ from scalable.client.consumer.message import Message
 from scalable.client.consumer.options import ConsumerOptions
 from scalable.client.consumer.stream.announcer import Announcer
 from scalable.client.consumer.stream.fetcher import NodeRoute, StreamFetcher
-from scalable.client.consumer.stream.holds import StreamHolds
 from scalable.client.consumer.stream.receive_queue import StreamReceiveQueue
+from scalable.client.consumer.stream.reservations import StreamReservations
 from scalable.client.consumer.stream.waits import CHECK_SECONDS
 from scalable.client.fork import current_process, require_process
 from scalable.client.serializers import ReceivedT, Serializer
@@ -106,7 +106,7 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
             on_failure=self._fail,
             before_hold=self._require_pending_stored,
         )
-        self._holds = StreamHolds(self._receive_queue, self._hold_sender, self._notify)
+        self._holds = StreamReservations(self._receive_queue, self._hold_sender, self._notify)
         self._fetchers: dict[str, tuple[StreamFetcher, asyncio.Task[None]]] = {}
         self._spare = SpareSocket()
         self._task: asyncio.Task[None] | None = None

@@ -38,7 +38,7 @@ from scalable.services.access import grants
 from scalable.services.controller import sessions as controller
 from scalable.services.load import advance_watermark, roll_up_history
 from scalable.services.messages import streams
-from scalable.services.messages.ordered import start_commit_timestamps
+from scalable.services.messages.commit_order import start_commit_timestamps
 from scalable.services.operations import executor
 from scalable.services.operations import requests as operation_requests
 from scalable.services.schemas import register_schema

@@ -8,15 +8,15 @@ import psycopg
 import pytest
 from django.db import connection
 
+from scalable.domain.commit_order import LOOKAHEAD_LOGS, LogWindow
 from scalable.domain.entries import EARLIEST, LATEST, EntryId
 from scalable.domain.errors import CursorReset, EntryIdOverflow, SessionSuperseded
 from scalable.domain.operations import OperationKind
-from scalable.domain.ordered import LOOKAHEAD_LOGS, LogWindow
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.metadata import subscriptions
 from scalable.services.controller.sessions import ConsumerSession
-from scalable.services.messages import ordered
-from scalable.services.messages.ordered import EntryAck
+from scalable.services.messages import commit_order
+from scalable.services.messages.commit_order import EntryAck
 from scalable.services.topics.lifecycle import TopicRecord, delete_topic
 from scalable.storage.postgres.appends import APPEND, group_parameters
 from scalable.storage.registry import get_storage
@@ -24,7 +24,7 @@ from scalable.storage.types import LogLocked, SegmentKey
 from scalable.utils import prepared
 from tests.support.locks import wait_for_lock_waiters
 from tests.support.services.aged_topics import split, subscribe
-from tests.support.services.ordered import OrderedLog, set_clock_back
+from tests.support.services.commit_order import CommitOrderLog, set_clock_back
 from tests.support.services.transactional_writes import abort, build_request, commit, send, send_open
 from tests.support.storage import in_threads
 from tests.support.topology import ACTOR, append, drive, make_topic, request
@@ -37,7 +37,7 @@ pytestmark = pytest.mark.django_db
 def topic() -> TopicRecord:
     """A topic with commit timestamps, the segments 0 and 1, and the subscription `s`."""
     topic = make_topic()
-    ordered.start_commit_timestamps(name=topic.name)
+    commit_order.start_commit_timestamps(name=topic.name)
     subscribe(topic)
     return topic
 
@@ -57,23 +57,23 @@ def alternate(topic: TopicRecord, batches: int) -> list[EntryId]:
 
 
 def read_from(topic: TopicRecord, target: EntryId) -> list[str]:
-    offsets = ordered.locate(
+    offsets = commit_order.locate(
         target, name=topic.name, incarnation=topic.incarnation, segment_id=None, by_timestamp=True
     )
-    return OrderedLog(topic, window=LogWindow(offsets)).catch_up()
+    return CommitOrderLog(topic, window=LogWindow(offsets)).catch_up()
 
 
 def acknowledge(topic: TopicRecord, **arguments: Any) -> list[str]:
     """Acknowledge for `s`, and return what it has yet to read."""
     defaults: dict[str, Any] = {"owner": None, "cursor_incarnations": {}, "entries": [], "cumulative": []}
     subscription = non_null(subscriptions.find(topic.incarnation, "s"))
-    ordered.acknowledge(ordered.AckRequest(subscription, **defaults | arguments))
-    return OrderedLog(topic, "s").catch_up()
+    commit_order.acknowledge(commit_order.AckRequest(subscription, **defaults | arguments))
+    return CommitOrderLog(topic, "s").catch_up()
 
 
 def test_receipts_reads_and_claims_have_the_same_timestamps(topic: TopicRecord) -> None:
     subscribe(topic, "jobs", kind=SubscriptionType.QUEUE)
-    ids, log, key = alternate(topic, 5), OrderedLog(topic), SegmentKey(topic.incarnation, 1)
+    ids, log, key = alternate(topic, 5), CommitOrderLog(topic), SegmentKey(topic.incarnation, 1)
     assert (log.catch_up(), log.ids) == (numbers(0, 15), ids)
     assert send(topic, range(3), segment_id=1).timestamp_us == ids[0].timestamp_us, (
         "a duplicate has the original's"
@@ -97,9 +97,9 @@ def test_group_stores_each_request_completely_or_not_at_all(topic: TopicRecord) 
     ):
         subscription = non_null(subscriptions.find(topic.incarnation, name))
         subscriptions.write_consumers(subscription.subscription_id, {"c": session_id}, is_sole=True)
-        requests.append(ordered.AckRequest(subscription, owner, incarnations, [acks[4]], [acks[1]]))
-    assert [each is not None for each in ordered.try_acknowledge(requests)] == [False, False, True]
-    unread = [OrderedLog(topic, each.subscription.name).catch_up() for each in requests]
+        requests.append(commit_order.AckRequest(subscription, owner, incarnations, [acks[4]], [acks[1]]))
+    assert [each is not None for each in commit_order.try_acknowledge(requests)] == [False, False, True]
+    unread = [CommitOrderLog(topic, each.subscription.name).catch_up() for each in requests]
     assert unread == [numbers(0, 15), numbers(0, 15), numbers(6, 12)]
 
 
@@ -128,9 +128,9 @@ def test_earlier_batches_keep_parents_before_children_although_the_clock_was_set
     split(topic, 1)
     for value in "abc":
         append(topic, 3, value)
-    ordered.start_commit_timestamps(name=topic.name)
+    commit_order.start_commit_timestamps(name=topic.name)
     append(topic, 2, "new")
-    log = OrderedLog(topic)
+    log = CommitOrderLog(topic)
     assert log.catch_up() == ["parent", "a", "b", "c", "new"]
     assert len({each.timestamp_us for each in log.ids}) == 2
     assert [read_from(topic, each) for each in log.ids] == [log.values[index:] for index in range(5)]
@@ -146,9 +146,9 @@ def test_id_names_a_position_in_every_segment(topic: TopicRecord) -> None:
 
 
 def test_open_transaction_holds_back_all_segments(topic: TopicRecord) -> None:
-    last = partial(ordered.last_entry, incarnation=topic.incarnation, segment_id=None)
+    last = partial(commit_order.last_entry, incarnation=topic.incarnation, segment_id=None)
     assert last() is None
-    log, (first,) = OrderedLog(topic), alternate(topic, 1)
+    log, (first,) = CommitOrderLog(topic), alternate(topic, 1)
     committed = send_open(topic, range(3, 5))
     send(topic, range(5, 7), segment_id=1)
     aborted = send_open(topic, range(7, 9))
@@ -161,30 +161,30 @@ def test_open_transaction_holds_back_all_segments(topic: TopicRecord) -> None:
 def test_more_sealed_logs_than_the_window_holds_are_interleaved() -> None:
     segments = 2 * LOOKAHEAD_LOGS + 3
     topic = make_topic(segments=segments)
-    ordered.start_commit_timestamps(name=topic.name)
+    commit_order.start_commit_timestamps(name=topic.name)
     for number in range(2 * segments):
         append(topic, number * 11 % segments if number % 5 else 0, str(number))
     for segment_id in range(1, segments):
         get_storage().terminate(SegmentKey(topic.incarnation, segment_id))
-    window, _ = ordered.settle_window(
+    window, _ = commit_order.settle_window(
         LogWindow(), name=topic.name, incarnation=topic.incarnation, segment_id=None, subscription=None
     )
     assert window.waiting
-    assert OrderedLog(topic, window=window).catch_up(max_messages=100) == numbers(0, 2 * segments)
+    assert CommitOrderLog(topic, window=window).catch_up(max_messages=100) == numbers(0, 2 * segments)
 
 
 def test_last_entry_is_found_in_a_sealed_log_after_the_clock_was_set_back(topic: TopicRecord) -> None:
     set_clock_back(topic)
     *_, last = alternate(topic, 2)
     split(topic, last.segment_id)
-    assert ordered.last_entry(incarnation=topic.incarnation, segment_id=None) == last
+    assert commit_order.last_entry(incarnation=topic.incarnation, segment_id=None) == last
 
 
 def test_id_that_would_overflow_is_refused(topic: TopicRecord) -> None:
     prepared.execute("UPDATE segment_log SET start_offset = 2 ^ 40 WHERE stamped RETURNING log_id")
     append(topic, 0, "beyond")
     with pytest.raises(EntryIdOverflow):
-        ordered.last_entry(incarnation=topic.incarnation, segment_id=None)
+        commit_order.last_entry(incarnation=topic.incarnation, segment_id=None)
     with pytest.raises(EntryIdOverflow):
         EntryId.of(0, 2**22, 0)
 
@@ -230,7 +230,7 @@ def test_uncommitted_append_holds_back_the_start_of_timestamps_and_then_other_se
             other.execute(APPEND, {**group_parameters([slow], awaited=slow), "wait": "fully"})
 
         append_without_commit(range(3))
-        starting = pool.submit(in_threads, [partial(ordered.start_commit_timestamps, name=topic.name)])
+        starting = pool.submit(in_threads, [partial(commit_order.start_commit_timestamps, name=topic.name)])
         wait_for_lock_waiters()
         other.commit()
         starting.result()
@@ -242,4 +242,4 @@ def test_uncommitted_append_holds_back_the_start_of_timestamps_and_then_other_se
         wait_for_lock_waiters()
         other.commit()
         waiting.result()
-    assert OrderedLog(topic).catch_up() == numbers(0, 9)
+    assert CommitOrderLog(topic).catch_up() == numbers(0, 9)

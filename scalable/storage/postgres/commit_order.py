@@ -5,10 +5,10 @@ A `segment_id` of None means all segments of the topic, which must have commit t
 
 from collections.abc import Collection, Mapping, Sequence
 
+from scalable.domain.commit_order import CommitOrderLog, LogWindow
 from scalable.domain.entries import EntryId
-from scalable.domain.ordered import LogWindow, OrderedLog
 from scalable.storage.postgres.base import PostgresBase, to_json
-from scalable.storage.types import EntryLocation, OrderedBatch, OrderedPage, StoredBatch
+from scalable.storage.types import CommitOrderBatch, CommitOrderPage, EntryLocation, StoredBatch
 from scalable.utils import prepared
 
 MAX_TIMESTAMP_US = 2**53 - 2
@@ -50,7 +50,7 @@ WHERE b.base_offset + b.count > wanted.at_offset AND segment_microseconds(b.appe
 """
 
 
-class OrderedLogs(PostgresBase):
+class CommitOrderLogs(PostgresBase):
     def has_commit_timestamps(self, *, incarnation: int) -> bool:
         ((found,),) = prepared.run(_HAS_TIMESTAMPS, {"incarnation": incarnation}, prepare=True).fetchall()
         return bool(found)
@@ -60,7 +60,7 @@ class OrderedLogs(PostgresBase):
         parameters = {"incarnation": incarnation, "parents": to_json(parents)}
         prepared.run(_START_TIMESTAMPS, parameters, prepare=False)
 
-    def read_ordered(
+    def read_in_commit_order(
         self,
         *,
         incarnation: int,
@@ -70,7 +70,7 @@ class OrderedLogs(PostgresBase):
         max_messages: int,
         max_bytes: int,
         max_batches: int,
-    ) -> OrderedPage:
+    ) -> CommitOrderPage:
         """Read the next batches from one snapshot. Only the first may exceed the limits.
 
         A batch in Pulsar has a location instead of its payload.
@@ -91,14 +91,14 @@ class OrderedLogs(PostgresBase):
         for row in prepared.run(_READ, parameters, prepare=True).fetchall():
             key, timestamp_us, offset, end, log_id, fence, seek_id, unread, payload, location, version = row
             if log_id is not None:
-                logs[key] = OrderedLog(log_id, offset, timestamp_us, end, fence)
+                logs[key] = CommitOrderLog(log_id, offset, timestamp_us, end, fence)
             else:
                 location = location and EntryLocation(*location)
                 batch = StoredBatch(
                     offset, end - offset, payload or b"", None, location, timestamp_us, schema_version=version
                 )
-                batches.append(OrderedBatch(key, batch, [(each.lower, each.upper) for each in unread]))
-        return OrderedPage(logs, batches, seek_id)
+                batches.append(CommitOrderBatch(key, batch, [(each.lower, each.upper) for each in unread]))
+        return CommitOrderPage(logs, batches, seek_id)
 
     def locate(
         self, target: EntryId, *, incarnation: int, segment_id: int | None, by_timestamp: bool = True
@@ -132,7 +132,7 @@ class OrderedLogs(PostgresBase):
         return {(topic, EntryId.of(*parts)): range(base, base + count) for topic, *parts, base, count in rows}
 
     def last_entry(self, *, incarnation: int, segment_id: int | None) -> EntryId | None:
-        """Return the id of the last batch that `read_ordered` can deliver now."""
+        """Return the id of the last batch that `read_in_commit_order` can deliver now."""
         parameters = {"incarnation": incarnation, "segment_id": segment_id}
         row = prepared.run(_LAST_ENTRY, parameters, prepare=True).fetchone()
         return None if row is None else EntryId.of(*row)

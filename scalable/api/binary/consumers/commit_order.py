@@ -24,9 +24,10 @@ from scalable.api.binary.consumers.outcomes import OutcomeWatcher
 from scalable.api.binary.entries import Entry, batch_entries, encode_remainder
 from scalable.api.binary.names import Target, transaction_id
 from scalable.api.binary.topics import topic_scope
+from scalable.api.sessions.commit_order import CommitOrderReader, SoleMember
 from scalable.api.sessions.lifetime import known_error
-from scalable.api.sessions.ordered import OrderedReader, SoleMember
 from scalable.domain.access import Permission
+from scalable.domain.commit_order import LogWindow
 from scalable.domain.entries import EARLIEST, LATEST, EntryId
 from scalable.domain.errors import (
     BatchInvalid,
@@ -38,7 +39,6 @@ from scalable.domain.errors import (
     StoredBatchLost,
     TooManyRequests,
 )
-from scalable.domain.ordered import LogWindow
 from scalable.domain.ranges import Ranges, merge_ranges, subtract_ranges
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.metadata.subscriptions import SubscriptionRecord, was_shared
@@ -47,11 +47,11 @@ from scalable.node.cursor_writer import Lane
 from scalable.node.runtime import node
 from scalable.pulsar.protocol import commands
 from scalable.services.controller import sessions
-from scalable.services.messages import ordered
-from scalable.services.messages.ordered import EntryAck
+from scalable.services.messages import commit_order
+from scalable.services.messages.commit_order import EntryAck
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.subscriptions.reconcile import reconcile_subscription
-from scalable.storage.types import OrderedBatch
+from scalable.storage.types import CommitOrderBatch
 
 logger = logging.getLogger(__name__)
 
@@ -64,8 +64,8 @@ MAX_REMEMBERED = 10_000
 MAX_SPANS = 1_000
 
 
-class OrderedConsumer(Consumer):
-    reader: OrderedReader
+class CommitOrderConsumer(Consumer):
+    reader: CommitOrderReader
 
     def __init__(self, connection: Connection, command: commands.Subscribe, target: Target) -> None:
         super().__init__(connection, command, target)
@@ -76,7 +76,7 @@ class OrderedConsumer(Consumer):
         """Return a settled window at the first unacknowledged message."""
         raise NotImplementedError
 
-    async def send_batch(self, batch: OrderedBatch, entries: Sequence[Entry]) -> None:
+    async def send_batch(self, batch: CommitOrderBatch, entries: Sequence[Entry]) -> None:
         raise NotImplementedError
 
     def granted(self) -> None:
@@ -108,7 +108,7 @@ class OrderedConsumer(Consumer):
         await self.connection.wait_until_ready()
         return self.permits
 
-    async def deliver(self, batch: OrderedBatch) -> bool:
+    async def deliver(self, batch: CommitOrderBatch) -> bool:
         entries = await batch_entries(batch.stored.payload)
         if self.is_active:
             await self.send_batch(batch, entries)
@@ -133,7 +133,7 @@ class SoughtPosition:
         """Do nothing. This lets the connection keep the position in a table."""
 
 
-class Reader(OrderedConsumer):
+class Reader(CommitOrderConsumer):
     """A consumer without a subscription: a classic reader, or one segment of a V5 checkpoint consumer."""
 
     start: Mapping[int, int]
@@ -145,7 +145,7 @@ class Reader(OrderedConsumer):
             raise FeatureUnsupported(feature="readers that share a topic's messages", remedy=remedy)
         await self.load_and_admit(Credentials(self.subject, Permission.READ, topic_scope(self.topic)))
         incarnation = await open_topic(self, Permission.READ)
-        self.reader = OrderedReader(self.topic, incarnation, segment_id=self.segment_id)
+        self.reader = CommitOrderReader(self.topic, incarnation, segment_id=self.segment_id)
         sought = self.connection.table(SoughtPosition).pop(self.command.consumer_id, None)
         if sought is not None and sought.incarnation == incarnation:
             self.start = sought.offsets
@@ -170,7 +170,7 @@ class Reader(OrderedConsumer):
         window, _ = await self.reader.settle(LogWindow(offsets))
         return window
 
-    async def send_batch(self, batch: OrderedBatch, entries: Sequence[Entry]) -> None:
+    async def send_batch(self, batch: CommitOrderBatch, entries: Sequence[Entry]) -> None:
         base, first, end = batch.stored.base_offset, batch.unread[0][0], batch.unread[-1][1]
         timestamp_us = batch.stored.timestamp_us if self.segment_id is None else 0
         unread = [each for each in entries if first < base + each.end <= end]
@@ -221,7 +221,7 @@ class EntrySizes:
         return ack if self._last_unknown < ack.id <= self._last_read else None
 
 
-class SoleConsumer(OrderedConsumer):
+class SoleConsumer(CommitOrderConsumer):
     """Reads all segments of a STREAM subscription. Further Failover consumers stand by."""
 
     subscription: SubscriptionRecord
@@ -257,7 +257,7 @@ class SoleConsumer(OrderedConsumer):
             incarnation=incarnation,
             subject=self.subject,
         )
-        self.reader = OrderedReader(self.topic, incarnation, subscription=self.subscription)
+        self.reader = CommitOrderReader(self.topic, incarnation, subscription=self.subscription)
         member = self._member = SoleMember(
             self.topic,
             self.subscription,
@@ -315,7 +315,7 @@ class SoleConsumer(OrderedConsumer):
         await self._read_holds()
         return await self.reader.find_unacknowledged()
 
-    async def send_batch(self, batch: OrderedBatch, entries: Sequence[Entry]) -> None:
+    async def send_batch(self, batch: CommitOrderBatch, entries: Sequence[Entry]) -> None:
         if held := self._held.get(batch.segment_id):
             batch = batch._replace(unread=subtract_ranges(batch.unread, held))
         timestamp_us, base = batch.stored.timestamp_us, batch.stored.base_offset
@@ -416,10 +416,10 @@ class SoleConsumer(OrderedConsumer):
                 del self._acks[: len(acks)]  # Only now, because a redelivery can cancel this task.
                 remaining -= len(acks)
 
-    async def _build_request(self, acks: Sequence[tuple[EntryAck, bool]]) -> ordered.AckRequest:
+    async def _build_request(self, acks: Sequence[tuple[EntryAck, bool]]) -> commit_order.AckRequest:
         last = max((ack.id for ack, is_cumulative in acks if is_cumulative), default=None)
         individual = [await self._measure(ack) for ack, is_cumulative in acks if not is_cumulative]
-        return ordered.AckRequest(
+        return commit_order.AckRequest(
             subscription=self.subscription,
             owner=self._member.session if self._member else None,
             cursor_incarnations=self.reader.cursor_incarnations,
@@ -435,9 +435,11 @@ class SoleConsumer(OrderedConsumer):
 
     async def _write(self, acks: Sequence[tuple[EntryAck, bool]]) -> None:
         request = await self._build_request(acks)
-        stored = await node.cursors.try_write(Lane.ORDERED, ordered.try_acknowledge, request, rows=len(acks))
+        stored = await node.cursors.try_write(
+            Lane.COMMIT_ORDER, commit_order.try_acknowledge, request, rows=len(acks)
+        )
         if stored is None:
-            await node.call(ordered.acknowledge, request)
+            await node.call(commit_order.acknowledge, request)
         elif stored.has_drained:
             await node.call(reconcile_subscription, subscription_id=self.subscription.subscription_id)
 
@@ -465,14 +467,14 @@ class SoleConsumer(OrderedConsumer):
         async with self._holding:
             await self._flush()
             request = await self._build_request(acks)
-            await node.call(ordered.hold, request, subject=self.subject, transaction_id=transaction)
+            await node.call(commit_order.hold, request, subject=self.subject, transaction_id=transaction)
             if request.entries and transaction not in self._outcomes.held:
                 self._outcomes.add(transaction, [transaction])
 
     async def _read_holds(self) -> None:
         """Also forget the ended transactions, so that an abort does not repeat this redelivery."""
         async with self._holding:
-            holds = await node.call(ordered.list_holds, self.subscription)
+            holds = await node.call(commit_order.list_holds, self.subscription)
             self._outcomes.held.clear()
             self._held.clear()
             for transaction, key, is_cumulative, offsets in holds:

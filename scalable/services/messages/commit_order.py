@@ -10,6 +10,7 @@ from uuid import UUID
 from django.db import transaction
 
 from scalable.domain.access import Subject
+from scalable.domain.commit_order import CommitOrderLog, LogWindow, find_first
 from scalable.domain.entries import EntryId, bit_ranges
 from scalable.domain.errors import (
     PositionInvalid,
@@ -21,7 +22,6 @@ from scalable.domain.errors import (
     TransactionConflict,
 )
 from scalable.domain.names import TopicName
-from scalable.domain.ordered import LogWindow, OrderedLog, find_first
 from scalable.domain.ranges import intersect_ranges, merge_ranges, subtract_ranges
 from scalable.domain.transactions import conflict_error, partial_entry_error
 from scalable.metadata import subscriptions, topics
@@ -33,9 +33,9 @@ from scalable.services.subscriptions.reconcile import reconcile_subscription
 from scalable.storage.registry import get_storage
 from scalable.storage.types import (
     MAX_PENDING_RANGES,
+    CommitOrderPage,
     CursorAck,
     HoldRequest,
-    OrderedPage,
     Ranges,
     SegmentKey,
     StoredHold,
@@ -86,9 +86,9 @@ def read(
     subscription: str | None,
     window: LogWindow,
     max_messages: int,
-) -> OrderedPage:
-    """See `OrderedLogs.read_ordered`. Raises TopicDeleted, SegmentNotFound or SubscriptionNotFound."""
-    page = get_storage().read_ordered(
+) -> CommitOrderPage:
+    """See `CommitOrderLogs.read_in_commit_order`. Raises TopicDeleted, SegmentNotFound or SubscriptionNotFound."""
+    page = get_storage().read_in_commit_order(
         incarnation=incarnation,
         segment_id=segment_id,
         subscription=subscription,
@@ -106,12 +106,12 @@ def read(
 
 def settle_window(
     window: LogWindow, *, name: TopicName, incarnation: int, segment_id: int | None, subscription: str | None
-) -> tuple[LogWindow, dict[int, OrderedLog]]:
+) -> tuple[LogWindow, dict[int, CommitOrderLog]]:
     """Move a window to its first retained, unacknowledged batch. Also return the logs that were examined.
 
     After a seek, start again at the cursors. Raises the errors of `read`.
     """
-    examined: dict[int, OrderedLog] = {}
+    examined: dict[int, CommitOrderLog] = {}
     while True:
         logs, _, seek_id = read(
             name=name,
@@ -133,7 +133,7 @@ def settle_window(
 def locate(
     target: EntryId, *, name: TopicName, incarnation: int, segment_id: int | None, by_timestamp: bool
 ) -> dict[int, int]:
-    """See `OrderedLogs.locate`. Raises TopicDeleted or SegmentNotFound."""
+    """See `CommitOrderLogs.locate`. Raises TopicDeleted or SegmentNotFound."""
     offsets = get_storage().locate(
         target, incarnation=incarnation, segment_id=segment_id, by_timestamp=by_timestamp
     )
@@ -159,7 +159,7 @@ def last_entry(*, incarnation: int, segment_id: int | None) -> EntryId | None:
     return get_storage().last_entry(incarnation=incarnation, segment_id=segment_id)
 
 
-def first_entry(logs: Mapping[int, OrderedLog], *, incarnation: int) -> EntryId | None:
+def first_entry(logs: Mapping[int, CommitOrderLog], *, incarnation: int) -> EntryId | None:
     """Return the id of the first batch at the offsets of these logs, whether or not it is visible."""
     if (head := find_first(logs)) is None:
         return None

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Protocol
 
+from scalable.domain.commit_order import CommitOrderLog, LogWindow
 from scalable.domain.entries import EntryId
 from scalable.domain.errors import (
     ConsumerBusy,
@@ -18,7 +19,6 @@ from scalable.domain.errors import (
     TopicDeleted,
 )
 from scalable.domain.names import TopicName
-from scalable.domain.ordered import LogWindow, OrderedLog
 from scalable.domain.ranges import subtract_ranges
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.node import fairness, memory
@@ -32,18 +32,18 @@ from scalable.services.controller.sessions import (
     Leader,
     register_sole_consumer,
 )
-from scalable.services.messages import ordered
-from scalable.storage.types import OrderedBatch, OrderedPage, Ranges, StoredBatch
+from scalable.services.messages import commit_order
+from scalable.storage.types import CommitOrderBatch, CommitOrderPage, Ranges, StoredBatch
 from scalable.wire.records.header import peek_is_unbatched
 
 MIN_REMEMBERED_CURSORS = 10_000
 
 
-class OrderedSink(Protocol):
+class CommitOrderSink(Protocol):
     async def wait_for_permits(self) -> int:
         """Wait until the client can take messages, and return how many."""
 
-    async def deliver(self, batch: OrderedBatch) -> bool:
+    async def deliver(self, batch: CommitOrderBatch) -> bool:
         """Send a batch, and return whether the client is ready for another.
 
         If it is not, the reader frees the other batches that it has read, and reads them again later.
@@ -51,7 +51,7 @@ class OrderedSink(Protocol):
 
 
 @dataclass(slots=True)
-class _OrderedRead:
+class _CommitOrderRead:
     """Reads the next batches, and acknowledges the covered messages instead of delivering them."""
 
     topic: TopicName
@@ -60,10 +60,10 @@ class _OrderedRead:
     subscription: SubscriptionRecord | None
     window: LogWindow
     max_messages: int
-    _page: OrderedPage = field(init=False)
+    _page: CommitOrderPage = field(init=False)
 
     def fetch(self) -> list[tuple[int, StoredBatch]]:
-        self._page = ordered.read(
+        self._page = commit_order.read(
             name=self.topic,
             incarnation=self.incarnation,
             segment_id=self.segment_id,
@@ -73,9 +73,9 @@ class _OrderedRead:
         )
         return [(key, stored) for key, stored, unread in self._page.batches if unread]
 
-    def assemble(self, prepared: Iterator[Prepared[StoredBatch]]) -> OrderedPage:
+    def assemble(self, prepared: Iterator[Prepared[StoredBatch]]) -> CommitOrderPage:
         """End before an unreadable batch, or raise its error if it is the first."""
-        batches: list[OrderedBatch] = []
+        batches: list[CommitOrderBatch] = []
         covered: dict[int, list[tuple[int, int]]] = {}
         for key, stored, unread in self._page.batches:
             each = next(prepared, None) if unread else Prepared(stored)
@@ -86,17 +86,19 @@ class _OrderedRead:
             if each.covered:
                 covered.setdefault(key, []).extend(each.covered)
             remaining = subtract_ranges(unread, each.covered) if each.covered else unread
-            batches.append(OrderedBatch(key, each.batch, remaining))
+            batches.append(CommitOrderBatch(key, each.batch, remaining))
         if covered and self.subscription:
-            ordered.acknowledge_covered(self.subscription, covered, _cursor_incarnations(self._page.logs))
+            commit_order.acknowledge_covered(
+                self.subscription, covered, _cursor_incarnations(self._page.logs)
+            )
         return self._page._replace(batches=batches)
 
 
-def _cursor_incarnations(logs: Mapping[int, OrderedLog]) -> dict[int, int]:
+def _cursor_incarnations(logs: Mapping[int, CommitOrderLog]) -> dict[int, int]:
     return {key: log.cursor_incarnation or 0 for key, log in logs.items()}
 
 
-class OrderedReader:
+class CommitOrderReader:
     """Reads all segments of a topic, or one of them, in the order of their entry ids.
 
     With a subscription, it leaves out the acknowledged messages. It never waits for an acknowledgement.
@@ -120,10 +122,10 @@ class OrderedReader:
         self._has_sealed = True
         """Whether `_unacknowledged` may include sealed logs, which acknowledgements can finish."""
 
-    async def settle(self, window: LogWindow) -> tuple[LogWindow, dict[int, OrderedLog]]:
-        """See `ordered.settle_window`."""
+    async def settle(self, window: LogWindow) -> tuple[LogWindow, dict[int, CommitOrderLog]]:
+        """See `commit_order.settle_window`."""
         return await node.call(
-            ordered.settle_window,
+            commit_order.settle_window,
             window,
             name=self._topic,
             incarnation=self.incarnation,
@@ -147,10 +149,10 @@ class OrderedReader:
         self._unacknowledged = self._unacknowledged.widen(last.timestamp_us)
         return self._unacknowledged
 
-    async def run(self, window: LogWindow, sink: OrderedSink) -> None:
+    async def run(self, window: LogWindow, sink: CommitOrderSink) -> None:
         """Deliver from a settled window until cancelled, or until a single segment has ended.
 
-        Raises CursorReset after a seek, and the errors of `ordered.read`.
+        Raises CursorReset after a seek, and the errors of `commit_order.read`.
         """
         keys = [topic_key(self.incarnation)]
         if self._subscription is not None:
@@ -177,7 +179,7 @@ class OrderedReader:
     async def locate(self, target: EntryId, *, by_timestamp: bool) -> dict[int, int]:
         """Return the offset of each segment's first batch at or above an id. Raises the errors of `run`."""
         return await node.call(
-            ordered.locate,
+            commit_order.locate,
             target,
             name=self._topic,
             incarnation=self.incarnation,
@@ -185,26 +187,26 @@ class OrderedReader:
             by_timestamp=by_timestamp,
         )
 
-    async def find_batch(self, target: EntryId) -> OrderedBatch | None:
+    async def find_batch(self, target: EntryId) -> CommitOrderBatch | None:
         """Return the visible batch that has an id's offset and, on a whole topic, its timestamp."""
         if target.entry < 0 or self.segment_id not in (None, target.segment_id):
             return None
         if self.segment_id is None and not await node.call(
-            ordered.filter_stored, [target], incarnation=self.incarnation
+            commit_order.filter_stored, [target], incarnation=self.incarnation
         ):
             return None
         batch = await self.read_batch(target.segment_id, target.offset)
         return batch if batch and batch.stored.base_offset <= target.offset else None
 
-    async def read_batch(self, segment_id: int, offset: int) -> OrderedBatch | None:
+    async def read_batch(self, segment_id: int, offset: int) -> CommitOrderBatch | None:
         """Return the first visible batch of the page at an offset."""
-        read = _OrderedRead(
+        read = _CommitOrderRead(
             self._topic, self.incarnation, segment_id, None, LogWindow({segment_id: offset}), max_messages=1
         )
         page = await DeliveryStages(self._topic, self.incarnation, subscription=None).read(read)
         return next((each for each in page.batches if each.unread), None)
 
-    def _check_cursors(self, logs: Mapping[int, OrderedLog]) -> None:
+    def _check_cursors(self, logs: Mapping[int, CommitOrderLog]) -> None:
         if self._subscription is None:
             return
         for key, current in _cursor_incarnations(logs).items():
@@ -222,14 +224,16 @@ class OrderedReader:
             self._max_incarnations = max(2 * len(logs), MIN_REMEMBERED_CURSORS)
 
     async def _deliver_round(
-        self, window: LogWindow, permits: int, sink: OrderedSink
-    ) -> tuple[dict[int, OrderedLog], int | None, int]:
+        self, window: LogWindow, permits: int, sink: CommitOrderSink
+    ) -> tuple[dict[int, CommitOrderLog], int | None, int]:
         """Return the logs with their next offsets, the last seek's id, and the last timestamp read or 0."""
         room, max_bytes = self._stages.measure_room()
         room = min(permits, room)
-        read = _OrderedRead(self._topic, self.incarnation, self.segment_id, self._subscription, window, room)
+        read = _CommitOrderRead(
+            self._topic, self.incarnation, self.segment_id, self._subscription, window, room
+        )
         with memory.outgoing.reservation() as reservation:
-            await reservation.acquire(ordered.PAGE_BYTES)
+            await reservation.acquire(commit_order.PAGE_BYTES)
             logs, batches, seek_id = await self._stages.read(read, reservation)
             self._check_cursors(logs)
             if seek_id != window.seek_id:
@@ -247,7 +251,10 @@ class OrderedReader:
                 if messages:
                     room, max_bytes = room - messages, max_bytes - size_bytes
                     self._stages.record([(key, messages, size_bytes)])
-                    if not await sink.deliver(OrderedBatch(key, stored, taken)) or min(room, max_bytes) <= 0:
+                    if (
+                        not await sink.deliver(CommitOrderBatch(key, stored, taken))
+                        or min(room, max_bytes) <= 0
+                    ):
                         break
         return logs, seek_id, batches[-1].stored.timestamp_us if batches else 0
 
@@ -387,7 +394,7 @@ class SoleMember(Member):
     async def wait_for_holds(self) -> None:
         """Wait until the transactions of earlier owners have ended. Later calls return at once."""
         with notifier.watch(subscription_key(self._subscription.subscription_id)) as watch:
-            while not self._has_waited and await node.call(ordered.is_held, self._subscription):
+            while not self._has_waited and await node.call(commit_order.is_held, self._subscription):
                 await watch.wait()
         self._has_waited = True
 

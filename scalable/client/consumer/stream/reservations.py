@@ -31,7 +31,13 @@ from functools import partial
 from sys import maxsize
 from weakref import WeakKeyDictionary, WeakSet
 
-from scalable.client.consumer.hold_sender import HeldOffsets, HoldSender, PendingHold, Source, report_conflict
+from scalable.client.consumer.hold_sender import (
+    HeldOffsets,
+    HoldSender,
+    ReservationRequest,
+    Source,
+    report_conflict,
+)
 from scalable.client.consumer.message import Message
 from scalable.client.consumer.stream.held import HeldRange
 from scalable.client.consumer.stream.receive_queue import AnyRange, StreamReceiveQueue
@@ -55,7 +61,7 @@ class _Input:
     """Whether a worker retries the messages after an abort, before any later ones of their keys."""
 
 
-class StreamHolds:
+class StreamReservations:
     """The transactional acknowledgements of one topic. A transaction can end on any thread."""
 
     def __init__(self, queue: StreamReceiveQueue, sender: HoldSender, on_change: Callable[[], None]) -> None:
@@ -63,14 +69,14 @@ class StreamHolds:
         self._inputs: dict[str, _Input] = {}
         self._outcomes: deque[tuple[_Input, bool]] = deque()
         """Ended transactions. The consumer must call `before_receive` before it returns another message."""
-        self._peers: WeakSet[StreamHolds] = WeakSet([self])
+        self._peers: WeakSet[StreamReservations] = WeakSet([self])
         self._deferred: WeakKeyDictionary[TransactionWork, list[Message]] = WeakKeyDictionary()
         self._running: dict[MessageId, TransactionWork] = {}
         """The last transaction in which each running handler has acknowledged its message."""
         self._last_abort = aborts.last
         self.is_transactional = self._should_redeliver = False
 
-    def join(self, peers: WeakSet[StreamHolds]) -> None:
+    def join(self, peers: WeakSet[StreamReservations]) -> None:
         """Let an abort also rewind the other topics of a multi-topic consumer."""
         self._peers = peers
         peers.add(self)
@@ -168,7 +174,7 @@ class StreamHolds:
         return accepted
 
     def _hold(
-        self, entry: _Input, pending: PendingHold, owned: AnyRange, offsets: list[int], position: int
+        self, entry: _Input, pending: ReservationRequest, owned: AnyRange, offsets: list[int], position: int
     ) -> None:
         """Note a reservation in `pending`, the unsent request, and in `entry`, which awaits the outcome."""
         held = entry.held.setdefault(owned, HeldOffsets())

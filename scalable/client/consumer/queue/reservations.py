@@ -4,7 +4,13 @@ from collections.abc import Iterable
 from functools import partial
 from weakref import WeakKeyDictionary
 
-from scalable.client.consumer.hold_sender import HeldOffsets, HoldSender, PendingHold, Source, report_conflict
+from scalable.client.consumer.hold_sender import (
+    HeldOffsets,
+    HoldSender,
+    ReservationRequest,
+    Source,
+    report_conflict,
+)
 from scalable.client.consumer.queue.receive_queue import QueueReceiveQueue
 from scalable.client.consumer.queue.segment import QueueMessage
 from scalable.client.producer.batches import MessageId
@@ -15,7 +21,7 @@ Offsets = dict[tuple[int, Hashes, int], list[int]]
 """Offsets by the fields of their `Source`."""
 
 
-class QueueHolds:
+class QueueReservations:
     """The transactional acknowledgements of one topic."""
 
     def __init__(self, queue: QueueReceiveQueue, sender: HoldSender, *, limits_attempts: bool) -> None:
@@ -77,7 +83,7 @@ class QueueHolds:
         if isolated:
             self._queue.isolation.report_shared(work)
 
-    def return_rejected(self, rejected: PendingHold) -> None:
+    def return_rejected(self, rejected: ReservationRequest) -> None:
         """Release the messages of a hold that the server rejected.
 
         The server did not store the hold, so the transaction's abort would not redeliver them.
@@ -92,6 +98,6 @@ class QueueHolds:
                         segment.fail_attempt(offset, suspect=rejected.shared)
 
 
-def _add(pending: PendingHold, by_source: Offsets) -> None:
+def _add(pending: ReservationRequest, by_source: Offsets) -> None:
     for source, offsets in by_source.items():
         pending.sources.setdefault(Source(*source), HeldOffsets()).offsets.update(offsets)

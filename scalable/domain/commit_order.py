@@ -18,8 +18,8 @@ class Head(NamedTuple):
     offset: int
 
 
-class OrderedLog(NamedTuple):
-    """Where an ordered read starts in a segment.
+class CommitOrderLog(NamedTuple):
+    """Where a read in commit order starts in a segment.
 
     `final_offset` is None until the segment is sealed, and `timestamp_us` while there is no batch to read.
     """
@@ -52,7 +52,7 @@ class LogWindow:
     seek_id: int | None = None
     """Identifies the subscription's last seek. The next one invalidates the window."""
 
-    def advance(self, logs: Mapping[int, OrderedLog], *, reached_us: int = 0) -> Self:
+    def advance(self, logs: Mapping[int, CommitOrderLog], *, reached_us: int = 0) -> Self:
         """Return the window after a read that has examined `logs`, and passed batches up to a timestamp."""
         newest_log_id = max(log.log_id for log in logs.values())
         offsets, waiting = {}, list(self.waiting)
@@ -71,6 +71,6 @@ class LogWindow:
         return replace(self, offsets={**self.offsets, **added}, waiting=self.waiting[count:])
 
 
-def find_first(logs: Mapping[int, OrderedLog]) -> Head | None:
+def find_first(logs: Mapping[int, CommitOrderLog]) -> Head | None:
     heads = (Head(log.timestamp_us, key, log.offset) for key, log in logs.items() if log.timestamp_us)
     return min(heads, default=None)

@@ -2,9 +2,9 @@
 
 from dataclasses import dataclass, field
 
+from scalable.domain.commit_order import LogWindow
 from scalable.domain.entries import EntryId
-from scalable.domain.ordered import LogWindow
-from scalable.services.messages import ordered
+from scalable.services.messages import commit_order
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.utils import prepared
 from scalable.wire.records.batch import decode_batch
@@ -12,7 +12,7 @@ from tests.support.values import non_null
 
 
 @dataclass
-class OrderedLog:
+class CommitOrderLog:
     """What a reader has seen. It fails if an id is not above all earlier ones."""
 
     topic: TopicRecord
@@ -24,7 +24,7 @@ class OrderedLog:
     def catch_up(self, *, max_messages: int = 3) -> list[str]:
         """Read all visible messages, and return the values so far."""
         while True:
-            logs, batches, _ = ordered.read(
+            logs, batches, _ = commit_order.read(
                 name=self.topic.name,
                 incarnation=self.topic.incarnation,
                 segment_id=None,

@@ -1,0 +1,91 @@
+"""Errors of Apache Pulsar, as a message store and as an attached cluster."""
+
+from __future__ import annotations
+
+from scalable.domain.errors.base import Conflict, NotFound, PreconditionFailed, TemporaryFailure
+from scalable.domain.errors.messages import SKIP_CORRUPT_HINT
+
+
+class PulsarNotConfigured(PreconditionFailed):
+    """See the [Pulsar settings](docs/reference/settings.md#apache-pulsar)."""
+
+    code = "pulsar_not_configured"
+    message_template = "The server is not set up for Apache Pulsar: {problem}."
+    hint_template = "Install the server's `pulsar` extra and check the PULSAR_* settings of every process."
+    problem: str
+
+
+class PulsarUnavailable(TemporaryFailure):
+    code = "pulsar_unavailable"
+    message_template = "Apache Pulsar is unavailable: {problem}."
+    hint_template = "Retry after a short delay. If the error persists, check the Pulsar cluster."
+    problem: str
+
+
+class PulsarRefused(PreconditionFailed):
+    code = "pulsar_refused"
+    message_template = "Apache Pulsar refused {request} with status {status}: {problem}."
+    hint_template = "Check that the resource exists in Pulsar and that the Pulsar token may access it."
+    request: str
+    status: int
+    problem: str
+
+
+class StoredBatchLost(Conflict):
+    """See [Handle a lost batch](docs/how-to/pulsar-storage.md#handle-a-lost-batch)."""
+
+    code = "stored_batch_lost"
+    message_template = (
+        "Cannot read {count} messages from offset {offset} of segment {segment_id}: Pulsar {problem}."
+    )
+    hint_template = f"Restore the entry in Pulsar if you can. {SKIP_CORRUPT_HINT}"
+    segment_id: int
+    offset: int
+    count: int
+    problem: str
+
+
+class AttachedClusterNotFound(NotFound):
+    code = "attached_cluster_not_found"
+    message_template = "No Pulsar cluster is attached as {cluster}."
+    hint_template = "List the attached clusters to check the name."
+    cluster: str
+
+
+class AttachmentConflict(Conflict):
+    code = "attachment_conflict"
+    message_template = "Cannot attach or change Pulsar cluster {cluster}: {problem}."
+    hint_template = "List the attached clusters, and update or detach an existing one."
+    cluster: str
+    problem: str
+
+
+class OwnedByPulsar(PreconditionFailed):
+    code = "owned_by_pulsar"
+    message_template = (
+        "Tenant {tenant} is reserved for an attached Pulsar cluster, which keeps its own topics and messages."
+    )
+    hint_template = "Use Pulsar's clients and tools, or a tenant whose name does not begin with 'pulsar.'."
+    tenant: str
+
+
+class TopicNotAttached(PreconditionFailed):
+    code = "topic_not_attached"
+    message_template = "Topic {topic} does not belong to an attached Pulsar cluster."
+    hint_template = "Attached topics are named pulsar.CLUSTER.TENANT/NAMESPACE/TOPIC."
+    topic: str
+
+
+class TopicNotManaged(PreconditionFailed):
+    code = "topic_not_managed"
+    message_template = "Cannot change the layout of attached topic {topic}: {problem}."
+    hint_template = "Set the topic's mode to manage, and wait for a successful poll of its cluster."
+    topic: str
+    problem: str
+
+
+class ChangeUnsupported(PreconditionFailed):
+    code = "change_unsupported"
+    message_template = "Pulsar cannot make this {kind} in one operation."
+    hint_template = "Split a segment in half or merge two segments, and repeat as needed."
+    kind: str

@@ -1,0 +1,172 @@
+"""The autoscaler's decisions, policies and load measurements."""
+
+from typing import Any, Literal, NotRequired, TypedDict
+
+from scalable.wire.rest.common import Page, Rates
+
+
+class Decision(TypedDict):
+    """A logged autoscale decision. `explanation` has its measurements, its guards and a `summary`."""
+
+    id: int
+    atMs: int
+    action: str | None
+    rule: str
+    segmentIds: list[int]
+    explanation: dict[str, Any]
+    operationId: str | None
+
+
+class DecisionPage(Page):
+    """A page of autoscale decisions, newest first."""
+
+    decisions: list[Decision]
+
+
+class EffectivePolicy(TypedDict):
+    """The effective policy, the source of each field, and any constraints that it violates."""
+
+    policy: dict[str, Any]
+    sources: dict[str, str]
+    violations: list[str]
+
+
+class DecisionPreview(TypedDict):
+    """The decision that the autoscaler would make now, and the policy that it used."""
+
+    decision: dict[str, Any]
+    policy: EffectivePolicy
+
+
+class TopicDecision(Decision):
+    """A logged autoscale decision and its topic."""
+
+    topic: str
+
+
+class TopicDecisionPage(Page):
+    """A page of autoscale decisions across topics, newest first."""
+
+    decisions: list[TopicDecision]
+
+
+class ScalingWindow(TypedDict):
+    """A schedule that raises the minimum segment count. `description` puts `cron` into words.
+
+    `scope` is the namespace or topic that defines it, or null for the server's default. `id` changes with
+    every edit. `enabled` is false if that scope has autoscaling off. The openings are those of `cron`, so
+    the last one can precede the window's creation.
+    """
+
+    id: str
+    scope: str | None
+    name: str
+    cron: str
+    timeZone: str
+    durationSeconds: int
+    minSegments: int
+    description: str
+    enabled: bool
+    open: bool
+    lastOpeningMs: int | None
+    nextOpeningMs: int | None
+
+
+class ScalingWindowPage(Page):
+    """A page of scaling windows: the server's, then those of namespaces, then those of topics."""
+
+    windows: list[ScalingWindow]
+
+
+class Annotation(TypedDict):
+    """A period in a topic's history, or an instant if `toMs` is null. A period in progress ends now.
+
+    Where a time range has too many layout changes to list, one period stands for `count` of the same kind.
+    """
+
+    kind: Literal["SPLIT", "MERGE", "REBUCKET", "POLICY", "WINDOW", "NO_AUTOSCALING", "LIMITED_AUTOSCALING"]
+    fromMs: int
+    toMs: int | None
+    text: str
+    count: NotRequired[int]
+
+
+class Annotations(TypedDict):
+    """Up to 500 annotations, oldest first. If `truncated` is true, some may be missing."""
+
+    annotations: list[Annotation]
+    truncated: bool
+
+
+class PolicyRun(TypedDict):
+    """A policy's segment count and busiest segment at each step. Rates are in messages per second.
+
+    `splitThreshold` is the incoming rate at which a segment reaches the first of the policy's split
+    thresholds. `overloadedMs` is the time for which a segment was above it.
+    """
+
+    segments: list[int]
+    busiestMsgRateIn: list[float]
+    splitThreshold: float
+    meanSegments: float
+    overloadedMs: int
+    splits: int
+    merges: int
+
+
+class Simulation(TypedDict):
+    """Two policies on the recorded load. Each list has the maximum of every `stepMs` since `fromMs`.
+
+    `actual` is what really happened, measured against the current policy's threshold.
+    """
+
+    fromMs: int
+    stepMs: int
+    msgRateIn: list[float]
+    actual: PolicyRun
+    current: PolicyRun
+    proposed: PolicyRun
+
+
+class Loads(TypedDict):
+    """Rates by segment id, as of the pipeline's watermark. `known` is false if the watermark is stale."""
+
+    watermarkMs: int | None
+    known: bool
+    segments: dict[str, dict[str, float]]
+
+
+class LoadRollup(Rates):
+    """Mean and peak incoming messages per second, for each 1/32 of a segment's hash range.
+
+    The rollup covers `spanMs` from `minuteMs`. The mean is taken over the `observedMs` that have data.
+    The four rates are means for the whole segment.
+    """
+
+    segmentId: int
+    minuteMs: int
+    spanMs: int
+    observedMs: int
+    mean: list[float]
+    max: list[float]
+
+
+class LoadHistory(TypedDict):
+    """Load rollups, oldest first."""
+
+    rollups: list[LoadRollup]
+
+
+class ReporterLease(TypedDict):
+    """The active load reporter. `token` increases whenever another one takes over."""
+
+    holder: str
+    token: int
+
+
+class ReportOutcome(TypedDict):
+    """The number of entries that were written, were unchanged, or named an unknown segment."""
+
+    written: int
+    unchanged: int
+    unknown: int

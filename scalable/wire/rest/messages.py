@@ -1,0 +1,234 @@
+"""Published, browsed and traced messages, and positions in a topic."""
+
+from typing import Literal, NotRequired, TypedDict
+
+from scalable.domain.producers import DeduplicationExpiry
+from scalable.domain.trace import MessageState
+from scalable.wire.rest.common import (
+    HashRange,
+    MessageId,
+    MessageLabels,
+    Page,
+    SegmentState,
+    SubscriptionKind,
+)
+
+
+class Published(TypedDict):
+    """The locations of the stored messages, in request order."""
+
+    messageIds: list[MessageId]
+
+
+class MessageValue(TypedDict, total=False):
+    """A payload. It has `value` if it is UTF-8 text or null, and `valueBase64` otherwise."""
+
+    value: str | None
+    valueBase64: str
+
+
+class BrowsedMessage(MessageId, MessageValue, MessageLabels):
+    """A message. It has `value` if it is UTF-8 text or null, and `valueBase64` otherwise.
+
+    `sizeBytes` is the length of the value before truncation. With `decode`, `decoded` is the whole value as
+    text, after gzip and its schema. It is null if neither applies, or for the reason in `decodingProblem`.
+    """
+
+    key: str | None
+    sizeBytes: int
+    truncated: bool
+    properties: dict[str, str]
+    eventTimeMs: int
+    publishedAtMs: int
+    storedAtMs: int
+    deliverAtMs: int
+    decoded: NotRequired[str | None]
+    decodingProblem: NotRequired[str | None]
+
+
+class MessagePage(TypedDict):
+    """A page of messages, which can be short or empty even if `hasMore` is true.
+
+    `cursor` continues after this page. `tailCursor` reads the messages stored after this request. `skipped`
+    is true if messages may be missing because they are corrupt or were deleted during the scan.
+
+    `scanned` counts the messages that this request passed, and `remaining` those that are left. `undecoded`
+    counts those that did not match a search, but whose values are encrypted, too large or malformed.
+    """
+
+    messages: list[BrowsedMessage]
+    cursor: str
+    tailCursor: str
+    hasMore: bool
+    skipped: bool
+    scanned: int
+    remaining: int
+    undecoded: int
+
+
+class DeadLetterId(MessageId):
+    """The location of a dead letter."""
+
+    topic: str
+
+
+class TracedDelivery(TypedDict):
+    """A message's state in one subscription.
+
+    `deliveries` counts a queue's attempts or a stream worker's failures while the message is unacknowledged.
+    `consumer` has the message or its key. `dueAtMs` is the end of a claim or a delay.
+    `transactionId` wrote the message, blocks it or will acknowledge it.
+    """
+
+    state: MessageState
+    deliveries: int
+    consumer: str | None
+    dueAtMs: int | None
+    transactionId: str | None
+    deadLetter: DeadLetterId | None
+
+
+class TracedMessage(BrowsedMessage):
+    """A message and its state by subscription. Unless it is `committed`, it has no value or properties."""
+
+    outcome: Literal["committed", "open", "aborted"]
+    subscriptions: dict[str, TracedDelivery]
+
+
+class TracedSegment(TypedDict):
+    """A segment that holds or held a key."""
+
+    segmentId: int
+    state: SegmentState
+    hashRange: HashRange
+    createdAtMs: int
+    sealedAtMs: int | None
+
+
+class TracedSubscription(TypedDict):
+    """A subscription. Unless `deadLettersChecked`, an acknowledged message may be a dead letter.
+
+    The check covers the request's `deadLetterTopic`, or else the queue's default one.
+    """
+
+    name: str
+    type: SubscriptionKind
+    deadLettersChecked: bool
+
+
+class KeyTrace(TypedDict):
+    """A page of a key's messages. `path` has the key's retained segments, oldest first.
+
+    `omittedSubscriptions` counts those beyond the first 100. The other fields are those of `MessagePage`.
+    """
+
+    path: list[TracedSegment]
+    subscriptions: list[TracedSubscription]
+    omittedSubscriptions: int
+    messages: list[TracedMessage]
+    cursor: str
+    hasMore: bool
+    skipped: bool
+    scanned: int
+    remaining: int
+
+
+class HotKey(TypedDict):
+    """A key's fraction of the sampled messages and of their bytes. Null stands for messages without a key."""
+
+    key: str | None
+    messages: int
+    share: float
+    byteShare: float
+
+
+class HotKeys(TypedDict):
+    """A segment's busiest keys, by the larger of their shares in its newest messages.
+
+    The sampled messages were stored from `fromMs` to `toMs`. Both are null if the segment is empty.
+    """
+
+    segmentId: int
+    keys: list[HotKey]
+    sampledMessages: int
+    fromMs: int | None
+    toMs: int | None
+
+
+class SkippedBatch(TypedDict):
+    """A batch that readers now pass. It has `count` messages from `offset` onward."""
+
+    segmentId: int
+    offset: int
+    count: int
+    problem: str
+
+
+class ProducerState(TypedDict):
+    """A producer's deduplication state. `lastUsedAtMs` can lag its last message by 10 seconds.
+
+    `role` is null for state that is older than the separation by role.
+    """
+
+    producerName: str
+    role: str | None
+    lastSequence: int
+    expiry: DeduplicationExpiry
+    lastUsedAtMs: int
+
+
+class ProducerStatePage(Page):
+    """A page of producers, sorted by name and role."""
+
+    producers: list[ProducerState]
+
+
+class SegmentPosition(TypedDict):
+    """A segment's offsets, state, parents and children."""
+
+    startOffset: int
+    stableOffset: int
+    endOffset: int
+    state: SegmentState
+    terminated: bool
+    parentIds: list[int]
+    childIds: list[int]
+
+
+class TopicPositions(TypedDict):
+    """The offsets of segments, keyed by segment id.
+
+    `segmentCount` includes the retained segments that the request left out. Nodes before 0.4 do not send it.
+    """
+
+    incarnation: int
+    epoch: int
+    timeline: int
+    segmentCount: NotRequired[int]
+    segments: dict[str, SegmentPosition]
+
+
+class Checkpoint(TypedDict):
+    """The next offset to read, by segment id. `timeline` and `restored` are omitted if they are 0."""
+
+    incarnation: int
+    positions: dict[str, int]
+    timeline: NotRequired[int]
+    restored: NotRequired[int]
+
+
+class OldestUnread(TypedDict):
+    """When the oldest message after a checkpoint was stored, or null if there is none.
+
+    It can belong to an open transaction. `nowMs` is the database's time just before the search.
+    """
+
+    storedAtMs: int | None
+    nowMs: int
+
+
+class RetentionHold(TypedDict):
+    """The subscription's position, and the given segments whose unread messages had already been deleted."""
+
+    checkpoint: Checkpoint
+    skippedSegmentIds: list[int]

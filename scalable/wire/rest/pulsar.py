@@ -1,0 +1,80 @@
+"""Attached Pulsar clusters, and the responses on Pulsar's paths for classic topics."""
+
+from typing import Literal, TypedDict
+
+from scalable.domain.attached import Mode
+
+ClusterState = Literal["CONNECTING", "CONNECTED", "STALE", "DETACHING"]
+
+
+class AttachedCluster(TypedDict):
+    """An attached cluster. `managedTopics` counts the topics taken over from Pulsar's autoscaler."""
+
+    name: str
+    adminUrl: str
+    hasToken: bool
+    namespaces: list[str]
+    mode: Mode
+    state: ClusterState
+    polledAtMs: int | None
+    error: str | None
+    topics: int
+    staleTopics: int
+    managedTopics: int
+
+
+class AttachedClusterList(TypedDict):
+    """All attached clusters, ordered by name."""
+
+    clusters: list[AttachedCluster]
+
+
+class Attachment(TypedDict):
+    """An attached topic. It is `managed` while this server may change its layout.
+
+    Only superusers receive `error`, which can name other tenants.
+    """
+
+    cluster: str
+    remoteName: str
+    mode: Mode
+    topicMode: Mode | None
+    managed: bool
+    stale: bool
+    polledAtMs: int | None
+    error: str | None
+
+
+class Partitions(TypedDict):
+    """The partition count that was declared for a topic, or 0. It does not follow the segments."""
+
+    partitions: int
+
+
+class ClassicSubscriptionStats(TypedDict):
+    """A subscription's backlog in messages and bytes, and the `consumerName` of each consumer."""
+
+    msgBacklog: int
+    backlogSize: int
+    consumers: list[dict[str, str]]
+
+
+class ClassicStats(TypedDict):
+    """A part of `TopicStats`, under the names that Pulsar uses for classic topics."""
+
+    metadata: Partitions
+    msgRateIn: float
+    msgRateOut: float
+    msgThroughputIn: float
+    msgThroughputOut: float
+    storageSize: int
+    backlogSize: int
+    publishers: list[dict[str, str]]
+    subscriptions: dict[str, ClassicSubscriptionStats]
+
+
+class BrokerUrls(TypedDict):
+    """A node's `pulsar://` and `pulsar+ssl://` URLs. An unused one is empty."""
+
+    brokerUrl: str
+    brokerUrlTls: str
