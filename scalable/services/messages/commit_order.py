@@ -87,7 +87,10 @@ def read(
     window: LogWindow,
     max_messages: int,
 ) -> CommitOrderPage:
-    """See `CommitOrderLogs.read_in_commit_order`. Raises TopicDeleted, SegmentNotFound or SubscriptionNotFound."""
+    """See `CommitOrderLogs.read_in_commit_order`.
+
+    Raises TopicDeleted, SegmentNotFound or SubscriptionNotFound.
+    """
     page = get_storage().read_in_commit_order(
         incarnation=incarnation,
         segment_id=segment_id,
