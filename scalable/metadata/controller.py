@@ -208,7 +208,8 @@ def acquire_lease(
     path, seconds = [name.tenant, name.namespace, name.name], float(timeout_seconds)
     values, rows = [*path, node_id, seconds], []
     if lookups.is_grouped():
-        rows = lookups.look_up(_LIVE_LEASE, [*path, seconds]) or lookups.look_up(_TRY_ACQUIRE_LEASE, values)
+        rows = lookups.look_up(_LIVE_LEASE, [*path, seconds])
+        rows = rows or lookups.write_unless_locked(_TRY_ACQUIRE_LEASE, values)
     for incarnation, term, holder, url, revision in rows or prepared.execute(_ACQUIRE_LEASE, values):
         return (
             incarnation,

@@ -3,13 +3,16 @@
 `run_group` runs each call until it reaches a `look_up` that has no answer yet. It then executes each distinct
 statement once, joined to the parameters of all the calls that wait for it, and starts those calls again.
 A call that needs any other statement is handed back, so a group cannot repeat a write or wait for a row lock.
+
+For example, 100 calls of a service with two lookups take two statements instead of 200. In return, each call
+starts three times: up to its first lookup, up to its second, and to its end. See `replayable` for the rule.
 """
 
 import re
 import threading
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from functools import lru_cache
+from functools import lru_cache, partial
 from itertools import count
 from typing import Generic, NamedTuple, NoReturn, TypeVar
 from uuid import UUID
@@ -21,6 +24,7 @@ from scalable.utils import prepared
 from scalable.utils.prepared import Row, Values
 
 T = TypeVar("T")
+ServiceT = TypeVar("ServiceT", bound=Callable[..., object])
 
 _SQL_TYPES: Mapping[type, str] = {bool: "boolean", int: "bigint", float: "float8", str: "text", UUID: "uuid"}
 _PLACEHOLDER = re.compile(r"%(?:\((\w+)\))?s")
@@ -46,12 +50,26 @@ class _Group(threading.local):
 _group = _Group()
 
 
+def replayable(service: ServiceT) -> ServiceT:
+    """Allow `run_group` to interrupt a service at any statement, and to start it again.
+
+    Before its last statement, the service and all that it calls must have no effect outside the database.
+    A metric, a log line or a notification there would repeat. Work that waits for the commit is safe.
+    """
+    vars(service)["is_replayable"] = True
+    return service
+
+
+def _is_replayable(call: Callable[..., object]) -> bool:
+    return _is_replayable(call.func) if isinstance(call, partial) else hasattr(call, "is_replayable")
+
+
 def is_grouped() -> bool:
     return _group.answers is not None
 
 
 def look_up(statement: str, values: Values) -> list[Row]:
-    """Like `prepared.execute`, for a SELECT that never waits for a row lock."""
+    """Like `prepared.execute`, for a statement that only reads and takes no row lock."""
     if _group.answers is None or connections[DEFAULT_DB_ALIAS].in_atomic_block:
         return prepared.execute(statement, values)
     pairs = values.items() if isinstance(values, Mapping) else enumerate(values)
@@ -63,6 +81,16 @@ def look_up(statement: str, values: Values) -> list[Row]:
     return rows
 
 
+def write_unless_locked(statement: str, values: Values) -> list[Row]:
+    """Like `look_up`, for a SELECT that writes through a function. Only the takeover of a lease does.
+
+    A replay gets the stored rows, and does not write again. The statement must skip locked rows, or one
+    topic could delay its whole group. It must also be idempotent, because a call that is handed back later
+    starts afresh.
+    """
+    return look_up(statement, values)
+
+
 def look_up_together(*queries: tuple[str, Sequence[object]]) -> Sequence[list[Row]]:
     """Run lookups with positional parameters in one round trip and snapshot. Return the rows of each."""
     columns = prepared.as_columns(*(statement for statement, _ in queries))
@@ -72,14 +100,14 @@ def look_up_together(*queries: tuple[str, Sequence[object]]) -> Sequence[list[Ro
 def run_group(calls: Sequence[Callable[[], T]]) -> list[Returned[T] | Exception | None]:
     """Return each call's result or error, or None if it must run alone. Raises Django's database errors.
 
-    A call runs several times, so it must have no effect outside the database before its last statement.
+    A call that is not `replayable` is handed back before it starts.
     """
     connection = connections[DEFAULT_DB_ALIAS]
     connection.ensure_connection()
     outcomes: list[Returned[T] | Exception | None] = [None] * len(calls)
     # Each call has its own answers, so that none is older than the call's previous one.
     answers: list[dict[tuple[str, bytes], list[Row]]] = [{} for _ in calls]
-    ready = list(range(len(calls)))
+    ready = [index for index, call in enumerate(calls) if _is_replayable(call)]
     while ready:
         waiting: dict[tuple[str, str], dict[int, bytes]] = defaultdict(dict)
         with connection.execute_wrapper(_hand_back):

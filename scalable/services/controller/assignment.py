@@ -41,6 +41,7 @@ from scalable.services.subscriptions.cursors import validate_position
 from scalable.services.subscriptions.reconcile import change_assignment
 from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey
+from scalable.utils.lookups import replayable
 
 # Assignments
 
@@ -212,6 +213,7 @@ def _save_position(subscription: SubscriptionRecord, release: Release) -> None:
     )
 
 
+@replayable
 def assignment_version(*, leader: Leader, subscription_id: int) -> AssignmentVersion:
     """Return the version that orders a subscription's assignments.
 
@@ -224,6 +226,7 @@ def assignment_version(*, leader: Leader, subscription_id: int) -> AssignmentVer
     return version
 
 
+@replayable
 def assignments(*, leader: Leader, subscription_id: int) -> Assignments:
     """Return the assignments of all consumers.
 

@@ -34,6 +34,7 @@ from scalable.services.subscriptions import key_ranges, pending, roles
 from scalable.services.subscriptions.cursors import Start
 from scalable.services.subscriptions.lifecycle import create_subscription, find_subscription
 from scalable.services.subscriptions.reconcile import reconcile_locked
+from scalable.utils.lookups import replayable
 
 DEAD_NODE_HEARTBEATS = 10
 """The number of timeout periods for which a dead node stays listed."""
@@ -98,6 +99,7 @@ def remove_node(*, node_id: uuid.UUID) -> None:
     events.publish(events.NodeStopped())
 
 
+@replayable
 def acquire_leadership(*, name: TopicName, node_id: uuid.UUID) -> Leadership:
     """Return the topic's leader. The calling node takes over if there is no live leader.
 
@@ -125,6 +127,7 @@ def orphaned_topics() -> list[TopicName]:
 # Consumer sessions
 
 
+@replayable
 def registrations(*, incarnation: int) -> list[Registration]:
     return subscriptions.registrations(incarnation)
 
@@ -138,6 +141,7 @@ def session_graces(*, incarnations: Collection[int]) -> dict[int, float]:
     }
 
 
+@replayable
 def find_or_create(
     *,
     name: TopicName,
@@ -193,6 +197,7 @@ def register_consumer(*, leader: Leader, subscription_id: int, consumer: str, se
     register_consumers(leader=leader, subscription_id=subscription_id, sessions=sessions)
 
 
+@replayable
 def register_consumers(
     *, leader: Leader, subscription_id: int, sessions: Sequence[ConsumerSession]
 ) -> list[ScalableError | None]:

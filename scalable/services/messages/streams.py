@@ -37,6 +37,7 @@ from scalable.storage.types import (
     SegmentStats,
     TransactionRef,
 )
+from scalable.utils.lookups import replayable
 from scalable.wire import rest
 from scalable.wire.frames import Ack
 from scalable.wire.records.header import NO_SEQUENCE
@@ -205,6 +206,7 @@ def _acknowledge_parts(key: SegmentKey, ack: CursorAck, generation: int) -> int:
     return min(positions)
 
 
+@replayable
 def topic_exists(*, incarnation: int) -> bool:
     return topics.find_name(incarnation) is not None
 

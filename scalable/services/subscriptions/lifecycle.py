@@ -49,6 +49,7 @@ from scalable.services.subscriptions.cursors import (
 from scalable.services.subscriptions.reconcile import reconcile_after_seek, reconcile_subscription
 from scalable.storage.registry import get_storage
 from scalable.storage.types import CursorState, SegmentKey
+from scalable.utils.lookups import replayable
 from scalable.wire.replication import MAX_REPLICATED_SUBSCRIPTIONS
 
 # Subscriptions
@@ -221,6 +222,7 @@ def find_subscription(
     return found
 
 
+@replayable
 def find_assigned(
     *,
     name: TopicName,
@@ -290,6 +292,7 @@ def delete_subscription(
         events.publish(events.AssignmentChanged(found.subscription_id, topic.incarnation))
 
 
+@replayable
 def verify_ownership(
     *, subscription: SubscriptionRecord, consumer: str, claims: Sequence[OwnershipClaim], session_id: str = ""
 ) -> list[ReadPosition | ScalableError]:
@@ -370,6 +373,7 @@ def _find_start(
     )
 
 
+@replayable
 def verify_session(subscription_id: int, consumer: str, session_id: str) -> None:
     """Raise SessionSuperseded if another session holds the consumer's name. An empty id is not checked."""
     if session_id:
@@ -383,6 +387,7 @@ def _check_session(consumer: str, session_id: str, holder: str | None) -> None:
         raise SessionSuperseded(consumer=consumer)
 
 
+@replayable
 def owned(*, subscription: SubscriptionRecord, segment_ids: Collection[int] = ()) -> Owned:
     """Return the key ranges of the segments that have any owner, and of these other segments.
 

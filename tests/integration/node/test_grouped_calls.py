@@ -67,6 +67,17 @@ def test_many_topics_resume_with_the_statements_of_one(groups: list[Group]) -> N
     assert len(together) == len(alone) / len(groups)
 
 
+async def test_unmarked_service_runs_once(groups: list[Group], grouped: GroupedCalls) -> None:
+    starts = []
+
+    def service() -> bool:
+        starts.append("started")
+        return streams.topic_exists(incarnation=groups[0].topic.incarnation)
+
+    assert await grouped.call(0, service)
+    assert starts == ["started"]
+
+
 @pytest.mark.parametrize("rows", ["scalable_topic WHERE id", "scalable_controllerlease WHERE topic_id"])
 def test_takeover_leaves_out_a_locked_topic(groups: list[Group], rows: str) -> None:
     sessions.remove_node(node_id=groups[0].leader.node_id)

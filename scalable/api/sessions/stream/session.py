@@ -23,6 +23,7 @@ from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.node.notifier import notifier, subscription_key
 from scalable.node.runtime import node
 from scalable.services.subscriptions import lifecycle as subscriptions
+from scalable.utils.lookups import replayable
 from scalable.wire.frames import (
     Ack,
     Attach,
@@ -68,6 +69,7 @@ class StreamSession(SubscriptionSession):
         self.spawn(self.dispatcher.deliver())
         self.spawn(self.dispatcher.report_skipped())
 
+    @replayable
     def _find_subscription(self, consumer: str, hello: Hello) -> SubscriptionRecord:
         found = subscriptions.find_assigned(
             name=self.topic,
