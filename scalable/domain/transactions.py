@@ -77,7 +77,7 @@ def rejection_error(transaction_id: UUID | str, cause: str) -> ScalableError:
 
 
 def partial_entry_error() -> FeatureUnsupported:
-    """Refuse to hold a message that has no offset of its own."""
+    """Refuse to reserve a message that has no offset of its own."""
     return FeatureUnsupported(
         feature="transactions on part of an encrypted or partly redelivered batch",
         remedy="Turn off the producer's batching.",

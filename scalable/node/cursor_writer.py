@@ -56,7 +56,7 @@ class Lane(Enum):
 
 
 @dataclass(slots=True, eq=False)
-class _PendingWrite:
+class _QueuedWrite:
     service: Callable[..., Any]
     request: object
     outcome: asyncio.Future[Any]
@@ -116,25 +116,25 @@ class CursorWriter:
         caller = fairness.current()
         await caller.wait_for_time_slice()
         future: asyncio.Future[object] = asyncio.get_running_loop().create_future()
-        pending = _PendingWrite(service, request, future, caller, rows, rows * ROW_BYTES)
-        self._lanes.put(lane, pending, run_as=self._allocations[lane])
+        queued = _QueuedWrite(service, request, future, caller, rows, rows * ROW_BYTES)
+        self._lanes.put(lane, queued, run_as=self._allocations[lane])
         if isinstance(outcome := await future, Exception):
             raise outcome
         return outcome
 
     def stop(self) -> None:
         """Fail all unfinished requests with Unavailable."""
-        for pending in self._lanes.stop():
-            pending.finish(Unavailable(reference="cursor write interrupted"))
+        for queued in self._lanes.stop():
+            queued.finish(Unavailable(reference="cursor write interrupted"))
 
-    async def _write(self, lane: Lane, group: list[_PendingWrite]) -> float:
+    async def _write(self, lane: Lane, group: list[_QueuedWrite]) -> float:
         for service in dict.fromkeys(each.service for each in group):
             if writes := [each for each in group if each.service is service and not each.outcome.done()]:
                 started_at = monotonic()
                 outcomes = await self._store(lane, service, [each.request for each in writes])
                 lanes.charge(writes, monotonic() - started_at)
-                for pending, outcome in zip(writes, outcomes, strict=True):
-                    pending.finish(outcome)
+                for queued, outcome in zip(writes, outcomes, strict=True):
+                    queued.finish(outcome)
         if lane is Lane.QUEUES:  # Deliveries wait for this lane.
             return 0
         return min((len(group) - 1) * PAUSE_SECONDS, MAX_PAUSE_SECONDS)

@@ -54,8 +54,8 @@ from scalable.services.subscriptions.reconcile import (
 )
 from scalable.storage.registry import get_storage
 from scalable.storage.types import (
-    HoldRequest,
-    ResolvedHold,
+    ReservationRequest,
+    ResolvedReservation,
     SegmentKey,
     TopicUse,
     TransactionAccess,
@@ -146,11 +146,13 @@ def force_abort(transaction_id: UUID, *, reason: AbortReason) -> TransactionReco
         record = storage.lock_transaction(transaction_id)
         if record.state != "OPEN":
             return record
-        locked = subscriptions.lock_many(storage.held_subscriptions(transaction_id))
+        locked = subscriptions.lock_many(storage.list_reserved_subscriptions(transaction_id))
         end = storage.abort_transaction(transaction_id, reason=reason)
         for subscription in locked:
             if released := [
-                hold for hold in end.holds if hold.subscription_id == subscription.subscription_id
+                reservation
+                for reservation in end.reservations
+                if reservation.subscription_id == subscription.subscription_id
             ]:
                 redeliver(subscription, released)
         if reason == "admin":
@@ -228,17 +230,17 @@ def _find_revoked(transaction_id: UUID | None = None) -> set[UUID]:
 
 
 def _is_allowed(needed: TransactionAccess, known: AccessRules) -> bool:
-    subject, topic, held_roles, _ = needed
+    subject, topic, subscription_roles, _ = needed
     try:
         authorization.check_current(subject=subject, known=known)
     except Unauthenticated:
         return False
     if topic is None:
         return authorization.has_permission(subject=subject, permission=Permission.TRANSACT, known=known)
-    permission = Permission.PRODUCE if held_roles is None else Permission.CONSUME
+    permission = Permission.PRODUCE if subscription_roles is None else Permission.CONSUME
     return authorization.has_permission(
         subject=subject, permission=permission, scope=topic, known=known
-    ) and (not held_roles or roles.may_use(subject, topic, held_roles, known))
+    ) and (not subscription_roles or roles.may_use(subject, topic, subscription_roles, known))
 
 
 def _audit(action: str, record: TransactionRecord) -> None:
@@ -251,7 +253,7 @@ def _schedule_follow_up(end: TransactionEnd) -> None:
         outcomes[end.record.state] += 1
         resume_readers(end)
         if end.record.state == "COMMITTED":
-            after_commit(end.holds)
+            after_commit(end.reservations)
 
     # A failure here must not hide the outcome from the client. Polls and sweeps repeat the work.
     transaction.on_commit(follow_up, robust=True)
@@ -274,22 +276,22 @@ def resume_readers(end: TransactionEnd) -> None:
 # Acknowledgements
 
 
-def add_holds(
+def add_reservations(
     *, subject: Subject, subscription: SubscriptionRecord, request: Hold, restarts: bool = True
 ) -> None:
-    """Hold all the messages or none. The caller has verified the permission and a stream's ownership.
+    """Reserve all the messages or none. The caller has verified the permission and a stream's ownership.
 
     Without `restarts`, the caller sends a stream's messages again after an abort.
     Raises FrameInvalid, TransactionConflict, or the error that explains why the transaction is unusable.
     """
     for each in request.cursors:
         if each.is_pending:
-            _hold_pending(subject, subscription, request, each)
-    ordered = [each for each in request.cursors if not each.is_pending]
-    requests = [_build_request(subscription, each)._replace(restarts=restarts) for each in ordered]
+            _reserve_pending(subject, subscription, request, each)
+    in_ranges = [each for each in request.cursors if not each.is_pending]
+    requests = [_build_request(subscription, each)._replace(restarts=restarts) for each in in_ranges]
     while True:
         try:
-            return _store_holds(subject, subscription, request, requests)
+            return _store_reservations(subject, subscription, request, requests)
         except TransactionConflict:
             parts = _follow_divisions(subscription, requests)
             if parts == requests:
@@ -297,26 +299,31 @@ def add_holds(
             requests = parts
 
 
-def _hold_pending(
-    subject: Subject, subscription: SubscriptionRecord, request: Hold, held: HeldMessages
+def _reserve_pending(
+    subject: Subject, subscription: SubscriptionRecord, request: Hold, messages: HeldMessages
 ) -> None:
     """Find the cursors that have the messages now. Their owners and bounds can change at any time."""
-    store = SegmentKey(subscription.incarnation, held.segment_id)
+    store = SegmentKey(subscription.incarnation, messages.segment_id)
     plan = partial(
-        get_storage().plan_pending_holds, store, subscription=subscription.name, offsets=held.ranges
+        get_storage().plan_pending_reservations,
+        store,
+        subscription=subscription.name,
+        offsets=messages.ranges,
     )
     while True:
         requests = plan()
-        if sum(count_offsets(each.ranges) for each in requests) < count_offsets(held.ranges):
-            raise conflict_error(request.transaction_id, held.segment_id, "acknowledged")
+        if sum(count_offsets(each.ranges) for each in requests) < count_offsets(messages.ranges):
+            raise conflict_error(request.transaction_id, messages.segment_id, "acknowledged")
         try:
-            return _store_holds(subject, subscription, request, requests)
+            return _store_reservations(subject, subscription, request, requests)
         except TransactionConflict:
             if plan() == requests:
                 raise
 
 
-def _follow_divisions(subscription: SubscriptionRecord, requests: Sequence[HoldRequest]) -> list[HoldRequest]:
+def _follow_divisions(
+    subscription: SubscriptionRecord, requests: Sequence[ReservationRequest]
+) -> list[ReservationRequest]:
     """Repeat each request for the current parts of its key range."""
     stored = subscriptions.ownerships(subscription.subscription_id, {each.segment_id for each in requests})
     keys = by_segment(stored.owned)
@@ -329,12 +336,12 @@ def _follow_divisions(subscription: SubscriptionRecord, requests: Sequence[HoldR
     return followed
 
 
-def _store_holds(
-    subject: Subject, subscription: SubscriptionRecord, request: Hold, requests: Sequence[HoldRequest]
+def _store_reservations(
+    subject: Subject, subscription: SubscriptionRecord, request: Hold, requests: Sequence[ReservationRequest]
 ) -> None:
     if len({(each.segment_id, each.hashes) for each in requests}) < len(requests):
-        raise FrameInvalid(problem="a hold must list each key range only once")
-    get_storage().add_holds(
+        raise FrameInvalid(problem="a reservation must list each key range only once")
+    get_storage().add_reservations(
         requests,
         transaction_id=parse_transaction_id(request.transaction_id),
         owner=None if subject.superuser else subject.role,
@@ -346,17 +353,17 @@ def _store_holds(
     )
 
 
-def _build_request(subscription: SubscriptionRecord, held: HeldMessages) -> HoldRequest:
-    if subscription.type is SubscriptionType.QUEUE and (held.position or held.acknowledged):
+def _build_request(subscription: SubscriptionRecord, messages: HeldMessages) -> ReservationRequest:
+    if subscription.type is SubscriptionType.QUEUE and (messages.position or messages.acknowledged):
         raise FrameInvalid(problem="a queue only supports individual acknowledgements")
-    return HoldRequest(
-        held.segment_id,
+    return ReservationRequest(
+        messages.segment_id,
         subscription.name,
-        held.fence,
-        held.ranges,
-        held.position,
-        held.acknowledged,
-        held.hashes,
+        messages.fence,
+        messages.ranges,
+        messages.position,
+        messages.acknowledged,
+        messages.hashes,
     )
 
 
@@ -398,7 +405,7 @@ def plan_reset(subscription: SubscriptionRecord, consumer: str, wait: timedelta 
             }
 
 
-def redeliver(subscription: SubscriptionRecord, released: Sequence[ResolvedHold]) -> None:
+def redeliver(subscription: SubscriptionRecord, released: Sequence[ResolvedReservation]) -> None:
     """Deliver released messages again. This is part of the abort, which has locked the subscription."""
     if subscription.type is SubscriptionType.QUEUE:
         for each in released:
@@ -409,14 +416,16 @@ def redeliver(subscription: SubscriptionRecord, released: Sequence[ResolvedHold]
         )
 
 
-def after_commit(applied: Sequence[ResolvedHold]) -> None:
+def after_commit(applied: Sequence[ResolvedReservation]) -> None:
     """Wake the new owners that waited for a durable commit, and unblock the children of drained segments."""
     for waiting in {(each.subscription_id, each.incarnation) for each in applied if each.reassigned}:
         events.publish(events.AssignmentChanged(*waiting))
     reached: dict[tuple[int, int], dict[int, int]] = {}
-    for hold in applied:
-        positions = reached.setdefault((hold.incarnation, hold.subscription_id), {})
-        positions[hold.segment_id] = max(hold.position, positions.get(hold.segment_id, 0))
+    for reservation in applied:
+        positions = reached.setdefault((reservation.incarnation, reservation.subscription_id), {})
+        positions[reservation.segment_id] = max(
+            reservation.position, positions.get(reservation.segment_id, 0)
+        )
     for (incarnation, subscription_id), positions in reached.items():
         drained = get_storage().find_ended(incarnation=incarnation, positions=positions)
         if drained and subscription_id in subscriptions.list_assignable_ids(incarnation):

@@ -13,7 +13,7 @@ from scalable.storage.postgres.poll import PolledVersions
 from scalable.storage.postgres.queue import QueueDispatch
 from scalable.storage.postgres.replication import ProgressStore
 from scalable.storage.postgres.stats import StorageStats
-from scalable.storage.postgres.transactions import HoldStore, TransactionCatalog, TransactionStore
+from scalable.storage.postgres.transactions import ReservationStore, TransactionCatalog, TransactionStore
 
 
 class SegmentStorage(
@@ -27,7 +27,7 @@ class SegmentStorage(
     QueueDispatch,
     StorageStats,
     TransactionStore,
-    HoldStore,
+    ReservationStore,
     TransactionCatalog,
     ProgressStore,
     PolledVersions,

@@ -21,11 +21,11 @@ from scalable.wire.records.header import BatchHeader
 MAX_ACKNOWLEDGED_RANGES = 1_000
 """The default limit on the length of `CursorState.acknowledged`."""
 
-MAX_PENDING_RANGES = 100_000
+MAX_UNACKNOWLEDGED_RANGES = 100_000
 """A cursor with this many claimed ranges stops dispatching new messages."""
 
-MAX_HELD_RANGES = 100_000
-"""The most separate offset ranges that a transaction can hold on one cursor."""
+MAX_RESERVED_RANGES = 100_000
+"""The most separate offset ranges that a transaction can reserve on one cursor."""
 
 MAX_BATCHES_AHEAD = 1_000
 """How many batches past the first undispatched message one claim or acknowledgement may reach."""
@@ -313,7 +313,7 @@ class OffsetState(NamedTuple):
     """What a cursor knows about one message. Only a queue counts deliveries.
 
     A seek or a trim also makes a message acknowledged. `is_trimmed` means that it is below the start offset.
-    `due_at_ms` is the end of a running claim or delay, and `held_by` a transaction that will acknowledge it.
+    `due_at_ms` is the end of a running claim or delay, and `reserved_by` an open transaction.
     """
 
     is_acknowledged: bool
@@ -321,7 +321,7 @@ class OffsetState(NamedTuple):
     deliveries: int
     claimant: str | None
     due_at_ms: int | None
-    held_by: UUID | None
+    reserved_by: UUID | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -402,11 +402,11 @@ class KeyScan(msgspec.Struct, frozen=True):
 
 
 class PendingMessage(NamedTuple):
-    """A message's segment id and offset, the offset of its batch, and whether a transaction holds it."""
+    """A message's segment id and offset, the offset of its batch, and whether it is reserved."""
 
     location: tuple[int, int]
     base_offset: int
-    is_held: bool
+    is_reserved: bool
 
 
 class GroupPositions(NamedTuple):
@@ -427,7 +427,7 @@ class CursorUsage(NamedTuple):
     """A cursor's backlog in bytes and its number of currently claimed messages.
 
     `bytes_ahead` counts complete stored batches, starting with the one at the frontier, which begins at
-    `first_offset`. `pending` and `pending_bytes` count the unacknowledged messages below the frontier.
+    `first_offset`. `unacknowledged` and `unacknowledged_bytes` count only messages below the frontier.
     """
 
     segment_id: int
@@ -435,8 +435,8 @@ class CursorUsage(NamedTuple):
     first_offset: int
     bytes_ahead: int
     claimed: int
-    pending: int
-    pending_bytes: int
+    unacknowledged: int
+    unacknowledged_bytes: int
     first_hash: int = 0
     last_hash: int = MAX_HASH
 
@@ -446,9 +446,9 @@ class CursorUsage(NamedTuple):
 
     def estimate_bytes(self, messages: int, *, end_offset: int) -> int:
         """Return the size of a backlog with this many messages, in a store that ends at `end_offset`."""
-        pending, stored = min(messages, self.pending), max(1, end_offset - self.first_offset)
-        ahead_bytes = self.bytes_ahead * min(messages - pending, stored) // stored
-        return self.pending_bytes * pending // max(1, self.pending) + ahead_bytes
+        unacknowledged, stored = min(messages, self.unacknowledged), max(1, end_offset - self.first_offset)
+        ahead_bytes = self.bytes_ahead * min(messages - unacknowledged, stored) // stored
+        return self.unacknowledged_bytes * unacknowledged // max(1, self.unacknowledged) + ahead_bytes
 
 
 class Head(NamedTuple):
@@ -589,7 +589,7 @@ class ClaimResult:
 
     Pass `incarnation` when acknowledging the messages. For a terminated segment, `at_end` means that every
     message was claimed or deferred at least once, and `drained` that every message is acknowledged. If
-    nothing was claimed, `next_due_seconds` is the wait for the next pending message, or None if there is
+    nothing was claimed, `next_due_seconds` is the wait for the next one that is due, or None if there is
     none. `has_more` means that a limit ended the claim, so more messages may be available at once.
     """
 
@@ -658,8 +658,8 @@ class TransactionAccess(NamedTuple):
     transaction_ids: list[UUID]
 
 
-class ResolvedHold(NamedTuple):
-    """A cursor whose hold was applied or released, and its position afterwards."""
+class ResolvedReservation(NamedTuple):
+    """A cursor whose reservation was applied or released, and its position afterwards."""
 
     subscription_id: int
     incarnation: int
@@ -667,7 +667,7 @@ class ResolvedHold(NamedTuple):
     hashes: Hashes
     position: int
     reassigned: bool
-    """Whether the cursor has a new owner, which waits for the hold."""
+    """Whether the cursor has a new owner, which waits for the reservation."""
 
 
 class TransactionEnd(NamedTuple):
@@ -676,7 +676,7 @@ class TransactionEnd(NamedTuple):
     record: TransactionRecord
     changed: bool
     segments: dict[int, list[int]]
-    holds: list[ResolvedHold]
+    reservations: list[ResolvedReservation]
 
 
 class LabelState(NamedTuple):
@@ -706,8 +706,8 @@ class TransactionStats(NamedTuple):
     aborted: dict[str, int]
 
 
-class HoldRequest(NamedTuple):
-    """Messages to hold on one cursor. The frame `HeldMessages` describes the fields."""
+class ReservationRequest(NamedTuple):
+    """Messages to reserve on one cursor. The frame `HeldMessages` describes the fields."""
 
     segment_id: int
     subscription: str
@@ -720,14 +720,14 @@ class HoldRequest(NamedTuple):
     """Whether an abort starts a new generation of a stream, even if the range has kept its owner."""
 
 
-class StoredHold(NamedTuple):
+class StoredReservation(NamedTuple):
     transaction_id: UUID
     segment_id: int
     is_cumulative: bool
     offsets: offset_sets.Ranges
 
 
-class Holdable(NamedTuple):
+class Reservable(NamedTuple):
     """Offsets of one cursor that are neither acknowledged nor aborted."""
 
     cursor_incarnation: int

@@ -8,7 +8,7 @@ from contextlib import suppress
 from django.conf import settings
 
 from scalable.api.binary.connection import Connection
-from scalable.api.binary.consumers.base import Pending
+from scalable.api.binary.consumers.base import Continuation
 from scalable.api.binary.handlers import handles
 from scalable.api.binary.names import parse_topic
 from scalable.api.binary.open_segments import OpenSegments
@@ -463,7 +463,7 @@ def _list_modes(segments: Sequence[commands.AssignedSegment]) -> set[tuple[int, 
 
 
 @handles(commands.ScalableTopicSubscribe)
-def join(connection: Connection, command: commands.ScalableTopicSubscribe) -> Pending:
+def join(connection: Connection, command: commands.ScalableTopicSubscribe) -> Continuation:
     table = connection.table(Member)
     if command.consumer_id in table:  # The client has given up on a request, and missed its response.
         connection.fail(FrameInvalid(problem=f"consumer id {command.consumer_id} is in use"))
@@ -474,7 +474,7 @@ def join(connection: Connection, command: commands.ScalableTopicSubscribe) -> Pe
 
 
 @handles(commands.ScalableTopicUnsubscribe)
-def leave(connection: Connection, command: commands.ScalableTopicUnsubscribe) -> Pending:
+def leave(connection: Connection, command: commands.ScalableTopicUnsubscribe) -> Continuation:
     if member := connection.table(Member).get(command.consumer_id):
         member.leave()
     return _confirm_leave(connection, command, member)

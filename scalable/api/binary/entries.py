@@ -163,13 +163,15 @@ def encode_singly(
     ]
 
 
-async def encode_remainder(batch: bytes, entry: Entry, pending: int) -> Entry:
-    """Reduce one of a batch's entries to the messages whose bits are set in `pending`."""
+async def encode_remainder(batch: bytes, entry: Entry, unacknowledged: int) -> Entry:
+    """Reduce one of a batch's entries to the messages whose bits are set in `unacknowledged`."""
     header = decode_header(batch)
 
     def encode() -> Entry:
         records = decode_batch(batch)[entry.start : entry.end]
-        kept = [each for first, end in bit_ranges(pending, len(records)) for each in records[first:end]]
+        kept = [
+            each for first, end in bit_ranges(unacknowledged, len(records)) for each in records[first:end]
+        ]
         # Even one message stays a batch, so that its id has a batch index. See `positions.locate_start`.
         return _encode_batch(header, kept, 0, minimum=1) or entry
 

@@ -29,7 +29,7 @@ from scalable.wire.records.batch import (
 
 MAX_RUNS = 64
 """Keyed and keyless records need separate batches. If they alternate more often, each kind gets only one."""
-MAX_ORDERED_RUNS = 4_096
+MAX_ALTERNATING_RUNS = 4_096
 """The same limit for a topic with one segment. That keeps all messages in order, so it refuses the entry."""
 
 
@@ -120,8 +120,10 @@ def _runs(records: list[Record], layout: Layout) -> list[list[Record]]:
     runs = [list(run) for _, run in groupby(records, _is_keyless)]
     if len(runs) > MAX_RUNS and len(layout.active) > 1:
         return [list(run) for _, run in groupby(sorted(records, key=_is_keyless), _is_keyless)]
-    if len(runs) > MAX_ORDERED_RUNS:
-        feature = f"batches in which keyed and keyless messages alternate more than {MAX_ORDERED_RUNS} times"
+    if len(runs) > MAX_ALTERNATING_RUNS:
+        feature = (
+            f"batches in which keyed and keyless messages alternate more than {MAX_ALTERNATING_RUNS} times"
+        )
         raise FeatureUnsupported(feature=feature, remedy="Send smaller batches.")
     return runs
 

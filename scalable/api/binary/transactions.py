@@ -60,7 +60,7 @@ def add_partition(connection: Connection, command: commands.AddPartitionToTxn) -
 
 @handles(commands.AddSubscriptionToTxn)
 def add_subscription(connection: Connection, command: commands.AddSubscriptionToTxn) -> None:
-    """Only confirm. A hold registers its cursor itself."""
+    """Only confirm. A reservation registers its cursor itself."""
     connection.send(commands.AddSubscriptionToTxnResponse(**_echo(command)))
 
 

@@ -406,7 +406,7 @@ def serialize_backlogs(
             for key in consumer.segment_ids:
                 owners[key].append(consumer.name)
     queue_consumers = [consumer.name for each in stats.subscriptions for consumer in each.queue_consumers]
-    pending = [each.backlog.pending for each in stats.subscriptions]
+    unacknowledged = [each.backlog.unacknowledged for each in stats.subscriptions]
     blocking = {key for each in stats.subscriptions for key in each.backlog.find_blocking()}
     return {
         "storageSize": stats.storage_bytes,
@@ -414,7 +414,7 @@ def serialize_backlogs(
         "segments": [
             {
                 "segmentId": key,
-                "msgBacklog": max((counts.get(key, 0) for counts in pending), default=0),
+                "msgBacklog": max((counts.get(key, 0) for counts in unacknowledged), default=0),
                 "storageSize": stats.sizes.get(key, 0),
                 "nodeUrl": stats.node_urls.get(key),
                 "blocked": any(key in each.backlog.blockers for each in stats.subscriptions),

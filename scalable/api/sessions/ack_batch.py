@@ -8,7 +8,7 @@ from scalable.wire.frames import NegativeAck, QueueAck, Renew
 
 @dataclass(slots=True)
 class AckBatch:
-    """The pending writes for one segment."""
+    """The queued writes for one segment."""
 
     acknowledged: dict[int, list[Range]] = field(default_factory=dict)
     """Keyed by cursor incarnation."""

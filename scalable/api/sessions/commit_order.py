@@ -391,10 +391,12 @@ class SoleMember(Member):
         await self._is_active.wait()
         await super().join()
 
-    async def wait_for_holds(self) -> None:
+    async def wait_for_reservations(self) -> None:
         """Wait until the transactions of earlier owners have ended. Later calls return at once."""
         with notifier.watch(subscription_key(self._subscription.subscription_id)) as watch:
-            while not self._has_waited and await node.call(commit_order.is_held, self._subscription):
+            while not self._has_waited and await node.call(
+                commit_order.has_inherited_reservations, self._subscription
+            ):
                 await watch.wait()
         self._has_waited = True
 

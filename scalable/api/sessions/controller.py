@@ -251,12 +251,12 @@ class ControllerSession(SubscriptionSession):
             # Track the session even after a disconnect, so that the registration can expire.
             joining.add_done_callback(partial(self._track_session, led))
             try:
-                group, held = await wait_for_result(joining)
+                group, committed = await wait_for_result(joining)
             except DatabaseRolledBack:
                 await self._report_loss(checkpoint)
                 raise
-            if held is not None:
-                self.sink.push(_committed_frame(0, held))
+            if committed is not None:
+                self.sink.push(_committed_frame(0, committed))
             return group
         find = partial(
             session_service.find_or_create,
@@ -345,7 +345,7 @@ class ControllerSession(SubscriptionSession):
             move = checkpoints.restore
             if isinstance(frame, Commit):
                 move = partial(checkpoints.commit, preview=frame.preview)
-            held = await node.call(
+            committed = await node.call(
                 move,
                 leader=led.leader,
                 subscription_id=group.subscription_id,
@@ -357,7 +357,7 @@ class ControllerSession(SubscriptionSession):
                 await self._report_loss(checkpoint)
             self.send_error(error, request_id=frame.request_id)
         else:
-            self.sink.push(_committed_frame(frame.request_id, held))
+            self.sink.push(_committed_frame(frame.request_id, committed))
 
     async def _report_loss(self, checkpoint: Checkpoint) -> None:
         await node.call(
@@ -453,18 +453,18 @@ class ControllerSession(SubscriptionSession):
         return (self._subscription.subscription_id if self._subscription else 0), self.consumer
 
 
-def _committed_frame(request_id: int, held: CheckpointResult) -> Committed:
-    positions = {str(key): position for key, position in held.checkpoint.positions.items()}
+def _committed_frame(request_id: int, committed: CheckpointResult) -> Committed:
+    positions = {str(key): position for key, position in committed.checkpoint.positions.items()}
     return Committed(
         request_id=request_id,
         checkpoint=HeldCheckpoint(
-            incarnation=held.checkpoint.incarnation,
+            incarnation=committed.checkpoint.incarnation,
             positions=positions,
-            restored=held.checkpoint.restored,
+            restored=committed.checkpoint.restored,
             timeline=node.timeline,
         ),
-        generation=held.generation,
-        skipped=[(item.segment_id, list(item.successor_ids)) for item in held.skipped],
+        generation=committed.generation,
+        skipped=[(item.segment_id, list(item.successor_ids)) for item in committed.skipped],
     )
 
 

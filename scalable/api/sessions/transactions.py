@@ -77,8 +77,8 @@ class TransactionSession(Session):
 # Store the transactional acknowledgements of a stream or queue consumer
 
 
-class HoldsSession(SubscriptionSession):
-    """Handles one request at a time. Holds outlive the session."""
+class ReservationSession(SubscriptionSession):
+    """Handles one request at a time. Reservations outlive the session."""
 
     subscription: SubscriptionRecord
     restarts = True
@@ -103,7 +103,7 @@ class HoldsSession(SubscriptionSession):
             if self.subscription.type is SubscriptionType.STREAM:
                 await self._verify_ownership(frame)
             await node.call(
-                transaction_service.add_holds,
+                transaction_service.add_reservations,
                 subject=self.subject,
                 subscription=self.subscription,
                 request=frame,

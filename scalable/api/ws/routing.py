@@ -12,8 +12,8 @@ from scalable.api.ws.produce import ProducersSocket, ProduceSocket
 from scalable.api.ws.sessions import (
     ConsumeSocket,
     ControllerSocket,
-    HoldsSocket,
     QueueSocket,
+    ReservationSocket,
     TransactionSocket,
 )
 from scalable.api.ws.watch import NamespaceWatchConsumer, TopicWatchConsumer
@@ -48,7 +48,7 @@ endpoints: list[Any] = [
     endpoint(f"consume/{TOPIC}/<str:subscription>", ConsumeSocket),
     endpoint(f"queue/{TOPIC}/<str:subscription>", QueueSocket),
     endpoint(f"controller/{TOPIC}/<str:subscription>", ControllerSocket),
-    endpoint(f"holds/{TOPIC}/<str:subscription>", HoldsSocket),
+    endpoint(f"holds/{TOPIC}/<str:subscription>", ReservationSocket),
     endpoint("transactions", TransactionSocket),
 ]
 websocket_urlpatterns = [*(endpoints if settings.SCALABLE_TOPICS_ENABLED else ()), _fallback()]

@@ -10,7 +10,7 @@ from scalable.api.sessions.base import Session, SubscriptionSession
 from scalable.api.sessions.controller import ControllerSession
 from scalable.api.sessions.queue.session import QueueSession, default_ack_timeout_ms
 from scalable.api.sessions.stream.session import StreamSession
-from scalable.api.sessions.transactions import HoldsSession, TransactionSession
+from scalable.api.sessions.transactions import ReservationSession, TransactionSession
 from scalable.api.ws.core.consumer import SERVICE_RESTART, DataSocket
 from scalable.api.ws.core.send_queue import HEADROOM_FRAMES, ExpiringFrame, SendQueue
 from scalable.domain.access import Permission
@@ -112,7 +112,7 @@ class SubscriptionSocket(SessionSocket):
         return session
 
     def welcome_fields(self) -> dict[str, object]:
-        if not isinstance(self.session, StreamSession | QueueSession | HoldsSession):
+        if not isinstance(self.session, StreamSession | QueueSession | ReservationSession):
             return {}
         subscription = self.session.subscription
         return {"incarnation": subscription.incarnation, "subscription_id": subscription.subscription_id}
@@ -127,11 +127,11 @@ class ControllerSocket(SubscriptionSocket):
     session_class = ControllerSession
 
 
-class HoldsSocket(SubscriptionSocket):
+class ReservationSocket(SubscriptionSocket):
     """Takes the transactional acknowledgements of a stream or queue consumer."""
 
     frames = decoder(HoldsClientFrame)
-    session_class = HoldsSession
+    session_class = ReservationSession
     is_follow_up = True
 
 

@@ -83,12 +83,12 @@ def assign(
         return {}
     known = frozenset(names)
     preferences = {key: name for key, name in (preferred or {}).items() if name in known}
-    held = _keys_by_owner(keys, names, current, preferred or {})
+    owned = _keys_by_owner(keys, names, current, preferred or {})
     preferred_keys = [key for key in keys if key in preferences] if preferences else []
     preferred_counts = Counter(preferences[key] for key in preferred_keys if current.get(key) not in known)
-    quota = _quotas(len(keys), names, held, preferred_counts)
-    result = {key: name for name in names for key in held[name][: quota[name]]}
-    free_slots = {name: quota[name] - min(quota[name], len(held[name])) for name in names}
+    quota = _quotas(len(keys), names, owned, preferred_counts)
+    result = {key: name for name in names for key in owned[name][: quota[name]]}
+    free_slots = {name: quota[name] - min(quota[name], len(owned[name])) for name in names}
     for key in preferred_keys:
         if key not in result and free_slots[preferences[key]]:
             result[key] = preferences[key]
@@ -115,19 +115,19 @@ def _keys_by_owner(
 
 
 def _quotas(
-    count: int, names: Sequence[str], held: Mapping[str, Sequence[KeyT]], preferred_counts: Mapping[str, int]
+    count: int, names: Sequence[str], owned: Mapping[str, Sequence[KeyT]], preferred_counts: Mapping[str, int]
 ) -> dict[str, int]:
     """Return how many keys each consumer should own.
 
-    If the keys do not divide evenly, some consumers get one more. Consumers that already hold that many
+    If the keys do not divide evenly, some consumers get one more. Consumers that already own that many
     come first, then the preferred owners of unowned keys. `preferred_counts` has the number of such keys
     for each consumer.
     """
     base, remainder = divmod(count, len(names))
 
     def rank(name: str) -> tuple[bool, bool, str]:
-        avoids_move = len(held[name]) > base
-        meets_preference = len(held[name]) + preferred_counts.get(name, 0) > base
+        avoids_move = len(owned[name]) > base
+        meets_preference = len(owned[name]) + preferred_counts.get(name, 0) > base
         return not avoids_move, not meets_preference, name
 
     gets_extra = set(sorted(names, key=rank)[:remainder])

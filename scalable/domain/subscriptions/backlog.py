@@ -15,17 +15,17 @@ WAITS_LIMIT = 20
 
 # Backlogs
 #
-# In these functions, `pending` maps segment IDs to their number of unacknowledged messages.
+# In these functions, `unacknowledged` maps segment IDs to their number of unacknowledged messages.
 
 
-def drained_segments(layout: Layout, pending: Mapping[int, int]) -> frozenset[int]:
-    """Return the sealed segments that have no pending messages."""
+def drained_segments(layout: Layout, unacknowledged: Mapping[int, int]) -> frozenset[int]:
+    """Return the sealed segments that have no unacknowledged messages."""
     return frozenset(
-        key for key, count in pending.items() if not count and not layout.segments[key].is_active
+        key for key, count in unacknowledged.items() if not count and not layout.segments[key].is_active
     )
 
 
-def next_messages(layout: Layout, pending: Mapping[int, int], count: int) -> dict[int, int]:
+def next_messages(layout: Layout, unacknowledged: Mapping[int, int], count: int) -> dict[int, int]:
     """Return how many of the next `count` messages come from each segment, in delivery order.
 
     Segments that are readable at the same time contribute equally. A child contributes only after all of
@@ -35,21 +35,21 @@ def next_messages(layout: Layout, pending: Mapping[int, int], count: int) -> dic
     drained_in: dict[int, float] = {}
     for key, segment in sorted(layout.segments.items()):  # Parents have lower ids than their children.
         generation = max((drained_in[parent] for parent in segment.parent_ids), default=0)
-        drained_in[key] = generation + bool(pending[key]) if key in pending else math.inf
-        if pending.get(key) and generation < math.inf:
-            generations[generation][key] = pending[key]
+        drained_in[key] = generation + bool(unacknowledged[key]) if key in unacknowledged else math.inf
+        if unacknowledged.get(key) and generation < math.inf:
+            generations[generation][key] = unacknowledged[key]
     # A segment's round is the highest number of segments with messages on any path that leads to it.
     rounds: dict[float, dict[int, int]] = {}
     next_round: dict[int, float] = {}
     for key, segment in sorted(layout.segments.items()):
         number = max((next_round[parent_id] for parent_id in segment.parent_ids), default=0)
-        next_round[key] = number + bool(pending[key]) if key in pending else inf
-        if pending.get(key) and number < inf:
-            rounds.setdefault(number, {})[key] = pending[key]
+        next_round[key] = number + bool(unacknowledged[key]) if key in unacknowledged else inf
+        if unacknowledged.get(key) and number < inf:
+            rounds.setdefault(number, {})[key] = unacknowledged[key]
     taken: dict[int, int] = {}
     for _, amounts in sorted(rounds.items()):
-        ordered = sorted(amounts, key=lambda key: layout.segments[key].hash_range)
-        shares = even_shares({key: amounts[key] for key in ordered}, max(0, count))
+        by_hash = sorted(amounts, key=lambda key: layout.segments[key].hash_range)
+        shares = even_shares({key: amounts[key] for key in by_hash}, max(0, count))
         taken |= shares
         count -= sum(shares.values())
     return taken

@@ -126,7 +126,7 @@ class AssignmentPlan:
         return sum(key.size * segments[key.segment_id].hash_range.size for key in keys) / KEYSPACE_SIZE**2
 
     def group_by_target(self, keys: Iterable[KeyRange]) -> dict[str, list[KeyRange]]:
-        """Return each connected consumer's ranges after the pending handovers."""
+        """Return each connected consumer's ranges after the current handovers."""
         groups: dict[str, list[KeyRange]] = {name: [] for name in self.connected}
         for key in keys:
             if (target := self.owned[key].target) in groups:
@@ -219,7 +219,7 @@ class AssignmentPlan:
     def rebalance(self) -> None:
         """Give every readable range an owner, and every consumer a range if possible. Idempotent."""
         owners = {key: each.owner for key, each in self.owned.items() if each.owner is not None}
-        pending = {key: each.next_owner for key, each in self.owned.items() if each.next_owner}
+        next_owners = {key: each.next_owner for key, each in self.owned.items() if each.next_owner}
         known = sorted(key for key, name in owners.items() if name in self.consumers)
         self._cancel_impossible_handovers()
         if self.shares_segments:
@@ -244,7 +244,7 @@ class AssignmentPlan:
             and all(self.group_by_target(movable).values())
         )
         if all(key.is_whole for key in readable) and not is_settled:
-            self._balance_counts(movable, owners, pending)
+            self._balance_counts(movable, owners, next_owners)
         else:
             self._assign_unowned(movable)
         # A multi-topic consumer probably has other topics, and a rejoin gives the keys back.
@@ -291,12 +291,12 @@ class AssignmentPlan:
                     widths[name] += self.measure_width([part])
 
     def _balance_counts(
-        self, keys: Sequence[KeyRange], owners: Mapping[KeyRange, str], pending: Mapping[KeyRange, str]
+        self, keys: Sequence[KeyRange], owners: Mapping[KeyRange, str], next_owners: Mapping[KeyRange, str]
     ) -> None:
         current = dict(owners)
         if self.multi_topic:  # A handover that changes nothing here may serve the balance across topics.
-            current |= {key: name for key, name in pending.items() if name in self.connected}
-        preferred = parent_owners(self.layout, keys, owners) | dict(pending)
+            current |= {key: name for key, name in next_owners.items() if name in self.connected}
+        preferred = parent_owners(self.layout, keys, owners) | dict(next_owners)
         for key, target in assign(keys, self.connected, current, preferred).items():
             self.move(key, target)
 

@@ -187,7 +187,7 @@ class Lag:
         now_ms: int,
     ) -> Explanation | None:
         """Find a cause among the pending messages. Return None to leave the decision to `explain`."""
-        (counts, _, oldest), ordered = blockage, find_oldest(ranges)
+        (counts, _, oldest), oldest_range = blockage, find_oldest(ranges)
         watch = _continue_watch(previous, None, 0, now_ms)
         if counts.bound:
             return Explanation("blocked_limit", keys=counts.blocked_keys, bound=counts.bound, watch=watch)
@@ -195,7 +195,7 @@ class Lag:
             return None
         if counts.failing_keys >= MANY_KEYS:
             return Explanation("failing_keys", keys=counts.failing_keys, watch=watch)
-        if oldest is None or (ordered and (ordered.lag_ms or 0) > oldest.lag_ms):
+        if oldest is None or (oldest_range and (oldest_range.lag_ms or 0) > oldest.lag_ms):
             return None
         if (holder := oldest.key.stored.holder) in disconnected:
             return Explanation("disconnected_consumer", consumer=holder, watch=watch)
@@ -203,7 +203,9 @@ class Lag:
         if found := self._explain_key(oldest, blockage, watch):
             return replace(found, watch=watch)
         return (
-            None if ordered and self._is_lagging(ordered) else replace(self._explain_by_rates(), watch=watch)
+            None
+            if oldest_range and self._is_lagging(oldest_range)
+            else replace(self._explain_by_rates(), watch=watch)
         )
 
     def _explain_key(self, oldest: OldestKey, blockage: Blockage, watch: Watch) -> Explanation | None:

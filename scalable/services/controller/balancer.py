@@ -234,13 +234,13 @@ class _Subscription:
         self._segment_ids = {each.segment_id for each in cursors}
         self._unfinished = [each for each in cursors if each.terminated and each.ordered_backlog]
         self._record, self._stored, self._paces, self._now = record, stored, paces, now_seconds
-        self._held: dict[str, list[KeyRange]] = {name: [] for name in sorted(connected)}
+        self._ranges_by_consumer: dict[str, list[KeyRange]] = {name: [] for name in sorted(connected)}
         for key in paces:
-            if (target := stored.owned[key].target) in self._held:
-                self._held[target].append(key)
+            if (target := stored.owned[key].target) in self._ranges_by_consumer:
+                self._ranges_by_consumer[target].append(key)
 
     def act(self, saturated: Collection[str]) -> None:
-        if self._joining or self._list_withheld(self._stored.owned):
+        if self._joining or self._list_awaiting_rejoin(self._stored.owned):
             self._finish_rejoin()
             return
         if self._record.shares_segments:
@@ -269,10 +269,10 @@ class _Subscription:
     # Backlogs
 
     def _share_backlog(self, saturated: Collection[str]) -> None:
-        busy = {name: list(filter(self._keeps_busy, keys)) for name, keys in self._held.items()}
+        busy = {name: list(filter(self._keeps_busy, keys)) for name, keys in self._ranges_by_consumer.items()}
         idle = sorted(
             (name for name in busy if not busy[name] and name not in saturated),
-            key=lambda name: sum(key.size for key in self._held[name]),
+            key=lambda name: sum(key.size for key in self._ranges_by_consumer[name]),
         )
         if not idle or self._share_old_backlog(idle):
             return
@@ -284,7 +284,9 @@ class _Subscription:
         }:
             behind = overloaded
         else:  # The work may only seem to wait, so only a consumer without any keys gets some.
-            idle = [name for name in idle if not self._held[name] and not self._record.multi_topic]
+            idle = [
+                name for name in idle if not self._ranges_by_consumer[name] and not self._record.multi_topic
+            ]
         sealed = {
             name: keys for name, keys in behind.items() if any(self._cursors[key].terminated for key in keys)
         }
@@ -325,7 +327,7 @@ class _Subscription:
                         running = KeyRange(key.segment_id, (edge, edge))
                         work[name][key] = {edge: 1, **work[name][key]}
                     plan.share(work[name], name, helpers, running=running)
-                elif not self._held[helpers[0]]:
+                elif not self._ranges_by_consumer[helpers[0]]:
                     plan.share(work[name], name, helpers)
                 elif loads[name] < MIN_HOT_MESSAGES:  # A few slow messages meet in one consumer by chance.
                     continue
@@ -345,7 +347,7 @@ class _Subscription:
             for each in self._unfinished
             if not find_overlapping(self._read_before, each.key_range)
         }
-        opened = [key for keys in self._held.values() for key in keys if key in unread]
+        opened = [key for keys in self._ranges_by_consumer.values() for key in keys if key in unread]
         if not opened or len(opened) == len(unread):
             return False
         with self._store.change(self._record) as plan:
@@ -414,9 +416,14 @@ class _Subscription:
     def _find_needless_divisions(self) -> dict[KeyRange, list[KeyRange]]:
         quiet = {key for key in self._paces if self._has_caught_up(key, REJOIN_SECONDS)}
         runs = find_runs(quiet & self._stored.drained_ranges)
-        held = [{key for key in keys if not self._cursors[key].terminated} for keys in self._held.values()]
-        active = {key for keys in held for key in keys}
-        spare = {key for keys in held if len(keys) > 1 or self._record.multi_topic for key in keys}
+        active_by_consumer = [
+            {key for key in keys if not self._cursors[key].terminated}
+            for keys in self._ranges_by_consumer.values()
+        ]
+        active = {key for keys in active_by_consumer for key in keys}
+        spare = {
+            key for keys in active_by_consumer if len(keys) > 1 or self._record.multi_topic for key in keys
+        }
         costly = spare.intersection(self._list_costly(active))
         resets = {
             key: parts for key, parts in find_runs(active & quiet).items() if costly.intersection(parts)
@@ -425,13 +432,13 @@ class _Subscription:
         if any(all(self._has_caught_up(key, seconds) for key in parts) for parts in resets.values()):
             self._back_off()
             return runs | resets
-        for keys in held:
+        for keys in active_by_consumer:
             runs |= find_runs(keys & quiet)
         return runs
 
     def _list_costly(self, active: Collection[KeyRange]) -> Collection[KeyRange]:
         """Return the ranges that are worth joining even if their keys move."""
-        segments, consumers = by_segment(active), len(self._held)
+        segments, consumers = by_segment(active), len(self._ranges_by_consumer)
         if self._record.multi_topic or len(active) > MAX_RANGES_PER_CONSUMER * max(consumers, len(segments)):
             return active
         crowded = (MAX_RANGES_PER_CONSUMER - 1) * consumers
@@ -441,7 +448,7 @@ class _Subscription:
             if len(segments[key.segment_id]) > crowded or self._paces[key].arrival_rate >= BUSY_RATE
         ]
 
-    def _list_withheld(self, owned: Owned) -> list[KeyRange]:
+    def _list_awaiting_rejoin(self, owned: Owned) -> list[KeyRange]:
         """Return the ranges that wait for a rejoin. A finished one is released so that it can drain."""
         finished = {
             key
@@ -481,7 +488,7 @@ class _Subscription:
     def _resume(self, owners: Mapping[KeyRange, str | None]) -> None:
         """Return the ranges that were not joined to their owners."""
         with self._store.change(self._record) as plan:
-            for key in self._list_withheld(plan.owned):
+            for key in self._list_awaiting_rejoin(plan.owned):
                 plan.owned[key] = replace(plan.owned[key], next_owner=None)
                 if (name := owners.get(key)) and name in plan.connected:
                     plan.move(key, name)

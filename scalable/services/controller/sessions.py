@@ -230,10 +230,10 @@ def register_consumers(
             if _find_kind(session.session_id) != kind:
                 errors.append(ConsumersIncompatible(subscription=locked.name))
                 continue
-            holder = known.get(session.consumer)
-            rejected = session.reconnecting and holder not in (None, session.session_id)
+            registered_id = known.get(session.consumer)
+            rejected = session.reconnecting and registered_id not in (None, session.session_id)
             errors.append(SessionSuperseded(consumer=session.consumer) if rejected else None)
-            if not rejected and holder != session.session_id:
+            if not rejected and registered_id != session.session_id:
                 changed[session.consumer] = session.session_id
         if changed:
             subscriptions.write_consumers(subscription_id, changed)

@@ -38,7 +38,7 @@ from scalable.services.subscriptions.counting import read_batches
 from scalable.services.subscriptions.key_ranges import sample_hashes
 from scalable.storage.pulsar import payloads
 from scalable.storage.registry import get_storage
-from scalable.storage.types import MAX_PENDING_RANGES, SegmentKey
+from scalable.storage.types import MAX_UNACKNOWLEDGED_RANGES, SegmentKey
 from scalable.wire.records.batch import decode_batch
 
 logger = logging.getLogger(__name__)
@@ -58,7 +58,7 @@ def find_lag_problems(*, now_ms: int, stored: Iterable[Problem]) -> Iterator[Fin
     deadline = monotonic() + WORK_SECONDS
     for resource, summary in lagging:
         lag, explanation = _to_lag(summary), None
-        may_be_at_limit = lag.backlog >= min(MAX_PENDING_RANGES, MAX_UNACKNOWLEDGED_ENTRIES)
+        may_be_at_limit = lag.backlog >= min(MAX_UNACKNOWLEDGED_RANGES, MAX_UNACKNOWLEDGED_ENTRIES)
         if summary.consumers and (summary.type != SubscriptionType.QUEUE or may_be_at_limit):
             explanation = known.get((summary.incarnation, summary.name))
             if monotonic() < deadline and (record := subscriptions.find(summary.incarnation, summary.name)):
@@ -120,8 +120,8 @@ def _inspect(record: SubscriptionRecord, lag: Lag, previous: Watch | None, now_m
 def _find_claim_limit(record: SubscriptionRecord) -> Explanation | None:
     claims = get_storage().count_claims(incarnation=record.incarnation, subscription=record.name)
     for segment_id, count in claims.items():
-        if count >= MAX_PENDING_RANGES:
-            return Explanation("unacknowledged_limit", segment_id, limit=MAX_PENDING_RANGES)
+        if count >= MAX_UNACKNOWLEDGED_RANGES:
+            return Explanation("unacknowledged_limit", segment_id, limit=MAX_UNACKNOWLEDGED_RANGES)
     return None
 
 

@@ -32,13 +32,13 @@ from scalable.services.messages.streams import Acknowledged, check_drained
 from scalable.services.subscriptions.reconcile import reconcile_subscription
 from scalable.storage.registry import get_storage
 from scalable.storage.types import (
-    MAX_PENDING_RANGES,
+    MAX_UNACKNOWLEDGED_RANGES,
     CommitOrderPage,
     CursorAck,
-    HoldRequest,
     Ranges,
+    ReservationRequest,
     SegmentKey,
-    StoredHold,
+    StoredReservation,
 )
 
 PAGE_BYTES = 1024 * 1024
@@ -171,9 +171,9 @@ def first_entry(logs: Mapping[int, CommitOrderLog], *, incarnation: int) -> Entr
     return EntryId.of(head.timestamp_us, head.segment_id, batch.start if batch else head.offset)
 
 
-def is_held(subscription: SubscriptionRecord) -> bool:
+def has_inherited_reservations(subscription: SubscriptionRecord) -> bool:
     """Return whether an earlier owner's open transaction may still move a cursor."""
-    return bool(get_storage().inherited_holds(subscription.subscription_id))
+    return bool(get_storage().inherited_reservations(subscription.subscription_id))
 
 
 def try_acknowledge(requests: Sequence[AckRequest]) -> list[Acknowledged | None]:
@@ -257,7 +257,7 @@ def _store(
                 generation=None,
                 ranges=merge_ranges(ranges),
                 incarnation=cursor_incarnations.get(segment_id),
-                max_ahead=MAX_PENDING_RANGES,
+                max_ahead=MAX_UNACKNOWLEDGED_RANGES,
             ).position
     return reached
 
@@ -312,20 +312,20 @@ def _acknowledged_parts(ack: EntryAck, batch: range | None) -> Iterator[tuple[in
 # Transactions
 
 
-def list_holds(subscription: SubscriptionRecord) -> list[StoredHold]:
-    return get_storage().holds(subscription.subscription_id)
+def list_reservations(subscription: SubscriptionRecord) -> list[StoredReservation]:
+    return get_storage().list_reservations(subscription.subscription_id)
 
 
-def hold(request: AckRequest, *, subject: Subject, transaction_id: UUID) -> None:
+def reserve(request: AckRequest, *, subject: Subject, transaction_id: UUID) -> None:
     """Acknowledge when a transaction commits. After an abort, the caller sends the messages again.
 
     Raises TransactionConflict, FeatureUnsupported, or the reason why the transaction is unusable.
     """
-    holds = _build_holds(request, transaction_id)
+    reservations = _build_reservations(request, transaction_id)
     while True:
         try:
-            return get_storage().add_holds(
-                holds,
+            return get_storage().add_reservations(
+                reservations,
                 transaction_id=transaction_id,
                 owner=None if subject.superuser else subject.role,
                 incarnation=request.subscription.incarnation,
@@ -335,35 +335,39 @@ def hold(request: AckRequest, *, subject: Subject, transaction_id: UUID) -> None
                 shared=False,
             )
         except TransactionConflict:  # A child gets a new generation when its parents have drained.
-            refused, holds = holds, _build_holds(request, transaction_id)
-            if holds == refused:
+            refused, reservations = reservations, _build_reservations(request, transaction_id)
+            if reservations == refused:
                 raise
 
 
-def _build_holds(request: AckRequest, transaction_id: UUID) -> list[HoldRequest]:
+def _build_reservations(request: AckRequest, transaction_id: UUID) -> list[ReservationRequest]:
     storage, subscription = get_storage(), request.subscription
-    # A cumulative hold must conflict with the holds of other transactions, instead of passing them.
-    held = [
+    # A cumulative reservation must conflict with those of other transactions, instead of passing them.
+    reserved = [
         each
-        for each in list_holds(subscription)
+        for each in list_reservations(subscription)
         if not request.cumulative or each.transaction_id == transaction_id
     ]
-    cursors = storage.find_holdable(
+    cursors = storage.find_reservable(
         _find_ranges([request])[0], incarnation=subscription.incarnation, subscription=subscription.name
     )
-    holds = {}
+    reservations = {}
     for key, (incarnation, generation, offsets) in cursors.items():
         if request.cursor_incarnations.get(key, incarnation) != incarnation:
             raise conflict_error(transaction_id, key, "superseded")
-        taken = merge_ranges(part for each in held if each.segment_id == key for part in each.offsets)
+        taken = merge_ranges(part for each in reserved if each.segment_id == key for part in each.offsets)
         if free := subtract_ranges(offsets, taken):
             position = free[0][1] if request.cumulative else 0
-            holds[key] = HoldRequest(key, subscription.name, generation, free, position, 0, restarts=False)
-    _require_new(request, transaction_id, holds)
-    return list(holds.values())
+            reservations[key] = ReservationRequest(
+                key, subscription.name, generation, free, position, 0, restarts=False
+            )
+    _require_new(request, transaction_id, reservations)
+    return list(reservations.values())
 
 
-def _require_new(request: AckRequest, transaction_id: UUID, holds: Mapping[int, HoldRequest]) -> None:
+def _require_new(
+    request: AckRequest, transaction_id: UUID, reservations: Mapping[int, ReservationRequest]
+) -> None:
     """Refuse an id that adds no message. It may repeat others, as the Go client's ack sets do."""
     incarnation, acks = request.subscription.incarnation, [*request.entries, *request.cumulative]
     batches = get_storage().find_entries({(incarnation, ack.id) for ack in acks})
@@ -374,5 +378,5 @@ def _require_new(request: AckRequest, transaction_id: UUID, holds: Mapping[int, 
             raise partial_entry_error()
         if count > 1:
             raise conflict_error(transaction_id, key, "repeated")
-        if key not in holds or not intersect_ranges(parts, tuple(holds[key].ranges)):
+        if key not in reservations or not intersect_ranges(parts, tuple(reservations[key].ranges)):
             raise conflict_error(transaction_id, key, "acknowledged")

@@ -46,7 +46,13 @@ from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.subscriptions.counting import read_batches, read_common_backlog
 from scalable.services.topics.dead_letters import find_other_writer
 from scalable.storage.registry import get_storage
-from scalable.storage.types import MAX_PENDING_RANGES, AppendRequest, AppendResult, SegmentKey, StoredBatch
+from scalable.storage.types import (
+    MAX_UNACKNOWLEDGED_RANGES,
+    AppendRequest,
+    AppendResult,
+    SegmentKey,
+    StoredBatch,
+)
 from scalable.utils.limited_process import cpu_time
 from scalable.wire.json_messages import MessageChanges
 from scalable.wire.records.batch import decode_batch
@@ -57,7 +63,7 @@ MAX_BYTES = 4 * 1024 * 1024
 """Limits per request, which keep the topic locks short."""
 MAX_CPU_SECONDS = 2.0
 MAX_ATTEMPTS = 50
-MAX_BATCHES_PASSED = MAX_PENDING_RANGES
+MAX_BATCHES_PASSED = MAX_UNACKNOWLEDGED_RANGES
 """A selected redrive writes a row for each batch that it leaves behind, while it holds the locks."""
 
 

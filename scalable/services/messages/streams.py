@@ -27,7 +27,7 @@ from scalable.services.subscriptions.reconcile import reconcile_subscription
 from scalable.storage.postgres.appends import validate_batches
 from scalable.storage.registry import get_storage
 from scalable.storage.types import (
-    MAX_PENDING_RANGES,
+    MAX_UNACKNOWLEDGED_RANGES,
     AppendRequest,
     AppendResult,
     CursorAck,
@@ -178,7 +178,7 @@ def _acknowledge_alone(ack: CursorAck) -> int:
                 hashes=hashes,
                 generation=generation,
                 ranges=ack.ranges,
-                max_ahead=MAX_PENDING_RANGES,
+                max_ahead=MAX_UNACKNOWLEDGED_RANGES,
             ).position
     except SubscriptionNotFound:  # No cursor has these bounds.
         return _acknowledge_parts(key, ack, generation)

@@ -166,8 +166,8 @@ class _Deliveries:
             # A trim moves the cursor of a stream past the batches that it keeps for queues.
             may_be_missed = state.is_trimmed and not is_queue and subscription.missed_messages
             return Delivery("expired" if may_be_missed else "acknowledged")
-        if state.held_by:
-            return Delivery("acknowledging", state.deliveries, transaction_id=state.held_by)
+        if state.reserved_by:
+            return Delivery("acknowledging", state.deliveries, transaction_id=state.reserved_by)
         if blocker := self._find_blocker(message, in_ancestors=not is_queue):
             return Delivery("blocked", transaction_id=blocker)
         if is_queue:

@@ -161,17 +161,20 @@ def _count_divided(records: Sequence[SubscriptionRecord], counter: DividedCounte
 def _subscription_levels(
     record: SubscriptionRecord, segments: Sequence[SegmentLag], counted: Backlog | None, now_ms: int
 ) -> SubscriptionLevels:
-    pending = {segment.segment_id: segment.backlog for segment in segments}
+    unacknowledged = {segment.segment_id: segment.backlog for segment in segments}
     is_exact = not any(each.is_divided and each.backlog for each in segments)
     if counted is not None:
-        pending, is_exact = pending | counted.pending, counted.exact
+        unacknowledged, is_exact = unacknowledged | counted.unacknowledged, counted.exact
     honours_delays = record.type == SubscriptionType.QUEUE or record.has_deferred
     ages_ms = {
         each.segment_id: now_ms - since_ms
         for each in segments
-        if pending[each.segment_id] and (since_ms := each.due_at_ms if honours_delays else each.oldest_at_ms)
+        if unacknowledged[each.segment_id]
+        and (since_ms := each.due_at_ms if honours_delays else each.oldest_at_ms)
     }
-    acknowledged = {str(each.segment_id): each.stable_offset - pending[each.segment_id] for each in segments}
+    acknowledged = {
+        str(each.segment_id): each.stable_offset - unacknowledged[each.segment_id] for each in segments
+    }
     behind = [
         KeyRange(each.segment_id, (first, last))
         for each in segments
@@ -182,7 +185,13 @@ def _subscription_levels(
     lag_ms = max([0, *ages_ms.values()])
     due = _count_due(record) if counts.pending_messages and lag_ms >= BEHIND_MS else {}
     return SubscriptionLevels(
-        sum(pending.values()), lag_ms, acknowledged, is_exact, [*behind, *due], counts, sum(due.values())
+        sum(unacknowledged.values()),
+        lag_ms,
+        acknowledged,
+        is_exact,
+        [*behind, *due],
+        counts,
+        sum(due.values()),
     )
 
 
@@ -240,8 +249,10 @@ def find_attached_subscription(stats: RemoteStats, record: SubscriptionRecord) -
 
 
 def to_backlog(remote: RemoteSubscription, layout: Layout) -> Backlog:
-    pending = {key: each.msg_backlog for key, each in remote.segments.items() if key in layout.segments}
-    drained = drained_segments(layout, pending)
+    unacknowledged = {
+        key: each.msg_backlog for key, each in remote.segments.items() if key in layout.segments
+    }
+    drained = drained_segments(layout, unacknowledged)
     segments = {
         key: SegmentBacklog(
             layout.segments[key],
@@ -249,12 +260,12 @@ def to_backlog(remote: RemoteSubscription, layout: Layout) -> Backlog:
             count,
             (RangeBacklog(KeyRange(key), count, 0, key in drained),),
         )
-        for key, count in pending.items()
+        for key, count in unacknowledged.items()
     }
     if remote.type is not SubscriptionType.STREAM:
         return Backlog(segments)
     return Backlog(
-        segments, [each for _, each in sorted(layout.segments.items())], frozenset(pending) - drained
+        segments, [each for _, each in sorted(layout.segments.items())], frozenset(unacknowledged) - drained
     )
 
 

@@ -136,7 +136,7 @@ class Backlog:
         return all(segment.exact for segment in self.segments.values())
 
     @property
-    def pending(self) -> dict[int, int]:
+    def unacknowledged(self) -> dict[int, int]:
         """The unacknowledged message count by segment id."""
         return {key: segment.messages for key, segment in self.segments.items()}
 
@@ -205,10 +205,10 @@ def _backlog(
                 )
     if subscription.type is SubscriptionType.QUEUE:
         return Backlog(segments)
-    pending = {key: segment.messages for key, segment in segments.items()}
+    unacknowledged = {key: segment.messages for key, segment in segments.items()}
     pinned = {key for key, segment in segments.items() if segment.stable_offset < segment.end_offset}
     passed = {key for key, segment in segments.items() if all(each.is_drained for each in segment.ranges)}
-    finished = (drained_segments(layout, pending) | passed) - pinned
+    finished = (drained_segments(layout, unacknowledged) | passed) - pinned
     recorded = drained.get(subscription.subscription_id, frozenset())
     if subscription.type is SubscriptionType.CHECKPOINT:  # Its cursors follow commits, not reads.
         finished = recorded

@@ -26,7 +26,7 @@ from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.services.decoding import Scan
 from scalable.storage.pulsar import payloads
 from scalable.storage.registry import get_storage
-from scalable.storage.types import MAX_PENDING_RANGES, CursorBacklog, SegmentKey, StoredBatch
+from scalable.storage.types import MAX_UNACKNOWLEDGED_RANGES, CursorBacklog, SegmentKey, StoredBatch
 from scalable.utils.budget import Budget
 from scalable.wire.records.slices import record_bucket_hashes
 
@@ -90,7 +90,7 @@ class Unacknowledged:
         """
         self.cursors, self.store = cursors, SegmentKey(incarnation, cursors[0].segment_id)
         self._starts = [cursor.first_hash for cursor in cursors[1:]]
-        end, limit, runs = cursors[0].stable_offset, MAX_PENDING_RANGES // len(cursors), {}
+        end, limit, runs = cursors[0].stable_offset, MAX_UNACKNOWLEDGED_RANGES // len(cursors), {}
         firsts = {each.hashes: each.ordered_offset if for_owner else each.next_offset for each in cursors}
         scattered = [
             each

@@ -71,9 +71,9 @@ def move_cursors(moves: Mapping[Cursor, Move]) -> None:
 
     Raises PositionInvalid, SubscriptionNotFound or SegmentStoreMissing.
     """
-    storage, ordered = get_storage(), sorted(moves.items())
-    storage.skip_many({cursor: move.position for cursor, move in ordered if move.forward_only})
-    storage.seek_many({cursor: move.position for cursor, move in ordered if not move.forward_only})
+    storage, sorted_moves = get_storage(), sorted(moves.items())
+    storage.skip_many({cursor: move.position for cursor, move in sorted_moves if move.forward_only})
+    storage.seek_many({cursor: move.position for cursor, move in sorted_moves if not move.forward_only})
 
 
 # Start positions (PIP-468, Admin API, seek)

@@ -25,7 +25,7 @@ from scalable.services.decoding import Scan
 from scalable.services.subscriptions.lifecycle import find_subscription
 from scalable.services.subscriptions.reconcile import change_assignment, reconcile_locked
 from scalable.storage.registry import get_storage
-from scalable.storage.types import MAX_PENDING_RANGES, CursorState, SegmentKey
+from scalable.storage.types import MAX_UNACKNOWLEDGED_RANGES, CursorState, SegmentKey
 from scalable.wire.records.slices import record_bucket_hashes
 
 PAGE_BYTES = 1024 * 1024
@@ -119,10 +119,10 @@ def plan_joins(subscription: SubscriptionRecord, keys: Collection[KeyRange]) -> 
 def _plan_join(subscription: SubscriptionRecord, key: KeyRange, scan: Scan) -> Join:
     """Read only the messages that some cursors have passed and others have not."""
     cursors = _read_cursors(subscription, key)
-    starts, pending = [each.hashes[0] for each in cursors], [each.unacknowledged for each in cursors]
+    starts, by_cursor = [each.hashes[0] for each in cursors], [each.unacknowledged for each in cursors]
     passed = merge_ranges(run for each in cursors for run in ((0, each.position), *each.acknowledged))
     agreed = subtract_ranges([(0, maxsize)], passed)
-    disputed, found = subtract_ranges(chain.from_iterable(pending), agreed), list(agreed)
+    disputed, found = subtract_ranges(chain.from_iterable(by_cursor), agreed), list(agreed)
     for run, hashes in _read_hashes(SegmentKey(subscription.incarnation, key.segment_id), disputed, scan):
         if not hashes:
             found.append(run)
@@ -130,10 +130,12 @@ def _plan_join(subscription: SubscriptionRecord, key: KeyRange, scan: Scan) -> J
             (offset, offset + 1)
             for offset, hash16 in enumerate(hashes, run[0])
             if key.has_hash(hash16)
-            and clip_ranges(pending[bisect_right(starts, hash16) - 1], offset, offset + 1)
+            and clip_ranges(by_cursor[bisect_right(starts, hash16) - 1], offset, offset + 1)
         ]
     unacknowledged = merge_ranges(found)
-    if (disputed and scan.is_spent) or max(map(len, [unacknowledged, *pending])) > MAX_PENDING_RANGES:
+    if (disputed and scan.is_spent) or max(
+        map(len, [unacknowledged, *by_cursor])
+    ) > MAX_UNACKNOWLEDGED_RANGES:
         raise KeyRangesApart(subscription=subscription.name, segment_id=key.segment_id)
     return Join(key, cursors, unacknowledged)
 
@@ -144,14 +146,14 @@ def _read_cursors(subscription: SubscriptionRecord, within: KeyRange) -> Sequenc
         store,
         subscription=subscription.name,
         within=within.hashes,
-        max_ranges=MAX_PENDING_RANGES,
+        max_ranges=MAX_UNACKNOWLEDGED_RANGES,
         for_owner=True,
     )
 
 
 @transaction.atomic
 def apply_joins(subscription: SubscriptionRecord, joins: Sequence[Join]) -> None:
-    """Join all the ranges or none. Raises KeyRangesApart if one has an owner or a hold, or has changed."""
+    """Join all the ranges or none. Raises KeyRangesApart if one is owned, reserved or changed."""
     locked = subscriptions.lock(subscription.subscription_id)
     joined = {join.key.segment_id for join in joins}
     stored = subscriptions.ownerships(locked.subscription_id, joined)

@@ -77,7 +77,7 @@ class ReadPosition:
     acknowledged: Ranges = ()
     known_until: int = maxsize
     """The offset up to which `acknowledged` is complete."""
-    is_held: bool = False
+    is_reserved: bool = False
     """Whether an earlier owner's open transaction may still move the position."""
 
 
@@ -300,12 +300,12 @@ def verify_ownership(
 
     The errors are SegmentNotOwned, GenerationSuperseded, PositionInvalid and SegmentStoreMissing.
     """
-    stored, holder = subscriptions.ownerships_with_session(
+    stored, registered_id = subscriptions.ownerships_with_session(
         subscription.subscription_id, {claim.key.segment_id for claim in claims}, consumer
     )
     # If another instance takes over the consumer's name later, it raises the generation, so this consumer's
     # acknowledgements are still rejected.
-    _check_session(consumer, session_id, holder)
+    _check_session(consumer, session_id, registered_id)
     outcomes: dict[OwnershipClaim, ReadPosition | ScalableError] = {}
     for claim in claims:
         try:
@@ -325,7 +325,7 @@ def _find_starts(
     released = (
         subscriptions.checkpoint_positions(subscription.subscription_id, segment_ids) if is_checkpoint else {}
     )
-    cursors, held = get_storage().cursors_and_holds(
+    cursors, reserved = get_storage().cursors_and_reservations(
         incarnation=subscription.incarnation,
         subscription=subscription.name,
         subscription_id=subscription.subscription_id,
@@ -334,7 +334,7 @@ def _find_starts(
     )
     for claim, parts in zip(claims, cursors, strict=True):
         try:
-            yield _find_start(subscription, consumer, claim, parts, released, held)
+            yield _find_start(subscription, consumer, claim, parts, released, reserved)
         except ScalableError as error:
             yield error
 
@@ -345,7 +345,7 @@ def _find_start(
     claim: OwnershipClaim,
     cursors: Sequence[CursorState] | None,
     released: Mapping[int, int],
-    held: Collection[KeyRange],
+    reserved: Collection[KeyRange],
 ) -> ReadPosition:
     segment_id, generation = claim.key.segment_id, claim.generation
     if cursors is None:
@@ -369,7 +369,7 @@ def _find_start(
         is_stream = subscription.type is SubscriptionType.STREAM
         position = max(claim.begin_at, position) if is_stream else claim.begin_at
     return ReadPosition(
-        segment_id, generation, position, ranges, known_until, any(map(claim.key.overlaps, held))
+        segment_id, generation, position, ranges, known_until, any(map(claim.key.overlaps, reserved))
     )
 
 
@@ -382,8 +382,8 @@ def verify_session(subscription_id: int, consumer: str, session_id: str) -> None
         )
 
 
-def _check_session(consumer: str, session_id: str, holder: str | None) -> None:
-    if session_id and holder not in (None, session_id):
+def _check_session(consumer: str, session_id: str, registered_id: str | None) -> None:
+    if session_id and registered_id not in (None, session_id):
         raise SessionSuperseded(consumer=consumer)
 
 

@@ -285,7 +285,7 @@ class _Sync:
             messages = found.get(key.key_id, [])
             if not messages:
                 key.has_waiting = False
-            elif any(each.is_held for each in messages):  # An earlier holder's transaction is still open.
+            elif any(each.is_reserved for each in messages):  # An earlier holder's transaction is still open.
                 key.due_at_ms = self._now_ms
             else:
                 # If the attempted message is gone, as after a skip, the next must not inherit its failures.

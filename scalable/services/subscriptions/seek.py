@@ -57,7 +57,7 @@ from scalable.services.subscriptions.cursors import (
 from scalable.services.subscriptions.reconcile import change_assignment, reconcile_after_seek
 from scalable.storage.pulsar import payloads
 from scalable.storage.registry import get_storage
-from scalable.storage.types import MAX_PENDING_RANGES, Cursor, Ranges, SegmentKey
+from scalable.storage.types import MAX_UNACKNOWLEDGED_RANGES, Cursor, Ranges, SegmentKey
 from scalable.wire.records.slices import record_keys
 
 SKIP_BYTES = 64 * 1024 * 1024
@@ -189,7 +189,7 @@ def skip_message(
                 hashes=hashes,
                 generation=None,
                 ranges=[run],
-                max_ahead=MAX_PENDING_RANGES,
+                max_ahead=MAX_UNACKNOWLEDGED_RANGES,
             )
             _announce_skips(locked, {Cursor(store, subscription, hashes): run})
             for each in (key_id, identify_delayed(key_id, (segment_id, offset))):
@@ -202,7 +202,7 @@ def skip_message(
                 after={"segmentId": segment_id, "offset": offset},
             )
             schedule_measurement_on_commit(topic.incarnation)
-    remaining = backlog.pending | {segment_id: max(0, backlog.pending.get(segment_id, 0) - 1)}
+    remaining = backlog.unacknowledged | {segment_id: max(0, backlog.unacknowledged.get(segment_id, 0) - 1)}
     return _build_result(topic, backlog, _Plan({}, remaining), applied=not preview)
 
 
@@ -219,8 +219,8 @@ def _require_waiting(store: SegmentKey, subscription: str, offset: int, hash16: 
     state = states.get((subscription, offset))
     if state is None or state.is_acknowledged:
         raise InvalidParameter(parameter="offset", value=offset, problem="the message has left the backlog")
-    if state.held_by:
-        problem = f"transaction {state.held_by} holds the message, so commit or abort that first"
+    if state.reserved_by:
+        problem = f"transaction {state.reserved_by} has reserved the message, so commit or abort that first"
         raise InvalidParameter(parameter="offset", value=offset, problem=problem)
 
 
@@ -264,7 +264,7 @@ def move_segment(*, name: TopicName, subscription: str, segment_id: int, start: 
         moved = _plan_seek(
             record, single_segment, resolve_start(topic, start, extents), forward_only=_is_end(start)
         )
-        return _Plan(moved.moves, {**backlog.pending, **moved.remaining})
+        return _Plan(moved.moves, {**backlog.unacknowledged, **moved.remaining})
 
     verb = "clear_backlog" if start == "latest" else "seek"
     return _move(name, subscription, plan, verb=verb, preview=False, subject=None)
@@ -429,14 +429,16 @@ def _plan_skip(subscription: SubscriptionRecord, backlog: Backlog, layout: Layou
             moves |= _skip_below(cursors, entry, end)
         else:
             moves[cursors[0]] = Move(_position_after_skip(cursors[0], entry, count), forward_only=True)
-    remaining = {key: max(0, each - skipped.get(key, 0)) for key, each in (backlog.pending | known).items()}
+    remaining = {
+        key: max(0, each - skipped.get(key, 0)) for key, each in (backlog.unacknowledged | known).items()
+    }
     return _Plan(moves, remaining, skipped)
 
 
 def _position_after_skip(cursor: Cursor, entry: SegmentBacklog, count: int) -> int:
     passed = list(_aborted_ahead(cursor.key, entry))
     if entry.cursors[0].acknowledged:  # Each range follows at least one unacknowledged message.
-        limit = min(count, MAX_PENDING_RANGES)
+        limit = min(count, MAX_UNACKNOWLEDGED_RANGES)
         for state in get_storage().cursors(cursor.key, subscription=cursor.name, max_ranges=limit):
             passed += [(0, state.position), *state.acknowledged]
     return min(position_after(entry.position, passed, count), entry.stable_offset)

@@ -88,7 +88,7 @@ def _check_subscription(
 def _check_cursors(locked: SubscriptionRecord) -> None:
     if divided := key_ranges.list_divided(locked.subscription_id):
         raise KeyRangesApart(subscription=locked.name, segment_id=divided[0].segment_id)
-    if get_storage().has_holds(subscription_id=locked.subscription_id):
+    if get_storage().has_reservations(subscription_id=locked.subscription_id):
         raise TypeChangeBlocked(
             subscription=locked.name,
             problem="an open transaction has acknowledged some of its messages",

@@ -30,7 +30,7 @@ from scalable.storage.types import (
 from scalable.utils import prepared
 
 MAX_GROUPED_RANGES = 8_192
-"""The most pending ranges that a group of acknowledgements may have to add or remove."""
+"""The most unacknowledged ranges that a group of acknowledgements may have to add or remove."""
 
 # FOR KEY SHARE blocks deletion of the log but not appends.
 _CREATE_CURSORS = """
@@ -90,7 +90,7 @@ SELECT c.hash_start, c.hash_end, (
 FROM segment_log l JOIN segment_cursor c USING (log_id), segment_current_position(c.cursor_id) AS at
 WHERE l.incarnation = %(incarnation)s AND l.segment_id = %(segment_id)s AND c.subscription = %(subscription)s
 """
-_FIND_HOLD = "SELECT 1 FROM transaction_hold WHERE subscription_id = %s LIMIT 1"
+_FIND_RESERVATION = "SELECT 1 FROM transaction_hold WHERE subscription_id = %s LIMIT 1"
 _DIVIDE = """
 SELECT segment_divide_cursor(
     %(incarnation)s::bigint, %(segment_id)s::bigint, %(subscription)s::text, %(hash_starts)s::integer[],
@@ -189,7 +189,7 @@ class CursorStore(PostgresBase):
     ) -> Mapping[Hashes, Ranges]:
         """Return each cursor's unacknowledged offsets, up to `maxsize`.
 
-        If a cursor has more than `max_ranges` pending ranges, its offsets end with the last of those.
+        If a cursor has more than `max_ranges` unacknowledged ranges, its offsets end with the last of those.
         """
         parameters = {**key_parameters(key), "subscription": subscription, "max_ranges": max_ranges}
         return {
@@ -197,12 +197,12 @@ class CursorStore(PostgresBase):
             for first, last, offsets in prepared.execute(_FIRST_UNACKNOWLEDGED, parameters, prepare=False)
         }
 
-    def has_holds(self, *, subscription_id: int) -> bool:
-        """Return whether an open transaction holds any of a subscription's messages."""
-        return bool(prepared.execute(_FIND_HOLD, [subscription_id]))
+    def has_reservations(self, *, subscription_id: int) -> bool:
+        """Return whether an open transaction has reserved any of a subscription's messages."""
+        return bool(prepared.execute(_FIND_RESERVATION, [subscription_id]))
 
     def divide_cursor(self, key: SegmentKey, *, subscription: str, parts: Sequence[Hashes]) -> None:
-        """Replace a locked cursor by ascending parts, which inherit its state and its holds."""
+        """Replace a locked cursor by ascending parts, which inherit its state and its reservations."""
         starts, ends = zip(*parts, strict=True)
         self._call(_DIVIDE, key, subscription=subscription, hash_starts=list(starts), hash_ends=list(ends))
 
@@ -213,7 +213,7 @@ class CursorStore(PostgresBase):
 
         `unacknowledged` has the form of `CursorState.unacknowledged`, without what is set aside.
         """
-        *pending, (frontier, _) = unacknowledged
+        *below_frontier, (frontier, _) = unacknowledged
         (is_joined,) = self._call(
             _JOIN,
             key,
@@ -221,7 +221,7 @@ class CursorStore(PostgresBase):
             hashes=list(hashes),
             generation=generation,
             frontier=frontier,
-            **range_parameters(pending),
+            **range_parameters(below_frontier),
         )
         return bool(is_joined)
 

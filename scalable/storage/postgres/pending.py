@@ -9,7 +9,14 @@ from scalable.domain.ranges import merge_ranges
 from scalable.domain.subscriptions.key_ranges import Hashes, KeyRange
 from scalable.domain.subscriptions.pending import MAX_PENDING_MESSAGES, Location, PendingKey
 from scalable.storage.postgres.base import PostgresBase, key_parameters, multirange, to_json
-from scalable.storage.types import CursorChange, HoldRequest, KeyScan, PendingMessage, Ranges, SegmentKey
+from scalable.storage.types import (
+    CursorChange,
+    KeyScan,
+    PendingMessage,
+    Ranges,
+    ReservationRequest,
+    SegmentKey,
+)
 from scalable.utils import prepared
 
 _SET_ASIDE = "SELECT * FROM segment_set_aside(%s::bigint, %s::text, %s::jsonb, %s::integer)"
@@ -92,8 +99,8 @@ class PendingStore(PostgresBase):
         """Return the messages by key id, oldest first. Keys without any are left out."""
         found = defaultdict(list)
         rows = prepared.execute(_LIST, [incarnation, subscription, to_json(scans)]) if scans else []
-        for key_id, segment_id, offset, base_offset, is_held in sorted(rows):
-            found[key_id].append(PendingMessage((segment_id, offset), base_offset, is_held))
+        for key_id, segment_id, offset, base_offset, is_reserved in sorted(rows):
+            found[key_id].append(PendingMessage((segment_id, offset), base_offset, is_reserved))
         return dict(found)
 
     def count_set_aside(
@@ -136,11 +143,13 @@ class PendingStore(PostgresBase):
         rows = prepared.execute(_BLOCKED_HASHES, values, prepare=False)
         return [((first, last), position, dict(blocked)) for first, last, position, blocked in rows]
 
-    def plan_pending_holds(self, key: SegmentKey, *, subscription: str, offsets: Ranges) -> list[HoldRequest]:
+    def plan_pending_reservations(
+        self, key: SegmentKey, *, subscription: str, offsets: Ranges
+    ) -> list[ReservationRequest]:
         """Return a request for each cursor that has set aside any of these offsets."""
         parameters = {**key_parameters(key), "subscription": subscription, "offsets": multirange(offsets)}
         return [
-            HoldRequest(
+            ReservationRequest(
                 key.segment_id,
                 subscription,
                 generation,

@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 from scalable.storage.postgres.base import PostgresBase, key_parameters, multirange, range_parameters, to_json
 from scalable.storage.types import (
     MAX_BATCHES_AHEAD,
-    MAX_PENDING_RANGES,
+    MAX_UNACKNOWLEDGED_RANGES,
     ClaimAcks,
     Claimant,
     ClaimedBatch,
@@ -74,7 +74,7 @@ class QueueDispatch(PostgresBase):
 
         Redeliveries and delayed messages come first, in the order they became due, followed by new
         messages. If any message is due, at least one is claimed despite the limits. No new messages are
-        claimed while the cursor has `MAX_PENDING_RANGES` claimed ranges.
+        claimed while the cursor has `MAX_UNACKNOWLEDGED_RANGES` claimed ranges.
 
         A batch in Pulsar has a location instead of its payload.
         """
@@ -230,7 +230,7 @@ class QueueDispatch(PostgresBase):
 def _claim_parameters(requests: Sequence[ClaimRequest], *, wait: bool) -> dict[str, str | int]:
     return {
         "requests": to_json(requests),
-        "max_ranges": MAX_PENDING_RANGES,
+        "max_ranges": MAX_UNACKNOWLEDGED_RANGES,
         "max_ahead": MAX_BATCHES_AHEAD,
         "wait": wait,
     }

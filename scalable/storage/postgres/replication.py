@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 
 from scalable.storage.postgres.base import PostgresBase, multirange, range_parameters
 from scalable.storage.types import (
-    MAX_PENDING_RANGES,
+    MAX_UNACKNOWLEDGED_RANGES,
     BatchOrigin,
     OriginRun,
     Ranges,
@@ -67,7 +67,7 @@ class ProgressStore(PostgresBase):
         """Move a subscription's cursors forward. Return the lowest resulting position, by segment id.
 
         Unlike `skip_to`, this revokes nothing. A cursor stops at the first message that a consumer has
-        claimed or a transaction holds, and a locked cursor stays where it is.
+        claimed or a transaction has reserved, and a locked cursor stays where it is.
         """
         parameters = {
             "incarnation": incarnation,
@@ -86,7 +86,7 @@ class ProgressStore(PostgresBase):
             "subscription": subscription,
             "segment_ids": list(ranges),
             "ranges": [multirange(each) for each in ranges.values()],
-            "max_ranges": MAX_PENDING_RANGES // 2,
+            "max_ranges": MAX_UNACKNOWLEDGED_RANGES // 2,
         }
         rows = prepared.run(_FOLLOW_RANGES, parameters, prepare=True).fetchall()
         return {segment_id: position for segment_id, position in rows if position is not None}

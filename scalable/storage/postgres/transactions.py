@@ -1,4 +1,4 @@
-"""Transactions, and the acknowledgements that they hold. See docs/design/transactions.md."""
+"""Transactions, and the messages that they reserve. See docs/design/transactions.md."""
 
 from collections.abc import Mapping, Sequence
 from uuid import UUID
@@ -11,15 +11,15 @@ from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.domain.transactions import AbortReason, TransactionState, conflict_error, rejection_error
 from scalable.storage.postgres.base import PostgresBase, multirange, to_cursor_state, to_json
 from scalable.storage.types import (
-    MAX_HELD_RANGES,
-    MAX_PENDING_RANGES,
+    MAX_RESERVED_RANGES,
+    MAX_UNACKNOWLEDGED_RANGES,
     CursorState,
-    Holdable,
-    HoldRequest,
     LabelState,
     Ranges,
-    ResolvedHold,
-    StoredHold,
+    Reservable,
+    ReservationRequest,
+    ResolvedReservation,
+    StoredReservation,
     TopicUse,
     TransactionAccess,
     TransactionEnd,
@@ -38,24 +38,26 @@ SELECT {_COLUMNS} FROM transaction_begin(
 """
 _LOCK_LABEL = "SELECT * FROM transaction_lock_label(%(owner)s, %(label)s)"
 _LOCK = f"SELECT {_COLUMNS} FROM transaction_header WHERE transaction_id = %(id)s FOR NO KEY UPDATE"
-_HELD = "SELECT DISTINCT subscription_id FROM transaction_hold WHERE transaction_id = %(id)s"
+_RESERVED_SUBSCRIPTIONS = (
+    "SELECT DISTINCT subscription_id FROM transaction_hold WHERE transaction_id = %(id)s"
+)
 _STATES = "SELECT transaction_id, state FROM transaction_header WHERE transaction_id = ANY (%(ids)s::uuid[])"
 _COMMIT = f"SELECT {_HEADER}, segments, holds FROM transaction_commit(%(id)s, %(owner)s)"
 _ABORT = f"SELECT {_HEADER}, segments, holds FROM transaction_abort(%(id)s, %(reason)s)"
 
-_ADD_HOLDS = """
+_ADD_RESERVATIONS = """
 SELECT cause, rejected_segment_id FROM transaction_add_holds(
     %(id)s, %(owner)s::text, %(incarnation)s::bigint, %(subscription_id)s::bigint, %(is_queue)s,
     %(requests)s::jsonb, %(max_deliveries)s::bigint, %(shared)s,
     %(max_ranges)s::integer, %(max_ahead)s::integer)
 """
-_HOLDS = """
+_RESERVATIONS = """
 SELECT h.transaction_id, l.segment_id, h.position > 0, h.offsets
 FROM transaction_hold h JOIN segment_cursor c USING (cursor_id) JOIN segment_log l USING (log_id)
 WHERE h.subscription_id = %(id)s AND h.cursor_incarnation = c.incarnation
 """
-_HOLDABLE = "SELECT * FROM transaction_find_holdable(%s::bigint, %s::text, %s::jsonb)"
-_INHERITED_HOLDS = "SELECT * FROM transaction_inherited_holds(%s::bigint)"
+_RESERVABLE = "SELECT * FROM transaction_find_holdable(%s::bigint, %s::text, %s::jsonb)"
+_INHERITED_RESERVATIONS = "SELECT * FROM transaction_inherited_holds(%s::bigint)"
 _CURSORS_WITHIN = """
 SELECT wanted.number, found.*
 FROM unnest(%s::bigint[], %s::integer[], %s::integer[], %s::bigint[])
@@ -186,9 +188,11 @@ class TransactionStore(PostgresBase):
         """Unknown ids are left out."""
         return {row[0]: row[1] for row in prepared.run(_STATES, {"ids": list(ids)}, prepare=False)}
 
-    def held_subscriptions(self, transaction_id: UUID) -> list[int]:
+    def list_reserved_subscriptions(self, transaction_id: UUID) -> list[int]:
         """Return the ids of the subscriptions on which the transaction has acknowledged messages."""
-        return [key for (key,) in prepared.run(_HELD, {"id": transaction_id}, prepare=False)]
+        return [
+            key for (key,) in prepared.run(_RESERVED_SUBSCRIPTIONS, {"id": transaction_id}, prepare=False)
+        ]
 
     def commit_transaction(self, transaction_id: UUID, *, owner: str | None) -> TransactionEnd:
         """Commit and apply a transaction. Abort it if it stays open. Raises TransactionUnknown."""
@@ -203,12 +207,12 @@ class TransactionStore(PostgresBase):
         return _parse_end(row)
 
 
-class HoldStore(PostgresBase):
-    """Create and find holds. The end of their transaction removes them."""
+class ReservationStore(PostgresBase):
+    """Create and find reservations. The end of their transaction removes them."""
 
-    def add_holds(
+    def add_reservations(
         self,
-        requests: Sequence[HoldRequest],
+        requests: Sequence[ReservationRequest],
         *,
         transaction_id: UUID,
         owner: str | None,
@@ -218,7 +222,7 @@ class HoldStore(PostgresBase):
         max_deliveries: int | None,
         shared: bool,
     ) -> None:
-        """Hold messages on distinct cursors, atomically and idempotently.
+        """Reserve messages on distinct cursors, atomically and idempotently.
 
         Raises TransactionConflict, or the error that explains why the transaction is unusable.
         """
@@ -232,40 +236,44 @@ class HoldStore(PostgresBase):
             "requests": msgspec.json.encode(rows).decode(),
             "max_deliveries": max_deliveries,
             "shared": shared,
-            "max_ranges": MAX_HELD_RANGES,
-            "max_ahead": MAX_PENDING_RANGES,
+            "max_ranges": MAX_RESERVED_RANGES,
+            "max_ahead": MAX_UNACKNOWLEDGED_RANGES,
         }
-        ((cause, segment_id),) = prepared.run(_ADD_HOLDS, parameters, prepare=True).fetchall()
+        ((cause, segment_id),) = prepared.run(_ADD_RESERVATIONS, parameters, prepare=True).fetchall()
         if cause is None:
             return
         if segment_id is None:
             raise rejection_error(transaction_id, cause)
         raise conflict_error(transaction_id, segment_id, cause)
 
-    def holds(self, subscription_id: int) -> list[StoredHold]:
-        """Return a subscription's holds, except those that a seek has made void."""
-        rows = prepared.run(_HOLDS, {"id": subscription_id}, prepare=False)
+    def list_reservations(self, subscription_id: int) -> list[StoredReservation]:
+        """Return a subscription's reservations, except those that a seek has made void."""
+        rows = prepared.run(_RESERVATIONS, {"id": subscription_id}, prepare=False)
         return [
-            StoredHold(key, segment_id, is_cumulative, tuple((each.lower, each.upper) for each in offsets))
+            StoredReservation(
+                key, segment_id, is_cumulative, tuple((each.lower, each.upper) for each in offsets)
+            )
             for key, segment_id, is_cumulative, offsets in rows
         ]
 
-    def find_holdable(
+    def find_reservable(
         self, wanted: Mapping[int, Ranges], *, incarnation: int, subscription: str
-    ) -> dict[int, Holdable]:
+    ) -> dict[int, Reservable]:
         """Reduce offsets by segment id. The segments must be undivided. Missing cursors are left out."""
         encoded = to_json({key: multirange(ranges) for key, ranges in wanted.items()})
-        rows = prepared.execute(_HOLDABLE, [incarnation, subscription, encoded])
+        rows = prepared.execute(_RESERVABLE, [incarnation, subscription, encoded])
         return {
-            key: Holdable(cursor_incarnation, generation, tuple((each.lower, each.upper) for each in offsets))
+            key: Reservable(
+                cursor_incarnation, generation, tuple((each.lower, each.upper) for each in offsets)
+            )
             for key, cursor_incarnation, generation, offsets in rows
         }
 
-    def inherited_holds(self, subscription_id: int) -> set[KeyRange]:
-        """Return the key ranges that have a hold from an earlier generation."""
-        return _to_key_ranges(prepared.execute(_INHERITED_HOLDS, [subscription_id]))
+    def inherited_reservations(self, subscription_id: int) -> set[KeyRange]:
+        """Return the key ranges that have a reservation from an earlier generation."""
+        return _to_key_ranges(prepared.execute(_INHERITED_RESERVATIONS, [subscription_id]))
 
-    def cursors_and_holds(
+    def cursors_and_reservations(
         self,
         *,
         incarnation: int,
@@ -274,20 +282,20 @@ class HoldStore(PostgresBase):
         starts: Sequence[tuple[KeyRange, int]],
         max_ranges: int,
     ) -> tuple[list[list[CursorState] | None], set[KeyRange]]:
-        """Return the `cursors` for each (key range, low offset) and the `inherited_holds`, from one snapshot.
+        """Read the `cursors` of each (key range, low offset) and `inherited_reservations` in one snapshot.
 
         A missing store has None instead of its cursors. `starts` must not be empty.
         """
         columns = zip(*((key.segment_id, *key.hashes, low) for key, low in starts), strict=True)
-        rows, held = lookups.look_up_together(
+        rows, reserved = lookups.look_up_together(
             (_CURSORS_WITHIN, [*map(list, columns), incarnation, subscription, max_ranges]),
-            (_INHERITED_HOLDS, [subscription_id]),
+            (_INHERITED_RESERVATIONS, [subscription_id]),
         )
         cursors: dict[int, list[CursorState]] = {row[0]: [] for row in rows}
         for row in rows:
             if row[1] is not None:
                 cursors[row[0]].append(to_cursor_state(row[1:]))
-        return [cursors.get(number + 1) for number in range(len(starts))], _to_key_ranges(held)
+        return [cursors.get(number + 1) for number in range(len(starts))], _to_key_ranges(reserved)
 
 
 def _to_key_ranges(rows: list[Row]) -> set[KeyRange]:
@@ -365,9 +373,9 @@ class TransactionCatalog(PostgresBase):
 
 
 def _parse_end(row: Row) -> TransactionEnd:
-    *header, written, holds = row
+    *header, written, reservations = row
     segments: dict[int, list[int]] = {}
     for incarnation, segment_id in written or ():
         segments.setdefault(incarnation, []).append(segment_id)
-    resolved = msgspec.convert(holds or [], list[ResolvedHold])
+    resolved = msgspec.convert(reservations or [], list[ResolvedReservation])
     return TransactionEnd(TransactionRecord(*header), written is not None, segments, resolved)

@@ -45,6 +45,7 @@ class TransactionStatus(ServerSent, frozen=True, tag="transaction_status"):
 # The holds socket, on which a consumer acknowledges in transactions
 #
 # The server responds to each request in order, with `accepted` or an error.
+# The protocol calls a reservation a "hold", and the frames keep its names. They make no message pending.
 
 
 class HeldMessages(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_only=True, omit_defaults=True):

@@ -36,7 +36,7 @@ SIZES = 1_100, 6_000
 @pytest.fixture(autouse=True)
 def small_bounds(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(trim_search, "REVISITED_BATCHES", 20)
-    monkeypatch.setattr("scalable.storage.postgres.queue.MAX_PENDING_RANGES", 2_000)
+    monkeypatch.setattr("scalable.storage.postgres.queue.MAX_UNACKNOWLEDGED_RANGES", 2_000)
 
 
 def execute(statement: str) -> None:

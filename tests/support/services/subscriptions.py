@@ -45,7 +45,7 @@ def divide(topic: TopicRecord, name: str = "s", starts: Sequence[int] = (0x4000,
 
 
 def backlog(topic: TopicRecord, name: str = "s") -> dict[int, int]:
-    return subscription_stats.subscription_stats(name=topic.name, subscription=name).backlog.pending
+    return subscription_stats.subscription_stats(name=topic.name, subscription=name).backlog.unacknowledged
 
 
 def waits(topic: TopicRecord, name: str = "s") -> dict[int, list[tuple[int, int]]]:

@@ -142,7 +142,9 @@ class Storage:
             states.append(CursorState(SUBSCRIPTION, seen.position, 0, cursor.generation, beyond, part.hashes))
         return states
 
-    def cursors_and_holds(self, *, starts: Sequence[tuple[KeyRange, int]], **_: Any) -> tuple[object, object]:
+    def cursors_and_reservations(
+        self, *, starts: Sequence[tuple[KeyRange, int]], **_: Any
+    ) -> tuple[object, object]:
         keys = (each[0] for each in starts)
         return [self.cursors(SegmentKey(ID, at), within=hashes, for_owner=True) for at, hashes in keys], ()
 

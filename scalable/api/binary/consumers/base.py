@@ -30,7 +30,7 @@ _WORD = (1 << 64) - 1
 
 Id = tuple[int, int]
 """An entry's ledger id and entry id."""
-Pending = Coroutine[Any, Any, None] | None
+Continuation = Coroutine[Any, Any, None] | None
 """The rest of a request, if it cannot finish at once."""
 
 
@@ -71,7 +71,7 @@ class Consumer(Lifetime):
     def granted(self) -> None:
         """React to new permits."""
 
-    def acknowledge(self, command: commands.Ack) -> Pending:
+    def acknowledge(self, command: commands.Ack) -> Continuation:
         """Apply an ACK. The client gets its response when the returned work has finished."""
         return None
 
@@ -122,14 +122,20 @@ class Consumer(Lifetime):
         return "earliest" if is_earliest else "latest"
 
     def send_entry(
-        self, entry_id: Id, data: bytes, *, messages: int, pending: int | None = None, redeliveries: int = 0
+        self,
+        entry_id: Id,
+        data: bytes,
+        *,
+        messages: int,
+        unacknowledged: int | None = None,
+        redeliveries: int = 0,
     ) -> None:
-        """Send an entry and charge its permits. The client takes message i if bit i of `pending` is set."""
-        ack_set = () if pending in {None, (1 << messages) - 1} else encode_ack_set(pending or 0)
+        """Send an entry and charge its permits. The mask `unacknowledged` selects its messages."""
+        ack_set = () if unacknowledged in {None, (1 << messages) - 1} else encode_ack_set(unacknowledged or 0)
         head = self._build_head(entry_id, ack_set)
         if redeliveries:
             head.command.redelivery_count = redeliveries
-        self.permits -= messages if pending is None else pending.bit_count()
+        self.permits -= messages if unacknowledged is None else unacknowledged.bit_count()
         self.connection.send_encoded((head.encode(len(data)), data), is_delivery=True)
 
     def send_entries(self, batch_id: Id, entries: Iterable[Entry]) -> None:

@@ -8,8 +8,8 @@ of ordered delivery, and `KeySharedConsumer` connects the two.
 Its invariants:
 
 * Every entry passes `PendingEntries.admit` just before it is sent.
-* Every acknowledgement of a range passes `PendingEntries.withhold`, so none overtakes the record of a pending
-  message. `flush` stores both, and precedes each release and each reservation by a transaction.
+* Every acknowledgement of a range passes `PendingEntries.postpone_progress`, so none overtakes the record of
+  a pending message. `flush` stores both, and precedes each release and each reservation by a transaction.
 * An abort sends only the transaction's messages again. Unlike in the SDK, it restarts no range. But if their
   data was dropped to save memory, the consumer closes, and its client subscribes again.
 
@@ -30,7 +30,7 @@ import msgspec
 
 from scalable.api.binary import schemas
 from scalable.api.binary.connection import Connection
-from scalable.api.binary.consumers.base import Consumer, Id, Pending
+from scalable.api.binary.consumers.base import Consumer, Continuation, Id
 from scalable.api.binary.consumers.cursor import Cursor, State
 from scalable.api.binary.consumers.delivery import NO_RANGE, DeliveredEntry, Selection
 from scalable.api.binary.consumers.pending import PendingEntries
@@ -174,7 +174,9 @@ class KeySharedConsumer(StreamConsumer):
         while cursors := [each for each in self.cursors.values() if each.is_draining and each.entries]:
             await asyncio.sleep(HOLD_AFTER_SECONDS)
             subscription = await node.call(subscriptions.get, self.session.subscription.subscription_id)
-            async with self.storing_hold:  # A transaction names an entry by its range until it is recorded.
+            async with (
+                self.storing_reservation
+            ):  # A transaction names an entry by its range until it is recorded.
                 for cursor in cursors:
                     if subscription.shares_segments and self.is_current(cursor) and cursor.is_draining:
                         self._pending.hold_received(cursor)
@@ -192,17 +194,17 @@ class KeySharedConsumer(StreamConsumer):
         self._pending.on_acknowledged(entry for entry, _ in chosen)
 
     def request(self, frame: Frame) -> None:
-        if not (isinstance(frame, Ack) and self._pending.withhold(frame)):
+        if not (isinstance(frame, Ack) and self._pending.postpone_progress(frame)):
             super().request(frame)
 
     async def flush(self) -> None:
         await self._pending.flush()
         await super().flush()
 
-    async def store_hold(self, transaction: UUID, cursors: list[HeldMessages]) -> None:
+    async def store_reservation(self, transaction: UUID, cursors: list[HeldMessages]) -> None:
         """Store a reservation. A pending message has no generation, so the member epoch fences it."""
         as_pending = partial(msgspec.structs.replace, fence=self._pending.rule.member_epoch, is_pending=True)
-        await super().store_hold(
+        await super().store_reservation(
             transaction, [as_pending(each) if each.fence == NO_RANGE else each for each in cursors]
         )
 
@@ -210,17 +212,17 @@ class KeySharedConsumer(StreamConsumer):
     #
     # The client learns of an outcome before the poll does, and may act on it at once.
 
-    def hold(self, transaction: UUID, command: commands.Ack) -> Pending:
+    def acknowledge_in_transaction(self, transaction: UUID, command: commands.Ack) -> Continuation:
         """Reserve messages for a transaction.
 
         One that still seems reserved may belong to a transaction that has just aborted. The outcomes are then
         checked first, to avoid a false conflict.
         """
         if all(self.select([each]) for each in command.message_ids) and not self._must_divide(transaction):
-            return super().hold(transaction, command)
-        return self._check_and_hold(transaction, command)
+            return super().acknowledge_in_transaction(transaction, command)
+        return self._check_and_reserve(transaction, command)
 
-    async def _check_and_hold(self, transaction: UUID, command: commands.Ack) -> None:
+    async def _check_and_reserve(self, transaction: UUID, command: commands.Ack) -> None:
         await self.outcomes.check()
         if self._must_divide(transaction):  # Overlapping transactions could postpone the division forever.
             self._is_dividing = True
@@ -230,7 +232,7 @@ class KeySharedConsumer(StreamConsumer):
 
     def _must_divide(self, transaction: UUID) -> bool:
         """Return whether a new transaction begins while a cursor has yet to follow its range's division."""
-        return transaction not in self.outcomes.held and not self.cursors.keys() <= self.owned.keys()
+        return transaction not in self.outcomes.reserved and not self.cursors.keys() <= self.owned.keys()
 
     def can_divide(self, cursor: Cursor) -> bool:
         return all(each.hash16 is not None for each in cursor.entries.values())
@@ -238,12 +240,12 @@ class KeySharedConsumer(StreamConsumer):
     def postpones_division(self, cursor: Cursor) -> bool:
         """The application may need more messages before it ends its transaction."""
         may_wait = cursor.state is State.READING and not self._is_dividing
-        return may_wait and any(each.held for each in cursor.entries.values())
+        return may_wait and any(each.reserved for each in cursor.entries.values())
 
     def redeliver(self, ids: Sequence[Id]) -> None:
         super().redeliver(ids)
         self._pending.let_keys_move()
-        if self.outcomes.held:
+        if self.outcomes.reserved:
             self._outcome_checks += 1
             self.spawn(self._send_aborted_first())
 
@@ -260,22 +262,22 @@ class KeySharedConsumer(StreamConsumer):
         """Send only the aborted messages again, as Pulsar does."""
         super().on_outcomes(committed, aborted)
         for entry, bits in aborted:
-            entry.held &= ~bits
+            entry.reserved &= ~bits
         if aborted:
             super().redeliver([entry.id for entry, _ in aborted])
         if committed or aborted:
-            self._pass_foreign_holds([*committed, *aborted])
+            self._pass_foreign_reservations([*committed, *aborted])
             self.follow_ownership()
 
-    def _pass_foreign_holds(self, ended: Selection) -> None:
+    def _pass_foreign_reservations(self, ended: Selection) -> None:
         """Let the parts of a divided range pass each other's offsets that these transactions had reserved.
 
         Every part inherits a reservation, and would have failed the commit by passing its offsets earlier.
         """
-        for cursor in [each for each in self.cursors.values() if each.foreign_holds]:
-            offsets = cursor.foreign_holds.intersection(
+        for cursor in [each for each in self.cursors.values() if each.foreign_reservations]:
+            offsets = cursor.foreign_reservations.intersection(
                 entry.offsets[0] for entry, _ in ended if entry.key.segment_id == cursor.key.segment_id
             )
-            cursor.foreign_holds -= offsets
+            cursor.foreign_reservations -= offsets
             self.store(cursor, [(offset, offset + 1) for offset in offsets])
             self.check_release(cursor)

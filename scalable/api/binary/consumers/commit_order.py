@@ -14,7 +14,7 @@ from uuid import UUID
 
 from scalable.api.binary.connection import Connection
 from scalable.api.binary.consumers import positions
-from scalable.api.binary.consumers.base import Consumer, Id, Pending, decode_ack_set
+from scalable.api.binary.consumers.base import Consumer, Continuation, Id, decode_ack_set
 from scalable.api.binary.consumers.classic import (
     adopt_subscription,
     choose_member_name,
@@ -176,7 +176,7 @@ class Reader(CommitOrderConsumer):
         unread = [each for each in entries if first < base + each.end <= end]
         self.send_entries(EntryId.of(timestamp_us, batch.segment_id, base), unread)
 
-    def acknowledge(self, command: commands.Ack) -> Pending:
+    def acknowledge(self, command: commands.Ack) -> Continuation:
         if command.HasField("txnid_least_bits"):
             remedy = "Use a durable subscription."
             raise FeatureUnsupported(feature="transactions of non-durable subscriptions", remedy=remedy)
@@ -233,10 +233,10 @@ class SoleConsumer(CommitOrderConsumer):
         self._knows_role = self._was_shared = False
         self._sizes = EntrySizes()
         self._acks: list[tuple[EntryAck, bool]] = []
-        self._has_acks, self._writing, self._holding = asyncio.Event(), asyncio.Lock(), asyncio.Lock()
+        self._has_acks, self._writing, self._reserving = asyncio.Event(), asyncio.Lock(), asyncio.Lock()
         self._outcomes = OutcomeWatcher[UUID](self, self._on_outcomes)
-        self._held: dict[int, Ranges] = {}
-        """By segment, the offsets that transactions held individually when the reading started."""
+        self._reserved: dict[int, Ranges] = {}
+        """By segment, the offsets that transactions had reserved individually when the reading started."""
 
     @property
     def member_name(self) -> str:
@@ -310,14 +310,14 @@ class SoleConsumer(CommitOrderConsumer):
 
     async def find_start(self) -> LogWindow:
         assert self._member is not None
-        await self._member.wait_for_holds()
+        await self._member.wait_for_reservations()
         await self._flush()
-        await self._read_holds()
+        await self._read_reservations()
         return await self.reader.find_unacknowledged()
 
     async def send_batch(self, batch: CommitOrderBatch, entries: Sequence[Entry]) -> None:
-        if held := self._held.get(batch.segment_id):
-            batch = batch._replace(unread=subtract_ranges(batch.unread, held))
+        if reserved := self._reserved.get(batch.segment_id):
+            batch = batch._replace(unread=subtract_ranges(batch.unread, reserved))
         timestamp_us, base = batch.stored.timestamp_us, batch.stored.base_offset
         last = EntryId.of(timestamp_us, batch.segment_id, base + batch.stored.count - 1)
         if len(entries) == batch.stored.count and entries[0].messages == 1:
@@ -331,15 +331,15 @@ class SoleConsumer(CommitOrderConsumer):
         self._sizes.add_batch(last, is_divided=len(entries) > 1 or is_reduced)
         for entry in entries:
             start, end, messages, data = entry
-            pending = unread >> start & (1 << end - start) - 1
+            unacknowledged = unread >> start & (1 << end - start) - 1
             entry_id = EntryId.of(timestamp_us, batch.segment_id, base + start)
-            if pending.bit_count() == end - start:
+            if unacknowledged.bit_count() == end - start:
                 self.send_entry(entry_id, data, messages=messages)
-            elif pending and not self._gets_remainders:
-                ack_set = pending if self._understands_ack_sets else None
-                self.send_entry(entry_id, data, messages=messages, pending=ack_set)
-            elif pending:
-                remainder = await encode_remainder(batch.stored.payload, entry, pending)
+            elif unacknowledged and not self._gets_remainders:
+                ack_set = unacknowledged if self._understands_ack_sets else None
+                self.send_entry(entry_id, data, messages=messages, unacknowledged=ack_set)
+            elif unacknowledged:
+                remainder = await encode_remainder(batch.stored.payload, entry, unacknowledged)
                 if not self.is_active:
                     return
                 remainder_id = EntryId.of(timestamp_us, batch.segment_id, base + end - 1)
@@ -368,7 +368,7 @@ class SoleConsumer(CommitOrderConsumer):
 
     # Acknowledgements
 
-    def acknowledge(self, command: commands.Ack) -> Pending:
+    def acknowledge(self, command: commands.Ack) -> Continuation:
         if len(self._acks) >= MAX_WAITING_ACKS:
             raise TooManyRequests(limit=MAX_WAITING_ACKS, retry_after_seconds=RETRY_SECONDS)
         acks = [
@@ -380,7 +380,7 @@ class SoleConsumer(CommitOrderConsumer):
         if len(_use_ack_sets) > MAX_REMEMBERED:
             _use_ack_sets.popitem(last=False)
         if command.HasField("txnid_least_bits"):
-            return self._hold(transaction_id(command), acks)
+            return self._reserve(transaction_id(command), acks)
         self._acks += acks
         self._has_acks.set()
         return self._confirm() if command.HasField("request_id") else None
@@ -391,7 +391,7 @@ class SoleConsumer(CommitOrderConsumer):
             raise self.error
 
     async def finish(self) -> None:
-        async with self._holding:  # The next owner must find all holds.
+        async with self._reserving:  # The next owner must find all reservations.
             await self._flush()
 
     async def _write_acks(self) -> None:
@@ -463,23 +463,23 @@ class SoleConsumer(CommitOrderConsumer):
     # As in Pulsar, only the abort of individual acknowledgements starts the delivery again. A cumulative one
     # could not tell the two copies of a message apart, so its application must ask for the redelivery.
 
-    async def _hold(self, transaction: UUID, acks: Sequence[tuple[EntryAck, bool]]) -> None:
-        async with self._holding:
+    async def _reserve(self, transaction: UUID, acks: Sequence[tuple[EntryAck, bool]]) -> None:
+        async with self._reserving:
             await self._flush()
             request = await self._build_request(acks)
-            await node.call(commit_order.hold, request, subject=self.subject, transaction_id=transaction)
-            if request.entries and transaction not in self._outcomes.held:
+            await node.call(commit_order.reserve, request, subject=self.subject, transaction_id=transaction)
+            if request.entries and transaction not in self._outcomes.reserved:
                 self._outcomes.add(transaction, [transaction])
 
-    async def _read_holds(self) -> None:
+    async def _read_reservations(self) -> None:
         """Also forget the ended transactions, so that an abort does not repeat this redelivery."""
-        async with self._holding:
-            holds = await node.call(commit_order.list_holds, self.subscription)
-            self._outcomes.held.clear()
-            self._held.clear()
-            for transaction, key, is_cumulative, offsets in holds:
+        async with self._reserving:
+            reservations = await node.call(commit_order.list_reservations, self.subscription)
+            self._outcomes.reserved.clear()
+            self._reserved.clear()
+            for transaction, key, is_cumulative, offsets in reservations:
                 if not is_cumulative:
-                    self._held[key] = merge_ranges([*self._held.get(key, ()), *offsets])
+                    self._reserved[key] = merge_ranges([*self._reserved.get(key, ()), *offsets])
                     self._outcomes.add(transaction, [transaction])
 
     def _on_outcomes(self, committed: list[UUID], aborted: list[UUID]) -> None:

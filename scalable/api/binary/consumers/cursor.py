@@ -33,8 +33,8 @@ class Cursor:
         through: The entry id and ack set of the last cumulative ACK. After a reconnect, it can name an entry
             that has not been delivered again. The client would drop that entry without another ACK.
         parked: The entries that are kept back during a handover, or until more is known of their keys.
-        foreign_holds: The offsets of other ranges that transactions held at a division. Every part inherits
-            such a hold, and would fail its commit by passing them.
+        foreign_reservations: The offsets of other ranges that transactions had reserved at a division. Every
+            part inherits such a reservation, and would fail its commit by passing them.
         extra_permits: What the next read may add, for the messages that were set aside.
         loaded_in: The id of the request whose response has the range's blocked keys.
     """
@@ -50,7 +50,7 @@ class Cursor:
     stored: int = 0
     through: tuple[int, int] = (-1, 0)
     parked: list[DeliveredEntry] = field(default_factory=list)
-    foreign_holds: frozenset[int] = frozenset()
+    foreign_reservations: frozenset[int] = frozenset()
     extra_permits: int = 0
     loaded_in: int = 0
     _passed: int = 0
@@ -60,7 +60,9 @@ class Cursor:
     def position(self) -> int:
         """The first unacknowledged offset. It passes the aborted offsets and those of other ranges."""
         first = next(iter(self.entries.values()), None)
-        return min([self.end if first is None else first.first_pending_offset, *self.foreign_holds])
+        return min(
+            [self.end if first is None else first.first_unacknowledged_offset, *self.foreign_reservations]
+        )
 
     @property
     def is_in_use(self) -> bool:
@@ -79,7 +81,10 @@ class Cursor:
 
     @property
     def is_divisible(self) -> bool:
-        return all(each.hash16 is not None and not each.held & each.pending for each in self.entries.values())
+        return all(
+            each.hash16 is not None and not each.reserved & each.unacknowledged
+            for each in self.entries.values()
+        )
 
     def add(self, entry: DeliveredEntry) -> None:
         entry.key = self.key
@@ -88,12 +93,12 @@ class Cursor:
 
     def pass_to(self, offset: int) -> Ranges:
         """Move on to the first entry at or after an offset. Return the finished offsets on the way."""
-        pending = [(each, each + 1) for each in self.foreign_holds]
+        unacknowledged = [(each, each + 1) for each in self.foreign_reservations]
         while self._ahead and self._ahead[0].offsets[0] < offset:
-            if (entry := self._ahead.popleft()).pending and not entry.is_recorded:
-                pending += entry.ranges(entry.pending)
+            if (entry := self._ahead.popleft()).unacknowledged and not entry.is_held:
+                unacknowledged += entry.ranges(entry.unacknowledged)
         first, self._passed = self._passed, self._ahead[0].offsets[0] if self._ahead else self.end
-        return subtract_ranges([(first, self._passed)], merge_ranges(pending))
+        return subtract_ranges([(first, self._passed)], merge_ranges(unacknowledged))
 
     def divide(self, keys: Sequence[KeyRange]) -> list[Cursor]:
         """Pass the entries to cursors for the sorted parts of the range."""
@@ -105,8 +110,8 @@ class Cursor:
         for entry in self.entries.values():
             assert entry.hash16 is not None
             parts[bisect_right(starts, entry.hash16) - 1].add(entry)
-        held = self.foreign_holds | {at for at, each in self.entries.items() if each.held}
+        reserved = self.foreign_reservations | {at for at, each in self.entries.items() if each.reserved}
         for part in parts:
-            part.foreign_holds = held.difference(part.entries)
+            part.foreign_reservations = reserved.difference(part.entries)
         self.entries.clear()
         return parts

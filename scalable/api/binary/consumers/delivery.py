@@ -10,11 +10,11 @@ from uuid import UUID
 
 from scalable.api.binary.connection import Connection
 from scalable.api.binary.consumers.allowance import Sending
-from scalable.api.binary.consumers.base import Consumer, Id, Pending, decode_ack_set
+from scalable.api.binary.consumers.base import Consumer, Continuation, Id, decode_ack_set
 from scalable.api.binary.names import Target, transaction_id
 from scalable.api.sessions.queue.session import QueueSession
 from scalable.api.sessions.stream.session import StreamSession
-from scalable.api.sessions.transactions import HoldsSession
+from scalable.api.sessions.transactions import ReservationSession
 from scalable.domain.entries import MAX_UNACKNOWLEDGED_ENTRIES, EntryId, bit_ranges
 from scalable.domain.errors import FeatureUnsupported, ReaderTooSlow, ScalableError, SubscriptionInUse
 from scalable.domain.ranges import Range, Ranges, has_offset, merge_ranges
@@ -36,17 +36,21 @@ MAX_KEPT_BYTES = 16 * 1024 * 1024
 NO_RANGE = 0
 """The fence of a stream's pending message. No range has this generation."""
 IDLE_SECONDS = 5.0
-"""How long an idle consumer may hold memory that the other consumers of its role or tenant need."""
+"""How long an idle consumer may keep memory that the other consumers of its role or tenant need."""
 
 
 @dataclass(slots=True, eq=False)
 class DeliveredEntry:
     """An entry that is sent or about to be sent.
 
-    Bit i of `pending` is set until message i is acknowledged, and bit i of `held` while a transaction holds
-    it. `fence` is the generation of a stream's delivery, or the cursor incarnation of a queue's. `hash16` is
-    set if all messages are known to have that bucket hash, and `hash32` if they have a key with that hash.
-    An entry `is_skipped` if an operator has acknowledged it after it was sent.
+    Attributes:
+        fence: The generation of a stream's delivery, or the cursor incarnation of a queue's.
+        unacknowledged: Bit i is set until message i is acknowledged.
+        reserved: Bit i is set while an open transaction has acknowledged message i.
+        is_skipped: Whether an operator has acknowledged the entry after it was sent.
+        hash16: The bucket hash, if all messages are known to have the same one.
+        hash32: The hash of their key, if they are known to have one.
+        sending: Set once a stream's entry has been sent. Unlike `is_sent`, it outlasts a negative ACK.
     """
 
     id: Id
@@ -55,9 +59,9 @@ class DeliveredEntry:
     offsets: Sequence[int]
     messages: int
     data: bytes
-    pending: int
+    unacknowledged: int
     redeliveries: int = 0
-    held: int = 0
+    reserved: int = 0
     is_sent: bool = False
     is_skipped: bool = False
     key_id: int = 0
@@ -71,29 +75,33 @@ class DeliveredEntry:
         return self.key.segment_id, self.offsets[0]
 
     @property
-    def is_recorded(self) -> bool:
+    def is_held(self) -> bool:
         """Whether a stream's entry has left its range, and is a pending message that the consumer holds."""
         return self.fence == NO_RANGE
 
     @property
-    def first_pending_offset(self) -> int:
-        return self.offsets[min((self.pending & -self.pending).bit_length(), len(self.offsets)) - 1]
+    def first_unacknowledged_offset(self) -> int:
+        return self.offsets[
+            min((self.unacknowledged & -self.unacknowledged).bit_length(), len(self.offsets)) - 1
+        ]
 
     @property
     def outstanding(self) -> int:
         """The bits of a sent entry's messages that the application has yet to acknowledge."""
-        return self.pending & ~self.held
+        return self.unacknowledged & ~self.reserved
 
     def find_bits(self, offsets: Ranges) -> int:
-        """Return the bits of the pending messages at these offsets."""
+        """Return the bits of the unacknowledged messages at these offsets."""
         bits = sum(1 << index for index, offset in enumerate(self.offsets) if has_offset(offsets, offset))
-        return self.pending if bits and len(self.offsets) != self.messages else bits & self.pending
+        return (
+            self.unacknowledged if bits and len(self.offsets) != self.messages else bits & self.unacknowledged
+        )
 
     def ranges(self, bits: int) -> list[Range]:
-        """Return the offsets of these pending messages. An encrypted batch has one offset for all of them."""
+        """Return the offsets of these messages. An encrypted batch has one offset for all of them."""
         offsets = self.offsets
         if len(offsets) != self.messages:
-            return [(offsets[0], offsets[0] + 1)] if bits and bits == self.pending else []
+            return [(offsets[0], offsets[0] + 1)] if bits and bits == self.unacknowledged else []
         ranges: list[Range] = []
         for first, end in bit_ranges(bits, self.messages):
             if offsets[end - 1] - offsets[first] == end - 1 - first:
@@ -104,7 +112,7 @@ class DeliveredEntry:
 
 
 Selection = list[tuple[DeliveredEntry, int]]
-"""Entries, each with the bits of some of its pending messages."""
+"""Entries, each with the bits of some of its unacknowledged messages."""
 
 
 class SessionConsumer(Consumer, Generic[S]):
@@ -123,12 +131,12 @@ class SessionConsumer(Consumer, Generic[S]):
         self.entries: dict[Id, DeliveredEntry] = {}
         self.outbox: deque[DeliveredEntry] = deque()
         self._inbox: deque[tuple[Callable[[], Awaitable[None]], int]] = deque()
-        self._held_bytes = 0
+        self._buffered_bytes = 0
         self._memory = memory.outgoing.reservation()
         self._requests: deque[Frame] = deque()
-        self._holds: HoldsSession | None = None
+        self._reservations: ReservationSession | None = None
         self._changed, self._ready, self._has_requests = asyncio.Event(), asyncio.Event(), asyncio.Event()
-        self._requesting, self._holding = asyncio.Lock(), asyncio.Lock()
+        self._requesting, self._reserving = asyncio.Lock(), asyncio.Lock()
 
     # For subclasses
 
@@ -140,8 +148,8 @@ class SessionConsumer(Consumer, Generic[S]):
         """Have the session store an acknowledgement, and `clear` its messages."""
         raise NotImplementedError
 
-    def hold(self, transaction: UUID, command: commands.Ack) -> Pending:
-        """Acknowledge in a transaction, with `store_hold`."""
+    def acknowledge_in_transaction(self, transaction: UUID, command: commands.Ack) -> Continuation:
+        """Acknowledge in a transaction, with `store_reservation`."""
         raise NotImplementedError
 
     def may_send(self) -> bool:
@@ -178,19 +186,19 @@ class SessionConsumer(Consumer, Generic[S]):
     def enqueue(self, step: Callable[[], Awaitable[None]], *, size_bytes: int = 0) -> None:
         """Run a step after the session's earlier output has been sent."""
         self._inbox.append((step, size_bytes))
-        self._held_bytes += size_bytes
+        self._buffered_bytes += size_bytes
         self._count_memory()
         self._changed.set()
 
     def add(self, entry: DeliveredEntry) -> None:
         self.entries[entry.id] = entry
-        self._held_bytes += len(entry.data)
+        self._buffered_bytes += len(entry.data)
         self.outbox.append(entry)
 
     def clear(self, entry: DeliveredEntry, bits: int) -> None:
-        """Mark messages as no longer pending, and forget the entry after its last one."""
-        entry.pending &= ~bits
-        if not entry.pending and self.entries.get(entry.id) is entry:
+        """Clear `unacknowledged` bits, and forget the entry after its last one."""
+        entry.unacknowledged &= ~bits
+        if not entry.unacknowledged and self.entries.get(entry.id) is entry:
             del self.entries[entry.id]
             self._drop_data(entry)
             self._changed.set()
@@ -215,37 +223,41 @@ class SessionConsumer(Consumer, Generic[S]):
             if entry := self.entries.get((each.ledger_id, each.entry_id)):
                 covered[entry] = covered.get(entry, 0) | ~decode_ack_set(each.ack_set)
         return [
-            (entry, bits) for entry, mask in covered.items() if (bits := mask & entry.pending & ~entry.held)
+            (entry, bits)
+            for entry, mask in covered.items()
+            if (bits := mask & entry.unacknowledged & ~entry.reserved)
         ]
 
     def select_all(self, transaction: UUID, ids: Sequence[commands.MessageId]) -> Selection:
-        """Like `select`, but raise TransactionConflict unless every id names a pending message."""
+        """Like `select`, but raise TransactionConflict unless every id names an outstanding message."""
         if not all(self.select([each]) for each in ids):
             raise conflict_error(transaction, self.segment_id or 0, "superseded")
         if len({(each.ledger_id, each.entry_id, tuple(each.ack_set)) for each in ids}) < len(ids):
             raise conflict_error(transaction, self.segment_id or 0, "repeated")
         return self.select(ids)
 
-    async def store_hold(self, transaction: UUID, cursors: list[HeldMessages]) -> None:
-        async with self._holding:
-            if self._holds is None:
-                self._holds = HoldsSession(self, self.subject, self.topic, self.command.subscription)
-                self._holds.restarts = self.restarts_after_abort
+    async def store_reservation(self, transaction: UUID, cursors: list[HeldMessages]) -> None:
+        async with self._reserving:
+            if self._reservations is None:
+                self._reservations = ReservationSession(
+                    self, self.subject, self.topic, self.command.subscription
+                )
+                self._reservations.restarts = self.restarts_after_abort
                 try:
-                    await self._holds.open(self._hello)
+                    await self._reservations.open(self._hello)
                 except BaseException:
-                    self._holds = None
+                    self._reservations = None
                     raise
-            await self._holds.receive(Hold(transaction_id=str(transaction), cursors=cursors))
+            await self._reservations.receive(Hold(transaction_id=str(transaction), cursors=cursors))
 
     # Commands
 
     def granted(self) -> None:
         self._changed.set()
 
-    def acknowledge(self, command: commands.Ack) -> Pending:
+    def acknowledge(self, command: commands.Ack) -> Continuation:
         if command.HasField("txnid_least_bits"):
-            return self.hold(transaction_id(command), command)
+            return self.acknowledge_in_transaction(transaction_id(command), command)
         if command.cumulative:
             remedy = "Acknowledge each message of a shared subscription."
             raise FeatureUnsupported(feature="cumulative acknowledgements here", remedy=remedy)
@@ -264,9 +276,9 @@ class SessionConsumer(Consumer, Generic[S]):
     async def closed(self) -> None:
         self._ready.set()
         self._memory.release()
-        async with self._holding:
-            if self._holds is not None:
-                await self._holds.release()
+        async with self._reserving:
+            if self._reservations is not None:
+                await self._reservations.release()
         await self.session.release()
 
     async def unsubscribe(self, *, force: bool) -> None:
@@ -339,14 +351,14 @@ class SessionConsumer(Consumer, Generic[S]):
                     slice_ends_at = 0.0
             elif self._inbox and not self.outbox:
                 await self._inbox[0][0]()
-                self._held_bytes -= self._inbox.popleft()[1]
+                self._buffered_bytes -= self._inbox.popleft()[1]
             else:
                 self._changed.clear()
                 if self.has_capacity:
                     self._ready.set()
                     self.refill()
                 self._count_memory()
-                if self._held_bytes:
+                if self._buffered_bytes:
                     self.call_later("idle", IDLE_SECONDS, self._free_memory)
                 await self._changed.wait()
                 slice_ends_at = time.monotonic() + TIME_SLICE_SECONDS
@@ -355,33 +367,33 @@ class SessionConsumer(Consumer, Generic[S]):
                 slice_ends_at = time.monotonic() + TIME_SLICE_SECONDS
 
     def _send(self, entry: DeliveredEntry) -> None:
-        if not entry.pending or not self.prepare(entry):
+        if not entry.unacknowledged or not self.prepare(entry):
             return
         entry.is_sent = True
         self.send_entry(
             entry.id,
             entry.data,
             messages=entry.messages,
-            pending=entry.pending,
+            unacknowledged=entry.unacknowledged,
             redeliveries=entry.redeliveries,
         )
-        if not self.keeps_data or self._held_bytes > MAX_KEPT_BYTES:
+        if not self.keeps_data or self._buffered_bytes > MAX_KEPT_BYTES:
             self._drop_data(entry)
 
     def _drop_data(self, entry: DeliveredEntry) -> None:
-        self._held_bytes -= len(entry.data)
+        self._buffered_bytes -= len(entry.data)
         entry.data = b""
 
     def _count_memory(self) -> None:
         if not self.is_released:
-            self._memory.resize(self._held_bytes)
+            self._memory.resize(self._buffered_bytes)
 
     def _free_memory(self) -> None:
         if not memory.outgoing.has_room(self._memory.caller):
             for entry in self.entries.values():
                 if entry.is_sent:
                     self._drop_data(entry)
-            if self._held_bytes and self.permits <= 0:
+            if self._buffered_bytes and self.permits <= 0:
                 self.fail(ReaderTooSlow(limit=len(self.outbox)))
         self._changed.set()
 
@@ -399,7 +411,7 @@ class SessionConsumer(Consumer, Generic[S]):
 
 
 def group_ranges(chosen: Selection) -> dict[tuple[KeyRange, int], list[Range]]:
-    """Return the offsets of pending messages by key range and fence."""
+    """Return the offsets of unacknowledged messages by key range and fence."""
     grouped: dict[tuple[KeyRange, int], list[Range]] = {}
     for entry, bits in chosen:
         grouped.setdefault((entry.key, entry.fence), []).extend(entry.ranges(bits))
@@ -412,7 +424,7 @@ def require_whole_records(chosen: Selection) -> None:
         raise partial_entry_error()
 
 
-def build_holds(chosen: Selection, *, cumulative: bool = False) -> list[HeldMessages]:
+def build_reservations(chosen: Selection, *, cumulative: bool = False) -> list[HeldMessages]:
     """Raises the error of `require_whole_records`."""
     require_whole_records(chosen)
     return [

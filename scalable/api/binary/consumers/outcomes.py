@@ -1,4 +1,4 @@
-"""Tell a consumer how the transactions that hold its messages have ended."""
+"""Tell a consumer how the transactions that have reserved its messages have ended."""
 
 import asyncio
 from collections.abc import Callable, Iterable
@@ -19,26 +19,26 @@ class OutcomeWatcher(Generic[T]):
 
     def __init__(self, consumer: Lifetime, on_end: Callable[[list[T], list[T]], None]) -> None:
         self._consumer, self._on_end = consumer, on_end
-        self.held: dict[UUID, list[T]] = {}
+        self.reserved: dict[UUID, list[T]] = {}
         self._polling: asyncio.Task[None] | None = None
 
     def add(self, transaction: UUID, items: Iterable[T]) -> None:
-        self.held.setdefault(transaction, []).extend(items)
+        self.reserved.setdefault(transaction, []).extend(items)
         if self._polling is None or self._polling.done():
             self._polling = self._consumer.spawn(self._poll())
 
     async def check(self) -> None:
         """Report the transactions that have ended by now."""
-        if not self.held:
+        if not self.reserved:
             return
         committed: list[T] = []
         aborted: list[T] = []
-        for transaction, state in (await node.call(transactions.read_states, list(self.held))).items():
+        for transaction, state in (await node.call(transactions.read_states, list(self.reserved))).items():
             if state != "OPEN":
-                (committed if state == "COMMITTED" else aborted).extend(self.held.pop(transaction, ()))
+                (committed if state == "COMMITTED" else aborted).extend(self.reserved.pop(transaction, ()))
         self._on_end(committed, aborted)
 
     async def _poll(self) -> None:
-        while self.held:
+        while self.reserved:
             await asyncio.sleep(POLL_SECONDS)
             await self.check()

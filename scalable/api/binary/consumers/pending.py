@@ -5,11 +5,8 @@ with the same `PendingMessages`. `scalable.domain.subscriptions.pending` defines
 that the node cannot take an entry back out of a client's queue. It therefore applies the rule just before
 sending, and assumes that the application has every entry that was sent.
 
-An entry is one message, or one encrypted batch. Three of its fields are easy to confuse:
-
-    is_recorded   It is a pending message that this consumer holds, and belongs to no cursor.
-    pending       The bits of its unacknowledged messages, whether it is recorded or not.
-    held          The bits of the messages that an open transaction has reserved.
+An entry is one message, or one encrypted batch. One that `is_held` has left its range, and belongs to no
+cursor.
 
 Invariants:
 
@@ -74,7 +71,7 @@ class PendingEntries:
         self._changed, self._syncing = asyncio.Event(), asyncio.Lock()
         self.rule = PendingMessages(self._changed.set)
         self._segments: Mapping[int, HashRange] = {}
-        self._withheld: list[Ack] = []
+        self._postponed: list[Ack] = []
         self._passed: dict[Cursor, int] = {}
         """The offset after the last entry that each range has set aside since the last request."""
         self._has_new_messages = False
@@ -102,7 +99,7 @@ class PendingEntries:
 
     def admit(self, entry: DeliveredEntry) -> bool:
         """Return whether the rule allows sending an entry. If not, park it or set it aside."""
-        if entry.is_recorded:
+        if entry.is_held:
             self._changed.set()  # There may be room for the next claim.
             return True
         cursor = self._consumer.cursors[entry.key]
@@ -121,7 +118,7 @@ class PendingEntries:
             self.rule.set_aside(record)
             # Forget the entry, because a claim reads it again. It has used none of the client's permits, so
             # the range may read another in its place.
-            self._consumer.clear(entry, entry.pending)
+            self._consumer.clear(entry, entry.unacknowledged)
             self._passed[cursor] = entry.offsets[0] + 1
             cursor.extra_permits = min(cursor.extra_permits + 1, MAX_EXTRA_PERMITS)
         return verdict is Verdict.DELIVER
@@ -148,12 +145,12 @@ class PendingEntries:
         entries = [each for each in cursor.entries.values() if each.sending]
         # The next owner would wait for a transaction anyway, but the segment's children need not.
         is_handover = cursor.state is State.RELEASING
-        must_wait = any(each.hash16 is None or (is_handover and each.held) for each in entries)
+        must_wait = any(each.hash16 is None or (is_handover and each.reserved) for each in entries)
         if entries and not must_wait and self.rule.held_count + len(entries) <= MAX_HELD_MESSAGES:
             for entry in entries:
                 self.rule.hold(Record(entry.location, cursor.generation, entry.key_id))
                 del cursor.entries[entry.offsets[0]]
-                entry.key, entry.fence = KeyRange(entry.key.segment_id), NO_RANGE  # Now it `is_recorded`.
+                entry.key, entry.fence = KeyRange(entry.key.segment_id), NO_RANGE  # Now it `is_held`.
             # A merge moves keys although nobody asked for them, so they can stay until the client reacts.
             self.rule.keeps_keys |= not is_handover
             self._consumer.store(cursor, passed=entries[-1].offsets[0] + 1)
@@ -162,7 +159,7 @@ class PendingEntries:
 
     def on_acknowledged(self, entries: Iterable[DeliveredEntry]) -> None:
         for entry in entries:
-            if entry.is_recorded and not entry.pending:
+            if entry.is_held and not entry.unacknowledged:
                 self.rule.acknowledge(entry.key_id, entry.location)
         if self.rule.keeps_keys:
             self.let_keys_move()
@@ -180,18 +177,18 @@ class PendingEntries:
         """
         consumer = self._consumer
         moved = [
-            each for each in consumer.outbox if each.is_recorded and each.pending and self._has_moved(each)
+            each for each in consumer.outbox if each.is_held and each.unacknowledged and self._has_moved(each)
         ]
         if not moved or self.rule.keeps_keys:
             return
-        kept = (each for each in consumer.entries.values() if each.is_sent or each.held)
+        kept = (each for each in consumer.entries.values() if each.is_sent or each.reserved)
         # The latest location of each key that the client has, or that a transaction has reserved.
         last = dict(sorted((each.key_id, each.location) for each in kept))
         firsts: dict[int, Location] = {}
         for entry in moved:
             if entry.location >= last.get(entry.key_id, entry.location):
                 firsts.setdefault(entry.key_id, entry.location)
-                consumer.clear(entry, entry.pending)
+                consumer.clear(entry, entry.unacknowledged)
         for key_id, first in firsts.items():
             self.rule.give_back(key_id, first)
 
@@ -207,10 +204,10 @@ class PendingEntries:
 
     # Requests
 
-    def withhold(self, ack: Ack) -> bool:
+    def postpone_progress(self, ack: Ack) -> bool:
         """Keep a range's progress for the next request, if it may pass a message that is not recorded yet."""
         if not self.rule.is_confirmed:
-            self._withheld.append(ack)
+            self._postponed.append(ack)
         return not self.rule.is_confirmed
 
     async def run(self) -> None:
@@ -242,7 +239,7 @@ class PendingEntries:
         """Whether to claim more: the last claim is sent, and the ranges have had their share or are idle."""
         if self.rule.owed_messages and (self._consumer.has_unsent or self._consumer.has_unread):
             return False
-        has_unsent = any(each.is_recorded and each.pending for each in self._consumer.outbox)
+        has_unsent = any(each.is_held and each.unacknowledged for each in self._consumer.outbox)
         return not has_unsent and not self._consumer.is_closing
 
     async def _sync(self) -> None:
@@ -258,8 +255,8 @@ class PendingEntries:
             consumer.fail(error)
             raise
         self._add_claimed(self.rule.on_response(response, time.monotonic()), entries)
-        withheld, self._withheld = self._withheld, []
-        for ack in withheld:
+        postponed, self._postponed = self._postponed, []
+        for ack in postponed:
             consumer.request(ack)
         for cursor in consumer.cursors.values():
             if cursor.parked and cursor.state is State.READING:
@@ -268,15 +265,15 @@ class PendingEntries:
 
     def _start_request(self) -> SyncRequest:
         consumer = self._consumer
-        # The records are unconfirmed, so the frames of `store` come back through `withhold`.
+        # The records are unconfirmed, so the frames of `store` come back through `postpone_progress`.
         for cursor in filter(consumer.is_current, self._passed):
             consumer.store(cursor, passed=self._passed[cursor])
         ranges = [RangeProgress(*key, each.generation) for key, each in consumer.cursors.items()]
         ranges += [
             RangeProgress(each.segment_id, each.hashes, each.generation, each.position, each.ranges)
-            for each in self._withheld
+            for each in self._postponed
         ]
-        self._passed, self._withheld = {}, []
+        self._passed, self._postponed = {}, []
         max_messages = consumer.allowance.limit if self._has_room else 0
         if max_messages and self._has_new_messages:  # The ranges read one allowance in each turn.
             max_messages, self._has_new_messages = max(1, max_messages // NEW_PER_CLAIMED), False

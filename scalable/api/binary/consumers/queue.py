@@ -9,12 +9,12 @@ from uuid import UUID
 
 from scalable.api.binary import schemas
 from scalable.api.binary.connection import Connection
-from scalable.api.binary.consumers.base import Id, Pending
+from scalable.api.binary.consumers.base import Continuation, Id
 from scalable.api.binary.consumers.delivery import (
     DeliveredEntry,
     Selection,
     SessionConsumer,
-    build_holds,
+    build_reservations,
     group_ranges,
 )
 from scalable.api.binary.entries import Entry, batch_entries, encode_entries, transcode, transcoding_cost
@@ -160,7 +160,7 @@ class QueueConsumer(SessionConsumer[QueueSession]):
         for (first, _, deliveries, unreported), entries in zip(delivery.ranges, converted, strict=True):
             for start, end, messages, data in entries:
                 ledger_id, entry_id = self.make_id(delivery, fence, first + start)
-                # Part of an entry can return while the rest is pending. One ACK must not cover both.
+                # Part of an entry can return while the rest is in use. One ACK must not cover both.
                 while (ledger_id, entry_id) in self.entries:
                     if self.segment_id is None:
                         ledger_id, entry_id = EntryId(ledger_id, entry_id).as_part()
@@ -174,7 +174,7 @@ class QueueConsumer(SessionConsumer[QueueSession]):
                         offsets=range(first + start, first + end),
                         messages=messages,
                         data=data,
-                        pending=(1 << messages) - 1,
+                        unacknowledged=(1 << messages) - 1,
                         redeliveries=max(deliveries - unreported - 1, 0),
                     )
                 )
@@ -183,8 +183,8 @@ class QueueConsumer(SessionConsumer[QueueSession]):
         while True:
             await asyncio.sleep(default_ack_timeout_ms() / 1_000 / RENEWALS_PER_LEASE)
             if self.has_capacity:  # No delivery waits for its conversion, so the table names every claim.
-                held = {entry.key.segment_id for entry in self.entries.values()}
-                self._claimed_ends = {key: end for key, end in self._claimed_ends.items() if key in held}
+                used = {entry.key.segment_id for entry in self.entries.values()}
+                self._claimed_ends = {key: end for key, end in self._claimed_ends.items() if key in used}
             for segment_id, end in self._claimed_ends.items():
                 self.request(Renew(segment_id=segment_id, ranges=[(0, end)]))
 
@@ -196,7 +196,7 @@ class QueueConsumer(SessionConsumer[QueueSession]):
 
     def redeliver(self, ids: Sequence[Id]) -> None:
         found = [self.entries[each] for each in ids if each in self.entries] if ids else self.entries.values()
-        chosen = [(entry, entry.pending) for entry in found if entry.is_sent]
+        chosen = [(entry, entry.unacknowledged) for entry in found if entry.is_sent]
         for (key, _), ranges in self._take(chosen).items():
             self.request(NegativeAck(segment_id=key.segment_id, ranges=ranges))
 
@@ -206,19 +206,19 @@ class QueueConsumer(SessionConsumer[QueueSession]):
             self.clear(entry, bits)
         return grouped
 
-    def hold(self, transaction: UUID, command: commands.Ack) -> Pending:
+    def acknowledge_in_transaction(self, transaction: UUID, command: commands.Ack) -> Continuation:
         """Pass the claims to the transaction. After an abort, the messages arrive as new entries."""
         chosen = self.select_all(transaction, command.message_ids)
-        cursors = build_holds(chosen)
+        cursors = build_reservations(chosen)
         self._take(chosen)
-        return self._hold_or_return(transaction, cursors)
+        return self._reserve_or_return(transaction, cursors)
 
-    async def _hold_or_return(self, transaction: UUID, cursors: list[HeldMessages]) -> None:
+    async def _reserve_or_return(self, transaction: UUID, cursors: list[HeldMessages]) -> None:
         try:
-            await self.store_hold(transaction, cursors)
+            await self.store_reservation(transaction, cursors)
         except Exception:
-            for held in cursors:
-                self.request(NegativeAck(segment_id=held.segment_id, ranges=held.ranges))
+            for reserved in cursors:
+                self.request(NegativeAck(segment_id=reserved.segment_id, ranges=reserved.ranges))
             raise
 
 

@@ -10,7 +10,7 @@ from uuid import UUID
 from scalable.api.binary import schemas
 from scalable.api.binary.connection import Connection
 from scalable.api.binary.consumers.allowance import Allowance
-from scalable.api.binary.consumers.base import Id, Pending, decode_ack_set
+from scalable.api.binary.consumers.base import Continuation, Id, decode_ack_set
 from scalable.api.binary.consumers.cursor import Cursor, State
 from scalable.api.binary.consumers.delivery import DeliveredEntry, Selection
 from scalable.api.binary.consumers.stream import StreamConsumer
@@ -119,8 +119,10 @@ class SegmentConsumer(StreamConsumer):
     async def finish(self) -> None:
         await super().finish()
         # In a new generation, the next consumer waits for the transactions instead of repeating messages.
-        if held := {entry.key: entry.fence for chosen in self.outcomes.held.values() for entry, _ in chosen}:
-            await self._start_new_generation(held)
+        if reserved := {
+            entry.key: entry.fence for chosen in self.outcomes.reserved.values() for entry, _ in chosen
+        }:
+            await self._start_new_generation(reserved)
         if self.error and self._is_transactional and any(each.is_awaited for each in self.cursors.values()):
             await self._request_reset(QUIET_SECONDS + min(2 * self.allowance.latency_seconds, RESET_SECONDS))
 
@@ -167,14 +169,16 @@ class SegmentConsumer(StreamConsumer):
                 self.make_id(delivery, cursor.generation, base + start),
                 range(base + start, base + end),
             )
-            pending = wanted >> start & (1 << len(offsets)) - 1
-            if pending and messages > len(offsets):  # An encrypted batch
-                pending = (1 << messages) - 1
+            unacknowledged = wanted >> start & (1 << len(offsets)) - 1
+            if unacknowledged and messages > len(offsets):  # An encrypted batch
+                unacknowledged = (1 << messages) - 1
             if entry_id[1] <= cursor.through[0]:
-                pending &= cursor.through[1] if entry_id[1] == cursor.through[0] else 0
-            if pending:
+                unacknowledged &= cursor.through[1] if entry_id[1] == cursor.through[0] else 0
+            if unacknowledged:
                 entries.append(
-                    DeliveredEntry(entry_id, cursor.key, cursor.generation, offsets, messages, data, pending)
+                    DeliveredEntry(
+                        entry_id, cursor.key, cursor.generation, offsets, messages, data, unacknowledged
+                    )
                 )
         return entries
 
@@ -225,7 +229,7 @@ class SegmentConsumer(StreamConsumer):
 
     # Cumulative acknowledgements
 
-    def acknowledge(self, command: commands.Ack) -> Pending:
+    def acknowledge(self, command: commands.Ack) -> Continuation:
         if not command.cumulative or self.is_key_shared or command.HasField("txnid_least_bits"):
             return super().acknowledge(command)
         for each in command.message_ids:
@@ -315,20 +319,24 @@ class SegmentConsumer(StreamConsumer):
             if cursor.state is State.RELEASING:  # The client would drop all further ids of this generation.
                 self._ended = cursor
             self._assign_next_id(entry)
-            self.send_entry(entry.id, entry.data, messages=entry.messages, pending=entry.pending)
+            self.send_entry(
+                entry.id, entry.data, messages=entry.messages, unacknowledged=entry.unacknowledged
+            )
         else:
             await self._start_new_generation({cursor.key: cursor.generation})
 
-    async def before_hold(self, transaction: UUID, cursors: list[HeldMessages]) -> None:
+    async def before_reservation(self, transaction: UUID, cursors: list[HeldMessages]) -> None:
         """Raise TransactionConflict if the segment's first transaction comes after a repeated delivery."""
         if self.is_key_shared:
             self._is_transactional = True
             return
-        held = cursors[0]
+        reserved = cursors[0]
         if not self._is_transactional:
-            await node.call(mark_transactional, self.session.subscription.subscription_id, held.segment_id)
+            await node.call(
+                mark_transactional, self.session.subscription.subscription_id, reserved.segment_id
+            )
             self._is_transactional = True
-        if held.fence == self._repeated_generation:
+        if reserved.fence == self._repeated_generation:
             await self._refuse_outdated(transaction)
 
     async def _start_new_generation(self, generations: dict[KeyRange, int]) -> None:
@@ -341,10 +349,14 @@ class SegmentConsumer(StreamConsumer):
 
     # Transactions
 
-    def hold(self, transaction: UUID, command: commands.Ack) -> Pending:
+    def acknowledge_in_transaction(self, transaction: UUID, command: commands.Ack) -> Continuation:
         if self.is_key_shared:
             is_current = all(self.select([each]) for each in command.message_ids)
-            return super().hold(transaction, command) if is_current else self._refuse_outdated(transaction)
+            return (
+                super().acknowledge_in_transaction(transaction, command)
+                if is_current
+                else self._refuse_outdated(transaction)
+            )
         if not command.cumulative or len(command.message_ids) != 1:
             remedy = "Acknowledge cumulatively."
             raise FeatureUnsupported(feature="individual acknowledgements of a stream", remedy=remedy)
@@ -356,7 +368,7 @@ class SegmentConsumer(StreamConsumer):
             return self.reserve(transaction, chosen)
         # Each ACK of the client names the last message of every segment, also of those with nothing new.
         if named == self._last_cumulative:
-            return self.store_hold(transaction, [])
+            return self.store_reservation(transaction, [])
         return self._require_earlier(transaction, last)
 
     async def _require_earlier(self, transaction: UUID, last: commands.MessageId) -> None:
@@ -371,13 +383,15 @@ class SegmentConsumer(StreamConsumer):
 
 
 def _select_through(cursor: Cursor, last: commands.MessageId) -> Selection:
-    """Return the pending messages up to and including `last`, except those that a transaction holds."""
+    """Return the messages up to and including `last` that are neither acknowledged nor reserved."""
     entries = takewhile(lambda entry: entry.id[1] <= last.entry_id, cursor.entries.values())
     if last.entry_id >= FIRST_SHARED_ENTRY_ID:  # The id of a repeated entry is also above the unsent ones.
         entries = takewhile(lambda entry: entry.is_sent, entries)
     kept = {last.entry_id: decode_ack_set(last.ack_set)}
     return [
-        (each, bits) for each in entries if (bits := each.pending & ~each.held & ~kept.get(each.id[1], 0))
+        (each, bits)
+        for each in entries
+        if (bits := each.unacknowledged & ~each.reserved & ~kept.get(each.id[1], 0))
     ]
 
 

@@ -32,13 +32,13 @@ from django.conf import settings
 
 from scalable.api.binary.connection import Connection
 from scalable.api.binary.consumers.allowance import Allowance
-from scalable.api.binary.consumers.base import Id, Pending
+from scalable.api.binary.consumers.base import Continuation, Id
 from scalable.api.binary.consumers.cursor import Cursor, State
 from scalable.api.binary.consumers.delivery import (
     DeliveredEntry,
     Selection,
     SessionConsumer,
-    build_holds,
+    build_reservations,
     group_ranges,
     require_whole_records,
 )
@@ -88,7 +88,7 @@ RETRY_SECONDS = 2.0
 
 
 @dataclass(slots=True)
-class _Hold:
+class _Reservation:
     transaction: UUID
     chosen: Selection = field(default_factory=list)
     storing: asyncio.Task[None] | None = None
@@ -117,8 +117,8 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         self.outcomes = OutcomeWatcher(self, self.on_outcomes)
         self.acknowledged_at = 0.0
         self.allowance = Allowance()
-        self._releasing, self.storing_hold = asyncio.Lock(), asyncio.Lock()
-        self._next_hold: _Hold | None = None
+        self._releasing, self.storing_reservation = asyncio.Lock(), asyncio.Lock()
+        self._next_reservation: _Reservation | None = None
         self._skipped: dict[KeyRange, Ranges] = {}
         self._hungry: set[Cursor] = set()
         """The cursors whose readers are due for permits in `refill`."""
@@ -162,7 +162,7 @@ class StreamConsumer(SessionConsumer[StreamSession]):
     async def before_first_delivery(self, cursor: Cursor) -> None:
         """Prepare a cursor that has something to deliver. An error closes the consumer."""
 
-    async def before_hold(self, transaction: UUID, cursors: list[HeldMessages]) -> None:
+    async def before_reservation(self, transaction: UUID, cursors: list[HeldMessages]) -> None:
         """Check an acknowledgement in a transaction. An error closes the consumer."""
 
     # Ownership
@@ -221,8 +221,8 @@ class StreamConsumer(SessionConsumer[StreamSession]):
             offsets, named = merge_ranges(runs), merge_ranges(run for run in runs if run[1] - run[0] == 1)
             for entry in entries:
                 if entry.offsets[0] < offsets[-1][1] and entry.key.overlaps(key):
-                    entry.is_skipped |= entry.find_bits(offsets) == entry.pending
-                    if bits := entry.find_bits(named if entry.is_sent else offsets) & ~entry.held:
+                    entry.is_skipped |= entry.find_bits(offsets) == entry.unacknowledged
+                    if bits := entry.find_bits(named if entry.is_sent else offsets) & ~entry.reserved:
                         self.settle([(entry, bits)])
 
     def _follow_division(self, cursor: Cursor) -> None:
@@ -279,7 +279,7 @@ class StreamConsumer(SessionConsumer[StreamSession]):
 
     def _detach(self, cursor: Cursor) -> None:
         for entry in list(cursor.entries.values()):
-            self.clear(entry, entry.pending)
+            self.clear(entry, entry.unacknowledged)
         del self.cursors[cursor.key]
         self._hungry.discard(cursor)
         self._releasable.discard(cursor)
@@ -308,7 +308,7 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         self.granted()
 
     def check_release(self, cursor: Cursor) -> None:
-        if cursor.state is State.RELEASING and not cursor.foreign_holds and not cursor.is_in_use:
+        if cursor.state is State.RELEASING and not cursor.foreign_reservations and not cursor.is_in_use:
             self.release_range(cursor)
 
     def release_range(self, cursor: Cursor) -> None:
@@ -455,7 +455,7 @@ class StreamConsumer(SessionConsumer[StreamSession]):
                 offsets=[offset],
                 messages=messages,
                 data=data,
-                pending=(1 << messages) - 1,
+                unacknowledged=(1 << messages) - 1,
                 key_id=(key_id := identify_key(key, (delivery.segment_id, offset))),
                 deliver_at_ms=header.deliver_at_ms,
                 hash16=bucket_hash(key_id) if messages == 1 else None,
@@ -472,17 +472,17 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         return not seconds
 
     def prepare(self, entry: DeliveredEntry) -> bool:
-        if not entry.is_recorded and (cursor := self.cursors[entry.key]).state is not State.READING:
+        if not entry.is_held and (cursor := self.cursors[entry.key]).state is not State.READING:
             cursor.parked.append(entry)
             return False
-        entry.sending = self.allowance.on_sent(entry.pending.bit_count(), time.monotonic())
+        entry.sending = self.allowance.on_sent(entry.unacknowledged.bit_count(), time.monotonic())
         return True
 
     # Acknowledgements
 
     def clear(self, entry: DeliveredEntry, bits: int) -> None:
         super().clear(entry, bits)
-        if not entry.pending and (cursor := self.find_cursor(*entry.key, entry.fence)):
+        if not entry.unacknowledged and (cursor := self.find_cursor(*entry.key, entry.fence)):
             cursor.entries.pop(entry.offsets[0], None)
 
     def settle(self, chosen: Selection) -> None:
@@ -535,20 +535,20 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         """Send entries again. If their data was not kept, the client must start again at the cursors."""
         wanted = set(ids)
         again = [each for each in self.entries.values() if each.is_sent and (not ids or each.id in wanted)]
-        self.settle([(each, each.pending) for each in again if each.is_skipped and not each.held])
-        again = [each for each in again if each.pending & ~each.held]
+        self.settle([(each, each.unacknowledged) for each in again if each.is_skipped and not each.reserved])
+        again = [each for each in again if each.unacknowledged & ~each.reserved]
         if not all(entry.data for entry in again):
             self.fail(ConsumerClosed(consumer_id=self.command.consumer_id))
             return
         for entry in again:
             entry.is_sent, entry.redeliveries = False, entry.redeliveries + 1
         self.requeue(again)
-        for key in {entry.key for entry in again if not entry.is_recorded}:
+        for key in {entry.key for entry in again if not entry.is_held}:
             self.check_release(self.cursors[key])
 
     # Transactions
 
-    def hold(self, transaction: UUID, command: commands.Ack) -> Pending:
+    def acknowledge_in_transaction(self, transaction: UUID, command: commands.Ack) -> Continuation:
         return self.reserve(transaction, self.select_all(transaction, command.message_ids))
 
     def reserve(self, transaction: UUID, chosen: Selection) -> Coroutine[Any, Any, None]:
@@ -558,33 +558,37 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         """
         require_whole_records(chosen)
         for entry, bits in chosen:
-            entry.held |= bits
+            entry.reserved |= bits
         self.outcomes.add(transaction, ())
         self._record_progress(chosen)
-        if self._next_hold is None or self._next_hold.transaction != transaction:
-            self._next_hold = _Hold(transaction)
-        self._next_hold.chosen += chosen
-        return self._wait_for_hold(self._next_hold)
+        if self._next_reservation is None or self._next_reservation.transaction != transaction:
+            self._next_reservation = _Reservation(transaction)
+        self._next_reservation.chosen += chosen
+        return self._wait_for_reservation(self._next_reservation)
 
-    async def _wait_for_hold(self, hold: _Hold) -> None:
-        hold.storing = hold.storing or asyncio.create_task(Metered(self._hold(hold)))
-        await hold.storing
+    async def _wait_for_reservation(self, reservation: _Reservation) -> None:
+        reservation.storing = reservation.storing or asyncio.create_task(
+            Metered(self._write_reservation(reservation))
+        )
+        await reservation.storing
 
-    async def _hold(self, hold: _Hold) -> None:
-        async with self.storing_hold:
-            if self._next_hold is hold:
-                self._next_hold = None
+    async def _write_reservation(self, reservation: _Reservation) -> None:
+        async with self.storing_reservation:
+            if self._next_reservation is reservation:
+                self._next_reservation = None
             try:
-                cursors = build_holds(hold.chosen, cumulative=not self.is_key_shared)
+                cursors = build_reservations(reservation.chosen, cumulative=not self.is_key_shared)
                 await self.flush()  # An abort must not undo the ordinary acknowledgements.
-                await self.before_hold(hold.transaction, cursors)
-                await self.store_hold(hold.transaction, cursors)
+                await self.before_reservation(reservation.transaction, cursors)
+                await self.store_reservation(reservation.transaction, cursors)
             except Exception as error:
                 self.fail(error)  # Start again at the cursor, or a later ACK would skip these messages.
                 raise
-            self.outcomes.add(hold.transaction, hold.chosen)
+            self.outcomes.add(reservation.transaction, reservation.chosen)
 
     def on_outcomes(self, committed: Selection, aborted: Selection) -> None:
         """Forget the committed messages. An abort starts a new generation instead."""
         if committed:
-            self.settle([(entry, bits & entry.pending) for entry, bits in committed if entry.pending])
+            self.settle(
+                [(entry, bits & entry.unacknowledged) for entry, bits in committed if entry.unacknowledged]
+            )

@@ -1,7 +1,7 @@
 """Choose the consumer for a SUBSCRIBE, and pass the later commands to it."""
 
 from scalable.api.binary.connection import Connection
-from scalable.api.binary.consumers.base import Consumer, Pending
+from scalable.api.binary.consumers.base import Consumer, Continuation
 from scalable.api.binary.consumers.classic import KeySharedConsumer, SharedConsumer
 from scalable.api.binary.consumers.commit_order import Reader, SoleConsumer
 from scalable.api.binary.consumers.queue import QueueConsumer
@@ -32,7 +32,7 @@ def _choose(command: commands.Subscribe, target: Target) -> type[Consumer]:
 
 
 @handles(commands.Subscribe)
-def subscribe(connection: Connection, command: commands.Subscribe) -> Pending:
+def subscribe(connection: Connection, command: commands.Subscribe) -> Continuation:
     target, table = parse_topic(command.topic), connection.table(Consumer)
     consumer = _choose(command, target)(connection, command, target)
     previous, table[command.consumer_id] = table.get(command.consumer_id), consumer
@@ -58,7 +58,7 @@ def flow(connection: Connection, command: commands.Flow) -> None:
 
 
 @handles(commands.Ack)
-def acknowledge(connection: Connection, command: commands.Ack) -> Pending:
+def acknowledge(connection: Connection, command: commands.Ack) -> Continuation:
     if command.HasField("request_id"):
         storing = require_consumer(connection, command.consumer_id).acknowledge(command)
         return _confirm(connection, command, storing)
@@ -70,7 +70,7 @@ def acknowledge(connection: Connection, command: commands.Ack) -> Pending:
         return None
 
 
-async def _confirm(connection: Connection, command: commands.Ack, storing: Pending) -> None:
+async def _confirm(connection: Connection, command: commands.Ack, storing: Continuation) -> None:
     if storing is not None:
         await storing
     connection.send(
@@ -92,7 +92,7 @@ def redeliver(connection: Connection, command: commands.Redeliver) -> None:
 
 
 @handles(commands.CloseConsumer)
-def close(connection: Connection, command: commands.CloseConsumer) -> Pending:
+def close(connection: Connection, command: commands.CloseConsumer) -> Continuation:
     return _close(connection, command, connection.table(Consumer).get(command.consumer_id))
 
 

@@ -57,7 +57,7 @@ class Attachment:
     session: str
     lease_seconds: float
     permits: int = 0
-    may_hold: bool = False
+    may_have_claims: bool = False
     """Whether a claim has returned messages, or has failed with an unknown outcome."""
 
 
@@ -132,7 +132,7 @@ async def claim(turns: Sequence[Turn], recent: RecentBatches, *, is_small: bool)
         except Exception:
             for turn in turns:
                 for attachment in turn.attachments.values():
-                    attachment.may_hold = True
+                    attachment.may_have_claims = True
             raise
         for index, (reader, _, _) in enumerate(turns):
             reader.deliver([each for each in claims if each.claimant == index], read.claimed_at)
@@ -260,7 +260,7 @@ class QueueReader:
 
     @property
     def can_claim(self) -> bool:
-        # A pending return would undo a new claim of the same messages.
+        # An unwritten return would undo a new claim of the same messages.
         is_busy = self._returning or self._sending
         has_permits = self.shared_permits is None or self.shared_permits > 0
         return has_permits and not is_busy and self.window.is_open and not self.owner.sink.is_ended
@@ -288,7 +288,7 @@ class QueueReader:
             returning = set(self._returning)
         if returning:
             await asyncio.wait(returning)
-        if attachment.may_hold:  # A session can have thousands of idle segments.
+        if attachment.may_have_claims:  # A session can have thousands of idle segments.
             await self._release(attachment, None, count_delivery=count_delivery)
 
     def is_attached(self, attachment: Attachment) -> bool:
@@ -298,7 +298,7 @@ class QueueReader:
         """Return the claims without counting a delivery, and report one error of each kind."""
         by_cause: dict[type, list[_Batch]] = {}
         for batch, error in unprepared:
-            batch.attachment.may_hold = True
+            batch.attachment.may_have_claims = True
             if error and type(error) not in by_cause:
                 self.owner.send_error(error)
             by_cause.setdefault(type(error), []).append(batch)
@@ -312,7 +312,7 @@ class QueueReader:
         owner, sent, unsent = self.owner, [], []
         for claim in claims:
             attachment, delivery, messages, _ = claim
-            attachment.may_hold = True
+            attachment.may_have_claims = True
             if not (self.window.is_open and self.is_attached(attachment)) or owner.sink.is_ended:
                 unsent.append(claim)
                 continue
@@ -323,7 +323,7 @@ class QueueReader:
             self._pause_for(self._return_unsent(unsent), self._returning)
         if sent:
             self.stages.record([(each.segment_id, count, len(each.batch)) for _, each, count, _ in sent])
-            # After a long pause, another consumer may hold the messages.
+            # After a long pause, another consumer may have claimed the messages.
             deadline = claimed_at + min(each.attachment.lease_seconds for each in sent) * MAX_LEASE_FRACTION
             on_late = partial(self._on_send_expired, sent, claimed_at)
             owner.sink.deliver_claims([each.delivery for each in sent], deadline, on_late)
@@ -343,8 +343,8 @@ class QueueReader:
         for attachment, delivery, messages, _ in claims:
             self._charge(attachment, -messages)
             self.window.on_discarded(delivery.batch)
-        held = [each for each in claims if monotonic() < claimed_at + each.attachment.lease_seconds]
-        self._pause_for(self._return_unsent(held), self._returning)
+        unexpired = [each for each in claims if monotonic() < claimed_at + each.attachment.lease_seconds]
+        self._pause_for(self._return_unsent(unexpired), self._returning)
 
     async def _return_unsent(self, claims: Sequence[_Claim | _Batch], *, delay_seconds: float = 0) -> None:
         ranges: dict[Attachment, list[tuple[int, int]]] = {}

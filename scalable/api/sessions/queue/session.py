@@ -72,7 +72,7 @@ class QueueSession(SubscriptionSession):
         super().__init__(sink, subject, topic, subscription_name)
         self._leaving: set[Attachment] = set()
         self._ack_batches: dict[tuple[int, Attachment | None], AckBatch] = {}
-        self._has_pending = asyncio.Event()
+        self._has_unwritten = asyncio.Event()
         self._writing = asyncio.Lock()
         self._writer: asyncio.Task[None] | None = None
         self._waiting_ranges = 0
@@ -162,11 +162,11 @@ class QueueSession(SubscriptionSession):
             case QueueDetach():
                 self._detach(frame.segment_id)
             case QueueAck():
-                self._pending_batch(frame.segment_id, frame.ranges).acknowledge(frame)
+                self._unwritten_batch(frame.segment_id, frame.ranges).acknowledge(frame)
             case NegativeAck():
-                self._pending_batch(frame.segment_id, frame.ranges).return_claims(frame)
+                self._unwritten_batch(frame.segment_id, frame.ranges).return_claims(frame)
             case Renew():
-                self._pending_batch(frame.segment_id, frame.ranges).renew(frame)
+                self._unwritten_batch(frame.segment_id, frame.ranges).renew(frame)
 
     async def closed(self) -> None:
         """Return the consumer's remaining claims. If this fails, they expire on their own."""
@@ -227,7 +227,7 @@ class QueueSession(SubscriptionSession):
         return True
 
     async def _close_attachment(self, attachment: Attachment, *, confirm: bool) -> None:
-        # Finish writing pending acknowledgements before returning the remaining claims.
+        # Finish writing the acknowledgements before returning the remaining claims.
         await wait_for_result(self.spawn_detached(self.flush()))
         await self._reader.return_claims(attachment)
         self._leaving.discard(attachment)
@@ -240,24 +240,24 @@ class QueueSession(SubscriptionSession):
             if count % queues.MAX_SEGMENTS == 0:  # Thousands of frames at once would overflow the sink.
                 await self.sink.wait_until_ready()
 
-    def _pending_batch(self, segment_id: int, ranges: list[Range]) -> AckBatch:
+    def _unwritten_batch(self, segment_id: int, ranges: list[Range]) -> AckBatch:
         if any(first >= end for first, end in ranges):
             raise FrameInvalid(problem="the end of a range must be greater than its start")
         self._waiting_ranges += len(ranges)
-        self._has_pending.set()
+        self._has_unwritten.set()
         return self._ack_batches.setdefault(
             (segment_id, self._reader.attachments.get(segment_id)), AckBatch()
         )
 
     async def _flush_loop(self) -> None:
         while True:
-            await self._has_pending.wait()
+            await self._has_unwritten.wait()
             await self.flush()
 
     async def flush(self) -> None:
         """Wait until the acknowledgements so far are committed or rejected."""
         async with self._writing:
-            self._has_pending.clear()
+            self._has_unwritten.clear()
             acks, self._ack_batches = self._ack_batches, {}
             self._waiting_ranges = 0
             await self._acknowledge(
@@ -325,7 +325,7 @@ class QueueSession(SubscriptionSession):
 
     async def _renew(self, attachment: Attachment, renewals: list[Renew], *, attempt: bool) -> None:
         ranges = merge_ranges(each for frame in renewals for each in frame.ranges)
-        held = await node.call(
+        renewed_count = await node.call(
             queues.renew,
             subscription=self.subscription,
             segment_id=attachment.segment_id,
@@ -334,8 +334,8 @@ class QueueSession(SubscriptionSession):
             lease_seconds=attachment.lease_seconds,
             attempt=attempt,
         )
-        complete = held == sum(end - first for first, end in ranges)
-        if complete or not held or len(renewals) == 1:
+        complete = renewed_count == sum(end - first for first, end in ranges)
+        if complete or not renewed_count or len(renewals) == 1:
             self._confirm_renewals(renewals, complete=complete)
             return
         # Find the frames with lost claims. The others may keep long jobs from being redelivered.

@@ -77,7 +77,7 @@ class OwnershipVerifier:
 # One write runs at a time. The acknowledgements that arrive meanwhile are merged and form the next write.
 
 MAX_WAITING_ACKS = 4_096
-"""With this many key ranges pending, the session flushes before it takes another frame."""
+"""With this many key ranges to write, the session flushes before it takes another frame."""
 MAX_WAITING_RANGES = 16_384
 """The same limit for the ranges of a single key range."""
 
@@ -96,7 +96,7 @@ class Acknowledgements:
         self._push, self._reject = push, send_error
         self._waiting: dict[KeyRange, Ack] = {}
         self._unconfirmed: list[Ack] = []
-        self._has_pending = asyncio.Event()
+        self._has_unwritten = asyncio.Event()
         self._writing = asyncio.Lock()
 
     async def add(self, ack: Ack) -> None:
@@ -110,7 +110,7 @@ class Acknowledgements:
         if previous is not None and previous.generation == ack.generation:
             ack = _merged(previous, ack)
         self._waiting[key] = ack
-        self._has_pending.set()
+        self._has_unwritten.set()
 
     def _has_capacity(self, key: KeyRange) -> bool:
         previous = self._waiting.get(key)
@@ -121,13 +121,13 @@ class Acknowledgements:
     async def write(self) -> None:
         """Flush acknowledgements until cancelled."""
         while True:
-            await self._has_pending.wait()
+            await self._has_unwritten.wait()
             await self.flush()
 
     async def flush(self) -> None:
         """Wait until the acknowledgements so far are committed or rejected."""
         async with self._writing:
-            self._has_pending.clear()
+            self._has_unwritten.clear()
             self._unconfirmed += self._waiting.values()
             self._waiting = {}
             while acks := self._unconfirmed[:MAX_GROUPED_FRAMES]:

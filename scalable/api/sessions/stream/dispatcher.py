@@ -321,7 +321,7 @@ class Dispatcher:
         self._skipping: set[SegmentReader] = set()
         self._waiting: set[SegmentReader] = set()
         """The readers that wait for the read of another session."""
-        self._held: set[SegmentReader] = set()
+        self._postponed: set[SegmentReader] = set()
         """The readers that wait for the transaction of an earlier owner, or for a whole segment."""
         self._needs_whole_segments = False
         self._retries = 0
@@ -348,15 +348,15 @@ class Dispatcher:
             self._starting.pop(reader, None)
             self._ready.pop(reader, None)
             self._skipping.discard(reader)
-            self._held.discard(reader)
+            self._postponed.discard(reader)
             tail_cache.unfollow(self._incarnation, key.segment_id, reader)
         return reader
 
-    def retry_held(self) -> None:
+    def retry_postponed(self) -> None:
         """Try again to start the readers that wait for a transaction or a whole segment."""
         self._retries += 1
-        self._starting.update(dict.fromkeys(self._held))
-        self._held.clear()
+        self._starting.update(dict.fromkeys(self._postponed))
+        self._postponed.clear()
         self._has_starting.set()
 
     def close(self) -> None:
@@ -434,12 +434,12 @@ class Dispatcher:
             del self._starting[reader]
             if isinstance(outcome, ScalableError):
                 self._on_error(reader, outcome)
-            elif outcome.is_held:
-                self._held.add(reader)
+            elif outcome.is_reserved:
+                self._postponed.add(reader)
             else:
                 reader.start(outcome)
         if retries != self._retries:  # A transaction may have ended during the query.
-            self.retry_held()
+            self.retry_postponed()
 
     def _get_cached(self, reader: SegmentReader) -> StoredBatch | None:
         return tail_cache.get(self._incarnation, reader.key.segment_id, reader.offset)
@@ -610,7 +610,7 @@ class Dispatcher:
                 partial(reader.select, batch), size_bytes=estimate_decoded_bytes(batch)
             )
         except KeysHidden:
-            self._hold_until_whole(reader)
+            self._postpone_until_whole(reader)
             return
         if reader.active:
             current = _Round(self.window, self.stages)
@@ -671,7 +671,7 @@ class Dispatcher:
                 try:
                     selection = reader.select(batch)
                 except KeysHidden:
-                    self._hold_until_whole(reader)
+                    self._postpone_until_whole(reader)
                     break
             self._add(reader, batch, selection, current)
             if reader.permits <= 0 or reader.offset < end or current.is_full:
@@ -692,12 +692,12 @@ class Dispatcher:
         self._starting[reader] = None
         self._has_starting.set()
 
-    def _hold_until_whole(self, reader: SegmentReader) -> None:
+    def _postpone_until_whole(self, reader: SegmentReader) -> None:
         """Stop a reader before an encrypted batch, whose keys may belong to several ranges."""
         if reader.active:
             reader.active, reader.requested_offset = False, reader.offset
             self._ready.pop(reader, None)
-            self._held.add(reader)
+            self._postponed.add(reader)
             self._needs_whole_segments = True
 
     async def _make_exclusive(self) -> None:

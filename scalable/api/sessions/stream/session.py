@@ -144,7 +144,7 @@ class StreamSession(SubscriptionSession):
             while True:
                 await watch.wait()
                 await self._follow_assignment()
-                self.dispatcher.retry_held()
+                self.dispatcher.retry_postponed()
 
     async def _follow_assignment(self) -> None:
         """Follow skips, and detach the lost ranges. Raises SubscriptionNotFound or SessionSuperseded."""

@@ -4,6 +4,9 @@
 --
 -- A writer locks the segment_cursor row, loads the current segment_position into a variable, passes it
 -- through the helper functions and stores it with segment_save_position.
+--
+-- The stored names use "pending" more widely than the Python code: segment_pending has all unacknowledged offsets below a
+-- cursor's frontier. Only its rows with a key_id are the pending messages of ordered delivery, here called *set aside*.
 
 -- Store the first state of a cursor's incarnation. Kept batches from p_position on become pending.
 CREATE FUNCTION segment_start_cursor(log segment_log, p_cursor_id bigint, p_incarnation bigint, p_position bigint)
@@ -233,7 +236,7 @@ BEGIN
 END
 $$;
 
--- Raise the generations of cursors. Lock them by id, as a transaction with holds does.
+-- Raise the generations of cursors. Lock them by id, as a transaction with reservations does.
 -- A join would take quadratic time whenever the statistics predate the cursors.
 CREATE FUNCTION segment_advance_generations(
     p_incarnation bigint, segment_ids bigint[], names text[], hash_starts integer[], generations bigint[]

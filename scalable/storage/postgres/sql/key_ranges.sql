@@ -12,7 +12,7 @@ BEGIN
 END
 $$;
 
--- Divide a cursor into parts with these bounds, which inherit its state and its holds. A message that is set aside goes
+-- Divide a cursor into parts with these bounds, which inherit its state and its reservations. A message that is set aside goes
 -- only to the part with its hash.
 CREATE FUNCTION segment_divide_cursor(
     p_incarnation bigint, p_segment_id bigint, p_subscription text, hash_starts integer[], hash_ends integer[]
@@ -60,7 +60,7 @@ $$;
 
 -- Replace the cursors within p_hashes by one that has acknowledged everything below p_frontier except the ranges
 -- [firsts, ends) and the messages that are set aside.
--- Return false and change nothing if a transaction holds messages on any of them.
+-- Return false and change nothing if a transaction has reserved messages on any of them.
 CREATE FUNCTION segment_join_cursors(
     p_incarnation bigint, p_segment_id bigint, p_subscription text, p_hashes integer[], p_generation bigint,
     firsts bigint[], ends bigint[], p_frontier bigint

@@ -71,7 +71,7 @@ BEGIN
 END
 $$;
 
--- List the next messages of keys, given as a list of KeyScan objects. `is_held` means held by a transaction.
+-- List the next messages of keys, given as a list of KeyScan objects. `is_held` means reserved by a transaction.
 CREATE FUNCTION segment_list_set_aside(p_incarnation bigint, p_subscription text, scans jsonb)
 RETURNS TABLE (id bigint, segment bigint, at_offset bigint, base_offset bigint, is_held boolean) LANGUAGE plpgsql STABLE
 SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off SET plan_cache_mode = force_generic_plan AS $$

@@ -42,14 +42,14 @@ CREATE FUNCTION segment_poll_subscriptions(subscription_ids bigint[])
 RETURNS SETOF text LANGUAGE plpgsql STABLE
 SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off SET plan_cache_mode = force_generic_plan AS $$
 DECLARE
-    inherited_holds bigint[] := ARRAY(
+    inherited_reservations bigint[] := ARRAY(
         SELECT h.subscription_id FROM transaction_hold h
         WHERE h.generation < (SELECT c.generation FROM segment_cursor c WHERE c.cursor_id = h.cursor_id));
 BEGIN
     RETURN QUERY
     SELECT (
         SELECT ROW(s.assignment_generation, (SELECT t.epoch FROM scalable_topic t WHERE t.id = s.topic_id),
-                   cardinality(array_positions(inherited_holds, s.id)))::text
+                   cardinality(array_positions(inherited_reservations, s.id)))::text
         FROM scalable_subscription s WHERE s.id = watched.id)
     FROM unnest(subscription_ids) WITH ORDINALITY AS watched (id, i) ORDER BY watched.i;
 END

@@ -29,7 +29,7 @@ BEGIN
 END
 $$;
 
--- Move a subscription's cursors forward, but not past an unexpired claim or a hold. The fencing tokens stay.
+-- Move a subscription's cursors forward, but not past an unexpired claim or a reservation. The fencing tokens stay.
 -- The function never waits for a lock, so it cannot deadlock with a transaction that changes several cursors.
 CREATE FUNCTION segment_follow(p_incarnation bigint, p_subscription text, segment_ids bigint[], positions bigint[])
 RETURNS TABLE (segment bigint, cursor_position bigint) LANGUAGE plpgsql
@@ -67,7 +67,7 @@ BEGIN
 END
 $$;
 
--- Acknowledge ranges of a queue, except for unexpired claims and holds. Return the cursor's position, or NULL if the
+-- Acknowledge ranges of a queue, except for unexpired claims and reservations. Return the cursor's position, or NULL if the
 -- cursor is missing or locked. The messages that it passes become pending, up to about max_ranges ranges.
 CREATE FUNCTION segment_follow_ranges(
     p_incarnation bigint, p_segment_id bigint, p_subscription text, covered int8multirange, max_ranges integer

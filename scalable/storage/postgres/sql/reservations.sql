@@ -1,4 +1,6 @@
--- Holds: acknowledgements that wait for the end of a transaction. See docs/design/transactions.md.
+-- Reservations: acknowledgements that wait for the end of a transaction. See docs/design/transactions.md.
+--
+-- The table and the functions call a reservation a "hold". Nodes of the previous version use those names.
 
 -- Return the pending ranges that overlap each part of the offsets. Any number of waiting jobs can lie between the parts.
 CREATE FUNCTION segment_find_pending(p_cursor_id bigint, p_log_id bigint, offsets int8multirange)
@@ -31,7 +33,7 @@ BEGIN
     IF isempty(offsets) THEN
         RETURN true;
     END IF;
-    -- A hold applies to all parts of a divided range, but only one of them has a message that is set aside.
+    -- A reservation applies to all parts of a divided range, but only one of them has a message that is set aside.
     RETURN offsets <@ (
         SELECT coalesce(range_agg(int8range(p.first_offset, p.end_offset)), '{}')
         FROM segment_cursor own JOIN segment_cursor part USING (log_id, subscription),
@@ -66,7 +68,7 @@ BEGIN
 END
 $$;
 
--- Hold messages on distinct cursors of a subscription. `requests` is an array of HoldRequest (scalable/storage/types.py).
+-- Reserve messages on distinct cursors of a subscription. `requests` is an array of ReservationRequest (scalable/storage/types.py).
 -- If `cause` is set, nothing has changed. It describes rejected_segment_id, or the transaction if that is NULL.
 CREATE FUNCTION transaction_add_holds(
     p_id uuid, p_owner text, p_incarnation bigint, p_subscription_id bigint, is_queue boolean, requests jsonb,
@@ -167,7 +169,7 @@ BEGIN
     IF cause IS NOT NULL THEN
         RAISE SQLSTATE 'ST001';
     END IF;
-    -- A hold keeps its cursor incarnation, so a void one stays void.
+    -- A reservation keeps its cursor incarnation, so a void one stays void.
     INSERT INTO transaction_hold AS h SELECT * FROM unnest(holds)
     ON CONFLICT ON CONSTRAINT transaction_hold_pkey DO UPDATE
     SET offsets = h.offsets + excluded.offsets, position = greatest(h.position, excluded.position),
@@ -177,8 +179,8 @@ EXCEPTION WHEN SQLSTATE 'ST001' THEN
 END
 $$;
 
--- Lock the cursors of a transaction's holds. Return whether the transaction can still acknowledge all held messages.
--- Because of this check, other writers of a cursor need not look for holds.
+-- Lock the cursors of a transaction's reservations. Return whether the transaction can still acknowledge all reserved messages.
+-- Because of this check, other writers of a cursor need not look for reservations.
 CREATE FUNCTION transaction_lock_holds(p_id uuid) RETURNS boolean
 LANGUAGE plpgsql
 SET enable_seqscan = off SET enable_bitmapscan = off SET plan_cache_mode = force_generic_plan AS $$
@@ -197,7 +199,7 @@ BEGIN
             intact := intact AND FOUND AND segment_is_unacknowledged(segment_current_position(hold.cursor_id), log, hold.offsets);
             locked := locked + 1;
         END LOOP;
-        -- A division that had one of the locks has copied that hold to its parts.
+        -- A division that had one of the locks has copied that reservation to its parts.
         EXIT WHEN locked = 0;
         EXIT WHEN locked = (SELECT count(*) FROM transaction_hold WHERE transaction_id = p_id);
     END LOOP;
@@ -205,8 +207,8 @@ BEGIN
 END
 $$;
 
--- Delete a transaction's holds. A commit acknowledges their messages, and an abort returns their claims.
--- The caller has locked the cursors. Return a JSON array of ResolvedHold (see scalable/storage/types.py).
+-- Delete a transaction's reservations. A commit acknowledges their messages, and an abort returns their claims.
+-- The caller has locked the cursors. Return a JSON array of ResolvedReservation (see scalable/storage/types.py).
 CREATE FUNCTION transaction_resolve_holds(p_id uuid, p_commit boolean) RETURNS jsonb
 LANGUAGE plpgsql
 SET enable_seqscan = off SET enable_bitmapscan = off SET plan_cache_mode = force_generic_plan AS $$
@@ -246,7 +248,7 @@ BEGIN
             SET session = NULL, consumer = NULL, due_at = greatest(statement_timestamp(), before.due_floor)
             WHERE p.cursor_id + 0 = hold.cursor_id AND p.session = p_id::text
               AND p.first_offset + 0 >= lower(hold.offsets) AND p.first_offset + 0 < upper(hold.offsets);
-            -- A seek has already redelivered the messages of a void hold.
+            -- A seek has already redelivered the messages of a void reservation.
             CONTINUE WHEN NOT FOUND AND before.incarnation <> hold.cursor_incarnation;
             CONTINUE WHEN NOT hold.restarts AND NOT hold.reassigned;  -- Its consumer sends the messages again.
         END IF;
@@ -258,7 +260,7 @@ BEGIN
 END
 $$;
 
--- Return the key ranges of a subscription that have a hold from an earlier generation.
+-- Return the key ranges of a subscription that have a reservation from an earlier generation.
 CREATE FUNCTION transaction_inherited_holds(p_subscription_id bigint)
 RETURNS TABLE (segment_id bigint, hash_start integer, hash_end integer) LANGUAGE plpgsql STABLE
 SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off SET plan_cache_mode = force_generic_plan AS $$

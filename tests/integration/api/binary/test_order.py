@@ -8,7 +8,7 @@ from typing import Any
 import pulsar
 import pytest
 
-from scalable.api.binary.records import MAX_ORDERED_RUNS
+from scalable.api.binary.records import MAX_ALTERNATING_RUNS
 from scalable.client import Admin, Producer, StreamConsumer
 from tests.support.classic import (
     EARLIEST,
@@ -50,7 +50,7 @@ def send_batch(producer: Any, count: int) -> set[Any]:
     return {results.get(timeout=TIMEOUT_SECONDS) for _ in range(count)}
 
 
-@pytest.mark.parametrize("count", [100, pytest.param(MAX_ORDERED_RUNS, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("count", [100, pytest.param(MAX_ALTERNATING_RUNS, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("writer", ["classic", "sdk"])
 def test_one_segment_keeps_keyed_and_keyless_messages_in_order(
     client: Any, live_node: LiveNode, writer: str, count: int
@@ -71,7 +71,7 @@ def test_one_segment_keeps_keyed_and_keyless_messages_in_order(
 
 def test_batch_that_alternates_too_often_is_refused(client: Any) -> None:
     producer = client.create_producer(name_of(make_topic(segments=1)), **BATCHING)
-    assert send_batch(producer, MAX_ORDERED_RUNS + 1) == {pulsar.Result.ChecksumError}
+    assert send_batch(producer, MAX_ALTERNATING_RUNS + 1) == {pulsar.Result.ChecksumError}
 
 
 @pytest.mark.parametrize(("segments", "result"), [(1, "Ok"), (2, "ChecksumError")])

@@ -191,7 +191,10 @@ def test_lag_follows_the_inherited_threshold(rest: Rest, announced: Announced) -
 
 @pytest.mark.parametrize(
     ("limit", "text"),
-    [("MAX_PENDING_RANGES", "Segment 0 has"), ("MAX_UNACKNOWLEDGED_ENTRIES", "Consumer c has reached")],
+    [
+        ("MAX_UNACKNOWLEDGED_RANGES", "Segment 0 has"),
+        ("MAX_UNACKNOWLEDGED_ENTRIES", "Consumer c has reached"),
+    ],
 )
 def test_queue_at_a_limit_names_it(
     rest: Rest, monkeypatch: pytest.MonkeyPatch, limit: str, text: str

@@ -244,7 +244,7 @@ def test_delayed_message_waits_for_the_first_queue(topic: TopicRecord) -> None:
 def test_delayed_jobs_do_not_use_up_the_pending_ranges(
     topic: TopicRecord, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("scalable.storage.postgres.queue.MAX_PENDING_RANGES", 2)
+    monkeypatch.setattr("scalable.storage.postgres.queue.MAX_UNACKNOWLEDGED_RANGES", 2)
     for _ in range(3):
         send_late(topic)
     send(topic, 3, 4, 5)

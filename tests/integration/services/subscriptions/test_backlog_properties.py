@@ -161,4 +161,4 @@ def test_backlog_matches_messages_read(storage: SegmentStorage, seed: int) -> No
         for subscription in history.subscriptions:
             backlog = read_backlog(subscription, history.layout)
             assert backlog.exact
-            assert backlog.pending == history.received(subscription), (seed, subscription.name)
+            assert backlog.unacknowledged == history.received(subscription), (seed, subscription.name)

@@ -95,7 +95,7 @@ def test_only_the_stuck_key_waits_for_the_parent(rest: Rest) -> None:
 def test_skip_finishes_the_parent_before_it_takes_from_the_children() -> None:
     split_and_publish(group := stuck_group())
     seek.skip(name=group.topic.name, subscription="s", count=2)
-    assert (read(group).pending[0], read(group).messages) == (1, 21)
+    assert (read(group).unacknowledged[0], read(group).messages) == (1, 21)
     seek.skip(name=group.topic.name, subscription="s", count=5)
     group.release_all("a")
     assert (read(group).messages, list(group.owners()), group.subscription.skipped_messages) == (

@@ -70,7 +70,7 @@ class Input:
             for key, offset in offsets.items()
         ]
         request = Hold(transaction_id=str(transaction_id), cursors=cursors, max_deliveries=max_deliveries)
-        transactions.add_holds(subject=OWNER, subscription=self.subscription, request=request)
+        transactions.add_reservations(subject=OWNER, subscription=self.subscription, request=request)
         return transaction_id
 
     def acknowledge_first(self) -> None:
