@@ -8,19 +8,24 @@ from typing import NoReturn
 
 from launch.processes.process import ROOT
 
-COSTLY = "(slow or spark or browser or pulsar) and not essential"
+COSTLY_MARKERS = ("slow", "spark", "browser", "pulsar")
+DEFAULT = f"essential or (core and not ({' or '.join(COSTLY_MARKERS)}))"
 TIERS = {
-    "default": f"not ({COSTLY}) and not nightly",
-    "extended": f"{COSTLY} and not nightly",
+    "default": f"({DEFAULT}) and not nightly",
+    "extended": f"not ({DEFAULT}) and not nightly",
     "nightly": "nightly",
     "all": "",
 }
 """The marker expression of each tier."""
+DURATIONS = {"default": "about 5 minutes", "extended": "about an hour", "all": "over an hour"}
 MAX_WORKERS = 8
 
 
-def pytest_arguments(argv: Sequence[str]) -> list[str]:
-    """Translate the command's arguments. Tests named by path run serially, whatever their tier."""
+def prepare_run(argv: Sequence[str]) -> list[str]:
+    """Say how long the run takes, and return pytest's arguments.
+
+    Tests named by path run serially, whatever their tier.
+    """
     parser = argparse.ArgumentParser(prog="./run test", add_help=False, allow_abbrev=False)
     tiers = parser.add_mutually_exclusive_group()
     for name in ("extended", "nightly", "all"):
@@ -31,6 +36,8 @@ def pytest_arguments(argv: Sequence[str]) -> list[str]:
     tier = options.tier or ("all" if has_paths else "default")
     arguments = ["-m", TIERS[tier]]
     if not has_paths:
+        if tier in DURATIONS:
+            print(f"On two cores, a full run of these tests takes {DURATIONS[tier]}.", flush=True)
         # Most tests wait for other processes, so one worker per core would leave the cores idle.
         workers = min((os.cpu_count() or 1) + 1, MAX_WORKERS)
         arguments += ["-n", str(workers), "--dist", "loadfile"]
@@ -44,4 +51,4 @@ def main(argv: Sequence[str]) -> NoReturn:
     # The tests start hundreds of processes. Without a bytecode cache, each would compile the product.
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
     os.chdir(ROOT)
-    os.execv(sys.executable, [sys.executable, "-m", "pytest", *pytest_arguments(argv)])
+    os.execv(sys.executable, [sys.executable, "-m", "pytest", *prepare_run(argv)])

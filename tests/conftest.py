@@ -3,12 +3,11 @@
 import faulthandler
 import fcntl
 import gc
-import itertools
 import os
 import signal
 import sys
-from collections import defaultdict
 from collections.abc import Generator, Iterator
+from pathlib import Path
 
 import django
 import hypothesis
@@ -22,21 +21,19 @@ from pytest_timeout import Settings as TimeoutSettings
 from xdist.remote import Producer
 
 from launch.processes.process import ManagedProcess
-from tests.support import migrations
+from tests.support import migrations, tiers
 from tests.support.chromium import NO_CHROMIUM
 from tests.support.passwords import use_fast_hashing
 from tests.support.processes import LiveNode, ProcessFactory
 from tests.support.pulsar import PulsarCluster, start_cluster
 from tests.support.scheduling import LongestFirstScheduling, sort_longest_first
-from tests.support.shared_servers import SharedServers, renew_installation, shared_fixtures
+from tests.support.shared_servers import SharedServers, renew_installation
 from tests.support.warm_processes import WarmSandbox
 
 SANDBOX = pytest.StashKey[WarmSandbox]()
 FAILED = pytest.StashKey[bool]()
 UNCAPTURED_STDERR = pytest.StashKey[int]()
 shared_servers = SharedServers()
-sweep_cases: defaultdict[str, Iterator[int]] = defaultdict(itertools.count)
-SWEEP_STEP = 10
 SMALL_TABLE_BYTES = 256 * 1024
 TABLE_SIZES = """
 SELECT name, pg_relation_size(name::regclass), pg_relation_size(('pristine.' || name)::regclass)
@@ -63,6 +60,7 @@ def pytest_configure(config: pytest.Config) -> None:
         signal.signal(signal.SIGINT, signal.default_int_handler)
     config.stash[UNCAPTURED_STDERR] = os.dup(2)
     config.pluginmanager.register(migrations)
+    config.pluginmanager.register(tiers)
     sandbox = WarmSandbox()
     environment = sandbox.environment()
     if config.getoption("numprocesses", None) and not hasattr(config, "workerinput"):
@@ -115,15 +113,12 @@ def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, o
         return (yield)
 
 
-def pytest_itemcollected(item: pytest.Item) -> None:
-    """Add the markers that follow from a test's fixtures. They decide its tier."""
-    fixtures = getattr(item, "fixturenames", ())
-    if "pulsar_cluster" in fixtures:
-        item.add_marker("pulsar")
-    if "sites" in fixtures or ("processes" in fixtures and not shared_fixtures(item)):
-        item.add_marker("slow")
-    if item.get_closest_marker("sweep") and next(sweep_cases[item.nodeid.partition("[")[0]]) % SWEEP_STEP:
-        item.add_marker("slow")
+@pytest.hookimpl(wrapper=True, specname="pytest_collection_modifyitems")
+def pytest_take_turns_after_collection() -> Generator[None]:
+    """In this hook, Hypothesis parses all our modules for constants. Let one worker fill its cache."""
+    with Path(__file__).open() as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        return (yield)
 
 
 @pytest.hookimpl(trylast=True)

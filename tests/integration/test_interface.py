@@ -12,6 +12,8 @@ from scalable.client.admin.webhooks import WebhookAdmin
 from scalable.client.blocking.consumers import BlockingConsumer
 from tools import interface
 
+pytestmark = pytest.mark.core
+
 TOPIC = "/admin/v2/scalable/{tenant}/{namespace}/{topic}"
 
 

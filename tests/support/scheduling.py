@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from xdist.scheduler import LoadFileScheduling
 
-from tests.support.shared_servers import SHARING_DIRECTORIES, shared_fixtures
+from tests.support.shared_servers import SHARING_DIRECTORIES, sharing_key
 
 SPARK = "tests/system/spark/"
 SPARK_BATCH = f"{SPARK}batch/"
@@ -42,9 +42,9 @@ def sort_longest_first(items: list[pytest.Item]) -> None:
     for item in items:
         seconds[group_of(item.nodeid)] += _estimate_seconds(item)
 
-    def rank(item: pytest.Item) -> tuple[float, str, tuple[str, ...], Path]:
+    def rank(item: pytest.Item) -> tuple[float, str, tuple[bool, tuple[str, ...]], Path]:
         group = group_of(item.nodeid)
-        return -seconds[group], group, shared_fixtures(item), item.path
+        return -seconds[group], group, sharing_key(item), item.path
 
     items.sort(key=rank)
 

@@ -8,6 +8,7 @@ from django.apps import apps
 from django.db import connection
 
 from launch.processes.process import ManagedProcess
+from launch.testing import COSTLY_MARKERS
 from tests.support.processes import LiveNode, ProcessFactory
 
 Server = TypeVar("Server", LiveNode, ManagedProcess)
@@ -47,6 +48,12 @@ def shared_fixtures(item: pytest.Item) -> tuple[str, ...]:
     return tuple(name for name in SHARED_FIXTURES if can_share and name in item.fixturenames)
 
 
+def sharing_key(item: pytest.Item) -> tuple[bool, tuple[str, ...]]:
+    """Tests share servers only if their keys are equal. Quick tests do not share with costly ones."""
+    is_costly = any(map(item.get_closest_marker, COSTLY_MARKERS)) and not item.get_closest_marker("essential")
+    return is_costly, shared_fixtures(item)
+
+
 class SharedServers:
     """The servers that outlive a test, by fixture name."""
 
@@ -65,7 +72,7 @@ class SharedServers:
         # Which directory follows depends on timing, and a failure must not.
         if failed or following is None or following.path.parent != item.path.parent:
             return
-        if shared_fixtures(item) == shared_fixtures(following):
+        if sharing_key(item) == sharing_key(following):
             self._wanted = shared_fixtures(item)
 
     def hand_over(self) -> bool:

@@ -17,6 +17,8 @@ from scalable.models.access import Grant, Tenant
 from scalable.models.audit import AuditEvent
 from scalable.services.access import grants
 
+pytestmark = pytest.mark.core
+
 GRANTS = "/manage/scalable/grant/"
 TOPIC = Scope("public", "default", "orders")
 HTML = {"Accept": "text/html"}

@@ -18,6 +18,8 @@ from scalable.models.topics import Segment, Topic
 from scalable.services.operations.requests import request_split
 from scalable.services.topics.lifecycle import create_topic
 
+pytestmark = pytest.mark.core
+
 ORDERS = TopicName("public", "default", "orders")
 MARKUP = "<img x-init=alert(1)>"
 

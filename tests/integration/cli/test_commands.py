@@ -386,6 +386,7 @@ def test_watch_shows_split(
             watch.terminate()
 
 
+@pytest.mark.core
 def test_split_merge_and_rebucket(
     command: Command, topic: str, celery_worker_process: ManagedProcess
 ) -> None:

@@ -14,6 +14,8 @@ import pytest
 from scalable.cli import root
 from scalable.client import Admin
 
+pytestmark = pytest.mark.core
+
 WITHOUT_COMMAND = {
     "close",
     "merge_pair",  # Covered by `segments merge`.

@@ -30,6 +30,7 @@ from tests.support.processes import LiveNode
 from tests.support.waiting import wait_until
 
 
+@pytest.mark.core
 def test_producer_can_be_shared_by_threads(live_node: LiveNode, admin: Admin, topic: str) -> None:
     with Producer(live_node.url, topic, live_node.admin_token) as producer:
         with ThreadPoolExecutor(4) as pool:

@@ -79,6 +79,7 @@ def little_room(monkeypatch: pytest.MonkeyPatch) -> None:
 # Order and handovers
 
 
+@pytest.mark.core
 async def test_keys_stay_in_order_across_failures_and_a_split(
     live_node: LiveNode, admin: Admin, topic: str, worker: ManagedProcess
 ) -> None:
@@ -247,6 +248,7 @@ async def test_slow_key_blocks_only_itself(live_node: LiveNode, topic: str) -> N
     assert journal.numbers == filled(4_000, 2)
 
 
+@pytest.mark.core
 async def test_retry_delay_and_attempts_move_with_the_key(
     live_node: LiveNode, admin: Admin, topic: str
 ) -> None:

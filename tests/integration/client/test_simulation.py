@@ -20,6 +20,8 @@ from tests.support.simulation.run import simulate
 from tests.support.simulation.scenario import Scenario, Style
 from tests.support.simulation.stores import SqlStore
 
+pytestmark = pytest.mark.core
+
 
 def list_seeds(count: int) -> range:
     """`SIMULATION_SEEDS` replaces the sample by one seed or by a range, such as `0-999`."""

@@ -23,6 +23,8 @@ from tests.support.client.proxy import TcpProxy
 from tests.support.client.topic_reader import stored_records
 from tests.support.processes import LiveNode
 
+pytestmark = pytest.mark.core
+
 ONLY_ON_FLUSH = BatchLimits(linger_seconds=3600)
 
 

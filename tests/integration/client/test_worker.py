@@ -41,6 +41,8 @@ from tests.support.paths import ROOT
 from tests.support.processes import LiveNode
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.core
+
 NO_DELAY = (0.0, 0.0, 1.0)
 
 

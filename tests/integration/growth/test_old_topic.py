@@ -7,7 +7,7 @@ from scalable.wire.records.batch import decode_batch
 from tests.support.growth import ACTIVE_SEGMENTS, assert_flat, make_old_topic, make_young_and_old
 from tests.support.services.pages import read_page
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.core, pytest.mark.django_db]
 
 
 def test_history_is_stored_in_sealed_segments() -> None:

@@ -7,7 +7,7 @@ from django.test.utils import CaptureQueriesContext
 from scalable.metadata import audit
 from scalable.metadata.audit import AuditFilter
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.core, pytest.mark.django_db]
 FILL = """
 INSERT INTO scalable_auditevent (at, actor, action, target, request_id, outcome)
 SELECT clock_timestamp(), 'role-' || n % 7, 'topic.create', 'topic://public/default/' || n, '',

@@ -14,7 +14,7 @@ from scalable.metadata import topics
 from scalable.metadata.topics import TopicRecord
 from scalable.models import Operation, OperationClaim, PrunedSegment, Segment, Topic
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.core, pytest.mark.django_db]
 
 LARGE = 2_000
 

@@ -10,6 +10,8 @@ from scalable.metadata.attached import PollLease
 from scalable.models import AttachedCluster
 from scalable.pulsar.client import PulsarConfig
 
+pytestmark = pytest.mark.core
+
 USES: dict[str, Callable[[PollLease], object]] = {
     "read": PollLease.read,
     "renew": attached.renew_lease,

@@ -13,7 +13,7 @@ from django.test.utils import CaptureQueriesContext
 from scalable.metadata import schema
 from tools.releases import read_catalog
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.core, pytest.mark.django_db]
 
 TRIGGERS = "SELECT array_agg(tgname::text ORDER BY tgname) FROM pg_trigger WHERE NOT tgisinternal"
 

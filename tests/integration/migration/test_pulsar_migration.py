@@ -32,6 +32,8 @@ from tests.support.migration import TARGET, Source, advance, claim
 from tests.support.rest.client import NAMESPACE, Rest
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.core
+
 TOPIC = f"{NAMESPACE}/orders"
 MIGRATION = f"{TOPIC}/migration"
 CUT_OVER = f"{MIGRATION}/cutOver"

@@ -25,7 +25,7 @@ from tests.support.topology import make_topic
 from tests.support.waiting import eventually
 from tests.support.ws.peers import run_sync
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.core, pytest.mark.django_db(transaction=True)]
 LOW_BATCH, HIGH_BATCH = batch(0, 2, within=LOW), batch(0, 3, within=HIGH)
 LOCK_FIRST_LOG = "SELECT FROM segment_log WHERE segment_id = 0 FOR UPDATE"
 

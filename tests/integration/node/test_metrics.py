@@ -45,6 +45,7 @@ def samples() -> dict[tuple[str, tuple[str, ...]], float]:
     }
 
 
+@pytest.mark.core
 def test_topic_metrics_use_pip_483_names() -> None:
     topic = topic_with_policy("busy", segments=2, minSegments=3, maxSegments=3)
     subscribe(topic, "group", consumers=2)

@@ -20,6 +20,8 @@ from scalable.node.notifier import notifier
 from scalable.node.pubsub import DirectPublisher, LayerPublisher
 from tests.support.processes import Sandbox
 
+pytestmark = pytest.mark.core
+
 SOON_SECONDS = 20.0
 
 

@@ -139,6 +139,7 @@ def expire_on_server(admin: Admin, *tables: str) -> None:
             cursor.execute(f"DELETE FROM {table}")
 
 
+@pytest.mark.core
 def test_only_committed_messages_are_published() -> None:
     with transaction.atomic():
         write("first")
@@ -294,6 +295,7 @@ def test_oversized_message_parks_only_its_key() -> None:
     assert published() == ["before", "other key", "no key", "after"]
 
 
+@pytest.mark.core
 @pytest.mark.sweep
 @pytest.mark.parametrize("expired", [(), ("transaction_header",)], ids=["at once", "much later"])
 @pytest.mark.parametrize("after_commit", [False, True], ids=["before commit", "after commit"])

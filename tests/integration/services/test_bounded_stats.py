@@ -19,7 +19,7 @@ from tests.support.services.subscriptions import create
 from tests.support.storage import storage_statements
 from tests.support.topology import ACTOR, append_everywhere, drive, make_topic
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.core, pytest.mark.django_db]
 
 
 def _preview_seek(name: TopicName) -> object:

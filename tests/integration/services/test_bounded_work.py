@@ -22,7 +22,7 @@ from tests.support.services.aged_topics import acknowledge
 from tests.support.services.subscriptions import QUARTERS, QUEUE, backlog, create
 from tests.support.topology import make_topic, read_layout
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.core, pytest.mark.django_db]
 
 ZEROS = [Record("k", bytes(5_000_000))]
 SMALL = [Record("k", b"v")]

@@ -31,7 +31,7 @@ from scalable.services import audit, jobs
 from scalable.services.jobs import JobAction
 from tests.support.topology import ACTOR
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.core, pytest.mark.django_db(transaction=True)]
 
 TODAY = datetime.now(UTC).date()
 YESTERDAY = str(TODAY - timedelta(days=1))

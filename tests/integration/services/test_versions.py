@@ -121,6 +121,7 @@ def test_functions_are_replaced_without_locking_tables(extra_sql: Path) -> None:
     assert set(execute(locks)) <= {("AccessShareLock",)}
 
 
+@pytest.mark.core
 def test_removed_function_stays_for_the_previous_version(
     extra_sql: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -65,6 +65,7 @@ def list_events(receiver: Receiver) -> list[tuple[str, str]]:
     return [(each["type"].partition(".")[2], each["data"].get("resource")) for each in receiver.payloads]
 
 
+@pytest.mark.core
 def test_start_and_end_are_signed_and_sent_once(receiver: Receiver) -> None:
     verifier = standardwebhooks.Webhook(create(receiver, consoleUrl="https://console.example/prefix/"))
     start("public/default/unconfirmed", is_open=False)

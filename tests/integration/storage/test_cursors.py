@@ -20,6 +20,8 @@ from tests.support.storage import (
     new_store,
 )
 
+pytestmark = pytest.mark.core
+
 
 def filled_store(storage: SegmentStorage) -> SegmentKey:
     key = new_store(storage, "s")

@@ -25,6 +25,8 @@ from tests.support.storage import (
     unnumbered,
 )
 
+pytestmark = pytest.mark.core
+
 
 def test_resent_batch_returns_original_offset(storage: SegmentStorage) -> None:
     key = new_store(storage)

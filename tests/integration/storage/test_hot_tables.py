@@ -28,6 +28,8 @@ from tests.support.services.transactional_writes import commit, send_open
 from tests.support.storage import append_batches, batch, create_store, fresh_key
 from tests.support.topology import make_topic, read_all
 
+pytestmark = pytest.mark.core
+
 SECONDS = 30
 EXPLAIN = "EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) "
 # A row's (ctid, xmin) changes whenever the row is updated.

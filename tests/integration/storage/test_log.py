@@ -25,6 +25,8 @@ from tests.support.storage import (
     unnumbered,
 )
 
+pytestmark = pytest.mark.core
+
 
 def test_offsets_are_contiguous_and_ordered(storage: SegmentStorage) -> None:
     key = new_store(storage)

@@ -237,6 +237,7 @@ def test_idle_sweep_takes_one_query(django_assert_num_queries: Any) -> None:
         sweep()
 
 
+@pytest.mark.core
 def test_reading_leaves_the_payloads_pages_clean(key: SegmentKey) -> None:
     """A page that a read changes, even by a hint bit, would be copied to the WAL."""
     append(key, 20)

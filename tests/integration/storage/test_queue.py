@@ -33,6 +33,8 @@ from tests.support.storage import (
     new_store,
 )
 
+pytestmark = pytest.mark.core
+
 
 def claim(
     storage: SegmentStorage,

@@ -23,6 +23,8 @@ from tests.support.storage import (
     sequences,
 )
 
+pytestmark = pytest.mark.core
+
 
 def test_writes_roll_back_with_the_callers_transaction(storage: SegmentStorage) -> None:
     key = new_store(storage)

@@ -18,7 +18,7 @@ from tasks.app import app
 from tasks.monitoring import IS_NEEDED, ReportingScheduler
 from tests.support.topology import ACTOR, drive, make_topic
 
-pytestmark = pytest.mark.usefixtures("transactional_db", "redis_url")
+pytestmark = [pytest.mark.core, pytest.mark.usefixtures("transactional_db", "redis_url")]
 
 
 class Beat(ReportingScheduler):

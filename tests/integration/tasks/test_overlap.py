@@ -6,6 +6,8 @@ import pytest
 
 from tasks.jobs import skip_if_running
 
+pytestmark = pytest.mark.core
+
 
 def test_running_task_is_not_started_again() -> None:
     started, release = threading.Event(), threading.Event()

@@ -38,6 +38,8 @@ from tests.support.processes import LiveNode
 from tests.support.schemas import BILL, BILLS, ENCODED_BILL, bill
 from tests.support.waiting import TIMEOUT_SECONDS, wait_until
 
+pytestmark = pytest.mark.core
+
 Result = Iterator[tuple[TopicName, int]]
 
 ORDERS, DEAD, COPY = map(TopicName.resolve, ("orders", "orders-s-DLQ", "copy"))

@@ -13,6 +13,8 @@ from tests.support.paths import ROOT
 from tests.support.processes import LiveNode
 from tests.system.deploy.programs import find_program
 
+pytestmark = pytest.mark.core
+
 RULES = ROOT / "deploy/prometheus/scalable-topics.rules.yml"
 DASHBOARD = ROOT / "deploy/grafana/scalable-topics.json"
 METRIC = re.compile(r"\b(?:pulsar_scalable|scalable|process)_\w+")

@@ -2,7 +2,11 @@
 
 import re
 
+import pytest
+
 from tests.support.paths import ROOT
+
+pytestmark = pytest.mark.core
 
 SOURCE_PATH = re.compile(r"`(\w+/[\w/.]*)`")
 

@@ -20,6 +20,8 @@ from scalable.wire.records import header
 from scalable.wire.records.header import BATCH_OVERHEAD_BYTES
 from tests.system.docs.pages import page, rows, section
 
+pytestmark = pytest.mark.core
+
 PAGE = page("reference/websocket")
 EVERY_SOCKET: set[type[Frame]] = {
     frames.Hello,

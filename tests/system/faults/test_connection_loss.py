@@ -17,7 +17,7 @@ from tests.support.services.interruptions import assert_consistent
 from tests.support.topology import append_everywhere, drive, make_topic, request
 from tests.system.faults.scenarios import PHASES
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.core, pytest.mark.django_db(transaction=True)]
 
 
 def drive_until_cut(operation_id: str, url: str, phase: Phase, point: ProbePoint) -> None:

@@ -24,7 +24,7 @@ from tests.support.services.consumer_group import Group
 from tests.support.topology import ACTOR, append, make_topic, read_all, read_layout, store_ids
 from tests.system.faults.races import ROUNDS, concurrently, publish, split_and_merge
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.core, pytest.mark.django_db(transaction=True)]
 
 
 def recreate_subscription(topic: TopicRecord, name: str) -> None:

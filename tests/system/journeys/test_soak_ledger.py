@@ -6,6 +6,8 @@ from tools.soak.journal import Entry, EntryKind
 from tools.soak.ledger import postings, verify_ledger
 from tools.soak.plan import Role
 
+pytestmark = pytest.mark.core
+
 PIPELINE, TRANSFER = Role.QUEUE_PROCESSOR, ("ada", 0)
 
 

@@ -23,6 +23,8 @@ from tools.soak.verification import (
     verify_stream,
 )
 
+pytestmark = pytest.mark.core
+
 Verifier = Callable[[set[tuple[str, int]], Sequence[Sequence[Entry]]], DeliveryReport]
 PRODUCED = {("a", number) for number in range(4)} | {("b", 0)}
 

@@ -8,6 +8,8 @@ import pytest
 from launch.embedded import pulsar
 from launch.java import MINIMUM_VERSION, java_environment, java_version
 
+pytestmark = pytest.mark.core
+
 JAVA_17 = "#!/bin/sh\necho 'openjdk version \"17.0.15\" 2025-04-15' >&2\n"
 JAVA_8 = "#!/bin/sh\necho 'java version \"1.8.0_301\"' >&2\n"
 NO_JAVA = "#!/bin/sh\necho 'No Java runtime present, requesting install.' >&2\nexit 1\n"

@@ -11,6 +11,8 @@ from launch.ports import HOST, PortReservations, free_port
 from launch.processes.logs import RotatingLog
 from launch.processes.process import LaunchError, ManagedProcess
 
+pytestmark = pytest.mark.core
+
 linux_only = pytest.mark.skipif(sys.platform != "linux", reason="Only Linux can hold a port for a server.")
 
 

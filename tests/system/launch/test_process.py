@@ -16,6 +16,8 @@ from tests.support.children import alive, child, kill_hard, spec
 from tests.support.waiting import wait_until
 from tools.sandbox import Sandbox
 
+pytestmark = pytest.mark.core
+
 SLEEPER = "import time; time.sleep(600)"
 WITH_GRANDCHILD = (
     "import subprocess, sys, time, pathlib\n"

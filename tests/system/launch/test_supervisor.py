@@ -15,6 +15,8 @@ from launch.supervisor import MAX_DELAY_SECONDS, STEADY_SECONDS, Backoff, Superv
 from tests.support.children import alive, child, kill_hard, spec
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.core
+
 SLEEPER = "import time; time.sleep(600)"
 
 

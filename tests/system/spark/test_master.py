@@ -10,6 +10,8 @@ from launch.processes.process import LaunchError
 from spark.master import UnusableMaster, check_master
 from spark.session import make_session
 
+pytestmark = pytest.mark.core
+
 
 @pytest.mark.parametrize("master", ["local", "local[*]", "local[4,2]", "yarn", "k8s://https://api:6443"])
 def test_other_cluster_managers_are_accepted(master: str) -> None:

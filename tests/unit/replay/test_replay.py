@@ -51,7 +51,7 @@ def test_traces_are_scaled_capped_and_interpolated_by_time(name: str) -> None:
         assert load[int(step)] == pytest.approx(min(config.cap_rate, trace.values[point] * scale), rel=0.2)
 
 
-@pytest.mark.sweep
+@pytest.mark.slow
 @pytest.mark.parametrize("rule", RULES)
 def test_a_replay_is_deterministic_and_within_bounds(rule: str) -> None:
     load = load_named("elb_request_count_8c0756", SHORT)

@@ -267,6 +267,7 @@ def test_reader_of_a_segment_reaches_its_end_and_starts_no_timestamps(
     assert not get_storage().has_commit_timestamps(incarnation=topic.incarnation)
 
 
+@pytest.mark.core
 def test_reader_needs_only_the_read_permission_and_loses_it_at_once(
     live_node: LiveNode, topic: TopicRecord
 ) -> None:

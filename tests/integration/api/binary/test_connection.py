@@ -21,6 +21,8 @@ from tests.support.processes import LiveNode, ProcessFactory, paused, token
 from tests.support.topology import make_topic
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.core
+
 
 def refusal(node: LiveNode, command: commands.Connect) -> str:
     with RawClient(node.binary_url, None) as client:

@@ -22,6 +22,8 @@ from tests.support.waiting import wait_until
 from tests.support.ws.peers import keys_in
 from tests.support.ws.queue_members import split
 
+pytestmark = pytest.mark.core
+
 
 @pytest.fixture
 def topic(live_node: LiveNode) -> TopicRecord:

@@ -26,6 +26,8 @@ from tests.support.services.aged_topics import split
 from tests.support.topology import make_topic
 from tests.support.waiting import TIMEOUT_SECONDS
 
+pytestmark = pytest.mark.core
+
 BATCHING = {
     "batching_enabled": True,
     "batching_max_messages": 10_000,

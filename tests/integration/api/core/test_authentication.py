@@ -14,6 +14,8 @@ from scalable.domain.errors import Forbidden, InvalidName, Unauthenticated
 from scalable.services.access import identity, tokens
 from scalable.services.access.authorization import authenticate, mint_token, require
 
+pytestmark = pytest.mark.core
+
 
 def test_token_authenticates_as_its_role() -> None:
     admin, system = (

@@ -32,6 +32,8 @@ from tests.support.rest.client import NAMESPACE, Orders, Rest
 from tests.support.rest.endpoints import ENDPOINTS, PUBLIC, _path
 from tests.support.ws.communicator import Session, socket_scope
 
+pytestmark = pytest.mark.core
+
 Route = tuple[str, str, Endpoint]
 PARTS = 10
 """The endpoints of a part share their callers. One test for all would be too long for a busy machine."""

@@ -30,7 +30,7 @@ from tests.support.issuers import AUDIENCE, PROVIDER, issuer_token, provider_tok
 from tests.support.rest.callers import respond
 from tests.support.rest.client import NAMESPACE, Rest
 
-pytestmark = pytest.mark.usefixtures("db", "issuers")
+pytestmark = [pytest.mark.core, pytest.mark.usefixtures("db", "issuers")]
 
 DEFAULT = Scope("public", "default")
 MAPPINGS = "/admin/v2/roleMappings"

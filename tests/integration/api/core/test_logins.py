@@ -11,6 +11,8 @@ from pytest_django.fixtures import Settings
 from tests.support.processes import ProcessFactory
 from tests.support.rest.client import Rest
 
+pytestmark = pytest.mark.core
+
 OLD, NEW = "the old long password", "the new long password"
 CHANGE, IDENTITY = "/admin/v2/identity/password", "/admin/v2/identity"
 

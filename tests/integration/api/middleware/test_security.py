@@ -9,6 +9,8 @@ from tests.support.rest.client import NAMESPACE, Rest
 from tests.support.ws.peers import raw_socket
 from tools.sandbox import LiveNode
 
+pytestmark = pytest.mark.core
+
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("query", ["q=%00", "role__exact=%00", "%00=1", "actor=a&actor=%00", "o=%00"])

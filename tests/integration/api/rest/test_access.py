@@ -8,6 +8,8 @@ import pytest
 from scalable.services.access import authorization, tokens
 from tests.support.rest.client import NAMESPACE, Rest
 
+pytestmark = pytest.mark.core
+
 SCOPES = {
     "tenant": "/admin/v2/tenants/public",
     "namespace": "/admin/v2/namespaces/public/default",

@@ -5,6 +5,8 @@ from django.test import Client
 
 from tests.support.rest.client import NAMESPACE, Rest, complete_operation
 
+pytestmark = pytest.mark.core
+
 ROOT = "/admin/v2/persistent/public/default"
 CLASSIC, SCALABLE = f"{ROOT}/orders", f"{NAMESPACE}/orders"
 NAME = "persistent://public/default/orders"

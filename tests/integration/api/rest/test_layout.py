@@ -11,6 +11,8 @@ from scalable.services.load import advance_watermark
 from scalable.services.topics import lifecycle as topics
 from tests.support.rest.client import NAMESPACE, Orders, Rest, complete_operation, drive, snapshot_rows
 
+pytestmark = pytest.mark.core
+
 ORDERS = TopicName("public", "default", "orders")
 PATH = f"{NAMESPACE}/orders"
 KEY = "k1"  # Hashes to 0xfdc6, in the upper half.

@@ -15,7 +15,7 @@ from tests.support.processes import ProcessFactory
 from tests.support.rest.client import NAMESPACE, ROOT, Rest
 from tests.support.rollback import restart_database
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.core, pytest.mark.django_db(transaction=True)]
 
 ORDERS, OTHER = f"{NAMESPACE}/orders", f"{ROOT}/acme/shop/other"
 

@@ -17,6 +17,8 @@ from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey
 from tests.support.rest.client import NAMESPACE, Rest, complete_operation
 
+pytestmark = pytest.mark.core
+
 NAME = TopicName("public", "default", "orders")
 TOPIC = f"{NAMESPACE}/orders"
 MESSAGES = f"{TOPIC}/messages"

@@ -20,6 +20,8 @@ from tests.support.processes import ProcessFactory
 from tests.support.rest.client import Rest
 from tests.support.ws.peers import rest as call
 
+pytestmark = pytest.mark.core
+
 UNDESCRIBED = {"openapi"}
 RUN_SECONDS = 900
 

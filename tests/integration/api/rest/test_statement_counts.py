@@ -10,7 +10,7 @@ from django.test import override_settings
 from scalable.metadata.timelines import current_timeline
 from tests.support.rest.client import NAMESPACE, Rest, drive
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.core, pytest.mark.django_db(transaction=True)]
 
 
 @pytest.mark.parametrize("segments", [2, 64])

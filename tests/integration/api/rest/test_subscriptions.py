@@ -13,6 +13,8 @@ from tests.support.rest.client import NAMESPACE, Rest, complete_operation
 from tests.support.storage import LOW, append_batches, batch
 from tests.support.topology import append
 
+pytestmark = pytest.mark.core
+
 PATH = f"{NAMESPACE}/orders"
 SUBSCRIPTION = f"{PATH}/subscriptions/s"
 

@@ -14,6 +14,8 @@ from scalable.api.server.websocket import skip_frames
 from tests.support.waiting import eventually
 from tests.support.ws.server import Network
 
+pytestmark = pytest.mark.core
+
 
 def make_transport(
     take: Callable[[bytes], None], *, close_timeout_seconds: float | None = None

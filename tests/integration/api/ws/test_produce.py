@@ -35,6 +35,8 @@ from tests.support.ws.locks import locked_log
 from tests.support.ws.peers import Peer, batch, keys_in, run_sync, socket
 from tools.sandbox import LiveNode, ProcessFactory
 
+pytestmark = pytest.mark.core
+
 PATH = "produce/public/default/orders"
 LOW, HIGH = HashRange(0, 0x7FFF), HashRange(0x8000, 0xFFFF)
 MIB = 1024 * 1024

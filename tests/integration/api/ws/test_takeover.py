@@ -1,10 +1,14 @@
 """The server fences a replaced consumer without that consumer's cooperation."""
 
+import pytest
+
 from scalable.client import AsyncAdmin, AsyncProducer
 from scalable.wire.frames import PROTOCOL_VERSION, Ack, Delivery, ErrorFrame, Hello, Register
 from tests.support.ws.peers import raw_socket, socket
 from tests.support.ws.stream_members import CONSUME, CONTROL, attach, member, reader
 from tools.sandbox import LiveNode
+
+pytestmark = pytest.mark.core
 
 
 async def test_replaced_session_cannot_read_acknowledge_or_reconnect(live_node: LiveNode) -> None:

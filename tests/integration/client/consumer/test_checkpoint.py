@@ -36,6 +36,7 @@ async def values(consumer: AsyncCheckpointConsumer, count: int) -> list[int]:
     return [int((await consumer.receive(timeout_seconds=60)).value) for _ in range(count)]
 
 
+@pytest.mark.core
 async def test_checkpoint_survives_split(
     live_node: LiveNode, admin: Admin, topic: str, worker: ManagedProcess
 ) -> None:

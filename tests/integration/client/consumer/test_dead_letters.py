@@ -42,6 +42,7 @@ from tests.support.processes import LiveNode, ProcessFactory
 from tests.support.waiting import eventually
 
 
+@pytest.mark.core
 async def test_poison_message_is_dead_lettered(live_node: LiveNode, admin: Admin, topic: str) -> None:
     async with AsyncProducer(live_node.url, topic, live_node.admin_token) as producer:
         poison = await producer.send("k", b"poison", properties={"colour": "red"}, event_time_ms=5)
@@ -371,6 +372,7 @@ async def test_worker_needs_only_produce_and_consume(live_node: LiveNode, admin:
             await multi.receive(WAIT_SECONDS)
 
 
+@pytest.mark.core
 def test_worker_cannot_reach_another_topic_through_its_dead_letters(
     live_node: LiveNode, admin: Admin, topic: str
 ) -> None:

@@ -60,6 +60,7 @@ def contents(messages: list[Any]) -> set[tuple[str, str]]:
     return {(message.topic.name, message.value.decode()) for message in messages}
 
 
+@pytest.mark.core
 async def test_messages_identify_their_topic(live_node: LiveNode, admin: Admin, space: str) -> None:
     one, two = make(admin, space, "one"), make(admin, space, "two")
     await send(live_node, one, "a", "b")

@@ -97,6 +97,7 @@ async def test_each_message_goes_to_one_consumer(
             await late.receive(timeout_seconds=0.5)
 
 
+@pytest.mark.core
 async def test_no_loss_during_disconnects_and_layout_changes(
     live_node: LiveNode, admin: Admin, topic: str, worker: ManagedProcess
 ) -> None:

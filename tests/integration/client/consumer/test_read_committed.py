@@ -16,6 +16,8 @@ from tests.support.services.aged_topics import split
 from tests.support.topology import make_topic
 from tests.support.ws.peers import run_sync
 
+pytestmark = pytest.mark.core
+
 CONSUMERS = {"stream": AsyncStreamConsumer, "divided": DividedConsumer, "queue": AsyncQueueConsumer}
 
 

@@ -15,6 +15,8 @@ from tests.support.client.topic_reader import active_ids
 from tests.support.processes import LiveNode, ProcessFactory
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.core
+
 
 async def test_messages_are_ordered_and_acks_persist(live_node: LiveNode, admin: Admin, topic: str) -> None:
     await fill(live_node, topic, 0, 100)

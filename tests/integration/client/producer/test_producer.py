@@ -35,6 +35,8 @@ from tests.support.topology import ACTOR, drive, make_topic, request
 from tests.support.values import non_null
 from tools.sandbox import ProcessFactory
 
+pytestmark = pytest.mark.core
+
 MIB = 1024 * 1024
 
 

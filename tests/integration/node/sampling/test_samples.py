@@ -21,6 +21,8 @@ from tests.support.waiting import eventually
 from tests.support.ws.peers import batch, keys_in, run_sync, socket
 from tools.sandbox import LiveNode
 
+pytestmark = pytest.mark.core
+
 NAME = TopicName("public", "default", "orders")
 PATH = "produce/public/default/orders"
 LOW, HIGH = HashRange(0, 0x7FFF), HashRange(0x8000, 0xFFFF)

@@ -22,6 +22,8 @@ from tests.support.ws.peers import run_sync
 from tests.support.ws.stalled_peer import StalledPeer
 from tests.support.ws.topic_watcher import ACTOR, create, lookup_path, split
 
+pytestmark = pytest.mark.core
+
 NAME = TopicName("public", "default", "fed")
 LIMIT_SECONDS = 15.0
 NEVER_SECONDS = 3_600

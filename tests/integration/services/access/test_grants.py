@@ -27,7 +27,7 @@ from scalable.services.access import authorization, grants, tenants, tokens
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics import namespaces
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.core, pytest.mark.django_db]
 
 ACTOR = "test"
 TENANT = Scope("public")

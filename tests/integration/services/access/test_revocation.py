@@ -29,7 +29,7 @@ from tests.support.services.aged_topics import subscribe
 from tests.support.services.transactions import OWNER, hold_first_message, write
 from tests.support.topology import ACTOR, append, make_topic
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.core, pytest.mark.django_db(transaction=True)]
 
 ROOT = Subject("admin", superuser=True)
 TOKENS, VERA = "/admin/v2/tokens", "/admin/v2/users/vera"

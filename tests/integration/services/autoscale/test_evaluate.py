@@ -32,7 +32,7 @@ from tests.support.services.autoscale import (
 )
 from tests.support.topology import ACTOR, drive, make_topic, read_layout
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.core, pytest.mark.django_db]
 
 
 def test_hot_segment_is_split() -> None:

@@ -21,7 +21,7 @@ from scalable.storage.registry import get_storage
 from tests.support.services.consumer_group import Group
 from tests.support.topology import append, append_everywhere, drive, make_topic, request
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.core, pytest.mark.django_db]
 
 
 def split(topic: TopicRecord) -> None:

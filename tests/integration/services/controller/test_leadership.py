@@ -12,7 +12,7 @@ from scalable.services.controller import sessions as controller
 from tests.support.services.consumer_group import URL, Group, elect_leader, new_node
 from tests.support.topology import make_topic, topic_name
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.core, pytest.mark.django_db]
 
 
 def test_first_node_becomes_leader() -> None:

@@ -20,7 +20,7 @@ from scalable.storage.registry import get_storage
 from tests.support.services.consumer_group import Group
 from tests.support.topology import ACTOR, append, append_everywhere, drive, make_topic, read_layout, request
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.core, pytest.mark.django_db]
 
 
 def split(topic: TopicRecord, segment_id: int) -> None:

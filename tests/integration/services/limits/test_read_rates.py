@@ -11,7 +11,7 @@ from tests.support.rest.client import NAMESPACE, Rest
 from tests.support.services.aged_topics import subscribe
 from tests.support.topology import append, make_topic
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.core, pytest.mark.django_db]
 
 
 @pytest.mark.parametrize("name", ["deliveryMessagesPerSecond", "deliveryBytesPerSecond"])

@@ -20,7 +20,7 @@ from tests.support.services.autoscale import COLD, report, topic_with_policy
 from tests.support.services.load_history import preview, read, read_many, read_snapshots
 from tests.support.topology import read_layout
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.core, pytest.mark.django_db]
 
 MINUTE_MS = 60_000
 PARTS = 32

@@ -25,7 +25,7 @@ from tests.support.topology import (
     request,
 )
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.core, pytest.mark.django_db]
 
 PHASES = [Phase.COMMITTED, Phase.NOTIFIED]
 POINTS = list(product(OperationKind, PHASES, ProbePoint))

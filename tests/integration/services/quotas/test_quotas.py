@@ -42,7 +42,7 @@ from tests.support.services.quotas import (
 )
 from tests.support.topology import ACTOR, make_topic, read_all
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.core, pytest.mark.django_db(transaction=True)]
 
 
 @pytest.fixture

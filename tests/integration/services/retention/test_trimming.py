@@ -25,7 +25,7 @@ from tests.support.services.pages import read_page
 from tests.support.services.subscriptions import QUARTERS
 from tests.support.topology import append, make_topic
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.core, pytest.mark.django_db(transaction=True)]
 
 HOUR = 3_600
 

@@ -33,7 +33,7 @@ from tests.support.storage import append_batches
 from tests.support.topology import make_topic
 from tests.support.values import non_null
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.core, pytest.mark.django_db]
 
 KEYS = "xyxzx"
 X = key_hash("x")

@@ -32,7 +32,7 @@ from tests.support.services.consumer_group import Group
 from tests.support.services.subscriptions import backlog, create, grow, positions, waits
 from tests.support.topology import append, append_everywhere, drive, make_topic, read_layout, request
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.core, pytest.mark.django_db]
 
 
 def seek(topic: TopicRecord, start: Start, *, preview: bool = False) -> SeekResult:

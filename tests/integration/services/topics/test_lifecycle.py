@@ -42,7 +42,7 @@ from tests.support.topology import (
     topic_name,
 )
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.core, pytest.mark.django_db]
 
 
 class BrokenDisk(Exception):

@@ -162,6 +162,7 @@ def test_only_expired_changes_are_trimmed(space: str) -> None:
     assert watch.trim_changes() == 0
 
 
+@pytest.mark.core
 def test_property_filter_uses_an_index(space: str) -> None:
     with connection.cursor() as cursor:
         cursor.execute("SET LOCAL session_replication_role = replica")

@@ -36,7 +36,7 @@ from tests.support.services.transactions import begin
 from tests.support.storage import delayed
 from tests.support.topology import make_topic, read_all, read_layout
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.core, pytest.mark.django_db(transaction=True)]
 
 
 @pytest.fixture

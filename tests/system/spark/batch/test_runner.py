@@ -4,7 +4,11 @@ import threading
 from pathlib import Path
 from unittest.mock import Mock
 
+import pytest
+
 from spark.batch.runner import stage_counts, take_lock
+
+pytestmark = pytest.mark.core
 
 
 def test_lock_waits_until_released_or_timeout(tmp_path: Path) -> None:

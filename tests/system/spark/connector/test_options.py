@@ -8,6 +8,8 @@ import pytest
 from scalable.spark.options import source_options
 from spark.batch import compact, daily_report, policy_replay
 
+pytestmark = pytest.mark.core
+
 
 @pytest.mark.parametrize("option", ["--capacity", "--max-segments", "--warm-up-seconds"])
 @pytest.mark.parametrize("value", ["-1", "nan", "1e999"])

@@ -12,6 +12,8 @@ from spark.streaming.shard import Shard, ShardUpdate
 from tests.system.spark.nodes import START_MS, TICK_MS, FakeDatabase, Node, count_messages, sampled
 from tests.system.spark.streaming.oracle import MINUTE_MS, Message, minute_windows, shard_rows
 
+pytestmark = pytest.mark.core
+
 TOPIC, OTHER = 7, 8
 TRIGGER_MS = 2_200
 """Not a multiple of a sampling interval, so that some micro-batches lack a node."""

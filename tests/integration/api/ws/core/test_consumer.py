@@ -16,6 +16,8 @@ from scalable.domain.errors import ReaderTooSlow, TopicDeleted
 from scalable.wire.frames import PROTOCOL_VERSION, Frame, Hello, TopicDeletedFrame, encode
 from tools.sandbox import token
 
+pytestmark = pytest.mark.core
+
 
 class Server:
     """The server side of an ASGI connection. Sends block while `flowing` is clear."""

@@ -8,6 +8,8 @@ from scalable.api.core.errors import AUTHENTICATE_HEADER
 from scalable.api.ws.core.handshake import deny
 from scalable.domain.errors import Forbidden, ScalableError, TooManyRequests, Unauthenticated, Unavailable
 
+pytestmark = pytest.mark.core
+
 REJECTIONS = [
     (TooManyRequests(limit=5, retry_after_seconds=7.2), 429, {b"retry-after": b"7"}),
     (Unauthenticated(problem="no token"), 401, {b"www-authenticate": AUTHENTICATE_HEADER.encode()}),

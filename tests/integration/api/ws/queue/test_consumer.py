@@ -34,6 +34,8 @@ from tests.support.ws.peers import any_keys, batch, run_sync, socket
 from tests.support.ws.queue_members import QUEUE, make_queue, offsets, publish, queue_peer, some, split
 from tools.sandbox import LiveNode, ProcessFactory
 
+pytestmark = pytest.mark.core
+
 PRODUCE = "produce/public/default/orders"
 MIB = 1024 * 1024
 FOREVER_MS = 3_600_000

@@ -34,6 +34,8 @@ from tests.support.ws.peers import any_keys, batch, keys_in, run_sync, socket
 from tests.support.ws.stream_members import PRODUCE, assert_no_delivery, attach, member, publish, reader
 from tools.sandbox import LiveNode, ProcessFactory
 
+pytestmark = pytest.mark.core
+
 LOW, HIGH = HashRange(0, 0x7FFF), HashRange(0x8000, 0xFFFF)
 MIB = 1024 * 1024
 

@@ -24,6 +24,8 @@ from tests.support.ws.peers import Peer, run_sync
 from tests.support.ws.stream_members import Member, assert_no_delivery, attach, member, publish, reader
 from tools.sandbox import LiveNode
 
+pytestmark = pytest.mark.core
+
 X = (message_hash("x", 0),) * 2
 
 

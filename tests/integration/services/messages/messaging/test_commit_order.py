@@ -30,7 +30,7 @@ from tests.support.storage import in_threads
 from tests.support.topology import ACTOR, append, drive, make_topic, request
 from tests.support.values import non_null
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.core, pytest.mark.django_db]
 
 
 @pytest.fixture

@@ -30,7 +30,7 @@ from tests.support.services.consumer_group import Group
 from tests.support.services.pages import read_page
 from tests.support.topology import ACTOR, drive, make_topic, request, topic_name
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.core, pytest.mark.django_db]
 
 
 def batch(first_sequence: int = 0, count: int = 1) -> bytes:
