@@ -211,7 +211,10 @@ class SegmentStream:
     def ready_queue(
         self, now: float, flush_before: float, limits: BatchLimits
     ) -> list[Entry] | deque[Run] | None:
-        """Return the oldest queue that is full, being flushed, or was due while nothing was in flight."""
+        """Return the oldest queue, if any is full, being flushed, or was due while nothing was in flight.
+
+        Each batch thus starts with the segment's oldest unsent message. Flink's watermarks rely on that.
+        """
         if not self.in_flight:
             self._idle_at = now
         due_before = max(flush_before, self._idle_at - limits.linger_seconds)
@@ -223,9 +226,11 @@ class SegmentStream:
         )
         keyless = self.keyless
         is_keyless_ready = keyless and (keyless[0].added_at <= due_before or fills_batch(keyless, limits))
-        if is_keyless_ready and not (is_keyed_ready and keyed[0].added_at <= keyless[0].added_at):
-            return keyless
-        return keyed if is_keyed_ready else None
+        if not (is_keyed_ready or is_keyless_ready):
+            return None
+        if keyed and keyless:
+            return keyless if _submission_order(keyless[0]) < _submission_order(keyed[0]) else keyed
+        return keyed or keyless
 
     def due_at(self, limits: BatchLimits) -> float:
         """Return when a batch becomes ready without a further message or response, or infinity."""
@@ -576,6 +581,10 @@ class MessageAccumulator:
         self._streams.clear()
         self._sealed.clear()
         self.in_flight_count = 0
+
+
+def _submission_order(first: Entry | Run) -> tuple[float, int]:
+    return first.added_at, first.result_indexes[0] if isinstance(first, Run) else first.result_index
 
 
 def _all_entries(stream: SegmentStream) -> list[Entry]:

@@ -334,6 +334,27 @@ def test_uncertain_group_commit_accepts_duplicate_receipts(code: str) -> None:
         assert [one.entry for one in completed] == batch.entries
 
 
+@pytest.mark.parametrize("call_size", [1, 200])
+def test_batch_starts_with_the_oldest_unsent_message_of_its_segment(call_size: int) -> None:
+    sim = Simulation(seed=1)
+    sim.server.change_layout(OperationKind.SPLIT, [0])
+    sim.update_layout()
+    firsts: dict[int, list[int]] = {1: [], 2: []}
+    for number in range(200):
+        call, index = divmod(number, call_size)
+        key = sim.random.choice(KEYS) if number % 10 else None
+        hash16 = segment_hash(key_hash(key or ""))
+        sim.accumulator.add(
+            [Entry(key, b"", hash16, event_time_ms=number, added_at=call, result_index=index)]
+        )
+        if index == call_size - 1:
+            for batch in sim.accumulator.take(call):
+                firsts[batch.segment_id].append(batch.entries[0].event_time_ms)
+    for numbers in firsts.values():
+        assert len(numbers) > 5
+        assert numbers == sorted(numbers)
+
+
 @pytest.mark.parametrize("count", [1, 4])
 def test_keyless_messages_are_spread_evenly_in_full_batches(count: int) -> None:
     sim = Simulation(seed=1)
