@@ -129,10 +129,13 @@ class Job:
         """Raise FlinkError if the job has failed."""
         self.cluster.call("check", id=self.id)
 
+    def lines(self) -> list[Any]:
+        """Return the kind, subtask and value of all that has reached the sink, in order."""
+        return [json.loads(line) for line in self.output.read_bytes().split(b"\n")[:-1]]
+
     def written(self, kind: Literal["result", "watermark"]) -> list[tuple[int, Any]]:
         """Return what has reached the sink, with the number of its subtask."""
-        lines = map(json.loads, self.output.read_bytes().split(b"\n")[:-1])
-        return [(subtask, value) for found, subtask, value in lines if found == kind]
+        return [(subtask, value) for found, subtask, value in self.lines() if found == kind]
 
     def results(self) -> list[Any]:
         self.check()

@@ -38,6 +38,7 @@ from tests.support.rollback import restart_database
 from tests.support.storage import append_batches
 from tests.support.topology import ACTOR, append, drive, make_topic, read_layout
 from tests.support.waiting import wait_until
+from tests.support.ws.peers import keys_in
 from tests.system.docs.pages import page
 from tools.flink import Cluster, FlinkError, Job, Source, build
 from tools.sandbox import token
@@ -75,6 +76,13 @@ class Topic:
     def store(self, *batches: bytes) -> None:
         append_batches(get_storage(), SegmentKey(self.record.incarnation, 0), batches, producer=None)
 
+    def store_numbers(self, segment_id: int, *numbers: int, published_at_ms: int = 2**42) -> None:
+        """Store one batch of JSON values with one key. By default, the clock never ends a merge's pause."""
+        (key,) = keys_in(read_layout(self.record).get(segment_id).hash_range, 1)
+        records = [Record(key, json.dumps({"number": number}).encode()) for number in numbers]
+        batch = encode_batch(records, published_at_ms=published_at_ms)
+        append_batches(get_storage(), SegmentKey(self.record.incarnation, segment_id), [batch], producer=None)
+
     def split(self, segment_id: int, *boundaries: int) -> None:
         name = self.record.name
         drive(request_split(name=name, segment_id=segment_id, boundaries=boundaries or None, actor=ACTOR))
@@ -106,6 +114,19 @@ def numbers(job: Job, *, at_least: int = 0) -> list[int]:
 def watermark(job: Job) -> int:
     job.check()
     return max((time_ms for _, time_ms in job.written("watermark")), default=0)
+
+
+def late_numbers(job: Job, *, of: int) -> list[int]:
+    """Wait for this many JSON values, and return those that were behind their reader's watermark."""
+    wait_until(lambda: len(job.results()) == of, f"{of} messages")
+    watermarks: dict[int, int] = {}
+    late = []
+    for kind, subtask, value in job.lines():
+        if kind == "watermark":
+            watermarks[subtask] = value
+        elif (number := json.loads(bytes(value["value"]))["number"]) <= watermarks.get(subtask, -1):
+            late.append(number)
+    return late
 
 
 def assert_fails(job: Job, pattern: str) -> None:
@@ -154,9 +175,8 @@ def test_flight_windows_are_exact_after_a_kill_and_a_rescale(
     checkpoints: dict[int, str] = {}
 
     def start(readers: int, restore: str | None) -> None:
-        flights = source(
-            live_node.url, "flights", setMaxOutOfOrderness=MAX_DELAY_MS, setTimestampAssigner=field
-        )
+        by_value = {"setTimestampAssigner": field, "setIdleTimeout": 1_000} if field else {}
+        flights = source(live_node.url, "flights", setMaxOutOfOrderness=MAX_DELAY_MS, **by_value)
         jobs.append(
             flink.submit(flights, kind="windows", readers=readers, restore=restore, windowMs=WINDOW_MS)
         )
@@ -186,10 +206,59 @@ def test_windows_by_the_values_are_exact_on_a_bulk_load(flink: Cluster, topic: T
     topic.merge(1, 2)
     topic.split(3)
     topic.load(range(6_000, 12_001))
-    by_value = topic.source(setTimestampAssigner="number", setMaxOutOfOrderness=0)
+    by_value = topic.source(setTimestampAssigner="number", setMaxOutOfOrderness=0, setIdleTimeout=300)
     job = flink.submit(by_value, kind="windows", windowMs=100)
     wait_until(lambda: watermark(job) == 11_999)
     assert job.results() == [[start, 100] for start in range(0, 12_000, 100)]
+
+
+def test_watermark_by_the_values_waits_for_a_silent_segment_and_says_so(flink: Cluster, topic: Topic) -> None:
+    topic.split(0)
+    job = flink.submit(topic.source(setTimestampAssigner="number", setMaxOutOfOrderness=0), readers=3)
+    topic.store_numbers(1, 9_001)
+    wait_until(lambda: "waits for newer messages in segment 2." in flink.log.read_text(), "the warning")
+    topic.store_numbers(2, 1_001)
+    assert late_numbers(job, of=2) == []
+    # At least one reader has no message of its own. The second one shares both segments.
+    wait_until(lambda: dict(job.written("watermark")) == {0: 9_000, 1: 1_000, 2: 1_000})
+    topic.store_numbers(2, 901)
+    assert late_numbers(job, of=3) == [901]
+    assert re.search(r"offset 1 of segment 2 .* is 100 ms out of order", flink.log.read_text())
+
+
+@pytest.mark.parametrize("then", ["nothing", "split", "prune"])
+def test_merge_makes_no_rerouted_message_late(flink: Cluster, topic: Topic, then: str) -> None:
+    """The child gets what a producer had left for the faster parent first, and then the other's."""
+    topic.split(0)
+    topic.merge(1, 2)
+    if then == "split":
+        topic.split(3)
+    if then == "prune":
+        assert topic.sweep() == {3}
+    children = [4, 5] if then == "split" else [3]
+    job = flink.submit(topic.source(setTimestampAssigner="number", setMaxOutOfOrderness=0))
+    for step, (number, elapsed_ms) in enumerate([(8_001, 0), (2_001, 59_000), (9_001, 60_000)], start=1):
+        for child in children:
+            topic.store_numbers(child, number, published_at_ms=2**42 + elapsed_ms)
+        assert late_numbers(job, of=step * len(children)) == []
+    wait_until(lambda: watermark(job) == 9_000)
+
+
+def test_pause_after_a_merge_ends_without_a_further_message(flink: Cluster, topic: Topic) -> None:
+    topic.split(0)
+    topic.merge(1, 2)
+    topic.store_numbers(3, 1_001, published_at_ms=5_000)
+    job = flink.submit(topic.source(setTimestampAssigner="number", setMaxOutOfOrderness=0))
+    assert wait_until(lambda: watermark(job)) == 1_000
+
+
+def test_bulk_load_with_and_without_keys_makes_no_message_late(flink: Cluster, topic: Topic) -> None:
+    topic.split(0)
+    job = flink.submit(topic.source(setTimestampAssigner="number", setMaxOutOfOrderness=0))
+    with Producer(topic.node.url, topic.name, topic.node.admin_token) as producer:
+        producer.send_batch([(key_of(number), json.dumps({"number": number})) for number in range(6_000)])
+    assert late_numbers(job, of=6_000) == []
+    wait_until(lambda: watermark(job) > 1_000)
 
 
 def test_savepoint_keeps_its_watermark_unless_the_assigner_is_new(flink: Cluster, topic: Topic) -> None:

@@ -43,6 +43,7 @@ final class Fetcher {
    * @param lanes the lanes when the round began, without the {@code finished} segments
    * @param positions the round's progress after these messages, where it has changed since the last chunk
    * @param timeMs the lanes' time after these messages
+   * @param highestMs the highest timestamp so far, for the other readers
    */
   record Chunk(
       Queue<Timestamped> messages,
@@ -50,9 +51,10 @@ final class Fetcher {
       Finished finished,
       Map<Long, Long> positions,
       long timeMs,
+      long highestMs,
       boolean isIdle) {
     static final Chunk NO_LANES =
-        new Chunk(new ArrayDeque<>(), List.of(), Finished.NONE, Map.of(), Lane.NO_TIME, true);
+        new Chunk(new ArrayDeque<>(), List.of(), Finished.NONE, Map.of(), Lane.NO_TIME, Lane.NO_TIME, true);
   }
 
   interface Output {
@@ -71,11 +73,9 @@ final class Fetcher {
   private final Backlog backlog;
   private final Output output;
   private final long pollIntervalMs;
+  private final EventTime eventTime;
   private List<Lane> lanes;
   private Finished finished = Finished.NONE;
-  private long timeMs;
-  private final Map<Long, Long> endOffsets = new HashMap<>();
-  private long grewAtNanos = System.nanoTime();
 
   /** {@code topicTimeMs} returns the highest timestamp that any reader is known to have read. */
   Fetcher(Options options, Topic topic, List<Lane> lanes, LongSupplier topicTimeMs, Backlog backlog, Output output) {
@@ -87,7 +87,7 @@ final class Fetcher {
     this.output = output;
     int readers = Lane.COUNT / lanes.size();
     pollIntervalMs = Math.max(MIN_POLL_INTERVAL_MS, 1_000 * readers / MAX_JOB_POLLS_PER_SECOND);
-    timeMs = lanes.stream().mapToLong(Lane::timeMs).min().orElseThrow();
+    eventTime = new EventTime(options, lanes.stream().mapToLong(Lane::timeMs).min().orElseThrow());
   }
 
   void run() throws InterruptedException {
@@ -106,29 +106,15 @@ final class Fetcher {
       var round = new Round(snapshot);
       try {
         round.read();
-        timeMs = Math.max(timeMs, seenMs);
-        round.flush(isIdle(snapshot));
+        eventTime.raiseHighest(seenMs);
+        round.flush(eventTime.isTopicIdle());
         finished = Finished.after(snapshot, segment -> true);
       } catch (StaleSnapshot stale) {
         round.flush(false);
       }
-      lanes = lanes.stream().map(lane -> lane.advance(round.positions, timeMs)).toList();
+      lanes = lanes.stream().map(lane -> lane.advance(round.positions, eventTime.timeMs())).toList();
       Thread.sleep(Math.max(0, pollIntervalMs - (System.nanoTime() - startedNanos) / 1_000_000));
     }
-  }
-
-  private boolean isIdle(Snapshot snapshot) {
-    long nowNanos = System.nanoTime();
-    if (snapshot.finished() == Finished.NONE) {
-      endOffsets.keySet().retainAll(snapshot.segments().keySet());
-    }
-    for (var segment : snapshot.segments().values()) {
-      Long end = segment.extent().endOffset();
-      if (!end.equals(endOffsets.put(segment.id(), end))) {
-        grewAtNanos = nowNanos;
-      }
-    }
-    return options.idleTimeout != null && nowNanos - grewAtNanos > options.idleTimeout.toNanos();
   }
 
   /** Reports the unread messages of pruned segments, including descendants that a lane has never seen. */
@@ -207,6 +193,7 @@ final class Fetcher {
       lanes.forEach(lane -> lanesByIndex[lane.index()] = lane);
       positions = Lane.slowest(lanes, snapshot);
       unfinished = new HashSet<>(positions.keySet());
+      eventTime.retainSegments(unfinished);
       for (long id : positions.keySet()) {
         var segment = snapshot.segments().get(id);
         for (long parentId : segment.extent().parentIds()) {
@@ -221,6 +208,7 @@ final class Fetcher {
     }
 
     void read() throws InterruptedException, StaleSnapshot {
+      eventTime.observe(snapshot);
       estimateBacklog(snapshot);
       openReadable();
       for (Cursor cursor; (cursor = open.poll()) != null; ) {
@@ -233,6 +221,7 @@ final class Fetcher {
     private void offer(Segment segment) {
       if (segment.extent().parentIds().stream().noneMatch(unfinished::contains)) {
         readable.add(segment);
+        eventTime.onReadable(segment);
       }
     }
 
@@ -247,7 +236,9 @@ final class Fetcher {
         open.add(cursor);
       } else {
         unfinished.remove(cursor.segment.id());
-        children.getOrDefault(cursor.segment.id(), List.of()).forEach(this::offer);
+        var successors = children.getOrDefault(cursor.segment.id(), List.of());
+        eventTime.onReadToEnd(cursor.segment, successors, startedAtMs);
+        successors.forEach(this::offer);
       }
     }
 
@@ -266,7 +257,8 @@ final class Fetcher {
       var message = next.message;
       messages.add(next);
       changed.put(message.segmentId, message.offset + 1);
-      timeMs = Math.max(timeMs, cappedTimeMs(next));
+      eventTime.warnIfLate(message, next.timestampMs);
+      eventTime.raiseHighest(cappedTimeMs(next));
       messageBytes += message.key == null ? 0 : message.key.length();
       messageBytes += message.value == null ? 0 : message.value.length;
       message.properties.forEach((name, value) -> messageBytes += name.length() + value.length());
@@ -278,10 +270,14 @@ final class Fetcher {
     void flush(boolean isIdle) throws InterruptedException {
       positions.putAll(changed);
       backlog.countFetched(messages.size());
-      var chunk = new Chunk(messages, lanes, snapshot.finished(), changed, timeMs, isIdle);
+      eventTime.advance(positions);
+      var chunk =
+          new Chunk(messages, lanes, snapshot.finished(), changed, eventTime.timeMs(), eventTime.highestMs(), isIdle);
       do { // A slow job's round can take hours, and the topic grows meanwhile.
         if (System.nanoTime() - estimatedAtNanos >= BACKLOG_INTERVAL_NANOS) {
-          estimateBacklog(topic.snapshot(snapshot.finished()));
+          var latest = topic.snapshot(snapshot.finished());
+          eventTime.observe(latest);
+          estimateBacklog(latest);
         }
       } while (!output.offer(chunk));
       changed = new HashMap<>();
@@ -326,11 +322,7 @@ final class Fetcher {
             long baseOffset = batches.getLong();
             var batch = BatchDecoder.take(batches, batches.getInt());
             if (baseOffset < end) {
-              for (var message : BatchDecoder.decode(segment.id(), baseOffset, batch)) {
-                if (message.offset < end && isUnread(message)) {
-                  decoded.add(new Timestamped(message, timestampMs(message)));
-                }
-              }
+              decode(baseOffset, batch);
             }
             continue;
           }
@@ -342,6 +334,25 @@ final class Fetcher {
           fetch();
         }
         return true;
+      }
+
+      /** The batch's first timestamp moves the segment's time, even if another reader emits that message. */
+      private void decode(long baseOffset, ByteBuffer batch) {
+        boolean needsTime = baseOffset >= positions.get(segment.id());
+        for (var message : BatchDecoder.decode(segment.id(), baseOffset, batch)) {
+          boolean isWanted = message.offset < segment.extent().endOffset() && isUnread(message);
+          if (!isWanted && !needsTime) {
+            continue;
+          }
+          var next = new Timestamped(message, timestampMs(message));
+          if (needsTime && next.timestampMs != Lane.NO_TIME) {
+            eventTime.onBatch(segment, cappedTimeMs(next), message.publishedAtMs);
+            needsTime = false;
+          }
+          if (isWanted) {
+            decoded.add(next);
+          }
+        }
       }
 
       private void fetch() throws InterruptedException, StaleSnapshot {

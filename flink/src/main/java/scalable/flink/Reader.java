@@ -153,7 +153,7 @@ final class Reader<T> implements SourceReader<T, Lane> {
       }
       if (System.nanoTime() - exchangedAtNanos >= TIME_EXCHANGE_NANOS) {
         exchangedAtNanos = System.nanoTime();
-        context.sendSourceEventToCoordinator(new Enumerator.Time(chunk.timeMs()));
+        context.sendSourceEventToCoordinator(new Enumerator.Time(chunk.highestMs()));
       }
     }
     if (chunk.isIdle()) {

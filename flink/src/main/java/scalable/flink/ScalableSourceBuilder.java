@@ -110,7 +110,8 @@ public final class ScalableSourceBuilder {
   }
 
   /**
-   * Chooses each message's timestamp, for example from its value. The source merges the segments by it.
+   * Chooses each message's timestamp, for example from its value. The source merges the segments by it,
+   * and its watermark waits for every segment, even a silent one, unless you call {@link #setIdleTimeout}.
    *
    * <p>Use this with {@link #setMaxOutOfOrderness}. An assigner in a {@code WatermarkStrategy} runs only after
    * that merge, so one segment's backlog would make the messages of the others late.
@@ -126,14 +127,18 @@ public final class ScalableSourceBuilder {
   /**
    * Makes the source emit watermarks. Pass {@code WatermarkStrategy.noWatermarks()} to {@code fromSource}.
    *
-   * @param bound how much older a message's timestamp can be than that of one which the topic stored earlier
+   * @param bound how much older a message's timestamp can be than that of one which the topic stored earlier.
+   *     With a timestamp assigner, only messages of the same segment are compared.
    */
   public ScalableSourceBuilder setMaxOutOfOrderness(Duration bound) {
     options.maxOutOfOrderness = notNegative(bound, "maximum out-of-orderness");
     return this;
   }
 
-  /** Lets a job's other inputs move its watermark once the whole topic has had no message for this long. */
+  /**
+   * Stops waiting for a segment that has had no message for this long, so its next messages can be late.
+   * Once the whole topic is idle, the job's other inputs move its watermark.
+   */
   public ScalableSourceBuilder setIdleTimeout(Duration timeout) {
     options.idleTimeout = notNegative(timeout, "idle timeout");
     return this;

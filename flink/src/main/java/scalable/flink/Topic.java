@@ -19,13 +19,17 @@ final class Topic {
     boolean overlaps(HashRange other) {
       return start <= other.end && other.start <= end;
     }
+
+    boolean contains(HashRange other) {
+      return start <= other.start && other.end <= end;
+    }
   }
 
   record Checkpoint(long incarnation, long timeline, Map<Long, Long> positions) implements Serializable {}
 
   record Extent(long startOffset, long stableOffset, long endOffset, String state, List<Long> parentIds) {}
 
-  record Segment(long id, HashRange range, Extent extent) {
+  record Segment(long id, HashRange range, boolean isInitial, Extent extent) {
     boolean isSealed() {
       return extent.state.equals("SEALED");
     }
@@ -52,7 +56,11 @@ final class Topic {
   /** A node of version 0.3 sends no {@code segmentCount}, and can leave nothing out. */
   private record Positions(long incarnation, long timeline, Integer segmentCount, Map<Long, Extent> segments) {}
 
-  private record LayoutEntry(HashRange hashRange) {}
+  private record LayoutEntry(HashRange hashRange, long createdAtEpoch) {
+    Segment toSegment(long id, Extent extent) {
+      return new Segment(id, hashRange, createdAtEpoch == 0, extent);
+    }
+  }
 
   private record Layout(Map<Long, LayoutEntry> segments) {}
 
@@ -79,8 +87,7 @@ final class Topic {
       found = fetchPositions(finished);
     }
     var segments = new HashMap<Long, Segment>();
-    found.segments.forEach(
-        (id, extent) -> segments.put(id, new Segment(id, layout.segments.get(id).hashRange, extent)));
+    found.segments.forEach((id, extent) -> segments.put(id, layout.segments.get(id).toSegment(id, extent)));
     int count = found.segmentCount == null ? segments.size() : found.segmentCount;
     segments.keySet().removeIf(finished.segments()::containsKey);
     boolean isIntact =
