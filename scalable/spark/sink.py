@@ -51,7 +51,7 @@ from scalable.domain.subscriptions.checkpoint import Checkpoint
 from scalable.spark import transactions
 from scalable.spark.options import SinkOptions
 from scalable.spark.sorting import sorted_tables
-from scalable.spark.transactions import Attempt, verify_receipts
+from scalable.spark.transactions import Attempt, MicroBatch, verify_receipts
 
 logger = logging.getLogger(__name__)
 
@@ -87,6 +87,7 @@ _TIMES_IN_PARTS = (
 )
 _QUERY = "sql.streaming.queryId"
 _EPOCH = "streaming.sql.batchId"
+_EXECUTION = "spark.sql.execution.root.id"
 
 
 @dataclass
@@ -96,6 +97,10 @@ class WriteResult(WriterCommitMessage):
     messages: int
     receipt: Checkpoint | None = None
     transaction_id: str | None = None
+    skipped_other_rows: bool = False
+    """The epoch has already committed, with rows other than this task's."""
+    micro_batch: MicroBatch | None = None
+    """Set if a transactional batch writes a stream's epoch."""
 
 
 @dataclass(slots=True)
@@ -210,10 +215,9 @@ class _Writer:
             if attempt is not None:
                 return asyncio.run(_send(options, producer, epoch, rows, fingerprint, attempt))
             if fingerprint and not asyncio.run(_has_committed(options, producer, fingerprint)):
-                # A query with a new checkpoint also starts at 0, and its rows must not be skipped.
-                if epoch == 0 or not _is_micro_batch(epoch):
+                if not _is_micro_batch(epoch):
                     raise OtherRows(fingerprint)
-                logger.warning("Skipping epoch %d of %s, which was committed with other rows.", epoch, name)
+                return WriteResult(0, skipped_other_rows=True)  # The driver checks that this is a replay.
             return WriteResult(0)
 
     def _publish(
@@ -244,11 +248,20 @@ class TopicWriter(_Writer, DataSourceArrowWriter):
 
     def write(self, iterator: Iterator[pa.RecordBatch]) -> WriteResult:
         """Publish one partition from an executor and wait until it is stored durably."""
-        return self._write(
-            str(self._options.producer), self._options.epoch, iterator, compare=self._repeatable
-        )
+        options = self._options
+        result = self._write(str(options.producer), options.epoch, iterator, compare=self._repeatable)
+        if options.transactional and self._repeatable and _is_micro_batch(options.epoch):
+            result.micro_batch = MicroBatch(_property(_QUERY), _property(_EXECUTION))
+        return result
 
     def commit(self, messages: list[WriterCommitMessage | None]) -> None:
+        options, results = self._options, [each for each in messages if isinstance(each, WriteResult)]
+        if results and (micro_batch := results[0].micro_batch):
+            if any(result.skipped_other_rows for result in results):
+                transactions.require_replay(options, micro_batch)
+            transactions.record_execution(options, micro_batch)
+            if self._transaction_ids(messages):
+                transactions.record_query(options, micro_batch)
         self._commit(messages)
 
     def abort(self, messages: list[WriterCommitMessage | None]) -> None:

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import chain
 from pathlib import Path
-from tempfile import TemporaryDirectory
+from tempfile import TemporaryDirectory, gettempdir
 from uuid import uuid4
 
 import pyarrow as pa
@@ -20,6 +20,11 @@ MERGE_WIDTH = 8
 _LAST_OF_RUN = " last of run"
 
 
+def local_directory() -> str:
+    """Return the scratch directory of this driver or executor. Spark deletes it when the application ends."""
+    return os.environ.get("SPARK_LOCAL_DIRS", "").split(",")[0] or gettempdir()
+
+
 @contextmanager
 def sorted_tables(
     tables: Iterable[pa.Table], keys: Sequence[str], *, run_bytes: int = RUN_BYTES
@@ -27,8 +32,7 @@ def sorted_tables(
     """Read all tables on entry, and provide their rows in ascending order of the `keys` columns."""
     order = [(key, "ascending") for key in keys]
     chunk_bytes = run_bytes // CHUNKS_PER_RUN
-    parent = os.environ.get("SPARK_LOCAL_DIRS", "").split(",")[0] or None
-    with TemporaryDirectory(prefix="scalable-sort-", dir=parent) as directory:
+    with TemporaryDirectory(prefix="scalable-sort-", dir=local_directory()) as directory:
         runs: list[Iterator[pa.Table]] = []
         buffered: list[pa.Table] = []
         size_bytes = 0

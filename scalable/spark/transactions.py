@@ -4,6 +4,8 @@ import json
 import logging
 from collections.abc import Collection, Sequence
 from contextlib import suppress
+from hashlib import sha256
+from pathlib import Path
 from typing import NamedTuple
 
 from scalable.client import Admin, Transaction, TransactionClient, TransactionEpochCommitted
@@ -11,6 +13,7 @@ from scalable.domain.errors import DatabaseRolledBack, TopicDeleted
 from scalable.domain.subscriptions.checkpoint import Checkpoint, checkpoint_from_text
 from scalable.locations import is_s3, read_bytes, write_bytes
 from scalable.spark.options import SinkOptions
+from scalable.spark.sorting import local_directory
 
 logger = logging.getLogger(__name__)
 
@@ -99,6 +102,56 @@ def _begin(
     return client.begin(
         timeout_seconds=options.transaction_timeout_seconds, label=label, epoch=epoch, attempt_key=attempt_key
     )
+
+
+# Tell a replay in `foreachBatch` from another write with the same producer and epoch.
+#
+# Both find the epoch committed with other rows, but only a replay may be skipped. It comes from the query
+# that wrote the epoch, and is the first such write in its call of the user's function.
+
+
+class MicroBatch(NamedTuple):
+    """One call of a `foreachBatch` function. `execution_id` is unique within the Spark application."""
+
+    query_id: str
+    execution_id: str
+
+
+def record_query(options: SinkOptions, micro_batch: MicroBatch) -> None:
+    """Record on the server that this query writes the epoch. Call it before the rows are committed."""
+    with _connect(options) as client, suppress(TransactionEpochCommitted):
+        _begin_query_record(client, options, micro_batch).commit()
+
+
+def record_execution(options: SinkOptions, micro_batch: MicroBatch) -> None:
+    """Record on the driver that this call has used the producer. Its writes need not share a process."""
+    _execution_file(options, micro_batch).write_text(micro_batch.execution_id)
+
+
+def require_replay(options: SinkOptions, micro_batch: MicroBatch) -> None:
+    """Log that a replay is skipped. Raises ValueError if the write is not a replay."""
+    problem = f"Producer {options.producer} has already committed other rows in epoch {options.epoch}"
+    path = _execution_file(options, micro_batch)
+    if path.exists() and path.read_text() == micro_batch.execution_id:
+        raise ValueError(f"{problem}. Give each write of a micro-batch its own producer name.")
+    try:
+        with _connect(options) as client:
+            _begin_query_record(client, options, micro_batch).abort()
+    except TransactionEpochCommitted:
+        logger.warning("%s. Skipping the replay.", problem)
+    else:
+        raise ValueError(f"{problem}. Give each query, and each new checkpoint, its own producer name.")
+
+
+def _begin_query_record(
+    client: TransactionClient, options: SinkOptions, micro_batch: MicroBatch
+) -> Transaction:
+    return _begin(client, options, f"{options.producer}/{micro_batch.query_id}", options.epoch, None)
+
+
+def _execution_file(options: SinkOptions, micro_batch: MicroBatch) -> Path:
+    writer = f"{micro_batch.query_id} {options.url} {options.topic} {options.producer}"
+    return Path(local_directory(), f"scalable-write-{sha256(writer.encode()).hexdigest()}")
 
 
 # Detect that a database rollback has lost rows that the sink wrote.

@@ -383,3 +383,25 @@ def test_missing_topic_fails_job(session: SparkSession, live_node: LiveNode, tar
     frame = session.createDataFrame([("x",)], "value string").write.format("scalable-topic")
     with pytest.raises(PythonException, match="missing"):
         frame.options(**missing).mode("append").save()
+
+
+@pytest.mark.nightly
+def test_foreach_batch_skips_a_replay_but_refuses_a_second_write(
+    session: SparkSession, live_node: LiveNode, source: TopicRecord, target: TopicRecord, tmp_path: Path
+) -> None:
+    accepted: list[str] = []
+
+    def write_twice(frame: DataFrame, batch_id: int) -> None:
+        for name, rows in (("first", frame), ("second", session.range(1))):  # These have different sessions.
+            values = by_key(rows.select(sf.lit(f"{name} {len(accepted)}").alias("value")), parts=1)
+            write(values, live_node, target, producer="totals", epoch=str(batch_id), transactional="true")
+            accepted.append(name)
+
+    publish(live_node, source, 0, 1)
+    stream = session.readStream.format("scalable-topic").options(**options(live_node, source)).load()
+    writer = stream.writeStream.foreachBatch(write_twice).trigger(availableNow=True)
+    for _ in range(2):
+        with pytest.raises(StreamingQueryException, match="each write of a micro-batch its own producer"):
+            writer.start(checkpointLocation=str(tmp_path)).awaitTermination()
+    assert accepted == ["first", "first"]
+    assert [record.value for record in read(live_node, target)] == [b"first 0"]

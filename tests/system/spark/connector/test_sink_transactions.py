@@ -52,17 +52,30 @@ class Query:
 
 
 @pytest.fixture
-def query(live_node: LiveNode, tmp_path: Path) -> Iterator[Query]:
+def query(live_node: LiveNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Query]:
+    monkeypatch.setenv("SPARK_LOCAL_DIRS", str(tmp_path))
     with Admin(live_node.url, live_node.admin_token) as admin:
         yield Query(live_node, admin, tmp_path)
 
 
 def run_task(
-    driver: TopicStreamWriter | TopicWriter, part: int, keys: str, *, epoch: int | None = 0
+    driver: TopicStreamWriter | TopicWriter,
+    part: int,
+    keys: str,
+    *,
+    epoch: int | None = 0,
+    query_id: str = "query",
+    call: int = 0,
 ) -> WriteResult:
-    """`epoch` is the micro-batch that runs the task, or None outside a stream."""
+    """`epoch` is the micro-batch that runs the task, or None outside a stream. A replay is a new `call`."""
     properties = (
-        {} if epoch is None else {"sql.streaming.queryId": "query", "streaming.sql.batchId": str(epoch)}
+        {}
+        if epoch is None
+        else {
+            "sql.streaming.queryId": query_id,
+            "streaming.sql.batchId": str(epoch),
+            "spark.sql.execution.root.id": str(call),
+        }
     )
     task = SimpleNamespace(partitionId=lambda: part, getLocalProperty=properties.get)
     rows = [{"key": key, "value": "", PART: {"part": part, "parts": 2}} for key in keys]
@@ -127,20 +140,29 @@ def test_named_batch_refuses_other_rows_in_the_same_epoch(query: Query, transact
 def test_foreach_batch_gets_past_a_replay_that_differs(
     query: Query, caplog: pytest.LogCaptureFixture, transactional: str, stored: str
 ) -> None:
-    for epoch, keys in ((1, "ab"), (1, "cd"), (1, "cd"), (2, "z")):
+    for call, (epoch, keys) in enumerate([(0, "ab"), (0, "cd"), (0, "cd"), (2, "z")]):
         driver = query.start_batch(transactional=transactional, epoch=str(epoch))
-        driver.commit([run_task(driver, 0, keys, epoch=epoch)])
+        driver.commit([run_task(driver, 0, keys, epoch=epoch, call=call)])
     with pytest.raises(ValueError, match="other rows"):  # The option epoch does not follow the stream.
         run_task(driver, 0, "y", epoch=3)
     assert query.visible() == stored
     assert "other rows" in caplog.text
 
 
-def test_foreach_batch_with_a_new_checkpoint_is_not_skipped_as_a_replay(query: Query) -> None:
-    driver = query.start_batch(transactional="true")
-    driver.commit([run_task(driver, 0, "ab")])
-    with pytest.raises(ValueError, match="its own producer name"):
-        run_task(query.start_batch(transactional="true"), 0, "cd")
+def test_foreach_batch_does_not_skip_another_write_as_a_replay(query: Query) -> None:
+    def write(keys: str, *, call: int, query_id: str = "query", producer: str = "totals") -> None:
+        driver = query.start_batch(epoch="3", producer=producer)
+        driver.commit([run_task(driver, 0, keys, epoch=3, query_id=query_id, call=call)])
+
+    for call, first in enumerate(["ab", "ab", "ac"]):  # A restart must not get past the refusal.
+        write(first, call=call)
+        with pytest.raises(ValueError, match="each write of a micro-batch its own producer"):
+            write("x", call=call)
+        with pytest.raises(ValueError, match="each new checkpoint, its own producer"):
+            write("y", call=call, query_id="other")
+    write("ad", call=3)
+    write("x", call=3, producer="alerts")
+    assert query.visible() == "abx"
 
 
 @pytest.mark.parametrize("replayed", ["c", "cd", "0ab"])
