@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from importlib import import_module
+from types import UnionType
 from typing import Any, Generic, cast, overload
 
 import msgspec
@@ -46,8 +47,15 @@ class Serializer(Generic[ValueT]):
 
         Args:
             value_type: A type that msgspec supports, such as a dataclass, a `TypedDict` or `list[int]`.
+
+        Raises:
+            TypeError: msgspec does not support the type.
         """
-        return Serializer(msgspec.json.encode, msgspec.json.Decoder(value_type).decode)
+        try:
+            return Serializer(msgspec.json.encode, msgspec.json.Decoder(value_type).decode)
+        except TypeError as error:
+            error.add_note("For a union of classes, use msgspec.Struct with tag=True, or Serializer.avro.")
+            raise
 
     @overload
     @staticmethod
@@ -57,7 +65,10 @@ class Serializer(Generic[ValueT]):
     def avro(schema: str | Mapping[str, Any], value_type: type[T]) -> Serializer[T]: ...
     @overload
     @staticmethod
-    def avro(schema: str | Mapping[str, Any]) -> Serializer[Any]: ...
+    def avro(schema: str | Mapping[str, Any], value_type: UnionType) -> Serializer[Any]: ...
+    @overload
+    @staticmethod
+    def avro(schema: str | Mapping[str, Any] | UnionType) -> Serializer[Any]: ...
     @staticmethod
     def avro(schema: Any, value_type: Any = None) -> Serializer[Any]:
         """Return an Avro serializer. It needs the client's `schemas` extra.
@@ -67,7 +78,7 @@ class Serializer(Generic[ValueT]):
 
         Args:
             schema: A definition, as JSON text or a dict. Or a class to derive it from: a dataclass, a
-                `TypedDict`, a `msgspec.Struct` or a `pulsar.schema.Record`.
+                `TypedDict`, a `msgspec.Struct` or a `pulsar.schema.Record`. The first three can form a union.
             value_type: With a definition, the dataclass or similar type to decode to, instead of a dict.
 
         Raises:
@@ -116,7 +127,7 @@ def _build_avro(schema: Any, value_type: Any) -> TypedSerializer:
     from scalable.wire.avro.encoding import AvroEncoder, Form
 
     is_pulsar_record = isinstance(schema, type) and hasattr(schema, "schema_info")
-    if isinstance(schema, type):
+    if not isinstance(schema, str | Mapping | list):
         value_type = cast("Any", schema)
         schema = value_type.schema() if is_pulsar_record else derive_definition(value_type)
     definition = schema if isinstance(schema, str) else json.dumps(schema)

@@ -76,7 +76,17 @@ def _split(hint: Any) -> tuple[Any, tuple[Any, ...]]:
         return _split(arguments[0])
     if hasattr(hint, "__value__"):  # An alias from a `type` statement.
         return _split(hint.__value__)
-    return UnionType if origin is Union else origin, arguments
+    if origin in (Union, UnionType):
+        return UnionType, tuple(dict.fromkeys(member for each in arguments for member in _list_members(each)))
+    return origin, arguments
+
+
+def _list_members(hint: Any) -> tuple[Any, ...]:
+    """Unwrap a part of a union. Python does not flatten one such as `Annotated[A | B, ...] | None`."""
+    origin, arguments = _split(hint)
+    if origin is UnionType:
+        return arguments
+    return (origin if _is_class(origin) and not arguments else hint,)
 
 
 def _has_union(root: Any) -> bool:

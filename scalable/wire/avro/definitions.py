@@ -155,13 +155,15 @@ _SCALARS: dict[type, object] = {
 }
 
 
-def derive_definition(value_type: type) -> Any:
-    """Return the definition of a dataclass or a similar class. Raises TypeError."""
-    return _derive(inspect_type(value_type, {}), value_type.__name__, set())
+def derive_definition(value_type: Any) -> Any:
+    """Return the definition of a dataclass, a similar class or a union of them. Raises TypeError."""
+    return _derive(inspect_type(value_type, {}), "the value", set())
 
 
 def _derive(info: inspect.Type, path: str, declared: set[type]) -> Any:
     match info:
+        case inspect.Metadata():
+            return _derive(info.type, path, declared)
         case inspect.ListType():
             return {"type": "array", "items": _derive(info.item_type, path, declared)}
         case inspect.DictType(key_type=inspect.StrType()):

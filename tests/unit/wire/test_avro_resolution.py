@@ -1,10 +1,10 @@
 """Read Avro values with another schema than their writer's, or as classes."""
 
 import json
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, make_dataclass
 from datetime import UTC, date, datetime
 from decimal import Decimal
-from typing import Any, TypedDict
+from typing import Annotated, Any, TypedDict
 from uuid import UUID
 
 import msgspec
@@ -119,6 +119,29 @@ def test_union_of_classes_round_trips(item: Any) -> None:
     assert typed.decode(encoded := typed.encode(sold)) == sold
     plain = Serializer.avro(typed.schema.data.decode())
     assert plain.encode(plain.decode(encoded)) == encoded
+
+
+@pytest.mark.parametrize(
+    "union",
+    [
+        Product | Bundle,
+        Annotated[Product | Bundle, "item"],
+        Annotated[Product | Bundle, "item"] | Bundle | None,
+        Annotated[Product, "one"] | Annotated[Bundle, "several"],
+        Product | Bundle | Annotated[str, msgspec.Meta(description="other")],
+    ],
+)
+def test_union_round_trips_as_the_value_and_as_a_field(union: Any) -> None:
+    holder = make_dataclass("Holder", [("item", union)])
+    for item in (Product(1), Bundle(1)):
+        for value_type, value in ((union, item), (holder, holder(item))):
+            typed: Any = Serializer.avro(value_type)
+            assert typed.decode(typed.encode(value)) == value
+
+
+def test_json_names_a_remedy_for_a_union_of_classes() -> None:
+    with pytest.raises(TypeError, match="tag=True, or Serializer"):
+        Serializer.json(Sold)
 
 
 def test_class_that_has_joined_a_union_is_read() -> None:
