@@ -3,7 +3,7 @@
 import uuid
 from collections.abc import Mapping
 from dataclasses import dataclass
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import Any, NamedTuple
 
 import msgspec
@@ -130,16 +130,15 @@ def list_nodes(*, limit: int, offset: int) -> tuple[list[NodeRecord], int]:
     return records, Node.objects.count()
 
 
-def delete_nodes_at(url: str) -> None:
-    """Delete the nodes registered with this URL and release their controller leases."""
-    Node.objects.filter(url=url).delete()
+def read_nodes_at(url: str) -> dict[uuid.UUID, datetime]:
+    """Return the last heartbeat of each node that is registered with this URL."""
+    return dict(Node.objects.filter(url=url).values_list("pk", "heartbeat_at"))
 
 
-def delete_dead_nodes(*, timeout_seconds: float, limit: int) -> int:
-    """Delete up to `limit` nodes whose heartbeat is older than the timeout. Return the count."""
+def read_dead_nodes(*, timeout_seconds: float, limit: int) -> dict[uuid.UUID, datetime]:
+    """Return the last heartbeat of up to `limit` nodes that have been silent for the timeout."""
     dead = Node.objects.filter(heartbeat_at__lt=heartbeat_cutoff(timeout_seconds))
-    _, by_model = Node.objects.filter(pk__in=list(dead.values_list("pk", flat=True)[:limit])).delete()
-    return by_model.get("scalable.Node", 0)
+    return dict(dead.values_list("pk", "heartbeat_at")[:limit])
 
 
 # Controller leases

@@ -47,7 +47,7 @@ def read_recorded_until_ms() -> int | None:
 
 
 def record_gap(*, from_ms: int, to_ms: int) -> None:
-    """Record that the load reporter has missed samples between these times."""
+    """Record that load samples were lost between these times."""
     reports.add_gap(first=_to_day(from_ms), last=_to_day(to_ms))
 
 

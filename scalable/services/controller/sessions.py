@@ -7,6 +7,7 @@ term fences the writes that it bases on them.
 import uuid
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
+from datetime import datetime
 
 from django.conf import settings
 from django.db import transaction
@@ -27,9 +28,10 @@ from scalable.domain.retention import resolve
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.usage import NodeUsage
 from scalable.metadata import autoscale, controller, subscriptions
+from scalable.metadata.clock import milliseconds
 from scalable.metadata.controller import NO_LISTENER, BinaryUrls, LedTopic, NodeRecord
 from scalable.metadata.subscriptions import Registration, SubscriptionRecord
-from scalable.services import limits
+from scalable.services import limits, reports
 from scalable.services.subscriptions import key_ranges, pending, roles
 from scalable.services.subscriptions.cursors import Start
 from scalable.services.subscriptions.lifecycle import create_subscription, find_subscription
@@ -39,6 +41,8 @@ from scalable.utils.lookups import replayable
 DEAD_NODE_HEARTBEATS = 10
 """The number of timeout periods for which a dead node stays listed."""
 DEAD_NODES_LIMIT = 100
+CRASH_GAP_MS = 60_000
+"""A crash loses load samples from this long before or after the node's last heartbeat."""
 ORPHANED_LIMIT = 100
 CLASSIC_PREFIX = "pulsar-classic:"
 V5_PREFIX = "pulsar-v5"
@@ -80,7 +84,7 @@ class ConsumerSession:
 def register_node(*, node_id: uuid.UUID, url: str, binary_urls: BinaryUrls = NO_LISTENER) -> None:
     """Register a starting node. It replaces any earlier node with the same URL, which must be dead."""
     with transaction.atomic():
-        controller.delete_nodes_at(url)
+        _remove_crashed_nodes(controller.read_nodes_at(url))
         controller.write_heartbeat(node_id, url, binary_urls)
 
 
@@ -90,7 +94,15 @@ def heartbeat_node(
     """Record a heartbeat and delete long-dead nodes."""
     controller.write_heartbeat(node_id, url, binary_urls, usage)
     timeout_seconds = settings.SCALABLE_NODE_TIMEOUT_SECONDS * DEAD_NODE_HEARTBEATS
-    controller.delete_dead_nodes(timeout_seconds=timeout_seconds, limit=DEAD_NODES_LIMIT)
+    _remove_crashed_nodes(controller.read_dead_nodes(timeout_seconds=timeout_seconds, limit=DEAD_NODES_LIMIT))
+
+
+def _remove_crashed_nodes(heartbeats: Mapping[uuid.UUID, datetime]) -> None:
+    """A stopping node publishes its last load samples and then unregisters. These did not get that far."""
+    for node_id, heartbeat_at in heartbeats.items():
+        at_ms = milliseconds(heartbeat_at)
+        reports.record_gap(from_ms=at_ms - CRASH_GAP_MS, to_ms=at_ms + CRASH_GAP_MS)
+        controller.delete_node(node_id)
 
 
 def remove_node(*, node_id: uuid.UUID) -> None:

@@ -1,9 +1,15 @@
 """The `reports` commands."""
 
-from datetime import date
+from datetime import UTC, date, datetime
+from uuid import uuid4
+
+import pytest
+from django.db import transaction
 
 from scalable.domain.jobs import JobKind, JobState
+from scalable.models import Node
 from scalable.services import jobs
+from scalable.services.controller import sessions
 from tests.support.cli import Command
 from tests.support.reports import AT_LIMIT, create_topic, store_report, topic_day
 
@@ -33,3 +39,20 @@ def test_report_with_a_skipped_file_is_incomplete_everywhere(command: Command) -
     jobs.end_job(job_id=job_id, runner="test", state=JobState.SUCCEEDED, result={"unreadable": ["a.parquet"]})
     for arguments in (["list"], ["get", job_id], ["watch", job_id]):
         assert "is incomplete" in command("jobs", *arguments).err
+
+
+@pytest.mark.parametrize("end", ["stopped", "replaced", "expired"])
+def test_day_on_which_a_node_crashed_is_incomplete(command: Command, end: str) -> None:
+    node_id, url = uuid4(), "http://old.test"
+    with transaction.atomic():  # The live node would otherwise remove the silent one.
+        sessions.register_node(node_id=node_id, url=url)
+        Node.objects.filter(pk=node_id).update(heartbeat_at=datetime(2025, 3, 5, 12, tzinfo=UTC))
+        if end == "stopped":
+            sessions.remove_node(node_id=node_id)
+        announce = sessions.heartbeat_node if end == "expired" else sessions.register_node
+        announce(node_id=uuid4(), url=url)
+    topic = topic_day(ORDERS, create_topic(ORDERS))
+    for day in (4, 5):
+        store_report(date(2025, 3, day), topic)
+    listed = command("-o", "json", "reports", "list").body
+    assert [each["complete"] for each in listed] == [True, end == "stopped"]

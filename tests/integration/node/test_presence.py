@@ -48,5 +48,5 @@ def test_rows_are_repaired_and_end_with_their_node() -> None:
 
     Node.objects.update(heartbeat_at=datetime(2000, 1, 1, tzinfo=UTC))
     assert presence.count_clients(1) == (0, 0)
-    controller.delete_dead_nodes(timeout_seconds=60, limit=10)
+    controller.delete_node(Node.objects.get().pk)
     assert not ClientConnection.objects.exists()
