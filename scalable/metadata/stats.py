@@ -40,7 +40,6 @@ from scalable.domain.stats import (
     rewind,
 )
 from scalable.domain.subscriptions.assignment import Ownership, SubscriptionType
-from scalable.domain.subscriptions.blocked_keys import PendingCounts
 from scalable.domain.subscriptions.dead_letters import REDRIVE_PREFIX
 from scalable.domain.subscriptions.jobs import (
     INTERVALS_BEHIND,
@@ -408,10 +407,11 @@ def _to_summary(row: Subscription, consumers: int, job: StreamJob | None) -> Sub
 # Measurements
 
 _MEASURED_COLUMNS = ("backlog", "lag_ms", "backlog_exact", "acknowledged")
+_COUNTED_COLUMNS = ("pending_messages", "blocked_keys", "failing_keys")
 _STORED_COLUMNS = (
     *_MEASURED_COLUMNS,
     *Sizing._fields,
-    *PendingCounts._fields,
+    *_COUNTED_COLUMNS,
     "ack_rate",
     "stalled_since_ms",
 )
@@ -474,7 +474,7 @@ def _store_subscriptions(
             consumption = replace(consumption, limit=1)
         sizing = update_sizing(Sizing(*attrgetter(*Sizing._fields)(old)), consumption, elapsed_ms=elapsed_ms)
         values = {column: getattr(new, column) for column in _MEASURED_COLUMNS} | sizing._asdict()
-        values |= new.counts._asdict()
+        values |= {column: getattr(new.counts, column) for column in _COUNTED_COLUMNS}
         is_stalled = old.lag_ms > 0 and new.lag_ms == old.lag_ms + elapsed_ms
         since_ms = at_ms - new.lag_ms if is_stalled else 0
         stats = SubscriptionStats(pk=row.pk, ack_rate=ack_rate, stalled_since_ms=since_ms, **values)

@@ -23,12 +23,15 @@ class PendingCounts(NamedTuple):
     pending_messages: int = 0
     blocked_keys: int = 0
     failing_keys: int = 0
+    is_mostly_delayed: bool = False
+    """Whether the bound on pending messages does not apply, because too few of them are without a delay."""
 
     @property
     def bound(self) -> Bound | None:
         if self.blocked_keys >= MAX_BLOCKED_KEYS:
             return "keys"
-        return "messages" if self.blocked_keys and self.pending_messages >= MAX_PENDING_MESSAGES else None
+        is_full = self.pending_messages >= MAX_PENDING_MESSAGES and not self.is_mostly_delayed
+        return "messages" if self.blocked_keys and is_full else None
 
     def is_outage(self, ack_rate: float) -> bool:
         """Return whether failures limit the consumers. A few bad keys must not freeze a busy subscription."""

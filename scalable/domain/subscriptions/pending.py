@@ -49,6 +49,8 @@ MAX_BLOCKED_KEYS = 100_000
 """At this many keys with waiting messages, a subscription's ranges read no further."""
 MAX_PENDING_MESSAGES = 1_000_000
 """At this many, a range stops at the next message of a blocked key."""
+UNDELAYED_ROOM_MESSAGES = 100_000
+"""Delayed messages are pending too, and have no bound. They always leave room for this many others."""
 MAX_HELD_MESSAGES = 50_000
 """A consumer with more finishes some before it claims messages or leaves a range."""
 MAX_UNSENT_RECORDS = 10_000

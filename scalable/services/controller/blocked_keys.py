@@ -22,7 +22,7 @@ from scalable.services.subscriptions import roles
 from scalable.services.subscriptions.backlog import Backlog
 from scalable.services.subscriptions.counting import read_batch
 from scalable.services.subscriptions.lifecycle import find_subscription
-from scalable.services.subscriptions.pending import release_skipped_key
+from scalable.services.subscriptions.pending import is_mostly_delayed, release_skipped_key
 from scalable.storage.registry import get_storage
 from scalable.storage.types import KeyScan, SegmentKey
 from scalable.wire.records.slices import record_keys
@@ -80,7 +80,8 @@ def read_counts(record: SubscriptionRecord, set_aside: int) -> PendingCounts:
     """Add the keys to a number of pending messages. A stored key can outlive its messages."""
     if not set_aside:
         return PendingCounts()
-    return PendingCounts(set_aside, *pending.count_blocked(record.subscription_id))
+    counts = PendingCounts(set_aside, *pending.count_blocked(record.subscription_id))
+    return counts._replace(is_mostly_delayed=counts.bound == "messages" and is_mostly_delayed(record))
 
 
 def list_waits(record: SubscriptionRecord, backlog: Backlog) -> list[Wait]:

@@ -46,6 +46,7 @@ from scalable.domain.subscriptions.pending import (
     MAX_KEY_HASH,
     MAX_PENDING_MESSAGES,
     POLL_SECONDS,
+    UNDELAYED_ROOM_MESSAGES,
     BlockedKeys,
     Claim,
     Holding,
@@ -309,9 +310,26 @@ class _Sync:
             total = get_storage().total_set_aside(
                 incarnation=self._locked.incarnation, subscription=self._locked.name
             )
-            if total >= MAX_PENDING_MESSAGES:
+            if total >= MAX_PENDING_MESSAGES and not is_mostly_delayed(self._locked):
                 return msgspec.structs.replace(keys, bound="messages")
         return keys
+
+
+def is_mostly_delayed(subscription: SubscriptionRecord) -> bool:
+    """Return whether a subscription with `MAX_PENDING_MESSAGES` still has room for those of blocked keys.
+
+    Beside a million delayed messages, a single blocked key would otherwise stop its range. The cursors know
+    only their totals, so the other messages must be counted. That is why their room is less than the bound.
+    """
+    if not subscription.has_deferred:
+        return False
+    undelayed = get_storage().count_undelayed(
+        incarnation=subscription.incarnation,
+        subscription=subscription.name,
+        subscription_id=subscription.subscription_id,
+        limit=UNDELAYED_ROOM_MESSAGES,
+    )
+    return undelayed < UNDELAYED_ROOM_MESSAGES
 
 
 def _scan(subscription: SubscriptionRecord, scans: Sequence[KeyScan]) -> Mapping[int, list[PendingMessage]]:

@@ -7,7 +7,7 @@ from sys import maxsize
 from scalable.domain.errors import PositionInvalid
 from scalable.domain.ranges import merge_ranges
 from scalable.domain.subscriptions.key_ranges import Hashes, KeyRange
-from scalable.domain.subscriptions.pending import MAX_PENDING_MESSAGES, Location, PendingKey
+from scalable.domain.subscriptions.pending import DELAYED, MAX_PENDING_MESSAGES, Location, PendingKey
 from scalable.storage.postgres.base import PostgresBase, key_parameters, multirange, to_json
 from scalable.storage.types import (
     CursorChange,
@@ -37,6 +37,9 @@ SELECT count(*) FROM (
                WHEN 0 THEN k.held_until[2] WHEN -1 THEN {maxsize} ELSE -1 END OFFSET 0) AS p
      LIMIT %(limit)s) AS found
 """
+_COUNT_UNDELAYED = (
+    "SELECT segment_count_set_aside_below(%s::bigint, %s::text, %s::bigint, %s::bigint, %s::integer)"
+)
 _OLDEST = f"""
 SELECT p.key_id FROM {_CURSORS}, LATERAL (
     SELECT key_id, batch_offset, first_offset FROM segment_list_due(at, 1, only_set_aside => true)
@@ -126,6 +129,13 @@ class PendingStore(PostgresBase):
     def total_set_aside(self, *, incarnation: int, subscription: str) -> int:
         """Count all pending messages of a subscription."""
         return int(prepared.execute(_TOTAL, [incarnation, subscription])[0][0])
+
+    def count_undelayed(
+        self, *, incarnation: int, subscription: str, subscription_id: int, limit: int
+    ) -> int:
+        """Count up to `limit` pending messages, without examining the delayed ones."""
+        values = [incarnation, subscription, subscription_id, DELAYED, limit]
+        return int(prepared.execute(_COUNT_UNDELAYED, values)[0][0])
 
     def find_oldest_key(self, *, incarnation: int, subscription: str) -> int | None:
         """Return the key id of the pending message that has been due longest."""

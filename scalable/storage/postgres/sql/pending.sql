@@ -106,6 +106,24 @@ BEGIN
 END
 $$;
 
+-- Count up to max_messages of a subscription's messages that are set aside with a key id below end_key_id.
+CREATE FUNCTION segment_count_set_aside_below(
+    p_incarnation bigint, p_subscription text, p_subscription_id bigint, end_key_id bigint, max_messages integer
+) RETURNS bigint LANGUAGE plpgsql STABLE
+SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off SET plan_cache_mode = force_generic_plan AS $$
+BEGIN
+    RETURN (
+        WITH cursors AS MATERIALIZED (
+            SELECT c.cursor_id, c.hash_start, c.hash_end FROM segment_set_aside_cursor used,
+            LATERAL (SELECT * FROM segment_cursor WHERE cursor_id = used.cursor_id OFFSET 0) AS c
+            WHERE used.incarnation = p_incarnation AND used.subscription = p_subscription)
+        SELECT count(*) FROM (
+            SELECT FROM scalable_pendingkey k JOIN cursors c ON k.key_id & 65535 BETWEEN c.hash_start AND c.hash_end,
+            LATERAL (SELECT FROM segment_pending p WHERE p.key_id = k.key_id AND p.cursor_id + 0 = c.cursor_id OFFSET 0) AS p
+            WHERE k.subscription_id = p_subscription_id AND k.key_id < end_key_id LIMIT max_messages) AS counted);
+END
+$$;
+
 -- Count a subscription's messages that are set aside.
 CREATE FUNCTION segment_total_set_aside(p_incarnation bigint, p_subscription text) RETURNS bigint LANGUAGE plpgsql STABLE
 SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off SET plan_cache_mode = force_generic_plan AS $$

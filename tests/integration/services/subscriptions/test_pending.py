@@ -16,11 +16,13 @@ from scalable.domain.subscriptions.pending import (
     Record,
     SyncRequest,
     SyncResponse,
+    identify_delayed,
 )
 from scalable.metadata import pending as metadata
+from scalable.metadata import subscriptions
 from scalable.models import PendingKey, Topic
 from scalable.services import quotas, retention
-from scalable.services.controller import sessions
+from scalable.services.controller import blocked_keys, sessions
 from scalable.services.subscriptions import key_ranges, pending, seek
 from scalable.services.subscriptions.reconcile import change_assignment, reconcile_subscription
 from scalable.storage.registry import get_storage
@@ -218,3 +220,23 @@ def test_bound_is_reported_but_refuses_nothing(
     monkeypatch.setattr(module, name, 1)
     assert non_null(group.leave_x_behind(Holding(X, None), wants_keys=True).keys).bound == bound
     assert group.claim() == [0, 2, 4]
+
+
+@pytest.mark.parametrize(("room", "bound"), [(4, None), (3, "messages")])
+def test_delayed_messages_leave_room_for_blocked_keys(
+    group: Consumers, room: int, bound: str | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The two delayed messages alone reach the bound. The blocked key has three more."""
+    monkeypatch.setattr(pending, "MAX_PENDING_MESSAGES", 2)
+    monkeypatch.setattr("scalable.domain.subscriptions.blocked_keys.MAX_PENDING_MESSAGES", 2)
+    monkeypatch.setattr(pending, "UNDELAYED_ROOM_MESSAGES", room)
+    delayed = {(0, offset): key_hash(KEYS[offset]) for offset in (1, 3)}
+    group.sync(
+        records=[
+            Record(location, group.generation(0), identify_delayed(hash32, location), 2**50, hash32)
+            for location, hash32 in delayed.items()
+        ]
+    )
+    keys = non_null(group.leave_x_behind(FAILED, wants_keys=True).keys)
+    assert (keys.waiting, keys.bound) == ([X], bound)
+    assert blocked_keys.read_counts(subscriptions.get(group.subscription_id), len(KEYS)).bound == bound
