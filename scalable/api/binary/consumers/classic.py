@@ -7,9 +7,10 @@ of ordered delivery, and `KeySharedConsumer` connects the two.
 
 Its invariants:
 
-* Every entry passes `PendingEntries.admit` just before it is sent.
+* Every entry of a range passes `PendingEntries.admit` just before it is sent.
 * Every acknowledgement of a range passes `PendingEntries.postpone_progress`, so none overtakes the record of
   a pending message. `flush` stores both, and precedes each release and each reservation by a transaction.
+* If it loses the messages that it holds, as in a seek, it closes. Nothing else makes a client drop its queue.
 * An abort sends only the transaction's messages again. Unlike in the SDK, it restarts no range. But if their
   data was dropped to save memory, the consumer closes, and its client subscribes again.
 
@@ -39,11 +40,18 @@ from scalable.api.binary.consumers.stream import StreamConsumer
 from scalable.api.binary.names import Target
 from scalable.api.binary.topics import authorize, find_topic, topic_scope
 from scalable.api.sessions.commit_order import Member
+from scalable.api.sessions.pending import PendingSession
 from scalable.domain.access import Permission
-from scalable.domain.errors import FeatureUnsupported
+from scalable.domain.errors import ConsumerClosed, FeatureUnsupported
 from scalable.domain.names import validate_part
 from scalable.domain.subscriptions.assignment import Owned, SubscriptionType
-from scalable.domain.subscriptions.pending import HOLD_AFTER_SECONDS
+from scalable.domain.subscriptions.pending import (
+    HOLD_AFTER_SECONDS,
+    RangeProgress,
+    SyncRequest,
+    SyncResponse,
+    Verdict,
+)
 from scalable.metadata import subscriptions
 from scalable.node.runtime import node
 from scalable.node.tail_cache import tail_cache
@@ -55,6 +63,7 @@ from scalable.services.topics.watch import find_for_consumer
 from scalable.wire.frames import Ack, Frame, HeldMessages
 
 MAX_NAME_LENGTH = 200
+MAX_EXTRA_PERMITS = 256
 
 
 async def open_topic(consumer: Consumer, permission: Permission) -> int:
@@ -104,10 +113,13 @@ class KeySharedConsumer(StreamConsumer):
     keeps_data = True
     restarts_after_abort = False
     _pending: PendingEntries
+    _pending_session: PendingSession
 
     def __init__(self, connection: Connection, command: commands.Subscribe, target: Target) -> None:
         super().__init__(connection, command, target)
         self._member: Member | None = None
+        self._set_aside_ends: dict[Cursor, int] = {}
+        """The offset after the last entry that each range has set aside since `report_ranges`."""
         self._outcome_checks = 0
         self._is_dividing = False
         self._leaving: asyncio.Task[None] | None = None
@@ -136,7 +148,8 @@ class KeySharedConsumer(StreamConsumer):
         self._member = Member(self.topic, subscription, choose_member_name(self), self.fail)
         await self._member.join()
         await node.call(subscriptions.mark_shared, subscription.subscription_id)
-        self._pending = PendingEntries(self, subscription)
+        self._pending = PendingEntries(self, subscription, self.member_name)
+        self._pending_session = PendingSession(self.topic, subscription, self.member_name)
         await self.follow(subscription)
         self.spawn(self._pending.run())
 
@@ -154,16 +167,18 @@ class KeySharedConsumer(StreamConsumer):
     # Pending messages
 
     async def read_owners(self) -> Owned:
-        if (owned := await super().read_owners()) != self.owned:
-            await self._pending.refresh(owned)
+        owned = await super().read_owners()
+        if owned != self.owned and not await self._pending.refresh(owned):
+            raise ConsumerClosed(consumer_id=self.command.consumer_id)
         return owned
 
     def follow_ownership(self) -> None:
         super().follow_ownership()
-        self._pending.give_back_moved()
+        self._give_back_moved()
 
     def on_acquired(self, cursor: Cursor) -> None:
-        self._pending.load_keys(cursor)
+        """Admit nothing from a new range until its blocked keys are known."""
+        cursor.loaded_in = self._pending.rule.load_keys()
 
     def on_draining(self, cursor: Cursor) -> None:
         if self._leaving is None or self._leaving.done():
@@ -174,16 +189,38 @@ class KeySharedConsumer(StreamConsumer):
         while cursors := [each for each in self.cursors.values() if each.is_draining and each.entries]:
             await asyncio.sleep(HOLD_AFTER_SECONDS)
             subscription = await node.call(subscriptions.get, self.session.subscription.subscription_id)
-            async with (
-                self.storing_reservation
-            ):  # A transaction names an entry by its range until it is recorded.
+            # A reservation that is being stored names its entries by their range, so they must stay in it.
+            async with self.storing_reservation:
                 for cursor in cursors:
                     if subscription.shares_segments and self.is_current(cursor) and cursor.is_draining:
-                        self._pending.hold_received(cursor)
+                        self._hold_received(cursor)
                         self.check_release(cursor)
 
+    def _hold_received(self, cursor: Cursor) -> None:
+        """Make the entries that the client has received pending, and move their range past them."""
+        if entries := self._pending.hold_received(cursor):
+            for entry in entries:
+                cursor.remove_held(entry)
+            self.store(cursor, passed=entries[-1].offsets[0] + 1)
+            self.resume(cursor)
+            self._give_back_moved()
+
     def prepare(self, entry: DeliveredEntry) -> bool:
-        return self._pending.admit(entry) and super().prepare(entry)
+        """Return whether the rule allows sending an entry. If not, park it or set it aside."""
+        if entry.is_held:
+            self._pending.on_held_sent()
+            return super().prepare(entry)
+        cursor = self.cursors[entry.key]
+        verdict = self._pending.admit(entry, cursor)
+        if verdict is Verdict.WAIT:
+            cursor.parked.append(entry)
+        elif verdict is Verdict.SET_ASIDE:
+            # Forget the entry, because a claim reads it again. It has used none of the client's permits, so
+            # the range may read another in its place.
+            self.clear(entry, entry.unacknowledged)
+            self._set_aside_ends[cursor] = entry.offsets[0] + 1
+            cursor.extra_permits = min(cursor.extra_permits + 1, MAX_EXTRA_PERMITS)
+        return verdict is Verdict.DELIVER and super().prepare(entry)
 
     def refill(self) -> None:
         super().refill()
@@ -192,6 +229,18 @@ class KeySharedConsumer(StreamConsumer):
     def settle(self, chosen: Selection) -> None:
         super().settle(chosen)
         self._pending.on_acknowledged(entry for entry, _ in chosen)
+        if self._pending.rule.keeps_keys:
+            self._let_keys_move()
+
+    def _let_keys_move(self) -> None:
+        """Stop claiming for the held keys that have another owner, now that the client has reacted."""
+        self._pending.rule.keeps_keys = False
+        self._give_back_moved()
+
+    def _give_back_moved(self) -> None:
+        """Forget the unsent pending messages that go to the new owners of their keys instead."""
+        for entry in self._pending.give_back_moved(self.outbox, self.entries.values(), self.cursors.values()):
+            self.clear(entry, entry.unacknowledged)
 
     def request(self, frame: Frame) -> None:
         if not (isinstance(frame, Ack) and self._pending.postpone_progress(frame)):
@@ -207,6 +256,48 @@ class KeySharedConsumer(StreamConsumer):
         await super().store_reservation(
             transaction, [as_pending(each) if each.fence == NO_RANGE else each for each in cursors]
         )
+
+    # The `Claimant` of `PendingEntries`
+
+    def report_ranges(self) -> list[RangeProgress]:
+        """Move the ranges past what they have set aside, and list them for the request that records it."""
+        for cursor in filter(self.is_current, self._set_aside_ends):
+            self.store(cursor, passed=self._set_aside_ends[cursor])
+        self._set_aside_ends.clear()
+        return [RangeProgress(*key, each.generation) for key, each in self.cursors.items()]
+
+    def measure_room(self, *, is_turn_of_ranges: bool) -> int:
+        """Claim nothing until the last claim is sent, and the ranges have had their share or are idle."""
+        if self.is_closing or (is_turn_of_ranges and (self.has_unsent or self.has_unread)):
+            return 0
+        has_unsent_claim = any(each.is_held and each.unacknowledged for each in self.outbox)
+        return 0 if has_unsent_claim else self.allowance.limit
+
+    async def exchange(self, request: SyncRequest) -> tuple[SyncResponse, list[DeliveredEntry]]:
+        """Store a request and read its claimed messages. Any failure closes the consumer."""
+        try:
+            await super().flush()  # A key's earlier acknowledgements must precede its records.
+            response, deliveries = await self._pending_session.sync(request)
+            if response.is_fenced or response.lost:
+                raise ConsumerClosed(consumer_id=self.command.consumer_id)
+            return response, [entry for each in deliveries for entry in await self.build_single_entries(each)]
+        except Exception as error:
+            self.fail(error)
+            raise
+
+    def add_claimed(self, entries: Sequence[DeliveredEntry]) -> None:
+        for entry in entries:
+            self.add(entry)
+        self.requeue(())  # Sort them before the later entries of their keys.
+
+    def on_synced(self, postponed: Sequence[Ack]) -> None:
+        """Retry the acknowledgements and the parked entries that waited for the leader's response."""
+        for ack in postponed:
+            self.request(ack)
+        for cursor in self.cursors.values():
+            if cursor.parked and cursor.state is State.READING:
+                self.resume(cursor)
+        self._give_back_moved()
 
     # Transactions
     #
@@ -244,7 +335,7 @@ class KeySharedConsumer(StreamConsumer):
 
     def redeliver(self, ids: Sequence[Id]) -> None:
         super().redeliver(ids)
-        self._pending.let_keys_move()
+        self._let_keys_move()
         if self.outcomes.reserved:
             self._outcome_checks += 1
             self.spawn(self._send_aborted_first())

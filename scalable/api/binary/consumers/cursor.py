@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
 
-from scalable.api.binary.consumers.delivery import DeliveredEntry
+from scalable.api.binary.consumers.delivery import NO_RANGE, DeliveredEntry
 from scalable.domain.ranges import Ranges, merge_ranges, subtract_ranges
 from scalable.domain.subscriptions.key_ranges import KeyRange
 
@@ -90,6 +90,11 @@ class Cursor:
         entry.key = self.key
         self.entries[entry.offsets[0]] = entry
         self._ahead.append(entry)
+
+    def remove_held(self, entry: DeliveredEntry) -> None:
+        """Let go of an entry that has become a pending message, so that the range can pass it."""
+        del self.entries[entry.offsets[0]]
+        entry.key, entry.fence = KeyRange(self.key.segment_id), NO_RANGE  # Now it `is_held`.
 
     def pass_to(self, offset: int) -> Ranges:
         """Move on to the first entry at or after an offset. Return the finished offsets on the way."""

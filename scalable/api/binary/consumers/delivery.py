@@ -210,9 +210,6 @@ class SessionConsumer(Consumer, Generic[S]):
 
     async def flush(self) -> None:
         """Wait until the acknowledgements so far are committed or rejected."""
-        await self.flush_session()
-
-    async def flush_session(self) -> None:
         await self._drain_requests()
         await self.session.flush()
 
