@@ -11,11 +11,13 @@ from django.db import connection
 from scalable.domain.replication import find_selectors
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.key_ranges import KeyRange
-from scalable.metadata import subscriptions
+from scalable.domain.subscriptions.pending import PendingKey, identify_delayed
+from scalable.metadata import pending, subscriptions
 from scalable.metadata.replication import progress
 from scalable.metadata.topics import TopicRecord
 from scalable.services import quotas, retention
 from scalable.services.replication.subscriptions import synchronize
+from scalable.services.subscriptions.lifecycle import find_subscription
 from scalable.services.subscriptions.peek import peek
 from scalable.storage.postgres import trim_search
 from scalable.storage.registry import get_storage
@@ -156,6 +158,30 @@ def test_pending_messages_cost_nothing() -> None:
         set_statistics()
         for action in work, read_stats, peek_at:
             assert_flat_in_database(pair, action)
+
+
+def test_pending_limit_examines_no_delayed_message() -> None:
+    ids: dict[int, int] = {}
+
+    def count(topic: TopicRecord) -> None:
+        found = get_storage().count_undelayed(
+            incarnation=topic.incarnation, subscription="s", subscription_id=ids[topic.incarnation], limit=10
+        )
+        assert found == 3
+
+    pair = [make_topic(f"with-{size}", segments=1) for size in SIZES]
+    for topic, size in zip(pair, SIZES, strict=True):
+        subscribe(topic)
+        add_jobs(topic.incarnation, size, "new")
+        key_ids = {at: at if at < 3 else identify_delayed(at, (0, at)) for at in range(size)}
+        changes = {KeyRange(0): CursorChange(set_aside=key_ids)}
+        get_storage().set_aside(incarnation=topic.incarnation, subscription="s", changes=changes)
+        found = find_subscription(name=topic.name, subscription="s", kind=SubscriptionType.STREAM)
+        ids[topic.incarnation] = found.subscription_id
+        pending.write_keys(ids[topic.incarnation], [PendingKey(each, at, 0) for at, each in key_ids.items()])
+    for set_statistics in analyze, look_empty:
+        set_statistics()
+        assert_flat_in_database(pair, count)
 
 
 def test_pending_limit_visits_no_other_subscription() -> None:
