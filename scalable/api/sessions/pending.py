@@ -93,7 +93,7 @@ class PendingSession:
         return msgspec.structs.replace(response, claims=claims, wait_ms=wait_ms), read.deliveries
 
     async def _read(self, read: "_Read") -> None:
-        """The claimed messages can be a small part of their batches, so one page is seldom enough."""
+        """Read pages until the response is full. Claimed messages can be a small part of their batches."""
         max_bytes = min(READ_BYTES, self._stages.measure_room()[1])
         for _ in range(MAX_PAGES):
             if not (requests := read.list_requests()) or read.error or read.size_bytes >= max_bytes:

@@ -119,6 +119,10 @@ class ReservationSession(SubscriptionSession):
         self.sink.push(Accepted())
 
     async def _verify_ownership(self, frame: Hold) -> None:
+        """Raise TransactionConflict unless the messages are still with this consumer.
+
+        The fence of a pending message is the member epoch. That of any other is the generation of its range.
+        """
         if pending := [each for each in frame.cursors if each.is_pending]:
             member = await node.call(read_member, self.subscription.subscription_id, self._ownership.consumer)
             if member is None or any(each.fence != member.epoch for each in pending):

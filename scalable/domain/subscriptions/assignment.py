@@ -179,7 +179,7 @@ class Ownership:
 
     @property
     def target(self) -> str | None:
-        """The owner after any pending handover."""
+        """The owner after any handover."""
         return self.owner if self.next_owner is None else self.next_owner
 
     def granted(self, consumer: str) -> Ownership:
@@ -205,7 +205,7 @@ class Ownership:
         return replace(self, skipped=(*self.skipped, offsets)[-MAX_SKIPPED:])
 
     def restarted(self) -> Ownership:
-        """Start a new generation when the owner has nothing left to finish. A pending handover completes."""
+        """Start a new generation when the owner has nothing left to finish. Any handover completes."""
         return self.after_seek() if self.next_owner is None else self.granted(self.next_owner)
 
     def reassigned_to(self, target: str, consumers: Collection[str]) -> Ownership:

@@ -1,4 +1,19 @@
-"""Divide a subscription's work among its consumers. See docs/design/ordered-delivery.md."""
+"""Divide a subscription's work among its consumers. See docs/design/ordered-delivery.md.
+
+Each key range has at most one owner. A range moves by a *handover*: it gets a next owner, but stays where it
+is until its owner releases it. Plans therefore count a range for its *target*, the owner after any handover.
+The target `NOBODY` means that the range must be released, so that it can rejoin its neighbours.
+
+A range of a sealed segment is *drained* when nothing in it is left to read. A range is *readable* when the
+ranges with its keys in all ancestors are drained. Only readable ranges have owners. A range's *width* is its
+fraction of all possible keys, which stands for its load where nothing better is known.
+
+Example: A owns the only segment when B joins. `rebalance` divides it, and makes B the target of the upper
+half. The segment then splits, and B finishes first. `drain` cuts both children at the same hash, and the next
+`rebalance` gives their upper halves to B. The lower ones wait for A.
+
+A variable named `key` is a `KeyRange`. The key of a message appears only as its bucket hash, `hash16`.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +60,6 @@ def divide_work(work: Work, count: int) -> list[list[KeyRange]]:
     """
     weights = {(key, hash16): work[key][hash16] for key in sorted(work) for hash16 in sorted(work[key])}
     total, shares = sum(weights.values()), list[list[KeyRange]]()
-    starts: dict[KeyRange, dict[int, int]] = {key: {} for key in sorted(work)}
     hot: dict[KeyRange, list[int]] = {key: [] for key in work}
     for key, hash16 in heapq.nlargest(count - 1, weights, key=weights.__getitem__):
         if weights[key, hash16] < max(MIN_HOT_MESSAGES, total / (count - len(shares))):
@@ -53,22 +67,36 @@ def divide_work(work: Work, count: int) -> list[list[KeyRange]]:
         total -= weights.pop((key, hash16))
         hot[key].append(hash16)
         shares.append([KeyRange(key.segment_id, (hash16, hash16))])
-    below, share = 0.0, total / (count - len(shares))
-    for key, group in groupby(weights.items(), key=lambda item: item[0][0]):
-        points = {hash16: weight for (_, hash16), weight in group}
-        if (size := sum(points.values())) <= share:
-            points = {key.hashes[0]: size}
-        for hash16, weight in points.items():
-            index = min(int((below + weight / 2) / share), count - len(shares) - 1)
-            starts[key].setdefault(index, hash16 if starts[key] else key.hashes[0])
-            below += weight
+    starts = _find_share_starts(weights, count - len(shares), total)
     others: dict[int, list[KeyRange]] = {}
-    for key, by_index in starts.items():
+    for key in sorted(work):
+        by_index = starts.get(key, {})  # A range without weight goes to the first share.
         for index, piece in zip(by_index or [0], key.divide(by_index.values()), strict=True):
             for part in piece.isolate(hot[key]):
                 if part.hashes[0] not in hot[key]:
                     others.setdefault(index, []).append(part)
     return [*shares, *others.values()]
+
+
+def _find_share_starts(
+    weights: Mapping[tuple[KeyRange, int], float], count: int, total: float
+) -> dict[KeyRange, dict[int, int]]:
+    """Return the hashes at which shares begin in each range, by the index of the share.
+
+    The sorted weights are laid end to end, and that line is cut into `count` equal lengths. A hash belongs to
+    the share in which its middle lies.
+    """
+    starts: dict[KeyRange, dict[int, int]] = {}
+    weight_before, share_weight = 0.0, total / count
+    for key, group in groupby(weights.items(), key=lambda item: item[0][0]):
+        points, starts[key] = {hash16: weight for (_, hash16), weight in group}, {}
+        if (range_weight := sum(points.values())) <= share_weight:  # It stays in one piece.
+            points = {key.hashes[0]: range_weight}
+        for hash16, weight in points.items():
+            index = min(int((weight_before + weight / 2) / share_weight), count - 1)
+            starts[key].setdefault(index, hash16 if starts[key] else key.hashes[0])
+            weight_before += weight
+    return starts
 
 
 def match_helpers(loads: Mapping[str, float], idle: Iterable[str]) -> dict[str, list[str]]:
@@ -138,23 +166,26 @@ class AssignmentPlan:
         if (
             not self.shares_segments
             or key in self.drained
-            or (parts[1:] and len(parts) - 1 > self._count_spare())
+            or (parts[1:] and len(parts) - 1 > self._count_spare_divisions())
         ):
             return False
         self.spare_divisions -= len(parts) - 1
         self.owned |= dict.fromkeys(parts, self.owned.pop(key))
         return True
 
-    def _count_spare(self) -> int:
+    def _count_spare_divisions(self) -> int:
+        """Return how many ranges the subscription may still add."""
         if self.count_free_cursors:
             self.spare_divisions = min(self.spare_divisions, self.count_free_cursors())
             self.count_free_cursors = None
         return self.spare_divisions
 
     def move(self, key: KeyRange, target: str) -> None:
+        """Start a handover, or assign the range at once if it has no owner."""
         self.owned[key] = self.owned[key].reassigned_to(target, self.consumers)
 
     def _count_room(self, segment_id: int) -> int:
+        """Return how many ranges one segment may still add."""
         used = sum(key.segment_id == segment_id and key not in self.drained for key in self.owned)
         return max(0, MAX_RANGES_PER_CONSUMER * len(self.consumers) - used)
 
@@ -177,12 +208,18 @@ class AssignmentPlan:
         kept: int = 1,
         running: KeyRange | None = None,
     ) -> None:
-        """Give each helper a share. The owner keeps `kept` shares, first the one with `running`."""
-        room = min(self._count_spare(), *map(self._count_room, by_segment(work)))
+        """Divide an owner's work, and give each helper a share, as far as the limits on ranges allow.
+
+        The owner keeps `kept` shares. The first has the hash that it is `running`, because a helper could
+        only wait for that message.
+        """
+        room = min(self._count_spare_divisions(), *map(self._count_room, by_segment(work)))
         shares = divide_work(work, kept + min(len(helpers), room + len(work) - 1))
         if running:
             shares.sort(key=lambda share: not any(map(running.overlaps, share)))
-        names = [*[owner] * max(1, len(shares) - len(helpers), min(kept, len(shares) - 1)), *helpers]
+        # There can be fewer shares than requested. The owner keeps at least one, but not all of several.
+        own_count = max(1, len(shares) - len(helpers), min(kept, len(shares) - 1))
+        names = [*[owner] * own_count, *helpers]
         targets = {part: name for share, name in zip(shares, names, strict=False) for part in share}
         for key in work:
             self._distribute(key, {part: name for part, name in targets.items() if key.contains(part)})
@@ -193,7 +230,11 @@ class AssignmentPlan:
         self.share(work, owner, helpers)
 
     def drain(self, keys: Collection[KeyRange]) -> None:
-        """Mark sealed ranges as finished. Their hashes go on in the children, without waiting for others."""
+        """Mark sealed ranges as finished. Their hashes go on in the children, without waiting for others.
+
+        A descendant's range is cut between the hashes that still wait for an ancestor and the free ones,
+        which thus become readable. The cut is left out if too many ancestors have work to help with.
+        """
         self.drained.update(keys)
         undrained = self.owned.keys() - self.drained
         blocked = find_blocked_hashes(self.layout, undrained)
@@ -213,14 +254,20 @@ class AssignmentPlan:
                 self.divide(key, parts)
 
     def _inherits_cuts(self, key: KeyRange) -> bool:
+        """Return whether a range may be divided like its parents. A wide split would make too many parts."""
         parents = map(self.layout.get, self.layout.get(key.segment_id).parent_ids)
         return all(len(each.child_ids) * len(self.consumers) <= MAX_INHERITED_RANGES for each in parents)
 
     def rebalance(self) -> None:
-        """Give every readable range an owner, and every consumer a range if possible. Idempotent."""
+        """Give every readable range an owner, and every consumer a range if possible. Idempotent.
+
+        Keys first follow their owners into child segments, and unreadable ranges lose their owners. Whole
+        segments are then spread by count, whereas divided ones move only if they have no owner. Finally,
+        ranges are divided for the consumers that are still without any.
+        """
         owners = {key: each.owner for key, each in self.owned.items() if each.owner is not None}
         next_owners = {key: each.next_owner for key, each in self.owned.items() if each.next_owner}
-        known = sorted(key for key, name in owners.items() if name in self.consumers)
+        already_owned = sorted(key for key, name in owners.items() if name in self.consumers)
         self._cancel_impossible_handovers()
         if self.shares_segments:
             self._inherit()
@@ -252,12 +299,12 @@ class AssignmentPlan:
         if self.shares_segments and not self.multi_topic and not is_rejoining:
             # A sealed range that is being read may be about to drain. Only the balancer can tell.
             sealed = list(filter(self.is_sealed, movable))
-            self._employ_idle(
-                [key for key in sealed if not find_overlapping(known, key)] if sealed else movable
+            self._share_with_idle(
+                [key for key in sealed if not find_overlapping(already_owned, key)] if sealed else movable
             )
         for key, each in self.owned.items():
             # An owner that has only just been chosen has nothing to finish.
-            if each.next_owner and not find_overlapping(known, key):
+            if each.next_owner and not find_overlapping(already_owned, key):
                 self.owned[key] = each.restarted()
 
     def _cancel_impossible_handovers(self) -> None:
@@ -281,6 +328,7 @@ class AssignmentPlan:
         for key in [key for key in readable if self.owned[key].target is None]:
             ancestors = sorted(self.layout.ancestors(key.segment_id) & finished.keys())
             earlier = (find_overlapping(finished[each], KeyRange(each, key.hashes)) for each in ancestors)
+            # Each ancestor proposes its own cuts and owners. A proposal must cover the whole range.
             options = [{key.clip(old): heirs[old] for old in each} for each in earlier]
             if not (options := [each for each in options if sum(part.size for part in each) == key.size]):
                 continue
@@ -293,6 +341,7 @@ class AssignmentPlan:
     def _balance_counts(
         self, keys: Sequence[KeyRange], owners: Mapping[KeyRange, str], next_owners: Mapping[KeyRange, str]
     ) -> None:
+        """Give all consumers about as many whole segments. Prefer a segment's next owner, or its parent's."""
         current = dict(owners)
         if self.multi_topic:  # A handover that changes nothing here may serve the balance across topics.
             current |= {key: name for key, name in next_owners.items() if name in self.connected}
@@ -301,6 +350,7 @@ class AssignmentPlan:
             self.move(key, target)
 
     def _assign_unowned(self, keys: Sequence[KeyRange]) -> None:
+        """Give each range without an owner to its target, or else to the consumer with the least width."""
         groups = self.group_by_target(keys)
         # Among equals, the oldest member goes first: the newest may be a replica that keeps crashing.
         loads = sorted((self.measure_width(groups[name]), rank, name) for rank, name in enumerate(groups))
@@ -311,7 +361,8 @@ class AssignmentPlan:
                 heapq.heapreplace(loads, (load + self.measure_width([key]), rank, name))
             self.move(key, name)
 
-    def _employ_idle(self, keys: Iterable[KeyRange]) -> None:
+    def _share_with_idle(self, keys: Iterable[KeyRange]) -> None:
+        """Give parts of these ranges to the consumers that neither own a range nor are about to."""
         groups = self.group_by_target(key for key in keys if key.size > 1)
         at_work = {name for each in self.owned.values() for name in (each.owner, each.next_owner)}
         widths = {name: self.measure_width(each) for name, each in groups.items()}
@@ -355,6 +406,7 @@ class Pace:
         self.sampled_at = -inf
 
     def add(self, reading: Reading) -> None:
+        """Take a reading, and keep just enough earlier ones to span `WINDOW_SECONDS`."""
         has_moved = reading.passed > self._readings[-1].passed or not reading.backlog
         self._readings.append(reading)
         while reading.at_seconds - self._readings[1].at_seconds >= WINDOW_SECONDS:
@@ -384,6 +436,7 @@ class Pace:
 
     @property
     def windows_to_finish(self) -> float:
+        """How many windows the backlog would take at the speed of the last one."""
         old, new = self._readings[0], self._readings[-1]
         return new.backlog / max(1, new.passed - old.passed)
 

@@ -113,6 +113,9 @@ def find_blocked_hashes(
 
     An earlier segment with an overlapping hash range is an ancestor, so the layout can lack the drained
     segments between the two. A `finished` range is about to drain, and blocks only if it must wait itself.
+
+    Example: segment 0 has split into 1 and 2, and only the upper half of its bucket hashes is drained. The
+    result has nothing for segment 0, and the lower half for both children.
     """
     # The segment hashes from `edges[i]` up to the next edge wait for the bucket hashes in `waiting[i]`.
     edges, waiting, blocked = [0], list[Ranges]([()]), dict[int, Ranges]()

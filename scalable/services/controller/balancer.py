@@ -2,6 +2,16 @@
 
 Decisions come from readings without locks, so each change first checks that its ranges are as they were. What
 the balancer remembers only paces it: a new leader starts afresh. See docs/design/ordered-delivery.md.
+
+Every second, it takes a *reading* of each range's cursor. The recent ones are the range's *pace*. Two actions
+can follow:
+
+* It *shares* a backlog. If A is behind and B is not, it samples A's waiting messages by hash, and moves a
+  part of them to the *helper* B. A worker is *saturated* if all of its handlers have been running for long.
+* It *rejoins* neighbouring ranges that have caught up, because filtering a segment costs CPU. One run hands
+  them over to `NOBODY`. A later one joins those that were released, and returns the others to their owners.
+
+`scalable.domain.subscriptions.balance` has the arithmetic. As there, a `key` is usually a `KeyRange`.
 """
 
 import logging
@@ -72,6 +82,7 @@ class Store:
     def read(
         self, records: Sequence[SubscriptionRecord]
     ) -> list[tuple[Ownerships, Sequence[CursorBacklog], DueKeys]]:
+        """Return each subscription's owners, its cursors, and the keys whose pending messages are due."""
         found = subscriptions.read_to_balance(
             [each.subscription_id for each in records], generations=LOOKAHEAD_GENERATIONS
         )
@@ -101,6 +112,7 @@ class Store:
 
     @contextmanager
     def change(self, record: SubscriptionRecord, named: Collection[int] = ()) -> Iterator[AssignmentPlan]:
+        """Yield the current assignment under the subscription lock, and store the changes to it."""
         with (
             transaction.atomic(),
             change_assignment(subscriptions.lock(record.subscription_id), named=named) as plan,
@@ -179,6 +191,8 @@ class Balancer:
 
 
 class _Subscription:
+    """What the balancer remembers of one subscription. Each run calls `observe`, and then `act`."""
+
     def __init__(self, store: Store) -> None:
         self._store = store
         self.log_ends: dict[SegmentKey, int] = {}
@@ -209,8 +223,12 @@ class _Subscription:
         *,
         now_seconds: float,
     ) -> None:
+        """Add a reading to each range's pace, and keep the state on which `act` will decide.
+
+        A new generation starts a new pace, because the speed of an earlier owner says nothing about this one.
+        """
         self.log_ends, self._due = {}, due
-        if self.idle_at > self._now:
+        if self.idle_at > self._now:  # Readings were left out, because nothing had changed.
             for pace in self._paces.values():
                 pace.repeat(self.idle_at)
         self._cursors = {each.key_range: each for each in cursors if each.key_range in stored.owned}
@@ -230,7 +248,7 @@ class _Subscription:
             self._connected, self._backoff = frozenset(connected), 1
         if record.exclusive != self._was_exclusive:
             self._was_exclusive, self._joining, self._backoff, self._retry_at = record.exclusive, {}, 1, -inf
-        self._read_before = sorted(key for key, each in self._stored.owned.items() if each.owner)
+        self._previously_owned = sorted(key for key, each in self._stored.owned.items() if each.owner)
         self._segment_ids = {each.segment_id for each in cursors}
         self._unfinished = [each for each in cursors if each.terminated and each.ordered_backlog]
         self._record, self._stored, self._paces, self._now = record, stored, paces, now_seconds
@@ -240,6 +258,7 @@ class _Subscription:
                 self._ranges_by_consumer[target].append(key)
 
     def act(self, saturated: Collection[str]) -> None:
+        """Finish a rejoin, or else share backlogs and start one. If all is quiet, note the `log_ends`."""
         if self._joining or self._list_awaiting_rejoin(self._stored.owned):
             self._finish_rejoin()
             return
@@ -255,20 +274,28 @@ class _Subscription:
             }
 
     def is_settled(self, record: SubscriptionRecord, connected: Collection[str]) -> bool:
+        """Return whether only a new message could give the balancer something to do."""
         return bool(self.log_ends) and record == self._record and self._connected == set(connected)
 
     def _is_quiet(self, key: KeyRange) -> bool:
+        """Return whether a range is empty, and has kept up for so long that no rejoin is still to come."""
         return not self._cursors[key].backlog and self._has_caught_up(key, RESET_SECONDS * self._backoff)
 
     def _has_caught_up(self, key: KeyRange, seconds: float) -> bool:
         return self._paces[key].caught_up_seconds >= seconds and not self._stored.owned[key].in_hand_over
 
     def _is_unchanged(self, plan: AssignmentPlan, keys: Collection[KeyRange]) -> bool:
+        """Return whether these ranges are still owned as in the reading, which took no lock."""
         return all(plan.owned.get(key) == self._stored.owned[key] for key in keys)
 
     # Backlogs
 
     def _share_backlog(self, saturated: Collection[str]) -> None:
+        """Choose the consumers that get help, at most one for each idle consumer.
+
+        Those that are certainly overloaded go first. Among them, the owners of sealed segments do, whose
+        children wait, and then those that would take longest to finish.
+        """
         busy = {name: list(filter(self._keeps_busy, keys)) for name, keys in self._ranges_by_consumer.items()}
         idle = sorted(
             (name for name in busy if not busy[name] and name not in saturated),
@@ -300,6 +327,11 @@ class _Subscription:
     def _share_samples(
         self, behind: Mapping[str, Sequence[KeyRange]], idle: Sequence[str], saturated: Collection[str]
     ) -> None:
+        """Sample the ranges of the consumers that are `behind`, and move shares of them to `idle` ones.
+
+        The shares are normally equal. A saturated worker keeps the one that it is working on. An owner that
+        lags only a little gives a quarter to a helper that already has ranges.
+        """
         cpu_seconds = SAMPLE_CPU_SECONDS / sum(map(len, behind.values()))
         samples = {key: self._sample(key, cpu_seconds) for keys in behind.values() for key in keys}
         due = self._store.count_due(self._record, {key: self._due.get(key, ()) for key in samples})
@@ -309,7 +341,7 @@ class _Subscription:
         }
         with self._store.change(self._record) as plan:
             if plan.consumers.difference(plan.connected).intersection([*behind, *idle]):
-                for key in samples:  # It has just reconnected, and the next sweep stores that.
+                for key in samples:  # A consumer has just reconnected, and the next sweep stores that.
                     self._paces[key].sampled_at = -inf
                 return
             loads = {
@@ -345,7 +377,7 @@ class _Subscription:
         unread = {
             each.key_range: each.ordered_backlog
             for each in self._unfinished
-            if not find_overlapping(self._read_before, each.key_range)
+            if not find_overlapping(self._previously_owned, each.key_range)
         }
         opened = [key for keys in self._ranges_by_consumer.values() for key in keys if key in unread]
         if not opened or len(opened) == len(unread):
@@ -368,14 +400,17 @@ class _Subscription:
         return bool(matches)
 
     def _keeps_busy(self, key: KeyRange) -> bool:
+        """Return whether a range is behind or too new to tell, so that its owner cannot help others."""
         return self._paces[key].is_behind or not self._paces[key].is_known
 
     def _lags_little(self, key: KeyRange, due_messages: int) -> bool:
+        """Return whether a range's waiting work is less than `RETRY_SECONDS` of traffic."""
         return (
             self._cursors[key].ordered_backlog + due_messages < self._paces[key].arrival_rate * RETRY_SECONDS
         )
 
     def _list_shareable(self, busy: Sequence[KeyRange]) -> list[KeyRange]:
+        """Return a consumer's ranges to sample: none if all were sampled lately, or they have one hash."""
         keys = [key for key in busy if self._paces[key].is_known and not self._stored.owned[key].in_hand_over]
         is_due = any(self._now - self._paces[key].sampled_at >= RETRY_SECONDS for key in keys)
         return keys if is_due and sum(key.size for key in keys) > 1 else []
@@ -385,6 +420,11 @@ class _Subscription:
         return self._store.sample(self._record, key, cpu_seconds)
 
     def _weigh(self, key: KeyRange, sample: Sample, due: Counter[int]) -> Weights:
+        """Estimate a range's waiting messages by hash, including the `due` pending ones.
+
+        The sample covers only the start of the backlog, so its counts are scaled up. Hashes that it lacks may
+        come later, and get a small even weight.
+        """
         scale = max(1.0, self._cursors[key].ordered_backlog / max(1, sample.offsets))
         unseen = UNSEEN_FRACTION * (scale - 1) * max(1, sample.counts.total())
         weights = spread_evenly(key, unseen) if unseen else {}
@@ -393,6 +433,7 @@ class _Subscription:
     # Rejoining
 
     def _start_rejoin(self) -> None:
+        """Ask the owners to release the ranges that should be joined. `_finish_rejoin` does the rest."""
         runs = find_runs(self._stored.owned) if self._record.exclusive else self._find_needless_divisions()
         if not runs:
             return
@@ -414,6 +455,11 @@ class _Subscription:
                 plan.move(key, NOBODY)
 
     def _find_needless_divisions(self) -> dict[KeyRange, list[KeyRange]]:
+        """Return the runs of neighbours that have caught up, by the range that should replace each.
+
+        Joining drained ranges, or those of one owner, moves no key. A *reset* joins those of different
+        owners. It waits longer, and needs a costly range whose owner has other work.
+        """
         quiet = {key for key in self._paces if self._has_caught_up(key, REJOIN_SECONDS)}
         runs = find_runs(quiet & self._stored.drained_ranges)
         active_by_consumer = [
@@ -458,34 +504,34 @@ class _Subscription:
         return [key for key, each in owned.items() if each.target == NOBODY and key not in finished]
 
     def _finish_rejoin(self) -> None:
+        """Join the released ranges once all are released or the time is up. Return the others."""
         owned = sorted(key for key, each in self._stored.owned.items() if each.owner is not None)
         released = [key for key in self._joining if not find_overlapping(owned, key)]
         if len(released) < len(self._joining):
             # The owners of an exclusive subscription wait for acknowledgements, and it must become whole.
-            if self._now < self._requested_at + RELEASE_SECONDS * (
-                self._backoff if self._record.exclusive else 1
-            ):
+            wait_seconds = RELEASE_SECONDS * (self._backoff if self._record.exclusive else 1)
+            if self._now < self._requested_at + wait_seconds:
                 if self._record.exclusive:  # More ranges may have become readable.
                     with self._store.change(self._record) as plan:
                         self._request_releases(plan)
                 return
             self._back_off()
             self._retry_at = self._now + REJOIN_SECONDS * self._backoff
-            if (
-                self._record.exclusive
-            ):  # Joining drained ranges with others blocks descendants, so it needs all.
+            # Joining drained ranges with others blocks descendants, so an exclusive one joins all or none.
+            if self._record.exclusive:
                 released = []
         joining, self._joining = self._joining, {}
         try:
             self._store.join(self._record, {key: self._find_sole_owner(joining[key]) for key in released})
         finally:
-            self._resume({key: name for parts in joining.values() for key, name in parts.items()})
+            self._return_to_owners({key: name for parts in joining.values() for key, name in parts.items()})
 
     def _find_sole_owner(self, parts: Mapping[KeyRange, str | None]) -> str | None:
+        """Return the connected consumer that owned all parts, if any. It keeps the joined range."""
         name, *others = set(parts.values())
         return name if name in self._connected and not others else None
 
-    def _resume(self, owners: Mapping[KeyRange, str | None]) -> None:
+    def _return_to_owners(self, owners: Mapping[KeyRange, str | None]) -> None:
         """Return the ranges that were not joined to their owners."""
         with self._store.change(self._record) as plan:
             for key in self._list_awaiting_rejoin(plan.owned):

@@ -117,14 +117,19 @@ def plan_joins(subscription: SubscriptionRecord, keys: Collection[KeyRange]) -> 
 
 
 def _plan_join(subscription: SubscriptionRecord, key: KeyRange, scan: Scan) -> Join:
-    """Read only the messages that some cursors have passed and others have not."""
+    """Find the offsets that the joined cursor must leave unacknowledged.
+
+    A cursor also passes the offsets of other ranges. If one half is at offset 4 and the other at 9, they
+    agree on everything below 4 and from 9 on. The offsets between are *disputed*. Only those messages are
+    read, and the cursor with a message's hash decides.
+    """
     cursors = _read_cursors(subscription, key)
     starts, by_cursor = [each.hashes[0] for each in cursors], [each.unacknowledged for each in cursors]
     passed = merge_ranges(run for each in cursors for run in ((0, each.position), *each.acknowledged))
     agreed = subtract_ranges([(0, maxsize)], passed)
     disputed, found = subtract_ranges(chain.from_iterable(by_cursor), agreed), list(agreed)
     for run, hashes in _read_hashes(SegmentKey(subscription.incarnation, key.segment_id), disputed, scan):
-        if not hashes:
+        if not hashes:  # A corrupt batch stays unacknowledged.
             found.append(run)
         found += [
             (offset, offset + 1)
@@ -133,9 +138,8 @@ def _plan_join(subscription: SubscriptionRecord, key: KeyRange, scan: Scan) -> J
             and clip_ranges(by_cursor[bisect_right(starts, hash16) - 1], offset, offset + 1)
         ]
     unacknowledged = merge_ranges(found)
-    if (disputed and scan.is_spent) or max(
-        map(len, [unacknowledged, *by_cursor])
-    ) > MAX_UNACKNOWLEDGED_RANGES:
+    is_fragmented = max(map(len, [unacknowledged, *by_cursor])) > MAX_UNACKNOWLEDGED_RANGES
+    if is_fragmented or (disputed and scan.is_spent):
         raise KeyRangesApart(subscription=subscription.name, segment_id=key.segment_id)
     return Join(key, cursors, unacknowledged)
 
@@ -178,10 +182,16 @@ def apply_joins(subscription: SubscriptionRecord, joins: Sequence[Join]) -> None
 
 
 def _is_partly_drained(stored: Ownerships, key: KeyRange) -> bool:
+    """Return whether joining these parts undoes a drain, which makes their descendants wait again."""
     return 0 < sum(part.size for part in stored.drained_ranges if key.contains(part)) < key.size
 
 
 def _try_to_join(locked: SubscriptionRecord, stored: Ownerships, join: Join) -> bool:
+    """Replace the parts' ownerships and cursors by one of each, in a generation above all of theirs.
+
+    Returns False if a part has an owner or a reservation, or has moved since the plan was made. The caller
+    must then roll back.
+    """
     key = join.key
     parts = {part: each for part, each in stored.owned.items() if key.contains(part) and each.owner is None}
     if sum(part.size for part in parts) != key.size or _read_cursors(locked, key) != join.cursors:

@@ -124,9 +124,11 @@ class _Sync:
         return subscriptions.read_layout(self._locked.incarnation, self._segment_ids)
 
     def _list_parts(self, progress: RangeProgress) -> Sequence[KeyRange]:
+        """Return the current ranges that overlap one that the request names."""
         return find_overlapping(self._ranges, KeyRange(progress.segment_id, progress.hashes))
 
     def _find_range(self, key_id: int, location: Location) -> KeyRange | None:
+        """Return the current range whose cursor has a message."""
         if (whole := KeyRange(location[0])) in self._owned:
             return whole
         hash16 = bucket_hash(key_id)
@@ -139,6 +141,7 @@ class _Sync:
         )
 
     def _list_own_parts(self, progress: RangeProgress) -> list[KeyRange]:
+        """Return the parts of a named range that the consumer still owns in that generation."""
         key = KeyRange(progress.segment_id, progress.hashes)
         parts = filter(key.contains, self._list_parts(progress))
         return [part for part in parts if self._owns(part, progress.generation)]
@@ -171,13 +174,15 @@ class _Sync:
         positions = self._change_cursors(finished)
         for holding in request.holdings:
             if holding.key_id in own:
-                self._apply(own[holding.key_id], holding)
+                self._apply_holding(own[holding.key_id], holding)
         for key in own.values():
             # This frees a key that is finished or given back, and one whose claim was not confirmed.
             key.holder = self._consumer if key.held_until else None
             if key.attempt and (key.key_id, key.attempt.location) in finished:
                 key.attempt = None
-        waiting = _scan(self._locked, [KeyScan(each.key_id, each.held_until, 1) for each in keys.values()])
+        waiting = _list_messages(
+            self._locked, [KeyScan(each.key_id, each.held_until, 1) for each in keys.values()]
+        )
         for key in keys.values():
             key.has_waiting = key.key_id in waiting
         pending.write_keys(self._id, [each for each in keys.values() if each != before.get(each.key_id)])
@@ -190,6 +195,10 @@ class _Sync:
         return positions
 
     def _create_key(self, record: Record) -> PendingKey:
+        """Return the row for a key's first pending message. Its `key_hash` decides who may claim it.
+
+        That hash is normally the key id. A delayed message has an id of its own, so its record has the hash.
+        """
         key_hash = record.key_id if record.key_id <= MAX_KEY_HASH else record.key_hash
         if key_hash is None:  # A keyless message stays with its range, and goes to the first of its children.
             key_hash = self._layout.get(record.location[0]).hash_range.start << 16 | bucket_hash(
@@ -197,7 +206,8 @@ class _Sync:
             )
         return PendingKey(record.key_id, key_hash, due_at_ms=max(self._now_ms, record.deliver_at_ms))
 
-    def _apply(self, key: PendingKey, holding: Holding) -> None:
+    def _apply_holding(self, key: PendingKey, holding: Holding) -> None:
+        """Store how much of a key the consumer has, and its last attempt."""
         key.held_until, key.is_paused = holding.until, holding.is_paused and holding.until is not None
         key.is_suspect &= holding.until is None
         key.attempt = holding.attempt or key.attempt
@@ -232,9 +242,8 @@ class _Sync:
         due = [each for each in candidates if each.due_at_ms <= self._now_ms]
         claims, batches = self._claim(due)
         wait_ms = candidates[len(due)].due_at_ms - self._now_ms if candidates[len(due) :] else None
-        is_page_full = len(due) == request.max_messages or sum(bool(each.attempt) for each in due) >= max(
-            1, request.max_retries
-        )
+        retries = sum(bool(each.attempt) for each in due)
+        is_page_full = len(due) == request.max_messages or retries >= max(1, request.max_retries)
         # More keys may be due behind a full page. Ask for them at once only if this page got somewhere, by
         # claiming a key or by finding one empty. Keys that wait for transactions would cause a busy loop.
         if is_page_full and (claims or not all(each.has_waiting for each in due)):
@@ -281,7 +290,7 @@ class _Sync:
         scans = [
             KeyScan(each.key_id, each.held_until, limit + 1) for each, limit in zip(keys, limits, strict=True)
         ]
-        found, claims, batches = _scan(self._locked, scans), [], dict[Location, int]()
+        found, claims, batches = _list_messages(self._locked, scans), [], dict[Location, int]()
         for key, limit in zip(keys, limits, strict=True):
             messages = found.get(key.key_id, [])
             if not messages:
@@ -292,10 +301,8 @@ class _Sync:
                 # If the attempted message is gone, as after a skip, the next must not inherit its failures.
                 if key.attempt and key.attempt.location != messages[0].location:
                     key.attempt = None
-                key.holder, taken = (
-                    self._consumer,
-                    {each.location: each.base_offset for each in messages[:limit]},
-                )
+                key.holder = self._consumer
+                taken = {each.location: each.base_offset for each in messages[:limit]}
                 claims.append(
                     Claim(key.key_id, list(taken), len(messages) <= limit, key.is_suspect, key.attempt)
                 )
@@ -304,6 +311,7 @@ class _Sync:
         return claims, batches
 
     def _read_blocked(self) -> BlockedKeys:
+        """Return the blocked keys of the request's ranges, and any bound at which those must stop."""
         ranges = {part for each in self._request.ranges for part in self._list_parts(each)}
         keys = pending.read_blocked(self._id, self._consumer, self._layout, ranges)
         if (keys.waiting or keys.foreign) and not keys.bound:
@@ -332,7 +340,9 @@ def is_mostly_delayed(subscription: SubscriptionRecord) -> bool:
     return undelayed < UNDELAYED_ROOM_MESSAGES
 
 
-def _scan(subscription: SubscriptionRecord, scans: Sequence[KeyScan]) -> Mapping[int, list[PendingMessage]]:
+def _list_messages(
+    subscription: SubscriptionRecord, scans: Sequence[KeyScan]
+) -> Mapping[int, list[PendingMessage]]:
     return get_storage().list_set_aside(
         incarnation=subscription.incarnation, subscription=subscription.name, scans=scans
     )
@@ -417,6 +427,6 @@ def end_retry_delays(locked: SubscriptionRecord, skipped: Mapping[int, Ranges]) 
 def release_skipped_key(locked: SubscriptionRecord, key_id: int) -> None:
     """Take a key from its holder if an operator has skipped the last message that it held."""
     for key in pending.read_keys(locked.subscription_id, [key_id]):
-        oldest = _scan(locked, [KeyScan(key_id, None, 1)]).get(key_id)
+        oldest = _list_messages(locked, [KeyScan(key_id, None, 1)]).get(key_id)
         if key.held_until and not (oldest and oldest[0].location <= key.held_until):
             pending.write_keys(locked.subscription_id, [PendingKey(key_id, key.key_hash, due_at_ms=0)])

@@ -58,7 +58,11 @@ class Allowance:
         self._taken_at_permits = self._taken
 
     def on_acknowledged(self, sending: Sending, now_seconds: float) -> None:
-        """Scale the limit to a second of work, plus twice the latency."""
+        """Scale the limit to a second of work, plus twice the latency.
+
+        If an entry was sent as the 100th in the queue and acknowledged two seconds later, the client handles
+        50 messages a second. The limit shrinks only if the entry took longer than that target.
+        """
         if (covered := sending.sent - self._taken) <= 0:
             return
         seconds = max(now_seconds - sending.at_seconds, 0.001)

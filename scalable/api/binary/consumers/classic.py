@@ -129,6 +129,7 @@ class KeySharedConsumer(StreamConsumer):
         return self._member.name if self._member else self.name
 
     async def open(self) -> None:
+        """Join the stream subscription on the client's behalf, and start reading the assigned ranges."""
         if self.command.key_shared_meta.key_shared_mode == commands.KeySharedMode.STICKY:
             raise FeatureUnsupported(feature="sticky hash ranges", remedy="Use the auto-split policy.")
         await self.session.authorize()
@@ -167,6 +168,7 @@ class KeySharedConsumer(StreamConsumer):
     # Pending messages
 
     async def read_owners(self) -> Owned:
+        """Return the assignment. Raises ConsumerClosed if the consumer has lost its pending messages."""
         owned = await super().read_owners()
         if owned != self.owned and not await self._pending.refresh(owned):
             raise ConsumerClosed(consumer_id=self.command.consumer_id)
@@ -243,6 +245,7 @@ class KeySharedConsumer(StreamConsumer):
             self.clear(entry, entry.unacknowledged)
 
     def request(self, frame: Frame) -> None:
+        """Pass a frame to the session, unless it could overtake the record of a pending message."""
         if not (isinstance(frame, Ack) and self._pending.postpone_progress(frame)):
             super().request(frame)
 
@@ -314,6 +317,7 @@ class KeySharedConsumer(StreamConsumer):
         return self._check_and_reserve(transaction, command)
 
     async def _check_and_reserve(self, transaction: UUID, command: commands.Ack) -> None:
+        """Reserve messages after catching up with ended transactions and with postponed divisions."""
         await self.outcomes.check()
         if self._must_divide(transaction):  # Overlapping transactions could postpone the division forever.
             self._is_dividing = True
@@ -326,14 +330,20 @@ class KeySharedConsumer(StreamConsumer):
         return transaction not in self.outcomes.reserved and not self.cursors.keys() <= self.owned.keys()
 
     def can_divide(self, cursor: Cursor) -> bool:
+        """Return whether all entries have a known hash. Reserved ones do not prevent a division here."""
         return all(each.hash16 is not None for each in cursor.entries.values())
 
     def postpones_division(self, cursor: Cursor) -> bool:
-        """The application may need more messages before it ends its transaction."""
+        """Return whether to keep reading a divided range as a whole, because of an open transaction.
+
+        A division would stop the parts that move, but the application may need more messages before it
+        commits.
+        """
         may_wait = cursor.state is State.READING and not self._is_dividing
         return may_wait and any(each.reserved for each in cursor.entries.values())
 
     def redeliver(self, ids: Sequence[Id]) -> None:
+        """Send rejected entries again. The client may be reacting to an abort that is not yet known here."""
         super().redeliver(ids)
         self._let_keys_move()
         if self.outcomes.reserved:

@@ -81,6 +81,7 @@ class Cursor:
 
     @property
     def is_divisible(self) -> bool:
+        """Whether each entry can go to one part of the range: its hash is known, and it is not reserved."""
         return all(
             each.hash16 is not None and not each.reserved & each.unacknowledged
             for each in self.entries.values()
@@ -97,7 +98,11 @@ class Cursor:
         entry.key, entry.fence = KeyRange(self.key.segment_id), NO_RANGE  # Now it `is_held`.
 
     def pass_to(self, offset: int) -> Ranges:
-        """Move on to the first entry at or after an offset. Return the finished offsets on the way."""
+        """Move on to the first entry at or after an offset. Return the finished offsets on the way.
+
+        Each call continues where the last one ended. An offset is finished if it is acknowledged, pending or
+        in another range. With entries at 0, 3 and 5, of which 3 is acknowledged, `pass_to(4)` returns 1 to 4.
+        """
         unacknowledged = [(each, each + 1) for each in self.foreign_reservations]
         while self._ahead and self._ahead[0].offsets[0] < offset:
             if (entry := self._ahead.popleft()).unacknowledged and not entry.is_held:

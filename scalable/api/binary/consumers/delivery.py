@@ -81,6 +81,7 @@ class DeliveredEntry:
 
     @property
     def first_unacknowledged_offset(self) -> int:
+        """The offset for the lowest bit that is set. An encrypted batch has one offset for all its bits."""
         return self.offsets[
             min((self.unacknowledged & -self.unacknowledged).bit_length(), len(self.offsets)) - 1
         ]
@@ -234,6 +235,7 @@ class SessionConsumer(Consumer, Generic[S]):
         return self.select(ids)
 
     async def store_reservation(self, transaction: UUID, cursors: list[HeldMessages]) -> None:
+        """Reserve messages for a transaction, through a session that opens on first use."""
         async with self._reserving:
             if self._reservations is None:
                 self._reservations = ReservationSession(
@@ -337,6 +339,7 @@ class SessionConsumer(Consumer, Generic[S]):
     # Tasks
 
     async def _send_entries(self) -> None:
+        """Send the outbox, then convert the inbox's next item, and ask for more when both are empty."""
         slice_ends_at = 0.0
         while not self.is_closing:
             if self.outbox and self.may_send():
@@ -386,6 +389,7 @@ class SessionConsumer(Consumer, Generic[S]):
             self._memory.resize(self._buffered_bytes)
 
     def _free_memory(self) -> None:
+        """If memory is short, drop the data of sent entries, and close a client that takes no others."""
         if not memory.outgoing.has_room(self._memory.caller):
             for entry in self.entries.values():
                 if entry.is_sent:

@@ -122,6 +122,7 @@ class PendingEntries:
         return verdict
 
     def _decide(self, cursor: Cursor, entry: DeliveredEntry, *, is_delayed: bool) -> Verdict:
+        """Apply the rule, unless the whole range must wait. A delayed message is exempt from key order."""
         knows_blocked_keys = self.rule.confirmed_id >= cursor.loaded_in
         if cursor.parked or cursor.state is not State.READING or not knows_blocked_keys:
             return Verdict.WAIT
@@ -157,6 +158,7 @@ class PendingEntries:
         return entries
 
     def on_acknowledged(self, entries: Iterable[DeliveredEntry]) -> None:
+        """Note the held entries among these that are now finished, for the next request."""
         for entry in entries:
             if entry.is_held and not entry.unacknowledged:
                 self.rule.acknowledge(entry.key_id, entry.location)

@@ -145,6 +145,7 @@ class SegmentConsumer(StreamConsumer):
             self.call_later("unreadable", RESUBSCRIBE_SECONDS, self._release_unreadable)
 
     def _list_unreadable(self) -> list[Cursor]:
+        """Return the owned parts of a divided segment, if the client has subscribed to the whole of it."""
         return [
             Cursor(key, each.generation)
             for key, each in self.owned.items()
@@ -193,6 +194,7 @@ class SegmentConsumer(StreamConsumer):
         return True
 
     def _assign_next_id(self, entry: DeliveredEntry) -> None:
+        """Give an entry a higher id than all earlier ones, or the client would drop it as a duplicate."""
         self._last_sent_us = max(self._last_sent_us + 1, time.time_ns() // 1_000)
         del self.entries[entry.id]
         entry.id = self._ledger_id, FIRST_SHARED_ENTRY_ID + self._last_sent_us
@@ -213,10 +215,12 @@ class SegmentConsumer(StreamConsumer):
         return generation if {each.generation for each in parts} == {generation} else None
 
     def set_releasing(self, cursor: Cursor, is_releasing: bool) -> None:
+        """Like the base method, but a reopened range first sends its messages again."""
         is_early = cursor in self._reopened and cursor.start is None
         super().set_releasing(cursor, (is_releasing and not is_early) or cursor is self._ended)
 
     def on_acquired(self, cursor: Cursor) -> None:
+        """Note a range of which the client may still have messages from before it reconnected."""
         earlier = self._earlier_delivery  # Only deliveries of whole segments are recorded.
         was_delivered = earlier.generation == cursor.generation or earlier.reader == self._reader
         if not self.is_active and self.can_read(cursor.key) and (self.is_key_shared or was_delivered):
@@ -259,6 +263,7 @@ class SegmentConsumer(StreamConsumer):
     # show whether a transaction took one or both, so the member must first reset the client.
 
     async def before_first_delivery(self, cursor: Cursor) -> None:
+        """Record the delivery, and reset a transactional client that may already have these messages."""
         is_first, self._ledger_id = not self._ledger_id, max(each.generation for each in self.owned.values())
         subscription_id = self.session.subscription.subscription_id
         if is_first and await node.call(read_reset_wait, subscription_id, self.member_name) is not None:
@@ -313,6 +318,7 @@ class SegmentConsumer(StreamConsumer):
                 await self._repeat_last_entry(cursor)
 
     async def _repeat_last_entry(self, cursor: Cursor) -> None:
+        """Provoke a cumulative ACK with a new id. Without the entry's data, restart the range instead."""
         self.keeps_data = False
         entry = next(each for each in reversed(cursor.entries.values()) if each.is_sent)
         if entry.data:

@@ -8,6 +8,10 @@ Each range has a `Cursor`. A handover takes it from READING to RELEASING, where 
 *parked*, and back if the handover is cancelled. It becomes RELEASED only when the client has none of its
 entries.
 
+Entries wait in the `outbox` for the client's permits. An entry can have several messages, so its masks
+`unacknowledged` and `reserved` (by an open transaction) have a bit for each. A `Selection` pairs entries with
+such masks. An entry's `key` is its key range, and its `fence` is the generation in which it was read.
+
 Invariants:
 
 * Only a READING cursor sends entries. A pending message that the consumer holds belongs to no cursor.
@@ -89,6 +93,8 @@ RETRY_SECONDS = 2.0
 
 @dataclass(slots=True)
 class _Reservation:
+    """The acknowledgements of one transaction that share a write."""
+
     transaction: UUID
     chosen: Selection = field(default_factory=list)
     storing: asyncio.Task[None] | None = None
@@ -120,7 +126,7 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         self._releasing, self.storing_reservation = asyncio.Lock(), asyncio.Lock()
         self._next_reservation: _Reservation | None = None
         self._skipped: dict[KeyRange, Ranges] = {}
-        self._hungry: set[Cursor] = set()
+        self._needing_permits: set[Cursor] = set()
         """The cursors whose readers are due for permits in `refill`."""
         self._releasable: set[Cursor] = set()
         self._has_releasable = asyncio.Event()
@@ -205,18 +211,24 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         self._follow_skips()
 
     def acquire(self, key: KeyRange, generation: int) -> None:
+        """Start reading a range in a new generation. It may already be in a handover."""
         self.on_acquired(cursor := Cursor(key, generation))
         self._attach(cursor)
         self._follow_owner(cursor)
 
     def _follow_skips(self) -> None:
+        """Drop the entries that an operator has skipped since the last assignment."""
         skipped = {key: each.skipped for key, each in self.owned.items() if each.skipped}
         if skipped != self._skipped:
             self._skipped = skipped
             self._drop_skipped(list(self.entries.values()))
 
     def _drop_skipped(self, entries: Sequence[DeliveredEntry]) -> None:
-        """A sent message may be in the client's queue, so it keeps its key, unless a skip names only it."""
+        """Treat the messages that an operator has skipped as acknowledged, unless they are reserved.
+
+        A sent message may be in the client's queue, and must not be overtaken. A bulk skip therefore only
+        marks it, so that it is not sent again. A skip that names just that message drops it anyway.
+        """
         for key, runs in self._skipped.items():
             offsets, named = merge_ranges(runs), merge_ranges(run for run in runs if run[1] - run[0] == 1)
             for entry in entries:
@@ -240,6 +252,7 @@ class StreamConsumer(SessionConsumer[StreamSession]):
                     self.store(part, passed=part.end)
 
     def _find_parts(self, key: KeyRange) -> Owned:
+        """Return the ownership of a range, or of the ranges that have replaced it."""
         keys = [key] if key in self.owned else filter(key.overlaps, self.owned)
         return {each: self.owned[each] for each in keys}
 
@@ -265,8 +278,9 @@ class StreamConsumer(SessionConsumer[StreamSession]):
             self._detach(cursor)
 
     def _attach(self, cursor: Cursor) -> None:
+        """Have the session read a range, after what the cursor has already. `refill` grants the permits."""
         self.cursors[cursor.key] = cursor
-        self._hungry.add(cursor)
+        self._needing_permits.add(cursor)
         self.request(
             Attach(
                 segment_id=cursor.key.segment_id,
@@ -278,14 +292,16 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         )
 
     def _detach(self, cursor: Cursor) -> None:
+        """Stop reading a range, and forget its entries without acknowledging them."""
         for entry in list(cursor.entries.values()):
             self.clear(entry, entry.unacknowledged)
         del self.cursors[cursor.key]
-        self._hungry.discard(cursor)
+        self._needing_permits.discard(cursor)
         self._releasable.discard(cursor)
         self.request(Detach(segment_id=cursor.key.segment_id, hashes=cursor.key.hashes))
 
     def set_releasing(self, cursor: Cursor, is_releasing: bool) -> None:
+        """Start or cancel a handover. A range that is already released stays so."""
         if is_releasing and cursor.state is State.READING:
             cursor.state = State.RELEASING
             self.check_release(cursor)
@@ -295,7 +311,8 @@ class StreamConsumer(SessionConsumer[StreamSession]):
             self.resume(cursor)
 
     def resume(self, cursor: Cursor) -> None:
-        self._hungry.add(cursor)
+        """Put a range's parked entries back into the outbox, and let it read on."""
+        self._needing_permits.add(cursor)
         self._unpark(cursor)
 
     def _unpark(self, cursor: Cursor) -> None:
@@ -308,6 +325,7 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         self.granted()
 
     def check_release(self, cursor: Cursor) -> None:
+        """Finish a handover if the range waits neither for the client nor for a transaction."""
         if cursor.state is State.RELEASING and not cursor.foreign_reservations and not cursor.is_in_use:
             self.release_range(cursor)
 
@@ -317,6 +335,7 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         self._has_releasable.set()
 
     async def _release_finished(self) -> None:
+        """Store the releases of ranges, each after its acknowledgements, until cancelled."""
         while True:
             await self._has_releasable.wait()
             self._has_releasable.clear()
@@ -353,23 +372,24 @@ class StreamConsumer(SessionConsumer[StreamSession]):
     # The session's output
 
     def push(self, frame: Frame) -> None:
+        """Handle a frame of the session. A lost range is no error here: `_watch_ownership` follows that."""
         match frame:
             case Confirmations():
                 for acked in frame.frames:
                     if cursor := self.find_cursor(acked.segment_id, acked.hashes, acked.generation):
                         cursor.stored = acked.position
             case Skipped() if cursor := self.find_cursor(frame.segment_id, frame.hashes, frame.generation):
-                self.enqueue(partial(self._pass, cursor, frame.position))
+                self.enqueue(partial(self._pass_unseen, cursor, frame.position))
             case EndOfSegment() if cursor := self.find_cursor(
                 frame.segment_id, frame.hashes, frame.generation
             ):
-                self.enqueue(partial(self._pass, cursor, frame.end_offset, is_at_end=True))
+                self.enqueue(partial(self._pass_unseen, cursor, frame.end_offset, is_at_end=True))
             case ErrorFrame() if frame.segment_id is not None:
                 error = error_from_frame(frame)
                 if not isinstance(error, GenerationSuperseded | SegmentNotOwned):
                     self.call_later("retry", RETRY_SECONDS, partial(self.fail, error))
 
-    async def _pass(self, cursor: Cursor, end: int, *, is_at_end: bool = False) -> None:
+    async def _pass_unseen(self, cursor: Cursor, end: int, *, is_at_end: bool = False) -> None:
         """Acknowledge the offsets that the client never sees, or the segment would not drain."""
         if self.is_current(cursor):
             cursor.end, cursor.is_at_end = max(cursor.end, end), is_at_end
@@ -378,13 +398,14 @@ class StreamConsumer(SessionConsumer[StreamSession]):
                 self.on_draining(cursor)
 
     def is_current(self, cursor: Cursor) -> bool:
+        """Return whether a cursor has been neither replaced nor released, as can happen during any wait."""
         return self.cursors.get(cursor.key) is cursor and cursor.state is not State.RELEASED
 
     @property
     def has_unread(self) -> bool:
         """Whether a range is behind its log, and waits only for the client's permits or for a read."""
         return any(
-            not reader.is_caught_up and (cursor in self._hungry or not reader.is_idle)
+            not reader.is_caught_up and (cursor in self._needing_permits or not reader.is_idle)
             for key, cursor in self.cursors.items()
             if cursor.state is State.READING
             and not cursor.parked
@@ -392,13 +413,17 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         )
 
     def refill(self) -> None:
+        """Pass the client's permits on to the readers of the ranges, now that the outbox is empty.
+
+        A range gets none while it has parked entries or is being handed over, because it could not send more.
+        """
         permits = min(self.permits, settings.SCALABLE_CONSUME_MAX_PERMITS)
-        if self.is_key_shared and self._hungry:  # Busy ranges take short turns.
-            permits = min(permits, self.allowance.limit // len(self._hungry) + 1)
-        for cursor in list(self._hungry) if permits > 0 else ():
+        if self.is_key_shared and self._needing_permits:  # Busy ranges take short turns.
+            permits = min(permits, self.allowance.limit // len(self._needing_permits) + 1)
+        for cursor in list(self._needing_permits) if permits > 0 else ():
             reader = self.session.readers.get(cursor.key)
             if reader is not None and reader.generation == cursor.generation and not cursor.parked:
-                self._hungry.remove(cursor)
+                self._needing_permits.remove(cursor)
                 if cursor.state is State.READING:
                     reader.grant(max(permits + cursor.extra_permits - reader.permits, 0))
                     cursor.extra_permits = 0
@@ -412,6 +437,7 @@ class StreamConsumer(SessionConsumer[StreamSession]):
                 )
 
     async def _convert(self, cursor: Cursor, delivery: Delivery) -> None:
+        """Turn a delivery into entries, and add them to their cursor and to the outbox."""
         if not self.is_current(cursor):
             return
         if cursor.start is None:
@@ -432,7 +458,8 @@ class StreamConsumer(SessionConsumer[StreamSession]):
             self.add(entry)
         last_offset = entries[-1].offsets[-1] if entries else 0
         cursor.end = max(cursor.end, delivery.base_offset + delivery.stored_count, last_offset + 1)
-        self._hungry.add(cursor)
+        self._needing_permits.add(cursor)
+        # The client will never acknowledge the offsets before the first entry.
         if cursor.position > max(delivery.first_offset, cursor.requested):
             self.store(cursor)
         self._drop_skipped(entries)
@@ -465,6 +492,7 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         ]
 
     def may_send(self) -> bool:
+        """Also respect the allowance, which keeps the client's queue short so that keys can move quickly."""
         if not super().may_send():
             return False
         if seconds := self.allowance.wait_seconds(time.monotonic()):
@@ -472,6 +500,7 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         return not seconds
 
     def prepare(self, entry: DeliveredEntry) -> bool:
+        """Return whether to send an entry now. Park it if its range is being handed over."""
         if not entry.is_held and (cursor := self.cursors[entry.key]).state is not State.READING:
             cursor.parked.append(entry)
             return False
@@ -486,17 +515,19 @@ class StreamConsumer(SessionConsumer[StreamSession]):
             cursor.entries.pop(entry.offsets[0], None)
 
     def settle(self, chosen: Selection) -> None:
+        """Acknowledge messages: forget them, store their ranges' progress, and finish waiting handovers."""
         grouped = group_ranges(chosen) if self.is_key_shared else {}
         for entry, bits in chosen:
             self.clear(entry, bits)
-        self._record_progress(chosen)
+        self._update_allowance(chosen)
         for key, fence in dict.fromkeys((entry.key, entry.fence) for entry, _ in chosen):
             if cursor := self.find_cursor(*key, fence):
                 ranges = grouped.get((key, fence), [])
                 self.store(cursor, ranges, passed=ranges[-1][1] if ranges else 0)
                 self.check_release(cursor)
 
-    def _record_progress(self, chosen: Selection) -> None:
+    def _update_allowance(self, chosen: Selection) -> None:
+        """Tell the allowance how far the client has got in its queue, which may let more entries be sent."""
         sendings = (
             entry.sending.without(entry.outstanding.bit_count()) for entry, _ in chosen if entry.sending
         )
@@ -508,7 +539,11 @@ class StreamConsumer(SessionConsumer[StreamSession]):
     def store(
         self, cursor: Cursor, ranges: Iterable[Range] = (), *, passed: int = 0, at_least: int = 0
     ) -> None:
-        """Acknowledge the cursor's position, `ranges`, and the offsets of other key ranges below `passed`."""
+        """Acknowledge the cursor's position, `ranges`, and the offsets of other key ranges below `passed`.
+
+        Suppose that the range has offsets 0 and 3, and the client acknowledges only 3. The position stays at
+        0, but 1 to 3 are stored as one run. Gaps for other ranges' offsets would make the stored cursor grow.
+        """
         position = max(cursor.position, cursor.requested, at_least)
         finished = merge_ranges([*ranges, *cursor.pass_to(max(position, passed))])
         ahead = [bounds for bounds in finished if bounds[1] > position] if self.is_key_shared else []
@@ -525,6 +560,7 @@ class StreamConsumer(SessionConsumer[StreamSession]):
             )
 
     async def confirm(self) -> None:
+        """Wait until the acknowledgements so far are stored. Raise the error of any that fails meanwhile."""
         await self.outcomes.check()
         before = self.session.ack_error
         await super().confirm()
@@ -560,19 +596,21 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         for entry, bits in chosen:
             entry.reserved |= bits
         self.outcomes.add(transaction, ())
-        self._record_progress(chosen)
+        self._update_allowance(chosen)
         if self._next_reservation is None or self._next_reservation.transaction != transaction:
             self._next_reservation = _Reservation(transaction)
         self._next_reservation.chosen += chosen
         return self._wait_for_reservation(self._next_reservation)
 
     async def _wait_for_reservation(self, reservation: _Reservation) -> None:
+        """Wait for a shared write. The first command that waits starts it."""
         reservation.storing = reservation.storing or asyncio.create_task(
             Metered(self._write_reservation(reservation))
         )
         await reservation.storing
 
     async def _write_reservation(self, reservation: _Reservation) -> None:
+        """Store a reservation after the previous one. Until then, further commands can add to it."""
         async with self.storing_reservation:
             if self._next_reservation is reservation:
                 self._next_reservation = None

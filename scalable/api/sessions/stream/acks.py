@@ -135,6 +135,7 @@ class Acknowledgements:
                 del self._unconfirmed[: len(acks)]  # After a cancellation, the next flush repeats them.
 
     async def _write(self, acks: Sequence[Ack]) -> None:
+        """Store acknowledgements, and answer each with a confirmation or an error."""
         outcomes: Sequence[int | ScalableError]
         try:
             acks = await self._reject_unowned(acks)
@@ -152,6 +153,11 @@ class Acknowledgements:
             self._push(Confirmations(frames=confirmed))
 
     async def _store(self, acks: Sequence[Ack]) -> list[int | ScalableError]:
+        """Return each acknowledgement's new position, or its error.
+
+        They first join the write that the node's sessions share. Those that it could not store get a call of
+        their own. If a sealed range has drained, the assignment is updated so that its children can start.
+        """
         subscription, rows = self._subscription, sum([1 + len(ack.ranges) for ack in acks])
         request = streams.to_cursor_acks(subscription, acks)
         stored = await node.cursors.try_write(Lane.STREAMS, streams.try_acknowledge, request, rows=rows)

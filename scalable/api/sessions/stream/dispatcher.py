@@ -165,9 +165,11 @@ class SegmentReader:
         self.check_ready()
 
     def mark_stale(self) -> None:
+        """Make the next round ask the database. A shared read that has already started is too old."""
         self.stale, self.informed_at = True, next(shared_reads.ticks)
 
     def on_polled(self, bounds: LogBounds) -> None:
+        """Catch up with a trim, an append or a seal whose notification this reader has not seen."""
         if (
             bounds.start_offset > self.offset
             or bounds.stable_offset > self._stable_offset
@@ -426,6 +428,7 @@ class Dispatcher:
             self._has_skipping.set()
 
     async def _start(self, readers: Sequence[SegmentReader]) -> None:
+        """Start the readers at their cursors. Postpone those that an earlier owner's transaction may move."""
         claims = [OwnershipClaim(each.key, each.generation, each.requested_offset) for each in readers]
         retries = self._retries
         for reader, outcome in zip(readers, await self._ownership.verify(claims), strict=True):
@@ -595,14 +598,15 @@ class Dispatcher:
             if not reader.active or (page is None and reader.stale):
                 continue
             if page is None:
-                tail_cache.hits += self._take(reader, batches, current)
+                tail_cache.hits += self._take_batches(reader, batches, current)
             else:
-                tail_cache.misses += self._take(reader, batches, current)
+                tail_cache.misses += self._take_batches(reader, batches, current)
             served.append(reader)
         self._send_round(current, served)
         return current
 
     async def _deliver_oversized(self, reader: SegmentReader, batch: StoredBatch) -> None:
+        """Select a large batch's records outside the event loop, and send them as a round of their own."""
         if reader.offset >= batch.base_offset + batch.count:  # It is acknowledged.
             return
         try:
@@ -614,7 +618,7 @@ class Dispatcher:
             return
         if reader.active:
             current = _Round(self.window, self.stages)
-            self._add(reader, batch, selection, current)
+            self._add_batch(reader, batch, selection, current)
             self._send_round(current, [reader])
 
     def _send_round(self, current: _Round, served: Sequence[SegmentReader]) -> None:
@@ -644,13 +648,14 @@ class Dispatcher:
             reader.move_to(end_offset)
 
     def _next_batches(self, reader: SegmentReader, page: ReadResult | None) -> Iterator[StoredBatch]:
+        """Yield a reader's next batches. A part of a segment tries the cache first, for its index by hash."""
         if page is None or not reader.is_whole:
             yield from self._cached_batches(reader)
         for batch in page.batches if page else ():
             if batch.base_offset + batch.count > reader.offset:
                 yield batch
 
-    def _take(self, reader: SegmentReader, batches: Iterable[StoredBatch], current: _Round) -> int:
+    def _take_batches(self, reader: SegmentReader, batches: Iterable[StoredBatch], current: _Round) -> int:
         """Add batches to the round while it has room and the reader has permits. Return their number."""
         if reader.offset < reader.skipped_end:
             reader.move_to(reader.skipped_end)
@@ -673,14 +678,15 @@ class Dispatcher:
                 except KeysHidden:
                     self._postpone_until_whole(reader)
                     break
-            self._add(reader, batch, selection, current)
+            self._add_batch(reader, batch, selection, current)
             if reader.permits <= 0 or reader.offset < end or current.is_full:
                 break
         return current.scanned_batches - before
 
-    def _add(
+    def _add_batch(
         self, reader: SegmentReader, batch: StoredBatch, selection: Selection | None, current: _Round
     ) -> None:
+        """Add a reader's part of a batch to the round. If it was hashed, let other readers use that work."""
         if selection is not None and not batch.is_cut:
             tail_cache.share(self._incarnation, reader.key.segment_id, batch, after=batch.base_offset)
         if taken := reader.take(batch, selection):
@@ -713,6 +719,7 @@ class Dispatcher:
         )
 
     def _finish_round(self, reader: SegmentReader) -> None:
+        """Report what a reader has skipped or that it has ended, and queue it again if it has more."""
         self._ready.pop(reader, None)
         reader.is_idle = True
         if not reader.active:

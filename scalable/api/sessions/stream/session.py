@@ -165,6 +165,7 @@ class StreamSession(SubscriptionSession):
             self.sink.push(_detached(key, generation))
 
     def _reject_ack(self, ack: Ack, error: ScalableError) -> None:
+        """Report a failed acknowledgement. If it shows that the range is lost, stop its reader too."""
         self.ack_error = error
         reader = self.dispatcher.readers.get(KeyRange(ack.segment_id, ack.hashes))
         lost = isinstance(error, GenerationSuperseded | SegmentNotOwned)
@@ -180,7 +181,7 @@ class StreamSession(SubscriptionSession):
 
 
 def _follow_skips(readers: Mapping[KeyRange, SegmentReader], owned: Owned) -> None:
-    """A skip from the start of a segment covers all its key ranges."""
+    """Tell readers how far an operator has skipped from their segment's start. That covers all ranges."""
     starts = (
         (key.segment_id, end) for key, each in owned.items() for first, end in each.skipped if not first
     )
