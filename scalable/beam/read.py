@@ -1,5 +1,6 @@
 """The read transform. One DoFn plans slices, and any number of workers read them."""
 
+import logging
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from math import inf
@@ -22,6 +23,8 @@ from scalable.domain.names import validate_part
 POLL_SECONDS = 1
 PAGE_BYTES = 1024 * 1024
 _FINISHED = "finished"
+
+logger = logging.getLogger(__name__)
 
 
 class ReadFromTopic(beam.PTransform):
@@ -111,9 +114,22 @@ def _plan_range(_: bytes, topic: SourceTopic, start: Any, end: Any) -> Iterator[
     yield from divide(plan_range(topic, start, end), max_messages=SLICE_MESSAGES)
 
 
-def _read(part: SegmentSlice, options: ReadOptions) -> Iterator[Any]:
+def _read(
+    part: SegmentSlice, options: ReadOptions, watermark: Any = beam.DoFn.TimestampParam
+) -> Iterator[Any]:
+    """Yield a slice's messages. The slice's own timestamp is the watermark at which it was planned."""
+    late = 0
     for message in read_messages(options, part):
-        yield TimestampedValue(message, Timestamp(micros=message.timestamp_ms * 1000))
+        timestamp = Timestamp(micros=message.timestamp_ms * 1000)
+        late += timestamp.micros < watermark.micros
+        yield TimestampedValue(message, timestamp)
+    if late:
+        logger.warning(
+            "Windows may drop %d late messages of segment %d of %s. Raise max_delay_seconds.",
+            late,
+            part.segment_id,
+            part.topic,
+        )
     yield beam.pvalue.TaggedOutput(_FINISHED, part)
 
 

@@ -117,7 +117,9 @@ def scenario(live_node: LiveNode, celery_worker_process: ManagedProcess) -> Iter
         yield flights
 
 
-def test_guide_counts_flights_while_the_topic_scales(runner: Runner, scenario: FlightWindows) -> None:
+def test_guide_counts_flights_while_the_topic_scales(
+    runner: Runner, scenario: FlightWindows, live_node: LiveNode
+) -> None:
     def closed() -> list[tuple[int, int]]:
         return [
             (int(datetime.fromisoformat(key).timestamp()) * 1000, int(count))
@@ -130,6 +132,10 @@ def test_guide_counts_flights_while_the_topic_scales(runner: Runner, scenario: F
     job = runner.admin.get_stats_summary("flights")["subscriptions"][0]["job"]
     assert job is not None
     assert (job["engine"], job["running"]) == ("beam", True)
+
+    with Producer(live_node.url, "flights", live_node.admin_token) as producer:
+        producer.send("late", "{}", event_time_ms=1)
+    wait_until(lambda: "may drop 1 late" in runner.process.log.tail(1_000), "the warning")
 
     runner.admin.revoke_on_topic("flights", "pipeline")
     assert "Forbidden" in runner.failure()
