@@ -490,6 +490,11 @@ class ConsumerControl(Generic[MessageT]):
         self._consumer._worker = WorkerLoop()
 
     @property
+    def worker(self) -> WorkerLoop:
+        assert self._consumer._worker is not None
+        return self._consumer._worker
+
+    @property
     def address(self) -> ServiceAddress:
         return self._consumer._address
 

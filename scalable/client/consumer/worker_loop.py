@@ -2,12 +2,14 @@
 
 import asyncio
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from functools import partial
 from typing import ParamSpec, TypeVar
 
+from scalable.client.consumer.message import BaseMessage
 from scalable.client.fork import current_process, require_process
+from scalable.client.transactions.work import TransactionWork
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -19,6 +21,8 @@ class WorkerLoop:
     def __init__(self) -> None:
         self._loop, self._thread_id = asyncio.get_running_loop(), threading.get_ident()
         self._process = current_process()
+        self.on_reserving: Callable[[Sequence[BaseMessage], TransactionWork], None] = lambda *_: None
+        """Called in the loop when the application acknowledges a queue's messages in a transaction."""
 
     def call(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Run a function in the loop and return its result. Any thread may call this."""

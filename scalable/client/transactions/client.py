@@ -205,26 +205,23 @@ class AsyncTransaction(BaseTransaction):
 
     async def flush(self) -> None:
         """Wait until the server has confirmed all sends and acknowledgements. See `Transaction.flush`."""
-        await self._flush(is_commit=False)
-
-    async def _flush(self, *, is_commit: bool) -> None:
         expires_at = self._expires_at or monotonic() + self._retry_timeout_seconds
         try:
             async with time_limit(expires_at - monotonic()):
                 await self._work.settle()
-                await self._send_deferred(expires_at, is_commit=is_commit)
+                await self._send_deferred(expires_at)
         except TimeoutError:
             self._work.failure = self._work.failure or TransactionExpired(transaction_id=self.transaction_id)
         if self._work.failure is not None:
             raise self._work.failure
 
-    async def _send_deferred(self, expires_at: float, *, is_commit: bool) -> None:
+    async def _send_deferred(self, expires_at: float) -> None:
         work = self._work
         if work.deferred and work.failure is None:
             if monotonic() >= expires_at:
                 raise TimeoutError
             for start in list(work.deferred.values()):
-                await start(is_commit)
+                await start()
             await work.settle()
 
     async def commit(self) -> None:
@@ -241,7 +238,7 @@ class AsyncTransaction(BaseTransaction):
 
     async def _flush_or_abort(self) -> None:
         try:
-            await self._flush(is_commit=True)
+            await self.flush()
         except BaseException:
             await self._clean_up()
             raise

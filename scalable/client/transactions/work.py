@@ -91,7 +91,7 @@ class TransactionWork:
         self.failure: BaseException | None = None
         self.caller = current_caller()
         self.has_acknowledgements = False
-        self.deferred: dict[object, Callable[[bool], Awaitable[None]]] = {}
+        self.deferred: dict[object, Callable[[], Awaitable[None]]] = {}
         """Idempotent functions that add work once all other work has succeeded, by their owner."""
         self._process = current_process()
         self._lock = threading.RLock()
@@ -124,8 +124,8 @@ class TransactionWork:
         else:
             future.add_done_callback(self._record_result)
 
-    def defer(self, owner: object, start: Callable[[bool], Awaitable[None]]) -> None:
-        """Leave work to the next flush or the commit, which passes True to `start`. An abort drops it."""
+    def defer(self, owner: object, start: Callable[[], Awaitable[None]]) -> None:
+        """Leave work to the next flush or the commit. An abort drops it."""
         with self._lock:
             self.require_open()
             self.deferred[owner] = start

@@ -4,18 +4,20 @@ from __future__ import annotations
 
 import asyncio
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Collection, Hashable
+from collections.abc import Awaitable, Callable, Collection, Hashable, Sequence
 from time import monotonic
 from typing import Any, Generic, TypeVar, TypeVarTuple
 
 from scalable.client.connection import logger, race
 from scalable.client.consumer.base import ConsumerControl
 from scalable.client.consumer.demand import PERIOD_SECONDS, Demand
+from scalable.client.consumer.message import BaseMessage
 from scalable.client.consumer.multi_topic.queue import AsyncMultiTopicQueueConsumer
 from scalable.client.consumer.multi_topic.stream import AsyncMultiTopicStreamConsumer
 from scalable.client.consumer.queue.consumer import AsyncQueueConsumer
 from scalable.client.consumer.stream.consumer import AsyncStreamConsumer
 from scalable.client.errors import DeserializationError, HandlerStuck
+from scalable.client.transactions.work import TransactionWork
 from scalable.client.worker.handler import Failure, Handler, describe, identify, report_failure
 from scalable.domain.errors import DeadLetterFailed, Forbidden, LastAttemptShared, StoredBatchLost
 
@@ -117,8 +119,11 @@ class UnorderedDispatcher(BaseDispatcher[QueueConsumers]):
         self._needs_restart = asyncio.Event()
         self._running: dict[Hashable, Any] = {}
         """The latest delivery of each message whose outcome is still open."""
+        self._transactions: dict[Hashable, TransactionWork] = {}
+        """The last transaction in which each of those was acknowledged."""
 
     async def run(self) -> None:
+        self._control.worker.on_reserving = self._on_reserving
         try:
             await race(self._dispatch(), self._raise_error())
         finally:
@@ -164,9 +169,15 @@ class UnorderedDispatcher(BaseDispatcher[QueueConsumers]):
             self._spawn(self._handle, identity, message)
         self._running[identity] = message
 
+    def _on_reserving(self, messages: Sequence[BaseMessage], work: TransactionWork) -> None:
+        self._transactions |= {each: work for each in map(identify, messages) if each in self._running}
+
     async def _handle(self, identity: Hashable, message: Any) -> None:
         started_at = monotonic()
         failure = await self._handler.call(message)
+        if failure is None and (work := self._transactions.get(identity)):
+            failure = await _check_committed(message, work)
+        self._transactions.pop(identity, None)
         latest = self._running.pop(identity)
         if failure is None:
             self._consumer.acknowledge(latest)
@@ -184,3 +195,18 @@ class UnorderedDispatcher(BaseDispatcher[QueueConsumers]):
         self._consumer.negative_acknowledge(
             message, delay_seconds=failure.delay_seconds, reason=failure.reason
         )
+
+
+async def _check_committed(message: BaseMessage, work: TransactionWork) -> Failure | None:
+    """Return a failure unless the transaction in which a handler acknowledged its message has committed.
+
+    The worker then rejects the message. That is harmless if the transaction is still open: once the server
+    has stored the reservation, the claim is the transaction's, and only its outcome counts.
+    """
+    if work.state == "OPEN":
+        await work.settle()
+    if work.state == "COMMITTED":
+        return None
+    if work.failure is not None:
+        return report_failure(message, work.failure)
+    return Failure("The handler's transaction did not commit")

@@ -26,7 +26,6 @@ from scalable.client.errors import HandlerStuck
 from scalable.client.greenlets import new_queue
 from scalable.client.worker.databases import Databases, find_databases
 from scalable.client.worker.executors import Jobs, current_jobs, track_jobs
-from scalable.domain.errors import TransactionConflict
 
 POLL_SECONDS = 0.02
 CANCELLATION_SECONDS = 5.0
@@ -76,8 +75,6 @@ class Failure(NamedTuple):
 
     reason: str
     delay_seconds: float | None = None
-    is_conflict: bool = False
-    """Whether its transaction lost an input, as it does when that of another handler aborts."""
 
 
 def report_failure(message: BaseMessage, error: BaseException) -> Failure:
@@ -88,8 +85,7 @@ def report_failure(message: BaseMessage, error: BaseException) -> Failure:
         return Failure(first.reason, first.delay_seconds)
     logger.error("Could not handle %s", describe(message), exc_info=error)
     reasons = dict.fromkeys("".join(traceback.format_exception_only(each)).strip() for each in errors)
-    is_conflict = all(isinstance(each, TransactionConflict) for each in errors)
-    return Failure("; ".join(reasons), is_conflict=is_conflict)
+    return Failure("; ".join(reasons))
 
 
 def _ungroup(error: BaseException) -> list[BaseException]:

@@ -10,7 +10,7 @@ Invariants:
 * A key has at most one running handler, which has its oldest unfinished message.
 * Each message is acknowledged individually, after its handler has succeeded or its dead letter is stored. If
   the handler has acknowledged it in a transaction, that is left to the commit.
-* A seek, a skip, an abort or a handover can take a queued message away at any time, and the lease can end.
+* A seek, a skip or a handover can take a queued message away at any time, and the lease can end.
   `_may_start` therefore checks again just before the handler is called.
 
 Example: the key "alice" has offsets 0 and 3, and "bob" has 1 and 4.
@@ -29,12 +29,11 @@ that another crash can be counted against it.
 from __future__ import annotations
 
 import asyncio
-from collections import OrderedDict
 from collections.abc import Collection, Hashable
 from dataclasses import dataclass
 from enum import Enum, auto
 from time import monotonic
-from typing import Any, TypeVar
+from typing import Any
 
 from scalable.client.connection import logger, race, requested_delay_seconds
 from scalable.client.consumer.base import LastAttempt
@@ -43,7 +42,6 @@ from scalable.client.consumer.queue.consumer import NegativeAckBackoff
 from scalable.client.consumer.stream.receive_queue import StreamReceiveQueue
 from scalable.client.errors import DeserializationError
 from scalable.client.serializers import deserialize
-from scalable.client.transactions.work import aborts
 from scalable.client.worker.dead_letters import DeadLetters
 from scalable.client.worker.dispatch import BaseDispatcher, StreamConsumers, needs_operator
 from scalable.client.worker.handler import Failure, Handler, describe, identify, report_failure
@@ -52,8 +50,6 @@ from scalable.client.worker.waiting import Budget, Entry, KeyQueue
 from scalable.domain.errors import DeadLetterFailed
 from scalable.domain.keyspace import key_hash
 
-T = TypeVar("T")
-
 REVIEW_SECONDS = 0.2
 """How often the queued messages are checked for a seek or a handover."""
 REVIEWED_KEYS_PER_SECOND = 20_000
@@ -61,7 +57,6 @@ SLOW_KEY_SECONDS = 1.0
 """A key whose messages start within this time is never paused. Waiting is cheaper than setting more aside."""
 SATURATED_SECONDS = 5.0
 """When every handler has run this long, idle workers take over the other keys."""
-MAX_ABORTED_ATTEMPTS = 10_000
 CRASHED = Failure("The worker's process ended while the handler ran")
 _NO_ATTEMPT = LastAttempt()
 
@@ -112,10 +107,6 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         self._running = 0
         self._unfinished: dict[_Key, Entry] = {}
         """The message that each running key has taken from its queue."""
-        self._aborted: OrderedDict[Hashable, LastAttempt] = OrderedDict()
-        """The failures that the server may have missed, because an abort took their messages away."""
-        self._published: OrderedDict[Hashable, None] = OrderedDict()
-        """The messages that an abort took away while their dead letters were being stored."""
         self._next_alone: _Key | None = None
         """The key that waits for the running handlers to end."""
         self._runs_alone = False
@@ -272,11 +263,6 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         entry = key.queue.entries[0]
         is_suspect, last = entry.stream.queue.take_history(entry.message)
         key.is_suspect = is_suspect and self._dead_letters is not None
-        aborted = self._aborted.pop(_identify_in_epoch(entry), None) if self._aborted else None
-        # An abort took this message away before its failure was stored. Store it now, instead of running it.
-        if aborted and aborted.failures > (last.failures if last else 0):
-            self._retry_after_abort(key, aborted)
-            return
         if last is not None:
             key.retry = LastAttempt(
                 last.state, last.failures, CRASHED.reason if last.state == "running" else last.error
@@ -349,7 +335,6 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
 
     async def _handle(self, key: _Key, entry: Entry) -> None:
         """Call the handler, and then acknowledge the message, give it back or dead-letter it."""
-        last_abort = aborts.last
         try:
             failure = await self._call(entry.message)
         except asyncio.CancelledError:
@@ -370,10 +355,9 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
             failure = report_failure(entry.message, transaction.failure)
         key.retry = _plan_retry(key.retry, failure)
         key.queue.add(entry, first=True)
-        # A transaction aborted meanwhile. That may rewind the range, and so lose the record of this failure.
-        if aborts.last != last_abort and not failure.is_conflict:
-            self._retry_after_abort(key, key.retry)
-        elif not self._give_up_if_exhausted(key):
+        # If the transaction may have committed, or still can, only the next delivery proves the failure.
+        is_in_doubt = transaction is not None and transaction.state != "ABORTED"
+        if is_in_doubt or not self._give_up_if_exhausted(key):
             self._retry_later(key, key.retry)
 
     async def _call(self, message: Message) -> Failure | None:
@@ -397,13 +381,6 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
             key.queue.pop()
         self._schedule(key)
 
-    def _retry_after_abort(self, key: _Key, retry: LastAttempt) -> None:
-        """Even a dead letter waits for the next delivery, because the abort voids its acknowledgement."""
-        if self._dead_letters is not None and retry.failures >= self._dead_letters.max_deliveries:
-            retry = retry._replace(due_at=monotonic())
-        _remember(self._aborted, _identify_in_epoch(key.queue.entries[0]), retry)
-        self._retry_later(key, retry)
-
     def _finish(self, key: _Key, message: Any) -> None:
         self._consumer.acknowledge_individually(message)
         self._schedule(key)
@@ -419,13 +396,9 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         return True
 
     async def _dead_letter(self, key: _Key, letters: DeadLetters, retry: LastAttempt) -> None:
-        entry = key.queue.entries[0]
-        message, identity = entry.message, _identify_in_epoch(entry)
+        message = key.queue.entries[0].message
         try:
-            if identity in self._published:
-                del self._published[identity]
-            else:
-                await letters.publish(message, retry.error)
+            await letters.publish(message, retry.error)
         except DeadLetterFailed as error:
             logger.error("Could not dead-letter %s: %s", describe(message), error)
             if needs_operator(error):
@@ -434,21 +407,8 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
             delay_seconds = requested_delay_seconds(cause) if isinstance(cause, Exception) else None
             self._retry_later(key, _plan_retry(retry, Failure(retry.error, delay_seconds or None)))
         else:  # Acknowledge last, so that a crash can duplicate the message but never lose it.
-            if not _is_unfinished(entry):
-                _remember(self._published, identity, None)
             self._finish(key, key.queue.pop().message)
         self._changed.set()
-
-
-def _remember(recent: OrderedDict[Hashable, T], identity: Hashable, value: T) -> None:
-    recent[identity] = value
-    if len(recent) > MAX_ABORTED_ATTEMPTS:
-        recent.popitem(last=False)
-
-
-def _identify_in_epoch(entry: Entry) -> Hashable:
-    """A seek changes the epoch if any key is pending, and then starts the count again."""
-    return identify(entry.message), entry.stream.queue.pending.member_epoch
 
 
 def _is_unfinished(entry: Entry) -> bool:

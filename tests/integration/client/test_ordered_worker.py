@@ -27,6 +27,7 @@ from scalable.client import (
     TransactionAborted,
     TransactionClient,
     TransactionConflict,
+    TransactionOutcomeUnknown,
     Worker,
 )
 from scalable.client.worker import waiting
@@ -409,7 +410,7 @@ async def test_acknowledgements_of_a_handler_cover_no_other_message(
     assert (journal.numbers, backlog(admin, topic)) == ({"slow": [0, 1], "quick": [2, 3, 4]}, 0)
 
 
-@pytest.mark.parametrize("style", ["async", "blocking", "flushed", "joined"])
+@pytest.mark.parametrize("style", ["async", "blocking", "flushed", "joined", "refused"])
 async def test_abort_disturbs_no_other_key(live_node: LiveNode, admin: Admin, topic: str, style: str) -> None:
     keys = ["slow", "bad", "a", "b", "c"]
     await publish(live_node, topic, [(key, "0") for key in keys])
@@ -423,6 +424,10 @@ async def test_abort_disturbs_no_other_key(live_node: LiveNode, admin: Admin, to
         if style == "flushed":
             transaction.flush()
         if message.key == "bad":
+            if style == "refused":
+                blocking_client.join(transaction.transaction_id).abort()
+                with suppress(TransactionAborted, TransactionConflict):
+                    transaction.commit()
             raise Reject("down", delay_seconds=600)
         if message.key == "slow":
             may_finish.wait(60)
@@ -475,10 +480,59 @@ async def test_transaction_decides_about_the_message_although_the_handler_return
     assert journal.numbers == {"a": [0, 1] if ending == "later commit" else [0, 0, 1], "b": [2]}
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("has_committed", [False, True])
+async def test_unanswered_commit_makes_a_dead_letter_only_if_it_failed(
+    live_node: LiveNode, admin: Admin, topic: str, has_committed: bool
+) -> None:
+    admin.create_topic(letters := f"{topic}-group-DLQ")
+    await publish(live_node, topic, [("a", "0"), ("a", "1"), ("b", "2")])
+    consumer, journal = member(live_node, topic, "a"), Journal()
+    async with AsyncTransactionClient(live_node.url, live_node.admin_token) as disconnected:
+        transaction = await disconnected.begin()
+
+    async def handle(message: Message[bytes]) -> None:
+        await journal.handle(message)
+        if message.value == b"0":
+            consumer.acknowledge(message, transaction=transaction)
+            with suppress(TransactionOutcomeUnknown):
+                await transaction.commit()
+            elsewhere = client.join(transaction.transaction_id)
+            await (elsewhere.commit() if has_committed else elsewhere.abort())
+            raise Reject("no answer", delay_seconds=0)
+
+    async with (
+        AsyncTransactionClient(live_node.url, live_node.admin_token) as client,
+        running(consumer, handle, max_deliveries=1),
+    ):
+        await eventually(lambda: journal.count >= 3 and backlog(admin, topic) == 0)
+    assert journal.numbers == {"a": [0, 1], "b": [2]}
+    assert len(admin.browse_messages(letters)["messages"]) == (0 if has_committed else 1)
+
+
+async def test_abort_of_a_delivery_from_before_a_seek_does_not_delay_the_replay(
+    live_node: LiveNode, admin: Admin, topic: str
+) -> None:
+    await publish(live_node, topic, [("a", "0")])
+    consumer, journal = member(live_node, topic, "a"), Journal()
+    async with AsyncTransactionClient(live_node.url, live_node.admin_token) as client:
+
+        async def handle(message: Message[bytes]) -> None:
+            await journal.handle(message)
+            if journal.count == 1:
+                before = consumer.positions().ranges
+                async with client.transaction():
+                    await asyncio.to_thread(admin.seek, topic, "group", 0)
+                    await eventually(lambda: consumer.positions().ranges != before)
+                    raise Reject("down", delay_seconds=600)
+
+        async with running(consumer, handle):
+            await eventually(lambda: journal.count == 2)
+
+
 async def refuse_commit_on_failure(
     client: AsyncTransactionClient, transaction: AsyncTransaction, handling: Awaitable[None]
 ) -> None:
-    """A refused commit restarts the key range."""
     try:
         await handling
     except Reject:

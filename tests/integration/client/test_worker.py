@@ -32,6 +32,7 @@ from scalable.client import (
     ShutdownTimeout,
     TopicDeleted,
     TopicNotFound,
+    TransactionClient,
     Worker,
     extend_deadline,
 )
@@ -77,6 +78,41 @@ def test_blocking_handlers_run_concurrently_and_are_acknowledged(
     assert sorted(number for number, _ in handled) == list(range(12))
     assert len({thread for _, thread in handled}) == 4
     assert backlog(admin, topic) == 0
+
+
+@pytest.mark.parametrize("is_multi_topic", [False, True])
+@pytest.mark.parametrize("ending", ["abort", "later abort", "later commit"])
+def test_transaction_decides_about_the_job_although_the_handler_returns(
+    live_node: LiveNode, admin: Admin, topic: str, ending: str, is_multi_topic: bool
+) -> None:
+    publish(live_node, topic, (None, "0"), (None, "1"))
+    consumer: Any = queues.member(live_node, topic, "a", negative_ack_backoff=NO_DELAY)
+    if is_multi_topic:
+        admin.set_properties(topic, properties := {"test": topic})
+        consumer = AsyncMultiTopicQueueConsumer(
+            live_node.url,
+            "public/default",
+            "tasks",
+            live_node.admin_token,
+            properties=properties,
+            negative_ack_backoff=NO_DELAY,
+        )
+    handled: list[int] = []
+    with TransactionClient(live_node.url, live_node.admin_token) as client:
+        transaction = client.begin()
+
+        def handle(message: QueueMessage[bytes]) -> None:
+            if message.value == b"0" and 0 not in handled:
+                consumer.acknowledge(message, transaction=transaction)
+                if ending == "abort":
+                    transaction.abort()
+            handled.append(int(message.value))
+
+        with Worker(consumer, handle):
+            wait_until(lambda: len(handled) >= 2 and backlog(admin, topic) < 2)
+            (transaction.commit if ending == "later commit" else transaction.abort)()
+            wait_until(lambda: backlog(admin, topic) == 0)
+    assert handled.count(0) == 1 if ending == "later commit" else handled.count(0) > 1
 
 
 def test_dead_letter_keeps_the_last_reason_and_a_redrive_drops_it(

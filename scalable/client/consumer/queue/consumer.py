@@ -325,7 +325,10 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
         for fetcher in self._fetchers:
             fetcher.on_acknowledged()
         if transaction is not None:
-            self._holds.acknowledge(messages, work_of(transaction))
+            reserved, work = list(messages), work_of(transaction)
+            if self._worker is not None:
+                self._worker.on_reserving(reserved, work)
+            self._holds.acknowledge(reserved, work)
             return
         for message in messages:
             self._receive_queue.acknowledge(message)

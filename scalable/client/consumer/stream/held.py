@@ -74,6 +74,10 @@ class HeldRange:
     def is_unacknowledged(self, offset: int) -> bool:
         return offset < self.consumed and offset in self.key_ids
 
+    def recall(self, owned: OwnedRange) -> None:
+        """Have a worker give back the messages of a releasing range's keys, unless it has started them."""
+        self.recalled.update(owned.parts or [owned.assigned])
+
     def is_recalled(self, offset: int) -> bool:
         key_id = self.key_ids[offset]
         return any(
@@ -125,10 +129,11 @@ class Holdings:
 
     def hold(self, owned: OwnedRange, key_ids: Mapping[int, int], turn: int) -> None:
         """Take over unfinished messages from their range, given their key ids by ascending offset."""
-        held = self._add(owned.key, owned.generation, key_ids, Turns(owned.turns), turn)
+        turns = owned.turns.between(min(key_ids), max(key_ids))
+        held = self._add(owned.key, owned.generation, key_ids, turns, turn)
         held.consumed, held.consumed_at_abort = owned.consumed, owned.consumed_at_abort
         if owned.is_releasing:
-            held.recalled.add(owned.assigned)
+            held.recall(owned)
         for offset, key_id in key_ids.items():
             self._pending.hold(Record((owned.segment_id, offset), owned.generation, key_id))
             owned.acknowledge_one(offset)  # The range passes it. The record keeps it unacknowledged.

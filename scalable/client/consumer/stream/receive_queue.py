@@ -349,7 +349,7 @@ class StreamReceiveQueue:
                 self.held.give_back(self.held.buffer)
                 # A worker then gives back the held messages of these keys that it has not started.
                 for held in self.held:
-                    held.recalled.add(owned.assigned)
+                    held.recall(owned)
             self.on_ranges_changed()
 
     @property

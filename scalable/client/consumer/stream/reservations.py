@@ -3,7 +3,8 @@
 An acknowledgement in a transaction only *reserves* a message, with a request that the protocol calls `hold`.
 A commit acknowledges the message, and after an abort it must come again. By then, the application may have
 later messages of its key. An abort therefore *rewinds* the range: the consumer drops its buffer, and reads
-from the cursor again under a new generation.
+from the cursor again under a new generation. A worker avoids that: it makes a message pending before it
+reserves it, and after an abort gives back only that key.
 
 A reserved message need not be pending. Here, only `HeldRange` and the queue's `hold` concern the pending
 messages that the consumer holds. The other names with "hold" or "held" concern reservations.
@@ -97,12 +98,8 @@ class StreamReservations:
         self._running |= {each.message_id: work for each in unfinished}
         # A joined transaction can be committed elsewhere at any time.
         if work.is_joined or len(unfinished) < len(messages):
-            return self._reserve_for_handler(messages, work, is_commit=False)
-
-        async def start(is_commit: bool) -> None:
-            await worker.call_async(partial(self._reserve_deferred, work, is_commit=is_commit))
-
-        work.defer(self, start)
+            return self._reserve_for_handler(messages, work)
+        work.defer(self, partial(worker.call_async, partial(self._reserve_deferred, work)))
         self.is_transactional = work.has_acknowledgements = True
         self._deferred.setdefault(work, []).extend(messages)
         return True
@@ -116,23 +113,19 @@ class StreamReservations:
             return None
         if work.state == "OPEN":
             with suppress(TransactionAborted, TransactionCommitted, TransactionConflict):  # It is ending.
-                self._reserve_deferred(work, is_commit=False)
+                self._reserve_deferred(work)
             await work.settle()
         self.apply_outcomes()
         return work if self._queue.is_unfinished(message) else None
 
-    def _reserve_deferred(self, work: TransactionWork, *, is_commit: bool) -> None:
+    def _reserve_deferred(self, work: TransactionWork) -> None:
         if messages := self._deferred.pop(work, None):
-            self._reserve_for_handler(messages, work, is_commit=is_commit)
+            self._reserve_for_handler(messages, work)
 
-    def _reserve_for_handler(
-        self, messages: list[Message], work: TransactionWork, *, is_commit: bool
-    ) -> bool:
-        # An abort restarts the range of a reserved message, and with it the worker's other keys, unless the
-        # message is pending. That takes another request, which a commit saves because it rarely fails.
-        if not is_commit:
-            for message in messages:
-                self._queue.hold([message])
+    def _reserve_for_handler(self, messages: list[Message], work: TransactionWork) -> bool:
+        """Make the messages pending first. Otherwise, an abort would rewind the other keys of their ranges."""
+        for message in messages:
+            self._queue.hold([message])
         accepted = self._reserve(messages, work, cumulative=False)
         self._enlist(work).is_of_handler = True
         return accepted
@@ -298,7 +291,7 @@ class StreamReservations:
             # Another client's commit can overtake a request. Reading from the cursor again is always safe.
             if committed and all(each.done() and not each.exception() for each in entry.requests):
                 self._commit(entry)
-            else:
+            elif not entry.is_of_handler:
                 self._rewind(entry)
 
     def _commit(self, entry: _Input) -> None:
@@ -309,10 +302,8 @@ class StreamReservations:
                 self._queue.review(owned)
 
     def _rewind(self, entry: _Input) -> None:
-        """Have an aborted transaction's input delivered again. A worker gives held messages back itself."""
+        """Have an aborted transaction's input delivered again."""
         for owned in entry.rewind_on_abort.union(entry.held):
-            if entry.is_of_handler and isinstance(owned, HeldRange):
-                continue
             for part in filter(self._queue.is_current, self._queue.find_parts(owned.key, owned.generation)):
                 if part in entry.held or self._has_unheld(part, part.unfinished_offsets()):
                     self._queue.rewind(part)

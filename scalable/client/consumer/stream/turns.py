@@ -19,6 +19,11 @@ class Turns(list[tuple[int, int]]):
         finished = bisect_left(self, acknowledged, key=itemgetter(1)) - 1
         del self[: max(0, finished, len(self) - keep)]
 
+    def between(self, first: int, last: int) -> Turns:
+        """Return a copy of the turns that had the offsets from `first` to `last`."""
+        start = max(0, bisect_right(self, first, key=itemgetter(1)) - 1)
+        return Turns(self[start : bisect_right(self, last, key=itemgetter(1))])
+
     def find(self, offset: int) -> int:
         """Return the number of the turn that had a message, or -1 if it is forgotten."""
         index = bisect_right(self, offset, key=itemgetter(1))

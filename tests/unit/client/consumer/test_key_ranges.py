@@ -256,3 +256,22 @@ def test_ranges_share_their_segments_prefetch_limit() -> None:
     shares = [segment.queue.share_prefetch(each, 10_000) for each in segment.queue.owned.values()]
     assert sum(shares) <= 10_000
     assert min(shares) == 10
+
+
+def test_handover_recalls_held_messages_while_the_range_cannot_be_divided() -> None:
+    segment = Segment()
+    before, after, *_ = [each for each in segment.read(20) if HIGH.has_hash(hash_of(each))]
+    segment.read(1, **{reserved.ENCRYPTION: "{}"})
+    segment.queue.hold([before])
+    segment.assign(0x8000, releasing=[HIGH])
+    segment.queue.hold([after])
+    assert list(segment.queue.owned) == [WHOLE]
+    assert all(map(segment.queue.is_recalled, [before, after]))
+
+
+def test_held_message_takes_constant_memory_behind_an_unfinished_one() -> None:
+    segment = Segment()
+    segment.read(1)
+    for _ in range(50):
+        segment.queue.hold(segment.read(1))
+    assert {len(each.turns) for each in segment.queue.held} == {1}
