@@ -141,7 +141,7 @@ class BlockingConsumer(Generic[MessageT]):
         A stream consumer first calls `on_revoked`. Unacknowledged messages are redelivered.
 
         Args:
-            timeout_seconds: How long to wait for pending acknowledgements. Leaving a stream subscription
+            timeout_seconds: How long to wait for unconfirmed acknowledgements. Leaving a stream subscription
                 can take up to 5 seconds more.
         """
         self._portal.close(lambda: self._consumer.close(timeout_seconds))

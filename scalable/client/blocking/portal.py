@@ -154,7 +154,7 @@ class Portal:
             raise
 
     def close(self, cleanup: Callable[[], Awaitable[None]]) -> None:
-        """Run `cleanup` once and cancel the pending calls, unless the client belongs to the parent process.
+        """Run `cleanup` once and cancel the running calls, unless the client belongs to the parent process.
 
         An interrupt ends only the wait. A cancelled cleanup could leave tasks behind in the shared loop.
         """

@@ -156,7 +156,7 @@ class State(IntEnum):
     NEW = auto()
     RUNNING = auto()
     FLUSHING = auto()
-    """`close` waits for the pending acknowledgements."""
+    """`close` waits for the unconfirmed acknowledgements."""
     LEAVING = auto()
     """The application gets no more messages. The consumer hands over its work and leaves."""
     ABORTING = auto()

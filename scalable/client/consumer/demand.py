@@ -70,7 +70,7 @@ class MessageWindow:
         self.received = 0
         self._limit: int | None = None
         self._wanted = 0
-        self._held = 0
+        self._supply = 0
         """The messages that are buffered, or that the server may still send."""
         self._may_return = False
         demand.windows.add(self)
@@ -81,12 +81,12 @@ class MessageWindow:
         self._demand.passed_over.pop(self, None)
 
     def on_taken(self) -> None:
-        self._held -= 1
-        if self._held * 2 <= self._wanted:
+        self._supply -= 1
+        if self._supply * 2 <= self._wanted:
             self.wake()
 
     def review(self, *, is_busy: bool) -> None:
-        if self._is_excess(self._held):
+        if self._is_excess(self._supply):
             self._may_return = is_busy
             self.wake()
 
@@ -102,12 +102,12 @@ class MessageWindow:
         before = self._limit
         expected = max(0, (before or 0) - self.received)
         self._wanted = self._demand.messages if self._demand.favoured in (None, self) else 0
-        held = buffered + expected
-        if before is None or held * 2 <= self._wanted or self._is_excess(held):
+        supply = buffered + expected
+        if before is None or supply * 2 <= self._wanted or self._is_excess(supply):
             expected = max(0, self._wanted - buffered)
             self._limit = self.received + expected
-        self._held = buffered + expected
-        if not self._held:
+        self._supply = buffered + expected
+        if not self._supply:
             self._demand.closed.add(self)
         return None if self._limit == before else self._limit
 

@@ -96,7 +96,7 @@ class TransactionWork:
         self._process = current_process()
         self._lock = threading.RLock()
         self._is_ending = False
-        self._pending = 0
+        self._unfinished = 0
         self._waiters: set[Callable[[], object]] = set()
         self._flush_callbacks: dict[Callable[[], object], None] = {}
         self._end_callbacks: dict[Callable[[bool], object], None] = {}
@@ -117,7 +117,7 @@ class TransactionWork:
         """Make the commit wait for a future, and abort if the future fails or is cancelled."""
         with self._lock:
             self.require_open()
-            self._pending += 1
+            self._unfinished += 1
         if isinstance(future, Future):
             # A producer's future would queue the call behind the application's callbacks, which may block.
             Future.add_done_callback(future, self._record_result)
@@ -146,7 +146,7 @@ class TransactionWork:
         else:
             error = future.exception()
         with self._lock:
-            self._pending -= 1
+            self._unfinished -= 1
             self.failure = self.failure or error
             if self._is_settled():
                 for wake in self._waiters:
@@ -154,7 +154,7 @@ class TransactionWork:
                         wake()
 
     def _is_settled(self) -> bool:
-        return not self._pending or self.failure is not None
+        return not self._unfinished or self.failure is not None
 
     async def settle(self) -> None:
         """Wait until all tracked futures have succeeded or one has failed."""

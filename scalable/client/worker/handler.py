@@ -31,7 +31,7 @@ POLL_SECONDS = 0.02
 CANCELLATION_SECONDS = 5.0
 """How long a cancelled handler may take to clean up before it counts as stuck."""
 STUCK_SECONDS = 300.0
-"""How long a stuck handler may hold up its message before the process must be restarted."""
+"""How long a stuck handler may delay its message before the process must be restarted."""
 
 _current: ContextVar[_Call] = ContextVar("call")
 

@@ -99,7 +99,7 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         self._lanes = Lanes[_Key]()
         self._paused_claims: set[StreamReceiveQueue] = set()
         """These claim no more while claimed messages wait for a handler."""
-        self._withheld: dict[_Key, None] = {}
+        self._postponed: dict[_Key, None] = {}
         """The keys that wait for a lease or a callback."""
         self._is_calling_back = False
         if self._control.callbacks:
@@ -152,15 +152,16 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         raise self._error
 
     async def _call_back(self) -> None:
+        """Run `on_assigned` or `on_revoked`, and then let the keys start that waited for it."""
         assert self._control.callbacks is not None
         await self._control.callbacks.run()
         self._is_calling_back = False
-        self._resume_withheld()
+        self._resume_postponed()
         self._changed.set()
 
-    def _resume_withheld(self) -> None:
-        for key in [each for each in self._withheld if each.queue.entries[0].stream.may_start()]:
-            del self._withheld[key]
+    def _resume_postponed(self) -> None:
+        for key in [each for each in self._postponed if each.queue.entries[0].stream.may_start()]:
+            del self._postponed[key]
             key.lane.ready[key] = None
 
     @property
@@ -173,11 +174,15 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
             self._changed.set()
 
     async def _review(self) -> None:
+        """Check regularly for what no event announces, such as queued messages that were taken away.
+
+        If no handler has become free for a while, tell the leader, which then moves keys to idle workers.
+        """
         while True:
             await asyncio.sleep(max(REVIEW_SECONDS, len(self._keys) / REVIEWED_KEYS_PER_SECOND))
             for key in list(self._keys.values()):
                 self._drop_reassigned(key)
-            self._resume_withheld()
+            self._resume_postponed()
             self._budget.resume_segments()
             is_long = monotonic() >= self._last_started_at + SATURATED_SECONDS
             self._control.poll_timer.set_saturated(is_long and not self._has_free_slot)
@@ -230,6 +235,7 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         return True
 
     def _list_running(self, key: _Key) -> list[Message]:
+        """Return the message that the key's handler has, as a list of at most one."""
         return [self._unfinished[key].message] if key in self._unfinished else []
 
     def _drop_reassigned(self, key: _Key) -> bool:
@@ -280,10 +286,11 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
     def _unschedule(self, key: _Key) -> None:
         if self._next_alone is key:
             self._next_alone = None
-        self._withheld.pop(key, None)
+        self._postponed.pop(key, None)
         key.lane.ready.pop(key, None)
 
     def _choose(self) -> _Key | None:
+        """Return the next key to start. A suspect that has waited to run alone comes first."""
         self._lanes.charge(monotonic())
         if key := self._next_alone:
             self._next_alone = None
@@ -291,6 +298,7 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         return self._lanes.pop()
 
     def _start(self, key: _Key) -> None:
+        """Give a key's oldest message a handler, unless it was taken away or has no attempts left."""
         if self._drop_reassigned(key) or self._give_up_if_exhausted(key):
             return
         # A process ended while this message ran, perhaps among others. Run it alone to see if it is the
@@ -312,17 +320,17 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         """Run a message in the slot that `_start` has taken, or put it back if it may not start now."""
         lane, last = key.lane, key.retry or _NO_ATTEMPT
         # Count a crash in advance, but only if no other message can be its cause.
-        is_recorded = not key.is_suspect or await _store_attempt(
+        is_start_stored = not key.is_suspect or await _store_attempt(
             entry, LastAttempt("running", last.failures + self._runs_alone, last.error)
         )
         # Check this last, because another handler may have blocked the event loop since `_start`.
-        if is_recorded and _may_start(entry):
+        if is_start_stored and _may_start(entry):
             await self._handle(key, entry)
         else:
             del self._unfinished[key]
             key.queue.add(entry, first=True)
-            if is_recorded:
-                key.state, self._withheld[key] = _State.WAITING, None
+            if is_start_stored:
+                key.state, self._postponed[key] = _State.WAITING, None
                 if key.is_suspect:  # The next owner must not count a crash.
                     entry.stream.queue.record_attempt(entry.message, last)
             else:
@@ -386,6 +394,7 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         self._schedule(key)
 
     def _give_up_if_exhausted(self, key: _Key) -> bool:
+        """Start to dead-letter the first queued message if it has no attempts left. Return whether it did."""
         letters, retry = self._dead_letters, key.retry
         if letters is None or retry is None or retry.failures < letters.max_deliveries:
             return False
@@ -396,6 +405,7 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         return True
 
     async def _dead_letter(self, key: _Key, letters: DeadLetters, retry: LastAttempt) -> None:
+        """Publish the key's first queued message as a dead letter. If that fails, the key tries later."""
         message = key.queue.entries[0].message
         try:
             await letters.publish(message, retry.error)
@@ -424,7 +434,7 @@ def _is_recalled(entry: Entry) -> bool:
 
 
 async def _store_attempt(entry: Entry, attempt: LastAttempt) -> bool:
-    """Return False if the message is lost first."""
+    """Wait until the server has stored an attempt. Return False if the message is lost first."""
     entry.stream.queue.record_attempt(entry.message, attempt)
     return await entry.stream.flush() and _is_unfinished(entry)
 

@@ -1,4 +1,4 @@
-"""Hold the messages that an ordered worker has received but not started, in bounded memory.
+"""Keep the messages that an ordered worker has received but not started, in bounded memory.
 
 The limits shrink as the memory fills, like the dynamic thresholds of a network switch's shared buffer. A few
 slow keys can therefore have many messages, and many slow keys still leave room for the others.
@@ -55,6 +55,7 @@ class Budget:
         self._paused: set[Segment] = set()
 
     def free_bytes(self, segment: Segment) -> int:
+        """Return a segment's room. Its limit shrinks as the worker's memory fills, even below its use."""
         return min(MAX_SEGMENT_BYTES, MAX_TOTAL_BYTES - self._total_bytes) - self._segment_bytes[segment]
 
     def add(self, entry: Entry) -> None:
@@ -77,6 +78,7 @@ class Budget:
             stream.queue.set_segment_paused(segment_id, False)
 
     def _is_full(self, segment: Segment) -> bool:
+        """A segment without waiting messages may always receive one, so that others cannot starve it."""
         return segment in self._segment_bytes and self.free_bytes(segment) <= 0
 
 
@@ -95,6 +97,7 @@ class KeyQueue:
         self._budget.add(entry)
 
     def pop(self) -> Entry:
+        """Remove the oldest message, and resume a paused key whose queue has become short enough."""
         entry = self.entries.popleft()
         self._size_bytes -= entry.size_bytes
         self._budget.remove(entry)

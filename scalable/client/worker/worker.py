@@ -53,7 +53,7 @@ class Worker:
 
     If the handler raises an exception, the message is tried again after a delay. `max_deliveries` limits the
     attempts, and the dead letter keeps the exception's text. On a stream, each key's messages run one at a
-    time and in order, so a failing message holds up its key while the other keys continue.
+    time and in order, so a failing message delays its key while the other keys continue.
 
     In a `with` block, the worker runs in a background thread. It is connected when the block begins, and
     stops gracefully when the block ends.

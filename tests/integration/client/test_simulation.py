@@ -135,7 +135,7 @@ def keep_retry_delays_in_the_worker(patch: pytest.MonkeyPatch) -> None:
 
 
 def release_without_recording(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(OwnedRange, "may_be_released", property(lambda it: it.is_releasing and not it.attached))
+    patch.setattr(OwnedRange, "may_be_released", property(lambda it: it.is_releasing and not it.is_attached))
 
 
 def wait_for_commits_before_a_release(patch: pytest.MonkeyPatch) -> None:

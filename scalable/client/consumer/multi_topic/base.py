@@ -109,8 +109,8 @@ class TopicSupervisor(Generic[ConsumerT]):
         self._on_open, self._on_close, self._on_fatal = on_open, on_close, on_fatal
         self._previous = previous
         self._joined_ids: JoinedIds | None = None
-        self._pending_consumer: ConsumerT | None = None
-        """A consumer that is starting or closing. It needs cleanup if the task is cancelled."""
+        self._starting_or_closing: ConsumerT | None = None
+        """This consumer needs cleanup if the task is cancelled."""
         self._consumer: ConsumerT | None = None
         self._backoff = Backoff(first_seconds=2 * MIN_RETRY_SECONDS, limit_seconds=MAX_RETRY_SECONDS)
         self._task = asyncio.create_task(self._run(), name=f"consumer of {topic}")
@@ -157,16 +157,16 @@ class TopicSupervisor(Generic[ConsumerT]):
     async def _run_consumer(self) -> None:
         """Run one consumer until it fails, and raise its error."""
         async with self._semaphore:
-            consumer = self._pending_consumer = self._make_consumer()
+            consumer = self._starting_or_closing = self._make_consumer()
             self._joined_ids = await consumer.join(self._joined_ids)
-        self._pending_consumer, self._consumer, self.last_error = None, consumer, None
+        self._starting_or_closing, self._consumer, self.last_error = None, consumer, None
         opened_at = asyncio.get_running_loop().time()
         self._on_open(self, consumer)
         self.attempted.set()
         error = await consumer.control.wait_for_failure()
         if asyncio.get_running_loop().time() - opened_at > STABLE_SECONDS:
             self._backoff.reset()
-        self._pending_consumer = consumer
+        self._starting_or_closing = consumer
         await self._close(0.0)
         raise error
 
@@ -175,9 +175,9 @@ class TopicSupervisor(Generic[ConsumerT]):
             # An error during cleanup replaces the CancelledError, and the retry loop would then carry on.
             while self._task.cancel():
                 await asyncio.wait([self._task], timeout=CANCEL_INTERVAL_SECONDS)
-            if self._pending_consumer is not None:
+            if self._starting_or_closing is not None:
                 with suppress(Exception):
-                    await self._pending_consumer.close(0.0)
+                    await self._starting_or_closing.close(0.0)
             if self._previous is not None:  # The next supervisor must wait for all earlier ones.
                 await self._previous.wait_closed()
         finally:

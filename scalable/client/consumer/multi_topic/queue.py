@@ -11,12 +11,12 @@ from msgspec.structs import astuple
 from scalable.client.connection import Urls
 from scalable.client.consumer.base import ConsumerControl
 from scalable.client.consumer.demand import Demand
-from scalable.client.consumer.hold_sender import report_conflict
 from scalable.client.consumer.multi_topic.base import BaseMultiTopicConsumer, TopicMember
 from scalable.client.consumer.options import QueueOptions, SubscriptionOptions
 from scalable.client.consumer.queue.consumer import DEFAULT_QUEUE_PREFETCH_MESSAGES, AsyncQueueConsumer
 from scalable.client.consumer.queue.isolation import SuspectIsolation, mark_batches
 from scalable.client.consumer.queue.segment import Claimed, QueueMessage
+from scalable.client.consumer.reservation_sender import report_conflict
 from scalable.client.credentials import Token
 from scalable.client.names import resolve_topic
 from scalable.client.serializers import ReceivedT, Serializer, ValueT_co
@@ -90,7 +90,7 @@ class AsyncMultiTopicQueueConsumer(BaseMultiTopicConsumer[MultiTopicQueueMessage
     ) -> None:
         self._isolation = SuspectIsolation()
         self._demand: Demand | None = None
-        self._held_back: dict[int, None] = {}
+        self._behind_isolated: dict[int, None] = {}
         """The numbers of the consumers whose messages wait for an isolated one, possibly of another topic."""
         super().__init__(url, namespace, subscription, token, serializer, properties, options)
         if (dead_letter_topic := options.get("dead_letter_topic")) is not None:
@@ -146,12 +146,12 @@ class AsyncMultiTopicQueueConsumer(BaseMultiTopicConsumer[MultiTopicQueueMessage
         return message.consumer in self._consumers
 
     def _discard_state(self, number: int) -> None:
-        self._held_back.pop(number, None)
+        self._behind_isolated.pop(number, None)
 
     def _peek(self, limit: int) -> list[MultiTopicQueueMessage]:
-        for number in self._held_back:
+        for number in self._behind_isolated:
             self._ready[self._consumers[number]] = None
-        self._held_back.clear()
+        self._behind_isolated.clear()
         self._isolation.start_batch()
         return super()._peek(limit)
 
@@ -160,7 +160,7 @@ class AsyncMultiTopicQueueConsumer(BaseMultiTopicConsumer[MultiTopicQueueMessage
     ) -> list[MultiTopicQueueMessage]:
         messages = consumer.control.peek(limit)
         if not messages and consumer.has_prefetched:
-            self._held_back[number] = None
+            self._behind_isolated[number] = None
         if consumer.has_dead_letter_error:
             self._failing[number] = None
         return [MultiTopicQueueMessage(*astuple(message), consumer=number) for message in messages]

@@ -12,11 +12,11 @@ from weakref import WeakSet
 import msgspec
 
 from scalable.client.connection import Urls
-from scalable.client.consumer.hold_sender import report_conflict
 from scalable.client.consumer.key_callbacks import KeyCallbacks
 from scalable.client.consumer.message import Message
 from scalable.client.consumer.multi_topic.base import BaseMultiTopicConsumer, TopicMember
 from scalable.client.consumer.options import StreamOptions, SubscriptionOptions
+from scalable.client.consumer.reservation_sender import report_conflict
 from scalable.client.consumer.stream.consumer import AsyncStreamConsumer, Positions, StreamControl
 from scalable.client.consumer.stream.receive_queue import RangePosition
 from scalable.client.consumer.stream.reservations import StreamReservations
@@ -127,7 +127,7 @@ PositionVector = Mapping[TopicName, Mapping[int, SegmentPosition]]
 
 class StreamMember(AsyncStreamConsumer, TopicMember):
     def share_aborts(self, peers: WeakSet[StreamReservations]) -> None:
-        self._holds.join(peers)
+        self._reservations.join(peers)
 
     def share_callbacks(self, callbacks: KeyCallbacks | None) -> None:
         self._callbacks = callbacks
@@ -189,7 +189,7 @@ class AsyncMultiTopicStreamConsumer(BaseMultiTopicConsumer[MultiTopicMessage[Rec
         **options: Unpack[StreamOptions],
     ) -> None:
         self._tracker = DeliveryTracker(lambda each: self._consumers[each.consumer].find_acknowledged(each))
-        self._holds: WeakSet[StreamReservations] = WeakSet()
+        self._reservations: WeakSet[StreamReservations] = WeakSet()
         self._last_abort = aborts.last
         super().__init__(url, namespace, subscription, token, serializer, properties, options)
 
@@ -278,7 +278,7 @@ class AsyncMultiTopicStreamConsumer(BaseMultiTopicConsumer[MultiTopicMessage[Rec
 
     def _make_consumer(self, topic: TopicName, options: SubscriptionOptions) -> StreamMember:
         consumer = StreamMember(self._url, topic, self.subscription, self._token, **options)
-        consumer.share_aborts(self._holds)
+        consumer.share_aborts(self._reservations)
         consumer.share_callbacks(self._callbacks)
         return consumer
 
@@ -296,8 +296,8 @@ class AsyncMultiTopicStreamConsumer(BaseMultiTopicConsumer[MultiTopicMessage[Rec
     def _peek(self, limit: int) -> list[MultiTopicMessage]:
         if self._last_abort != aborts.last:  # Topics without buffered messages must notice it too.
             self._last_abort = aborts.last
-            for holds in self._holds:
-                holds.before_receive()
+            for reservations in self._reservations:
+                reservations.before_receive()
         return [] if self._has_due_callbacks() else super()._peek(limit)
 
     def _find_lease_end(self, messages: list[MultiTopicMessage]) -> float:

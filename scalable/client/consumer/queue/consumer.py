@@ -14,13 +14,13 @@ from scalable.client.connection import ConnectionLost, ServiceAddress, Urls, log
 from scalable.client.consumer.base import DEFAULT_TIMEOUT_SECONDS, SingleTopicConsumer, State, to_unix_ms
 from scalable.client.consumer.dead_letter import DeadLetterPublisher, validate_max_deliveries
 from scalable.client.consumer.demand import Demand
-from scalable.client.consumer.hold_sender import HoldSender, ReservationRequest
 from scalable.client.consumer.options import QueueOptions
 from scalable.client.consumer.queue.fetcher import TICK_FRACTION, QueueFetcher
 from scalable.client.consumer.queue.isolation import mark_batches
 from scalable.client.consumer.queue.receive_queue import QueueReceiveQueue
 from scalable.client.consumer.queue.reservations import QueueReservations
 from scalable.client.consumer.queue.segment import Claimed, QueueMessage, QueueSegment
+from scalable.client.consumer.reservation_sender import ReservationRequest, ReservationSender
 from scalable.client.credentials import Token
 from scalable.client.fork import current_process, require_process
 from scalable.client.serializers import ReceivedT, Serializer
@@ -101,16 +101,16 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
         self._receive_queue = QueueReceiveQueue(
             self._membership, max_deliveries=max_deliveries, on_buffer_change=self._on_buffer_change
         )
-        self._hold_sender = HoldSender(
+        self._reservation_sender = ReservationSender(
             self._address,
             self._membership,
             on_change=self._notify,
             on_failure=self._fail,
-            on_rejected=self._on_hold_rejected,
+            on_rejected=self._on_reservation_rejected,
             max_deliveries=max_deliveries,
         )
-        self._holds = QueueReservations(
-            self._receive_queue, self._hold_sender, limits_attempts=max_deliveries is not None
+        self._reservations = QueueReservations(
+            self._receive_queue, self._reservation_sender, limits_attempts=max_deliveries is not None
         )
         self._dead_letters = self._make_dead_letters(url, token, options.get("dead_letter_topic"))
         self._dead_letter_error: DeadLetterFailed | None = None
@@ -190,7 +190,7 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
             )
 
     def _run(self) -> None:
-        self._hold_sender.start()
+        self._reservation_sender.start()
         self._add_fetchers()
         self._tasks.append(asyncio.create_task(self._propagate_watch_failure(), name=f"consumer {self.name}"))
 
@@ -258,10 +258,10 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
         if self._dead_letters is not None:
             await self._dead_letters.close()
         await self._watch.close()
-        await self._hold_sender.wait_stopped()
+        await self._reservation_sender.wait_stopped()
 
     def _fail(self, error: BaseException) -> None:
-        self._hold_sender.stop(error)
+        self._reservation_sender.stop(error)
         super()._fail(error)
 
     # Messages
@@ -328,7 +328,7 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
             reserved, work = list(messages), work_of(transaction)
             if self._worker is not None:
                 self._worker.on_reserving(reserved, work)
-            self._holds.acknowledge(reserved, work)
+            self._reservations.acknowledge(reserved, work)
             return
         for message in messages:
             self._receive_queue.acknowledge(message)
@@ -362,8 +362,8 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
         self._wake_fetchers()
         return extended
 
-    def _on_hold_rejected(self, rejected: ReservationRequest) -> None:
-        self._holds.return_rejected(rejected)
+    def _on_reservation_rejected(self, rejected: ReservationRequest) -> None:
+        self._reservations.return_rejected(rejected)
         self._wake_fetchers()
 
     def _notify_if_isolating(self) -> None:
@@ -378,7 +378,7 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
 
     async def _wait_for_acks(self) -> None:
         self._send_acks()
-        while self._receive_queue.has_pending_acks or self._hold_sender.is_busy:
+        while self._receive_queue.has_unconfirmed_acks or self._reservation_sender.is_busy:
             self._raise_failure()
             with self._poll_timer:
                 await self._changed.wait()

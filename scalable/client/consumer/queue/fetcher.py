@@ -81,7 +81,7 @@ class QueueFetcher:
         self._message_window: MessageWindow | None = None
         self.backoff = Backoff()
         self._renew_at = self._next_ack_at = 0.0
-        self._holds_acks = self._is_buffer_full = self._has_many_buffered = False
+        self._delays_acks = self._is_buffer_full = self._has_many_buffered = False
         self._last_tick = self._arrived_after = 0.0
         self._leaving = self._suspended = False
         self.has_connected = False
@@ -105,11 +105,11 @@ class QueueFetcher:
             self._message_window.on_taken()
 
     def on_acknowledged(self) -> None:
-        if not self._holds_acks or self._receive_queue.isolation.is_active:
+        if not self._delays_acks or self._receive_queue.isolation.is_active:
             self._wake.set()
 
     def leave(self) -> None:
-        """Send pending acknowledgements, release prefetched messages and stop."""
+        """Send the queued acknowledgements, release prefetched messages and stop."""
         self._leaving = True
         self._wake.set()
 
@@ -184,7 +184,7 @@ class QueueFetcher:
             self._wake.clear()
             prefetch = self._prefetch.within(connection.welcome.permits)
             await _send_together(connection, self._take_requests(window, prefetch))
-            wake_at = min(self._renew_at, self._next_ack_at) if self._holds_acks else self._renew_at
+            wake_at = min(self._renew_at, self._next_ack_at) if self._delays_acks else self._renew_at
             timer = asyncio.get_running_loop().call_later(wake_at - monotonic(), self.wake)
             try:
                 await self._wake.wait()
@@ -217,7 +217,7 @@ class QueueFetcher:
                 if permits := segment.take_permits(prefetch):
                     frames.append(QueueFlow(segment_id=segment.segment_id, permits=permits))
             # Wait for earlier acknowledgements first, or the server could redeliver their messages.
-            elif not (segment.paused or segment.has_pending_acks):
+            elif not (segment.paused or segment.has_unconfirmed_acks):
                 frames.append(self._attach(segment, prefetch))
             if segment.is_idle:
                 queue.mark_idle(segment)
@@ -254,7 +254,7 @@ class QueueFetcher:
             or self._receive_queue.isolation.is_active  # The application waits for the confirmation.
             or any(segment.returned or not segment.attached for segment in changed)
         )
-        self._holds_acks = bool(changed) and not is_due
+        self._delays_acks = bool(changed) and not is_due
         if not (changed and is_due):
             return []
         self._next_ack_at = now + min(ACK_INTERVAL_SECONDS, self._receive_queue.lease_seconds * TICK_FRACTION)

@@ -40,13 +40,13 @@ class Attempt:
     def is_running(self) -> bool:
         return self.segment.running.get(self.claimed.offset) is self.claimed
 
-    def is_held(self, started_after: float) -> bool:
+    def is_reserved(self, started_after: float) -> bool:
         """Return whether a recent attempt can still fail with its transaction."""
         work = self.claimed.transaction
         return work is not None and work.state == "OPEN" and self.claimed.started_at > started_after
 
     @property
-    def has_pending_ack(self) -> bool:
+    def has_unconfirmed_ack(self) -> bool:
         return self.segment.attached and self.segment.is_acknowledged(self.claimed.message)
 
 
@@ -58,7 +58,7 @@ class SuspectIsolation:
         self.transactions: WeakKeyDictionary[TransactionWork, Callable[[TransactionWork], None] | None] = (
             WeakKeyDictionary()
         )
-        """The transactions that hold messages. While one holds only one, a function marks that as shared."""
+        """The transactions with reservations. While one has only one, a function marks that as shared."""
         self.demand: Demand | None = None
         """Set by a worker."""
         self._attempts: list[Attempt] = []
@@ -68,11 +68,11 @@ class SuspectIsolation:
 
     @property
     def is_active(self) -> bool:
-        """Whether buffered messages may be held back."""
+        """Whether buffered messages may have to wait."""
         return bool(self._attempts) or self._error is not None
 
     def start_batch(self) -> None:
-        """Begin a new batch for the application, or raise the pending LastAttemptShared.
+        """Begin a new batch for the application, or raise a recorded LastAttemptShared.
 
         The error is raised here, before the batch has messages. Raised later, it would fail them too.
         """
@@ -127,8 +127,8 @@ class SuspectIsolation:
             for each in self._attempts
             if each.is_waiting
             or each.is_running
-            or each.has_pending_ack
-            or each.is_held(now - ack_timeout_seconds)
+            or each.has_unconfirmed_ack
+            or each.is_reserved(now - ack_timeout_seconds)
         ]
         waiting = next((each for each in attempts if each.is_waiting), None)
         if waiting is not None and waiting.claimed is not claimed:
@@ -142,7 +142,7 @@ class SuspectIsolation:
                 segment.starting = claimed
             return False
         # If this message crashed the worker now, a successful attempt would count as a failure.
-        return not any(each.has_pending_ack for each in attempts)
+        return not any(each.has_unconfirmed_ack for each in attempts)
 
     def _wait_for_handlers(self, now: float, ack_timeout_seconds: float) -> bool:
         if self.demand is not None:  # The worker's time limit ends the wait.
@@ -161,7 +161,7 @@ class SuspectIsolation:
         return [Attempt(segment, each) for segment in self.segments for each in segment.running.values()]
 
     def mark_concurrent(self) -> None:
-        """Treat all running messages like a batch, because one handler may be holding up the others."""
+        """Treat all running messages like a batch, because one handler may be delaying the others."""
         if len(running := self._running()) > 1:
             for each in running:
                 each.claimed.batch = each.claimed.batch or object()

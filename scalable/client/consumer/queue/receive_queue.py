@@ -1,4 +1,4 @@
-"""A queue consumer's prefetched messages, claims and pending acknowledgements. Performs no I/O."""
+"""A queue consumer's prefetched messages, claims and unconfirmed acknowledgements. Performs no I/O."""
 
 from __future__ import annotations
 
@@ -102,7 +102,7 @@ class QueueReceiveQueue:
             self.discard(segment_id)
         capacity = self._capacities[socket] = SEGMENTS_PER_SOCKET + max(0, max_attached - MAX_ATTACHED)
         # The previous node may have allowed more. The excess moves to other sockets.
-        for segment in sorted(segments.values(), key=lambda each: not each.has_pending_acks)[capacity:]:
+        for segment in sorted(segments.values(), key=lambda each: not each.has_unconfirmed_acks)[capacity:]:
             self.discard(segment.segment_id)
         self._drained = drained - self.segments.keys()  # Their own sockets will report those.
         self._add(self._retained)
@@ -343,7 +343,7 @@ class QueueReceiveQueue:
         if segment is None or message.incarnation != segment.incarnation or offset in segment.dead:
             return
         claimed = segment.running.get(offset)
-        if (held := claimed or segment.buffer.get(offset)) and held.message.deliveries > message.deliveries:
+        if (last := claimed or segment.buffer.get(offset)) and last.message.deliveries > message.deliveries:
             return  # This attempt has timed out and was counted. Its failure must not end the next one.
         if claimed is not None:
             claimed.reason = reason
@@ -392,12 +392,12 @@ class QueueReceiveQueue:
         Each message has its own frame, so that the loss of one claim does not affect the others.
         """
         segment.has_new_deadline = False
-        pending = {renewal.running for renewal in segment.renewals.values()}
+        renewing = {renewal.running for renewal in segment.renewals.values()}
         frames = []
         for offset, claimed in segment.running.items():
             is_fresh = now - claimed.since < self.lease_seconds * FRESH_FRACTION
             suffices = self._deadline(claimed) <= claimed.since + self.lease_seconds * REPORT_FRACTION
-            if not (is_fresh or suffices or claimed in pending):
+            if not (is_fresh or suffices or claimed in renewing):
                 request_id, ranges = next(self._request_ids), [(offset, offset + 1)]
                 segment.renewals[request_id] = Renewal(now, ranges, running=claimed)
                 frames.append(Renew(segment_id=segment.segment_id, ranges=ranges, request_id=request_id))
@@ -471,7 +471,7 @@ class QueueReceiveQueue:
         return frames
 
     def take_renewals(self, segment: QueueSegment, now: float) -> list[QueueRequest]:
-        """Return frames that renew the claims on buffered messages, unless a renewal is pending."""
+        """Return frames that renew the claims on buffered messages, unless a renewal is in flight."""
         if any(each.attempt is None and each.running is None for each in segment.renewals.values()):
             return []
         pages = group_ranges(segment.buffer.keys() | segment.dead.keys())
@@ -531,9 +531,9 @@ class QueueReceiveQueue:
             segment.sent -= stale
 
     @property
-    def has_pending_acks(self) -> bool:
+    def has_unconfirmed_acks(self) -> bool:
         """Whether any acknowledgement is not yet confirmed by the server."""
-        return any(segment.has_pending_acks for segment in self._busy)
+        return any(segment.has_unconfirmed_acks for segment in self._busy)
 
     @property
     def buffered_bytes(self) -> int:
@@ -545,5 +545,5 @@ class QueueReceiveQueue:
 
     @property
     def waiting_count(self) -> int:
-        """The number of buffered messages, including pending dead letters."""
+        """The number of buffered messages, including unpublished dead letters."""
         return sum(len(segment.buffer) + len(segment.dead) for segment in self._busy)

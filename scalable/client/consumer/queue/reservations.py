@@ -1,18 +1,18 @@
-"""Acknowledge queue messages in a transaction. Once it has stored a hold, the server handles the outcome."""
+"""Acknowledge queue messages in a transaction. Once they are reserved, the server handles the outcome."""
 
 from collections.abc import Iterable
 from functools import partial
 from weakref import WeakKeyDictionary
 
-from scalable.client.consumer.hold_sender import (
-    HeldOffsets,
-    HoldSender,
+from scalable.client.consumer.queue.receive_queue import QueueReceiveQueue
+from scalable.client.consumer.queue.segment import QueueMessage
+from scalable.client.consumer.reservation_sender import (
     ReservationRequest,
+    ReservationSender,
+    ReservedOffsets,
     Source,
     report_conflict,
 )
-from scalable.client.consumer.queue.receive_queue import QueueReceiveQueue
-from scalable.client.consumer.queue.segment import QueueMessage
 from scalable.client.producer.batches import MessageId
 from scalable.client.transactions.work import TransactionWork
 from scalable.domain.subscriptions.key_ranges import ALL_HASHES, Hashes
@@ -24,14 +24,14 @@ Offsets = dict[tuple[int, Hashes, int], list[int]]
 class QueueReservations:
     """The transactional acknowledgements of one topic."""
 
-    def __init__(self, queue: QueueReceiveQueue, sender: HoldSender, *, limits_attempts: bool) -> None:
+    def __init__(self, queue: QueueReceiveQueue, sender: ReservationSender, *, limits_attempts: bool) -> None:
         self._queue, self._sender, self._limits_attempts = queue, sender, limits_attempts
         self._deliveries: WeakKeyDictionary[TransactionWork, dict[MessageId, MessageId]] = WeakKeyDictionary()
         """Each delivery has its own id object, which reveals a message that was processed twice."""
 
     def acknowledge(self, messages: Iterable[QueueMessage], work: TransactionWork) -> None:
-        """Hold the messages. A conflict makes the commit fail."""
-        pending, deliveries = self._sender.next_hold(work), self._deliveries.setdefault(work, {})
+        """Reserve the messages. A conflict makes the commit fail."""
+        request, deliveries = self._sender.next_request(work), self._deliveries.setdefault(work, {})
         by_source: Offsets = {}
         shared = isolated = False
         for message in messages:
@@ -45,14 +45,15 @@ class QueueReservations:
                 report_conflict(work, segment.segment_id, "acknowledged")
             elif deliveries.get(message_id) is not message_id:
                 if deliveries.setdefault(message_id, message_id) is not message_id:
-                    report_conflict(work, segment.segment_id, "repeated")  # Hold it, so the abort returns it.
+                    # It is still reserved below, so that the abort returns it.
+                    report_conflict(work, segment.segment_id, "repeated")
                 if (claimed := segment.running.pop(offset, None)) is not None:
                     claimed.transaction = work
                     shared |= claimed.batch is not None
                     isolated |= claimed.is_isolated
                 segment.discard(offset)  # A redelivered copy may already be buffered.
                 by_source.setdefault((segment.segment_id, ALL_HASHES, message.incarnation), []).append(offset)
-        _add(pending, by_source)
+        _add(request, by_source)
         if by_source and self._limits_attempts:
             self._check_shared(work, by_source, shared=shared, isolated=isolated)
 
@@ -67,7 +68,7 @@ class QueueReservations:
         isolation = self._queue.isolation
         # Concurrent handlers do not excuse an isolated attempt, or a slow poison message would never end.
         shared = not isolated and (shared or isolation.has_running)
-        share = partial(self._hold_as_shared, by_source, isolated)
+        share = partial(self._reserve_as_shared, by_source, isolated)
         if not (shared or work in isolation.transactions or sum(map(len, by_source.values())) > 1):
             isolation.transactions[work] = share
             return
@@ -76,28 +77,28 @@ class QueueReservations:
             share_first(work)
         isolation.transactions[work] = None
 
-    def _hold_as_shared(self, by_source: Offsets, isolated: bool, work: TransactionWork) -> None:
-        pending = self._sender.next_hold(work)
-        pending.shared = True
-        _add(pending, by_source)
+    def _reserve_as_shared(self, by_source: Offsets, isolated: bool, work: TransactionWork) -> None:
+        request = self._sender.next_request(work)
+        request.shared = True
+        _add(request, by_source)
         if isolated:
             self._queue.isolation.report_shared(work)
 
     def return_rejected(self, rejected: ReservationRequest) -> None:
-        """Release the messages of a hold that the server rejected.
+        """Release the messages of a reservation that the server rejected.
 
-        The server did not store the hold, so the transaction's abort would not redeliver them.
+        The server did not store the reservation, so the transaction's abort would not redeliver them.
         """
-        for source, held in rejected.sources.items():
+        for source, reserved in rejected.sources.items():
             segment = self._queue.use_segment(source.segment_id)
             if segment is not None and segment.incarnation == source.fence:
-                for offset in held.offsets.difference(segment.buffer, segment.dead):
+                for offset in reserved.offsets.difference(segment.buffer, segment.dead):
                     if rejected.shared and self._queue.isolation.is_isolated(segment, offset):
                         segment.return_message(offset)  # Take back the attempt that the server has recorded.
                     else:
                         segment.fail_attempt(offset, suspect=rejected.shared)
 
 
-def _add(pending: ReservationRequest, by_source: Offsets) -> None:
+def _add(request: ReservationRequest, by_source: Offsets) -> None:
     for source, offsets in by_source.items():
-        pending.sources.setdefault(Source(*source), HeldOffsets()).offsets.update(offsets)
+        request.sources.setdefault(Source(*source), ReservedOffsets()).offsets.update(offsets)

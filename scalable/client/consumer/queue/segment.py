@@ -1,4 +1,4 @@
-"""A queue consumer's messages, claims and pending acknowledgements in one segment."""
+"""A queue consumer's messages, claims and unconfirmed acknowledgements in one segment."""
 
 from __future__ import annotations
 
@@ -116,7 +116,7 @@ class MessageBuffer(OrderedDict[int, Claimed]):
 
 @dataclass(frozen=True, slots=True)
 class Renewal:
-    """A pending request to renew claims. `requested_at` is in seconds on the local clock."""
+    """An unanswered request to renew claims. `requested_at` is in seconds on the local clock."""
 
     requested_at: float
     ranges: list[Range]
@@ -155,7 +155,7 @@ class QueueSegment:
     returned: dict[Release, set[int]] = field(default_factory=dict)
     """The offsets to release."""
     renewals: dict[int, Renewal] = field(default_factory=dict)
-    """Pending renewals by request id."""
+    """Unanswered renewals by request id."""
     incarnation: int = 0
     seen_end: int = 0
     """No message from this offset on has been delivered or acknowledged here."""
@@ -168,7 +168,9 @@ class QueueSegment:
     def is_idle(self) -> bool:
         """Whether the segment only waits for deliveries."""
         has_messages = self.buffer or self.dead or self.running or self.starting
-        return self.attached and not (has_messages or self.returned or self.renewals or self.has_pending_acks)
+        return self.attached and not (
+            has_messages or self.returned or self.renewals or self.has_unconfirmed_acks
+        )
 
     def drop_claims(self) -> None:
         """Discard prefetched messages whose claims the server has released."""
@@ -237,6 +239,6 @@ class QueueSegment:
         return ack in self.acknowledged or ack in self.sent
 
     @property
-    def has_pending_acks(self) -> bool:
+    def has_unconfirmed_acks(self) -> bool:
         """Whether any acknowledgement is not yet confirmed by the server."""
         return bool(self.acknowledged or self.sent)

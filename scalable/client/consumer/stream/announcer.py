@@ -37,8 +37,11 @@ class Announcer(RangeObserver):
         self._announced: dict[OwnedRange, KeyArea] = {}
         self._unannounced: set[OwnedRange] = set()
         self._ended: list[KeyArea] = []
+        """Keys that have left with all their messages finished. `on_revoked` is due for them."""
         self._lost: list[KeyArea] = []
+        """Likewise, but some of their messages will be delivered again."""
         self._assignment: Notice | None = None
+        """The call of `on_assigned` that has not returned yet."""
         queue.observer = self
         callbacks.sources.add(self)
 
@@ -49,6 +52,10 @@ class Announcer(RangeObserver):
     # The queue's ranges
 
     def on_replaced(self, old: OwnedRange | None, new: Sequence[OwnedRange]) -> None:
+        """Pass an announcement on to a range's parts, and revoke the keys that no part has.
+
+        Those keys count as lost if one of them may have an unfinished message.
+        """
         if old is None or old not in self._announced:
             self._unannounced -= {old}
             self._unannounced.update(new)
@@ -107,13 +114,14 @@ class Announcer(RangeObserver):
         return not (is_due or self._callbacks.is_closing)
 
     def is_assigned(self, message: Message) -> bool:
-        """A pending message can outlast the range of its key."""
+        """Return whether a message's key is announced. A pending message can outlast its key's range."""
         if message.key is None or self._queue.find(message) in self._announced:
             return True
         hash32 = key_hash(message.key)
         return any(each.has(hash32) for each in self._announced.values())
 
     def peek(self, limit: int) -> list[Message]:
+        """Return nothing while a callback is due, and give back the claimed messages of revoked keys."""
         if not self.check():
             return []
         messages, held = self._queue.peek(limit), self._queue.held
@@ -125,6 +133,7 @@ class Announcer(RangeObserver):
     # Notices
 
     def revoke_all(self, *, is_lost: bool) -> None:
+        """Ask for the last `on_revoked` of a closing consumer. Without a lease, its keys count as lost."""
         self._assignment = None
         if is_lost or not self._is_member():
             self.on_all_lost()
@@ -132,6 +141,7 @@ class Announcer(RangeObserver):
             self._callbacks.due[self] = None
 
     def next_notice(self) -> Notice | None:
+        """Return the next callback to run: an unfinished one, then lost, leaving and arriving keys."""
         if self._assignment:
             return self._assignment
         if self._lost:
@@ -167,7 +177,10 @@ class Announcer(RangeObserver):
         self._on_change()
 
     def _confirm_revoked(self, areas: Sequence[KeyArea]) -> None:
-        """The ranges can be divided, end or be lost while the callback runs."""
+        """Forget the keys for which `on_revoked` has returned, which lets their handovers finish.
+
+        They are found by area, because the ranges can be divided, end or be lost while the callback runs.
+        """
 
         def remains(area: KeyArea) -> bool:
             return not any(each.key.contains(area.key) for each in areas)

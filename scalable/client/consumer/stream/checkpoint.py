@@ -80,8 +80,8 @@ class CheckpointSegment(OwnedRange):
     def skip_to(self, position: int, *, aborted: int = 0) -> None:
         """Move the checkpoint past aborted messages, and record any gap that trimming left before them."""
         self._record_gap(position - aborted)
-        if not self.has_gap:
-            self.received = max(self.received, position)
+        if not self.ignores_deliveries:
+            self.fetched = max(self.fetched, position)
             self._pass_aborted()
 
     def _on_consumed(self, last: Message, count: int) -> None:
@@ -90,7 +90,7 @@ class CheckpointSegment(OwnedRange):
 
     def _pass_aborted(self) -> None:
         if not self.buffer:
-            self.consumed = self.received
+            self.consumed = self.fetched
 
     def end_at(self, end_offset: int) -> None:
         """Record the end offset and any gap left by trimming."""
@@ -98,7 +98,7 @@ class CheckpointSegment(OwnedRange):
         super().end_at(end_offset)
 
     def _record_gap(self, position: int) -> None:
-        if position > self.received and not self.has_gap:
+        if position > self.fetched and not self.ignores_deliveries:
             self._record_skipped(Skipped(self.segment_id, (self.segment_id,)))
 
     def _on_end(self) -> None:
@@ -118,7 +118,7 @@ class CheckpointSegment(OwnedRange):
 
     @property
     def may_be_released(self) -> bool:
-        return self.is_releasing and not self.attached
+        return self.is_releasing and not self.is_attached
 
 
 class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
@@ -158,7 +158,7 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
         self._pruned: dict[int, None] = {}
         """The ids in `_finished` that commits have shown to be pruned, in that order."""
         self._requests: dict[int, asyncio.Future[Committed]] = {}
-        self._pending_frames: dict[int, Commit | Restore] = {}
+        self._unanswered: dict[int, Commit | Restore] = {}
         self._outgoing: list[Commit | Restore] = []
         self._request_ids = count(1)
         self._restores: set[int] = set()
@@ -231,7 +231,7 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
         require_process(self._process, "consumer")
         response: asyncio.Future[Committed] = asyncio.get_running_loop().create_future()
         self._requests[frame.request_id] = response
-        self._pending_frames[frame.request_id] = frame
+        self._unanswered[frame.request_id] = frame
         self._outgoing.append(frame)
         self._notify()
         try:
@@ -243,7 +243,7 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
         finally:
             # An abandoned request must not be sent after a reconnect.
             self._requests.pop(frame.request_id, None)
-            self._pending_frames.pop(frame.request_id, None)
+            self._unanswered.pop(frame.request_id, None)
             self._outgoing = [queued for queued in self._outgoing if queued is not frame]
         return response.result()
 
@@ -278,7 +278,7 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
 
     def _registration(self) -> Register:
         # These requests are idempotent, so resend any that the previous session may have lost.
-        self._outgoing = list(self._pending_frames.values())
+        self._outgoing = list(self._unanswered.values())
         for segment in self._receive_queue.owned.values():
             if isinstance(segment, CheckpointSegment):
                 segment.end_reported = False
@@ -288,7 +288,7 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
 
     def _on_frame(self, frame: Frame) -> None:
         if isinstance(frame, Committed):
-            self._record_skipped(frame, self._pending_frames.pop(frame.request_id, None))
+            self._record_skipped(frame, self._unanswered.pop(frame.request_id, None))
             response = self._requests.pop(frame.request_id, None)
             if response is not None and not response.done():
                 response.set_result(frame)
@@ -304,7 +304,7 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
         if frame.request_id is None:
             super()._on_error(frame)
             return
-        self._pending_frames.pop(frame.request_id, None)
+        self._unanswered.pop(frame.request_id, None)
         response = self._requests.pop(frame.request_id, None)
         if response is not None and not response.done():
             response.set_exception(error_from_frame(frame))
@@ -337,7 +337,7 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
         if positions and incarnation is not None:
             body = checkpoint_body(Checkpoint(incarnation, positions, self._restored))
             frame = Commit(checkpoint=body, request_id=next(self._request_ids), preview=True)
-            self._pending_frames[frame.request_id] = frame
+            self._unanswered[frame.request_id] = frame
             self._outgoing.append(frame)
 
     def _make_receive_queue(self) -> StreamReceiveQueue:
@@ -350,9 +350,7 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
         resumes from its own position, because the application has already processed those messages.
         """
         segment = CheckpointSegment(assigned, self.skipped.append, self._ended.add)
-        segment.received = segment.consumed = max(
-            segment.received, self._finished.get(assigned.segment_id, 0)
-        )
+        segment.fetched = segment.consumed = max(segment.fetched, self._finished.get(assigned.segment_id, 0))
         return segment
 
     def _next_message(self) -> Message | None:

@@ -7,7 +7,7 @@ This module has the public methods. The work is divided among its neighbours:
     receive_queue   Where those sockets meet. It chooses the next message. Start reading here.
     owned_range     One key range's buffer and positions. Its `ledger` knows what is unacknowledged.
     held            The pending messages that this consumer holds.
-    holds           The messages that open transactions have reserved.
+    reservations    The messages that open transactions have reserved.
     announcer       The callbacks for keys that arrive and leave.
 
 See docs/design/ordered-delivery.md for the terms, and for an example that runs through these modules.
@@ -121,7 +121,7 @@ class AsyncStreamConsumer(GroupMember[ReceivedT]):
             self._flush_pending,
             self._may_start,
             self._is_revoked,
-            self._holds.end_handler,
+            self._reservations.end_handler,
         )
 
     def acknowledge(self, message: Message, *, transaction: BaseTransaction | None = None) -> bool:
@@ -133,7 +133,7 @@ class AsyncStreamConsumer(GroupMember[ReceivedT]):
             return self._worker.call(self._acknowledge_only, (message,), transaction)
         self._record_activity()
         if transaction is not None:
-            return self._holds.acknowledge((message,), work_of(transaction))
+            return self._reservations.acknowledge((message,), work_of(transaction))
         return self._receive_queue.acknowledge(message)
 
     def acknowledge_individually(
@@ -145,12 +145,13 @@ class AsyncStreamConsumer(GroupMember[ReceivedT]):
         return self._acknowledge_only((message,), transaction)
 
     def _acknowledge_only(self, messages: Iterable[Message], transaction: BaseTransaction | None) -> bool:
+        """Acknowledge these messages and no earlier ones. Return False if any has been reassigned."""
         self._record_activity()
         self._acknowledges_individually = True
         if transaction is not None:
             if self._worker is not None:
-                return self._holds.defer(list(messages), work_of(transaction), self._worker)
-            return self._holds.acknowledge(messages, work_of(transaction), cumulative=False)
+                return self._reservations.defer(list(messages), work_of(transaction), self._worker)
+            return self._reservations.acknowledge(messages, work_of(transaction), cumulative=False)
         accepted = True
         for message in messages:
             accepted &= self._receive_queue.acknowledge_individually(message)
@@ -164,7 +165,7 @@ class AsyncStreamConsumer(GroupMember[ReceivedT]):
             return self._worker.call(self._acknowledge_only, list(messages), transaction)
         self._record_activity()
         if transaction is not None:
-            return self._holds.acknowledge(messages, work_of(transaction))
+            return self._reservations.acknowledge(messages, work_of(transaction))
         return self._receive_queue.acknowledge_messages(messages)
 
     async def flush(self, timeout_seconds: float = DEFAULT_TIMEOUT_SECONDS) -> None:
@@ -200,8 +201,9 @@ class AsyncStreamConsumer(GroupMember[ReceivedT]):
         return tuple(sorted(self._receive_queue.owned))
 
     def _peek_ahead(self) -> list[Message]:
+        """Return the next message if looking at it changes nothing and no other step must precede it."""
         queue = self._receive_queue
-        if self._announcer or self._schemas or self._holds.affects_receive or queue.is_screening:
+        if self._announcer or self._schemas or self._reservations.affects_receive or queue.is_screening:
             return []
         return queue.peek(1) if self._state is State.RUNNING and self._is_member() else []
 
@@ -234,6 +236,7 @@ class AsyncStreamConsumer(GroupMember[ReceivedT]):
         self._raise_overdue()
 
     def _raise_overdue(self) -> None:
+        """Tell an application that is about to wait for messages that they wait for its acknowledgements."""
         overdue, self._overdue = self._overdue, []
         for owned in overdue:
             if self._receive_queue.is_current(owned) and next(owned.unfinished_offsets(), None) is not None:
@@ -246,21 +249,24 @@ class AsyncStreamConsumer(GroupMember[ReceivedT]):
         return self._register
 
     async def _finish(self) -> None:
-        """Wait for one range at a time, so that each wakeup does not scan all ranges."""
-        while self._hold_sender.is_busy:
+        """Wait until the reservations, the pending messages and then the ranges' progress are stored.
+
+        It waits for one range at a time, so that each wakeup does not scan all ranges.
+        """
+        while self._reservation_sender.is_busy:
             await self._changed.wait()
-        self._holds.apply_outcomes()
+        self._reservations.apply_outcomes()
         await self._require_pending_stored(self._receive_queue.pending.flush())
         self._wake_fetchers()
         queue = self._receive_queue
-        pending = queue.unconfirmed
-        while pending:
-            owned = pending.pop()
+        unconfirmed = queue.unconfirmed
+        while unconfirmed:
+            owned = unconfirmed.pop()
             while queue.has(owned) and owned.unconfirmed:
                 self._raise_failure()
                 await self._changed.wait()
             if not queue.has(owned):  # If it was divided, its parts repeat the acknowledgements.
-                pending += (each for each in queue.segments.get(owned.segment_id, ()) if each.unconfirmed)
+                unconfirmed += (each for each in queue.segments.get(owned.segment_id, ()) if each.unconfirmed)
 
     async def _release_segments(self, connection: Connection) -> None:
         queue = self._receive_queue

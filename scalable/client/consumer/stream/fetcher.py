@@ -23,7 +23,7 @@ from scalable.client.connection import (
     run_with_retries,
 )
 from scalable.client.consumer.base import Membership, Prefetch, ReceiveWindow
-from scalable.client.consumer.stream.owned_range import OwnedRange
+from scalable.client.consumer.stream.owned_range import OwnedRange, RangeState
 from scalable.client.consumer.stream.receive_queue import StreamReceiveQueue
 from scalable.domain.errors import (
     GenerationSuperseded,
@@ -141,7 +141,7 @@ class StreamFetcher:
         self._attachments: dict[KeyRange, OwnedRange] = {}
         """Ranges for which `attach` was sent and `detached` has not arrived."""
         self._detaching: set[KeyRange] = set()
-        """Attachments for which `detach` was sent."""
+        """Stale attachments for which `detach` was sent. Their ranges may already read from another node."""
 
     @property
     def url(self) -> str:
@@ -149,12 +149,12 @@ class StreamFetcher:
         return self._url
 
     def wake(self) -> None:
-        """Check all ranges and send everything that is pending, including acknowledgements."""
+        """Check all ranges and send everything that is due, including acknowledgements."""
         self._all_due = True
         self._wake.set()
 
     def send_now(self, owned: OwnedRange) -> None:
-        """Send one range's pending requests."""
+        """Send one range's due requests."""
         self._due[owned] = None
         self._wake.set()
         self._on_urgent()
@@ -174,6 +174,7 @@ class StreamFetcher:
             self._receive_queue.on_bytes_freed.remove(self._check_window)
 
     def _check_window(self) -> None:
+        """Let the node send more bytes if the application has freed enough of the receive buffer."""
         if self._window.update(self._receive_queue.buffered_bytes):
             self._window_due = True
             self._wake.set()
@@ -190,9 +191,10 @@ class StreamFetcher:
         When a segment moves to another node, the old attachment keeps delivering until it is detached.
         Accepting both streams could skip messages that were dropped from only one of them.
         """
-        return self._is_attached(owned) and owned.attached and self._is_local(owned)
+        return self._is_attached_here(owned) and owned.is_attached and self._is_local(owned)
 
     async def _open(self, window_bytes: int, address: ServiceAddress) -> Connection:
+        """Connect, if possible over the socket that was opened while the consumer registered."""
         member = self._membership
         hello = member.hello(window_bytes=window_bytes)
         path = "consume", member.topic, member.subscription
@@ -234,6 +236,7 @@ class StreamFetcher:
                 await connection.send(group[0] if len(group) == 1 else Requests(frames=group))
 
     def _take_requests(self, prefetch: int) -> Iterator[Request]:
+        """Yield the requests of the ranges that have asked, or of all ranges after a `wake`."""
         due, self._due = self._due | self._take_due_acks(), {}
         if self._all_due:
             self._all_due = False
@@ -247,9 +250,10 @@ class StreamFetcher:
             self._window_due = False
             yield Window(limit_bytes=self._window.limit_bytes)
         for owned in filter(self._serves, due):
-            yield from self._sync_range(owned, self._receive_queue.share_prefetch(owned, prefetch))
+            yield from self._take_range_requests(owned, self._receive_queue.share_prefetch(owned, prefetch))
 
     def _take_due_acks(self) -> dict[OwnedRange, None]:
+        """Return the ranges with acknowledgements if the interval has passed. Otherwise, set a timer."""
         if not self._acks_due:
             return {}
         # After a pause, send at once: a blocking handler would delay a timer by a whole message.
@@ -271,34 +275,39 @@ class StreamFetcher:
 
         A node keeps the reader of a drained range until it is detached, so a replay would collect thousands.
         """
-        if not self._is_attached(owned):
+        if not self._is_attached_here(owned):
             return False
         return not (self._receive_queue.has(owned) and self._accepts_deliveries(owned))
 
-    def _is_attached(self, owned: OwnedRange) -> bool:
+    def _is_attached_here(self, owned: OwnedRange) -> bool:
         return self._attachments.get(owned.key) is owned and owned.key not in self._detaching
 
     def _serves(self, owned: OwnedRange) -> bool:
         return self._receive_queue.has(owned) and self._is_local(owned) and not owned.suspended
 
-    def _sync_range(self, owned: OwnedRange, prefetch: int) -> Iterator[Request]:
+    def _take_range_requests(self, owned: OwnedRange, prefetch: int) -> Iterator[Request]:
+        """Yield a range's acknowledgements, and then the request that its `RangeState` calls for.
+
+        A range that has moved away and back is detached, but this socket may still have its old attachment.
+        It attaches again only after the node has ended that one.
+        """
         owned.sender = self
         yield from self._receive_queue.take_acks(owned)
         segment_id, hashes = owned.key
-        if owned.has_gap and owned.attached and not owned.detaching:
-            owned.detaching = True
+        if owned.state is RangeState.IGNORING:
+            owned.begin_detachment()
             yield Detach(segment_id=segment_id, hashes=hashes)
         elif not owned.wants_messages:
             return
-        elif not (owned.attached or self._attachments.get(owned.key) is owned):
+        elif not (owned.is_attached or self._attachments.get(owned.key) is owned):
             yield from self._attach(owned, prefetch)
-        elif owned.attached and not owned.has_gap and (permits := owned.take_permits(prefetch)):
+        elif owned.state is RangeState.READING and (permits := owned.take_permits(prefetch)):
             yield Flow(segment_id=segment_id, permits=permits, hashes=hashes)
 
     def _attach(self, owned: OwnedRange, prefetch: int) -> Iterator[Request]:
-        owned.attached = True
+        owned.begin_attachment()
         self._attachments[owned.key] = owned
-        self._detaching.discard(owned.key)  # A pending detach belongs to an earlier generation.
+        self._detaching.discard(owned.key)  # An unanswered detach belongs to an earlier generation.
         permits = owned.initial_permits(prefetch)
         segment_id, hashes = owned.key
         if self._membership.history.timeline_changed and owned.acknowledges:
@@ -310,7 +319,7 @@ class StreamFetcher:
             generation=owned.generation,
             permits=permits,
             hashes=hashes,
-            position=owned.received,
+            position=owned.fetched,
         )
 
     async def _receive(self, connection: Connection) -> None:
@@ -336,6 +345,11 @@ class StreamFetcher:
             self._receive_queue.deliver(delivery)
 
     def _on_range_update(self, frame: Acked | Detached | Skipped | EndOfSegment) -> None:
+        """Apply a node's report about a range.
+
+        A confirmation is true whichever node sends it. The other frames describe one attachment, and count
+        only if the range still reads from it.
+        """
         key = KeyRange(frame.segment_id, frame.hashes)
         owned = self._receive_queue.owned.get(key)
         accepted = owned is not None and self._accepts_deliveries(owned)

@@ -23,9 +23,9 @@ from scalable.client.connection import (
     run_with_retries,
 )
 from scalable.client.consumer.base import SingleTopicConsumer, State
-from scalable.client.consumer.hold_sender import HoldSender
 from scalable.client.consumer.message import Message
 from scalable.client.consumer.options import ConsumerOptions
+from scalable.client.consumer.reservation_sender import ReservationSender
 from scalable.client.consumer.stream.announcer import Announcer
 from scalable.client.consumer.stream.fetcher import NodeRoute, StreamFetcher
 from scalable.client.consumer.stream.receive_queue import StreamReceiveQueue
@@ -99,14 +99,14 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
         self._is_sync_due, self._is_registered = asyncio.Event(), asyncio.Event()
         self._receive_queue.on_sync_due = self._is_sync_due.set
         self._receive_queue.on_ranges_changed = self._wake_fetchers
-        self._hold_sender = HoldSender(
+        self._reservation_sender = ReservationSender(
             self._address,
             self._membership,
             on_change=self._notify,
             on_failure=self._fail,
-            before_hold=self._require_pending_stored,
+            wait_for_sync=self._require_pending_stored,
         )
-        self._holds = StreamReservations(self._receive_queue, self._hold_sender, self._notify)
+        self._reservations = StreamReservations(self._receive_queue, self._reservation_sender, self._notify)
         self._fetchers: dict[str, tuple[StreamFetcher, asyncio.Task[None]]] = {}
         self._spare = SpareSocket()
         self._task: asyncio.Task[None] | None = None
@@ -127,7 +127,7 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
 
     @abstractmethod
     async def _finish(self) -> None:
-        """Flush pending progress before leaving."""
+        """Store the progress before leaving."""
 
     def _make_receive_queue(self) -> StreamReceiveQueue:
         return StreamReceiveQueue(self.topic)
@@ -171,7 +171,7 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
                 is_member=self._is_member,
                 on_change=self._notify,
             )
-        self._hold_sender.start()
+        self._reservation_sender.start()
         self._task = asyncio.create_task(self._keep_session(), name=f"consumer {self.name}")
         try:
             async with self._backoff.within(timeout_seconds):
@@ -192,7 +192,7 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
         If no leader can be reached in time, the segments stay assigned for the session grace period.
 
         Args:
-            timeout_seconds: How long to wait for pending acknowledgements. Leaving can take up to 5
+            timeout_seconds: How long to wait for unconfirmed acknowledgements. Leaving can take up to 5
                 seconds more.
         """
         if self._process != current_process():
@@ -229,8 +229,8 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
         self._advance(State.LEAVING)
         self._backoff.cap_delay(MAX_LEAVE_RETRY_SECONDS)
         self._notify()
-        _, pending = await asyncio.wait([session], timeout=seconds)
-        if pending:
+        _, unfinished = await asyncio.wait([session], timeout=seconds)
+        if unfinished:
             logger.warning(
                 "Consumer %s could not leave; its segments stay assigned for the grace period", self.name
             )
@@ -243,16 +243,16 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-        await self._hold_sender.wait_stopped()
+        await self._reservation_sender.wait_stopped()
 
     def _fail(self, error: BaseException) -> None:
         if isinstance(error, SessionSuperseded):
             self._receive_queue.discard_all()
-        self._hold_sender.stop(error)
+        self._reservation_sender.stop(error)
         super()._fail(error)
 
     def _notify(self) -> None:
-        self._holds.request_redelivery()
+        self._reservations.request_redelivery()
         if self._announcer:
             self._announcer.check()
         super()._notify()
@@ -260,14 +260,15 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
     # Messages
 
     def _next_message(self) -> Message | None:
-        if aborts.last or self._holds.is_transactional:  # Checking here saves a call per message.
-            self._holds.before_receive()
+        """Take a message in one step. After None, the caller tries `_peek`, which also serves callbacks."""
+        if aborts.last or self._reservations.is_transactional:  # Checking here saves a call per message.
+            self._reservations.before_receive()
         if self._announcer or monotonic() >= self._lease_end:
             return None
         return self._receive_queue.next_message()
 
     def _peek(self, limit: int) -> list[Message]:
-        self._holds.before_receive()
+        self._reservations.before_receive()
         return (self._announcer or self._receive_queue).peek(limit) if monotonic() < self._lease_end else []
 
     def _find_lease_end(self, messages: list[Message]) -> float:
@@ -313,6 +314,7 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
             self._fail(error)
 
     async def _run_sessions(self) -> None:
+        """Keep a session. If the leader evicts a stalled application, join again once it receives again."""
         while True:
             try:
                 await run_with_retries(self._session, backoff=self._backoff, label=f"consumer {self.name}")
@@ -323,6 +325,7 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
                 self._session_state = SessionState.OPEN
 
     async def _session(self) -> None:
+        """Serve one connection to the topic's leader. Return only when the consumer has left."""
         hello = self._membership.hello()
         address, self._leader_url = self._address.at(self._leader_url), None
         try:
@@ -339,9 +342,12 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
             raise
         self._controller_address, self._session_state = address, SessionState.OPEN
         self._is_registered.clear()
-        last_state = State.FLUSHING if self._receive_queue.pending.is_confirmed else State.LEAVING
+        # A closing consumer registers only if it must still store changes to pending messages.
+        skips_registration_from = (
+            State.FLUSHING if self._receive_queue.pending.is_confirmed else State.LEAVING
+        )
         try:
-            if self._state >= last_state and self._membership.subscription_id:
+            if self._state >= skips_registration_from and self._membership.subscription_id:
                 # Do not register again: that would evict a newer consumer with the same name.
                 await race(self._receive_frames(connection), self._leave_after_flush(connection))
             else:
@@ -368,6 +374,7 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
             await connection.close()
 
     async def _receive_frames(self, connection: Connection) -> None:
+        """Apply the leader's frames. Claimed messages arrive just before the `synced` that names them."""
         claimed: list[Delivery] = []
         while True:
             frame = await connection.receive()
@@ -404,6 +411,10 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
         logger.log(logging.DEBUG if expected else logging.WARNING, "consumer %s: %s", self.name, error)
 
     def _on_lease(self, lease: Lease) -> None:
+        """Extend the time for which messages may start. The leader states it on this process's clock.
+
+        If the grace period has become shorter, the planned heartbeat could be too late, so one is sent now.
+        """
         had_ended, grace_seconds = monotonic() >= self._lease_end, lease.grace_ms / 1_000
         if grace_seconds < min(self._grace_seconds, 4 * MAX_HEARTBEAT_SECONDS):
             self._is_heartbeat_due.set()
@@ -449,6 +460,7 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
                 await self._has_waits.wait()
 
     async def _send_syncs(self, connection: Connection) -> None:
+        """Send the requests that store and claim pending messages, one at a time, whenever one is due."""
         await self._is_registered.wait()
         queue = self._receive_queue
         request = queue.pending.request  # The previous session has lost it or its response.

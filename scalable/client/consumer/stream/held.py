@@ -6,7 +6,7 @@ ways. `hold` takes a message that the application already has out of its range, 
 acknowledges them like any others, also cumulatively, and even if the range is gone.
 
 `PendingMessages` knows the held messages by key, which the server needs. This module groups them by segment
-and by when the application got them, which acknowledgements need. Transactions are the subject of `holds`.
+and by when the application got them, which acknowledgements need. For transactions, see `reservations`.
 
 Invariants:
 
@@ -47,7 +47,7 @@ class HeldRange:
     Attributes:
         key_ids: Those of the unacknowledged messages, by ascending offset.
         last_turn: The application receives all the messages before any turn with a higher number.
-        held_from: The first offset that a transaction has reserved. Cumulative acknowledgements wait there.
+        reserved_from: The first offset reserved by a transaction. Cumulative acknowledgements wait there.
         recalled: The ranges whose handover has begun since.
     """
 
@@ -59,9 +59,9 @@ class HeldRange:
     on_acknowledged: Callable[[HeldRange, int], None]
     consumed: int = 0
     consumed_at_abort: int = 0
-    held_from: int = maxsize
+    reserved_from: int = maxsize
     recalled: set[AssignedSegment] = field(default_factory=set)
-    _deferred: int = 0
+    _deferred_position: int = 0
 
     @property
     def segment_id(self) -> int:
@@ -79,6 +79,7 @@ class HeldRange:
         self.recalled.update(owned.parts or [owned.assigned])
 
     def is_recalled(self, offset: int) -> bool:
+        """Return whether the message's key is being handed over, in this segment or in a descendant."""
         key_id = self.key_ids[offset]
         return any(
             each.start <= segment_hash(key_id) <= each.end
@@ -90,8 +91,9 @@ class HeldRange:
         return filter(start.__le__, takewhile(min(end, self.consumed).__gt__, self.key_ids))
 
     def acknowledge(self, position: int) -> None:
-        self._deferred = max(self._deferred, min(position, self.consumed))
-        for offset in list(self.unfinished_offsets(0, min(self._deferred, self.held_from))):
+        """Acknowledge the messages before `position`. Those from a reserved one on wait for its commit."""
+        self._deferred_position = max(self._deferred_position, min(position, self.consumed))
+        for offset in list(self.unfinished_offsets(0, min(self._deferred_position, self.reserved_from))):
             self.on_acknowledged(self, offset)
 
     def acknowledge_one(self, offset: int) -> None:
@@ -137,7 +139,7 @@ class Holdings:
         for offset, key_id in key_ids.items():
             self._pending.hold(Record((owned.segment_id, offset), owned.generation, key_id))
             owned.acknowledge_one(offset)  # The range passes it. The record keeps it unacknowledged.
-        owned.recorded_in = self._pending.covering_id
+        owned.records_sync_id = self._pending.covering_id
 
     def add_claims(self, claims: Sequence[Claim], messages: Iterable[Message], turns: Iterator[int]) -> None:
         """Buffer the messages of these claims. `messages` is sorted by location, and can have others too.
@@ -201,6 +203,7 @@ class Holdings:
                 del self._index[location]
 
     def _remove(self, held: HeldRange, location: Location) -> int:
+        """Remove a message, and its range if it was the last. Return its key id."""
         self.buffer.pop(location, None)
         self.claims.pop(location, None)
         if len(held.key_ids) == 1:

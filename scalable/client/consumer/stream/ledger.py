@@ -53,7 +53,9 @@ class Ledger:
         self._forgotten = array("q")
         """The first and end offset of each run of messages whose batches were dropped to save memory."""
         self._sent_position = self._sent_frontier = position
+        """The `position` and the `frontier` at the last `take_unsent`."""
         self._unsent: list[Range] = []
+        """Acknowledged runs below the sent frontier that the server must still be told of."""
         self._in_flight: Ranges = ()
 
     # Messages
@@ -89,6 +91,7 @@ class Ledger:
         return self._batches.popleft()
 
     def _drop_passed(self) -> None:
+        """Free what lies before the frontier. The array is cut only by half or more, as that copies it."""
         if self._forgotten:
             passed = bisect_right(self._forgotten, self.frontier) // 2 * 2
             if 2 * passed >= len(self._forgotten):
@@ -97,6 +100,7 @@ class Ledger:
             self._pop_batch()
 
     def _forgotten_from(self, start: int) -> Iterator[int]:
+        """Yield the offsets of the forgotten runs from `start` on. A run begins at each even index."""
         bounds = self._forgotten
         for index in range(bisect_right(bounds, start) // 2 * 2, len(bounds), 2):
             yield from range(max(start, bounds[index]), bounds[index + 1])
@@ -127,8 +131,8 @@ class Ledger:
         """The first unacknowledged offset."""
         return next(iter(self.overtaken), self.frontier)
 
-    def pass_gap(self, received: int) -> None:
-        """Move the frontier to the next message, or to `received` if there is none."""
+    def pass_gap(self, fetched: int) -> None:
+        """Move the frontier to the next message, or to `fetched` if there is none."""
         self._drop_passed()
         if self._forgotten:
             self.frontier = next(self._forgotten_from(self.frontier))
@@ -136,7 +140,7 @@ class Ledger:
             offsets = self._batches[0].offsets
             self.frontier = offsets[bisect_left(offsets, self.frontier)]
         else:
-            self.frontier = max(self.frontier, received)
+            self.frontier = max(self.frontier, fetched)
 
     def overtake(self, end: int) -> None:
         """Move the frontier to `end` without acknowledging a message."""
@@ -146,6 +150,7 @@ class Ledger:
             self.frontier = end
 
     def acknowledge_one(self, offset: int) -> None:
+        """Acknowledge a message. Unacknowledged ones before it become `overtaken`."""
         if offset >= self.frontier:
             self.overtake(offset)
             self.frontier = offset + 1
@@ -167,6 +172,7 @@ class Ledger:
         return self.durable >= self.position and not (self._in_flight or self._find_unsent())
 
     def _find_unsent(self) -> Ranges:
+        """Return the newly acknowledged runs beyond `position`, which lie between overtaken messages."""
         if not self.overtaken:
             return ()
         recent = takewhile(self._sent_frontier.__le__, reversed(self.overtaken))
@@ -186,6 +192,7 @@ class Ledger:
         return ranges
 
     def confirm(self, position: int, ranges: Iterable[Range] = ()) -> None:
+        """Record that the server has stored everything before `position`, and these runs."""
         self.durable = max(self.durable, position)
         self._sent_position = max(self._sent_position, position)
         if self._in_flight:
@@ -197,4 +204,5 @@ class Ledger:
         self._sent_position, self._in_flight = self.durable, ()
 
     def resend_all(self) -> None:
+        """Send even the confirmed acknowledgements again."""
         self._sent_position = self._sent_frontier = 0

@@ -7,7 +7,7 @@ acknowledged here.
 
 Example: a batch has offsets 0 to 5, of which 0, 2, 3 and 5 are in this range.
 
-                            buffer      received   consumed   acknowledged
+                            buffer      fetched    consumed   acknowledged
     deliver(batch)          0 2 3 5     6          0          0
     pop_messages(2)         3 5         6          3          0
     acknowledge(1)          3 5         6          3          2    Offset 1 is another range's.
@@ -18,16 +18,6 @@ Invariants:
 * An object serves one generation. A redelivery needs a new generation, and so gets a new object.
 * The buffer ascends without a hole. A repeated delivery is ignored, and so is one after dropped messages.
 * A cumulative acknowledgement stops at the first message that a transaction has reserved.
-
-The fetcher moves a range through these states. A lost connection leads from any of them to the first.
-
-    State       Flags                           Ends when
-    detached                                    the range `wants_messages`, and `attach` is sent
-    reading     attached                        `clear_buffer` or `suspend` is called
-    ignoring    attached, has_gap               `detach` is sent
-    detaching   attached, has_gap, detaching    the node answers `detached`
-
-While the range is `suspended`, the fetcher takes none of these steps.
 """
 
 from __future__ import annotations
@@ -35,6 +25,7 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator, Sequence
+from enum import Enum, auto
 from functools import partial
 from itertools import repeat, starmap
 from operator import add, attrgetter, contains, itemgetter
@@ -65,10 +56,29 @@ class Sender(Protocol):
     def send_with_next_acks(self, owned: OwnedRange) -> None: ...
 
 
+class RangeState(Enum):
+    """Whether a node sends a range's messages, and whether the range accepts them.
+
+    Once a range has dropped messages, those still in the socket would leave a gap. It ignores them, detaches,
+    and later attaches again at its `fetched` position.
+
+        From        To          By                          When
+        DETACHED    READING     `begin_attachment`          the range `wants_messages`, and `attach` is sent
+        READING     IGNORING    `clear_buffer`, `suspend`   messages are dropped, or the node reports an error
+        IGNORING    DETACHING   `begin_detachment`          `detach` is sent
+        any         DETACHED    `end_attachment`            `detached` arrives, or the connection is lost
+    """
+
+    DETACHED = auto()
+    READING = auto()
+    IGNORING = auto()
+    DETACHING = auto()
+
+
 class OwnedRange:
     """A key range's prefetched messages, permits and acknowledgements.
 
-    A message passes three positions, each an exclusive offset: it is `received` from the server, and then
+    A message passes three positions, each an exclusive offset: it is `fetched` from the server, and then
     `consumed` and `acknowledged` by the application.
     """
 
@@ -82,7 +92,7 @@ class OwnedRange:
         self.parts: Sequence[AssignedSegment] = ()
         """What the server has divided this range into."""
         self.sender: Sender | None = None
-        self.received = self.consumed = assigned.position
+        self.fetched = self.consumed = assigned.position
         self.ledger = Ledger(assigned.position)
         self._is_ack_requested = False
         self.buffer: deque[Message] = deque()
@@ -91,30 +101,40 @@ class OwnedRange:
         """The end offset and size in bytes of each batch that has buffered messages."""
         self.turns = Turns()
         self.has_turn = False
-        self.attached = self.detaching = self.suspended = False
-        self.is_releasing = self.is_segment_paused = False
-        self.loaded_in = self.recorded_in = 0
-        """The unconfirmed requests that load its blocked keys and store its pending messages, or 0."""
+        """Whether the application's last message from this segment came from this range. See `Turns`."""
+        self.state = RangeState.DETACHED
+        self.suspended = False
+        """Set for a moment after a server error. The fetcher then sends nothing, in any state."""
+        self.is_releasing = False
+        """Whether the leader waits to hand this range, or one of its `parts`, to another consumer."""
+        self.is_segment_paused = False
+        self.keys_sync_id = self.records_sync_id = 0
+        """The unconfirmed `sync` requests that load its blocked keys and store its pending messages, or 0."""
         self.skipped = merge_ranges(assigned.skipped)
         """The offsets that an operator has acknowledged."""
         self.suspects_taken = 0
-        self.held_from = maxsize
+        self.reserved_from = maxsize
         """The first offset that a transaction has reserved. Cumulative acknowledgements wait there."""
-        self._deferred = 0
+        self._deferred_position = 0
         """The position that they would have reached. It takes effect after the commit."""
         self.consumed_at_abort = 0
         """The messages before this position may be the input of a transaction that aborted."""
         self.rewound = False
         """Set after an abort. The range then only waits to be replaced by a new generation."""
-        self.has_gap = False
-        """Set after buffered messages were dropped. Deliveries are ignored until the range is
-        reattached.
-        """
         self.owed_permits = self._granted = 0
+        """A permit lets the node send one message. Of those granted, the used-up ones are owed again."""
         self._refill_at = maxsize
         """The number of owed permits at which to call the sender."""
         self.end_offset: int | None = None
         """The end of a sealed segment, set once all its messages have arrived."""
+
+    @property
+    def is_attached(self) -> bool:
+        return self.state is not RangeState.DETACHED
+
+    @property
+    def ignores_deliveries(self) -> bool:
+        return self.state in (RangeState.IGNORING, RangeState.DETACHING)
 
     @property
     def acknowledged(self) -> int:
@@ -125,7 +145,7 @@ class OwnedRange:
     def unconfirmed(self) -> bool:
         """Whether any acknowledgement is not yet confirmed by the server."""
         self._pass_gap()
-        return bool(self.recorded_in) or not self.ledger.is_confirmed
+        return bool(self.records_sync_id) or not self.ledger.is_confirmed
 
     @property
     def has_unfinished(self) -> bool:
@@ -140,11 +160,12 @@ class OwnedRange:
 
     @property
     def wants_messages(self) -> bool:
-        return not (self.loaded_in or self.is_segment_paused or self.rewound or self.is_releasing)
+        return not (self.keys_sync_id or self.is_segment_paused or self.rewound or self.is_releasing)
 
     @property
     def may_be_released(self) -> bool:
-        is_detached = self.is_releasing and not self.attached
+        """Whether the handover can finish: nothing arrives any more, and the server knows all progress."""
+        is_detached = self.is_releasing and not self.is_attached
         return is_detached and not (self.parts or self.has_unfinished or self.unconfirmed)
 
     def is_unacknowledged(self, offset: int) -> bool:
@@ -161,20 +182,20 @@ class OwnedRange:
     def _pass_gap(self) -> None:
         """Acknowledge the offsets before the next message, such as those of other ranges."""
         if self.acknowledges and not self.rewound:
-            self.ledger.pass_gap(self.received)
+            self.ledger.pass_gap(self.fetched)
 
     # Messages
 
     def deliver(self, delivery: Delivery, topic: TopicName) -> None:
-        """Buffer the messages that have not been received before."""
+        """Buffer the messages that have not been fetched before."""
         header, base = decode_header(delivery.batch), delivery.base_offset
         end = base + (delivery.stored_count or header.count)
         offsets = [base + each for each in delivery.positions] or range(base, end)
         # A batch can begin before the requested offset. The node has charged permits for the messages from
         # index `first` on, and those from `start` on are new to this range.
         first = bisect_left(offsets, delivery.first_offset) if delivery.first_offset > base else 0
-        start = bisect_left(offsets, self.received, first) if self.received > base else first
-        if self.has_gap:
+        start = bisect_left(offsets, self.fetched, first) if self.fetched > base else first
+        if self.ignores_deliveries:
             start = len(offsets)
         if start > first:  # Discarded messages must free their permits too, or delivery would stall.
             self._free_permits(start - first)
@@ -187,9 +208,9 @@ class OwnedRange:
         self._add_messages(messages, header.uncompressed_bytes)
         if self.acknowledges:
             self.ledger.add(offsets, _defer_hashing(blocks, messages, offsets))
-            if offsets[0] > self.received:
+            if offsets[0] > self.fetched:
                 self._request_ack()
-        self.received = end
+        self.fetched = end
 
     def forget_keys(self, keep: int) -> None:
         """Bound the memory for an application that acknowledges late or never."""
@@ -225,12 +246,14 @@ class OwnedRange:
         self._free_permits(count)
 
     def _free_permits(self, count: int) -> None:
+        """Count messages that have left the buffer, and call the sender once when a refill is due."""
         self.owed_permits += count
         if self.owed_permits >= self._refill_at and self.sender is not None:
             self._refill_at = maxsize
             self.sender.send_now(self)
 
     def _plan_refill(self, prefetch: int) -> None:
+        """The next permits are due when only half of `prefetch` is still buffered or on its way."""
         self._refill_at = self._granted - prefetch // 2
 
     def initial_permits(self, prefetch: int) -> int:
@@ -250,13 +273,14 @@ class OwnedRange:
 
     def skip_to(self, position: int, *, aborted: int = 0) -> None:
         """Advance past offsets without messages, of which the last `aborted` were aborted."""
-        if not self.has_gap:
-            self.received = max(self.received, position)
+        if not self.ignores_deliveries:
+            self.fetched = max(self.fetched, position)
             self._request_ack()
 
     def end_at(self, end_offset: int) -> None:
-        if not self.has_gap:
-            self.received, self.end_offset = max(self.received, end_offset), end_offset
+        """Record that the segment is sealed, and that the node has sent all of this range's messages."""
+        if not self.ignores_deliveries:
+            self.fetched, self.end_offset = max(self.fetched, end_offset), end_offset
             self._on_end()
 
     def _on_end(self) -> None:
@@ -264,15 +288,16 @@ class OwnedRange:
 
     def clear_buffer(self) -> None:
         """Drop the buffered messages, and ignore deliveries until the range is attached again."""
-        self.has_gap = self.attached
+        self._stop_reading()
         if self.buffer:
-            self.received, self.end_offset = max(self.consumed, self.ledger.frontier), None
+            self.fetched, self.end_offset = max(self.consumed, self.ledger.frontier), None
             self.ledger.truncate(self.consumed)
             self.buffer.clear()
             self._batches.clear()
             self.buffered_bytes = 0
 
     def begin_turn(self, number: int, *, keep: int) -> None:
+        """Note that the application's next messages come from here. Remember about `keep` such turns."""
         self.has_turn = True
         self.turns.append((number, self.consumed))
         if not len(self.turns) % TRIM_TURNS:
@@ -281,10 +306,10 @@ class OwnedRange:
     # Acknowledgements
 
     def acknowledge(self, position: int) -> None:
-        """Acknowledge the consumed messages before `position`."""
+        """Acknowledge the consumed messages before `position`. Those from a reserved one on wait for it."""
         position = position if position < self.consumed else self.consumed  # Faster than `min`.
-        if position > self.held_from:
-            self._deferred, position = max(self._deferred, position), self.held_from
+        if position > self.reserved_from:
+            self._deferred_position, position = max(self._deferred_position, position), self.reserved_from
         ledger = self.ledger
         if position > ledger.frontier:
             ledger.frontier = position
@@ -299,6 +324,7 @@ class OwnedRange:
             self._request_ack()
 
     def _request_ack(self) -> None:
+        """Have the progress sent: at once if others wait for it, and otherwise with the next group."""
         if self.sender is None:
             return
         if (self.is_releasing or self.is_exhausted) and not self.has_unfinished:
@@ -310,7 +336,7 @@ class OwnedRange:
     def on_committed(self, position: int, offsets: Iterable[int]) -> None:
         """Record that a transaction has acknowledged the offsets and everything before `position`."""
         self.ledger.confirm(position)
-        self.acknowledge(max(position, self._deferred))
+        self.acknowledge(max(position, self._deferred_position))
         for offset in sorted(filter(position.__le__, offsets)):
             self.acknowledge_one(offset)
 
@@ -335,10 +361,11 @@ class OwnedRange:
         self.ledger.confirm(acked.position, acked.ranges)
 
     def on_synced(self, confirmed_id: int) -> None:
-        if self.loaded_in <= confirmed_id:
-            self.loaded_in = 0
-        if self.recorded_in <= confirmed_id:
-            self.recorded_in = 0
+        """Stop waiting for the `sync` requests up to `confirmed_id`."""
+        if self.keys_sync_id <= confirmed_id:
+            self.keys_sync_id = 0
+        if self.records_sync_id <= confirmed_id:
+            self.records_sync_id = 0
 
     # Division
 
@@ -346,7 +373,7 @@ class OwnedRange:
     def is_divisible(self) -> bool:
         """Whether each unfinished message belongs to one known part, and none is reserved."""
         hashes = map(itemgetter(1), self.ledger.unfinished(self.consumed))
-        return self.held_from == maxsize and None not in hashes
+        return self.reserved_from == maxsize and None not in hashes
 
     def divide(self) -> list[OwnedRange]:
         """Return the `parts`, each with its share of the messages. They continue where this range stops."""
@@ -363,15 +390,16 @@ class OwnedRange:
 
     def _make_part(self, assigned: AssignedSegment) -> OwnedRange:
         part = OwnedRange(assigned)
-        part.received, part.consumed, part.end_offset = self.received, self.consumed, self.end_offset
+        part.fetched, part.consumed, part.end_offset = self.fetched, self.consumed, self.end_offset
         part.consumed_at_abort, part.rewound = self.consumed_at_abort, self.rewound
-        part.loaded_in, part.recorded_in = self.loaded_in, self.recorded_in
+        part.keys_sync_id, part.records_sync_id = self.keys_sync_id, self.records_sync_id
         # The part repeats the acknowledgements in flight, because their confirmations name the old range.
         part.ledger = Ledger(min(self.ledger.durable, self.ledger.position))
         part.ledger.frontier = self.ledger.frontier
         return part
 
     def _divide_unfinished(self, parts: Sequence[OwnedRange]) -> None:
+        """Give each part the unfinished messages of its keys, and the turns in which they were received."""
         shares: defaultdict[OwnedRange | None, list[Entry]] = defaultdict(list)
         for offset, key_id in self.ledger.ahead(self.consumed):
             assert key_id is not None
@@ -382,6 +410,7 @@ class OwnedRange:
             part.turns = Turns(self.turns if entries or part.ledger.overtaken else self.turns[-1:])
 
     def _divide_buffer(self, parts: Sequence[OwnedRange]) -> None:
+        """Give each part its buffered messages, with their share of each batch's bytes."""
         buffered, start = list(self.buffer), 0
         for end_offset, size_bytes in self._batches:
             end = bisect_left(buffered, end_offset, start, key=_offset)
@@ -396,8 +425,18 @@ class OwnedRange:
 
     # The connection
 
+    def begin_attachment(self) -> None:
+        self.state = RangeState.READING
+
+    def _stop_reading(self) -> None:
+        if self.state is RangeState.READING:
+            self.state = RangeState.IGNORING
+
+    def begin_detachment(self) -> None:
+        self.state = RangeState.DETACHING
+
     def end_attachment(self) -> None:
-        self.attached = self.detaching = self.has_gap = False
+        self.state = RangeState.DETACHED
 
     def on_connection_lost(self) -> None:
         self.end_attachment()
@@ -407,7 +446,8 @@ class OwnedRange:
 
     def suspend(self) -> None:
         """Pause after a server error. The fetcher later reattaches and resends acknowledgements."""
-        self.suspended, self.has_gap = True, self.attached
+        self.suspended = True
+        self._stop_reading()
         self.ledger.resend()
 
 
@@ -442,7 +482,10 @@ def _hash_messages(messages: Iterable[Message]) -> list[int | None]:
 def _defer_hashing(
     blocks: Sequence[Columns], messages: Sequence[Message], offsets: Sequence[int]
 ) -> Hasher | list[int | None]:
-    """Keep a batch's keys without its values."""
+    """Return a function that computes the messages' key ids, which most batches never need.
+
+    It keeps the batch's keys without its values. If a message is encrypted, return the ids themselves.
+    """
     for block in blocks:
         if any(block.properties) and any(map(contains, block.properties, repeat(reserved.ENCRYPTION))):
             return _hash_messages(messages)

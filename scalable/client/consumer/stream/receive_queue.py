@@ -112,7 +112,7 @@ class StreamReceiveQueue:
         self, topic: TopicName, make_range: Callable[[AssignedSegment], OwnedRange] = OwnedRange
     ) -> None:
         self._topic, self._make_range = topic, make_range
-        self._order: tuple[int, int, int] = (-1, -1, -1)
+        self._version: tuple[int, int, int] = (-1, -1, -1)
         self.restored = 0
         self.standby = self._has_suspects = self._is_exclusive = False
         self.owned: dict[KeyRange, OwnedRange] = {}
@@ -148,7 +148,7 @@ class StreamReceiveQueue:
     @property
     def generation(self) -> int:
         """The generation of the current assignment."""
-        return self._order[1]
+        return self._version[1]
 
     def apply(self, assignment: Assignment) -> bool:
         """Apply an assignment. Return False if it is older than the current one.
@@ -156,10 +156,10 @@ class StreamReceiveQueue:
         An assignment lists all of the consumer's ranges. One that lies within a known range and has its
         generation continues that range, perhaps as a part of a division. Any other starts afresh.
         """
-        order = (assignment.term, assignment.generation, assignment.epoch)
-        if order < self._order:
+        version = (assignment.term, assignment.generation, assignment.epoch)
+        if version < self._version:
             return False
-        self._order, self.standby = order, assignment.standby
+        self._version, self.standby = version, assignment.standby
         self.restored, self._is_exclusive = assignment.restored, assignment.exclusive
         self._has_suspects = any(each.suspect_end for each in assignment.segments)
         if assignment.member_epoch != self.pending.member_epoch:
@@ -183,7 +183,7 @@ class StreamReceiveQueue:
         for assigned in added:
             owned = self._make_range(assigned)
             if assignment.has_pending:
-                owned.loaded_in = self.pending.load_keys()
+                owned.keys_sync_id = self.pending.load_keys()
             self._replace(assigned.segment_id, None, [owned])
         return True
 
@@ -192,15 +192,15 @@ class StreamReceiveQueue:
         releases = defaultdict(list)
         for frame in self.released:
             releases[frame.segment_id, frame.generation].append(frame)
-        remaining, pending = [], []
+        remaining, still_listed = [], []
         for assigned in listed:
             first, last = assigned.hashes
             candidates = releases.get((assigned.segment_id, assigned.generation), ())
             if frames := [each for each in candidates if each.hashes[0] <= first and last <= each.hashes[1]]:
-                pending += frames
+                still_listed += frames
             else:
                 remaining.append(assigned)
-        self.released = list(dict.fromkeys(pending))
+        self.released = list(dict.fromkeys(still_listed))
         return remaining
 
     def _update(self, owned: OwnedRange, parts: Sequence[AssignedSegment]) -> None:
@@ -320,7 +320,12 @@ class StreamReceiveQueue:
     # Divisions and handovers
 
     def review(self, owned: AnyRange) -> None:
-        """Take the next step of a range's division or handover, if its state now allows one."""
+        """Take the next step of a range's division or handover, if its state now allows one.
+
+        A division comes first, because only some parts may have to move. A range that is releasing or has
+        ended gets a timer for `check_waits`. Once nothing is unfinished, `take_releasable` returns a
+        releasing one.
+        """
         if isinstance(owned, HeldRange) or not self.has(owned):
             return
         if owned.parts and (owned.rewound or owned.is_divisible):
@@ -342,12 +347,12 @@ class StreamReceiveQueue:
         self.on_ranges_changed()
 
     def _set_releasing(self, owned: OwnedRange, is_releasing: bool) -> None:
+        """Begin or cancel a handover. What the application has not received is left to the next owner."""
         if is_releasing != owned.is_releasing:
             owned.is_releasing = is_releasing
             if is_releasing:
                 self._clear_buffer(owned)
                 self.held.give_back(self.held.buffer)
-                # A worker then gives back the held messages of these keys that it has not started.
                 for held in self.held:
                     held.recall(owned)
             self.on_ranges_changed()
@@ -360,7 +365,7 @@ class StreamReceiveQueue:
         """Hold the unfinished messages that delay a handover or the children of a segment."""
         for owned, wait in self.waits.items():
             is_awaited = (owned.is_releasing or owned.is_exhausted) and not owned.rewound
-            is_free = owned.held_from == maxsize  # No transaction has reserved any of its messages.
+            is_free = owned.reserved_from == maxsize  # No transaction has reserved any of its messages.
             wait.observe(next(owned.unfinished_offsets(), None) if is_awaited and is_free else None, now)
             if now >= wait.started_at + HOLD_AFTER_SECONDS and not self._is_exclusive:
                 self._hold_unfinished(owned)
@@ -445,6 +450,7 @@ class StreamReceiveQueue:
         return found is not None and found.is_unacknowledged(message.message_id.offset)
 
     def is_recalled(self, message: Message) -> bool:
+        """Return whether a worker must not start a message: it is lost, finished or being handed over."""
         found, offset = self.find(message), message.message_id.offset
         return found is None or not found.is_unacknowledged(offset) or found.is_recalled(offset)
 
@@ -454,6 +460,7 @@ class StreamReceiveQueue:
         self.held.give_back(map(locate, filter(self.is_unfinished, messages[keep:])))
 
     def pause(self, messages: Sequence[Message]) -> None:
+        """Keep these messages of a slow key, and leave its later ones on the server until `resume`."""
         self.hold(messages)
         if held := list(filter(self.is_unfinished, messages)):
             self.held.forget(self.pending.pause(key_id_of(held[-1]), locate(held[-1])))
@@ -466,13 +473,18 @@ class StreamReceiveQueue:
         self.on_sync_due()
 
     def record_attempt(self, message: Message, attempt: LastAttempt) -> None:
+        """Make a message pending, with an attempt that whoever claims it next will see."""
         if self.is_unfinished(message):
             self.hold([message])
             stored = Attempt(locate(message), attempt.state, attempt.failures, attempt.error)
             self.pending.record_attempt(key_id_of(message), stored, attempt.due_at)
 
     def take_history(self, message: Message) -> tuple[bool, Attempt | None]:
-        """Return whether a message may have crashed a consumer, and its last attempt. Ask only once."""
+        """Return whether a message may have crashed a consumer, and its last attempt.
+
+        A claimed message brings both from the server. Of a range whose last owner vanished, the first few
+        messages before `suspect_end` are suspects. Each call counts towards those few, so ask only once.
+        """
         if self.held.claims and self.held.find(message) and (claim := self.held.claims.get(locate(message))):
             return claim.is_suspect or bool(claim.attempt and claim.attempt.state != "waiting"), claim.attempt
         if not self._has_suspects or (owned := self._find_owned(message)) is None:
@@ -549,7 +561,7 @@ class StreamReceiveQueue:
         self.on_wait()
 
     def _add_claims(self, claims: Sequence[Claim], deliveries: Iterable[Delivery], generation: int) -> None:
-        """The messages get a generation that no range has, so an earlier copy cannot acknowledge them."""
+        """Buffer claimed messages under a generation that no range has, so older copies are void."""
         messages = []
         for delivery in deliveries:
             with locate_batch_errors(delivery.segment_id, delivery.base_offset):
@@ -629,10 +641,11 @@ class StreamReceiveQueue:
         """Make the first buffered message pending, and let its range pass it."""
         message = self._pop(owned)
         self.pending.set_aside(Record(locate(message), owned.generation, key_id_of(message)))
-        owned.recorded_in = self.pending.covering_id
+        owned.records_sync_id = self.pending.covering_id
         owned.acknowledge_one(message.message_id.offset)
 
     def _pop(self, owned: OwnedRange) -> Message:
+        """Remove the first buffered message of a range, wherever that range is in the rotation."""
         self._rotation.rotate(-self._rotation.index(owned))
         before_bytes, message = owned.buffered_bytes, owned.pop_message()
         self._rotate(owned, before_bytes)
@@ -691,6 +704,7 @@ class StreamReceiveQueue:
         return messages
 
     def _rotate(self, owned: OwnedRange, before_bytes: int) -> None:
+        """After the first range has given messages, move it to the end, and free its finished batches."""
         if owned.buffer:
             self._rotation.rotate(-1)
         else:
@@ -703,6 +717,7 @@ class StreamReceiveQueue:
         return len(self.held.buffer) + sum(len(owned.buffer) for owned in self.owned.values())
 
     def _begin_turn(self, owned: OwnedRange) -> None:
+        """Note that the segment's next messages come from this range. `find_covered` explains turns."""
         for each in self.segments[owned.segment_id]:
             each.has_turn = False
         owned.begin_turn(next(self._turn_numbers), keep=self._remembered_per_range)
@@ -752,7 +767,11 @@ class StreamReceiveQueue:
         return positions
 
     def acknowledge(self, message: Message) -> bool:
-        """Acknowledge cumulatively. Return False if the message's range has been reassigned."""
+        """Acknowledge cumulatively. Return False if the message's range has been reassigned.
+
+        Usually, one range has the whole segment and nothing is held, so only its position moves. All other
+        cases take the general path.
+        """
         message_id = message.message_id
         if (ranges := self.segments.get(message_id.segment_id)) is None or self.held.ranges:
             return self.acknowledge_messages((message,))

@@ -6,8 +6,7 @@ later messages of its key. An abort therefore *rewinds* the range: the consumer 
 from the cursor again under a new generation. A worker avoids that: it makes a message pending before it
 reserves it, and after an abort gives back only that key.
 
-A reserved message need not be pending. Here, only `HeldRange` and the queue's `hold` concern the pending
-messages that the consumer holds. The other names with "hold" or "held" concern reservations.
+A reserved message need not be pending. If it is, the consumer holds it, and its range is a `HeldRange`.
 
 Invariants:
 
@@ -32,14 +31,14 @@ from functools import partial
 from sys import maxsize
 from weakref import WeakKeyDictionary, WeakSet
 
-from scalable.client.consumer.hold_sender import (
-    HeldOffsets,
-    HoldSender,
+from scalable.client.consumer.message import Message
+from scalable.client.consumer.reservation_sender import (
     ReservationRequest,
+    ReservationSender,
+    ReservedOffsets,
     Source,
     report_conflict,
 )
-from scalable.client.consumer.message import Message
 from scalable.client.consumer.stream.held import HeldRange
 from scalable.client.consumer.stream.receive_queue import AnyRange, StreamReceiveQueue
 from scalable.client.consumer.worker_loop import WorkerLoop
@@ -54,9 +53,10 @@ class _Input:
     """The messages of one topic that a transaction has acknowledged."""
 
     transaction_id: str
-    held: dict[AnyRange, HeldOffsets] = field(default_factory=dict)
+    reserved: dict[AnyRange, ReservedOffsets] = field(default_factory=dict)
     requests: set[Future[None]] = field(default_factory=set)
     rewind_on_abort: set[AnyRange] = field(default_factory=set)
+    """Further ranges whose unfinished messages the application may drop when the transaction fails."""
     is_cumulative: bool = False
     is_of_handler: bool = False
     """Whether a worker retries the messages after an abort, before any later ones of their keys."""
@@ -65,7 +65,9 @@ class _Input:
 class StreamReservations:
     """The transactional acknowledgements of one topic. A transaction can end on any thread."""
 
-    def __init__(self, queue: StreamReceiveQueue, sender: HoldSender, on_change: Callable[[], None]) -> None:
+    def __init__(
+        self, queue: StreamReceiveQueue, sender: ReservationSender, on_change: Callable[[], None]
+    ) -> None:
         self._queue, self._sender, self._on_change = queue, sender, on_change
         self._inputs: dict[str, _Input] = {}
         self._outcomes: deque[tuple[_Input, bool]] = deque()
@@ -123,7 +125,7 @@ class StreamReservations:
             self._reserve_for_handler(messages, work)
 
     def _reserve_for_handler(self, messages: list[Message], work: TransactionWork) -> bool:
-        """Make the messages pending first. Otherwise, an abort would rewind the other keys of their ranges."""
+        """Make the messages pending first, or an abort would rewind the other keys of their ranges."""
         for message in messages:
             self._queue.hold([message])
         accepted = self._reserve(messages, work, cumulative=False)
@@ -136,21 +138,22 @@ class StreamReservations:
         Each range reserves single offsets and, if `cumulative`, all before a position. Position 0 means none.
         """
         self.apply_outcomes()
-        pending = self._sender.next_hold(work)
-        pending.sync_id = self._queue.pending.flush()
+        request = self._sender.next_request(work)
+        request.sync_id = self._queue.pending.flush()
         entry = self._enlist(work)
-        entry.requests.add(pending.stored)
+        entry.requests.add(request.stored)
         self._sender.watch(work.transaction_id, partial(self._on_reported_end, work.transaction_id))
         groups, lost = self._queue.group(messages)
         for segment_id in lost:
             report_conflict(work, segment_id, "superseded")
         accepted = not lost
+        # A cumulative acknowledgement also covers what the application received earlier from other ranges.
         positions = self._queue.find_covered(groups) if cumulative else dict.fromkeys(groups, 0)
         for owned, position in positions.items():
             offsets = groups.get(owned, [])
             first_named = min(offsets, default=position)
-            if position and position - 1 not in offsets:  # A message of another range covers these.
-                start = entry.held.get(owned, HeldOffsets()).position
+            if position and position - 1 not in offsets:  # The request must name the last covered message.
+                start = entry.reserved.get(owned, ReservedOffsets()).position
                 offsets += deque(owned.unfinished_offsets(start, position), maxlen=1)
             if not offsets:
                 continue
@@ -158,32 +161,33 @@ class StreamReservations:
             if cause := self._find_conflict(entry, owned, offsets, end, first_named):
                 report_conflict(work, owned.segment_id, cause)
                 accepted = False
-                if self._has_unheld(owned, offsets):
+                if self._has_unreserved(owned, offsets):
                     entry.rewind_on_abort.add(owned)
             else:
-                self._hold(entry, pending, owned, offsets, end)
-        if cumulative and entry.held and not entry.is_cumulative:
+                self._add_reservation(entry, request, owned, offsets, end)
+        if cumulative and entry.reserved and not entry.is_cumulative:
             self._enlist_all_ranges(work)
         return accepted
 
-    def _hold(
-        self, entry: _Input, pending: ReservationRequest, owned: AnyRange, offsets: list[int], position: int
+    def _add_reservation(
+        self, entry: _Input, request: ReservationRequest, owned: AnyRange, offsets: list[int], position: int
     ) -> None:
-        """Note a reservation in `pending`, the unsent request, and in `entry`, which awaits the outcome."""
-        held = entry.held.setdefault(owned, HeldOffsets())
+        """Note a reservation in the unsent `request`, and in `entry`, which awaits the outcome."""
+        reserved = entry.reserved.setdefault(owned, ReservedOffsets())
         if isinstance(owned, HeldRange):  # A position would cover the messages of other consumers.
-            offsets += owned.unfinished_offsets(held.position, position)
+            offsets += owned.unfinished_offsets(reserved.position, position)
             source = Source(owned.segment_id, ALL_HASHES, self._queue.pending.member_epoch)
-            unsent = pending.sources.setdefault(source, HeldOffsets(is_pending=True))
+            unsent = request.sources.setdefault(source, ReservedOffsets(is_pending=True))
         else:
-            unsent = pending.sources.setdefault(Source(*owned.key, owned.generation), HeldOffsets())
+            unsent = request.sources.setdefault(Source(*owned.key, owned.generation), ReservedOffsets())
             unsent.position, unsent.acknowledged = max(unsent.position, position), owned.acknowledged
         unsent.offsets.update(offsets)
-        held.offsets.update(offsets)
-        held.position = max(held.position, position)
-        owned.held_from = min(owned.held_from, *offsets)
+        reserved.offsets.update(offsets)
+        reserved.position = max(reserved.position, position)
+        owned.reserved_from = min(owned.reserved_from, *offsets)
 
     def _enlist(self, work: TransactionWork) -> _Input:
+        """Return the transaction's input. On first use, ask to be told of its outcome."""
         entry = self._inputs.get(work.transaction_id)
         if entry is None:
             entry = _Input(work.transaction_id)
@@ -199,8 +203,8 @@ class StreamReservations:
             entry.is_cumulative = True
             entry.rewind_on_abort.update(peer._queue.list_ranges())
 
-    def _holds(self, owned: AnyRange) -> list[HeldOffsets]:
-        return [entry.held[owned] for entry in self._inputs.values() if owned in entry.held]
+    def _list_reserved(self, owned: AnyRange) -> list[ReservedOffsets]:
+        return [entry.reserved[owned] for entry in self._inputs.values() if owned in entry.reserved]
 
     def _find_conflict(
         self, entry: _Input, owned: AnyRange, offsets: list[int], position: int, first_named: int
@@ -212,8 +216,10 @@ class StreamReservations:
         """
         if not all(map(owned.is_unacknowledged, offsets)):
             return "acknowledged"
-        others = [held for held in self._holds(owned) if held is not entry.held.get(owned)]
-        if any(min(held.offsets) < position or any(map(held.covers, offsets)) for held in others):
+        others = [
+            reserved for reserved in self._list_reserved(owned) if reserved is not entry.reserved.get(owned)
+        ]
+        if any(min(reserved.offsets) < position or any(map(reserved.covers, offsets)) for reserved in others):
             return "held"
         if position and self._has_aborted_input(owned, before=first_named):
             return "skipped"
@@ -257,15 +263,16 @@ class StreamReservations:
 
     def _has_aborted_input(self, owned: AnyRange, *, before: int) -> bool:
         """Return whether a message from before the last abort is neither acknowledged nor reserved."""
-        start = max([owned.acknowledged, *(held.position for held in self._holds(owned))])
+        start = max([owned.acknowledged, *(reserved.position for reserved in self._list_reserved(owned))])
         end = min(before, owned.consumed_at_abort)
-        return start < end and self._has_unheld(owned, owned.unfinished_offsets(start, end))
+        return start < end and self._has_unreserved(owned, owned.unfinished_offsets(start, end))
 
-    def _has_unheld(self, owned: AnyRange, offsets: Iterable[int]) -> bool:
+    def _has_unreserved(self, owned: AnyRange, offsets: Iterable[int]) -> bool:
         """Return whether any of these messages is unfinished, and reserved by no transaction."""
-        holds = self._holds(owned)
+        reservations = self._list_reserved(owned)
         return any(
-            owned.is_unacknowledged(each) and not any(held.covers(each) for held in holds) for each in offsets
+            owned.is_unacknowledged(each) and not any(reserved.covers(each) for reserved in reservations)
+            for each in offsets
         )
 
     def _on_end(self, entry: _Input, committed: bool) -> None:
@@ -273,6 +280,7 @@ class StreamReservations:
         self._sender.call_soon(self._apply_and_notify)
 
     def _on_reported_end(self, transaction_id: str, committed: bool) -> None:
+        """Handle a transaction that ended by its timeout or through another client."""
         for peer in self._peers:
             if entry := peer._inputs.get(transaction_id):
                 peer._on_end(entry, committed)
@@ -282,6 +290,7 @@ class StreamReservations:
         self._on_change()
 
     def apply_outcomes(self) -> None:
+        """Finish the input of committed transactions, and rewind the rest. An unknown outcome is an abort."""
         while self._outcomes:
             entry, committed = self._outcomes.popleft()
             if self._inputs.get(entry.transaction_id) is not entry:
@@ -295,17 +304,24 @@ class StreamReservations:
                 self._rewind(entry)
 
     def _commit(self, entry: _Input) -> None:
-        for owned, held in entry.held.items():
+        """Mark the input as acknowledged. Cumulative acknowledgements go on to the next reservation."""
+        for owned, reserved in entry.reserved.items():
             if self._queue.is_current(owned):
-                owned.held_from = min((min(each.offsets) for each in self._holds(owned)), default=maxsize)
-                owned.on_committed(held.position, held.offsets)
+                owned.reserved_from = min(
+                    (min(each.offsets) for each in self._list_reserved(owned)), default=maxsize
+                )
+                owned.on_committed(reserved.position, reserved.offsets)
                 self._queue.review(owned)
 
     def _rewind(self, entry: _Input) -> None:
-        """Have an aborted transaction's input delivered again."""
-        for owned in entry.rewind_on_abort.union(entry.held):
+        """Have an aborted transaction's input delivered again.
+
+        A range may have been divided meanwhile. Each part is rewound if the transaction has reserved messages
+        in it, or if it has unfinished ones that no other transaction will acknowledge.
+        """
+        for owned in entry.rewind_on_abort.union(entry.reserved):
             for part in filter(self._queue.is_current, self._queue.find_parts(owned.key, owned.generation)):
-                if part in entry.held or self._has_unheld(part, part.unfinished_offsets()):
+                if part in entry.reserved or self._has_unreserved(part, part.unfinished_offsets()):
                     self._queue.rewind(part)
 
     def request_redelivery(self) -> None:

@@ -16,6 +16,7 @@ class Turns(list[tuple[int, int]]):
     """
 
     def trim(self, acknowledged: int, *, keep: int) -> None:
+        """Drop the turns that ended before the `acknowledged` position, and all but the last `keep`."""
         finished = bisect_left(self, acknowledged, key=itemgetter(1)) - 1
         del self[: max(0, finished, len(self) - keep)]
 

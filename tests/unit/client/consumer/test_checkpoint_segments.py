@@ -138,7 +138,7 @@ async def test_pruned_unfinished_segment_is_reported_once() -> None:
     assert request.checkpoint.positions == {"0": 3}
     committed = msgspec.convert(msgspec.to_builtins(request.checkpoint), HeldCheckpoint)
     for number in (request.request_id, request.request_id + 1):
-        member._pending_frames[number] = request
+        member._unanswered[number] = request
         member._on_frame(
             Committed(request_id=number, checkpoint=committed, generation=2, skipped=[(0, [1, 2])])
         )

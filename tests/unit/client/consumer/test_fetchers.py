@@ -82,7 +82,7 @@ class Consumer:
 
     async def until_received(self, position: int) -> None:
         async with asyncio.timeout(TIMEOUT_SECONDS):
-            while self.receive_queue.owned[KeyRange(0)].received < position:
+            while self.receive_queue.owned[KeyRange(0)].fetched < position:
                 self._changed.clear()
                 await self._changed.wait()
 

@@ -48,7 +48,7 @@ class Segment:
         self.queue.apply(assignment(*parts))
 
     def deliver(self, owned: OwnedRange, count: int, **properties: str) -> None:
-        base = owned.received
+        base = owned.fetched
         positions = tuple(each for each in range(count) if owned.key.has_hash(hash_at(base + each)))
         if records := [Record(key_at(base + each), b"", properties=properties) for each in positions]:
             batch = encode_batch(records, published_at_ms=7, bucket_starts=(0x8000,))
@@ -124,7 +124,7 @@ def test_server_learns_exactly_what_was_acknowledged(seed: int, monkeypatch: pyt
                 owned.on_connection_lost()
             case "s":
                 segment.store_acks()
-                end = max(each.received for each in queue.owned.values())
+                end = max(each.fetched for each in queue.owned.values())
                 assert set(filter(segment.is_acknowledged, range(end))) == done
     check_nothing_skipped_or_repeated(segment, received)
 
@@ -135,7 +135,7 @@ def check_nothing_skipped_or_repeated(segment: Segment, received: list[Message])
     received += take(queue)
     assert (queue.unconfirmed, queue.buffered_bytes) == ([], 0)
     for key, owned in queue.owned.items():
-        expected = [offset for offset in range(owned.received) if key.has_hash(hash_at(offset))]
+        expected = [offset for offset in range(owned.fetched) if key.has_hash(hash_at(offset))]
         assert offsets([each for each in received if key.has_hash(hash_of(each))]) == expected
 
 
@@ -247,7 +247,7 @@ def test_no_part_passes_an_encrypted_message() -> None:
     assert list(segment.queue.owned) == [WHOLE]
     segment.queue.acknowledge(message)
     segment.store_acks()
-    assert {key: each.received for key, each in segment.queue.owned.items()} == {LOW: 1, HIGH: 1}
+    assert {key: each.fetched for key, each in segment.queue.owned.items()} == {LOW: 1, HIGH: 1}
 
 
 def test_ranges_share_their_segments_prefetch_limit() -> None:

@@ -84,7 +84,7 @@ class TwoNodeConsumer:
                 await self._changed.wait()
 
     async def until_received(self, position: int) -> None:
-        await self.until(lambda segment: segment.received >= position)
+        await self.until(lambda segment: segment.fetched >= position)
 
 
 @asynccontextmanager
@@ -109,7 +109,7 @@ async def test_messages_dropped_while_suspended_come_from_new_node(
         await one.send(encode_delivery(delivery(0, 2)))
         await consumer.until_received(2)
         await one.send(error_frame(Internal(reference="r"), segment_id=0))
-        await consumer.until(lambda segment: segment.has_gap)
+        await consumer.until(lambda segment: segment.ignores_deliveries)
         await one.send(encode_delivery(delivery(2, 2)))
         consumer.move_to(1)
         assert await one.receive() == DETACH

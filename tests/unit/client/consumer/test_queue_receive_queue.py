@@ -48,11 +48,11 @@ def test_acks_are_sent_once_as_ranges() -> None:
             receive_queue.acknowledge(message)
     assert outcomes(receive_queue) == [QueueAck(segment_id=0, incarnation=1, ranges=[(0, 3), (4, 6)])]
     assert outcomes(receive_queue) == []
-    assert receive_queue.has_pending_acks
+    assert receive_queue.has_unconfirmed_acks
     receive_queue.on_acked(0, 1, [(0, 3)])
-    assert receive_queue.has_pending_acks
+    assert receive_queue.has_unconfirmed_acks
     receive_queue.on_acked(0, 1, [(4, 6)])
-    assert not receive_queue.has_pending_acks
+    assert not receive_queue.has_unconfirmed_acks
 
 
 def test_ack_ranges_are_split_across_frames() -> None:
@@ -185,7 +185,7 @@ def test_seek_invalidates_earlier_acks() -> None:
     receive_queue.deliver(delivery((0, 2, 1), incarnation=2), since=0.0)
     receive_queue.acknowledge(second)
     receive_queue.on_cursor_reset(0, rejected=1, current=2)
-    assert not receive_queue.has_pending_acks
+    assert not receive_queue.has_unconfirmed_acks
     again = take(receive_queue)
     assert [(m.message_id.offset, m.incarnation) for m in again] == [(0, 2), (1, 2)]
     receive_queue.acknowledge(again[0])
@@ -239,7 +239,7 @@ def test_pruned_segment_state_is_discarded() -> None:
     receive_queue.acknowledge(message)
     receive_queue.return_message(message, delay_ms=0)
     receive_queue.deliver(delivery((3, 4, 1)), since=0.0)
-    assert (take(receive_queue), receive_queue.has_pending_acks, set(receive_queue.segments)) == (
+    assert (take(receive_queue), receive_queue.has_unconfirmed_acks, set(receive_queue.segments)) == (
         [],
         False,
         {1, 2},

@@ -74,7 +74,7 @@ async def test_stale_frames_are_ignored(
     assert offsets(take(receive_queue)) == [0, 1, 2, 3, 4]
     receive_queue.apply(assignment(assigned(0, generation=2), generation=2))  # a seek to the beginning
     segment = receive_queue.owned[KeyRange(0)]
-    segment.attached = True
+    segment.begin_attachment()
     fetcher._attachments[segment.key] = segment
 
     if isinstance(late, ErrorFrame):
@@ -82,7 +82,7 @@ async def test_stale_frames_are_ignored(
     else:
         fetcher._on_range_update(late)
 
-    assert (receive_queue.owned[KeyRange(0)] is segment, segment.attached, segment.suspended) == (
+    assert (receive_queue.owned[KeyRange(0)] is segment, segment.is_attached, segment.suspended) == (
         True,
         True,
         False,

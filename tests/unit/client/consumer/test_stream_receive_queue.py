@@ -80,10 +80,10 @@ def test_release_waits_for_durable_acks() -> None:
         receive_queue.next_message(),
         receive_queue.next_message(),
     )
-    segment.attached = True
+    segment.begin_attachment()
     receive_queue.apply(assignment(assigned(0), generation=2, releasing=(0,)))
     assert receive_queue.next_message() is None, "buffered messages go to the next owner"
-    segment.attached = False
+    segment.end_attachment()
     assert first is not None
     assert second is not None
     assert not segment.may_be_released
@@ -100,7 +100,7 @@ def test_cancelled_handover_skips_nothing() -> None:
     receive_queue.deliver(delivery(0, 4))
     assert offsets([message for message in [receive_queue.next_message()] if message]) == [0]
     segment = receive_queue.owned[KeyRange(0)]
-    segment.attached = True
+    segment.begin_attachment()
     receive_queue.apply(assignment(assigned(0), generation=2, releasing=(0,)))
     receive_queue.apply(assignment(assigned(0), generation=3))
     receive_queue.deliver(delivery(4, 2))
@@ -161,7 +161,7 @@ def test_next_message_does_not_scan_idle_segments() -> None:
 
 def test_segment_is_released_once_unless_handover_is_cancelled() -> None:
     receive_queue = owning(assigned(0), assigned(1), assigned(2))
-    receive_queue.owned[KeyRange(2)].attached = True
+    receive_queue.owned[KeyRange(2)].begin_attachment()
     receive_queue.apply(assignment(assigned(0), assigned(1), assigned(2), generation=2, releasing=(0, 1, 2)))
     receive_queue.apply(assignment(assigned(0), assigned(1), assigned(2), generation=3, releasing=(1, 2)))
     assert [receive_queue.release(each).segment_id for each in receive_queue.take_releasable()] == [1]

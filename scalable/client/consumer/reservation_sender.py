@@ -1,4 +1,7 @@
-"""The holds socket: send a consumer's transactional acknowledgements. It opens on first use."""
+"""Send a consumer's transactional acknowledgements, which *reserve* messages until the transaction ends.
+
+The protocol calls a reservation `hold`, and this socket `holds`. It opens on first use.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +45,7 @@ class Source(NamedTuple):
 
 
 @dataclass(slots=True)
-class HeldOffsets:
+class ReservedOffsets:
     """A transaction's messages from one source. See `HeldMessages` for the positions."""
 
     offsets: set[int] = field(default_factory=set)
@@ -59,24 +62,25 @@ class ReservationRequest:
     """Acknowledgements that are sent together. The commit waits for `stored`."""
 
     transaction_id: str
-    sources: dict[Source, HeldOffsets] = field(default_factory=dict)
+    sources: dict[Source, ReservedOffsets] = field(default_factory=dict)
     stored: Future[None] = field(default_factory=Future)
     shared: bool = False
     """See `Hold`."""
     sync_id: int = 0
-    """The request about a stream's pending messages that must be stored first. `before_hold` waits for it."""
+    """The `sync` request about a stream's pending messages that must be stored first."""
 
     def frames(self, max_deliveries: int | None) -> Iterator[Hold]:
+        """Divide the request into frames. No frame's positions pass the offsets of a later frame."""
         pages = (
             HeldMessages(
                 **source._asdict(),
                 ranges=ranges,
-                position=min(held.position, ranges[-1][1]),
-                acknowledged=min(held.acknowledged, ranges[0][0]),
-                is_pending=held.is_pending,
+                position=min(reserved.position, ranges[-1][1]),
+                acknowledged=min(reserved.acknowledged, ranges[0][0]),
+                is_pending=reserved.is_pending,
             )
-            for source, held in self.sources.items()
-            for ranges in group_ranges(held.offsets)
+            for source, reserved in self.sources.items()
+            for ranges in group_ranges(reserved.offsets)
         )
         for cursors in group_by_ranges(pages, lambda page: len(page.ranges) + FRAME_RANGES):
             yield Hold(
@@ -94,7 +98,7 @@ def report_conflict(work: TransactionWork, segment_id: int, cause: str) -> None:
     work.track(failed)
 
 
-class HoldSender:
+class ReservationSender:
     """Sends one request at a time, and repeats it after a reconnect. `on_change` follows each response."""
 
     def __init__(
@@ -105,10 +109,10 @@ class HoldSender:
         on_change: Callable[[], None],
         on_failure: Callable[[BaseException], None],
         on_rejected: Callable[[ReservationRequest], None] = lambda _: None,
-        before_hold: Callable[[int], Awaitable[None]] | None = None,
+        wait_for_sync: Callable[[int], Awaitable[None]] | None = None,
         max_deliveries: int | None = None,
     ) -> None:
-        self._before_hold = before_hold
+        self._wait_for_sync = wait_for_sync
         self._address, self._membership, self._max_deliveries = address, membership, max_deliveries
         self._on_change, self._on_failure, self._on_rejected = on_change, on_failure, on_rejected
         self._requests: deque[ReservationRequest | Redeliver] = deque()
@@ -125,7 +129,7 @@ class HoldSender:
         return bool(self._requests)
 
     def start(self) -> None:
-        self._task = asyncio.create_task(self._run(), name=f"holds of {self._membership.consumer}")
+        self._task = asyncio.create_task(self._run(), name=f"reservations of {self._membership.consumer}")
 
     def stop(self, error: BaseException) -> None:
         """Fail the transactions whose acknowledgements are unconfirmed."""
@@ -152,23 +156,23 @@ class HoldSender:
             with suppress(RuntimeError):  # The loop is closed.
                 self._task.get_loop().call_soon_threadsafe(self._callbacks.put_nowait, callback)
 
-    def next_hold(self, work: TransactionWork) -> ReservationRequest:
+    def next_request(self, work: TransactionWork) -> ReservationRequest:
         """Return the transaction's unsent request, to which the caller adds messages."""
-        pending = self._unsent.get(work.transaction_id)
-        if pending is not None:
+        request = self._unsent.get(work.transaction_id)
+        if request is not None:
             work.require_open()
-            return pending
-        pending = ReservationRequest(work.transaction_id)
-        pending.stored.set_running_or_notify_cancel()  # A cancelled commit must not cancel it.
-        work.track(pending.stored)
+            return request
+        request = ReservationRequest(work.transaction_id)
+        request.stored.set_running_or_notify_cancel()  # A cancelled commit must not cancel it.
+        work.track(request.stored)
         work.has_acknowledgements = True
         if self._failure is None:
-            self._unsent[pending.transaction_id] = pending
-            self._requests.append(pending)
+            self._unsent[request.transaction_id] = request
+            self._requests.append(request)
             self._wake.set()
         else:
-            pending.stored.set_exception(self._failure)
-        return pending
+            request.stored.set_exception(self._failure)
+        return request
 
     def redeliver(self, sources: list[Source]) -> None:
         if self._failure is None:
@@ -229,28 +233,31 @@ class HoldSender:
             timer.cancel()
 
     async def _send_first(self, connection: Connection) -> None:
+        """The request stays in the queue until it is answered, so that a new connection repeats it."""
         request = self._requests[0]
         if isinstance(request, Redeliver):
             if error := await self._request(connection, request):
                 raise error
         else:
-            await self._send_hold(connection, request)
+            await self._send_reservation(connection, request)
         self._requests.popleft()
         self._on_change()
 
-    async def _send_hold(self, connection: Connection, pending: ReservationRequest) -> None:
-        if self._unsent.get(pending.transaction_id) is pending:
-            del self._unsent[pending.transaction_id]
-        if self._before_hold:
-            await self._before_hold(pending.sync_id)
-        for frame in pending.frames(self._max_deliveries):
+    async def _send_reservation(self, connection: Connection, request: ReservationRequest) -> None:
+        """Send a request, and complete its `stored`. Acknowledgements made meanwhile go into a new one."""
+        if self._unsent.get(request.transaction_id) is request:
+            del self._unsent[request.transaction_id]
+        if self._wait_for_sync:
+            await self._wait_for_sync(request.sync_id)
+        for frame in request.frames(self._max_deliveries):
             if error := await self._request(connection, frame):
-                self._on_rejected(pending)
-                pending.stored.set_exception(error)
+                self._on_rejected(request)
+                request.stored.set_exception(error)
                 return
-        pending.stored.set_result(None)
+        request.stored.set_result(None)
 
     async def _check_watched(self, connection: Connection) -> None:
+        """Send an empty reservation for each long transaction. A rejection says how it has ended."""
         for transaction_id, (due_at, on_end) in list(self._watched.items()):
             if monotonic() >= due_at and transaction_id in self._watched:
                 self.watch(transaction_id, on_end)
