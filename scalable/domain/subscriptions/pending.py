@@ -307,9 +307,9 @@ class PendingMessages:
         self._foreign: Collection[int] = ()
         """The blocked keys that another consumer holds."""
         self._paused: set[int] = set()
-        self._returning: set[int] = set()
+        self._catching_up: set[int] = set()
         """The keys that catch up: their messages are being claimed, but more of them are waiting."""
-        self._returning_room = 0
+        self._catching_up_room = 0
         """How many of their messages may be set aside. It is less than was claimed, so they do catch up."""
         self.owed_messages = 0
         """How many messages the ranges may deliver before the next claim, if they have any."""
@@ -335,7 +335,7 @@ class PendingMessages:
             return Verdict.WAIT if self.bound == "keys" else Verdict.DELIVER
         must_wait = (
             self.bound
-            or (self._returning_room <= 0 and key_id in self._returning)
+            or (self._catching_up_room <= 0 and key_id in self._catching_up)
             or not self.can_record
             or (self._looked_ahead >= MAX_LOOK_AHEAD and key_id in self._foreign)
         )
@@ -357,7 +357,7 @@ class PendingMessages:
         self._changes.records.append(record)
         self._changes.set_aside.add(record.key_id)
         self._looked_ahead += record.key_id in self._foreign
-        self._returning_room -= record.key_id in self._returning
+        self._catching_up_room -= record.key_id in self._catching_up
         self._is_urgent |= not self.can_record
         self._on_change()
 
@@ -378,7 +378,7 @@ class PendingMessages:
         locations = [each for each in self._held.get(key_id, ()) if each >= first]
         self._remove_held(key_id, locations)
         self._changes.given_back.add(key_id)
-        self._returning.discard(key_id)
+        self._catching_up.discard(key_id)
         self.blocked.add(key_id)
         return locations
 
@@ -520,14 +520,14 @@ class PendingMessages:
                 self._retries[claim.key_id] = claim.attempt.location
             if claim.is_complete and claim.key_id not in changed:
                 self.blocked.discard(claim.key_id)
-        self._returning &= self.blocked
+        self._catching_up &= self.blocked
         if request.max_messages:
             self._plan_turn(claims, now, has_more=response.wait_ms == 0)
             self._claim_at = inf if response.wait_ms is None else now + response.wait_ms / 1_000
         else:
             # The request asked for no messages, so some may be due. Ask when there is room.
             self._claim_at = min(self._claim_at, now)
-        if self._returning or response.wait_ms == 0:
+        if self._catching_up or response.wait_ms == 0:
             self._claim_at = -inf
         return claims
 
@@ -541,10 +541,10 @@ class PendingMessages:
         self._claimed_count, self._claimed_at = sum(len(each.locations) for each in claims), now
         counts = {each.key_id: len(each.locations) for each in claims if not each.attempt}
         if not (counts and has_more):  # Otherwise, the keys that were left out only wait for their turn.
-            self._returning.clear()
-        self._returning |= self.blocked.intersection(counts)
-        self._returning_room = int(NEW_SHARE * sum(counts.values()))
-        self.owed_messages = NEW_PER_CLAIMED * sum(counts.values()) if self._returning or has_more else 0
+            self._catching_up.clear()
+        self._catching_up |= self.blocked.intersection(counts)
+        self._catching_up_room = int(NEW_SHARE * sum(counts.values()))
+        self.owed_messages = NEW_PER_CLAIMED * sum(counts.values()) if self._catching_up or has_more else 0
 
     def _repeat_without(self, lost: Sequence[Record]) -> None:
         """The server stored nothing. Put the request's other changes back, before those made since."""
