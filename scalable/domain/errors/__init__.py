@@ -6,8 +6,6 @@ docs/reference/protocol.md follow from it. A docstring is optional: the table ad
 
 # ruff: noqa: F403
 
-from typing import TYPE_CHECKING
-
 from scalable.domain.errors.access import *
 from scalable.domain.errors.autoscaling import *
 from scalable.domain.errors.base import *
@@ -27,7 +25,8 @@ from scalable.domain.errors.topics import *
 from scalable.domain.errors.transactions import *
 from scalable.domain.errors.webhooks import *
 
-if not TYPE_CHECKING:  # A type checker would read a computed list as empty.
-    __all__ = [
-        name for name, value in globals().items() if isinstance(value, type) and issubclass(value, Exception)
-    ]
+# The SDK imports `*` from here, which must not replace its own modules `schemas` and `transactions`.
+# With a plain assignment, mypy and mkdocstrings would read the computed list as empty.
+globals()["__all__"] = [
+    name for name, value in globals().items() if isinstance(value, type) and issubclass(value, Exception)
+]
