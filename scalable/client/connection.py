@@ -595,7 +595,7 @@ class SpareSocket:
     def __init__(self) -> None:
         self._opening: dict[str, asyncio.Task[ClientConnection | None]] = {}
 
-    async def hold(self, address: ServiceAddress, kind: str, resource: TopicName, *suffix: str) -> None:
+    async def offer(self, address: ServiceAddress, kind: str, resource: TopicName, *suffix: str) -> None:
         """Open a socket to the current node, and close it unless it is taken soon. Never returns."""
         url = address.url
         self._opening[url] = asyncio.create_task(self._open(address, kind, resource, *suffix))

@@ -162,7 +162,8 @@ def apply_joins(subscription: SubscriptionRecord, joins: Sequence[Join]) -> None
     joined = {join.key.segment_id for join in joins}
     stored = subscriptions.ownerships(locked.subscription_id, joined)
     undoes_drain = any(_is_partly_drained(stored, join.key) for join in joins)
-    # The new owners of a joined range's descendants are fenced in this transaction too.
+    # The new assignment can also fence the owners of other segments, so lock all those cursors together.
+    # The window has the segments that it can change. After an undone drain, that can be any descendant.
     (window,) = subscriptions.read_windows(
         locked.incarnation, [locked.subscription_id], named=joined, everything=undoes_drain
     ).values()
@@ -173,6 +174,7 @@ def apply_joins(subscription: SubscriptionRecord, joins: Sequence[Join]) -> None
     for join in joins:
         if not _try_to_join(locked, stored, join):
             raise KeyRangesApart(subscription=locked.name, segment_id=join.key.segment_id)
+    # A joined cursor can have many partly acknowledged batches. A later Pulsar consumer must know that.
     subscriptions.mark_shared(locked.subscription_id)
     with change_assignment(locked, everything=undoes_drain) as plan:
         for join in joins:

@@ -368,7 +368,9 @@ def end_evicted_retry_delays(incarnation: int) -> None:
 def release_consumers(locked: SubscriptionRecord, names: Collection[str], *, vanished: bool) -> None:
     """Free the keys of consumers whose sessions have ended. Call this before they lose their ranges.
 
-    If they have `vanished`, any message that they may have received is a suspect.
+    If they have `vanished` without leaving, any message that they may have received is a *suspect*: it may
+    have crashed them. Their held keys are marked as such. Nobody knows how far they had read their ranges, so
+    the segment's current end is stored for each range that has not passed all its messages.
     """
     if not names or locked.type is not SubscriptionType.STREAM:
         return

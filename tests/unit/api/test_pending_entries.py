@@ -12,9 +12,9 @@ from scalable.domain.subscriptions.pending import BlockedKeys, SyncResponse, Ver
 def test_new_range_and_its_parts_wait_without_holding_up_the_others() -> None:
     """In a backlog of many small segments, new ranges can arrive faster than their keys are loaded."""
     pending, old, new = PendingEntries(Mock(), Mock(), "a"), Cursor(KeyRange(0), 1), Cursor(KeyRange(1), 1)
-    old.loaded_in = pending.rule.load_keys()
+    old.keys_sync_id = pending.rule.load_keys()
     request = pending.rule.start_request([], max_messages=0, now=0)
-    new.loaded_in = pending.rule.load_keys()
+    new.keys_sync_id = pending.rule.load_keys()
     pending.rule.on_response(SyncResponse(request_id=request.request_id, keys=BlockedKeys()), now=0)
     cursors = {each.key: each for each in (old, new, *new.divide(new.key.divide([0x8000])))}
 

@@ -180,7 +180,7 @@ class KeySharedConsumer(StreamConsumer):
 
     def on_acquired(self, cursor: Cursor) -> None:
         """Admit nothing from a new range until its blocked keys are known."""
-        cursor.loaded_in = self._pending.rule.load_keys()
+        cursor.keys_sync_id = self._pending.rule.load_keys()
 
     def on_draining(self, cursor: Cursor) -> None:
         if self._leaving is None or self._leaving.done():

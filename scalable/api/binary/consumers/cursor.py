@@ -36,7 +36,7 @@ class Cursor:
         foreign_reservations: The offsets of other ranges that transactions had reserved at a division. Every
             part inherits such a reservation, and would fail its commit by passing them.
         extra_permits: What the next read may add, for the messages that were set aside.
-        loaded_in: The id of the request whose response has the range's blocked keys.
+        keys_sync_id: The id of the request whose response has the range's blocked keys.
     """
 
     key: KeyRange
@@ -52,7 +52,7 @@ class Cursor:
     parked: list[DeliveredEntry] = field(default_factory=list)
     foreign_reservations: frozenset[int] = frozenset()
     extra_permits: int = 0
-    loaded_in: int = 0
+    keys_sync_id: int = 0
     _passed: int = 0
     _ahead: deque[DeliveredEntry] = field(default_factory=deque)
 
@@ -113,7 +113,9 @@ class Cursor:
     def divide(self, keys: Sequence[KeyRange]) -> list[Cursor]:
         """Pass the entries to cursors for the sorted parts of the range."""
         parts = [
-            Cursor(key, self.generation, end=self.end, requested=self.requested, loaded_in=self.loaded_in)
+            Cursor(
+                key, self.generation, end=self.end, requested=self.requested, keys_sync_id=self.keys_sync_id
+            )
             for key in keys
         ]
         starts = [key.hashes[0] for key in keys]

@@ -123,7 +123,7 @@ class PendingEntries:
 
     def _decide(self, cursor: Cursor, entry: DeliveredEntry, *, is_delayed: bool) -> Verdict:
         """Apply the rule, unless the whole range must wait. A delayed message is exempt from key order."""
-        knows_blocked_keys = self.rule.confirmed_id >= cursor.loaded_in
+        knows_blocked_keys = self.rule.confirmed_id >= cursor.keys_sync_id
         if cursor.parked or cursor.state is not State.READING or not knows_blocked_keys:
             return Verdict.WAIT
         if is_delayed:

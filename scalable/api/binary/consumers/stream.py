@@ -416,6 +416,8 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         """Pass the client's permits on to the readers of the ranges, now that the outbox is empty.
 
         A range gets none while it has parked entries or is being handed over, because it could not send more.
+        It stays due while it has parked entries or its reader has not started. After a cancelled handover,
+        `resume` makes it due again. Its `extra_permits` replace messages that were set aside instead of sent.
         """
         permits = min(self.permits, settings.SCALABLE_CONSUME_MAX_PERMITS)
         if self.is_key_shared and self._needing_permits:  # Busy ranges take short turns.
@@ -468,7 +470,12 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         return await self.build_single_entries(delivery)
 
     async def build_single_entries(self, delivery: Delivery) -> list[DeliveredEntry]:
-        """Return an entry for each message, because many clients acknowledge only whole entries."""
+        """Return an entry for each message, because many clients acknowledge only whole entries.
+
+        An encrypted batch is one record, and stays one entry of several `messages`. Its keys are hidden, so
+        it has no hashes. A keyless message has only `hash16`, which places it in a key range. It needs no
+        `hash32`, which finds a key's owner in other segments.
+        """
         header, base = decode_header(delivery.batch), delivery.base_offset
         offsets = [base + position for position in delivery.positions or range(header.count)]
         entries = await transcode(

@@ -361,7 +361,7 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
                     self._send_syncs(connection),
                 ]
                 if self._membership.incarnation is None:  # Connect for reading while the leader registers.
-                    work.append(self._spare.hold(address, "consume", self.topic, self.subscription))
+                    work.append(self._spare.offer(address, "consume", self.topic, self.subscription))
                 await race(*work)
         except NotLeader as redirect:
             self._leader_url = redirect.url

@@ -324,10 +324,11 @@ class StreamReceiveQueue:
 
         A division comes first, because only some parts may have to move. A range that is releasing or has
         ended gets a timer for `check_waits`. Once nothing is unfinished, `take_releasable` returns a
-        releasing one.
+        releasing one. A checkpoint consumer never `acknowledges`, and releases its segments itself.
         """
         if isinstance(owned, HeldRange) or not self.has(owned):
             return
+        # Each unfinished message must go to its part, unless the range is rewound and reads them all again.
         if owned.parts and (owned.rewound or owned.is_divisible):
             self._divide(owned)
             return

@@ -290,7 +290,10 @@ class StreamReservations:
         self._on_change()
 
     def apply_outcomes(self) -> None:
-        """Finish the input of committed transactions, and rewind the rest. An unknown outcome is an abort."""
+        """Finish the input of committed transactions, and rewind the rest. An unknown outcome is an abort.
+
+        A handler's input is not rewound: it is pending, and the worker gives back only its key.
+        """
         while self._outcomes:
             entry, committed = self._outcomes.popleft()
             if self._inputs.get(entry.transaction_id) is not entry:
