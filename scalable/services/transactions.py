@@ -64,7 +64,7 @@ from scalable.storage.types import (
     TransactionRef,
     TransactionStats,
 )
-from scalable.wire.frames import HeldMessages, Hold
+from scalable.wire.frames import Hold, ReservedMessages
 
 logger = logging.getLogger(__name__)
 
@@ -300,7 +300,7 @@ def add_reservations(
 
 
 def _reserve_pending(
-    subject: Subject, subscription: SubscriptionRecord, request: Hold, messages: HeldMessages
+    subject: Subject, subscription: SubscriptionRecord, request: Hold, messages: ReservedMessages
 ) -> None:
     """Find the cursors that have the messages now. Their owners and bounds can change at any time."""
     store = SegmentKey(subscription.incarnation, messages.segment_id)
@@ -353,7 +353,7 @@ def _store_reservations(
     )
 
 
-def _build_request(subscription: SubscriptionRecord, messages: HeldMessages) -> ReservationRequest:
+def _build_request(subscription: SubscriptionRecord, messages: ReservedMessages) -> ReservationRequest:
     if subscription.type is SubscriptionType.QUEUE and (messages.position or messages.acknowledged):
         raise FrameInvalid(problem="a queue only supports individual acknowledgements")
     return ReservationRequest(

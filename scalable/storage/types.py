@@ -707,7 +707,7 @@ class TransactionStats(NamedTuple):
 
 
 class ReservationRequest(NamedTuple):
-    """Messages to reserve on one cursor. The frame `HeldMessages` describes the fields."""
+    """Messages to reserve on one cursor. The frame `ReservedMessages` describes the fields."""
 
     segment_id: int
     subscription: str

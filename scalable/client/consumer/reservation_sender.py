@@ -29,7 +29,7 @@ from scalable.client.transactions.work import TransactionWork
 from scalable.domain.errors import ScalableError, TopicDeleted, TopicNotFound, TransactionCommitted
 from scalable.domain.subscriptions.key_ranges import Hashes
 from scalable.domain.transactions import conflict_error
-from scalable.wire.frames import MAX_RANGES, ErrorFrame, HeldMessages, Hold, Redeliver
+from scalable.wire.frames import MAX_RANGES, ErrorFrame, Hold, Redeliver, ReservedMessages
 from scalable.wire.frames.queue import group_by_ranges
 
 CHECK_SECONDS = 1.0
@@ -46,7 +46,7 @@ class Source(NamedTuple):
 
 @dataclass(slots=True)
 class ReservedOffsets:
-    """A transaction's messages from one source. See `HeldMessages` for the positions."""
+    """A transaction's messages from one source. See `ReservedMessages` for the positions."""
 
     offsets: set[int] = field(default_factory=set)
     position: int = 0
@@ -72,7 +72,7 @@ class ReservationRequest:
     def frames(self, max_deliveries: int | None) -> Iterator[Hold]:
         """Divide the request into frames. No frame's positions pass the offsets of a later frame."""
         pages = (
-            HeldMessages(
+            ReservedMessages(
                 **source._asdict(),
                 ranges=ranges,
                 position=min(reserved.position, ranges[-1][1]),

@@ -100,9 +100,9 @@ from scalable.wire.frames.transactions import (
     Accepted,
     BeginTransaction,
     EndTransaction,
-    HeldMessages,
     Hold,
     Redeliver,
+    ReservedMessages,
     TransactionStatus,
 )
 from scalable.wire.frames.watch import (
@@ -154,7 +154,6 @@ __all__ = [
     "Frame",
     "Heartbeat",
     "HeldCheckpoint",
-    "HeldMessages",
     "Hello",
     "Hold",
     "HoldsClientFrame",
@@ -189,6 +188,7 @@ __all__ = [
     "Renew",
     "Renewed",
     "Requests",
+    "ReservedMessages",
     "Restore",
     "SegmentDone",
     "SegmentEnded",

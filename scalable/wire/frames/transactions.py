@@ -45,10 +45,12 @@ class TransactionStatus(ServerSent, frozen=True, tag="transaction_status"):
 # The holds socket, on which a consumer acknowledges in transactions
 #
 # The server responds to each request in order, with `accepted` or an error.
-# The protocol calls a reservation a "hold", and the frames keep its names. They make no message pending.
+# The protocol calls a reservation a "hold", and the frame keeps that name. It makes no message pending.
 
 
-class HeldMessages(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_only=True, omit_defaults=True):
+class ReservedMessages(
+    msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_only=True, omit_defaults=True
+):
     """Delivered messages of one key range, as ascending [first, end) offset ranges."""
 
     segment_id: Number
@@ -81,7 +83,7 @@ class Hold(Frame, frozen=True, tag="hold", omit_defaults=True):
     """
 
     transaction_id: str
-    cursors: Annotated[list[HeldMessages], msgspec.Meta(max_length=MAX_RANGES)] = []
+    cursors: Annotated[list[ReservedMessages], msgspec.Meta(max_length=MAX_RANGES)] = []
     max_deliveries: Number | None = None
     shared: bool = False
     """True if another message can cause the abort. A last attempt then counts as unreported."""

@@ -60,7 +60,7 @@ from scalable.services.controller import sessions
 from scalable.services.messages import commit_order
 from scalable.services.subscriptions.type_changes import change_type
 from scalable.services.topics.watch import find_for_consumer
-from scalable.wire.frames import Ack, Frame, HeldMessages
+from scalable.wire.frames import Ack, Frame, ReservedMessages
 
 MAX_NAME_LENGTH = 200
 MAX_EXTRA_PERMITS = 256
@@ -253,7 +253,7 @@ class KeySharedConsumer(StreamConsumer):
         await self._pending.flush()
         await super().flush()
 
-    async def store_reservation(self, transaction: UUID, cursors: list[HeldMessages]) -> None:
+    async def store_reservation(self, transaction: UUID, cursors: list[ReservedMessages]) -> None:
         """Store a reservation. A pending message has no generation, so the member epoch fences it."""
         as_pending = partial(msgspec.structs.replace, fence=self._pending.rule.member_epoch, is_pending=True)
         await super().store_reservation(

@@ -25,7 +25,15 @@ from scalable.node.fairness import TIME_SLICE_SECONDS
 from scalable.node.runtime import node
 from scalable.pulsar.protocol import commands
 from scalable.services.subscriptions import lifecycle as subscriptions
-from scalable.wire.frames import PROTOCOL_VERSION, Delivery, Frame, HeldMessages, Hello, Hold, QueueDelivery
+from scalable.wire.frames import (
+    PROTOCOL_VERSION,
+    Delivery,
+    Frame,
+    Hello,
+    Hold,
+    QueueDelivery,
+    ReservedMessages,
+)
 from scalable.wire.records.header import peek_is_unbatched
 
 S = TypeVar("S", QueueSession, StreamSession)
@@ -234,7 +242,7 @@ class SessionConsumer(Consumer, Generic[S]):
             raise conflict_error(transaction, self.segment_id or 0, "repeated")
         return self.select(ids)
 
-    async def store_reservation(self, transaction: UUID, cursors: list[HeldMessages]) -> None:
+    async def store_reservation(self, transaction: UUID, cursors: list[ReservedMessages]) -> None:
         """Reserve messages for a transaction, through a session that opens on first use."""
         async with self._reserving:
             if self._reservations is None:
@@ -425,11 +433,11 @@ def require_whole_records(chosen: Selection) -> None:
         raise partial_entry_error()
 
 
-def build_reservations(chosen: Selection, *, cumulative: bool = False) -> list[HeldMessages]:
+def build_reservations(chosen: Selection, *, cumulative: bool = False) -> list[ReservedMessages]:
     """Raises the error of `require_whole_records`."""
     require_whole_records(chosen)
     return [
-        HeldMessages(
+        ReservedMessages(
             segment_id=key.segment_id,
             hashes=key.hashes,
             fence=fence,

@@ -36,12 +36,12 @@ from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.wire.frames import (
     ErrorFrame,
     Frame,
-    HeldMessages,
     NegativeAck,
     QueueAck,
     QueueAttach,
     QueueDelivery,
     Renew,
+    ReservedMessages,
     SegmentReopened,
 )
 from scalable.wire.records.batch import decode_batch
@@ -213,7 +213,7 @@ class QueueConsumer(SessionConsumer[QueueSession]):
         self._take(chosen)
         return self._reserve_or_return(transaction, cursors)
 
-    async def _reserve_or_return(self, transaction: UUID, cursors: list[HeldMessages]) -> None:
+    async def _reserve_or_return(self, transaction: UUID, cursors: list[ReservedMessages]) -> None:
         try:
             await self.store_reservation(transaction, cursors)
         except Exception:

@@ -36,7 +36,7 @@ from scalable.node.runtime import node
 from scalable.pulsar.protocol import commands
 from scalable.services import transactions
 from scalable.services.subscriptions import lifecycle as subscriptions
-from scalable.wire.frames import Ack, Delivery, HeldMessages, QueueDelivery
+from scalable.wire.frames import Ack, Delivery, QueueDelivery, ReservedMessages
 
 FIRST_SHARED_ENTRY_ID = 1 << 62
 """Above the entry ids that consist of a segment and an offset."""
@@ -331,7 +331,7 @@ class SegmentConsumer(StreamConsumer):
         else:
             await self._start_new_generation({cursor.key: cursor.generation})
 
-    async def before_reservation(self, transaction: UUID, cursors: list[HeldMessages]) -> None:
+    async def before_reservation(self, transaction: UUID, cursors: list[ReservedMessages]) -> None:
         """Raise TransactionConflict if the segment's first transaction comes after a repeated delivery."""
         if self.is_key_shared:
             self._is_transactional = True

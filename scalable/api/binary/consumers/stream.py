@@ -80,7 +80,7 @@ from scalable.wire.frames import (
     EndOfSegment,
     ErrorFrame,
     Frame,
-    HeldMessages,
+    ReservedMessages,
     Skipped,
 )
 from scalable.wire.records.header import decode_header
@@ -168,7 +168,7 @@ class StreamConsumer(SessionConsumer[StreamSession]):
     async def before_first_delivery(self, cursor: Cursor) -> None:
         """Prepare a cursor that has something to deliver. An error closes the consumer."""
 
-    async def before_reservation(self, transaction: UUID, cursors: list[HeldMessages]) -> None:
+    async def before_reservation(self, transaction: UUID, cursors: list[ReservedMessages]) -> None:
         """Check an acknowledgement in a transaction. An error closes the consumer."""
 
     # Ownership

@@ -16,7 +16,7 @@ from scalable.domain.subscriptions.key_ranges import ALL_HASHES
 from scalable.domain.transactions import parse_transaction_id
 from scalable.services import transactions as transaction_service
 from scalable.services.operations.requests import request_split
-from scalable.wire.frames import Accepted, ErrorFrame, HeldMessages, Hold, Redeliver
+from scalable.wire.frames import Accepted, ErrorFrame, Hold, Redeliver, ReservedMessages
 from tests.support.client.proxy import TcpProxy
 from tests.support.client.streams import DividedConsumer
 from tests.support.processes import LiveNode
@@ -308,7 +308,7 @@ async def test_only_the_owner_can_hold_or_rewind_a_segment(
         transactions.transaction() as transaction,
     ):
         message = await consumer.receive(WAIT_SECONDS)
-        held = HeldMessages(segment_id=0, fence=message.generation, ranges=[(0, 1)], position=1)
+        held = ReservedMessages(segment_id=0, fence=message.generation, ranges=[(0, 1)], position=1)
         await other.send(Hold(transaction_id=transaction.transaction_id, cursors=[held]))
         assert (await other.wait_for(ErrorFrame)).code == "transaction_conflict"
         await other.send(Redeliver(cursors=[(0, ALL_HASHES, message.generation)]))

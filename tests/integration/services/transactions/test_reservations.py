@@ -17,7 +17,7 @@ from scalable.services.subscriptions import seek
 from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey
 from scalable.utils import prepared
-from scalable.wire.frames import HeldMessages, Hold
+from scalable.wire.frames import Hold, ReservedMessages
 from tests.support.locks import wait_for_lock_waiters
 from tests.support.services.consumer_group import Group
 from tests.support.services.transactions import OWNER, authorized, begin, expire
@@ -61,7 +61,7 @@ class Input:
 
     def hold(self, transaction_id: UUID, offsets: dict[int, int], max_deliveries: int | None = None) -> UUID:
         cursors = [
-            HeldMessages(
+            ReservedMessages(
                 segment_id=key,
                 fence=self.fences[key],
                 ranges=[(offset, offset + 1)],
