@@ -4,7 +4,7 @@ from urllib.parse import quote
 
 import httpx
 import pytest
-from playwright.async_api import Locator, Page, expect
+from playwright.async_api import Locator, Page, Route, expect
 
 from scalable.client import AsyncStreamConsumer
 from tests.support.console import PASSWORD, Console
@@ -14,6 +14,10 @@ pytestmark = pytest.mark.slow
 HOSTILE_NAME = "<img src=x onerror=alert(1)> é?#%"
 ORDERS = "scalable/public/default/orders"
 MESSAGES = [{"key": f"customer-{number}", "value": "x" * 1000} for number in range(50)]
+START_POLL = """async () => {
+  const api = await import(new URL("../kit/api.js", document.querySelector("script[type=module]").src));
+  window.poll = api.exchange({ path: "identity" }).then((response) => response.status);
+}"""
 
 
 async def click(parent: Page | Locator, name: str) -> None:
@@ -224,8 +228,18 @@ async def test_user_changes_own_password(console: Console) -> None:
     await submit(page, currentPassword="forgotten", newPassword=new, repeated=new)
     await expect(field_error(page, "currentPassword")).to_contain_text("incorrect")
     await console.screenshot("change-password")
+
+    async def poll_before_the_new_cookie(route: Route) -> None:
+        sent = route.request
+        async with httpx.AsyncClient(headers=await sent.all_headers(), timeout=60) as http:
+            response = await http.request(sent.method, sent.url, content=sent.post_data)
+        await page.evaluate(START_POLL)
+        await route.fulfill(status=response.status_code, headers=dict(response.headers))
+
+    await page.route("**/password", poll_before_the_new_cookie)
     await submit(page, currentPassword=PASSWORD)
     await expect(page.locator("dialog[open]")).to_contain_text("Password changed")
+    assert await page.evaluate("poll") == 200
     async with page.expect_navigation():
         await page.keyboard.press("Escape")
     await click(page, "Log out")

@@ -55,11 +55,33 @@ export const get = (path, query) => send({ path, query });
  */
 export const send = async (request) => (await exchange(request)).body;
 
+const inFlight = new Set();
+/** @type {Promise<unknown>} */
+let sessionChange = Promise.resolve();
+
+/**
+ * Like `send`, for a request that replaces the session. No other request overlaps it, because one that
+ * arrived with the old cookie would lead to the login page.
+ * @param {Request} request
+ */
+export async function sendAlone(request) {
+  const result = Promise.allSettled([sessionChange, ...inFlight]).then(() => transmit(request));
+  sessionChange = Promise.allSettled([result]);
+  return (await result).body;
+}
+
 /**
  * Like `send`, but return `{status, headers, body, text}`. An expired session redirects to the login page.
  * @param {Request} request
  */
-export async function exchange({
+export function exchange(request) {
+  const result = sessionChange.then(() => transmit(request));
+  inFlight.add(result);
+  return result.finally(() => inFlight.delete(result));
+}
+
+/** @param {Request} request */
+async function transmit({
   method = "GET",
   base,
   path,

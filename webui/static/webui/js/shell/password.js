@@ -38,7 +38,7 @@ export function openChangePassword() {
       },
     ],
     request: () => request({ currentPassword: "CURRENT", newPassword: "NEW" }),
-    send: ({ currentPassword, newPassword }) => api.send(request({ currentPassword, newPassword })),
+    send: ({ currentPassword, newPassword }) => api.sendAlone(request({ currentPassword, newPassword })),
     cli: () => ["users", "change-password"],
     onSuccess() {
       const dialog = openDialog({ title: "Password changed", content: "Use the new one from now on." });
