@@ -11,7 +11,7 @@ JobState = Literal["new", "finished", "delayed", "retrying"]
 _ADD = """
 WITH log AS MATERIALIZED (
     SELECT log_id, segment_end_offset(l) AS first, coalesce((
-        SELECT end_bytes FROM segment_batch WHERE log_id = l.log_id ORDER BY base_offset DESC LIMIT 1
+        SELECT end_bytes FROM segment_last_batch(l.log_id)
     ), 0) AS bytes, ARRAY(SELECT cursor_id FROM segment_cursor WHERE log_id = l.log_id) AS cursor_ids
     FROM segment_log l WHERE incarnation = %(incarnation)s AND segment_id = 0
 ), jobs AS (

@@ -53,8 +53,7 @@ SELECT errors, base_offsets, duplicates, stamps, schema_versions FROM segment_ap
 _HAS_APPENDS = """
 SELECT EXISTS (
     SELECT FROM segment_log log WHERE log.incarnation = %(incarnation)s AND (
-        SELECT b.appended_at FROM segment_batch b
-        WHERE b.log_id = log.log_id ORDER BY b.base_offset DESC LIMIT 1
+        SELECT b.appended_at FROM segment_last_batch(log.log_id) b
     ) >= to_timestamp(%(time_ms)s / 1000.0))
 """
 _CHECK_LEASES = "SELECT segment_check_leases(%(incarnation)s::bigint)"

@@ -44,8 +44,7 @@ FROM unnest(
 ) AS wanted (incarnation, stamp, segment_id, at_offset),
 LATERAL (SELECT * FROM segment_log WHERE incarnation = wanted.incarnation AND segment_id = wanted.segment_id
          LIMIT 1) AS l,
-LATERAL (SELECT * FROM segment_batch WHERE log_id = l.log_id AND base_offset <= wanted.at_offset
-         ORDER BY base_offset DESC LIMIT 1) AS b
+LATERAL segment_last_batch(l.log_id, wanted.at_offset) AS b
 WHERE b.base_offset + b.count > wanted.at_offset AND segment_microseconds(b.appended_at) = wanted.stamp
 """
 

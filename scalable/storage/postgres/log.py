@@ -36,9 +36,7 @@ _FIND_BATCH = """
 SELECT b.base_offset, b.count, coalesce(b.payload, segment_payload(b.payload_table, b.payload_id), ''),
        b.origin, segment_location(b.log_id, b.ledger_id, b.entry_id, b.entry_bytes, b.checksum),
        segment_schema_at(l.incarnation, b.appended_at)
-FROM segment_log l CROSS JOIN LATERAL (
-    SELECT * FROM segment_batch WHERE log_id = l.log_id AND base_offset <= %(offset)s::bigint
-    ORDER BY base_offset DESC LIMIT 1) b
+FROM segment_log l CROSS JOIN LATERAL segment_last_batch(l.log_id, %(offset)s::bigint) b
 WHERE l.incarnation = %(incarnation)s AND l.segment_id = %(segment_id)s
   AND b.base_offset + b.count > %(offset)s::bigint
   AND segment_batch_outcome(b.log_id, b.base_offset, b.transaction_id) IS DISTINCT FROM 'open'
@@ -112,8 +110,7 @@ _STORED_BEFORE = """
 SELECT l.incarnation
 FROM unnest(%s::bigint[], %s::bigint[]) AS wanted (incarnation, time_ms)
 JOIN segment_log l USING (incarnation)
-WHERE to_timestamp(time_ms / 1000.0) > (
-    SELECT b.appended_at FROM segment_batch b WHERE b.log_id = l.log_id ORDER BY b.base_offset LIMIT 1)
+WHERE to_timestamp(time_ms / 1000.0) > (SELECT appended_at FROM segment_first_batches(l.log_id, 0, 1))
 """
 _DELAYED_SEGMENTS = """
 SELECT l.segment_id FROM {logs} AS l

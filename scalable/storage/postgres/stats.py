@@ -21,11 +21,7 @@ from scalable.utils.prepared import Query
 
 _Row = TypeVar("_Row")
 
-# The same as segment_bytes_from, without a function call for each of a cluster's logs.
-_SIZE = """(l.kept_bytes + coalesce(
-    (SELECT b.end_bytes FROM segment_batch b WHERE b.log_id = l.log_id ORDER BY b.base_offset DESC LIMIT 1)
-  - (SELECT b.end_bytes - segment_batch_bytes(b) FROM segment_batch b
-     WHERE b.log_id = l.log_id AND b.base_offset >= l.start_offset ORDER BY b.base_offset LIMIT 1), 0))"""
+_SIZE = "(l.kept_bytes + segment_bytes_from(l.log_id, l.start_offset))"
 _SEGMENT_STATS = f"""
 SELECT l.segment_id, l.start_offset, segment_end_offset(l), l.end_offset IS NOT NULL, {_SIZE},
        floor(extract(epoch FROM l.created_at) * 1000)::bigint,
@@ -68,20 +64,14 @@ SELECT l.incarnation, c.subscription, l.segment_id, max(log_end),
                     WHERE b.log_id = l.log_id AND b.base_offset = p.batch_offset LIMIT 1) b)
                UNION ALL
                (SELECT b.appended_at, b.deliver_at_ms
-                FROM (
-                    SELECT b.base_offset, b.transaction_id, b.appended_at, b.deliver_at_ms
-                    FROM segment_batch b
-                    WHERE at.frontier < log_end AND b.log_id = l.log_id AND b.base_offset < log_end
-                      AND b.base_offset >= (SELECT segment_batch_at(l.log_id, at.frontier))
-                    ORDER BY b.base_offset LIMIT 100
-                ) b
-                WHERE segment_batch_outcome(l.log_id, b.base_offset, b.transaction_id)
+                FROM segment_first_batches(l.log_id, segment_batch_at(l.log_id, at.frontier), 100) b
+                WHERE at.frontier < log_end AND b.base_offset < log_end
+                  AND segment_batch_outcome(l.log_id, b.base_offset, b.transaction_id)
                       IS DISTINCT FROM 'aborted')
            ) AS later)) ELSE head.stored_at_ms END),
        array_agg(ARRAY[c.hash_start, c.hash_end, CASE WHEN at.ranges = 0 THEN head.stored_at_ms ELSE (
-           SELECT (extract(epoch FROM b.appended_at) * 1000)::bigint FROM segment_batch b
-           WHERE at.frontier < log_end AND b.log_id = l.log_id AND b.base_offset <= at.frontier
-           ORDER BY b.base_offset DESC LIMIT 1) END]),
+           SELECT (extract(epoch FROM b.appended_at) * 1000)::bigint
+           FROM segment_last_batch(l.log_id, at.frontier) b WHERE at.frontier < log_end) END]),
        sum(at.set_aside)
 FROM segment_log l JOIN segment_cursor c ON c.log_id = l.log_id
 CROSS JOIN LATERAL segment_current_position(c.cursor_id) AS at
@@ -89,10 +79,8 @@ CROSS JOIN LATERAL segment_stable_offset(l) AS log_end
 LEFT JOIN LATERAL (
     SELECT (extract(epoch FROM b.appended_at) * 1000)::bigint AS stored_at_ms, greatest(b.deliver_at_ms, (
         SELECT {_RETRY_AT_MS} FROM segment_list_pending(at, 1) p WHERE at.ranges > 0)) AS deliver_at_ms
-    FROM segment_batch b
-    WHERE at.position < log_end AND b.log_id = l.log_id
-      AND b.base_offset <= (SELECT segment_pass_aborted(l.log_id, at.position))
-    ORDER BY b.base_offset DESC LIMIT 1
+    FROM segment_last_batch(l.log_id, segment_pass_aborted(l.log_id, at.position)) b
+    WHERE at.position < log_end LIMIT 1
 ) AS head ON true
 WHERE l.incarnation = ANY(%(incarnations)s::bigint[]) GROUP BY 1, 2, 3
 """
@@ -111,8 +99,7 @@ CROSS JOIN LATERAL (
                     CASE WHEN count(*) = %(batches)s THEN max(appended_at) END) AS waiting_since
     FROM (
         SELECT b.count, b.appended_at, b.transaction_id IS NOT DISTINCT FROM p.transaction_id AS is_own
-        FROM segment_batch b WHERE b.log_id = l.log_id AND b.base_offset >= p.first_offset
-        ORDER BY b.base_offset LIMIT %(batches)s) AS batches
+        FROM segment_first_batches(l.log_id, p.first_offset, %(batches)s) b) AS batches
 ) AS behind
 CROSS JOIN LATERAL least(behind.waiting_since, l.terminated_at) AS since
 WHERE since IS NOT NULL AND (%(incarnation)s::bigint IS NULL OR l.incarnation = %(incarnation)s)
@@ -131,9 +118,7 @@ SELECT id, at, (extract(epoch FROM b.appended_at) * 1000)::bigint,
        segment_bytes_from(l.log_id, greatest(b.base_offset, l.start_offset)), coalesce(b.deliver_at_ms, 0)
 FROM unnest(%(segment_ids)s::bigint[], %(offsets)s::bigint[]) AS wanted (id, at)
 JOIN segment_log l ON l.incarnation = %(incarnation)s AND l.segment_id = id
-CROSS JOIN LATERAL (
-    SELECT base_offset, appended_at, deliver_at_ms FROM segment_batch
-    WHERE log_id = l.log_id AND base_offset <= at ORDER BY base_offset DESC LIMIT 1) AS b
+CROSS JOIN LATERAL segment_last_batch(l.log_id, at) AS b
 """
 _BACKLOGS_OF_TOPICS = """
 SELECT id, found.* FROM unnest(%(incarnations)s::bigint[]) AS id, segment_cursor_backlogs(id, NULL) AS found

@@ -49,7 +49,8 @@ def execute(statement: str) -> None:
 def look_empty() -> None:
     """Leave the statistics of a vacuum that found only dead rows."""
     execute("LOCK segment_pending IN SHARE UPDATE EXCLUSIVE MODE")  # This keeps autovacuum away.
-    execute("UPDATE pg_class SET reltuples = 0, relpages = 10 WHERE relname LIKE 'segment_pending%'")
+    execute("ANALYZE segment_batch")  # So does this. A vacuum keeps the columns' earlier statistics.
+    execute("UPDATE pg_class SET reltuples = 0, relpages = 10 WHERE relname ~ '^segment_(pending|batch)'")
 
 
 def analyze() -> None:

@@ -60,10 +60,32 @@ $$;
 
 -- Return the base offset of the last batch that starts at or before an offset, or 0.
 CREATE FUNCTION segment_batch_at(p_log_id bigint, p_offset bigint) RETURNS bigint
-LANGUAGE sql STABLE AS $$
+LANGUAGE sql STABLE SET enable_seqscan = off SET enable_bitmapscan = off AS $$
     SELECT coalesce((
         SELECT b.base_offset FROM segment_batch b WHERE b.log_id = p_log_id AND b.base_offset <= p_offset
         ORDER BY b.base_offset DESC LIMIT 1), 0)
+$$;
+
+-- Return that batch, or without an offset the log's last one. Statements use this function and the next instead of a
+-- subquery with LIMIT. After a vacuum has found the table empty, PostgreSQL would sort the whole log for such a subquery.
+CREATE FUNCTION segment_last_batch(p_log_id bigint, p_offset bigint DEFAULT 9223372036854775807)
+RETURNS SETOF segment_batch LANGUAGE plpgsql STABLE ROWS 1
+SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off AS $$
+BEGIN
+    RETURN QUERY
+    SELECT * FROM segment_batch b WHERE b.log_id = p_log_id AND b.base_offset <= p_offset ORDER BY b.base_offset DESC LIMIT 1;
+END
+$$;
+
+-- Return the first batches that start at or after an offset.
+CREATE FUNCTION segment_first_batches(p_log_id bigint, p_offset bigint, max_batches bigint)
+RETURNS SETOF segment_batch LANGUAGE plpgsql STABLE ROWS 10
+SET jit = off SET plan_cache_mode = force_generic_plan
+SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off AS $$
+BEGIN
+    RETURN QUERY
+    SELECT * FROM segment_batch b WHERE b.log_id = p_log_id AND b.base_offset >= p_offset ORDER BY b.base_offset LIMIT max_batches;
+END
 $$;
 
 -- Create any missing logs and cursors. New cursors start at the earliest retained offset.
