@@ -22,7 +22,7 @@ from tests.support.topology import ACTOR, make_topic
 P = ParamSpec("P")
 T = TypeVar("T")
 
-pytestmark = [pytest.mark.core, pytest.mark.django_db(transaction=True)]
+pytestmark = pytest.mark.django_db(transaction=True)
 GRACE_SECONDS = 60.0
 
 

@@ -41,8 +41,13 @@ def test_operation_resumes_after_kill_at_any_point(workers: Workers, broker: red
     assert executor.sweep_stores() == []
 
 
-@pytest.mark.essential
-@pytest.mark.parametrize("kind", OperationKind)
+@pytest.mark.parametrize(
+    "kind",
+    [
+        pytest.param(kind, marks=pytest.mark.essential) if kind is OperationKind.SPLIT else kind
+        for kind in OperationKind
+    ],
+)
 def test_new_worker_takes_over_after_lease_expires(
     workers: Workers, broker: redis.Redis, kind: OperationKind
 ) -> None:

@@ -87,7 +87,7 @@ def test_endpoint_authorization(
                 assert _request(callers[caller], method, path)[0] in AUTHORIZED_STATUSES, caller
 
 
-@pytest.mark.sweep
+@pytest.mark.slow
 @pytest.mark.parametrize("caller", EXTERNAL)
 def test_external_caller_is_authorized_like_its_roles(
     callers: dict[str, str], issuers: None, tmp_path: Path, caller: str

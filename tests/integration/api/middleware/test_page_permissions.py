@@ -14,8 +14,6 @@ from scalable.services.access import grants
 from tests.support.rest.client import NAMESPACE, Rest
 from webui.urls import urlpatterns as pages
 
-pytestmark = pytest.mark.core
-
 PATHS = {
     str(page.name): "/"
     + str(page.pattern)

@@ -19,8 +19,6 @@ from scalable.utils import log_context
 from tests.support.rest.client import NAMESPACE, Rest
 from tests.support.rest.endpoints import ENDPOINTS
 
-pytestmark = pytest.mark.core
-
 TOPIC = f"{NAMESPACE}/audited"
 NAME = "topic://public/default/audited"
 NAMESPACES = "/admin/v2/namespaces/public"

@@ -20,8 +20,6 @@ from tests.support.processes import ProcessFactory
 from tests.support.rest.client import Rest
 from tests.support.ws.peers import rest as call
 
-pytestmark = pytest.mark.core
-
 UNDESCRIBED = {"openapi"}
 RUN_SECONDS = 900
 
