@@ -251,6 +251,10 @@ class BaseConsumer(ABC, Generic[MessageT]):
         """Let a worker size a queue's prefetch and time its attempts. Call this before the start."""
         return
 
+    def _return_unhandled(self, message: MessageT, delay_seconds: float) -> None:
+        """Release a queue's delivery that a worker has not passed to its handler, without counting it."""
+        return
+
     def _find_stream(self, message: MessageT) -> Any:
         """Return the `StreamControl` of the stream consumer that has received a message, if it still runs."""
         return None
@@ -472,6 +476,7 @@ class ConsumerControl(Generic[MessageT]):
         self.raise_before_waiting = consumer._raise_before_waiting
         self.wait_for_change = consumer._wait_for_change
         self.follow_demand = consumer._follow_demand
+        self.return_unhandled = consumer._return_unhandled
         # Ownership
         self.exclude_topic = consumer._exclude_topic
         self.owns = consumer._owns

@@ -118,9 +118,11 @@ class UnorderedDispatcher(BaseDispatcher[QueueConsumers]):
         self._control.follow_demand(self._demand)
         self._needs_restart = asyncio.Event()
         self._running: dict[Hashable, Any] = {}
-        """The latest delivery of each message whose outcome is still open."""
+        """The delivery that the handler got, for each message whose outcome is still open."""
+        self._redelivered: dict[Hashable, Any] = {}
+        """The latest delivery of those that came again meanwhile, after a reconnect, an abort or a seek."""
         self._transactions: dict[Hashable, TransactionWork] = {}
-        """The last transaction in which each of those was acknowledged."""
+        """The last transaction in which each running message was acknowledged."""
 
     async def run(self) -> None:
         self._control.worker.on_reserving = self._on_reserving
@@ -164,10 +166,12 @@ class UnorderedDispatcher(BaseDispatcher[QueueConsumers]):
 
     def _start(self, message: Any) -> None:
         identity = identify(message)
-        if identity not in self._running:  # After a reconnect, the running call answers the new delivery.
+        if identity in self._running:
+            self._redelivered[identity] = message
+        else:
             self._demand.on_started()
             self._spawn(self._handle, identity, message)
-        self._running[identity] = message
+            self._running[identity] = message
 
     def _on_reserving(self, messages: Sequence[BaseMessage], work: TransactionWork) -> None:
         self._transactions |= {each: work for each in map(identify, messages) if each in self._running}
@@ -178,11 +182,17 @@ class UnorderedDispatcher(BaseDispatcher[QueueConsumers]):
         if failure is None and (work := self._transactions.get(identity)):
             failure = await _check_committed(message, work)
         self._transactions.pop(identity, None)
-        latest = self._running.pop(identity)
+        del self._running[identity]
+        latest = self._redelivered.pop(identity, message)
         if failure is None:
-            self._consumer.acknowledge(latest)
+            if latest.incarnation == message.incarnation:
+                self._consumer.acknowledge(latest)
+            else:  # A seek has asked for the message again.
+                self._control.return_unhandled(latest, 0)
+        elif latest is message:
+            self._reject(message, failure)
         else:
-            self._reject(latest, failure)
+            self._control.return_unhandled(latest, failure.delay_seconds or 0)
         self._demand.on_finished(monotonic() - started_at)
         self._changed.set()
 
@@ -200,8 +210,8 @@ class UnorderedDispatcher(BaseDispatcher[QueueConsumers]):
 async def _check_committed(message: BaseMessage, work: TransactionWork) -> Failure | None:
     """Return a failure unless the transaction in which a handler acknowledged its message has committed.
 
-    The worker then rejects the message. That is harmless if the transaction is still open: once the server
-    has stored the reservation, the claim is the transaction's, and only its outcome counts.
+    The worker then rejects the message. The consumer ignores that if it has passed the claim to the
+    transaction, because only the transaction's outcome counts then.
     """
     if work.state == "OPEN":
         await work.settle()

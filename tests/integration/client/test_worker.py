@@ -63,6 +63,16 @@ def dead_letters(node: LiveNode, admin: Admin, topic: str, number: int) -> list[
         return [inspector.receive(WAIT_SECONDS) for _ in range(number)]
 
 
+def make_consumer(node: LiveNode, admin: Admin, topic: str, is_multi_topic: bool) -> Any:
+    options: dict[str, Any] = {"negative_ack_backoff": NO_DELAY, **queues.LONG_ACK_TIMEOUT}
+    if not is_multi_topic:
+        return queues.member(node, topic, "a", **options)
+    admin.set_properties(topic, properties := {"test": topic})
+    return AsyncMultiTopicQueueConsumer(
+        node.url, "public/default", "tasks", node.admin_token, properties=properties, **options
+    )
+
+
 def test_blocking_handlers_run_concurrently_and_are_acknowledged(
     live_node: LiveNode, admin: Admin, topic: str
 ) -> None:
@@ -86,17 +96,7 @@ def test_transaction_decides_about_the_job_although_the_handler_returns(
     live_node: LiveNode, admin: Admin, topic: str, ending: str, is_multi_topic: bool
 ) -> None:
     publish(live_node, topic, (None, "0"), (None, "1"))
-    consumer: Any = queues.member(live_node, topic, "a", negative_ack_backoff=NO_DELAY)
-    if is_multi_topic:
-        admin.set_properties(topic, properties := {"test": topic})
-        consumer = AsyncMultiTopicQueueConsumer(
-            live_node.url,
-            "public/default",
-            "tasks",
-            live_node.admin_token,
-            properties=properties,
-            negative_ack_backoff=NO_DELAY,
-        )
+    consumer = make_consumer(live_node, admin, topic, is_multi_topic)
     handled: list[int] = []
     with TransactionClient(live_node.url, live_node.admin_token) as client:
         transaction = client.begin()
@@ -113,6 +113,39 @@ def test_transaction_decides_about_the_job_although_the_handler_returns(
             (transaction.commit if ending == "later commit" else transaction.abort)()
             wait_until(lambda: backlog(admin, topic) == 0)
     assert handled.count(0) == 1 if ending == "later commit" else handled.count(0) > 1
+
+
+@pytest.mark.parametrize(("cause", "is_multi_topic"), [("abort", False), ("abort", True), ("seek", False)])
+def test_job_that_is_redelivered_while_its_handler_runs_gets_its_attempt(
+    live_node: LiveNode, admin: Admin, topic: str, cause: str, is_multi_topic: bool
+) -> None:
+    publish(live_node, topic, (None, "job"))
+    consumer = make_consumer(live_node, admin, topic, is_multi_topic)
+    attempts: list[int] = []
+    redelivered = threading.Event()
+
+    def handle(message: QueueMessage[bytes]) -> None:
+        if message.value == b"later":
+            redelivered.set()
+            return
+        attempts.append(message.deliveries)
+        if len(attempts) > 1:
+            return
+        if cause == "seek":
+            admin.seek(topic, "tasks", 0)
+        else:
+            transaction = client.begin()
+            consumer.acknowledge(message, transaction=transaction)
+            transaction.flush()
+            transaction.abort()
+        publish(live_node, topic, (None, "later"))
+        redelivered.wait(WAIT_SECONDS)
+
+    client = TransactionClient(live_node.url, live_node.admin_token)
+    with client, Worker(consumer, handle, concurrency=2):
+        wait_until(lambda: backlog(admin, topic) == 0)
+    assert len(attempts) == 2
+    assert attempts[1] <= 2
 
 
 def test_dead_letter_keeps_the_last_reason_and_a_redrive_drops_it(

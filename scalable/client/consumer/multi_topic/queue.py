@@ -142,6 +142,10 @@ class AsyncMultiTopicQueueConsumer(BaseMultiTopicConsumer[MultiTopicQueueMessage
     def _follow_demand(self, demand: Demand) -> None:
         self._demand = demand
 
+    def _return_unhandled(self, message: MultiTopicQueueMessage, delay_seconds: float) -> None:
+        if (consumer := self._consumers.get(message.consumer)) is not None:
+            consumer.control.return_unhandled(message, delay_seconds)
+
     def _owns(self, message: MultiTopicQueueMessage) -> bool:
         return message.consumer in self._consumers
 

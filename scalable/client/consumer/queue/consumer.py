@@ -304,6 +304,11 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
     def _follow_demand(self, demand: Demand) -> None:
         self._receive_queue.demand = self._receive_queue.isolation.demand = demand
 
+    def _return_unhandled(self, message: QueueMessage, delay_seconds: float) -> None:
+        self._receive_queue.return_unhandled(message, delay_ms=round(delay_seconds * 1_000))
+        self._wake_fetchers()
+        self._notify_if_isolating()
+
     def _owns(self, message: QueueMessage) -> bool:
         return self._receive_queue.find_segment(message) is not None
 

@@ -342,6 +342,8 @@ class QueueReceiveQueue:
         offset = message.message_id.offset
         if segment is None or message.incarnation != segment.incarnation or offset in segment.dead:
             return
+        if self.demand is not None and not segment.is_running(message):
+            return  # Its claim has ended. The frame names only the offset, so it could end the next claim.
         claimed = segment.running.get(offset)
         if (last := claimed or segment.buffer.get(offset)) and last.message.deliveries > message.deliveries:
             return  # This attempt has timed out and was counted. Its failure must not end the next one.
@@ -352,6 +354,13 @@ class QueueReceiveQueue:
             self.isolation.reject(claimed)
         else:
             segment.fail_attempt(offset, delay_ms=delay_ms)
+
+    def return_unhandled(self, message: QueueMessage, *, delay_ms: int) -> None:
+        """Release a delivery that a worker has received but not handled, without counting it."""
+        segment, offset = self.find_segment(message), message.message_id.offset
+        if segment is not None and segment.is_running(message):
+            del segment.running[offset]
+            segment.returned.setdefault(Release(delay_ms, count_delivery=False), set()).add(offset)
 
     # Deadlines
 

@@ -93,6 +93,8 @@ class QueueReservations:
             segment = self._queue.use_segment(source.segment_id)
             if segment is not None and segment.incarnation == source.fence:
                 for offset in reserved.offsets.difference(segment.buffer, segment.dead):
+                    if self._queue.demand is not None and offset in segment.running:
+                        continue  # The worker has received a newer delivery.
                     if rejected.shared and self._queue.isolation.is_isolated(segment, offset):
                         segment.return_message(offset)  # Take back the attempt that the server has recorded.
                     else:

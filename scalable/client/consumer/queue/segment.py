@@ -230,6 +230,11 @@ class QueueSegment:
         self.dead.extend([claimed])
         self.owed_permits -= 1  # It takes back the permit that it freed when the application received it.
 
+    def is_running(self, message: QueueMessage) -> bool:
+        """Return whether this very delivery is running. Each delivery has its own id object."""
+        claimed = self.running.get(message.message_id.offset)
+        return claimed is not None and claimed.message.message_id is message.message_id
+
     def is_reporting(self, claimed: Claimed) -> bool:
         """Return whether the report of a suspect's attempt waits for its confirmation."""
         return any(renewal.attempt is claimed for renewal in self.renewals.values())

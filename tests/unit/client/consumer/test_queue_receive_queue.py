@@ -2,11 +2,19 @@
 
 from __future__ import annotations
 
+from uuid import uuid4
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from scalable.client.connection import ServiceAddress
+from scalable.client.consumer.base import Membership
+from scalable.client.consumer.demand import Demand
 from scalable.client.consumer.queue.receive_queue import SEGMENTS_PER_SOCKET
+from scalable.client.consumer.queue.reservations import QueueReservations
+from scalable.client.consumer.reservation_sender import ReservationSender
+from scalable.client.transactions.work import TransactionWork
 from scalable.domain.names import TopicName
 from scalable.wire.frames import MAX_ATTACHED, NegativeAck, QueueAck, Renew
 from tests.support.client.queue_frames import (
@@ -321,3 +329,24 @@ def test_segments_spread_over_sockets_after_a_reconnect_to_an_older_node() -> No
     receive_queue.on_welcome(0, drained=set())
     shares = [len(receive_queue.busy_segments(socket)) for socket in range(receive_queue.sockets)]
     assert shares == [SEGMENTS_PER_SOCKET, SEGMENTS_PER_SOCKET, 100]
+
+
+@pytest.mark.parametrize("redelivery", ["on its way", "buffered", "running"])
+def test_aborted_attempt_of_a_worker_does_not_release_the_next_delivery(redelivery: str) -> None:
+    receive_queue, work = make_queue(0), TransactionWork(str(uuid4()))
+    receive_queue.demand = Demand(2)
+    receive_queue.deliver(delivery((0, 1, 1)), since=0.0)
+    (first,) = take(receive_queue)
+    address, membership = ServiceAddress("http://127.0.0.1", "token"), Membership("c", first.topic, "s")
+    sender = ReservationSender(address, membership, on_change=print, on_failure=print)
+    reservations = QueueReservations(receive_queue, sender, limits_attempts=False)
+    reservations.acknowledge([first], work)
+    if redelivery != "on its way":
+        receive_queue.deliver(delivery((0, 1, 2)), since=0.0)
+        if redelivery == "running":
+            take(receive_queue)
+        # The response to the reservation was lost, and its repetition comes after the abort.
+        reservations.return_rejected(sender.next_request(work))
+    receive_queue.return_message(first, delay_ms=0)
+    receive_queue.return_unhandled(first, delay_ms=0)
+    assert outcomes(receive_queue) == []
