@@ -88,10 +88,7 @@ FROM (
     FROM states) AS hidden (is_hidden)
 LEFT JOIN (
     SELECT b.log_id, b.base_offset, %(sequence)s::bigint IN (b.first_sequence, b.last_sequence) AS is_exact
-    FROM states s, LATERAL (
-        SELECT * FROM segment_batch
-        WHERE log_id = s.log_id AND producer_id = s.producer_id AND last_sequence >= %(sequence)s::bigint
-        ORDER BY last_sequence LIMIT 1) AS b
+    FROM states s, segment_find_sequence(s.state, %(sequence)s::bigint) AS b
     WHERE b.first_sequence <= %(sequence)s::bigint
       AND (b.transaction_id = %(transaction_id)s::uuid
            OR segment_is_uncommitted(b.log_id, b.base_offset, b.transaction_id) IS NOT TRUE)

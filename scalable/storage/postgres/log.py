@@ -46,12 +46,7 @@ _READ_KEPT = """
 SELECT b.base_offset, b.count, coalesce(b.payload, segment_payload(b.payload_table, b.payload_id), ''),
        b.origin, segment_location(b.log_id, b.ledger_id, b.entry_id, b.entry_bytes, b.checksum),
        segment_schema_at(l.incarnation, b.appended_at)
-FROM segment_log l CROSS JOIN LATERAL (
-    SELECT * FROM segment_batch
-    WHERE log_id = l.log_id AND base_offset >= (SELECT segment_batch_at(l.log_id, %(offset)s::bigint))
-      AND base_offset < l.start_offset AND base_offset + count > %(offset)s::bigint
-      AND segment_batch_outcome(log_id, base_offset, transaction_id) IS DISTINCT FROM 'aborted'
-    ORDER BY base_offset LIMIT 1) b
+FROM segment_log l CROSS JOIN LATERAL segment_find_kept(l, %(offset)s::bigint) b
 WHERE l.incarnation = %(incarnation)s AND l.segment_id = %(segment_id)s
 """
 _FINAL_OFFSETS = """
@@ -113,12 +108,7 @@ JOIN segment_log l USING (incarnation)
 WHERE to_timestamp(time_ms / 1000.0) > (SELECT appended_at FROM segment_first_batches(l.log_id, 0, 1))
 """
 _DELAYED_SEGMENTS = """
-SELECT l.segment_id FROM {logs} AS l
-WHERE %(due_after_ms)s::bigint <= (
-    SELECT b.deliver_at_ms FROM segment_batch b
-    WHERE b.log_id = l.log_id AND b.deliver_at_ms IS NOT NULL
-      AND segment_batch_outcome(b.log_id, b.base_offset, b.transaction_id) IS DISTINCT FROM 'aborted'
-    ORDER BY b.deliver_at_ms DESC LIMIT 1)
+SELECT l.segment_id FROM {logs} AS l WHERE %(due_after_ms)s::bigint <= segment_last_due_ms(l.log_id)
 """
 
 

@@ -65,11 +65,9 @@ UPDATE segment_pulsar_topic SET unused_since = clock_timestamp() WHERE unused_si
 _KEPT = """
 SELECT ledger_id, entry_id, entry_bytes, checksum FROM (
     SELECT b.*, sum(b.entry_bytes) OVER (ORDER BY b.base_offset) - b.entry_bytes AS older_bytes
-    FROM segment_pulsar_topic t JOIN segment_log l USING (log_id) CROSS JOIN LATERAL (
-        SELECT base_offset, ledger_id, entry_id, entry_bytes, checksum FROM segment_batch
-        WHERE log_id = l.log_id AND base_offset < l.start_offset AND ledger_id IS NOT NULL
-        ORDER BY base_offset LIMIT %(limit)s) b
-    WHERE t.name = %(topic)s
+    FROM segment_pulsar_topic t JOIN segment_log l USING (log_id),
+         segment_lowest_entries(l.log_id, %(limit)s) b
+    WHERE t.name = %(topic)s AND b.base_offset < l.start_offset
 ) AS kept WHERE older_bytes < %(max_bytes)s
 """
 # A row that a trim has locked is about to be deleted.
@@ -84,11 +82,9 @@ WHERE ctid = ANY (ARRAY(
 """
 _STORED_BYTES = """
 SELECT l.incarnation, coalesce(sum(
-    (SELECT coalesce(b.end_entry_bytes, 0) FROM segment_batch b
-     WHERE b.log_id = l.log_id ORDER BY b.base_offset DESC LIMIT 1)
-  - (SELECT coalesce(b.end_entry_bytes, 0) - coalesce(b.entry_bytes, 0) FROM segment_batch b
-     WHERE b.log_id = l.log_id AND b.base_offset >= l.start_offset
-     ORDER BY b.base_offset LIMIT 1)), 0)::bigint
+    (SELECT coalesce(b.end_entry_bytes, 0) FROM segment_last_batch(l.log_id) b)
+  - (SELECT coalesce(b.end_entry_bytes, 0) - coalesce(b.entry_bytes, 0)
+     FROM segment_first_batches(l.log_id, l.start_offset, 1) b)), 0)::bigint
   + coalesce(sum((
     SELECT sum(b.entry_bytes) FROM segment_batch b
     WHERE l.kept_bytes > 0 AND b.log_id = l.log_id AND b.base_offset < l.start_offset)), 0)::bigint
@@ -101,8 +97,7 @@ SELECT l.segment_id, least(requested.high, coalesce((
     SELECT max(b.end_offset) FROM (
         SELECT b.base_offset + b.count AS end_offset, b.ledger_id,
                sum(coalesce(-b.entry_bytes, segment_batch_bytes(b))) OVER (ORDER BY b.base_offset) AS balance
-        FROM segment_batch b WHERE b.log_id = l.log_id AND b.base_offset >= l.start_offset
-        ORDER BY b.base_offset LIMIT %(max_batches)s
+        FROM segment_first_batches(l.log_id, l.start_offset, %(max_batches)s) b
     ) AS b WHERE b.ledger_id IS NULL AND b.balance >= 0 AND b.end_offset <= requested.high), l.start_offset))
 FROM unnest(%(segment_ids)s::bigint[], %(ends)s::bigint[]) AS requested (segment_id, high)
 JOIN segment_log l ON l.incarnation = %(incarnation)s AND l.segment_id = requested.segment_id
@@ -183,7 +178,7 @@ def find_trimmed(namespace: str, *, window_seconds: float, limit: int) -> list[s
 
 
 def find_kept(topic: str, *, limit: int) -> list[EntryLocation]:
-    """Return the entries of a topic's first kept batches, up to about `MAX_TRIM_BYTES`."""
+    """Return those of a topic's lowest entries that belong to kept batches, up to about `MAX_TRIM_BYTES`."""
     rows = _query(_KEPT, topic=topic, limit=limit, max_bytes=MAX_TRIM_BYTES)
     return [EntryLocation(topic, *row) for row in rows]
 

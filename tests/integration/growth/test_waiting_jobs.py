@@ -20,8 +20,9 @@ from scalable.services.replication.subscriptions import synchronize
 from scalable.services.subscriptions.lifecycle import find_subscription
 from scalable.services.subscriptions.peek import peek
 from scalable.storage.postgres import trim_search
+from scalable.storage.pulsar import catalog
 from scalable.storage.registry import get_storage
-from scalable.storage.types import CursorChange, KeyScan, NewStore, Ranges, SegmentKey
+from scalable.storage.types import CursorChange, KeyScan, NewStore, Ranges, SegmentKey, SequenceUse
 from tests.support.growth import assert_flat, count_work
 from tests.support.rest.client import NAMESPACE
 from tests.support.services.aged_topics import set_retention, subscribe
@@ -130,6 +131,70 @@ def test_waiting_jobs_cost_nothing(state: JobState, set_statistics: Callable[[],
             set_quota(topic, messageTtlSeconds=600)
         assert_flat_in_database(pair, partial(delete_finished, quotas.expire_messages))
     assert tuple(map(count_stored, pair)) == SIZES
+
+
+def make_indexed_log(size: int) -> TopicRecord:
+    """One producer's delayed batches are in Pulsar. The first half is kept, and the last batch is aborted."""
+    topic = make_queue(size)
+    execute(f"""
+        WITH log AS (
+            UPDATE segment_log SET start_offset = {size // 2} WHERE incarnation = {topic.incarnation}
+            RETURNING log_id
+        ), producer AS (
+            INSERT INTO segment_producer (incarnation, name, expiry)
+            VALUES ({topic.incarnation}, 'p', 'never') RETURNING producer_id
+        ), sequence AS (
+            INSERT INTO segment_sequence SELECT producer_id, log_id, 0, 65535, -1, -1 FROM producer, log
+        ), pulsar AS (
+            INSERT INTO segment_pulsar_topic (name, log_id) SELECT '{topic.name}', log_id FROM log
+        ), aborted AS (
+            INSERT INTO segment_aborted SELECT log_id, {size - 1}, {size} FROM log
+        )
+        UPDATE segment_batch b
+        SET producer_id = producer.producer_id, first_sequence = base_offset, last_sequence = base_offset,
+            payload = NULL, ledger_id = 1, entry_id = base_offset, entry_bytes = 1, checksum = 0,
+            end_entry_bytes = base_offset + 1,
+            transaction_id = CASE WHEN base_offset = {size - 1} THEN gen_random_uuid() END
+        FROM log, producer WHERE b.log_id = log.log_id
+         AND base_offset NOT IN (0, {size // 2})  -- These stay readable without a broker.
+    """)
+    return topic
+
+
+def look_up_batches(topic: TopicRecord) -> None:
+    storage, incarnation = get_storage(), topic.incarnation
+    assert storage.read(to_key(topic), offset=0, max_bytes=1, max_batches=1, kept=True).next_offset == 1
+    assert storage.find_delayed(incarnation=incarnation, due_after_ms=0) == {0}
+
+
+def look_up_sequences(topic: TopicRecord) -> None:
+    found = get_storage().find_sequence(
+        incarnation=topic.incarnation, producer="p", role="", sequence=5, transaction_id=None
+    )
+    assert found == SequenceUse(0, 5, True, False)
+    execute(f"""
+        SELECT segment_inherit_producer(segment_find_producer(incarnation, 'p', ''), gen_random_uuid()::text),
+               segment_save_sequences(log_id, 3)
+        FROM segment_log WHERE incarnation = {topic.incarnation}
+    """)
+
+
+def look_up_entries(topic: TopicRecord) -> None:
+    assert [each.entry_id for each in catalog.find_kept(str(topic.name), limit=3)] == [1, 2, 3]
+    catalog.raise_floor(catalog.Floor(str(topic.name), 2, 0))
+    assert catalog.stored_bytes([topic.incarnation]) > 0
+    assert catalog.find_local_ends(topic.incarnation, {0: maxsize}, max_batches=10)[0] < maxsize
+
+
+@pytest.mark.parametrize("has_column_statistics", [True, False])
+def test_lookups_do_not_read_the_whole_log(has_column_statistics: bool) -> None:
+    small = make_indexed_log(400)
+    look_empty()  # The plans are worst if the statistics know only one log.
+    if not has_column_statistics:
+        execute("DELETE FROM pg_statistic WHERE starelid = 'segment_batch'::regclass")
+    pair = [small, make_indexed_log(SIZES[1])]
+    for action in look_up_batches, look_up_sequences, look_up_entries:
+        assert_flat_in_database(pair, action)
 
 
 def set_aside(topic: TopicRecord, offsets: range, subscription: str = "s") -> None:

@@ -21,6 +21,17 @@ BEGIN
 END
 $$;
 
+-- Return a producer's first batch in a log that ends at or after a sequence.
+CREATE FUNCTION segment_find_sequence(s segment_sequence, p_sequence bigint)
+RETURNS SETOF segment_batch LANGUAGE plpgsql STABLE ROWS 1
+SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off AS $$
+BEGIN
+    RETURN QUERY
+    SELECT * FROM segment_batch b WHERE b.log_id = s.log_id AND b.producer_id = s.producer_id AND b.last_sequence >= p_sequence
+    ORDER BY b.last_sequence LIMIT 1;
+END
+$$;
+
 -- Return a producer's last sequences in a log and its ancestors, clipped to a hash range. The ranges can
 -- overlap. Every earlier, closed log that shares a hash with this one is an ancestor.
 CREATE FUNCTION segment_producer_sequences(
@@ -86,7 +97,7 @@ $$;
 -- treats them as deleted.
 CREATE FUNCTION segment_inherit_producer(source_id bigint, p_role text) RETURNS void
 LANGUAGE plpgsql
-SET enable_seqscan = off AS $$
+SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off AS $$
 BEGIN
     WITH source AS (
         UPDATE segment_producer SET heirs = heirs || p_role WHERE producer_id = source_id RETURNING *
@@ -187,7 +198,7 @@ CREATE FUNCTION segment_repeats_hidden(
     own segment_sequence, p_transaction_id uuid, hash_low integer, hash_high integer, p_first bigint, p_last bigint
 ) RETURNS boolean
 LANGUAGE plpgsql STABLE
-SET enable_seqscan = off SET enable_bitmapscan = off AS $$
+SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off AS $$
 DECLARE
     source   segment_sequence;
     original record;
@@ -231,9 +242,11 @@ BEGIN
         SELECT producer_id, max(last_sequence) AS last_sequence, max(last_sequence) FILTER (
             WHERE segment_is_uncommitted(log_id, base_offset, transaction_id)) AS last_aborted
         FROM segment_batch
-        WHERE log_id = p_log_id AND base_offset >= from_offset AND base_offset < before_offset AND producer_id IS NOT NULL
+        WHERE log_id = p_log_id AND base_offset >= from_offset AND base_offset < before_offset
         GROUP BY producer_id
     LOOP
+        -- In the query, this condition would let PostgreSQL read the whole log through the index of producers.
+        CONTINUE WHEN deleted.producer_id IS NULL;
         -- Lock the producer first. The expiry sweep then skips it instead of deadlocking.
         PERFORM FROM segment_producer WHERE producer_id = deleted.producer_id FOR KEY SHARE;
         UPDATE segment_sequence

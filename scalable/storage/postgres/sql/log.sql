@@ -88,6 +88,33 @@ BEGIN
 END
 $$;
 
+-- Return the first kept batch that ends after an offset and is not aborted.
+CREATE FUNCTION segment_find_kept(log segment_log, p_offset bigint)
+RETURNS SETOF segment_batch LANGUAGE plpgsql STABLE ROWS 1
+SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off AS $$
+BEGIN
+    RETURN QUERY
+    SELECT * FROM segment_batch b
+    WHERE b.log_id = log.log_id AND b.base_offset >= (SELECT segment_batch_at(log.log_id, p_offset))
+      AND b.base_offset < log.start_offset AND b.base_offset + b.count > p_offset
+      AND segment_batch_outcome(b.log_id, b.base_offset, b.transaction_id) IS DISTINCT FROM 'aborted'
+    ORDER BY b.base_offset LIMIT 1;
+END
+$$;
+
+-- Return when the last of a log's delayed batches is due, ignoring aborted ones, or NULL.
+CREATE FUNCTION segment_last_due_ms(p_log_id bigint) RETURNS bigint
+LANGUAGE plpgsql STABLE
+SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off AS $$
+BEGIN
+    RETURN (
+        SELECT b.deliver_at_ms FROM segment_batch b
+        WHERE b.log_id = p_log_id AND b.deliver_at_ms IS NOT NULL
+          AND segment_batch_outcome(b.log_id, b.base_offset, b.transaction_id) IS DISTINCT FROM 'aborted'
+        ORDER BY b.deliver_at_ms DESC LIMIT 1);
+END
+$$;
+
 -- Create any missing logs and cursors. New cursors start at the earliest retained offset.
 -- On an existing topic, the caller holds the topic lock, so that its timestamps and leases cannot start meanwhile.
 CREATE FUNCTION segment_create(

@@ -27,12 +27,25 @@ BEGIN
 END
 $$;
 
+-- Return the batches that refer to a log's lowest entries.
+CREATE FUNCTION segment_lowest_entries(p_log_id bigint, max_batches bigint)
+RETURNS SETOF segment_batch LANGUAGE plpgsql STABLE ROWS 10
+SET jit = off SET plan_cache_mode = force_generic_plan
+SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off AS $$
+BEGIN
+    RETURN QUERY
+    SELECT * FROM segment_batch b WHERE b.log_id = p_log_id AND b.ledger_id IS NOT NULL
+    ORDER BY b.ledger_id, b.entry_id LIMIT max_batches;
+END
+$$;
+
 -- Raise a topic's floor to the lowest entry that a batch refers to, or to the given end if there is none.
 -- That is not always the entry of the first batch, because uploads can commit in any order.
 CREATE FUNCTION segment_raise_floor(p_name text, end_ledger_id bigint, end_entry_id bigint) RETURNS void
 LANGUAGE plpgsql AS $$
 DECLARE
     log    segment_log;
+    lowest segment_batch;
     ledger bigint;
     entry  bigint;
 BEGIN
@@ -41,15 +54,11 @@ BEGIN
     IF NOT FOUND THEN
         RETURN;
     END IF;
-    SELECT b.ledger_id, b.entry_id INTO ledger, entry FROM segment_batch b
-    WHERE b.log_id = log.log_id AND b.ledger_id IS NOT NULL ORDER BY b.ledger_id, b.entry_id LIMIT 1;
-    ledger := coalesce(ledger, end_ledger_id);
-    entry := coalesce(entry, end_entry_id);
-    -- While a kept batch refers to an entry, the next sweep must return to this topic.
-    UPDATE segment_pulsar_topic SET swept_offset = least(log.start_offset, (
-        SELECT min(b.base_offset) FROM segment_batch b
-        WHERE b.log_id = log.log_id AND b.base_offset < log.start_offset AND b.ledger_id IS NOT NULL))
-    WHERE name = p_name;
+    SELECT * INTO lowest FROM segment_lowest_entries(log.log_id, 1);
+    ledger := coalesce(lowest.ledger_id, end_ledger_id);
+    entry := coalesce(lowest.entry_id, end_entry_id);
+    -- While a kept batch holds the floor down, the next sweep must return to this topic.
+    UPDATE segment_pulsar_topic SET swept_offset = least(log.start_offset, lowest.base_offset) WHERE name = p_name;
     UPDATE segment_pulsar_topic SET floor_ledger_id = ledger, floor_entry_id = entry
     WHERE name = p_name AND (floor_ledger_id, floor_entry_id) < (ledger, entry);
     IF FOUND THEN
