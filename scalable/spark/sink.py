@@ -97,8 +97,8 @@ class WriteResult(WriterCommitMessage):
     messages: int
     receipt: Checkpoint | None = None
     transaction_id: str | None = None
-    skipped_other_rows: bool = False
-    """The epoch has already committed, with rows other than this task's."""
+    attempt_number: int | None = None
+    """The attempt that sent the rows. If the task skipped them, it is an earlier one, or 0 if none did."""
     micro_batch: MicroBatch | None = None
     """Set if a transactional batch writes a stream's epoch."""
 
@@ -129,10 +129,7 @@ class OtherRows(ValueError):
     """A producer's epoch was started with other rows. None of the new ones has been sent."""
 
     def __init__(self, fingerprint: Fingerprint) -> None:
-        super().__init__(
-            f"Producer {fingerprint.producer} has already written other rows, or used other parts."
-            " Give each data set its own producer name, or a higher value of the option epoch."
-        )
+        super().__init__(transactions.OTHER_ROWS.format(fingerprint.producer))
         self.digest = fingerprint.digest
 
 
@@ -214,10 +211,10 @@ class _Writer:
             producer = f"{name}-t{part}"  # The two modes number their rows differently.
             if attempt is not None:
                 return asyncio.run(_send(options, producer, epoch, rows, fingerprint, attempt))
-            if fingerprint and not asyncio.run(_has_committed(options, producer, fingerprint)):
-                if not _is_micro_batch(epoch):
-                    raise OtherRows(fingerprint)
-                return WriteResult(0, skipped_other_rows=True)  # The driver checks that this is a replay.
+            if fingerprint:  # The driver checks that this is a replay.
+                last = asyncio.run(_read_last_sequence(options, producer))
+                is_same = last >= 0 and last == fingerprint.sequences(last // MAX_ROWS, MAX_ROWS)[-1]
+                return WriteResult(0, attempt_number=last // MAX_ROWS if is_same else 0)
             return WriteResult(0)
 
     def _publish(
@@ -256,12 +253,15 @@ class TopicWriter(_Writer, DataSourceArrowWriter):
 
     def commit(self, messages: list[WriterCommitMessage | None]) -> None:
         options, results = self._options, [each for each in messages if isinstance(each, WriteResult)]
-        if results and (micro_batch := results[0].micro_batch):
-            if any(result.skipped_other_rows for result in results):
-                transactions.require_replay(options, micro_batch)
-            transactions.record_execution(options, micro_batch)
+        micro_batch = results[0].micro_batch if results else None
+        attempts = {each.attempt_number for each in results if each.attempt_number is not None}
+        if self._repeatable and attempts:
             if self._transaction_ids(messages):
-                transactions.record_query(options, micro_batch)
+                transactions.record_attempt(options, micro_batch, min(attempts))
+            else:
+                transactions.require_replay(options, micro_batch, attempts)
+        if micro_batch:
+            transactions.record_execution(options, micro_batch)
         self._commit(messages)
 
     def abort(self, messages: list[WriterCommitMessage | None]) -> None:
@@ -415,7 +415,7 @@ async def _send(
     number, size = (attempt.number, MAX_ROWS) if attempt else (epoch, EPOCH_SEQUENCES)
     first_sequence = number * size
     receipts: deque[asyncio.Future[Any]] = deque()
-    rows, now = 0, asyncio.get_running_loop().time
+    rows, has_duplicates, now = 0, False, asyncio.get_running_loop().time
     async with (
         AsyncTransactionClient(options.url, options.token) as client,
         _open_producer(options, name) as producer,
@@ -438,17 +438,24 @@ async def _send(
             receipts.append(await producer.submit_batch(messages, transaction=transaction))
             rows += chunk.num_rows
             while receipts and receipts[0].done():
-                receipts.popleft().result()
+                has_duplicates |= any(each.duplicate for each in receipts.popleft().result())
         timeout.reschedule(now() + options.timeout_seconds)
         await producer.flush()
-        await asyncio.gather(*receipts)
-    return WriteResult(rows, producer.checkpoint(), None if attempt is None else attempt.transaction_id)
+        has_duplicates |= any(each.duplicate for each in chain(*await asyncio.gather(*receipts)))
+    if attempt:
+        return WriteResult(rows, producer.checkpoint(), attempt.transaction_id, attempt.number)
+    # The server takes every id below the last stored one for a duplicate, even if another write stored that.
+    if fingerprint and has_duplicates and await _read_last_sequence(options, name) >= first_sequence + rows:
+        raise ValueError(
+            f"Another write used producer {fingerprint.producer} at the same time, so rows may be missing."
+            " Give each query and each data set its own producer name, and write again."
+        )
+    return WriteResult(rows, producer.checkpoint())
 
 
-async def _has_committed(options: SinkOptions, name: str, fingerprint: Fingerprint) -> bool:
-    """Return whether the producer's last attempt wrote these rows."""
+async def _read_last_sequence(options: SinkOptions, name: str) -> int:
     async with _open_producer(options, name) as producer:
-        return producer.last_sequence % MAX_ROWS == fingerprint.sequences(0, MAX_ROWS)[-1]
+        return producer.last_sequence
 
 
 @asynccontextmanager

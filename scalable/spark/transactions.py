@@ -7,6 +7,7 @@ from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
 from typing import NamedTuple
+from zlib import crc32
 
 from scalable.client import Admin, Transaction, TransactionClient, TransactionEpochCommitted
 from scalable.domain.errors import DatabaseRolledBack, TopicDeleted
@@ -104,10 +105,17 @@ def _begin(
     )
 
 
-# Tell a replay in `foreachBatch` from another write with the same producer and epoch.
+# Tell a batch's replay from another write with the same producer and epoch.
 #
-# Both find the epoch committed with other rows, but only a replay may be skipped. It comes from the query
-# that wrote the epoch, and is the first such write in its call of the user's function.
+# Both find the epoch committed, but the server does not say by whom. Before each commit, the driver therefore
+# records its attempt number and a digest of its query and epoch. The record is the "epoch" of a second label,
+# so it can only grow. An attempt aborts all earlier ones, so a loser cannot replace the winner's record.
+
+_WRITER_DIGESTS = 2**26
+OTHER_ROWS = (
+    "Producer {} has already written other rows, or used other parts."
+    " Give each data set its own producer name, or a higher value of the option epoch."
+)
 
 
 class MicroBatch(NamedTuple):
@@ -117,10 +125,11 @@ class MicroBatch(NamedTuple):
     execution_id: str
 
 
-def record_query(options: SinkOptions, micro_batch: MicroBatch) -> None:
-    """Record on the server that this query writes the epoch. Call it before the rows are committed."""
+def record_attempt(options: SinkOptions, micro_batch: MicroBatch | None, number: int) -> None:
+    """Record on the server that this attempt is about to commit."""
+    record = number * _WRITER_DIGESTS + _writer_digest(options, micro_batch)
     with _connect(options) as client, suppress(TransactionEpochCommitted):
-        _begin_query_record(client, options, micro_batch).commit()
+        _begin_record(client, options, record).commit()
 
 
 def record_execution(options: SinkOptions, micro_batch: MicroBatch) -> None:
@@ -128,25 +137,44 @@ def record_execution(options: SinkOptions, micro_batch: MicroBatch) -> None:
     _execution_file(options, micro_batch).write_text(micro_batch.execution_id)
 
 
-def require_replay(options: SinkOptions, micro_batch: MicroBatch) -> None:
-    """Log that a replay is skipped. Raises ValueError if the write is not a replay."""
+def require_replay(options: SinkOptions, micro_batch: MicroBatch | None, attempts: set[int]) -> None:
+    """Raise ValueError unless a write whose epoch has already committed may be skipped.
+
+    `attempts` has the number of the attempt that sent each part's rows before, or 0 for new rows.
+    """
+    recorded, writer = divmod(_read_record(options), _WRITER_DIGESTS)
+    is_same_writer = recorded > 0 and writer == _writer_digest(options, micro_batch)
+    if is_same_writer and attempts == {recorded}:
+        return
+    if not is_same_writer and min(attempts) > recorded:  # Version 0.3 commits without a record.
+        return
+    if micro_batch is None:
+        raise ValueError(OTHER_ROWS.format(options.producer))
     problem = f"Producer {options.producer} has already committed other rows in epoch {options.epoch}"
+    if not is_same_writer:
+        raise ValueError(f"{problem}. Give each query, and each new checkpoint, its own producer name.")
     path = _execution_file(options, micro_batch)
     if path.exists() and path.read_text() == micro_batch.execution_id:
         raise ValueError(f"{problem}. Give each write of a micro-batch its own producer name.")
+    logger.warning("%s. Skipping the replay.", problem)
+
+
+def _read_record(options: SinkOptions) -> int:
     try:
         with _connect(options) as client:
-            _begin_query_record(client, options, micro_batch).abort()
-    except TransactionEpochCommitted:
-        logger.warning("%s. Skipping the replay.", problem)
-    else:
-        raise ValueError(f"{problem}. Give each query, and each new checkpoint, its own producer name.")
+            _begin_record(client, options, 0).abort()
+    except TransactionEpochCommitted as error:
+        return error.committed_epoch
+    return 0
 
 
-def _begin_query_record(
-    client: TransactionClient, options: SinkOptions, micro_batch: MicroBatch
-) -> Transaction:
-    return _begin(client, options, f"{options.producer}/{micro_batch.query_id}", options.epoch, None)
+def _begin_record(client: TransactionClient, options: SinkOptions, record: int) -> Transaction:
+    return _begin(client, options, f"{options.producer}/attempt", record, None)
+
+
+def _writer_digest(options: SinkOptions, micro_batch: MicroBatch | None) -> int:
+    query_id = micro_batch.query_id if micro_batch else ""
+    return (crc32(query_id.encode()) + options.epoch) % _WRITER_DIGESTS
 
 
 def _execution_file(options: SinkOptions, micro_batch: MicroBatch) -> Path:

@@ -2,8 +2,10 @@
 
 import json
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import SimpleNamespace
+from typing import Any
 from unittest.mock import patch
 
 import pyarrow as pa
@@ -11,7 +13,7 @@ import pytest
 from pyspark import TaskContext
 from pyspark.sql.pandas.types import from_arrow_schema
 
-from scalable.client import Admin, TransactionAborted
+from scalable.client import Admin, AsyncProducer, TransactionAborted
 from scalable.domain.operations import OperationKind
 from scalable.spark.sink import PART, TopicStreamWriter, TopicWriter, WriteResult
 from scalable.spark.source import ScalableTopicSource
@@ -144,7 +146,7 @@ def test_foreach_batch_gets_past_a_replay_that_differs(
         driver = query.start_batch(transactional=transactional, epoch=str(epoch))
         driver.commit([run_task(driver, 0, keys, epoch=epoch, call=call)])
     with pytest.raises(ValueError, match="other rows"):  # The option epoch does not follow the stream.
-        run_task(driver, 0, "y", epoch=3)
+        driver.commit([run_task(driver, 0, "y", epoch=3)])
     assert query.visible() == stored
     assert "other rows" in caplog.text
 
@@ -163,6 +165,73 @@ def test_foreach_batch_does_not_skip_another_write_as_a_replay(query: Query) -> 
     write("ad", call=3)
     write("x", call=3, producer="alerts")
     assert query.visible() == "abx"
+
+
+@pytest.mark.parametrize("winning_part", [0, 1])
+@pytest.mark.parametrize("epoch", [0, None], ids=["foreach_batch", "batch"])
+def test_write_that_lost_its_epoch_to_another_is_not_a_replay(
+    query: Query, epoch: int | None, winning_part: int
+) -> None:
+    loser, winner, restarted = (query.start_batch() for _ in range(3))
+    fenced = run_task(loser, 0, "ab", epoch=epoch)
+    winner.commit([run_task(winner, winning_part, "x", epoch=epoch, query_id="other")])
+    with pytest.raises(TransactionAborted):
+        loser.commit([fenced])
+    with pytest.raises(ValueError, match="its own producer name"):
+        restarted.commit([run_task(restarted, 0, "ab", epoch=epoch, call=1)])
+    winner.commit([run_task(winner, winning_part, "x", epoch=epoch, query_id="other", call=1)])
+    assert query.visible() == "x"
+
+
+@pytest.mark.parametrize("is_stream", [True, False])
+def test_rows_of_an_earlier_epoch_are_not_a_replay(query: Query, is_stream: bool) -> None:
+    def write(epoch: int, part: int, keys: str) -> None:
+        driver = query.start_batch(epoch=str(epoch))
+        driver.commit([run_task(driver, part, keys, epoch=epoch if is_stream else None, call=epoch)])
+
+    write(0, 0, "ab")
+    write(1, 1, "x")
+    write(1, 1, "x")
+    with pytest.raises(ValueError, match="its own producer name"):
+        write(1, 0, "ab")
+    assert query.visible() == "abx"
+
+
+def test_aborted_rows_of_a_later_epoch_are_not_a_replay(query: Query) -> None:
+    first, later, mistaken = (query.start_batch(epoch=epoch) for epoch in "010")
+    first.commit([run_task(first, 0, "a", epoch=None)])
+    later.abort([run_task(later, 0, "b", epoch=None)])
+    with pytest.raises(ValueError, match="a higher value of the option epoch"):
+        mistaken.commit([run_task(mistaken, 0, "b", epoch=None)])
+
+
+def test_epoch_that_version_0_3_committed_is_replayed_without_duplicates(query: Query) -> None:
+    for epoch, keys in enumerate("abc"):  # The job is upgraded, rolled back and upgraded again.
+        driver, restarted = (query.start_batch(epoch=str(epoch)) for _ in range(2))
+        result = run_task(driver, 0, keys, epoch=epoch)
+        if epoch == 1:
+            driver.commit([result])
+        else:  # The driver of 0.3 records nothing.
+            query.admin.commit_transaction(str(result.transaction_id))
+        restarted.commit([run_task(restarted, 0, keys, epoch=epoch, call=1)])
+    assert query.visible() == "abc"
+
+
+def test_write_without_transactions_fails_if_another_overtakes_it(query: Query) -> None:
+    slow, fast = (query.start_batch(transactional="false", epoch=epoch) for epoch in "01")
+    submit = AsyncProducer.submit_batch
+
+    def submit_late(*args: Any, **kwargs: Any) -> Any:
+        with patch.object(AsyncProducer, "submit_batch", submit), ThreadPoolExecutor() as thread:
+            thread.submit(run_task, fast, 0, "x", epoch=1, query_id="other").result()
+        return submit(*args, **kwargs)
+
+    with (
+        patch.object(AsyncProducer, "submit_batch", submit_late),
+        pytest.raises(ValueError, match="at the same time"),
+    ):
+        run_task(slow, 0, "ab")
+    assert query.visible() == "x"
 
 
 @pytest.mark.parametrize("replayed", ["c", "cd", "0ab"])
