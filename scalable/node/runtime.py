@@ -231,6 +231,8 @@ class Node:
         self.appender.stop()
         quotas.invalidate_credits()
         self.cursors.stop()
+        if self._sample_publisher is not None:
+            sampler.note_loss(self._sample_publisher)
         sampler.reset()
         tail_cache.shrink(0)
         self.timeline, self.changing_timeline = timeline, False

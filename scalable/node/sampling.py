@@ -19,6 +19,7 @@ from scalable.node.executor import Call
 from scalable.node.notifier import Watch, notifier, policy_key, topic_key
 from scalable.services.messages import load_samples
 from scalable.services.messages.load_samples import NewSegment, TopicSampling
+from scalable.services.reports import record_gap
 from scalable.services.stats.collector import record_traffic
 from scalable.wire.frames import PARTS, Publish
 from scalable.wire.load import MAX_SAMPLES, KeyCounts, Sample, SampleMessage, encode_sample_message
@@ -128,6 +129,8 @@ class SamplePublisher:
 
     def __init__(self, *, node_id: str) -> None:
         self.node_id = node_id
+        self.unpublished_since_ms: int | None = None
+        """The start of the traffic in the queued messages, if they have any."""
         self._sequence = 0
         self._backlog: deque[tuple[int, bytes]] = deque()
         self._publishing = asyncio.Lock()
@@ -135,6 +138,8 @@ class SamplePublisher:
 
     def add(self, samples: Sequence[Sample], *, at_ms: int, every_ms: int) -> None:
         """Queue the samples of an interval. An empty interval also produces a message."""
+        starts_ms = (at_ms - each.interval_ms for each in samples if each.msg_in or each.msg_out)
+        self.unpublished_since_ms = _earliest(self.unpublished_since_ms, *starts_ms)
         for start in range(0, max(1, len(samples)), MAX_SAMPLES):
             message = SampleMessage(
                 node=self.node_id,
@@ -159,6 +164,7 @@ class SamplePublisher:
                 if not await self._store(call, self._backlog[0][1]):
                     return
                 self._backlog.popleft()
+            self.unpublished_since_ms = None
 
     async def _store(self, call: Call, batch: bytes) -> bool:
         try:
@@ -300,6 +306,7 @@ class Sampler:
         self._clock_ms = clock_ms
         self.traffic = TrafficReporter(clock_ms)
         self._key_sampler = HotKeySampler()
+        self._lost_since_ms: int | None = None
         self.reset()
 
     def reset(self) -> None:
@@ -316,6 +323,16 @@ class Sampler:
         self._above_row = 0
         self._new_due_ms = 0
         self._idle_due_ms = 0
+
+    def note_loss(self, publisher: SamplePublisher) -> None:
+        """Count all unpublished traffic as lost. Queued messages may arrive too late, or never."""
+        starts_ms = (counts.since_ms for segments in self._counts.values() for counts in segments.values())
+        self._lost_since_ms = _earliest(self._lost_since_ms, publisher.unpublished_since_ms, *starts_ms)
+
+    async def _record_loss(self, call: Call) -> None:
+        if self._lost_since_ms is not None:
+            await call(record_gap, from_ms=self._lost_since_ms, to_ms=self._clock_ms())
+            self._lost_since_ms = None
 
     def count_in(self, topic: TopicName, incarnation: int, publish: Publish, header: BatchHeader) -> None:
         """Count a batch that was stored."""
@@ -350,6 +367,7 @@ class Sampler:
 
     async def run(self, publisher: SamplePublisher, call: Call) -> None:
         """Sample until cancelled. Restarting after an error loses no counts."""
+        await self._record_loss(call)
         topics = (topic_key(incarnation) for incarnation in self._topics)
         with notifier.watch(*topics, *self._topics_by_policy) as watch:
             self._changed.update(self._topics)  # Changes may have been missed before a restart.
@@ -371,6 +389,8 @@ class Sampler:
                 break
         async with asyncio.timeout(FINISH_SECONDS):
             await publisher.publish(call)
+            self.note_loss(publisher)
+            await self._record_loss(call)
 
     def take(self, publisher: SamplePublisher) -> bool:
         """Queue the samples that are due. Return whether a message was queued."""
@@ -548,6 +568,10 @@ def _key_counts(counts: SegmentCounts) -> KeyCounts | None:
         return None
     top = counts.keys.top(MAX_HOT_KEYS)
     return KeyCounts(seen=top.seen, error=top.error, counts=top.counts)
+
+
+def _earliest(*times_ms: int | None) -> int | None:
+    return min((each for each in times_ms if each is not None), default=None)
 
 
 def _incarnation(key: str) -> int:
