@@ -2,7 +2,6 @@
 
 import hmac
 import logging
-import random
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
@@ -92,35 +91,51 @@ def read_outbound(
     max_request_bytes: int,
     scale: int,
 ) -> Outbound:
-    """Read committed local messages that follow `reached`, from a layout of the readable segments.
+    """Read the oldest committed local messages after `reached`, from a layout of the readable segments.
 
     `stops` has the offsets of rejected messages by segment id. Raises ReplicationRejected for a corrupt
     or lost batch, and for a message that does not fit in a request.
     """
     readable = [key for key in layout.segments if key in cursors]
-    random.shuffle(readable)  # A large backlog in one segment must not starve the others.
     # A cursor is ahead of the peer after aborted, dropped or skipped messages.
     offsets = {key: max(reached.offsets.get(key, 0), cursors[key].next_offset) for key in readable}
     ends = {key: stops.get(key, cursors[key].stable_offset) for key in readable}
-    requests = [
-        ReadRequest(key, offsets[key], ends[key] - offsets[key])
-        for key in readable
-        if offsets[key] < ends[key]
-    ]
     entries = 2 * len(readable) + len(reached.offsets) + len(reached.finished)
     limit_bytes = max_request_bytes - ENVELOPE_BYTES - ENTRY_BYTES * entries
     starts = {
         key: max(reached.offsets.get(key, 0), cursors[key].position, cursors[key].start_offset)
         for key in readable
     }
-    pages = _read_pages(incarnation, requests, scale) if requests else []
+    # Other segments wait for the children of these, but not for those behind a rejection or a transaction.
+    parents = {
+        key for key in readable if not layout.get(key).is_active and ends[key] >= cursors[key].end_offset
+    }
+    oldest = _list_oldest(
+        incarnation, {key: range(offsets[key], ends[key]) for key in readable}, parents, scale
+    )
+    requests = [ReadRequest(key, offsets[key], end - offsets[key]) for key, end in dict(oldest).items()]
+    pages = _read_pages(incarnation, requests, scale) if requests else {}
+    starts = {
+        key: _find_start(incarnation, key, range(starts[key], offsets[key]), pages.get(key))
+        for key in readable
+    }
+    local = {
+        (key, batch.base_offset + batch.count): batch
+        for key, page in pages.items()
+        for batch in page.batches
+        if batch.origin is None  # Sending a replicated batch on would create a loop.
+    }
     outbound = Outbound(reached, Budget(size_bytes=scale * UNCOMPRESSED_BYTES, records=scale * RECORDS))
-    for (key, offset, _), page in zip(requests, pages, strict=False):
-        if page is not None:
-            starts[key] = _find_start(incarnation, key, starts[key], page)
-            offsets[key] = _add_page(
-                outbound, incarnation, layout.get(key), page, range(offset, ends[key]), limit_bytes
-            )
+    for key, end in oldest:
+        if key not in pages or pages[key].next_offset < end:  # The read ended before this batch.
+            break
+        span = range(offsets[key], min(end, ends[key]))
+        if batch := local.get((key, end)):
+            offsets[key] = _add_batch(outbound, incarnation, layout.get(key), batch, span, limit_bytes)
+        else:
+            offsets[key] = span.stop
+        if offsets[key] < span.stop:
+            break
 
     ended = [
         key for key in readable if not layout.get(key).is_active and offsets[key] >= cursors[key].end_offset
@@ -135,9 +150,23 @@ def read_outbound(
     return outbound
 
 
-def _read_pages(incarnation: int, requests: list[ReadRequest], scale: int) -> list[ReadResult | None]:
+def _list_oldest(
+    incarnation: int, unsent: Mapping[int, range], parents: set[int], scale: int
+) -> list[tuple[int, int]]:
+    if not any(unsent.values()):
+        return []
+    return get_storage().list_oldest(
+        incarnation=incarnation,
+        spans=[(key, span) for key, span in unsent.items() if span or key in parents],
+        parent_ids=parents,
+        max_bytes=scale * READ_BYTES,
+        max_batches=scale * READ_BATCHES,
+    )
+
+
+def _read_pages(incarnation: int, requests: list[ReadRequest], scale: int) -> dict[int, ReadResult]:
     try:
-        return get_storage().read_many(
+        pages = get_storage().read_many(
             incarnation=incarnation,
             requests=requests,
             max_bytes=scale * READ_BYTES,
@@ -149,46 +178,49 @@ def _read_pages(incarnation: int, requests: list[ReadRequest], scale: int) -> li
         raise ReplicationRejected(
             segment_id=error.segment_id, offset=offset, count=count, problem=error.reason
         ) from error
+    return {request.segment_id: page for request, page in zip(requests, pages, strict=False) if page}
 
 
-def _find_start(incarnation: int, segment_id: int, offset: int, page: ReadResult) -> int:
-    """Return the offset from which the page lacks no message, given the first one that the peer needs."""
-    span = range(max(offset, page.start_offset), page.next_offset)
-    if sum(
-        batch.base_offset + batch.count - max(batch.base_offset, span.start) for batch in page.batches
-    ) >= len(span):
+def _find_start(incarnation: int, segment_id: int, passed: range, page: ReadResult | None) -> int:
+    """Return the offset from which no message is left out.
+
+    `passed` leads from the first offset that the peer needs to where the page, if any, was requested.
+    """
+    span = range(max(passed.start, page.start_offset), page.next_offset) if page else passed
+    batches = page.batches if page else ()
+    if sum(each.base_offset + each.count - max(each.base_offset, span.start) for each in batches) >= len(
+        span
+    ):
         return span.start
     return max(span.start, get_storage().find_hidden_end(incarnation=incarnation, span=(segment_id, span)))
 
 
-def _add_page(
-    outbound: Outbound, incarnation: int, segment: Segment, page: ReadResult, wanted: range, limit_bytes: int
+def _add_batch(
+    outbound: Outbound,
+    incarnation: int,
+    segment: Segment,
+    batch: StoredBatch,
+    wanted: range,
+    limit_bytes: int,
 ) -> int:
-    """Add the page's local messages while they fit, and return the offset to continue from."""
-    for batch in page.batches:
-        span = range(max(wanted.start, batch.base_offset), min(wanted.stop, batch.base_offset + batch.count))
-        if batch.origin is not None or not span:  # Sending a replicated batch on would create a loop.
-            continue
-        if outbound.budget.is_spent:
-            return span.start
-        schemas = _find_new_schema(outbound, incarnation, batch.payload)
-        extra_bytes = ENTRY_BYTES + sum(schema.size_bytes for schema in schemas.values())
-        payload, count = _fit(segment.segment_id, batch, span, limit_bytes - extra_bytes)
-        size_bytes = outbound.size_bytes + len(payload) + extra_bytes
-        is_too_large = (
-            size_bytes > limit_bytes or peek_uncompressed_bytes(payload) > outbound.budget.size_bytes
-        )
-        if outbound.batches and is_too_large:
-            return span.start
-        routing_hash = keyless_hash(segment.hash_range, batch.base_offset)
-        outbound.batches.append(SourceBatch(segment.segment_id, span.start, routing_hash, payload))
-        outbound.schemas |= schemas
-        outbound.messages += count
-        outbound.size_bytes = size_bytes
-        outbound.budget.charge(payload)
-        if count < len(span):
-            return span.start + count
-    return min(page.next_offset, wanted.stop)
+    """Add the batch's wanted messages as far as they fit, and return the offset to continue from."""
+    span = range(max(wanted.start, batch.base_offset), wanted.stop)
+    if outbound.budget.is_spent:
+        return span.start
+    schemas = _find_new_schema(outbound, incarnation, batch.payload)
+    extra_bytes = ENTRY_BYTES + sum(schema.size_bytes for schema in schemas.values())
+    payload, count = _fit(segment.segment_id, batch, span, limit_bytes - extra_bytes)
+    size_bytes = outbound.size_bytes + len(payload) + extra_bytes
+    is_too_large = size_bytes > limit_bytes or peek_uncompressed_bytes(payload) > outbound.budget.size_bytes
+    if outbound.batches and is_too_large:
+        return span.start
+    routing_hash = keyless_hash(segment.hash_range, batch.base_offset)
+    outbound.batches.append(SourceBatch(segment.segment_id, span.start, routing_hash, payload))
+    outbound.schemas |= schemas
+    outbound.messages += count
+    outbound.size_bytes = size_bytes
+    outbound.budget.charge(payload)
+    return span.start + count
 
 
 def _find_new_schema(outbound: Outbound, incarnation: int, payload: bytes) -> dict[int, Schema]:

@@ -1,6 +1,6 @@
-"""The storage operations of replicated subscriptions."""
+"""The storage operations of replication links and replicated subscriptions."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 from scalable.storage.postgres.base import PostgresBase, multirange, range_parameters
 from scalable.storage.types import (
@@ -12,6 +12,11 @@ from scalable.storage.types import (
 )
 from scalable.utils import prepared
 
+_LIST_OLDEST = """
+SELECT segment, until_offset FROM segment_list_oldest(
+    %(incarnation)s::bigint, %(segment_ids)s::bigint[], %(firsts)s::bigint[], %(ends)s::bigint[],
+    %(parent_ids)s::bigint[], %(max_bytes)s::bigint, %(max_batches)s::integer)
+"""
 _ORIGINS = """
 segment_list_origins(
     %(incarnation)s::bigint, %(segment_ids)s::bigint[], %(firsts)s::bigint[], %(ends)s::bigint[],
@@ -46,7 +51,29 @@ GROUP BY segment
 
 
 class ProgressStore(PostgresBase):
-    """Find where batches come from, and follow a peer's acknowledgements. Missing stores are ignored."""
+    """List batches by age or origin, and follow a peer's acknowledgements. Missing stores are ignored."""
+
+    def list_oldest(
+        self,
+        *,
+        incarnation: int,
+        spans: Sequence[Span],
+        parent_ids: Collection[int],
+        max_bytes: int,
+        max_batches: int,
+    ) -> list[tuple[int, int]]:
+        """Return the segment id and end offset of the batches of stable spans, in the order of storage time.
+
+        The list includes aborted batches, and has the limits of `read_many`. Once the span of a segment in
+        `parent_ids` is exhausted, the list ends at the time of its seal, where its children begin.
+        """
+        parameters = {
+            **_span_parameters(incarnation, spans),
+            "parent_ids": list(parent_ids),
+            "max_bytes": max_bytes,
+            "max_batches": max_batches,
+        }
+        return prepared.run(_LIST_OLDEST, parameters, prepare=True).fetchall()
 
     def list_origins(self, *, incarnation: int, spans: Sequence[Span], limit: int) -> list[BatchOrigin]:
         """Return the first `limit` batches that overlap each span, by segment id and offset."""
