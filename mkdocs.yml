@@ -150,6 +150,7 @@ nav:
           - design/queues.md
           - design/pulsar-consumers.md
           - design/flink.md
+          - design/watermarks.md
       - Autoscaling:
           - design/autoscaling.md
           - design/load-pipeline.md

@@ -41,6 +41,8 @@ class ReadFromTopic(beam.PTransform):
         start: Where a bounded read or a new subscription starts. A time is a storage time, with a zone.
         end: Makes the read bounded. A time is exclusive.
         max_delay_seconds: How far the watermark stays behind the latest messages' timestamps.
+        max_send_delay_seconds: How long a producer may take to store a message while it loads old events.
+            Their timestamps move the watermark up to that much later.
         advance_when_idle: Let the watermark follow the server's clock while no message is unread.
         fail_on_data_loss: If false, skip unread messages that were deleted, with a warning.
         retry_timeout_seconds: How long to keep trying while the server is unavailable.
@@ -60,6 +62,7 @@ class ReadFromTopic(beam.PTransform):
         start: Literal["earliest", "latest"] | datetime = "earliest",
         end: Literal["latest"] | datetime | None = None,
         max_delay_seconds: float = 60,
+        max_send_delay_seconds: float = 60,
         advance_when_idle: bool = False,
         fail_on_data_loss: bool = True,
         retry_timeout_seconds: int = DEFAULT_RETRY_TIMEOUT_SECONDS,
@@ -67,8 +70,9 @@ class ReadFromTopic(beam.PTransform):
         super().__init__()
         if (subscription is None) == (end is None):
             raise ValueError('Set either subscription, to read a stream, or end, such as end="latest".')
-        if not (0 <= max_delay_seconds < inf and 0 <= retry_timeout_seconds < inf):
-            raise ValueError("max_delay_seconds and retry_timeout_seconds must be finite and not negative.")
+        durations = max_delay_seconds, max_send_delay_seconds, retry_timeout_seconds
+        if not all(0 <= each < inf for each in durations):
+            raise ValueError("The delays and retry_timeout_seconds must be finite and not negative.")
         options = ReadOptions(
             url=url,
             token=token,
@@ -83,8 +87,14 @@ class ReadFromTopic(beam.PTransform):
             raise ValueError("start is after end, or in the future. Set an earlier time.")
         self._stream = None
         if subscription is not None:
-            name, delay_ms = validate_part(subscription, "subscription"), round(max_delay_seconds * 1000)
-            self._stream = Stream(self._topic, name, self._start, delay_ms, advance_when_idle)
+            self._stream = Stream(
+                self._topic,
+                validate_part(subscription, "subscription"),
+                self._start,
+                max_delay_ms=round(max_delay_seconds * 1000),
+                max_send_delay_ms=round(max_send_delay_seconds * 1000),
+                advance_when_idle=advance_when_idle,
+            )
 
     def expand(self, begin: Any) -> Any:
         impulse, stream = begin | beam.Impulse(), self._stream
@@ -125,7 +135,8 @@ def _read(
         yield TimestampedValue(message, timestamp)
     if late:
         logger.warning(
-            "Windows may drop %d late messages of segment %d of %s. Raise max_delay_seconds.",
+            "Windows may drop %d late messages of segment %d of %s. Raise max_delay_seconds,"
+            " or max_send_delay_seconds if they were sent in time order.",
             late,
             part.segment_id,
             part.topic,

@@ -17,7 +17,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack
 from datetime import datetime
-from functools import cache
+from functools import cache, partial
 from typing import NamedTuple, Self
 
 from launch.demo.streams import read_flights
@@ -27,7 +27,7 @@ from tests.support.waiting import wait_until
 
 WINDOW_MS = 3_600_000
 MAX_DELAY_MS = WINDOW_MS
-"""An hour's flights are sent together, so the segments can store them in any order."""
+"""An hour's flights are in no particular order."""
 HOT_KEY = "hot"
 """Replaces the tail number of every second flight."""
 IDLE_RANGE = HashRange(0xC000, 0xFFFF)
@@ -70,7 +70,7 @@ class FlightWindows:
         with ExitStack() as stack:
             self._admin = stack.enter_context(Admin(url, token))
             self._admin.create_topic(topic)
-            self._producer: Producer = stack.enter_context(Producer(url, topic, token))
+            self._open_producer: Callable[[], Producer] = partial(Producer, url, topic, token)
             self._transactions = stack.enter_context(TransactionClient(url, token))
             self._clients = stack.pop_all()
 
@@ -148,19 +148,22 @@ class FlightWindows:
         flight = self.sent[-1]._replace(key=HOT_KEY)
         time_ms = self._event_time_ms(flight)
         committed, aborted = (self._transactions.begin(timeout_seconds=TIMEOUT_SECONDS) for _ in range(2))
-        for transaction, value in ((committed, self._record(flight)), (aborted, flight.to_json(-1))):
-            self._producer.send(HOT_KEY, value, event_time_ms=time_ms, transaction=transaction)
+        with self._open_producer() as producer:
+            for transaction, value in ((committed, self._record(flight)), (aborted, flight.to_json(-1))):
+                producer.send(HOT_KEY, value, event_time_ms=time_ms, transaction=transaction)
         self._send()
         time.sleep(open_seconds)
         aborted.abort()
         committed.commit()
 
     def _send(self, *, to_idle_range: bool = False) -> None:
-        for _ in range(STEP_HOURS):
-            self._producer.send_batch(self._next_hour(to_idle_range=to_idle_range))
+        with self._open_producer() as producer:  # The windows would wait a minute for an open one.
+            for _ in range(STEP_HOURS):
+                producer.send_batch(self._next_hour(to_idle_range=to_idle_range))
 
     def _load(self) -> None:
-        self._producer.send_batch([message for _ in range(STEP_HOURS) for message in self._next_hour()])
+        with self._open_producer() as producer:
+            producer.send_batch([message for _ in range(STEP_HOURS) for message in self._next_hour()])
 
     def _next_hour(self, *, to_idle_range: bool = False) -> list[OutgoingMessage]:
         return [

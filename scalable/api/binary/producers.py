@@ -213,10 +213,17 @@ class Producer:
         """Answer the waiting entries, then close for good."""
         await self._wait_until(0)
         try:
-            if self._is_ready:
+            if self._is_ready and not await self._continues_in_children():
                 await self._session.finish()
         finally:
             await self.close()
+
+    async def _continues_in_children(self) -> bool:
+        """A V5 client closes a sealed segment's producer. Watermarks must still wait for its messages."""
+        incarnation, segment_id = self._session.incarnation, self._target.segment_id
+        return segment_id is not None and await node.call(
+            streams.is_terminated, incarnation=incarnation, segment_id=segment_id
+        )
 
     async def close(self) -> None:
         await wait_for_result(self._start_closing())

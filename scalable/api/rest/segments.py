@@ -1,7 +1,6 @@
 """Segment offsets, batches and checkpoints, and the system-only Segments API of PIP-468."""
 
 import struct
-from collections.abc import Iterable
 from typing import Annotated, cast
 
 from msgspec import Meta
@@ -42,7 +41,7 @@ from scalable.services import losses
 from scalable.services import segments as segment_service
 from scalable.services.messages import streams
 from scalable.services.subscriptions import cursors
-from scalable.storage.types import StoredBatch
+from scalable.storage.types import SegmentKey
 from scalable.wire import rest
 
 api = Router("Segments (system)")
@@ -241,12 +240,14 @@ def verify_checkpoint(topic: TopicName, body: VerifyCheckpointBody, subject: Sub
 class BatchesQuery(Query):
     """The response has at least one batch, even if it exceeds `maxBytes`.
 
-    With `incarnation`, the request fails if the topic has been recreated.
+    With `incarnation`, the request fails if the topic has been recreated. With `storageTimes`, each frame
+    starts with the batch's storage time in Unix milliseconds (u64).
     """
 
     offset: Identifier = 0
     max_bytes: Annotated[int, Meta(ge=1, le=MAX_BATCHES_BYTES)] = 1024 * 1024
     incarnation: Identifier | None = None
+    storage_times: bool = False
 
 
 @api.get(
@@ -287,14 +288,11 @@ def read_batches(topic: TopicName, segment_id: int, query: BatchesQuery) -> Bina
         TERMINATED_HEADER: str(page.terminated).lower(),
         TIMELINE_HEADER: str(timeline),
     }
-    return BinaryResponse(pack_batches(page.batches), content_type=BINARY_TYPE, headers=headers)
-
-
-def pack_batches(batches: Iterable[StoredBatch]) -> bytes:
-    """Frame each batch as base offset (u64), length (u32) and payload, big-endian."""
-    return b"".join(
-        _BATCH_HEADER.pack(batch.base_offset, len(batch.payload)) + batch.payload for batch in batches
-    )
+    frames = [_BATCH_HEADER.pack(each.base_offset, len(each.payload)) + each.payload for each in page.batches]
+    if query.storage_times:
+        times_ms = streams.find_storage_times_ms(SegmentKey(incarnation, segment_id), page.batches)
+        frames = [time_ms.to_bytes(8) + frame for time_ms, frame in zip(times_ms, frames, strict=True)]
+    return BinaryResponse(b"".join(frames), content_type=BINARY_TYPE, headers=headers)
 
 
 class ReaderCheckpointBody(Body):
@@ -334,8 +332,10 @@ def align_checkpoint(topic: TopicName, body: ReaderCheckpointBody) -> rest.Check
 def find_oldest_unread(topic: TopicName, body: ReaderCheckpointBody) -> rest.OldestUnread:
     """Get the storage time of the oldest message after a checkpoint."""
     now_ms = milliseconds(database_now())
+    # Checked first, so that the search sees the last messages of a producer that has just closed.
+    are_closed = streams.are_producers_closed(incarnation=body.incarnation)
     stored_at_ms = cursors.find_oldest_unread(name=topic, checkpoint=body.to_checkpoint())
-    return {"storedAtMs": stored_at_ms, "nowMs": now_ms}
+    return {"storedAtMs": stored_at_ms, "nowMs": now_ms, "producersClosed": are_closed}
 
 
 class CheckpointAtQuery(Query):

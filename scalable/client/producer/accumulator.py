@@ -213,7 +213,7 @@ class SegmentStream:
     ) -> list[Entry] | deque[Run] | None:
         """Return the oldest queue, if any is full, being flushed, or was due while nothing was in flight.
 
-        Each batch thus starts with the segment's oldest unsent message. Flink's watermarks rely on that.
+        Otherwise a rare keyless message would wait for as long as keyed ones fill batches.
         """
         if not self.in_flight:
             self._idle_at = now

@@ -2,6 +2,7 @@
 
 import logging
 from dataclasses import dataclass, field, replace
+from itertools import islice
 from typing import NamedTuple
 
 from scalable.client.reading.messages import read_messages
@@ -9,6 +10,7 @@ from scalable.client.reading.planner import plan_step
 from scalable.client.reading.slices import SegmentSlice, slices_between
 from scalable.client.reading.topics import DataLoss, ExtentsPoller, Position, SourceTopic, get_admin
 from scalable.domain.subscriptions.checkpoint import Checkpoint, checkpoint_from_json
+from scalable.wire.rest import OldestUnread
 
 SLICE_MESSAGES = 50_000
 MAX_PENDING_MESSAGES = 20 * SLICE_MESSAGES
@@ -19,16 +21,24 @@ TAIL_GROWTH = 16
 logger = logging.getLogger(__name__)
 
 
+class Mark(NamedTuple):
+    """A watermark that applies once all messages that were stored before `due_at_ms` have been emitted."""
+
+    watermark_ms: int
+    due_at_ms: int
+
+
 class Progress(NamedTuple):
     """The subscription is at `held`, slices were emitted up to `planned`, and the step ends at `target`.
 
-    `watermark_ms` applies once the whole step has been emitted.
+    `watermark_ms` applies once the whole step has been emitted. `marks` has the higher ones, in order.
     """
 
     held: Checkpoint
     planned: Checkpoint
     target: Checkpoint
     watermark_ms: int | None = None
+    marks: tuple[Mark, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,6 +47,7 @@ class Stream:
     subscription: str
     start: Position
     max_delay_ms: int
+    max_send_delay_ms: int
     advance_when_idle: bool
     poller: ExtentsPoller = field(default_factory=ExtentsPoller, compare=False)
 
@@ -79,15 +90,34 @@ class Stream:
         name, options, start = self.topic.name, self.topic.options, progress.planned
         target = plan_step(options, {name: start}, {name: self.poller.poll(self.topic, start)})[name]
         times_ms = [
-            each for part in slices_between(name, start, target) for each in self._last_times_ms(part)
+            each
+            for part in slices_between(name, start, target)
+            for each in (*self._first_times_ms(part), *self._last_times_ms(part))
         ]
-        if times_ms or self.advance_when_idle:
-            unread = get_admin(options).find_oldest_unread(name, start)
-            if self.advance_when_idle and unread["storedAtMs"] is None:
-                times_ms.append(unread["nowMs"])
-            # One producer with a fast clock must not make all other messages late.
-            times_ms = [min(each, unread["nowMs"]) - self.max_delay_ms for each in times_ms]
-        return progress._replace(target=target, watermark_ms=max(times_ms, default=None))
+        progress = progress._replace(target=target)
+        if not (times_ms or progress.marks or self.advance_when_idle):
+            return progress
+        unread = get_admin(options).find_oldest_unread(name, target)
+        if self.advance_when_idle and not times_ms and unread["storedAtMs"] is None:
+            times_ms.append(unread["nowMs"])
+        return _apply_marks(self._add_mark(progress, times_ms, unread["nowMs"]), unread)
+
+    def _add_mark(self, progress: Progress, times_ms: list[int], now_ms: int) -> Progress:
+        """An overdue event may have overtaken older ones, so it waits. See docs/design/watermarks.md."""
+        highest_ms = progress.marks[-1].watermark_ms if progress.marks else progress.watermark_ms
+        # One producer with a fast clock must not make all other messages late.
+        times_ms = [min(each, now_ms) for each in times_ms]
+        newer_ms = [each for each in times_ms if highest_ms is None or each - self.max_delay_ms > highest_ms]
+        if not newer_ms:
+            return progress
+        wait_ms = min(now_ms - self.max_delay_ms - min(newer_ms), self.max_send_delay_ms)
+        mark = Mark(max(newer_ms) - self.max_delay_ms, now_ms + wait_ms if wait_ms > 0 else 0)
+        return progress._replace(marks=(*progress.marks, mark))
+
+    def _first_times_ms(self, part: SegmentSlice) -> list[int]:
+        """Return the timestamp of a slice's first message, unless that is also its last."""
+        messages = read_messages(replace(self.topic.options, max_bytes=1), replace(part, end=part.end - 1))
+        return [message.timestamp_ms for message in islice(messages, 1)]
 
     def _last_times_ms(self, part: SegmentSlice) -> list[int]:
         """Return the timestamps of a slice's last few messages. It can end with aborted ones."""
@@ -105,3 +135,11 @@ class Stream:
             self.topic.name, self.subscription, checkpoint, read_from=read_from, engine="beam"
         )
         return checkpoint_from_json(hold["checkpoint"])
+
+
+def _apply_marks(progress: Progress, unread: OldestUnread) -> Progress:
+    is_load_complete = unread["storedAtMs"] is None and unread.get("producersClosed")
+    read_until_ms = unread["storedAtMs"] or unread["nowMs"]
+    while progress.marks and (is_load_complete or progress.marks[0].due_at_ms <= read_until_ms):
+        progress = progress._replace(watermark_ms=progress.marks[0].watermark_ms, marks=progress.marks[1:])
+    return progress

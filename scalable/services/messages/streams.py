@@ -1,5 +1,6 @@
 """Append, read and acknowledge messages."""
 
+from bisect import bisect_right
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -18,6 +19,7 @@ from scalable.domain.producers import DeduplicationExpiry
 from scalable.domain.ranges import Ranges
 from scalable.domain.segments import Segment
 from scalable.metadata import subscriptions, topics
+from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.metadata.timelines import current_timeline
 from scalable.services import limits
@@ -35,6 +37,7 @@ from scalable.storage.types import (
     ReadResult,
     SegmentKey,
     SegmentStats,
+    StoredBatch,
     TransactionRef,
 )
 from scalable.utils.lookups import replayable
@@ -107,6 +110,24 @@ def read_index(
         page or not_found_error(name, incarnation, request.segment_id)
         for request, page in zip(requests, pages, strict=False)
     ]
+
+
+def find_storage_times_ms(key: SegmentKey, batches: Sequence[StoredBatch]) -> list[int]:
+    """Return when each batch of a page was stored. One that has been deleted since gets a later time."""
+    times_ms: list[int] = []
+    while remaining := batches[len(times_ms) :]:  # A listing also has the aborted batches between them.
+        listed = get_storage().list_batches(
+            incarnation=key.incarnation,
+            positions={key.segment_id: remaining[0].base_offset},
+            backward=False,
+            limit=len(batches),
+        )
+        if not listed:
+            return times_ms + [milliseconds(database_now())] * len(remaining)
+        ends = [each.end_offset for each in listed]
+        indexes = (bisect_right(ends, each.base_offset) for each in remaining)
+        times_ms += (listed[index].stored_at_us // 1000 for index in indexes if index < len(listed))
+    return times_ms
 
 
 class Acknowledged(NamedTuple):
@@ -223,6 +244,15 @@ def producer_state(*, name: TopicName, producer: str | None, role: str) -> Produ
     if last_sequence == NO_SEQUENCE:
         limits.check_client(name, "producerNames")
     return ProducerState(incarnation, last_sequence)
+
+
+def are_producers_closed(*, incarnation: int) -> bool:
+    """Return whether the producers are known to have nothing left to send. See docs/design/watermarks.md."""
+    return get_storage().are_producers_closed(incarnation=incarnation)
+
+
+def is_terminated(*, incarnation: int, segment_id: int) -> bool:
+    return bool(get_storage().final_offsets([SegmentKey(incarnation, segment_id)]))
 
 
 def positions(*, name: TopicName, finished: Ranges = ()) -> Positions:

@@ -94,6 +94,13 @@ LEFT JOIN (
            OR segment_is_uncommitted(b.log_id, b.base_offset, b.transaction_id) IS NOT TRUE)
     ORDER BY is_exact DESC LIMIT 1) AS stored ON true
 """
+# Without the order, the planner can scan the other topics' producers.
+_PRODUCERS_CLOSED = """
+SELECT (SELECT name FROM segment_producer WHERE incarnation = %(incarnation)s ORDER BY name LIMIT 1) IS NULL
+   AND NOT EXISTS (
+    SELECT FROM segment_log log WHERE log.incarnation = %(incarnation)s AND (
+        SELECT b.producer_id IS NULL FROM segment_last_batch(log.log_id) b))
+"""
 _DELETE_PRODUCER = """
 DELETE FROM segment_producer
 WHERE incarnation = %(incarnation)s AND name = %(producer)s AND role = coalesce(%(role)s::text, role)
@@ -308,6 +315,11 @@ class ProducerStore(PostgresBase):
         use = {"sequence": sequence, "transaction_id": transaction_id}
         (row,) = prepared.run(_SEQUENCE_USE, parameters | use, prepare=False).fetchall()
         return SequenceUse(*row)
+
+    def are_producers_closed(self, *, incarnation: int) -> bool:
+        """Return whether each log ends with a batch whose producer had a state, and no state is left."""
+        ((closed,),) = prepared.run(_PRODUCERS_CLOSED, {"incarnation": incarnation}, prepare=False).fetchall()
+        return bool(closed)
 
     def delete_producer(
         self, *, incarnation: int, producer: str, role: str | None, expiry: DeduplicationExpiry | None = None

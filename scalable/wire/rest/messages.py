@@ -221,10 +221,13 @@ class OldestUnread(TypedDict):
     """When the oldest message after a checkpoint was stored, or null if there is none.
 
     It can belong to an open transaction. `nowMs` is the database's time just before the search.
+    `producersClosed` is true if all that had written to the topic by then are known to have nothing left to
+    send. Nodes before 0.4 do not send it.
     """
 
     storedAtMs: int | None
     nowMs: int
+    producersClosed: NotRequired[bool]
 
 
 class RetentionHold(TypedDict):

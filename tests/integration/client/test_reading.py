@@ -6,12 +6,13 @@ from dataclasses import replace
 
 import pytest
 
-from scalable.client import Admin
-from scalable.client.reading.stream import Stream
+from scalable.client import Admin, Producer
+from scalable.client.reading.stream import Progress, Stream
 from scalable.client.reading.topics import DataLoss, ReadOptions, SourceTopic, TopicChanged
 from scalable.domain.names import TopicName
 from scalable.models import Subscription
 from tests.support.processes import LiveNode
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -29,7 +30,7 @@ def stream(admin: Admin, monkeypatch: pytest.MonkeyPatch) -> Stream:
     monkeypatch.setattr("scalable.client.reading.stream.SLICE_MESSAGES", 1)
     monkeypatch.setattr("scalable.client.reading.stream.MAX_PENDING_MESSAGES", 2)
     topic = SourceTopic(ReadOptions(url=None, token=None), TopicName.resolve("flights"))
-    return Stream(topic, "job", "earliest", max_delay_ms=10, advance_when_idle=False)
+    return Stream(topic, "job", "earliest", max_delay_ms=10, max_send_delay_ms=0, advance_when_idle=False)
 
 
 def publish(admin: Admin, *times_ms: int) -> None:
@@ -62,6 +63,37 @@ def test_watermark_follows_the_clock_only_on_request_and_never_passes_it(
     assert idle.poll(progress)[1].watermark_ms == 90
     publish(admin, 2**45)
     assert stream.poll(progress)[1].watermark_ms == now_ms
+
+
+def read_step(stream: Stream, progress: Progress) -> Progress:
+    slices, progress = stream.poll(progress)
+    for part in slices:
+        stream.release(part)
+    return progress
+
+
+def test_load_up_to_the_present_moves_the_watermark_when_its_producer_closes(
+    stream: Stream, live_node: LiveNode
+) -> None:
+    stream = replace(stream, max_delay_ms=600_000, max_send_delay_ms=600_000)
+    now_ms, progress = round(time.time() * 1000) - 1, stream.open()
+    with Producer(live_node.url, "flights", live_node.admin_token) as producer:
+        for times_ms in ([9_000, now_ms - 1], [], [now_ms], [1_000]):
+            for each in times_ms:
+                producer.send("k", "", event_time_ms=each)
+            progress = read_step(stream, progress)
+            assert progress.watermark_ms is None
+    assert read_step(stream, progress).watermark_ms == now_ms - 600_000
+
+
+def test_only_old_events_wait_for_the_send_delay(admin: Admin, stream: Stream) -> None:
+    stream = replace(stream, max_delay_ms=600_000, max_send_delay_ms=200)
+    publish(admin, 700_000)
+    waiting = read_step(stream, stream.open())
+    assert waiting.watermark_ms is None
+    assert wait_until(lambda: read_step(stream, waiting).watermark_ms) == 100_000
+    publish(admin, now_ms := round(time.time() * 1000) - 1)
+    assert read_step(stream, waiting).watermark_ms == now_ms - 600_000
 
 
 def test_deleted_messages_and_a_recreated_topic_are_errors(admin: Admin, stream: Stream) -> None:

@@ -76,12 +76,14 @@ class Topic:
     def store(self, *batches: bytes) -> None:
         append_batches(get_storage(), SegmentKey(self.record.incarnation, 0), batches, producer=None)
 
-    def store_numbers(self, segment_id: int, *numbers: int, published_at_ms: int = 2**42) -> None:
-        """Store one batch of JSON values with one key. By default, the clock never ends a merge's pause."""
+    def store_number(self, segment_id: int, number: int, *, seconds_ago: int = 0, copies: int = 1) -> None:
+        """Store a JSON value and its event time, from a writer that is not known to have finished."""
         (key,) = keys_in(read_layout(self.record).get(segment_id).hash_range, 1)
-        records = [Record(key, json.dumps({"number": number}).encode()) for number in numbers]
-        batch = encode_batch(records, published_at_ms=published_at_ms)
-        append_batches(get_storage(), SegmentKey(self.record.incarnation, segment_id), [batch], producer=None)
+        record = Record(key, json.dumps({"number": number}).encode(), event_time_ms=number)
+        log = SegmentKey(self.record.incarnation, segment_id)
+        batch = encode_batch([record] * copies, published_at_ms=number)
+        (stored,) = append_batches(get_storage(), log, [batch], producer=None)
+        get_storage().backdate(log, {stored.base_offset: round((time.time() - seconds_ago) * 1e6)})
 
     def split(self, segment_id: int, *boundaries: int) -> None:
         name = self.record.name
@@ -175,7 +177,7 @@ def test_flight_windows_are_exact_after_a_kill_and_a_rescale(
     checkpoints: dict[int, str] = {}
 
     def start(readers: int, restore: str | None) -> None:
-        by_value = {"setTimestampAssigner": field, "setIdleTimeout": 1_000} if field else {}
+        by_value = {"setTimestampAssigner": field} if field else {}
         flights = source(live_node.url, "flights", setMaxOutOfOrderness=MAX_DELAY_MS, **by_value)
         jobs.append(
             flink.submit(flights, kind="windows", readers=readers, restore=restore, windowMs=WINDOW_MS)
@@ -206,59 +208,74 @@ def test_windows_by_the_values_are_exact_on_a_bulk_load(flink: Cluster, topic: T
     topic.merge(1, 2)
     topic.split(3)
     topic.load(range(6_000, 12_001))
-    by_value = topic.source(setTimestampAssigner="number", setMaxOutOfOrderness=0, setIdleTimeout=300)
+    by_value = topic.source(setTimestampAssigner="number", setMaxOutOfOrderness=0)
     job = flink.submit(by_value, kind="windows", windowMs=100)
     wait_until(lambda: watermark(job) == 11_999)
     assert job.results() == [[start, 100] for start in range(0, 12_000, 100)]
 
 
-def test_watermark_by_the_values_waits_for_a_silent_segment_and_says_so(flink: Cluster, topic: Topic) -> None:
+@pytest.mark.parametrize(("readers", "assigner"), [(1, None), (3, "number")])
+def test_old_events_wait_for_those_that_they_overtook(
+    flink: Cluster, topic: Topic, readers: int, assigner: str | None
+) -> None:
+    """A load runs up to the present in segment 1, while the producer still has older events for the other."""
     topic.split(0)
-    job = flink.submit(topic.source(setTimestampAssigner="number", setMaxOutOfOrderness=0), readers=3)
-    topic.store_numbers(1, 9_001)
-    wait_until(lambda: "waits for newer messages in segment 2." in flink.log.read_text(), "the warning")
-    topic.store_numbers(2, 1_001)
-    assert late_numbers(job, of=2) == []
-    # At least one reader has no message of its own. The second one shares both segments.
-    wait_until(lambda: dict(job.written("watermark")) == {0: 9_000, 1: 1_000, 2: 1_000})
-    topic.store_numbers(2, 901)
-    assert late_numbers(job, of=3) == [901]
-    assert re.search(r"offset 1 of segment 2 .* is 100 ms out of order", flink.log.read_text())
+    topic.store_number(1, 1_001, seconds_ago=600)
+    patient = topic.source(setTimestampAssigner=assigner, setMaxOutOfOrderness=0, setMaxSendDelay=600_000)
+    job = flink.submit(patient, readers=readers)
+    wait_until(lambda: dict(job.written("watermark")) == dict.fromkeys(range(readers), 1_000))
+    steps = [(1, 9_001), (1, 2**42), (2, 2_001), (3, 3_001)]
+    for count, (segment_id, number) in enumerate(steps, start=2):
+        if segment_id == 3:
+            topic.merge(1, 2)
+        topic.store_number(segment_id, number)
+        assert late_numbers(job, of=count) == []
+    topic.store_number(3, 901)
+    assert late_numbers(job, of=6) == [901]
+    assert re.search(r"offset 1 of segment 3 .* is 100 ms out of order", flink.log.read_text())
 
 
-@pytest.mark.parametrize("then", ["nothing", "split", "prune"])
-def test_merge_makes_no_rerouted_message_late(flink: Cluster, topic: Topic, then: str) -> None:
-    """The child gets what a producer had left for the faster parent first, and then the other's."""
-    topic.split(0)
-    topic.merge(1, 2)
-    if then == "split":
-        topic.split(3)
-    if then == "prune":
-        assert topic.sweep() == {3}
-    children = [4, 5] if then == "split" else [3]
-    job = flink.submit(topic.source(setTimestampAssigner="number", setMaxOutOfOrderness=0))
-    for step, (number, elapsed_ms) in enumerate([(8_001, 0), (2_001, 59_000), (9_001, 60_000)], start=1):
-        for child in children:
-            topic.store_numbers(child, number, published_at_ms=2**42 + elapsed_ms)
-        assert late_numbers(job, of=step * len(children)) == []
-    wait_until(lambda: watermark(job) == 9_000)
+def test_watermark_follows_the_storage_times_within_a_backlog(flink: Cluster, topic: Topic) -> None:
+    for number, seconds_ago in ((5_001, 900), (1_001, 850), (6_001, 700)):
+        topic.store_number(0, number, seconds_ago=seconds_ago, copies=1_500)
+    job = flink.submit(topic.source(setMaxOutOfOrderness=0))
+    assert late_numbers(job, of=4_500) == []
+    wait_until(lambda: watermark(job) == 6_000)
+    assert [time_ms for _, time_ms in job.written("watermark")] == [5_000, 6_000]
 
 
-def test_pause_after_a_merge_ends_without_a_further_message(flink: Cluster, topic: Topic) -> None:
-    topic.split(0)
-    topic.merge(1, 2)
-    topic.store_numbers(3, 1_001, published_at_ms=5_000)
-    job = flink.submit(topic.source(setTimestampAssigner="number", setMaxOutOfOrderness=0))
-    assert wait_until(lambda: watermark(job)) == 1_000
+def test_current_events_do_not_wait(flink: Cluster, topic: Topic) -> None:
+    topic.store_number(0, now_ms := milliseconds(database_now()))
+    job = flink.submit(topic.source(setMaxOutOfOrderness=599_999, setMaxSendDelay=3_600_000))
+    assert wait_until(lambda: watermark(job)) == now_ms - 600_000
 
 
-def test_bulk_load_with_and_without_keys_makes_no_message_late(flink: Cluster, topic: Topic) -> None:
-    topic.split(0)
-    job = flink.submit(topic.source(setTimestampAssigner="number", setMaxOutOfOrderness=0))
+def test_live_load_with_and_without_keys_is_exact_across_a_merge(flink: Cluster, topic: Topic) -> None:
+    topic.split(0, 5_000)
+    job = flink.submit(topic.source(setMaxOutOfOrderness=0), readers=2)
+    messages = [
+        OutgoingMessage(key_of(each), json.dumps({"number": each}), event_time_ms=each)
+        for each in range(1, 12_001)
+    ]
     with Producer(topic.node.url, topic.name, topic.node.admin_token) as producer:
-        producer.send_batch([(key_of(number), json.dumps({"number": number})) for number in range(6_000)])
-    assert late_numbers(job, of=6_000) == []
-    wait_until(lambda: watermark(job) > 1_000)
+        producer.submit_batch(messages[:6_000])
+        topic.merge(1, 2)
+        producer.submit_batch(messages[6_000:])
+        topic.split(3)
+    assert late_numbers(job, of=12_000) == []
+    wait_until(lambda: watermark(job) == 11_999)
+
+
+def test_savepoint_keeps_a_timestamp_that_waits(flink: Cluster, topic: Topic) -> None:
+    patient = topic.source(setMaxOutOfOrderness=0, setMaxSendDelay=3_600_000)
+    with Producer(topic.node.url, topic.name, topic.node.admin_token) as producer:
+        job = flink.submit(patient, readers=2)
+        for count, time_ms in enumerate((2_001, 1_001), start=1):
+            producer.send("k", "0", event_time_ms=time_ms)
+            numbers(job, at_least=count)
+        restored = flink.submit(patient, restore=job.stop())
+        assert job.written("watermark") == []
+    assert wait_until(lambda: watermark(restored)) == 2_000
 
 
 def test_savepoint_keeps_its_watermark_unless_the_assigner_is_new(flink: Cluster, topic: Topic) -> None:
@@ -340,7 +357,7 @@ def test_restored_job_has_its_watermark_without_a_new_message(flink: Cluster, to
 def test_future_timestamp_closes_no_future_window(flink: Cluster, topic: Topic) -> None:
     wrong = [Record(None, b"0", event_time_ms=2**50)]
     topic.store(encode_batch(wrong, published_at_ms=1_001))
-    job = flink.submit(topic.source(setMaxOutOfOrderness=0))
+    job = flink.submit(topic.source(setMaxOutOfOrderness=0, setMaxSendDelay=0))
     assert wait_until(lambda: watermark(job)) == 1_000
     topic.store(encode_batch(wrong, published_at_ms=2**50))
     wait_until(lambda: watermark(job) > 1_000)
@@ -361,7 +378,7 @@ def test_idle_topic_does_not_hold_back_another(flink: Cluster, topic: Topic) -> 
 
 
 def test_overlapping_transactions_do_not_stall_a_reader(flink: Cluster, topic: Topic) -> None:
-    job = flink.submit(topic.source(setMaxOutOfOrderness=0), readers=2)
+    job = flink.submit(topic.source(setMaxOutOfOrderness=0, setMaxSendDelay=500), readers=2)
     url, secret = topic.node.url, topic.node.admin_token
     with TransactionClient(url, secret) as client, Producer(url, topic.name, secret) as producer:
         transactions = [client.begin()]

@@ -13,6 +13,7 @@ from scalable.client import Admin
 from scalable.domain.access import Subject
 from scalable.domain.entries import EntryId
 from scalable.domain.operations import OperationKind
+from scalable.domain.subscriptions.checkpoint import Checkpoint
 from scalable.metadata.topics import TopicRecord
 from scalable.pulsar.protocol import commands
 from scalable.pulsar.protocol.records import split_entry
@@ -91,6 +92,24 @@ def test_segment_producer_is_told_of_the_seal(client: RawClient, topic: TopicRec
     assert (second.ledger_id, second.entry_id) == EntryId.of(0, 0, 20)
     assert error.error == refusal(client, SEGMENT, producer_id=2).error == ServerError.TOPIC_TERMINATED
     assert len(read_all(topic)) == 40
+
+
+@pytest.mark.parametrize("end", ["closed", "sealed", "disconnected", "named"])
+def test_watermarks_wait_unless_the_producer_is_known_to_have_finished(
+    live_node: LiveNode, admin: Admin, topic: TopicRecord, end: str
+) -> None:
+    def are_closed() -> bool:
+        return admin.find_oldest_unread("orders", Checkpoint.earliest(topic.incarnation))["producersClosed"]
+
+    with RawClient(live_node.binary_url, version=JAVA) as client:
+        open_producer(client, SEGMENT, producer_name="loader" if end == "named" else "")
+        send(client, keyed(0))
+        assert not are_closed()
+        if end == "sealed":
+            drive(request(OperationKind.SPLIT, topic))
+        if end != "disconnected":
+            close(client)
+    assert are_closed() == (end == "closed")
 
 
 def test_keyed_and_keyless_messages_keep_their_order(client: RawClient, topic: TopicRecord) -> None:

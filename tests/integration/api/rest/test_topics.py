@@ -8,6 +8,8 @@ import pytest
 from scalable.domain.names import TopicName
 from scalable.services.messages import streams
 from scalable.services.topics import lifecycle as topics
+from scalable.storage.registry import get_storage
+from scalable.storage.types import SegmentKey
 from scalable.wire.records.batch import Record, decode_batch, encode_batch
 from tests.support.rest.client import NAMESPACE, Orders, Rest, drive
 from tests.support.scaling import evaluate_topic
@@ -194,6 +196,13 @@ def test_positions_and_batches(rest: Rest, orders: Orders) -> None:
     query = f"incarnation={topic.incarnation}"
     first = rest.call("GET", f"{orders.path}/segments/{orders.free}/batches?maxBytes=1&{query}")
     assert first["X-Scalable-Next-Offset"] == "1"  # At least one batch, even above maxBytes.
+
+    key = SegmentKey(topic.incarnation, orders.free)
+    get_storage().backdate(key, {0: 1_000, 1: 2_000, 2: 3_000})
+    get_storage().hide_batch(key, base_offset=1)
+    timed = rest.call("GET", f"{orders.path}/segments/{orders.free}/batches?storageTimes=true")
+    frames = (struct.pack(">QQI", offset + 1, offset, len(sent[offset])) + sent[offset] for offset in (0, 2))
+    assert timed.content == b"".join(frames)
 
 
 def test_subscriptions(rest: Rest, orders: Orders) -> None:

@@ -72,7 +72,7 @@ final class Enumerator implements SplitEnumerator<Lane, Enumerator.State> {
     Checkpoint start = snapshot.at(positions);
     // A reader finds the earliest offsets itself, because a TTL can delete messages until it has started.
     return IntStream.range(0, Lane.COUNT)
-        .mapToObj(index -> new Lane(index, start, Lane.NO_TIME, false))
+        .mapToObj(index -> new Lane(index, start, Lane.NO_TIME, null, false))
         .map(lane -> positions.isEmpty() ? lane : lane.follow(snapshot))
         .toList();
   }

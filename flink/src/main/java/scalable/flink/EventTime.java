@@ -1,59 +1,35 @@
 package scalable.flink;
 
+import java.io.Serializable;
 import java.time.Duration;
-import java.util.HashMap;
-import java.util.List;
-import java.util.Map;
-import java.util.Set;
+import java.util.ArrayDeque;
+import java.util.Deque;
 import org.slf4j.Logger;
 import org.slf4j.LoggerFactory;
-import scalable.flink.Topic.Segment;
-import scalable.flink.Topic.Snapshot;
 
-/** Decides how far one reader's watermark may move. See "Watermarks" in docs/design/flink.md. */
+/** Decides how far one reader's watermark may move. See docs/design/watermarks.md. */
 final class EventTime {
   private static final Logger LOG = LoggerFactory.getLogger(EventTime.class);
-  private static final long MERGE_PAUSE_MS = 60_000; // The producer's default send timeout.
-  private static final long NO_PAUSE = Long.MIN_VALUE;
-  private static final long PAUSE_NOT_BEGUN = Long.MAX_VALUE;
-  private static final long STALL_NANOS = Duration.ofSeconds(10).toNanos();
+  private static final long AT_ONCE = 0;
+  private static final int MAX_MARKS = 4_096;
+  private static final long MARK_INTERVAL_MS = 100;
   private static final long WARNING_INTERVAL_NANOS = Duration.ofMinutes(5).toNanos();
 
-  private record End(long offset, long sinceNanos) {}
-
-  /** The time that one segment has reached. It does not count during the pause after a merge. */
-  private static final class Clock {
-    private long reachedMs = Lane.NO_TIME;
-    private long pauseEndsAtMs;
-
-    Clock(long pauseEndsAtMs) {
-      this.pauseEndsAtMs = pauseEndsAtMs;
-    }
-
-    void endPauseIfDue(long publishedAtMs) {
-      if (publishedAtMs >= pauseEndsAtMs) {
-        pauseEndsAtMs = NO_PAUSE;
-      }
-    }
-
-    long timeMs() {
-      return pauseEndsAtMs == NO_PAUSE ? reachedMs : Lane.NO_TIME;
+  /** A timestamp that counts once the reader has all messages that were stored before {@code dueAtMs}. */
+  record Mark(long timeMs, long dueAtMs) implements Serializable {
+    static Mark immediate(long timeMs) {
+      return new Mark(timeMs, AT_ONCE);
     }
   }
 
   private final Options options;
-  private final Map<Long, End> ends = new HashMap<>();
-  private final Map<Long, Clock> clocks = new HashMap<>();
-  private long highestMs;
+  private final Deque<Mark> waiting = new ArrayDeque<>(); // Both fields ascend.
   private long timeMs;
-  private long observedAtNanos = System.nanoTime();
-  private long grewAtNanos = observedAtNanos;
-  private long stallWarningDueNanos = observedAtNanos + STALL_NANOS;
-  private long lateWarningDueNanos = observedAtNanos;
+  private long warningDueNanos = System.nanoTime();
 
   EventTime(Options options, long restoredMs) {
     this.options = options;
-    highestMs = timeMs = restoredMs;
+    timeMs = restoredMs;
   }
 
   /** Returns the time from which the watermark follows. */
@@ -61,114 +37,66 @@ final class EventTime {
     return timeMs;
   }
 
-  long highestMs() {
-    return highestMs;
+  boolean isWaiting() {
+    return !waiting.isEmpty();
   }
 
-  void raiseHighest(long timestampMs) {
-    highestMs = Math.max(highestMs, timestampMs);
+  Mark highest() {
+    return isWaiting() ? waiting.getLast() : Mark.immediate(timeMs);
   }
 
-  /** Notes which segments have grown. Only snapshots measure idleness, so a slow job makes no segment idle. */
-  void observe(Snapshot snapshot) {
-    observedAtNanos = System.nanoTime();
-    if (snapshot.finished() == Finished.NONE) {
-      ends.keySet().retainAll(snapshot.segments().keySet());
+  /** An event that was stored later than the bound allows may have overtaken older ones, so it waits for them. */
+  void onMessage(long timestampMs, long storedAtMs) {
+    long waitMs = 0;
+    if (options.maxOutOfOrderness != null) {
+      long expectedAtMs = timestampMs + options.maxOutOfOrderness.toMillis();
+      waitMs = storedAtMs - Math.max(expectedAtMs, storedAtMs - options.maxSendDelay.toMillis());
     }
-    for (var segment : snapshot.segments().values()) {
-      var known = ends.get(segment.id());
-      if (known == null || known.offset != segment.extent().endOffset()) {
-        ends.put(segment.id(), new End(segment.extent().endOffset(), observedAtNanos));
-        grewAtNanos = observedAtNanos;
-      }
+    add(new Mark(timestampMs, waitMs > 0 ? storedAtMs + waitMs : AT_ONCE));
+  }
+
+  void add(Mark mark) {
+    if (mark.timeMs <= (isWaiting() ? waiting.getLast().timeMs : timeMs)) {
+      return;
     }
-  }
-
-  boolean isTopicIdle() {
-    return isIdleSince(grewAtNanos);
-  }
-
-  private boolean isIdle(long segmentId, long position) {
-    var end = ends.get(segmentId);
-    return end != null && position >= end.offset && isIdleSince(end.sinceNanos);
-  }
-
-  private boolean isIdleSince(long sinceNanos) {
-    return options.idleTimeout != null && observedAtNanos - sinceNanos > options.idleTimeout.toNanos();
-  }
-
-  void retainSegments(Set<Long> segmentIds) {
-    clocks.keySet().retainAll(segmentIds);
-  }
-
-  /** A segment whose parents were pruned before this reader saw them may come from a merge. */
-  void onReadable(Segment segment) {
-    clocks.putIfAbsent(segment.id(), new Clock(segment.isInitial() ? NO_PAUSE : PAUSE_NOT_BEGUN));
-  }
-
-  /** Only a batch's first timestamp counts. Older messages than its others can follow in the next batch. */
-  void onBatch(Segment segment, long firstTimestampMs, long publishedAtMs) {
-    var clock = clocks.get(segment.id());
-    clock.reachedMs = Math.max(clock.reachedMs, firstTimestampMs);
-    if (clock.pauseEndsAtMs == PAUSE_NOT_BEGUN) {
-      clock.pauseEndsAtMs = publishedAtMs + MERGE_PAUSE_MS;
-    }
-    clock.endPauseIfDue(publishedAtMs);
-  }
-
-  /** The children take a sealed segment's place at once, even those that still wait for another parent. */
-  void onReadToEnd(Segment segment, List<Segment> children, long snapshotAtMs) {
-    var clock = clocks.get(segment.id());
-    for (var child : children) {
-      boolean isMerge = !segment.range().contains(child.range());
-      clocks.putIfAbsent(child.id(), new Clock(isMerge ? PAUSE_NOT_BEGUN : clock.pauseEndsAtMs));
-    }
-    if (segment.isSealed()) {
-      clocks.remove(segment.id());
+    if (!isWaiting() && mark.dueAtMs == AT_ONCE) {
+      timeMs = mark.timeMs;
+    } else if (isWaiting() && (waiting.size() >= MAX_MARKS || interval(mark) <= interval(waiting.getLast()))) {
+      waiting.add(new Mark(mark.timeMs, Math.max(mark.dueAtMs, waiting.removeLast().dueAtMs)));
     } else {
-      clock.endPauseIfDue(snapshotAtMs);
+      waiting.add(mark);
     }
   }
 
-  /** Moves the time, given that all messages before these positions are emitted first. */
-  void advance(Map<Long, Long> positions) {
-    long allowedMs = highestMs;
-    Long slowestId = null;
-    if (options.timestampAssigner != null) {
-      for (var entry : clocks.entrySet()) {
-        long id = entry.getKey();
-        if (entry.getValue().timeMs() < allowedMs && !isIdle(id, positions.get(id))) {
-          allowedMs = entry.getValue().timeMs();
-          slowestId = id;
-        }
-      }
+  private static long interval(Mark mark) {
+    return mark.dueAtMs / MARK_INTERVAL_MS;
+  }
+
+  /** Notes that the reader has all messages that were stored before this time. */
+  void onReadUntil(long storedAtMs) {
+    while (isWaiting() && waiting.getFirst().dueAtMs <= storedAtMs) {
+      timeMs = waiting.remove().timeMs;
     }
-    if (allowedMs > timeMs || !isBeyondBound(timeMs, highestMs)) {
-      stallWarningDueNanos = Math.max(stallWarningDueNanos, observedAtNanos + STALL_NANOS);
-    } else if (observedAtNanos >= stallWarningDueNanos) {
-      stallWarningDueNanos = observedAtNanos + WARNING_INTERVAL_NANOS;
-      LOG.warn(
-          "The watermark of {} waits for newer messages in segment {}{}. Call setIdleTimeout to skip silent segments.",
-          options.topic,
-          slowestId,
-          clocks.get(slowestId).pauseEndsAtMs == NO_PAUSE ? "" : ", and for a minute after a possible merge");
-    }
-    timeMs = Math.max(timeMs, allowedMs);
+  }
+
+  /** Notes that the reader has all messages, and that their producers have closed. */
+  void onLoadComplete() {
+    timeMs = highest().timeMs;
+    waiting.clear();
   }
 
   void warnIfLate(TopicMessage message, long timestampMs) {
-    if (timestampMs != Lane.NO_TIME && isBeyondBound(timestampMs, timeMs) && observedAtNanos >= lateWarningDueNanos) {
-      lateWarningDueNanos = observedAtNanos + WARNING_INTERVAL_NANOS;
+    boolean isLate =
+        options.maxOutOfOrderness != null
+            && timestampMs != Lane.NO_TIME
+            && timestampMs < timeMs
+            && timestampMs + options.maxOutOfOrderness.toMillis() < timeMs;
+    if (isLate && System.nanoTime() >= warningDueNanos) {
+      warningDueNanos = System.nanoTime() + WARNING_INTERVAL_NANOS;
       LOG.warn(
           "The message at offset {} of segment {} of {} is {} ms out of order, so windows may drop it as late."
-              + " Raise setMaxOutOfOrderness, or see \"Load old events\" in the Flink guide.",
+              + " Raise setMaxOutOfOrderness, or setMaxSendDelay if it was sent in time order.",
           message.offset, message.segmentId, options.topic, timeMs - timestampMs);
     }
-  }
-
-  private boolean isBeyondBound(long olderMs, long newerMs) {
-    return options.maxOutOfOrderness != null
-        && olderMs < newerMs
-        && olderMs + options.maxOutOfOrderness.toMillis() < newerMs;
   }
 }

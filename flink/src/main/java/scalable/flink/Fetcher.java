@@ -1,8 +1,8 @@
 package scalable.flink;
 
 import static java.nio.charset.StandardCharsets.UTF_8;
+import static java.util.Objects.requireNonNullElse;
 
-import java.nio.ByteBuffer;
 import java.util.ArrayDeque;
 import java.util.ArrayList;
 import java.util.Comparator;
@@ -18,16 +18,19 @@ import java.util.function.LongSupplier;
 import org.apache.commons.codec.digest.MurmurHash3;
 import org.slf4j.Logger;
 import org.slf4j.LoggerFactory;
+import scalable.flink.EventTime.Mark;
 import scalable.flink.Topic.HashRange;
 import scalable.flink.Topic.Page;
 import scalable.flink.Topic.Segment;
 import scalable.flink.Topic.Snapshot;
+import scalable.flink.Topic.StoredBatch;
 
 /** Reads the lanes of one reader in rounds, on a thread of its own. See docs/design/flink.md. */
 final class Fetcher {
   private static final Logger LOG = LoggerFactory.getLogger(Fetcher.class);
   private static final long MIN_POLL_INTERVAL_MS = 200;
   private static final long MAX_JOB_POLLS_PER_SECOND = 100;
+  private static final long POLLS_PER_MARK_CHECK = 5;
   private static final long BACKLOG_INTERVAL_NANOS = 5_000_000_000L;
   private static final int ALL_PAGES_BYTES = 16 << 20;
   private static final int MAX_PAGE_BYTES = 1 << 20;
@@ -35,7 +38,7 @@ final class Fetcher {
   private static final int CHUNK_MESSAGES = 1_000;
   private static final Set<String> SEGMENT_GONE = Set.of("segment_not_found", "segment_store_missing");
 
-  record Timestamped(TopicMessage message, long timestampMs) {}
+  record Timestamped(TopicMessage message, long timestampMs, long storedAtMs) {}
 
   /**
    * The next messages to emit, if any.
@@ -43,7 +46,7 @@ final class Fetcher {
    * @param lanes the lanes when the round began, without the {@code finished} segments
    * @param positions the round's progress after these messages, where it has changed since the last chunk
    * @param timeMs the lanes' time after these messages
-   * @param highestMs the highest timestamp so far, for the other readers
+   * @param highest their highest timestamp, which may not count yet
    */
   record Chunk(
       Queue<Timestamped> messages,
@@ -51,10 +54,11 @@ final class Fetcher {
       Finished finished,
       Map<Long, Long> positions,
       long timeMs,
-      long highestMs,
+      Mark highest,
       boolean isIdle) {
     static final Chunk NO_LANES =
-        new Chunk(new ArrayDeque<>(), List.of(), Finished.NONE, Map.of(), Lane.NO_TIME, Lane.NO_TIME, true);
+        new Chunk(
+            new ArrayDeque<>(), List.of(), Finished.NONE, Map.of(), Lane.NO_TIME, Mark.immediate(Lane.NO_TIME), true);
   }
 
   interface Output {
@@ -74,10 +78,13 @@ final class Fetcher {
   private final Output output;
   private final long pollIntervalMs;
   private final EventTime eventTime;
+  private final Map<Long, Long> endOffsets = new HashMap<>();
   private List<Lane> lanes;
   private Finished finished = Finished.NONE;
+  private long grewAtNanos = System.nanoTime();
+  private long markCheckDueNanos = grewAtNanos;
 
-  /** {@code topicTimeMs} returns the highest timestamp that any reader is known to have read. */
+  /** {@code topicTimeMs} returns the highest time that any reader is known to have reached. */
   Fetcher(Options options, Topic topic, List<Lane> lanes, LongSupplier topicTimeMs, Backlog backlog, Output output) {
     this.options = options;
     this.topic = topic;
@@ -88,6 +95,7 @@ final class Fetcher {
     int readers = Lane.COUNT / lanes.size();
     pollIntervalMs = Math.max(MIN_POLL_INTERVAL_MS, 1_000 * readers / MAX_JOB_POLLS_PER_SECOND);
     eventTime = new EventTime(options, lanes.stream().mapToLong(Lane::timeMs).min().orElseThrow());
+    eventTime.add(lanes.stream().map(Lane::highest).min(Comparator.comparingLong(Mark::timeMs)).orElseThrow());
   }
 
   void run() throws InterruptedException {
@@ -103,18 +111,50 @@ final class Fetcher {
       topic.verify(lanes.stream().map(Lane::checkpoint).toList(), snapshot);
       checkPruned(snapshot);
       lanes = lanes.stream().map(lane -> lane.follow(snapshot)).toList();
+      boolean isIdle = isIdle(snapshot);
       var round = new Round(snapshot);
       try {
         round.read();
-        eventTime.raiseHighest(seenMs);
-        round.flush(eventTime.isTopicIdle());
+        eventTime.add(Mark.immediate(seenMs));
+        lanes.forEach(lane -> eventTime.add(lane.highest())); // After a rescale, some lanes were ahead.
+        checkMarks(snapshot);
+        round.flush(isIdle && !eventTime.isWaiting());
         finished = Finished.after(snapshot, segment -> true);
       } catch (StaleSnapshot stale) {
         round.flush(false);
       }
-      lanes = lanes.stream().map(lane -> lane.advance(round.positions, eventTime.timeMs())).toList();
+      var highest = eventTime.highest();
+      lanes = lanes.stream().map(lane -> lane.advance(round.positions, eventTime.timeMs(), highest)).toList();
       Thread.sleep(Math.max(0, pollIntervalMs - (System.nanoTime() - startedNanos) / 1_000_000));
     }
+  }
+
+  /** Asks the server whether waiting timestamps count now. The reader must have all of the snapshot's messages. */
+  private void checkMarks(Snapshot snapshot) throws InterruptedException {
+    if (!eventTime.isWaiting() || System.nanoTime() < markCheckDueNanos) {
+      return;
+    }
+    markCheckDueNanos = System.nanoTime() + POLLS_PER_MARK_CHECK * pollIntervalMs * 1_000_000;
+    var unread = topic.findOldestAfter(snapshot);
+    if (unread.storedAtMs() == null && unread.producersClosed()) {
+      eventTime.onLoadComplete();
+    } else {
+      eventTime.onReadUntil(requireNonNullElse(unread.storedAtMs(), unread.nowMs()));
+    }
+  }
+
+  private boolean isIdle(Snapshot snapshot) {
+    long nowNanos = System.nanoTime();
+    if (snapshot.finished() == Finished.NONE) {
+      endOffsets.keySet().retainAll(snapshot.segments().keySet());
+    }
+    for (var segment : snapshot.segments().values()) {
+      Long end = segment.extent().endOffset();
+      if (!end.equals(endOffsets.put(segment.id(), end))) {
+        grewAtNanos = nowNanos;
+      }
+    }
+    return options.idleTimeout != null && nowNanos - grewAtNanos > options.idleTimeout.toNanos();
   }
 
   /** Reports the unread messages of pruned segments, including descendants that a lane has never seen. */
@@ -193,7 +233,6 @@ final class Fetcher {
       lanes.forEach(lane -> lanesByIndex[lane.index()] = lane);
       positions = Lane.slowest(lanes, snapshot);
       unfinished = new HashSet<>(positions.keySet());
-      eventTime.retainSegments(unfinished);
       for (long id : positions.keySet()) {
         var segment = snapshot.segments().get(id);
         for (long parentId : segment.extent().parentIds()) {
@@ -208,10 +247,13 @@ final class Fetcher {
     }
 
     void read() throws InterruptedException, StaleSnapshot {
-      eventTime.observe(snapshot);
       estimateBacklog(snapshot);
       openReadable();
-      for (Cursor cursor; (cursor = open.poll()) != null; ) {
+      while (!open.isEmpty()) {
+        if (messages.isEmpty()) { // Once per chunk.
+          eventTime.onReadUntil(open.stream().mapToLong(each -> each.decoded.element().storedAtMs).min().orElseThrow());
+        }
+        var cursor = open.remove();
         add(cursor.decoded.remove());
         enqueue(cursor);
         openReadable();
@@ -221,7 +263,6 @@ final class Fetcher {
     private void offer(Segment segment) {
       if (segment.extent().parentIds().stream().noneMatch(unfinished::contains)) {
         readable.add(segment);
-        eventTime.onReadable(segment);
       }
     }
 
@@ -236,9 +277,7 @@ final class Fetcher {
         open.add(cursor);
       } else {
         unfinished.remove(cursor.segment.id());
-        var successors = children.getOrDefault(cursor.segment.id(), List.of());
-        eventTime.onReadToEnd(cursor.segment, successors, startedAtMs);
-        successors.forEach(this::offer);
+        children.getOrDefault(cursor.segment.id(), List.of()).forEach(this::offer);
       }
     }
 
@@ -258,7 +297,7 @@ final class Fetcher {
       messages.add(next);
       changed.put(message.segmentId, message.offset + 1);
       eventTime.warnIfLate(message, next.timestampMs);
-      eventTime.raiseHighest(cappedTimeMs(next));
+      eventTime.onMessage(cappedTimeMs(next), next.storedAtMs);
       messageBytes += message.key == null ? 0 : message.key.length();
       messageBytes += message.value == null ? 0 : message.value.length;
       message.properties.forEach((name, value) -> messageBytes += name.length() + value.length());
@@ -270,14 +309,11 @@ final class Fetcher {
     void flush(boolean isIdle) throws InterruptedException {
       positions.putAll(changed);
       backlog.countFetched(messages.size());
-      eventTime.advance(positions);
       var chunk =
-          new Chunk(messages, lanes, snapshot.finished(), changed, eventTime.timeMs(), eventTime.highestMs(), isIdle);
+          new Chunk(messages, lanes, snapshot.finished(), changed, eventTime.timeMs(), eventTime.highest(), isIdle);
       do { // A slow job's round can take hours, and the topic grows meanwhile.
         if (System.nanoTime() - estimatedAtNanos >= BACKLOG_INTERVAL_NANOS) {
-          var latest = topic.snapshot(snapshot.finished());
-          eventTime.observe(latest);
-          estimateBacklog(latest);
+          estimateBacklog(topic.snapshot(snapshot.finished()));
         }
       } while (!output.offer(chunk));
       changed = new HashMap<>();
@@ -307,7 +343,7 @@ final class Fetcher {
     private final class Cursor {
       private final Segment segment;
       private final Queue<Timestamped> decoded = new ArrayDeque<>();
-      private ByteBuffer batches = ByteBuffer.allocate(0);
+      private Queue<StoredBatch> batches = new ArrayDeque<>();
       private long nextOffset;
 
       Cursor(Segment segment) {
@@ -318,11 +354,10 @@ final class Fetcher {
       boolean hasNext() throws InterruptedException, StaleSnapshot {
         long end = segment.extent().endOffset();
         while (decoded.isEmpty()) {
-          if (batches.hasRemaining()) {
-            long baseOffset = batches.getLong();
-            var batch = BatchDecoder.take(batches, batches.getInt());
-            if (baseOffset < end) {
-              decode(baseOffset, batch);
+          if (!batches.isEmpty()) {
+            var batch = batches.remove();
+            if (batch.baseOffset() < end) {
+              decode(batch);
             }
             continue;
           }
@@ -336,21 +371,11 @@ final class Fetcher {
         return true;
       }
 
-      /** The batch's first timestamp moves the segment's time, even if another reader emits that message. */
-      private void decode(long baseOffset, ByteBuffer batch) {
-        boolean needsTime = baseOffset >= positions.get(segment.id());
-        for (var message : BatchDecoder.decode(segment.id(), baseOffset, batch)) {
-          boolean isWanted = message.offset < segment.extent().endOffset() && isUnread(message);
-          if (!isWanted && !needsTime) {
-            continue;
-          }
-          var next = new Timestamped(message, timestampMs(message));
-          if (needsTime && next.timestampMs != Lane.NO_TIME) {
-            eventTime.onBatch(segment, cappedTimeMs(next), message.publishedAtMs);
-            needsTime = false;
-          }
-          if (isWanted) {
-            decoded.add(next);
+      private void decode(StoredBatch batch) {
+        for (var message : BatchDecoder.decode(segment.id(), batch.baseOffset(), batch.bytes())) {
+          if (message.offset < segment.extent().endOffset() && isUnread(message)) {
+            long storedAtMs = requireNonNullElse(batch.storedAtMs(), Math.min(message.publishedAtMs, startedAtMs));
+            decoded.add(new Timestamped(message, timestampMs(message), storedAtMs));
           }
         }
       }

@@ -44,6 +44,10 @@ final class Http {
     return JSON.fromJson(new String(send("GET", path, null).body(), UTF_8), type);
   }
 
+  <T> T post(String path, Object body, Class<T> type) throws InterruptedException {
+    return JSON.fromJson(new String(send("POST", path, body).body(), UTF_8), type);
+  }
+
   HttpResponse<byte[]> send(String method, String path, Object body) throws InterruptedException {
     long startedNanos = System.nanoTime();
     int failures = 0;

@@ -7,6 +7,7 @@ import java.util.Map;
 import java.util.SortedMap;
 import java.util.TreeMap;
 import org.apache.flink.api.connector.source.SourceSplit;
+import scalable.flink.EventTime.Mark;
 import scalable.flink.Topic.Checkpoint;
 import scalable.flink.Topic.HashRange;
 import scalable.flink.Topic.Snapshot;
@@ -16,13 +17,18 @@ import scalable.flink.Topic.Snapshot;
  *
  * @param checkpoint has every known segment that overlaps the lane, or none before a start at the earliest
  * @param timeMs the timestamp from which the watermark follows
- * @param isTimeAssigned whether a timestamp assigner chose that time. Savepoints of version 0.3 lack it.
+ * @param highest the highest timestamp, which may not count yet. Savepoints of version 0.3 lack it.
+ * @param isTimeAssigned whether a timestamp assigner chose these times. Savepoints of version 0.3 lack it.
  */
-record Lane(int index, Checkpoint checkpoint, long timeMs, boolean isTimeAssigned)
+record Lane(int index, Checkpoint checkpoint, long timeMs, Mark highest, boolean isTimeAssigned)
     implements SourceSplit, Serializable {
   static final int COUNT = 128;
   static final int WIDTH = 65_536 / COUNT;
   static final long NO_TIME = Long.MIN_VALUE;
+
+  Lane {
+    highest = highest == null ? Mark.immediate(timeMs) : highest;
+  }
 
   @Override
   public String splitId() {
@@ -46,15 +52,16 @@ record Lane(int index, Checkpoint checkpoint, long timeMs, boolean isTimeAssigne
    * today's publish time would make the rest of a backlog late if its values are from last year.
    */
   Lane withTimeAssigned(boolean isAssigned) {
-    return isAssigned == isTimeAssigned ? this : new Lane(index, checkpoint, NO_TIME, isAssigned);
+    return isAssigned == isTimeAssigned ? this : new Lane(index, checkpoint, NO_TIME, null, isAssigned);
   }
 
   /** Applies its reader's progress. After a rescale, a lane can be ahead of that. */
-  Lane advance(Map<Long, Long> reached, long reachedMs) {
+  Lane advance(Map<Long, Long> reached, long reachedMs, Mark seen) {
     var positions = new HashMap<>(checkpoint.positions());
     positions.replaceAll((id, position) -> Math.max(position, reached.getOrDefault(id, 0L)));
     var advanced = new Checkpoint(checkpoint.incarnation(), checkpoint.timeline(), positions);
-    return new Lane(index, advanced, Math.max(timeMs, reachedMs), isTimeAssigned);
+    var higher = seen.timeMs() >= highest.timeMs() ? seen : highest;
+    return new Lane(index, advanced, Math.max(timeMs, reachedMs), higher, isTimeAssigned);
   }
 
   /** Puts back the positions that {@link #follow} has dropped because their segments are finished. */
@@ -66,7 +73,7 @@ record Lane(int index, Checkpoint checkpoint, long timeMs, boolean isTimeAssigne
       }
     }
     var complete = new Checkpoint(checkpoint.incarnation(), checkpoint.timeline(), positions);
-    return new Lane(index, complete, timeMs, isTimeAssigned);
+    return new Lane(index, complete, timeMs, highest, isTimeAssigned);
   }
 
   /** Adds the new segments, and drops the pruned and the finished ones. */
@@ -78,7 +85,7 @@ record Lane(int index, Checkpoint checkpoint, long timeMs, boolean isTimeAssigne
         positions.put(id, checkpoint.positions().isEmpty() ? segment.extent().startOffset() : position(id));
       }
     }
-    return new Lane(index, snapshot.at(positions), timeMs, isTimeAssigned);
+    return new Lane(index, snapshot.at(positions), timeMs, highest, isTimeAssigned);
   }
 
   /** Returns the position of the slowest lane in each segment that one of them overlaps. */

@@ -24,6 +24,7 @@ final class Options implements Serializable, Cloneable {
   boolean failOnDataLoss = true;
   SerializableTimestampAssigner<TopicMessage> timestampAssigner;
   Duration maxOutOfOrderness;
+  Duration maxSendDelay = Duration.ofSeconds(60); // The default send timeout of the SDK's producer.
   Duration idleTimeout;
 
   Options copy() {

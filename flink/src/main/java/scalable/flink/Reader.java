@@ -18,6 +18,7 @@ import org.apache.flink.api.connector.source.SourceEvent;
 import org.apache.flink.api.connector.source.SourceReader;
 import org.apache.flink.api.connector.source.SourceReaderContext;
 import org.apache.flink.core.io.InputStatus;
+import scalable.flink.EventTime.Mark;
 import scalable.flink.Fetcher.Chunk;
 import scalable.flink.Fetcher.Timestamped;
 
@@ -36,6 +37,7 @@ final class Reader<T> implements SourceReader<T, Lane> {
   private List<Lane> lanes = List.of();
   private Finished finished = Finished.NONE;
   private long timeMs = Lane.NO_TIME;
+  private Mark highest = Mark.immediate(Lane.NO_TIME);
   private long exchangedAtNanos = System.nanoTime();
   private Chunk chunk;
   private Thread thread;
@@ -153,13 +155,14 @@ final class Reader<T> implements SourceReader<T, Lane> {
       }
       if (System.nanoTime() - exchangedAtNanos >= TIME_EXCHANGE_NANOS) {
         exchangedAtNanos = System.nanoTime();
-        context.sendSourceEventToCoordinator(new Enumerator.Time(chunk.highestMs()));
+        context.sendSourceEventToCoordinator(new Enumerator.Time(chunk.timeMs()));
       }
     }
     if (chunk.isIdle()) {
       output.markIdle();
     }
     timeMs = chunk.timeMs();
+    highest = chunk.highest();
     chunk = null;
   }
 
@@ -170,7 +173,7 @@ final class Reader<T> implements SourceReader<T, Lane> {
 
   @Override
   public List<Lane> snapshotState(long checkpointId) {
-    var state = lanes.stream().map(lane -> lane.advance(positions, timeMs).including(finished)).toList();
+    var state = lanes.stream().map(lane -> lane.advance(positions, timeMs, highest).including(finished)).toList();
     pendingCheckpoints.put(checkpointId, state);
     if (pendingCheckpoints.size() > MAX_PENDING_CHECKPOINTS) {
       pendingCheckpoints.pollFirstEntry();

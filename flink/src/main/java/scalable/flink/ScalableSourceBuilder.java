@@ -110,8 +110,7 @@ public final class ScalableSourceBuilder {
   }
 
   /**
-   * Chooses each message's timestamp, for example from its value. The source merges the segments by it,
-   * and its watermark waits for every segment, even a silent one, unless you call {@link #setIdleTimeout}.
+   * Chooses each message's timestamp, for example from its value. The source merges the segments by it.
    *
    * <p>Use this with {@link #setMaxOutOfOrderness}. An assigner in a {@code WatermarkStrategy} runs only after
    * that merge, so one segment's backlog would make the messages of the others late.
@@ -127,8 +126,8 @@ public final class ScalableSourceBuilder {
   /**
    * Makes the source emit watermarks. Pass {@code WatermarkStrategy.noWatermarks()} to {@code fromSource}.
    *
-   * @param bound how much older a message's timestamp can be than that of one which the topic stored earlier.
-   *     With a timestamp assigner, only messages of the same segment are compared.
+   * @param bound how much older a message's timestamp can be than that of one which was sent earlier. For
+   *     current events, it must also cover the time that they take to reach the server.
    */
   public ScalableSourceBuilder setMaxOutOfOrderness(Duration bound) {
     options.maxOutOfOrderness = notNegative(bound, "maximum out-of-orderness");
@@ -136,9 +135,15 @@ public final class ScalableSourceBuilder {
   }
 
   /**
-   * Stops waiting for a segment that has had no message for this long, so its next messages can be late.
-   * Once the whole topic is idle, the job's other inputs move its watermark.
+   * Sets how long a producer may take to store a message while it loads old events. Their timestamps move the
+   * watermark up to that much later. The default is one minute, like the send timeout of the SDK's producer.
    */
+  public ScalableSourceBuilder setMaxSendDelay(Duration delay) {
+    options.maxSendDelay = notNegative(delay, "maximum send delay");
+    return this;
+  }
+
+  /** Lets the job's other inputs move its watermark once the topic has had no message for this long. */
   public ScalableSourceBuilder setIdleTimeout(Duration timeout) {
     options.idleTimeout = notNegative(timeout, "idle timeout");
     return this;

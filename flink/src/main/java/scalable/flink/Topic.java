@@ -4,11 +4,14 @@ import static java.nio.charset.StandardCharsets.UTF_8;
 
 import java.io.Serializable;
 import java.net.URLEncoder;
+import java.net.http.HttpResponse;
 import java.nio.ByteBuffer;
+import java.util.ArrayDeque;
 import java.util.Collection;
 import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
+import java.util.Queue;
 import java.util.Set;
 import java.util.SortedMap;
 import java.util.TreeMap;
@@ -19,17 +22,13 @@ final class Topic {
     boolean overlaps(HashRange other) {
       return start <= other.end && other.start <= end;
     }
-
-    boolean contains(HashRange other) {
-      return start <= other.start && other.end <= end;
-    }
   }
 
   record Checkpoint(long incarnation, long timeline, Map<Long, Long> positions) implements Serializable {}
 
   record Extent(long startOffset, long stableOffset, long endOffset, String state, List<Long> parentIds) {}
 
-  record Segment(long id, HashRange range, boolean isInitial, Extent extent) {
+  record Segment(long id, HashRange range, Extent extent) {
     boolean isSealed() {
       return extent.state.equals("SEALED");
     }
@@ -46,8 +45,13 @@ final class Topic {
     }
   }
 
-  /** Each batch is framed by its base offset (u64) and its length (u32). */
-  record Page(ByteBuffer batches, long startOffset, long nextOffset, long timeline) {}
+  /** A node of version 0.3 sends no {@code storedAtMs}. */
+  record StoredBatch(long baseOffset, Long storedAtMs, ByteBuffer bytes) {}
+
+  record Page(Queue<StoredBatch> batches, long startOffset, long nextOffset, long timeline) {}
+
+  /** {@code storedAtMs} is null if no message is unread. A node of version 0.3 never reports closed producers. */
+  record OldestUnread(Long storedAtMs, long nowMs, boolean producersClosed) {}
 
   record Pruned(long segmentId, HashRange hashRange, long endOffset) {}
 
@@ -56,11 +60,7 @@ final class Topic {
   /** A node of version 0.3 sends no {@code segmentCount}, and can leave nothing out. */
   private record Positions(long incarnation, long timeline, Integer segmentCount, Map<Long, Extent> segments) {}
 
-  private record LayoutEntry(HashRange hashRange, long createdAtEpoch) {
-    Segment toSegment(long id, Extent extent) {
-      return new Segment(id, hashRange, createdAtEpoch == 0, extent);
-    }
-  }
+  private record LayoutEntry(HashRange hashRange) {}
 
   private record Layout(Map<Long, LayoutEntry> segments) {}
 
@@ -69,7 +69,7 @@ final class Topic {
   private final Http http;
   private Layout layout = new Layout(Map.of());
   private long layoutTimeline;
-  private boolean canOmitFinished;
+  private boolean isNodeCurrent;
 
   Topic(Options options, int firstNode) {
     name = options.topic;
@@ -87,7 +87,8 @@ final class Topic {
       found = fetchPositions(finished);
     }
     var segments = new HashMap<Long, Segment>();
-    found.segments.forEach((id, extent) -> segments.put(id, layout.segments.get(id).toSegment(id, extent)));
+    found.segments.forEach(
+        (id, extent) -> segments.put(id, new Segment(id, layout.segments.get(id).hashRange, extent)));
     int count = found.segmentCount == null ? segments.size() : found.segmentCount;
     segments.keySet().removeIf(finished.segments()::containsKey);
     boolean isIntact =
@@ -100,18 +101,23 @@ final class Topic {
   }
 
   private Positions fetchPositions(Finished finished) throws InterruptedException {
-    if (canOmitFinished && finished != Finished.NONE) {
+    if (isNodeCurrent && finished != Finished.NONE) {
       try {
         return http.get(path + "/positions?finished=" + finished.idRanges(), Positions.class);
       } catch (ScalableException error) {
-        if (!error.getCode().equals("unknown_field")) { // During an upgrade, any request can reach an old node.
-          throw error;
-        }
+        throwUnlessFromOldNode(error);
       }
     }
     var found = http.get(path + "/positions", Positions.class);
-    canOmitFinished = found.segmentCount != null;
+    isNodeCurrent = found.segmentCount != null;
     return found;
+  }
+
+  /** During an upgrade, any request can reach a node of version 0.3. */
+  private static void throwUnlessFromOldNode(ScalableException error) {
+    if (!error.getCode().equals("unknown_field")) {
+      throw error;
+    }
   }
 
   /** Throws unless the offsets of the checkpoints still refer to the same messages. */
@@ -133,12 +139,38 @@ final class Topic {
     return http.get(path + "/checkpointAt?timestamp=" + storedAtMs, Checkpoint.class);
   }
 
+  /** Finds the oldest message that was stored after a snapshot. */
+  OldestUnread findOldestAfter(Snapshot snapshot) throws InterruptedException {
+    var ends = new HashMap<Long, Long>();
+    for (var segments : List.of(snapshot.finished.segments(), snapshot.segments)) {
+      segments.forEach((id, segment) -> ends.put(id, segment.extent.endOffset));
+    }
+    return http.post(path + "/oldestUnread", snapshot.at(ends), OldestUnread.class);
+  }
+
   Page read(long incarnation, long segmentId, long offset, int maxBytes) throws InterruptedException {
     String query = "?incarnation=" + incarnation + "&offset=" + offset + "&maxBytes=" + maxBytes;
-    var response = http.send("GET", path + "/segments/" + segmentId + "/batches" + query, null);
+    String target = path + "/segments/" + segmentId + "/batches" + query;
+    if (isNodeCurrent) {
+      try {
+        return toPage(http.send("GET", target + "&storageTimes=true", null), true);
+      } catch (ScalableException error) {
+        throwUnlessFromOldNode(error);
+      }
+    }
+    return toPage(http.send("GET", target, null), false);
+  }
+
+  /** See "Batches" in docs/reference/rest.md. */
+  private static Page toPage(HttpResponse<byte[]> response, boolean hasStorageTimes) {
+    var batches = new ArrayDeque<StoredBatch>();
+    for (var body = ByteBuffer.wrap(response.body()); body.hasRemaining(); ) {
+      Long storedAtMs = hasStorageTimes ? body.getLong() : null;
+      batches.add(new StoredBatch(body.getLong(), storedAtMs, BatchDecoder.take(body, body.getInt())));
+    }
     var headers = response.headers();
     return new Page(
-        ByteBuffer.wrap(response.body()),
+        batches,
         headers.firstValueAsLong("X-Scalable-Start-Offset").orElseThrow(),
         headers.firstValueAsLong("X-Scalable-Next-Offset").orElseThrow(),
         headers.firstValueAsLong("X-Scalable-Timeline").orElseThrow());
