@@ -629,6 +629,11 @@ def read_query_watermark_ms(query: str) -> int | None:
     return LoadProgress.objects.filter(query=query).values_list("watermark_ms", flat=True).first()
 
 
+def has_other_checkpoint(batch: ReportedStatus) -> bool:
+    """Return whether the query's last micro-batch came from another checkpoint than this one."""
+    return LoadProgress.objects.filter(query=batch.query).exclude(query_id=batch.query_id).exists()
+
+
 def record_batch(batch: ReportedStatus, *, now_ms: int) -> None:
     """Store a micro-batch and add its counts, unless it or a later one is already stored."""
     with connection.cursor() as cursor:

@@ -122,6 +122,8 @@ class TrafficReporter:
 # Messages have sequence numbers, so that readers can detect gaps and duplicates.
 
 MAX_UNPUBLISHED_MESSAGES = 1_000
+MAX_LATENESS_SECONDS = 300
+"""The load history can drop a message that is published later than this."""
 
 
 class SamplePublisher:
@@ -131,6 +133,7 @@ class SamplePublisher:
         self.node_id = node_id
         self.unpublished_since_ms: int | None = None
         """The start of the traffic in the queued messages, if they have any."""
+        self._queued_at = 0.0
         self._sequence = 0
         self._backlog: deque[tuple[int, bytes]] = deque()
         self._publishing = asyncio.Lock()
@@ -138,6 +141,8 @@ class SamplePublisher:
 
     def add(self, samples: Sequence[Sample], *, at_ms: int, every_ms: int) -> None:
         """Queue the samples of an interval. An empty interval also produces a message."""
+        if self.unpublished_since_ms is None:
+            self._queued_at = time.monotonic()
         starts_ms = (at_ms - each.interval_ms for each in samples if each.msg_in or each.msg_out)
         self.unpublished_since_ms = _earliest(self.unpublished_since_ms, *starts_ms)
         for start in range(0, max(1, len(samples)), MAX_SAMPLES):
@@ -164,6 +169,9 @@ class SamplePublisher:
                 if not await self._store(call, self._backlog[0][1]):
                     return
                 self._backlog.popleft()
+            is_late = time.monotonic() - self._queued_at > MAX_LATENESS_SECONDS
+            if is_late and self.unpublished_since_ms is not None:
+                await call(record_gap, from_ms=self.unpublished_since_ms, to_ms=time.time_ns() // 1_000_000)
             self.unpublished_since_ms = None
 
     async def _store(self, call: Call, batch: bytes) -> bool:

@@ -344,7 +344,8 @@ def _roll_up_next(now_ms: int) -> bool:
 def report_pipeline_status(*, batch: ReportedStatus) -> None:
     """Record a micro-batch whose partitions have all been reported. A repeated one is not counted again."""
     now_ms = milliseconds(database_now())
-    if batch.missing:
+    # A query that has lost its checkpoint cannot tell whether earlier samples are missing.
+    if batch.missing or (batch.batch_id is not None and load_metadata.has_other_checkpoint(batch)):
         to_ms = min(batch.watermark_ms or now_ms, now_ms)
         from_ms = min(load_metadata.read_query_watermark_ms(batch.query) or to_ms, to_ms)
         record_gap(from_ms=from_ms, to_ms=to_ms)

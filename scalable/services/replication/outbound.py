@@ -188,9 +188,8 @@ def _find_start(incarnation: int, segment_id: int, passed: range, page: ReadResu
     """
     span = range(max(passed.start, page.start_offset), page.next_offset) if page else passed
     batches = page.batches if page else ()
-    if sum(each.base_offset + each.count - max(each.base_offset, span.start) for each in batches) >= len(
-        span
-    ):
+    count = sum(each.base_offset + each.count - max(each.base_offset, span.start) for each in batches)
+    if count >= len(span):
         return span.start
     return max(span.start, get_storage().find_hidden_end(incarnation=incarnation, span=(segment_id, span)))
 

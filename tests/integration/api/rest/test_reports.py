@@ -89,10 +89,10 @@ def test_oldest_reports_are_deleted(rest: Rest, monkeypatch: pytest.MonkeyPatch)
     assert [each["day"] for each in rest.json(REPORTS)["reports"]] == ["2025-03-06"]
 
 
-def report_progress(query: Any, *, hour: int, missing: int = 0) -> None:
+def report_progress(query: Any, *, hour: int, missing: int = 0, query_id: str = "q") -> None:
     at_ms = job_result(DAY)["fromMs"] + hour * 3_600_000
     batch = ReportedStatus(
-        reporter="spark", query=query, query_id="q", batch_id=hour, watermark_ms=at_ms, missing=missing
+        reporter="spark", query=query, query_id=query_id, batch_id=hour, watermark_ms=at_ms, missing=missing
     )
     load.report_pipeline_status(batch=batch)
 
@@ -116,10 +116,11 @@ def test_report_is_incomplete_if_the_reporter_was_behind_at_its_start(
         assert rest.json(f"{REPORTS}/{DAY}")["complete"] is is_complete
 
 
-def test_days_with_lost_samples_are_incomplete(rest: Rest) -> None:
+@pytest.mark.parametrize(("missing", "query_id"), [(7, "q"), (0, "new checkpoint")])
+def test_days_with_lost_samples_are_incomplete(rest: Rest, missing: int, query_id: str) -> None:
     report_progress("rates", hour=30)
-    report_progress("rates", hour=50, missing=7)
-    report_progress("rates", hour=100)
+    report_progress("rates", hour=50, missing=missing, query_id=query_id)
+    report_progress("rates", hour=100, query_id=query_id)
     for later in range(4):
         store_report(DAY + timedelta(days=later))
     assert [each["complete"] for each in rest.json(REPORTS)["reports"]] == [True, False, False, True]

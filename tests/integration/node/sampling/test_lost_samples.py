@@ -34,14 +34,20 @@ async def node_with_unpublished_traffic(transactional_db: None, redis_url: str) 
             await node.stop()
 
 
-@pytest.mark.parametrize("error", [OperationalError, None])
-async def test_stopping_node_records_a_gap_if_its_last_write_fails(error: type[Exception] | None) -> None:
+@pytest.mark.parametrize(
+    ("error", "lateness_seconds", "is_lost"),
+    [(OperationalError, 300, True), (None, 0, True), (None, 300, False)],
+)
+async def test_stopping_node_records_a_gap_if_its_last_write_fails_or_is_late(
+    error: type[Exception] | None, lateness_seconds: int, is_lost: bool
+) -> None:
     with (
         patch.object(load_samples, "publish_samples", side_effect=error),
         patch("scalable.node.sampling.FINISH_SECONDS", 60),
+        patch("scalable.node.sampling.MAX_LATENESS_SECONDS", lateness_seconds),
     ):
         await node.stop()
-    assert await run_sync(LoadGap.objects.exists) is (error is not None)
+    assert await run_sync(LoadGap.objects.exists) is is_lost
 
 
 async def test_database_restart_records_a_gap() -> None:
