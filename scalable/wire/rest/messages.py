@@ -222,7 +222,7 @@ class OldestUnread(TypedDict):
 
     It can belong to an open transaction. `nowMs` is the database's time just before the search.
     `producersClosed` is true if all that had written to the topic by then are known to have nothing left to
-    send. Nodes before 0.4 do not send it.
+    send. Nodes before 0.4.1 do not send it.
     """
 
     storedAtMs: int | None

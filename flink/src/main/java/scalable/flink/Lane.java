@@ -17,7 +17,7 @@ import scalable.flink.Topic.Snapshot;
  *
  * @param checkpoint has every known segment that overlaps the lane, or none before a start at the earliest
  * @param timeMs the timestamp from which the watermark follows
- * @param highest the highest timestamp, which may not count yet. Savepoints of version 0.3 lack it.
+ * @param highest the highest timestamp, which may not count yet. Savepoints before 0.4.1 lack it.
  * @param isTimeAssigned whether a timestamp assigner chose these times. Savepoints of version 0.3 lack it.
  */
 record Lane(int index, Checkpoint checkpoint, long timeMs, Mark highest, boolean isTimeAssigned)

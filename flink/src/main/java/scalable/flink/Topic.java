@@ -45,12 +45,12 @@ final class Topic {
     }
   }
 
-  /** A node of version 0.3 sends no {@code storedAtMs}. */
+  /** A node before 0.4.1 sends no {@code storedAtMs}. */
   record StoredBatch(long baseOffset, Long storedAtMs, ByteBuffer bytes) {}
 
   record Page(Queue<StoredBatch> batches, long startOffset, long nextOffset, long timeline) {}
 
-  /** {@code storedAtMs} is null if no message is unread. A node of version 0.3 never reports closed producers. */
+  /** {@code storedAtMs} is null if no message is unread. A node before 0.4.1 never reports closed producers. */
   record OldestUnread(Long storedAtMs, long nowMs, boolean producersClosed) {}
 
   record Pruned(long segmentId, HashRange hashRange, long endOffset) {}
@@ -113,7 +113,7 @@ final class Topic {
     return found;
   }
 
-  /** During an upgrade, any request can reach a node of version 0.3. */
+  /** During an upgrade, any request can reach an old node. */
   private static void throwUnlessFromOldNode(ScalableException error) {
     if (!error.getCode().equals("unknown_field")) {
       throw error;
