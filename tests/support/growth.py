@@ -49,6 +49,7 @@ def count_work(action: Callable[[], object]) -> dict[Count, int]:
     """Run an action, and return what the database and this thread did meanwhile."""
     with connection.cursor() as cursor:
         cursor.execute("CREATE EXTENSION IF NOT EXISTS pg_stat_statements")
+        cursor.execute("SELECT pg_stat_statements_reset()")  # A full table would evict counts meanwhile.
         cursor.execute(_COUNTERS)
         before = cursor.fetchone()
     with cProfile.Profile() as profile:
