@@ -13,8 +13,9 @@ from scalable.client import (
     TransactionClient,
 )
 from tests.support.replication import TOPIC, Link, Message, Site, by_key
+from tests.support.services.aged_topics import acknowledge
 from tests.support.services.subscriptions import divide
-from tools.sandbox import LiveNode
+from tools.sandbox import LiveNode, token
 
 CONSUMERS: dict[str, Any] = {"queue": QueueConsumer, "shared": StreamConsumer, "stream": StreamConsumer}
 
@@ -80,3 +81,20 @@ def test_only_a_stuck_key_is_delivered_again_after_a_failover(east: Site, west: 
     with west:
         divide(west.topic, "shared")
     assert by_key(consume(west.processes.node(), "shared", len(expected))) == by_key(expected)
+
+
+@pytest.mark.slow
+def test_rest_of_a_batch_goes_only_to_its_own_key_range(east: Site, west: Site, link: Link) -> None:
+    """Without the acknowledged message of bob, a batch has one of alice, who is in the other range."""
+    with east, Admin(east.url, token("admin")) as admin:
+        admin.create_subscription(TOPIC, "shared", replicated=True)
+        for value in "012":
+            admin.publish_messages(TOPIC, [{"key": key, "value": value} for key in ("alice", "bob")])
+        divide(east.topic, "shared")
+        acknowledge(east.topic, 6, cursor="shared", hashes=(0, 0x7FFF))
+        admin.publish_messages(TOPIC, [{"key": "bob", "value": "3"}])
+    link.drain()
+    with west:
+        divide(west.topic, "shared")
+    expected = [*(Message("alice", b"%d" % each) for each in range(3)), Message("bob", b"3")]
+    assert by_key(consume(west.processes.node(), "shared", 4)) == expected

@@ -216,7 +216,9 @@ class SegmentReader:
     def must_select(self, batch: StoredBatch) -> bool:
         """Return whether a batch may have records to leave out. If not, it is sent without being decoded."""
         end = batch.base_offset + batch.count
-        owns_all = self.is_whole or (batch.count == 1 and batch.base_offset == self.found_offset)
+        # A replica's filter may have cut away the record that was found, and left one of another range.
+        is_found = batch.count == 1 and batch.base_offset == self.found_offset and not batch.is_cut
+        owns_all = self.is_whole or is_found
         return not owns_all or bool(self._acknowledged and clip_ranges(self._acknowledged, self.offset, end))
 
     def select(self, batch: StoredBatch) -> Selection | None:
