@@ -186,7 +186,7 @@ class Workload:
                 origin, number = message.properties["origin"], int(message.properties["number"])
                 before = tally.out_of_order
                 tally.record(message.message_id, origin=origin, key=message.key, number=number)
-                if tally.out_of_order > before:
+                if subscription != QUEUE and tally.out_of_order > before:
                     place = f"{message.message_id} of {subscription} on {site.name}"
                     self._report(f"out of order: key {message.key} from {origin}, at {place}")
                 consumer.acknowledge(message)
