@@ -39,6 +39,9 @@ class Server(Protocol):
 
     def count_backlog(self, subscription: str) -> int: ...
 
+    def wait_for_reader(self) -> None:
+        """Wait until the reader has acknowledged everything, if a late acknowledgement could undo its seek."""
+
 
 class Avro(pulsar.schema.Schema):  # type: ignore[misc]  # The client is untyped.
     """Decodes each message with the schema version that the server names for it."""
@@ -274,6 +277,7 @@ def seeks(app: Application) -> None:
     with app.read(later_id) as reader:
         app.take(reader, range(29, 36))
         assert not reader.has_message_available()
+        app.server.wait_for_reader()
         reader.seek(time_ms)
         app.finish(reader, range(6, 36))
 

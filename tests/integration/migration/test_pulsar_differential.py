@@ -18,6 +18,7 @@ from tests.support.paths import ROOT
 from tests.support.processes import LiveNode
 from tests.support.rest.client import Rest
 from tests.support.services.aged_topics import split
+from tests.support.waiting import wait_until
 
 Seen = list[dict[str, Any]]
 PAGE = ROOT / "docs/reference/pulsar-compatibility.md"
@@ -67,8 +68,17 @@ class OnPulsar:
         pass
 
     def count_backlog(self, subscription: str) -> int:
+        return int(self._read_subscriptions()[subscription]["msgBacklog"])
+
+    def wait_for_reader(self) -> None:
+        def list_backlogs() -> list[int]:
+            return [each["msgBacklog"] for each in self._read_subscriptions().values() if not each["durable"]]
+
+        wait_until(lambda: list_backlogs() == [0], "the reader's acknowledgements")
+
+    def _read_subscriptions(self) -> dict[str, Any]:
         stats = self.admin.request("GET", f"{admin_path(self.topic)}/stats?getPreciseBacklog=true")
-        return int(stats.json()["subscriptions"][subscription]["msgBacklog"])
+        return dict(stats.json()["subscriptions"])
 
 
 @dataclass
@@ -90,6 +100,9 @@ class Splitting:
 
     def count_backlog(self, subscription: str) -> int:
         return self.admin.get_subscription(self.name, subscription)["msgBacklog"]
+
+    def wait_for_reader(self) -> None:
+        pass
 
 
 class Migrating:
@@ -115,6 +128,9 @@ class Migrating:
 
     def count_backlog(self, subscription: str) -> int:
         return self._current.count_backlog(subscription)
+
+    def wait_for_reader(self) -> None:
+        self._current.wait_for_reader()
 
 
 @pytest.mark.parametrize(("scenario", "kind"), CASES)
