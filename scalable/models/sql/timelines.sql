@@ -37,9 +37,10 @@ BEGIN
     IF latest.fingerprint = actual THEN
         RETURN latest.id;
     END IF;
+    -- A transaction that began on a standby stays read-only after the promotion.
     -- pg_restore creates the indexes after it has loaded the rows.
-    IF pg_is_in_recovery() OR to_regclass('scalable_timeline_pkey') IS NULL THEN
-        RAISE cannot_connect_now USING MESSAGE = 'The database is a standby or is being restored.';
+    IF current_setting('transaction_read_only')::boolean OR to_regclass('scalable_timeline_pkey') IS NULL THEN
+        RAISE cannot_connect_now USING MESSAGE = 'The database is read-only or is being restored.';
     END IF;
     LOCK TABLE scalable_timeline IN EXCLUSIVE MODE;
     SELECT * INTO latest FROM scalable_timeline ORDER BY id DESC LIMIT 1;

@@ -9,7 +9,7 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack, closing, suppress
 from pathlib import Path
 from typing import Any
 from uuid import uuid4
@@ -97,7 +97,17 @@ class Database:
         self._backup.rename(self._data)
         self.process = self._sandbox.run(self._spec)
         if method == "replica":
+            self._promote()
+
+    def _promote(self) -> None:
+        """Promote the standby during a transaction, which must report an outage that callers retry."""
+        with closing(psycopg.connect(self.url)) as connection:
+            # The snapshot hides the new timeline, in case the node starts it first.
+            connection.isolation_level = psycopg.IsolationLevel.REPEATABLE_READ
+            assert connection.execute("SELECT pg_is_in_recovery()").fetchone() == (True,)
             self.follow_guide("Fail over to a replica")
+            with pytest.raises(psycopg.OperationalError):
+                connection.execute("SELECT scalable_current_timeline()")
 
     def follow_guide(self, heading: str) -> None:
         self.run(read_block(heading, "sh"))
