@@ -238,10 +238,11 @@ def _segment_backlog(
         (cursor,) = cursors
         whole = RangeBacklog.of(cursor, cursor.ordered_backlog, cursor.ordered_offset)
         return SegmentBacklog(segment, cursors, cursor.backlog, (whole.add_set_aside(cursor.set_aside),))
-    count = DividedCount(Unacknowledged(incarnation, cursors, for_owner=True), scan)
+    unread = Unacknowledged(incarnation, cursors, for_owner=True)
+    count = DividedCount(unread, scan)
     ordered = count.list_ranges()
     uncertain = count.at_most - sum(each.messages for each in ordered)
-    ranges = tuple(each.add_set_aside(row.set_aside) for each, row in zip(ordered, cursors, strict=True))
+    ranges = tuple(each.add_set_aside(unread.set_aside[each.key.hashes]) for each in ordered)
     messages = sum(each.messages for each in ranges)
     return SegmentBacklog(segment, cursors, messages, ranges, count.exact, uncertain)
 

@@ -73,6 +73,7 @@ class Unacknowledged:
         by_cursor: The offsets of each cursor.
         offsets: Those that any cursor has.
         agreed: Those that all have. Their messages are unacknowledged, whatever the keys.
+        set_aside: The number of pending messages that `for_owner` leaves out, by the cursor's hashes.
         is_complete: False if acknowledgements are missing, because there are too many or the ranges changed.
     """
 
@@ -92,6 +93,7 @@ class Unacknowledged:
         self._starts = [cursor.first_hash for cursor in cursors[1:]]
         end, limit, runs = cursors[0].stable_offset, MAX_UNACKNOWLEDGED_RANGES // len(cursors), {}
         firsts = {each.hashes: each.ordered_offset if for_owner else each.next_offset for each in cursors}
+        self.set_aside = {each.hashes: each.set_aside for each in cursors}
         scattered = [
             each
             for each in cursors
@@ -103,10 +105,15 @@ class Unacknowledged:
             )
             end = min([end, *(each[-1][1] for each in heads.values())])
             runs = {hashes: subtract_ranges([(0, end)], tuple(each)) for hashes, each in heads.items()}
+        elif scattered and for_owner:
+            # Messages may have been set aside or returned since `cursors` were read.
+            for hashes, offsets, count in get_storage().read_passed(
+                self.store, subscription=cursors[0].subscription, max_ranges=limit
+            ):
+                runs[hashes], self.set_aside[hashes] = merge_ranges(offsets), count
+            firsts |= {each.hashes: each.next_offset for each in cursors if each.hashes in runs}
         elif scattered:
-            found = get_storage().cursors(
-                self.store, subscription=cursors[0].subscription, max_ranges=limit, for_owner=for_owner
-            )
+            found = get_storage().cursors(self.store, subscription=cursors[0].subscription, max_ranges=limit)
             runs = {each.hashes: merge_ranges([(0, each.position), *each.acknowledged]) for each in found}
         self.is_complete = all(each.hashes in runs and len(runs[each.hashes]) < limit for each in scattered)
         self.by_cursor = [

@@ -55,6 +55,12 @@ SELECT c.hash_start, c.hash_end, segment_ordered_position(at), ARRAY(
      GROUP BY key_id & 65535)
   FROM {_CURSORS} WHERE l.incarnation = %s AND l.segment_id = %s AND c.subscription = %s ORDER BY 1
 """
+_PASSED = f"""
+SELECT c.hash_start, c.hash_end, segment_ordered_position(at), at.set_aside,
+       segment_acknowledged_ranges(at, 0, %(max_ranges)s::integer, for_owner => true)
+  FROM {_CURSORS}
+ WHERE l.incarnation = %(incarnation)s AND l.segment_id = %(segment_id)s AND c.subscription = %(subscription)s
+"""
 _LOCATE = """
 SELECT c.hash_start, c.hash_end, c.generation, array_agg(p.first_offset)
   FROM segment_log l JOIN segment_cursor c USING (log_id), unnest(%(offsets)s::text::int8multirange) AS run,
@@ -152,6 +158,19 @@ class PendingStore(PostgresBase):
         values = [key.incarnation, key.segment_id, subscription]
         rows = prepared.execute(_BLOCKED_HASHES, values, prepare=False)
         return [((first, last), position, dict(blocked)) for first, last, position, blocked in rows]
+
+    def read_passed(
+        self, key: SegmentKey, *, subscription: str, max_ranges: int
+    ) -> list[tuple[Hashes, Ranges, int]]:
+        """Return each cursor's lowest acknowledged or pending offsets, and its number of pending messages.
+
+        They share a snapshot. Otherwise, a message that has just been set aside would seem acknowledged.
+        """
+        values = {**key_parameters(key), "subscription": subscription, "max_ranges": max_ranges}
+        return [
+            ((first, last), [(0, position), *((each.lower, each.upper) for each in runs)], count)
+            for first, last, position, count, runs in prepared.execute(_PASSED, values, prepare=False)
+        ]
 
     def plan_pending_reservations(
         self, key: SegmentKey, *, subscription: str, offsets: Ranges

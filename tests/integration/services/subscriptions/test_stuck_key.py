@@ -5,15 +5,16 @@ import pytest
 from scalable.domain.names import SegmentName
 from scalable.domain.subscriptions.key_ranges import KeyRange, message_hash
 from scalable.services import retention, segments
+from scalable.services.decoding import Scan
 from scalable.services.messages.publish import NewMessage, publish
 from scalable.services.operations.preview import preview_split
 from scalable.services.stats import collector
 from scalable.services.stats.metrics import read_metrics
 from scalable.services.subscriptions import seek
-from scalable.services.subscriptions.backlog import Backlog, read_backlog, read_heads
+from scalable.services.subscriptions.backlog import Backlog, count_backlogs, read_backlog, read_heads
 from scalable.services.subscriptions.peek import peek
 from scalable.storage.registry import get_storage
-from scalable.storage.types import AppendRequest, NewBatch
+from scalable.storage.types import AppendRequest, CursorChange, NewBatch
 from scalable.wire.records.batch import Record, encode_batch
 from scalable.wire.records.header import check_batch
 from tests.support.rest.client import NAMESPACE, Rest
@@ -66,6 +67,22 @@ def test_backlog_names_the_oldest_message_and_the_storage_that_it_retains() -> N
     set_retention(group.topic, 0)
     retention.trim_topic(incarnation=incarnation)
     assert (key, head.retained_bytes) == (STUCK, get_storage().sizes(incarnation=incarnation)[0])
+
+
+@pytest.mark.parametrize("returns", [False, True])
+def test_message_that_is_set_aside_or_returns_during_a_count_is_counted_once(returns: bool) -> None:
+    topic, storage = stuck_group().topic, get_storage()
+
+    def set_aside(change: CursorChange) -> None:
+        storage.set_aside(incarnation=topic.incarnation, subscription="s", changes={STUCK: change})
+
+    set_aside(CursorChange(passed=[(0, 27)], set_aside={7: HASH, 47: HASH}))
+    cursors = storage.backlogs(incarnation=topic.incarnation)
+    if returns:
+        storage.restore_order(incarnation=topic.incarnation, subscription="s")
+    else:
+        set_aside(CursorChange(set_aside={27: HASH}))
+    assert count_backlogs(topic.incarnation, read_layout(topic), cursors, Scan()) == {"s": 3}
 
 
 @pytest.mark.slow
