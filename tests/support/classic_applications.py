@@ -40,7 +40,7 @@ class Server(Protocol):
     def count_backlog(self, subscription: str) -> int: ...
 
     def wait_for_reader(self) -> None:
-        """Wait until the reader has acknowledged everything, if a late acknowledgement could undo its seek."""
+        """Wait for the reader's acknowledgements, if a late one could undo its seek."""
 
 
 class Avro(pulsar.schema.Schema):  # type: ignore[misc]  # The client is untyped.
