@@ -2,8 +2,8 @@
 
 import re
 
-VERSION = "0.4.1"
-OLDEST_COMPATIBLE_VERSION = "0.3.0"
+VERSION = "0.5.0"
+OLDEST_COMPATIBLE_VERSION = "0.4.0"
 """Usually the first release of the previous minor version."""
 
 

@@ -3,6 +3,7 @@
 from django.core.management.base import CommandError
 from django.db import connection
 
+from scalable.domain.errors import UpgradeIncomplete
 from scalable.domain.versions import VERSION, can_migrate_beside, is_older
 from scalable.metadata import versions
 from scalable.services.cluster import HEARTBEAT_TIMEOUT_MS
@@ -52,3 +53,27 @@ def list_incompatible_processes() -> list[str]:
         for name, build in versions.read_running(within_seconds=RUNNING_SECONDS)
         if not can_migrate_beside(build, versions.BUILD)
     )
+
+
+def find_oldest_version() -> str:
+    """Return the oldest version that a running process has. It is empty if a process does not report one."""
+    oldest = VERSION
+    for _, build in versions.read_running(within_seconds=RUNNING_SECONDS):
+        if is_older(build, oldest):
+            oldest = build
+    return oldest
+
+
+def list_older_processes(version: str) -> list[str]:
+    """Describe the running processes that are older than `version`."""
+    return sorted(
+        f"{name} ({build or 'unknown version'})"
+        for name, build in versions.read_running(within_seconds=RUNNING_SECONDS)
+        if is_older(build, version)
+    )
+
+
+def require_upgraded(version: str, *, feature: str) -> None:
+    """Raise UpgradeIncomplete if a running process is older than `version`, and would ignore the feature."""
+    if older := list_older_processes(version):
+        raise UpgradeIncomplete(feature=feature, version=version, processes=", ".join(older))

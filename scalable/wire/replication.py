@@ -9,6 +9,7 @@ from scalable.domain.access import EVERY_ROLE, MAX_SUBSCRIPTION_ROLES
 from scalable.domain.keyspace import MAX_HASH
 from scalable.domain.replication import Coverage, LinkPosition, Origin, Pairing, Progress
 from scalable.domain.schemas import MAX_VERSION_NUMBERS, Schema
+from scalable.domain.versions import is_older
 
 # Shipments
 
@@ -39,12 +40,20 @@ class SourceState(msgspec.Struct, frozen=True, rename="camel"):
 
 
 class ReplicaState(msgspec.Struct, frozen=True, rename="camel"):
-    """The peer's topic. `version` changes with every shipment, and `source` is null before the first."""
+    """The peer's topic. `version` changes with every shipment, and `source` is null before the first.
+
+    `server_version` is the oldest release that runs on the peer. A peer before 0.5 leaves it empty.
+    """
 
     version: Identifier
     created_at_ms: Number
     max_request_bytes: Number
     source: SourceState | None
+    server_version: Annotated[str, Meta(max_length=64)] = ""
+
+    def supports(self, version: str) -> bool:
+        """Return whether every process of the peer understands the fields that a release has added."""
+        return not is_older(self.server_version, version)
 
 
 class SourceBatch(msgspec.Struct, frozen=True, array_like=True):

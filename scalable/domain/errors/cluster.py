@@ -20,6 +20,15 @@ class DatabaseRolledBack(Conflict):
     problem: str
 
 
+class UpgradeIncomplete(Conflict):
+    code = "upgrade_incomplete"
+    message_template = "{feature} needs version {version}, but these processes are older: {processes}."
+    hint_template = "Finish the upgrade and try again. A process that has stopped counts for 20 more seconds."
+    feature: str
+    version: str
+    processes: str
+
+
 class LeaseLost(Conflict):
     code = "lease_lost"
     message_template = "The lease on {resource} (token {token}) was taken over by another process."

@@ -45,6 +45,7 @@ from scalable.services.messages import appends
 from scalable.services.messages.publish import NewMessage
 from scalable.services.schemas import register_replicated_schema
 from scalable.services.topics.lifecycle import create_topic
+from scalable.services.versions import find_oldest_version
 from scalable.storage.types import AppendRequest, NewBatch
 from scalable.wire.frames import Publish, count_parts
 from scalable.wire.records.batch import Record, decode_columns, encode_batch
@@ -250,7 +251,13 @@ def open_replica(
             )
         topic = topics.read_active(name)
     record = authorize_source(name, topic.incarnation, lineage_id, role=role)
-    return ReplicaState(record.version, topic.created_at_ms, settings.SCALABLE_MAX_FRAME_BYTES, record.state)
+    return ReplicaState(
+        version=record.version,
+        created_at_ms=topic.created_at_ms,
+        max_request_bytes=settings.SCALABLE_MAX_FRAME_BYTES,
+        source=record.state,
+        server_version=find_oldest_version(),
+    )
 
 
 def receive(*, name: TopicName, shipment: Shipment, role: str) -> Received:
