@@ -241,6 +241,7 @@ class PeerState:
     sign: Callable[[SourceState], str]
     cursors: LinkCursors
     answered_at: float
+    peer_lineage_id: str
     scale: int = 1
 
     def ship(self, outbound: Outbound) -> None:
@@ -309,7 +310,16 @@ class LinkReplicator:
         )
         sign = partial(outbound.sign, read_signing_key(), registered.lineage_id)
         source = run_on_timeline(current_timeline(), lambda: outbound.resume_link(self.lease, replica, sign))
-        state = PeerState(peer, lineage_id, replica, source, sign, LinkCursors(self.lease), time.monotonic())
+        state = PeerState(
+            peer,
+            lineage_id,
+            replica,
+            source,
+            sign,
+            LinkCursors(self.lease),
+            time.monotonic(),
+            registered.lineage_id,
+        )
         # The peer creates its subscriptions, and drops progress from before a restore, ahead of any shipment.
         self._exchange_progress(state)
         # This changes the version, which fences every request from before that is still in flight.
@@ -318,7 +328,12 @@ class LinkReplicator:
         return state
 
     def _exchange_progress(self, state: PeerState) -> None:
-        self._exchange.run(state.peer.name, partial(state.peer.post, "progress"))
+        self._exchange.run(
+            state.peer.name,
+            partial(state.peer.post, "progress"),
+            peer_lineage_id=state.peer_lineage_id,
+            with_activity=state.replica.supports("0.5.0"),
+        )
         self._exchange_at = time.monotonic() + EXCHANGE_SECONDS
 
     def _send(self, state: PeerState) -> float:

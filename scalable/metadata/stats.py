@@ -49,8 +49,10 @@ from scalable.domain.subscriptions.jobs import (
     StreamJob,
 )
 from scalable.domain.subscriptions.key_ranges import KeyRange
+from scalable.domain.subscriptions.standby import Sharing
 from scalable.metadata import presence, subscriptions
 from scalable.metadata.clock import milliseconds, seconds_from_now
+from scalable.metadata.replication import standby
 from scalable.metadata.rows import update_rows
 from scalable.metadata.stats_schedule import next_due_ms
 from scalable.models import (
@@ -224,7 +226,10 @@ class SubscriptionFilter:
 
 @dataclass(frozen=True, slots=True)
 class SubscriptionSummary:
-    """One entry in a subscription list. The stats are None until the first measurement."""
+    """One entry in a subscription list. The stats are None until the first measurement.
+
+    `sharing` is None unless the subscription is replicated.
+    """
 
     subscription_id: int
     incarnation: int
@@ -245,6 +250,7 @@ class SubscriptionSummary:
     job: StreamJob | None
     is_stalled: bool
     failing_keys: int
+    sharing: Sharing | None = None
 
     @property
     def lag_seconds(self) -> float | None:
@@ -266,6 +272,8 @@ class SubscriptionSummary:
 
     @property
     def is_lagging(self) -> bool:
+        if self.sharing and self.sharing.is_covered:
+            return False
         excess_ms = (self.lag_ms or 0) - (self.job.expected_lag_ms if self.job else 0)
         return self.thresholds.is_lagging(excess_ms) and not self.name.startswith(_INTERNAL_PREFIXES)
 
@@ -292,8 +300,11 @@ def list_subscriptions(
     rows = rows.order_by(order, "name", "pk").defer("stats__acknowledged")
     page = list(rows.annotate(is_running=_HAS_RUNNING_JOB)[offset : offset + limit])
     consumers = count_consumers([row.pk for row in page], {row.topic_id for row in page})
+    shared = standby.read_sharing([row.pk for row in page if row.replicated])
     return [
-        _to_summary(row, consumers.get(row.pk, row.remote_consumers), _to_job(row, row.is_running))
+        _to_summary(
+            row, consumers.get(row.pk, row.remote_consumers), _to_job(row, row.is_running), shared.get(row.pk)
+        )
         for row in page
     ]
 
@@ -341,7 +352,10 @@ def _matching(topics: Topics, criteria: SubscriptionFilter) -> QuerySet[Subscrip
 
 
 def filter_lagging(rows: QuerySet[Subscription]) -> QuerySet[Subscription]:
-    """Keep the subscriptions whose last measured lag has reached their topic's threshold."""
+    """Keep the subscriptions whose last measured lag has reached their topic's threshold.
+
+    The lag of a standby is that of its active peer, and counts only there.
+    """
     for prefix in _INTERNAL_PREFIXES:
         rows = rows.exclude(name__startswith=prefix)
     rows = rows.alias(threshold=_LAG_THRESHOLD_SECONDS)
@@ -352,7 +366,10 @@ def filter_lagging(rows: QuerySet[Subscription]) -> QuerySet[Subscription]:
         output_field=BigIntegerField(),
     )
     limit_ms = F("threshold") * 1000 + INTERVALS_BEHIND * interval_ms
-    return rows.filter(threshold__gt=0, stats__lag_ms__gte=limit_ms)
+    lagging = rows.filter(threshold__gt=0, stats__lag_ms__gte=limit_ms)
+
+    shared = standby.read_sharing(standby.list_replicated(lagging))
+    return lagging.exclude(pk__in=[key for key, sharing in shared.items() if sharing.is_covered])
 
 
 def count_consumers(
@@ -378,9 +395,16 @@ def _to_job(row: Subscription, is_running: bool) -> StreamJob | None:
     )
 
 
-def _to_summary(row: Subscription, consumers: int, job: StreamJob | None) -> SubscriptionSummary:
+def _to_summary(
+    row: Subscription, consumers: int, job: StreamJob | None, sharing: Sharing | None
+) -> SubscriptionSummary:
     stats: SubscriptionStats | None = getattr(row, "stats", None)
     local = None if is_attached(row.topic.namespace.tenant) else stats  # Pulsar reports only the backlog.
+
+    if sharing:  # The stored flag can be a few seconds old.
+        sharing = replace(sharing, has_consumers=consumers > 0)
+    suggested = local.suggested_consumers if local else max(1, consumers)
+
     return SubscriptionSummary(
         subscription_id=row.pk,
         incarnation=row.topic_id,
@@ -394,13 +418,14 @@ def _to_summary(row: Subscription, consumers: int, job: StreamJob | None) -> Sub
         lag_ms=local.lag_ms if local else None,
         ack_rate=local.ack_rate if local else None,
         consumer_capacity=local.consumer_capacity if local else 0,
-        suggested_consumers=local.suggested_consumers if local else max(1, consumers),
+        suggested_consumers=suggested if sharing is None or sharing.expects_consumers else 0,
         msg_rate_in=row.topic.stats.msg_rate_in if hasattr(row.topic, "stats") else 0,
         active_segments=row.topic.active_segments,
         thresholds=Thresholds.resolve(row.topic.thresholds, row.topic.namespace.thresholds),
         job=job,
         is_stalled=bool(local and local.stalled_since_ms),
         failing_keys=local.failing_keys if local else 0,
+        sharing=sharing,
     )
 
 

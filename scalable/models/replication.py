@@ -158,7 +158,8 @@ class SubscriptionReplication(models.Model):
 
     `scans` has a `SegmentScan` per segment, except for the ranges of ids in `finished_segments`. `revision`
     increases with each change that invalidates a planned cursor move. `peer_timelines` has the last timeline
-    that each peer reported, by installation id.
+    that each peer reported, by installation id. `peer_reports` has a `PeerReport` by lineage id, and
+    `consumer_term` is 0 until the first consumer connects. See `scalable.domain.subscriptions.standby`.
     """
 
     subscription = models.OneToOneField(Subscription, on_delete=models.CASCADE, related_name="+")
@@ -171,6 +172,9 @@ class SubscriptionReplication(models.Model):
     conflict_installation_id = models.TextField(default="")
     exchanged_at = models.DateTimeField(null=True)
     swept_at = models.DateTimeField(null=True)
+    has_consumers = models.BooleanField(db_default=False)
+    consumer_term = models.PositiveBigIntegerField(db_default=0)
+    peer_reports = models.JSONField(null=True)
 
     def __str__(self) -> str:
         return f"Replication of subscription {self.subscription_id}"

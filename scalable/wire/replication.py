@@ -3,12 +3,13 @@
 from typing import Annotated, Literal
 
 import msgspec
-from msgspec import Meta, Struct
+from msgspec import UNSET, Meta, Struct, UnsetType
 
 from scalable.domain.access import EVERY_ROLE, MAX_SUBSCRIPTION_ROLES
 from scalable.domain.keyspace import MAX_HASH
 from scalable.domain.replication import Coverage, LinkPosition, Origin, Pairing, Progress
 from scalable.domain.schemas import MAX_VERSION_NUMBERS, Schema
+from scalable.domain.subscriptions.standby import Activity
 from scalable.domain.versions import is_older
 
 # Shipments
@@ -144,6 +145,8 @@ class ProgressReport(_Document, kw_only=True):
 
     `timelines` has, by installation id, the sender's timeline and those from which it has received messages.
     `conflicts` explains, by name, which subscriptions of the previous report the sender has ignored.
+    `activity` describes their consumers, by name. A request has it only if the receiver runs 0.5 or later,
+    and a response only if the request had it.
     """
 
     lineage_id: Identifier
@@ -151,6 +154,9 @@ class ProgressReport(_Document, kw_only=True):
     timelines: dict[Text, Bigint]
     subscriptions: Annotated[list[SubscriptionProgress], Meta(max_length=MAX_REPLICATED_SUBSCRIPTIONS)]
     conflicts: dict[Text, Text]
+    activity: Annotated[dict[Text, Activity], Meta(max_length=MAX_REPLICATED_SUBSCRIPTIONS)] | UnsetType = (
+        UNSET
+    )
 
 
 class ProgressRequest(_Document, kw_only=True):

@@ -43,6 +43,7 @@ from scalable.domain.errors import (
 )
 from scalable.domain.names import SettingScope, TopicName, validate_part
 from scalable.domain.replication import validate_peer_name
+from scalable.domain.subscriptions.standby import PeerReport
 from scalable.metadata.replication import peers as peer_metadata
 from scalable.metadata.replication.links import LinkStatus, PeerStatus
 from scalable.metadata.replication.peers import PeerRecord
@@ -318,6 +319,8 @@ def rebind_replication_source(scope: SettingScope, lineage: str, body: RebindSou
 def get_subscription_replication(topic: TopicName, subscription: str) -> rest.SubscriptionReplication:
     """Get the replication status of a subscription."""
     status = subscriptions.read_status(name=topic, subscription=subscription)
+    sharing = status.sharing
+    reports = sorted(sharing.peers.items()) if sharing else []
     return {
         "replicated": status.replicated,
         "createdByPeer": status.created_by_peer,
@@ -325,6 +328,17 @@ def get_subscription_replication(topic: TopicName, subscription: str) -> rest.Su
         "conflict": status.conflict,
         "originStreams": status.origin_streams,
         "truncated": status.truncated,
+        "standby": sharing.is_standby if sharing else False,
+        "activePeer": sharing.active_peer if sharing else None,
+        "peers": [_serialize_subscription_peer(name, report or PeerReport()) for name, report in reports],
+    }
+
+
+def _serialize_subscription_peer(name: str, report: PeerReport) -> rest.SubscriptionPeer:
+    return {
+        "name": name,
+        "hasConsumers": report.activity.has_consumers if report.activity else None,
+        "reportedAtMs": report.received_at_ms,
     }
 
 

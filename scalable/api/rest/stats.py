@@ -242,6 +242,8 @@ def serialize_subscription_summary(summary: SubscriptionSummary, status: Status)
         "msgAckRate": summary.ack_rate,
         "lagging": summary.is_lagging,
         "clearsInSeconds": summary.clears_in_seconds if status.is_predictable else None,
+        "standby": summary.sharing.is_standby if summary.sharing else False,
+        "peers": summary.sharing.peer_names if summary.sharing else [],
     }
 
 

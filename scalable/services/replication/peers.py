@@ -24,7 +24,7 @@ from scalable.metadata.replication.rules import RuleRecord, list_for_peer
 from scalable.services import audit
 from scalable.services.access.authorization import visible_scopes
 from scalable.services.access.grants import own_grants
-from scalable.services.replication import rules
+from scalable.services.replication import rules, standby
 from scalable.services.replication.links import apply_rules
 from scalable.services.replication.remote import PeerConnection, RemotePeer
 
@@ -70,6 +70,7 @@ def delete_peer(*, name: str, force: bool = False) -> None:
             raise PeerInUse(peer=name, rules=len(remaining))
         peer_metadata.delete(peer.peer_id)
         audit.record("peer.delete", f"peers/{name}", before=_describe(peer))
+    standby.forget_peer(peer.lineage_id)
 
 
 def _find_conflict(

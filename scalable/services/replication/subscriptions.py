@@ -2,7 +2,7 @@
 
 import logging
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 from django.db import transaction
+from msgspec import UNSET
 
 from scalable import events
 from scalable.domain.errors import (
@@ -26,12 +27,15 @@ from scalable.domain.names import TopicName, validate_part
 from scalable.domain.ranges import Ranges, subtract_ranges
 from scalable.domain.replication import Origin, Pairing, Progress, reject_reserved
 from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.domain.subscriptions.standby import PeerStatus, Sharing
 from scalable.metadata import subscriptions as subscription_metadata
 from scalable.metadata import topics
 from scalable.metadata.replication import progress as progress_metadata
+from scalable.metadata.replication import standby as standby_metadata
 from scalable.metadata.stats_schedule import schedule_measurement_on_commit
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.services.replication import progress as replication_progress
+from scalable.services.replication import standby
 from scalable.services.replication.inbound import authorize_source
 from scalable.services.replication.progress import TopicStreams, collect, cover_deleted, is_truncated
 from scalable.services.subscriptions import lifecycle, roles
@@ -61,6 +65,7 @@ class ReplicationStatus(NamedTuple):
     conflict: str | None = None
     origin_streams: int = 0
     truncated: bool = False
+    sharing: Sharing | None = None
 
 
 def read_status(*, name: TopicName, subscription: str) -> ReplicationStatus:
@@ -81,6 +86,7 @@ def read_status(*, name: TopicName, subscription: str) -> ReplicationStatus:
         state.conflict or None,
         streams,
         is_truncated(found, state),
+        standby_metadata.read_sharing([found.subscription_id]).get(found.subscription_id),
     )
 
 
@@ -90,6 +96,7 @@ def sweep(*, seconds: float) -> None:
     for incarnation, name in progress_metadata.list_unswept(limit=SWEEP_SUBSCRIPTIONS):
         if subscription := subscription_metadata.find(incarnation, name):
             progress_metadata.record_sweep(subscription.subscription_id)
+            standby.observe_consumers([subscription])
             synchronize(subscription)
         if time.monotonic() >= deadline:
             break
@@ -208,13 +215,23 @@ class ProgressExchange:
         self._versions: dict[str, int] = {}
         self._conflicts: dict[str, str] = {}
 
-    def run(self, name: TopicName, send: Callable[[dict[str, Any]], object]) -> None:
+    def run(
+        self,
+        name: TopicName,
+        send: Callable[[dict[str, Any]], object],
+        *,
+        peer_lineage_id: str,
+        with_activity: bool,
+    ) -> None:
         """Send the changes since the last call, and apply the peer's.
 
         `send` posts a JSON body and returns the response. Raises its errors or a ScalableError.
+        A peer before 0.5 refuses a report `with_activity`.
         """
         topic = TopicStreams(self._incarnation)
-        ours = _build_report(topic, self._versions, self._conflicts)
+        ours = _build_report(
+            topic, peer_lineage_id, self._versions, self._conflicts, with_activity=with_activity
+        )
         response = send(msgspec.to_builtins(ProgressRequest(report=ours, since=self._versions)))
         try:
             theirs = msgspec.convert(response, ProgressReport)
@@ -245,18 +262,31 @@ def respond_to_exchange(*, name: TopicName, request: ProgressRequest, role: str)
         name, topic.incarnation, report.lineage_id, role=role, installation_id=report.installation_id
     )
     conflicts = _receive(name, topic, report, is_trusted=False)
-    return _build_report(topic, request.since, conflicts)
+    with_activity = report.activity is not UNSET
+    return _build_report(topic, report.lineage_id, request.since, conflicts, with_activity=with_activity)
 
 
-def _build_report(topic: TopicStreams, since: Mapping[str, int], conflicts: dict[str, str]) -> ProgressReport:
+def _build_report(
+    topic: TopicStreams,
+    peer_lineage_id: str,
+    since: Mapping[str, int],
+    conflicts: dict[str, str],
+    *,
+    with_activity: bool,
+) -> ProgressReport:
     timelines, entries = replication_progress.read_timelines(topic), []
     replicated = [each for each in subscription_metadata.list_for_topic(topic.incarnation) if each.replicated]
+    records, activity = standby.observe_consumers(replicated), {}
+
     spare_ranges = REPORT_RANGES
     for subscription in replicated:
         synchronize(subscription)
         state = progress_metadata.find_state(subscription.subscription_id)
-        if state is None:
+        record = records.get(subscription.subscription_id)
+        if state is None or record is None:
             continue
+        activity[subscription.name] = record.activity
+
         # A restored database reuses versions and row ids, but not its timeline.
         state_id = f"{topic.installation_id}:{timelines[topic.installation_id]}:{state.state_id}"
         changes, version = progress_metadata.read_changes(
@@ -274,7 +304,7 @@ def _build_report(topic: TopicStreams, since: Mapping[str, int], conflicts: dict
                 name=subscription.name,
                 type="QUEUE" if subscription.type is SubscriptionType.QUEUE else "STREAM",
                 whole_segments=subscription.exclusive,
-                create=not state.created_by_peer,
+                create=not state.created_by_peer or standby.should_restore(record, peer_lineage_id),
                 state_id=state_id,
                 version=version,
                 pairing_id=pairing.id,
@@ -284,12 +314,14 @@ def _build_report(topic: TopicStreams, since: Mapping[str, int], conflicts: dict
                 roles=subscription.roles,
             )
         )
+
     return ProgressReport(
         lineage_id=topic.installation.lineage_id,
         installation_id=topic.installation_id,
         timelines=timelines,
         subscriptions=entries,
         conflicts=conflicts,
+        activity=activity if with_activity else UNSET,
     )
 
 
@@ -314,10 +346,35 @@ def _receive(
             conflicts[entry.name] = conflict
         elif entry.name in local and entry.roles and not local[entry.name].roles:
             roles.adopt(name, local[entry.name], entry.roles)
-    for key, subscription in local.items():
-        if subscription.replicated:
-            _store(topic, subscription, report, None if key in conflicts else entries.get(key), is_trusted)
+
+    replicated = [subscription for subscription in local.values() if subscription.replicated]
+    for subscription in replicated:
+        accepted = None if subscription.name in conflicts else entries.get(subscription.name)
+        _store(topic, subscription, report, accepted, is_trusted)
+
+    _store_activity(replicated, report, {*conflicts, *report.conflicts})
     return conflicts
+
+
+def _store_activity(
+    subscriptions: Sequence[SubscriptionRecord], report: ProgressReport, conflicts: Collection[str]
+) -> None:
+    by_id = {subscription.subscription_id: subscription.name for subscription in subscriptions}
+    statuses: dict[str, PeerStatus] = {entry.name: "shared" for entry in report.subscriptions}
+    statuses.update(dict.fromkeys(conflicts, "conflict"))
+    activity = {} if report.activity is UNSET else report.activity
+
+    for subscription_id, record in standby_metadata.read_records(by_id).items():
+        name = by_id[subscription_id]
+        status = statuses.get(name, "missing")
+        standby.store_report(
+            subscription_id,
+            record,
+            lineage_id=report.lineage_id,
+            installation_id=report.installation_id,
+            status=status,
+            activity=activity.get(name) if status == "shared" else None,
+        )
 
 
 @transaction.atomic
@@ -342,24 +399,19 @@ def _pair(
 ) -> str | None:
     """Record a peer's subscription as a partner, or describe the conflict from the peer's point of view."""
     if subscription.type.value != entry.type:
-        return f"The peer has a {subscription.type.value} subscription with this name. Delete one of the two."
+        return f"The peer has a {subscription.type.value} subscription with this name."
     if not subscription.replicated:
-        return (
-            "The peer's subscription with this name is not replicated. Enable its replication or delete it."
-        )
+        return "The peer's subscription with this name is not replicated."
     subscription_id, theirs = subscription.subscription_id, entry.pairing
     ours = progress_metadata.read_pairing(subscription_id)
     if ours.has_replaced(theirs, topic.installation.lineage_id) or theirs.has_replaced(ours, lineage_id):
-        return "One of the two subscriptions was recreated. Delete the other, which has the old progress."
+        return "One of the two subscriptions was recreated, and the other has the old progress."
     if ours.id != theirs.id and (ours.exclusive or theirs.exclusive):
-        return (
-            "The two subscriptions were created separately, and one started after the earliest message. "
-            "Delete one of the two."
-        )
+        return "The two subscriptions were created separately, and one started after the earliest message."
     is_new_partner = theirs.id not in {ours.id, ours.partners.get(lineage_id)}
     if is_new_partner and set(subscription.roles) != set(entry.roles):
         # Otherwise any consumer could acknowledge a subscription's messages by using its name on a peer.
-        return "The two subscriptions were created separately and have different roles. Give them the same."
+        return "The two subscriptions were created separately and have different roles."
     if ours.partners.get(lineage_id) == theirs.id and ours.exclusive >= theirs.exclusive:
         return None
     with transaction.atomic():

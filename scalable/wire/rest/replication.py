@@ -1,6 +1,6 @@
 """Peers and geo-replication."""
 
-from typing import Literal, TypedDict
+from typing import Literal, NotRequired, TypedDict
 
 from scalable.wire.rest.common import Page
 from scalable.wire.rest.messages import Checkpoint
@@ -85,12 +85,25 @@ class Replication(Page):
     links: list[ReplicationLink]
 
 
+class SubscriptionPeer(TypedDict):
+    """A peer that a subscription's acknowledgements reach, including those of a skip.
+
+    A sender that is not registered here is named by its role and the start of its lineage id.
+    `hasConsumers` dates from `reportedAtMs`. It is null if the peer has not said, as before version 0.5.
+    """
+
+    name: str
+    hasConsumers: bool | None
+    reportedAtMs: int | None
+
+
 class SubscriptionReplication(TypedDict):
     """The replication status of a subscription.
 
     `exchangedAtMs` is the last exchange with any peer, to within five seconds. `conflict` explains
     why a peer ignores the subscription. `originStreams` counts the source segments with stored progress.
     That is `truncated` if the acknowledgements here have too many gaps, so a failover would repeat some.
+    A `standby` has no consumers, because they run or last ran on `activePeer`. It is null if that is unknown.
     """
 
     replicated: bool
@@ -99,6 +112,9 @@ class SubscriptionReplication(TypedDict):
     conflict: str | None
     originStreams: int
     truncated: bool
+    standby: NotRequired[bool | None]
+    activePeer: NotRequired[str | None]
+    peers: NotRequired[list[SubscriptionPeer]]
 
 
 class ImportedCheckpoint(TypedDict):

@@ -260,6 +260,9 @@ class SubscriptionSummary(Diagnosed):
     If `backlogExact` is false, `msgBacklog` is an estimate. `clearsInSeconds` estimates when the backlog
     is gone at the current rates. It is null unless the subscription is lagging and the backlog is shrinking.
     It is also null if a key, a consumer or a transaction holds up the backlog.
+    A replicated subscription's acknowledgements also reach its `peers`. It is a `standby` if its consumers
+    run or last ran on one of them, and null if that is unknown. A standby suggests no consumers, and is not
+    `lagging` while that peer is in contact.
     """
 
     name: str
@@ -276,6 +279,8 @@ class SubscriptionSummary(Diagnosed):
     msgAckRate: float | None
     lagging: bool
     clearsInSeconds: int | None
+    standby: NotRequired[bool | None]
+    peers: NotRequired[list[str]]
 
 
 class SubscriptionSummaryPage(Page):
