@@ -22,6 +22,18 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "A {{ $labels.kind }} process is down or stalled"
+      - alert: ScalableTaskUnhealthy
+        expr: max(scalable_unhealthy_components{kind="task"}) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "A periodic task is paused or keeps failing"
+      - alert: ScalableCommitsNotDurable
+        expr: max(scalable_unhealthy_components{kind="postgres"}) > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "synchronous_commit is off, so a crash of PostgreSQL loses confirmed messages"
       - alert: ScalableNodeSaturated
         expr: scalable_node_saturated == 1
         for: 5m
@@ -143,14 +155,6 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} removed a consumer that stopped processing messages"
-      - alert: ScalableConsumersIdle
-        expr: |
-          max by (topic, subscription) (scalable_subscription_consumers{type="STREAM"})
-            > max by (topic, subscription) (scalable_subscription_assignable_segments{type="STREAM"})
-        for: 15m
-        labels: {severity: info}
-        annotations:
-          summary: "{{ $labels.subscription }} of {{ $labels.topic }} has more consumers than segments to read"
       - alert: ScalableProcessRestarted
         expr: time() - max by (kind, name) (scalable_process_last_restart_timestamp_seconds) < 900
         for: 1m

@@ -9,7 +9,8 @@ from typing import Any, Literal, NamedTuple, get_args
 from msgspec import to_builtins
 
 from scalable.domain.load import MINUTE_MS
-from scalable.domain.quotas import QuotaAction, QuotaUsage
+from scalable.domain.quotas import QuotaAction, QuotaKeeper, QuotaUsage
+from scalable.domain.replication import find_peer
 from scalable.domain.retention import Keeper
 from scalable.domain.stats import LAGGING_MS
 from scalable.domain.subscriptions.jobs import StreamJob
@@ -171,15 +172,13 @@ LOAD_WORDS = {
     "msgRateOut": ("delivers", "messages"),
     "bytesRateOut": ("delivers", "bytes"),
 }
+HOT_KEY_FIX = (
+    "If the busiest key's messages need no order, spread them over several keys."
+    " If its clients keep up, raise the split threshold."
+)
 OBSTACLES = {
-    "SEGMENT_TOO_NARROW": (
-        "its load comes from a single key hash",
-        "Spread the busiest key's messages over several keys, or raise the split threshold.",
-    ),
-    "HOT_KEY": (
-        "one key has nearly all of its load",
-        "Spread the busiest key's messages over several keys, or raise the split threshold.",
-    ),
+    "SEGMENT_TOO_NARROW": ("its load comes from a single key hash", HOT_KEY_FIX),
+    "HOT_KEY": ("one key has nearly all of its load", HOT_KEY_FIX),
     "DISABLED": ("autoscaling is off", "Turn on autoscaling, or split the segment manually."),
     "MAX_SEGMENTS": ("the topic has reached its segment limit", "Raise maxSegments in the topic's policy."),
     "REJECTED": (
@@ -194,33 +193,18 @@ OBSTACLES = {
     ),
 }
 """Why a segment cannot be split, and the fix."""
+MAKE_ROOM = (
+    "let consumers and replication catch up. That frees the space of topics whose retention is not forever."
+)
+"""It suggests no deletion, because a standby's topics and subscriptions look unused."""
 QUOTAS = {
-    "storage": (
-        "The topic",
-        "its storage quota",
-        "Raise the quota, consume the backlog or shorten the retention.",
-    ),
-    "backlog": (
-        "A subscription",
-        "the backlog quota",
-        "Add consumers, clear the backlog or raise the quota.",
-    ),
-    "total_storage": (
-        "The namespace",
-        "its storage quota",
-        "Consume backlogs, delete unused topics, or ask a superuser to raise the quota.",
-    ),
-    "tenant_storage": (
-        "The tenant",
-        "its storage limit",
-        "Consume backlogs, delete unused topics, or ask a superuser to raise the limit.",
-    ),
-    "disk": (
-        "The tenant",
-        "its share of the nearly full disk",
-        "Consume backlogs, delete unused topics or enlarge the disk.",
-    ),
+    "storage": ("The topic", "its storage quota", "Raise the quota"),
+    "backlog": ("A backlog", "the backlog quota", "Raise the quota"),
+    "total_storage": ("The namespace", "its storage quota", "Ask a superuser to raise the quota"),
+    "tenant_storage": ("The tenant", "its storage limit", "Ask a superuser to raise the limit"),
+    "disk": ("The tenant", "its share of the nearly full disk", "Enlarge the disk"),
 }
+"""What is full, its limit, and how to raise that limit."""
 SHARING_OBSTACLES: Mapping[Obstacle, tuple[str, str]] = {
     "sole_consumer": (
         "an Exclusive or Failover consumer reads the whole topic",
@@ -377,8 +361,19 @@ def describe_overload(
     rate: float,
     limit: float,
     wait_ms: int,
+    is_only_segment: bool,
+    has_classic_clients: bool,
 ) -> Finding:
     (verb, unit), (reason, fix) = LOAD_WORDS[metric], OBSTACLES[obstacle]
+
+    # A topic is kept at one segment on purpose if it needs what a split would end.
+    if is_only_segment and obstacle in {"DISABLED", "MAX_SEGMENTS"}:
+        fix += " Keep one segment if the topic needs an order across keys, or has encrypted batches."
+    if has_classic_clients and fix != HOT_KEY_FIX:
+        fix += (
+            " A split does not spread the topic's classic Pulsar clients, because one node serves them all."
+        )
+
     return Finding(
         "overload",
         "warning",
@@ -404,7 +399,8 @@ def describe_block(resource: Resource, *, transaction_id: str, messages: int, wa
         "critical",
         resource,
         f"Transaction {transaction_id} has blocked consumers for {_duration(waiting_ms)}{waiting}.",
-        "Commit or abort the transaction. Otherwise, consumers wait until it times out.",
+        "If its application has stopped, abort it, or wait until it times out."
+        " Do not commit it for the application, whose work may be incomplete.",
         {"cause": "open", "transactionId": transaction_id, "msgWaiting": messages, "waitingMs": waiting_ms},
     )
 
@@ -416,9 +412,14 @@ def describe_dead_letters(resource: Resource, messages: int) -> Finding:
     return Finding("dead_letters", "warning", resource, summary, fix, details)
 
 
-def describe_quota(resource: Resource, usage: QuotaUsage, action: QuotaAction = "reject") -> Finding:
-    """The sentence gives no sizes, because a role with one topic also sees its tenant's problem."""
-    owner, limit, fix = QUOTAS[usage.quota]
+def describe_quota(
+    resource: Resource, usage: QuotaUsage, action: QuotaAction = "reject", keeper: QuotaKeeper | None = None
+) -> Finding:
+    """The sentence gives no sizes, because a role with one topic also sees its tenant's problem.
+
+    Only a topic has a `keeper`.
+    """
+    owner, limit, raise_limit = QUOTAS[usage.quota]
     is_rejecting = usage.is_reached and action == "reject"
     effect = "producers are rejected" if action == "reject" else "the oldest messages are dropped"
     summary = (
@@ -427,7 +428,57 @@ def describe_quota(resource: Resource, usage: QuotaUsage, action: QuotaAction = 
         else f"{owner} has used {100 * usage.used_bytes // usage.limit_bytes}% of {limit}. At 100%, {effect}."
     )
     severity: Severity = "critical" if is_rejecting else "warning"
-    return Finding("quota", severity, resource, summary, fix, {"cause": usage.quota})
+
+    if keeper is None:
+        fix = f"{raise_limit}, or {MAKE_ROOM}"
+        return Finding("quota", severity, resource, summary, fix, {"cause": usage.quota})
+
+    reason, fix = _describe_quota_keeper(keeper)
+    details = {"cause": usage.quota, **_identify_keeper(keeper)}
+    return Finding("quota", severity, resource, f"{summary} {reason}", fix, details)
+
+
+def _describe_quota_keeper(keeper: QuotaKeeper) -> tuple[str, str]:
+    if keeper.subscription:
+        fix = _advise_on_backlog(keeper.subscription, is_replicated=keeper.is_replicated)
+        return f"{_name_reader(keeper.subscription)} has the largest backlog.", f"Raise the quota, or {fix}"
+
+    return {
+        "retention": (
+            "The topic keeps its messages forever.",
+            "Raise the quota. If no reader needs to replay acknowledged messages, set a retention period.",
+        ),
+        "unsubscribed": (
+            "The topic has no subscription that acknowledges its messages.",
+            "Raise the quota, or consume the messages with a subscription.",
+        ),
+        "acknowledged": (
+            "Most messages are acknowledged, and the oldest of those are deleted first.",
+            "To keep them for the whole retention period, raise the quota.",
+        ),
+    }[keeper.reason]
+
+
+def _name_reader(subscription: str) -> str:
+    peer = find_peer(subscription)
+    return f"Replication to {peer}" if peer else f"Subscription {subscription}"
+
+
+def _advise_on_backlog(subscription: str, *, is_replicated: bool) -> str:
+    """Return the end of a sentence that says how to release a backlog."""
+    if peer := find_peer(subscription):
+        return f"let replication to {peer} catch up. Consumers cannot release its backlog."
+    if is_replicated:
+        return (
+            "let its consumers catch up on the installation where they run."
+            " Clearing its backlog would discard the messages on its peers too."
+        )
+    return "let its consumers catch up. If nobody needs its messages, clear its backlog."
+
+
+def _identify_keeper(keeper: Keeper | QuotaKeeper) -> dict[str, str | None]:
+    peer = find_peer(keeper.subscription or "")
+    return {"keptBy": keeper.reason, "subscription": keeper.subscription, "peer": peer}
 
 
 def describe_split_limit(scope: Resource, limit_name: str, percent: int) -> Finding:
@@ -437,7 +488,7 @@ def describe_split_limit(scope: Resource, limit_name: str, percent: int) -> Find
         f"The {owner} has used {percent}% of its limit on {limit_name}, including sealed segments."
         " A split that would exceed the limit is refused."
     )
-    fix = "Release sealed segments, delete unused topics, or ask a superuser to raise the limit."
+    fix = "Ask a superuser to raise the limit, or end the problems of the topics that retain sealed segments."
     severity: Severity = "critical" if percent >= SPLITS_AT_RISK_PERCENT else "warning"
     return Finding("quota", severity, scope, summary, fix, {"cause": limit_name}, limit_name)
 
@@ -445,18 +496,25 @@ def describe_split_limit(scope: Resource, limit_name: str, percent: int) -> Find
 def describe_sealed_segments(resource: Resource, count: int, keeper: Keeper) -> Finding:
     oldest = f"segment #{keeper.segment_id}, which keeps its descendants too"
     of_subscription = f" of subscription {keeper.subscription}" if keeper.subscription else ""
+    subscription = keeper.subscription or ""
     reason, fix = {
-        "retention": ("Most are within its retention period.", "Shorten the retention"),
+        "retention": (
+            "Most are within its retention period.",
+            "shorten the retention if no reader needs to replay the older messages.",
+        ),
         "subscription": (
-            f"Subscription {keeper.subscription} has not finished {oldest}.",
-            "Consume or clear its backlog, delete the subscription",
+            f"{_name_reader(subscription)} has not finished {oldest}.",
+            _advise_on_backlog(subscription, is_replicated=keeper.is_replicated),
         ),
         "job": (
             f"A delayed or unfinished job{of_subscription} is in {oldest}.",
-            "Finish or skip the job, send long delays to a topic of their own",
+            "let the job finish. Send long delays to a topic of their own.",
         ),
-        "transaction": (f"An open transaction has written to {oldest}.", "End the transaction"),
-        "sweep": ("The oldest wait to be pruned.", "Check that the retention sweep runs"),
+        "transaction": (
+            f"An open transaction has written to {oldest}.",
+            "abort the transaction if its application has stopped.",
+        ),
+        "sweep": ("The oldest wait to be pruned.", "check that the retention sweep runs."),
     }[keeper.reason]
     return Finding(
         "quota",
@@ -464,20 +522,17 @@ def describe_sealed_segments(resource: Resource, count: int, keeper: Keeper) -> 
         resource,
         f"The topic retains {_count(count, 'sealed segment')}, and its namespace or tenant is running out of"
         f" room for splits. {reason}",
-        f"{fix}, or ask a superuser to raise the limit.",
-        {
-            "cause": "sealed_segments",
-            "keptBy": keeper.reason,
-            "segmentId": keeper.segment_id,
-            "subscription": keeper.subscription,
-        },
+        f"Ask a superuser to raise the limit, or {fix}",
+        {"cause": "sealed_segments", "segmentId": keeper.segment_id, **_identify_keeper(keeper)},
         "sealed_segments",
     )
 
 
-def describe_dropping(resource: Resource) -> Finding:
+def describe_dropping(resource: Resource, keeper: QuotaKeeper) -> Finding:
     summary = "A backlog fills the topic's quota, so new messages cause unacknowledged ones to be dropped."
-    return Finding("quota", "critical", resource, summary, QUOTAS["backlog"][2], {"cause": "dropping"})
+    reason, fix = _describe_quota_keeper(keeper)
+    details = {"cause": "dropping", **_identify_keeper(keeper)}
+    return Finding("quota", "critical", resource, f"{summary} {reason}", fix, details)
 
 
 def describe_link(resource: Resource, peer: str, *, state: str, lag_ms: int, missed: int | None) -> Finding:
@@ -497,18 +552,29 @@ def describe_link(resource: Resource, peer: str, *, state: str, lag_ms: int, mis
     return Finding("replication", severity, resource, summary, fix, {"cause": cause, "peer": peer}, peer)
 
 
-def describe_loss(resource: Resource, ranges: Sequence[LostRange]) -> Finding:
+def describe_loss(resource: Resource, ranges: Sequence[LostRange], *, peers: Sequence[str]) -> Finding:
+    """`peers` are those that the topic is replicated to."""
     named = ", ".join(map(str, ranges[:NAMED_RANGES]))
     more = f" and {_count(len(ranges) - NAMED_RANGES, 'other range')}" if ranges[NAMED_RANGES:] else ""
     summary = f"A client saw messages that a database failover or restore has lost: at least {named}{more}."
-    fix = "Send the lost messages again, restart the clients that stopped, and then acknowledge the loss."
+
+    fix = (
+        "Restart the clients that stopped, send the lost messages again if they are still needed, and then"
+        " acknowledge the loss. A subscription that had already processed them gets them again."
+    )
+    if peers:
+        fix += f" They may still be on {', '.join(peers)}, which would then store them twice."
+
     details = {"cause": "rolled_back", "ranges": [each.to_json() for each in ranges[:MAX_LOST_RANGES]]}
     return Finding("loss", "critical", resource, summary, fix, details)
 
 
 def describe_missing_schemas(resource: Resource) -> Finding:
     summary = "Version 0.1 migrated messages without their schemas, so consumers can decode wrong values."
-    fix = "Migrate the source again, under a new name, and read the copied messages from that topic."
+    fix = (
+        "Migrate the source again under a new name, and read only the messages that you still need from that"
+        " topic. Its subscriptions would repeat finished work. This problem ends when the old copies expire."
+    )
     return Finding("migration", "critical", resource, summary, fix, {"cause": "schemas_missing"})
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 from sys import maxsize
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 # Topics
 
@@ -69,6 +69,18 @@ class QuotaUsage:
     def reclaim_bytes(self) -> int:
         """The bytes to delete in order to return to `RECLAIM_TO_FRACTION` of the limit."""
         return max(0, self.used_bytes - int(self.limit_bytes * RECLAIM_TO_FRACTION))
+
+
+class QuotaKeeper(NamedTuple):
+    """What keeps most of the messages that fill a topic's quota.
+
+    It is a `subscription`, which can be a link's, or a `retention` without end. An `unsubscribed` topic keeps
+    them for its first subscriber. `acknowledged` messages are deleted when the topic needs their space.
+    """
+
+    reason: Literal["subscription", "retention", "unsubscribed", "acknowledged"]
+    subscription: str | None = None
+    is_replicated: bool = False
 
 
 # Disk space

@@ -84,6 +84,11 @@ def is_reserved(subscription: str) -> bool:
     return subscription.startswith(SUBSCRIPTION_PREFIX)
 
 
+def find_peer(subscription: str) -> str | None:
+    """Return the peer whose backlog a reserved subscription holds, or None for any other subscription."""
+    return subscription.removeprefix(SUBSCRIPTION_PREFIX) if is_reserved(subscription) else None
+
+
 def reject_reserved(subscription: str) -> None:
     """Raise SubscriptionReserved if only a replicator may use the subscription."""
     if is_reserved(subscription):

@@ -67,6 +67,7 @@ class Keeper(NamedTuple):
     reason: Literal["retention", "subscription", "job", "transaction", "sweep"]
     segment_id: int | None = None
     subscription: str | None = None
+    is_replicated: bool = False
 
 
 def find_prunable(layout: Layout, can_prune: Callable[[Segment], bool]) -> list[int]:

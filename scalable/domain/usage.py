@@ -67,6 +67,9 @@ def describe_saturation(usage: NodeUsage) -> str:
     if usage.cpu_ratio < BUSY_CPU_RATIO and usage.loop_delay_ms >= BUSY_LOOP_DELAY_MS:
         return (
             "Its clients wait although it uses less than a core."
-            " Check its CPU limit and the other processes on its host, or add a node."
+            " Check its CPU limit and the other processes on its host."
         )
-    return "A node can use only about one core, so its clients wait. Add a node, or send larger batches."
+    return (
+        "A node can use only about one core, so its clients wait. Send larger batches. Add a node if the load"
+        " has several segments. One node serves each segment, and all classic Pulsar clients of a topic."
+    )

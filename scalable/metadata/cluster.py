@@ -14,6 +14,15 @@ from scalable.models import Heartbeat, LoadWatermark, Process, Schedule
 from scalable.utils import prepared
 from scalable.wire.rest import ProcessKind
 
+# PostgreSQL's settings
+
+
+def are_commits_durable() -> bool:
+    """Return whether this session's commits wait for the disk, unless a transaction chooses otherwise."""
+    ((setting,),) = prepared.execute("SELECT reset_val FROM pg_settings WHERE name = 'synchronous_commit'")
+    return bool(setting != "off")
+
+
 # Heartbeats
 
 CLUSTER = "cluster"

@@ -145,7 +145,8 @@ WHERE n.tenant <> %s AND coalesce(a.mode, c.mode, 'manage') = 'manage' GROUP BY 
 """
 _HOT_SEGMENTS = """
 SELECT l.topic_id, l.segment_id, s.hash_start = s.hash_end, t.active_segments,
-       ARRAY[l.msg_rate_in, l.bytes_rate_in, l.msg_rate_out, l.bytes_rate_out]
+       ARRAY[l.msg_rate_in, l.bytes_rate_in, l.msg_rate_out, l.bytes_rate_out],
+       segment_newest_stamp(t.id) IS NOT NULL
 FROM unnest(%s::bigint[], %s::float8[], %s::float8[], %s::float8[], %s::float8[])
      AS split (topic_id, msg_rate_in, bytes_rate_in, msg_rate_out, bytes_rate_out)
 JOIN scalable_segmentload l USING (topic_id)
@@ -164,13 +165,17 @@ class Watched(NamedTuple):
 
 
 class HotSegment(NamedTuple):
-    """An active segment that exceeds a split threshold. `rates` are in the order of `METRICS`."""
+    """An active segment that exceeds a split threshold. `rates` are in the order of `METRICS`.
+
+    Its topic `has_classic_clients` from the first classic Pulsar producer or consumer on.
+    """
 
     incarnation: int
     segment_id: int
     is_single_hash: bool
     active_segments: int
     rates: Sequence[float]
+    has_classic_clients: bool
 
 
 def read_topics(incarnations: Collection[int]) -> dict[int, Watched]:
@@ -236,6 +241,22 @@ def read_limited_topics() -> list[tuple[Watched, Quota, bool, int]]:
             *_TOPIC_COLUMNS, "quota", "namespace__quota", "dropped_messages", "stats__storage_bytes"
         )
     ]
+
+
+def list_kept_forever(incarnations: Collection[int], *, default_seconds: int) -> set[int]:
+    """Return those of the topics whose retention has no end."""
+    seconds = Coalesce("retention_seconds", "namespace__retention_seconds", default_seconds)
+    rows = Topic.objects.filter(pk__in=incarnations).alias(seconds=seconds).filter(seconds__lt=0)
+    return set(rows.values_list("pk", flat=True))
+
+
+def read_peers(incarnations: Collection[int]) -> dict[int, list[str]]:
+    """Return the names of the peers that each topic is replicated to."""
+    peers: dict[int, list[str]] = {incarnation: [] for incarnation in incarnations}
+    links = ReplicationLink.objects.filter(topic_id__in=incarnations).order_by("peer__name")
+    for incarnation, peer in links.values_list("topic_id", "peer__name"):
+        peers[incarnation].append(peer)
+    return peers
 
 
 def read_namespace_sizes(tenants: Collection[str]) -> list[tuple[Watched, int | None, int]]:

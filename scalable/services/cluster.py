@@ -10,6 +10,7 @@ from django.conf import settings
 from django.db import transaction
 
 from scalable import events
+from scalable.domain.diagnosis import MAKE_ROOM
 from scalable.domain.load import MIN_STALE_SECONDS
 from scalable.domain.names import validate_part
 from scalable.domain.quotas import DiskSpace
@@ -216,8 +217,12 @@ OUTAGES: dict[ComponentKind, str] = {
     "spark": "Topics do not scale by load. Check the load reporter, which takes about a minute to start.",
     "valkey": "Tasks cannot be queued, and notifications are delayed. Check the server at REDIS_URL.",
     "pulsar": "Topics that store messages in Pulsar may fail. Check the cluster and the PULSAR_* settings.",
-    "disk": "Producers are rejected. Consume backlogs, delete unused topics or enlarge the disk.",
+    "disk": f"Producers are rejected. Enlarge the disk, or {MAKE_ROOM}",
 }
+COMMITS_NOT_DURABLE = (
+    "synchronous_commit is off, so a crash of PostgreSQL loses confirmed messages."
+    " Turn it on for this database and role, and then restart the nodes."
+)
 DISK_EXHAUSTED = (
     "PostgreSQL cannot extend its files, so producers are rejected and other writes can fail."
     " Enlarge the disk. Deleting messages may not free space in time."
@@ -265,6 +270,8 @@ def check_health() -> Health:
     started_at = time.perf_counter()
     now_ms = milliseconds(database_now())
     postgres = Component("postgres", "PostgreSQL", "healthy", now_ms, _response_time(started_at))
+    if not cluster_metadata.are_commits_durable():
+        postgres = replace(postgres, status="failing", detail=COMMITS_NOT_DURABLE)
     nodes = sessions.list_nodes(limit=MAX_NODES, offset=0)
     components = [
         postgres,
@@ -278,11 +285,7 @@ def check_health() -> Health:
         if not settings.SCALABLE_READ_ONLY:
             components.append(_check_task("autoscaler", autoscale, now_ms))
         components.append(_check_task("diagnosis", tasks.pop(DIAGNOSIS_TASK, None), now_ms))
-    components += [
-        Component("task", task.name, "failing", task.last_run_at_ms, task.last_error)
-        for task in tasks.values()
-        if task.consecutive_failures >= FAILING_AFTER_RUNS
-    ]
+    components += _check_other_tasks(tasks.values())
     if storage.is_pulsar_used():
         components.append(_check_pulsar(now_ms))
     usages = [node.usage for node in nodes.nodes if node.usage and nodes.is_alive(node)]
@@ -368,6 +371,16 @@ def _check_task(kind: ComponentKind, task: ScheduleRecord | None, now_ms: int) -
     cutoff_ms = now_ms - task.interval_seconds * 1000 - HEARTBEAT_TIMEOUT_MS
     detail = f"Checks the topics every {task.interval_seconds:g} s."
     return _check_age(kind, name, seen_ms, cutoff_ms=cutoff_ms, detail=detail)
+
+
+def _check_other_tasks(tasks: Collection[ScheduleRecord]) -> Iterator[Component]:
+    """A pause counts, because these tasks end transactions, free space and measure what others report."""
+    for task in tasks:
+        if task.paused:
+            detail = "Its work is not being done. Resume it in the list of periodic tasks."
+            yield Component("task", task.name, "paused", task.last_run_at_ms, detail)
+        elif task.consecutive_failures >= FAILING_AFTER_RUNS:
+            yield Component("task", task.name, "failing", task.last_run_at_ms, task.last_error)
 
 
 def _check_spark(now_ms: int) -> Component:

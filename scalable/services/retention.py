@@ -127,11 +127,13 @@ class Constraints:
         """Explain why a sealed segment outlasts its retention period."""
         if (store := self.stores.get(segment_id)) and store.is_pinned:
             return Keeper("transaction", segment_id)
-        for holder in self.holders:
+        # Links come first, so that nobody clears a backlog while a link would keep the segment anyway.
+        for holder in sorted(self.holders, key=lambda holder: not is_reserved(holder.name)):
             for cursor in self.cursors.get((segment_id, holder.name), ()):
                 if cursor.next_offset < cursor.end_offset:
+                    is_job = self._has_passed(cursor)
                     return Keeper(
-                        "job" if self._has_passed(cursor) else "subscription", segment_id, holder.name
+                        "job" if is_job else "subscription", segment_id, holder.name, holder.replicated
                     )
         return Keeper("job", segment_id) if segment_id in self.delayed else None
 

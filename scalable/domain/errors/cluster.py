@@ -13,7 +13,7 @@ class DatabaseRolledBack(Conflict):
         "A database restore or failover lost data of {topic} that this client or checkpoint saw: {problem}."
     )
     hint_template = (
-        "Create a new client and resend any lost messages. "
+        "Create a new client. Resent messages repeat for the subscriptions and peers that already got them. "
         "Replace a checkpoint with one from before the restore point, or start from a time."
     )
     topic: str

@@ -48,7 +48,7 @@ class QuotaExceeded(ScalableError):
         "{resource} has reached its {quota} quota: {used_bytes} of {limit_bytes} bytes are in use."
     )
     hint_template = (
-        "Consume or clear the backlog, delete unused subscriptions, or raise the quota. "
+        "Raise the quota, or run `scalable-topics problems` to see what fills it. "
         "Then resend the rejected messages."
     )
     resource: str
@@ -64,6 +64,5 @@ class DiskFull(ScalableError):
     http_status = 507
     message_template = "The server is not accepting messages because its disk is full or almost full."
     hint_template = (
-        "Consume backlogs, delete unused topics or subscriptions, or free disk space. "
-        "Then resend the rejected messages."
+        "Enlarge the disk, or let consumers and replication catch up. Then resend the rejected messages."
     )

@@ -66,7 +66,7 @@ class ReplicationPending(Conflict):
 class SubscriptionReserved(NotAllowed):
     code = "subscription_reserved"
     message_template = "The subscription name {subscription} is reserved for replication."
-    hint_template = "Use another name. To release the backlog, remove the topic's replication."
+    hint_template = "Use another name. This one holds the messages that the peer has not received yet."
     subscription: str
 
 

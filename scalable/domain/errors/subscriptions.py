@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from scalable.domain.errors.base import Conflict, NotFound, ScalableError, TemporaryFailure
 
+ANOTHER_SUBSCRIPTION_HINT = "Another subscription would get its own copy of each message."
+
 
 class CursorInUse(Conflict):
     code = "cursor_in_use"
@@ -33,7 +35,7 @@ class ConsumersIncompatible(ConsumerBusy):
     message_template = (
         "SDK, V5 and classic Key_Shared consumers cannot share subscription {subscription} with each other."
     )
-    hint_template = "Close all consumers of the other kind first, or use another subscription."
+    hint_template = f"Close all consumers of the other kind first. {ANOTHER_SUBSCRIPTION_HINT}"
 
 
 class ConsumerClosed(Conflict):
@@ -135,7 +137,7 @@ class SubscriptionNotFound(NotFound):
 
     code = "subscription_not_found"
     message_template = "Subscription {subscription} does not exist on this topic."
-    hint_template = "Create it, or register a consumer on it."
+    hint_template = "Check the name, or create it. A new subscription does not continue a deleted one."
     subscription: str
 
 
@@ -143,7 +145,7 @@ class SubscriptionTypeMismatch(Conflict):
     code = "subscription_type_mismatch"
     message_template = "Subscription {subscription} has type {current_type}, not {requested_type}."
     hint_template = (
-        "Use a matching consumer or another subscription. "
+        f"Use a matching consumer. {ANOTHER_SUBSCRIPTION_HINT} "
         "Only a classic Pulsar consumer changes the type, and only if the subscription has no consumers."
     )
     subscription: str
@@ -163,7 +165,7 @@ class TypeChangeBlocked(Conflict):
 class SubscriptionNotExclusive(Conflict):
     code = "subscription_not_exclusive"
     message_template = "Subscription {subscription} shares its segments, but the consumer needs whole ones."
-    hint_template = "Make the subscription exclusive, or use another subscription."
+    hint_template = f"Make the subscription exclusive. {ANOTHER_SUBSCRIPTION_HINT}"
     subscription: str
 
 
@@ -172,7 +174,7 @@ class KeyRangesApart(Conflict):
     message_template = (
         "The key ranges of subscription {subscription} in segment {segment_id} cannot be joined yet."
     )
-    hint_template = "Let stream or Key_Shared consumers catch up and end their transactions, or seek."
+    hint_template = "Let stream or Key_Shared consumers catch up and end their transactions."
     subscription: str
     segment_id: int
 

@@ -25,7 +25,7 @@ class TopicNotFound(NotFound):
 class TopicExists(Conflict):
     code = "topic_exists"
     message_template = "Topic {topic} already exists."
-    hint_template = "Choose another name, or delete the topic first."
+    hint_template = "Use the existing topic, or choose another name."
     topic: str
 
 

@@ -7,6 +7,8 @@ from contextlib import suppress
 from time import monotonic
 from typing import Any
 
+from django.conf import settings
+
 from scalable.domain import diagnosis
 from scalable.domain.autoscale.decision import GuardCode
 from scalable.domain.autoscale.policy import AutoScalePolicy, violations
@@ -14,10 +16,11 @@ from scalable.domain.autoscale.snapshot import ratio
 from scalable.domain.diagnosis import OFF, Finding, Resource, Thresholds, reaches
 from scalable.domain.errors import SegmentStoreMissing, TopicNotFound
 from scalable.domain.load import METRICS
-from scalable.domain.quotas import RECLAIM_TO_FRACTION, Quota, QuotaUsage
+from scalable.domain.quotas import RECLAIM_TO_FRACTION, Quota, QuotaKeeper, QuotaUsage
 from scalable.domain.ranges import count_offsets
+from scalable.domain.replication import is_reserved
 from scalable.domain.subscriptions.dead_letters import select_handlers
-from scalable.metadata import autoscale, load, losses, migration
+from scalable.metadata import autoscale, load, losses, migration, subscriptions
 from scalable.metadata import diagnosis as facts
 from scalable.metadata import limits as limit_metadata
 from scalable.metadata.diagnosis import HotSegment
@@ -26,6 +29,7 @@ from scalable.services.cluster import Component, Health
 from scalable.services.limits import list_split_limits, list_storage_limits
 from scalable.services.load import load_known
 from scalable.services.policies import MALFORMED_POLICY_ERRORS, resolve_auto_scale_policy
+from scalable.services.quotas import TopicUsage
 from scalable.services.subscriptions.counting import read_common_backlog
 from scalable.storage.registry import get_storage
 
@@ -60,7 +64,7 @@ def _describe_component(component: Component, *, wait_ms: int) -> Finding:
     kind, name = component.kind, component.name
     label = "The Celery worker" if name == "worker" else SERVICE_NAMES.get(kind, "{}").format(name)
     # The detail of a failing task is an exception's text, which may quote a message.
-    is_failing = component.status == "failing"
+    is_failing = component.status == "failing" and kind != "postgres"
     return Finding(
         "service",
         "critical" if kind in CRITICAL_SERVICES else "warning",
@@ -153,6 +157,8 @@ def _find_overloads(
                 rate=rate,
                 limit=limit,
                 wait_ms=thresholds.overload_seconds * 1000,
+                is_only_segment=worst[key].active_segments == 1,
+                has_classic_clients=worst[key].has_classic_clients,
             )
 
 
@@ -183,8 +189,9 @@ def _find_recent_obstacle(explanation: Mapping[str, Any]) -> str | None:
 
 def _find_losses() -> Iterator[Finding]:
     ranges = losses.read_unacknowledged()
+    peers = facts.read_peers(ranges)
     for key, topic in facts.read_topics(ranges).items():
-        yield diagnosis.describe_loss(topic.resource, ranges[key])
+        yield diagnosis.describe_loss(topic.resource, ranges[key], peers=peers[key])
 
 
 def _find_blocks() -> Iterator[Finding]:
@@ -225,13 +232,48 @@ def _find_full_topics() -> Iterator[Finding]:
             topic.thresholds.is_full(size_bytes, limit_bytes) or _is_dropping(quota, has_dropped, size_bytes)
         )
     }
+    if not candidates:
+        return
+
+    forever = facts.list_kept_forever(candidates, default_seconds=settings.SCALABLE_RETENTION_SECONDS)
+    replicated: dict[int, set[str]] = {key: set() for key in candidates}
+    for record in subscriptions.list_for_topics(candidates):
+        if record.replicated:
+            replicated[record.incarnation].add(record.name)
+
     for key, usage in quotas.measure_topics(list(candidates)).items():
         (resource, thresholds), quota, has_dropped = candidates[key]
         fullest = max(usage.compare(quota), key=lambda limit: limit.used_bytes / limit.limit_bytes)
+        keeper = _find_largest_backlog(usage, replicated[key])
+
         if thresholds.quota_percent != OFF and _is_dropping(quota, has_dropped, usage.largest_backlog_bytes):
-            yield diagnosis.describe_dropping(resource)
+            yield diagnosis.describe_dropping(resource, keeper)
         elif thresholds.is_full(fullest.used_bytes, fullest.limit_bytes):
-            yield diagnosis.describe_quota(resource, fullest, quota.action)
+            if fullest.quota == "storage":
+                keeper = (
+                    _find_history(usage, is_forever=key in forever and quota.action == "reject") or keeper
+                )
+            yield diagnosis.describe_quota(resource, fullest, quota.action, keeper)
+
+
+def _find_largest_backlog(usage: TopicUsage, replicated: Collection[str]) -> QuotaKeeper:
+    if not usage.backlogs:
+        return QuotaKeeper("unsubscribed")
+
+    # A link wins a tie, so that nobody clears a backlog while the link would keep its messages anyway.
+    largest = max(usage.backlogs, key=lambda name: (usage.backlogs[name], is_reserved(name)))
+    return QuotaKeeper("subscription", largest, is_replicated=largest in replicated)
+
+
+def _find_history(usage: TopicUsage, *, is_forever: bool) -> QuotaKeeper | None:
+    """Return what keeps a topic's messages, unless consuming its largest backlog would make room."""
+    if is_forever:
+        return QuotaKeeper("retention")
+    if all(map(is_reserved, usage.backlogs)):
+        return QuotaKeeper("unsubscribed")
+    if 2 * usage.largest_backlog_bytes < usage.storage_bytes:
+        return QuotaKeeper("acknowledged")
+    return None
 
 
 def _is_dropping(quota: Quota, has_dropped: bool, backlog_bytes: int) -> bool:

@@ -1,15 +1,17 @@
 """Leave pending messages behind, as a consumer does."""
 
 from collections.abc import Collection
-from typing import Literal
+from typing import Any, Literal
 
 from scalable.domain.subscriptions.key_ranges import message_hash
 from scalable.domain.subscriptions.pending import (
     Attempt,
     Holding,
+    Location,
     RangeProgress,
     Record,
     SyncRequest,
+    SyncResponse,
     identify_key,
 )
 from scalable.metadata.pending import read_member
@@ -54,3 +56,22 @@ def block_keys(
     )
     response, _ = sync(subscription_id=group.subscription_id, consumer="a", request=request)
     assert (response.is_fenced, list(response.lost)) == (False, [])
+
+
+def finish_pending(group: Group) -> list[Location]:
+    """Let the consumer `a` claim and acknowledge the pending messages that are due. Return those."""
+    ranges = [RangeProgress(*unit, generation) for unit, generation in group.units("a").items()]
+
+    def send(**changes: Any) -> SyncResponse:
+        member = read_member(group.subscription_id, "a")
+        assert member is not None
+        request = SyncRequest(
+            request_id=member.request_id + 1, member_epoch=member.epoch, ranges=ranges, **changes
+        )
+        response, _ = sync(subscription_id=group.subscription_id, consumer="a", request=request)
+        return response
+
+    claims = send(max_messages=100, max_retries=100).claims
+    acknowledged = [(claim.key_id, location) for claim in claims for location in claim.locations]
+    send(acknowledged=acknowledged, holdings=[Holding(claim.key_id, None) for claim in claims])
+    return sorted(location for _, location in acknowledged)

@@ -69,6 +69,7 @@ async def test_see_autoscale_schedule_and_stalled_components(
     await page.keyboard.press("Escape")
     await console.check_accessibility()
     await console.screenshot("schedules")
+    console.call("POST", f"schedules/{name}/resume")
 
     await console.open("/cluster")
     later = timezone.now() + timedelta(minutes=5)  # Keeps Spark healthy for the whole test.

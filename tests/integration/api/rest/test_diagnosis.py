@@ -475,6 +475,18 @@ def test_paused_diagnosis_is_a_problem(rest: Rest) -> None:
     found = rest.json(PROBLEMS)
     assert (found["stale"], found["problems"][0]["summary"]) == (True, "The diagnosis of topics is paused.")
 
+    call(rest, "POST", f"/admin/v2/schedules/{cluster.DIAGNOSIS_TASK}/resume")
+    assert rest.json(PROBLEMS)["status"] == "healthy"
+
+
+def test_any_paused_task_is_a_problem_until_it_is_resumed(rest: Rest) -> None:
+    cluster.publish_schedule([ScheduleEntry(name, "", 10, 10) for name in (*TASKS, "sweep")])
+    call(rest, "POST", "/admin/v2/schedules/sweep/pause")
+    assert [problem["summary"] for problem in diagnose(rest)] == ["The periodic task sweep is paused."]
+
+    call(rest, "POST", "/admin/v2/schedules/sweep/resume")
+    assert diagnose(rest) == []
+
 
 def test_starting_service_is_no_problem_until_its_time_is_up(rest: Rest) -> None:
     now = database_now()

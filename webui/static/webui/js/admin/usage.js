@@ -6,11 +6,11 @@ import { scopeLevel } from "./scopes.js";
 const WARNING_RATIO = 0.8;
 const MAX_TOPICS = 5;
 const BLOCK_REASONS = {
-  storage: "The topic is at its storage limit. Raise the limit or consume the backlog.",
-  backlog: "A subscription is at its backlog limit. Raise the limit, or consume or clear the backlog.",
-  total_storage: "The namespace is at its storage limit. Raise the limit, consume backlogs or delete topics.",
-  tenant_storage: "The tenant is at its storage limit. Raise the limit, consume backlogs or delete topics.",
-  disk: "The disk is nearly full. Consume backlogs or delete topics.",
+  storage: "The topic is at its storage limit. Raise the limit, or see its overview for what fills it.",
+  backlog: "A backlog is at its limit. Raise the limit, or see the topic's overview for whose it is.",
+  total_storage: "The namespace is at its storage limit. Raise it, or let consumers and replication catch up.",
+  tenant_storage: "The tenant is at its storage limit. Raise it, or let consumers and replication catch up.",
+  disk: "The disk is nearly full. Enlarge it, or let consumers and replication catch up.",
 };
 
 /** An amount, with a bar if it has a positive limit. */

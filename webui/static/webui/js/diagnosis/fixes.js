@@ -8,6 +8,7 @@ const MAX_SEGMENTS = 65_536;
 
 const link = (label, href) => button(label, { href });
 const primaryLink = (label, href) => button(label, { variant: "primary", href });
+const replicationUrl = (topic) => pageUrl("replication", { namespace: topic.split("/", 2).join("/") });
 const change = (label, scope, onclick) =>
   button(label, { variant: "primary", permission: "admin", scope, onclick });
 
@@ -25,8 +26,7 @@ const FIXES = {
   ],
   dead_letters: ({ topic }) => primaryLink("Inspect and redrive", topicUrl(topic, "messages")),
   quota: quotaFix,
-  replication: ({ topic }) =>
-    primaryLink("Manage replication", pageUrl("replication", { namespace: topic.split("/", 2).join("/") })),
+  replication: ({ topic }) => primaryLink("Manage replication", replicationUrl(topic)),
   service: ({ details }) =>
     can("superuser") &&
     (["autoscaler", "diagnosis", "task"].includes(details.cause)
@@ -36,11 +36,18 @@ const FIXES = {
 
 export const fixButtons = (problem) => FIXES[problem.kind]?.(problem);
 
-function quotaFix({ resource, details: { cause, keptBy, segmentId } }) {
-  if (keptBy === "retention") return primaryLink("Change retention", scopeUrl(resource));
-  if (keptBy) return primaryLink("View segments", topicUrl(resource, "topology", { segment: segmentId }));
-  const isLimit = ["segments", "cursors"].includes(cause);
-  return primaryLink(isLimit ? "View limits" : "Change quota", scopeUrl(resource));
+function quotaFix({ resource, details }) {
+  if (["segments", "cursors"].includes(details.cause)) return primaryLink("View limits", scopeUrl(resource));
+  const keeper = keeperLink(resource, details);
+  if (details.cause !== "sealed_segments") return [keeper, primaryLink("Change quota", scopeUrl(resource))];
+  return [keeper, link("View segments", topicUrl(resource, "topology", { segment: details.segmentId }))];
+}
+
+/** Lead to what keeps a topic's messages. Releasing them can lose some, so this is never the primary button. */
+function keeperLink(topic, { keptBy, subscription, peer }) {
+  if (peer) return link("Manage replication", replicationUrl(topic));
+  if (subscription) return link("Manage subscription", topicUrl(topic, "subscriptions", { subscription }));
+  return keptBy === "retention" && link("Change retention", scopeUrl(topic));
 }
 
 function overloadFix({ topic, details: { cause, segmentId } }) {
