@@ -16,7 +16,7 @@ from django.urls import get_resolver
 
 from scalable.domain.access import Scope
 from scalable.domain.names import NamespaceName
-from scalable.metadata import topics
+from scalable.metadata import limits, topics
 from scalable.metadata.engine.base import DatabaseWrapper
 from scalable.metadata.replication import links
 from scalable.metadata.topics import TopicRecord
@@ -228,4 +228,5 @@ def running_sites(sandbox: MigratedSandbox, monkeypatch: pytest.MonkeyPatch) -> 
 def _switch(connection: DatabaseWrapper) -> None:
     connections[DEFAULT_DB_ALIAS] = connection
     authorization.rules.clear()
+    limits.cache.clear()
     quotas.invalidate_credits()

@@ -392,6 +392,7 @@ def test_quota_of_a_topic_without_subscriptions_needs_a_consumer(operator: Opera
 @pytest.mark.parametrize(("limit", "value"), [("segments", 3), ("cursors", 9)])
 def test_each_keeper_of_a_sealed_segment_is_released(operator: Operator, limit: str, value: int) -> None:
     subscribe(operator)
+    set_retention(operator.east.topic, 3_600)
     operator.produce()
     transaction = write_in_transaction(operator)
     complete_operation(Rest(), f"{ORDERS}/split/0")
