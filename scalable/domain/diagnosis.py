@@ -208,11 +208,11 @@ QUOTAS = {
 SHARING_OBSTACLES: Mapping[Obstacle, tuple[str, str]] = {
     "sole_consumer": (
         "an Exclusive or Failover consumer reads the whole topic",
-        "Replace it with Key_Shared consumers, which keep each key in order.",
+        "If only each key needs an order, replace it with Key_Shared consumers of the same subscription.",
     ),
     "exclusive": (
         "the subscription is exclusive",
-        "Let its consumers share segments. Each key stays in order.",
+        "If only each key needs an order, let its consumers share segments.",
     ),
     "encrypted_batches": (
         "encrypted batches hide their keys",
@@ -224,7 +224,8 @@ SHARING_OBSTACLES: Mapping[Obstacle, tuple[str, str]] = {
     ),
     "range_limit": (
         "the subscription has reached its limit of key ranges",
-        "Raise the tenant's or namespace's cursors limit if that is reached. Otherwise, split the segment.",
+        "Raise the tenant's or namespace's cursors limit if that is reached. Otherwise, make the consumers"
+        " faster. A split would spread only new messages.",
     ),
 }
 """Why consumers cannot share a backlog, and the fix."""
@@ -253,7 +254,7 @@ def describe_lag(resource: Resource, subscription: str, lag: Lag, explanation: E
 def _describe_job(job: StreamJob) -> tuple[str, str]:
     subject = f"Its {job.engine.title()} job"
     if job.state != "running":
-        fix = "Start the job again. If it is retired, delete the subscription to release its messages."
+        fix = "Start the job from its last checkpoint. If it is retired, delete the subscription."
         if job.state == "finished":
             return f"{subject} finished its last run, and has not run since.", fix
         return f"{subject} has stopped or cannot reach the server.", fix
@@ -272,7 +273,9 @@ def _describe_cause(lag: Lag, found: Explanation) -> tuple[str, str]:
         reason, fix = SHARING_OBSTACLES[found.obstacle]
         idle = f"Of those, {found.idle_consumers:,}" if found.idle_consumers else "More consumers"
         return f"{idle} cannot help, because {reason}.", fix
-    if_batching = "make it acknowledge after a timeout" if found.is_awaited else "raise the lag threshold"
+    # Not "after a timeout", which sounds like the ack timeout of Pulsar's clients. That one repeats messages.
+    acknowledge = "acknowledge also when receive times out"
+    if_batching = f"make it {acknowledge}" if found.is_awaited else "raise the lag threshold"
     awaited = " A handover or a later segment waits for its acknowledgement." if found.is_awaited else ""
     keys, owner = (
         _count(found.keys or 0, "key"),
@@ -290,7 +293,8 @@ def _describe_cause(lag: Lag, found: Explanation) -> tuple[str, str]:
         ),
         "disconnected_consumer": (
             f"Consumer {found.consumer} has disconnected, and its keys wait for it.",
-            "Restart it under the same name. Otherwise, other consumers take over after the session grace.",
+            "If it has stopped, restart it. Under the same name, it gets its keys back at once."
+            " Any other consumer gets them after the session grace.",
         ),
         "blocked_limit": (
             f"It has reached the limit of {limit}, so healthy keys wait too.",
@@ -307,12 +311,12 @@ def _describe_cause(lag: Lag, found: Explanation) -> tuple[str, str]:
         "held_limit": (
             f"Consumer {found.consumer} holds the limit of {found.limit or 0:,} pending messages,"
             " so it gets no more of them, and its handovers wait.",
-            "Make it acknowledge smaller batches, or after a timeout. Restart it if it hangs.",
+            f"Make it use smaller batches, and {acknowledge}. Restart it if it hangs.",
         ),
         "look_ahead_limit": (
             f"Consumer {found.consumer} holds keys that have moved. Their new owner has reached the"
             f" look-ahead limit of {found.limit or 0:,} messages, so its other keys wait too.",
-            f"Make {owner} acknowledge after a timeout. Restart it if it hangs.",
+            f"Make {owner} {acknowledge}. Restart it if it hangs.",
         ),
         "failing_keys": (
             f"Many keys are failing ({found.keys or 0:,}).",
@@ -324,7 +328,7 @@ def _describe_cause(lag: Lag, found: Explanation) -> tuple[str, str]:
         ),
         "held_keys": (
             f"Consumer {found.consumer} holds up {keys} until it acknowledges the messages that it has.",
-            "If it waits for more messages, make it acknowledge after a timeout. Restart it if it hangs.",
+            f"If it waits for more messages, make it {acknowledge}. Restart it if it hangs.",
         ),
         "stuck_message": (
             f"Consumer {found.consumer} has not acknowledged message"
@@ -334,7 +338,8 @@ def _describe_cause(lag: Lag, found: Explanation) -> tuple[str, str]:
         ),
         "hot_key": (
             f"One key has more messages than {owner} can handle.",
-            "More consumers cannot share a key. Make its handler faster, or spread it over several keys.",
+            "More consumers cannot share a key. Make its handler faster."
+            " If its messages need no order, spread them over several keys.",
         ),
         "too_few_consumers": (
             f"It needs {_count(lag.suggested_consumers, 'consumer')} to catch up soon.",

@@ -119,7 +119,7 @@ def test_consumer_that_holds_up_a_split_is_advised_to_acknowledge_sooner(rest: R
     assert "isAwaited" not in diagnose(rest, at_seconds=10)
     complete_operation(rest, f"{ORDERS}/split/0")
     assert diagnose(rest, at_seconds=100)["isAwaited"]
-    assert "acknowledge after a timeout" in str(rest.json("/admin/v2/scalable-problems?kind=lag"))
+    assert "also when receive times out" in str(rest.json("/admin/v2/scalable-problems?kind=lag"))
 
 
 def test_message_is_not_stuck_while_its_consumer_reads_another_backlog(rest: Rest) -> None:

@@ -8,7 +8,8 @@ const MAX_TOPICS = 5;
 const BLOCK_REASONS = {
   storage: "The topic is at its storage limit. Raise the limit, or see its overview for what fills it.",
   backlog: "A backlog is at its limit. Raise the limit, or see the topic's overview for whose it is.",
-  total_storage: "The namespace is at its storage limit. Raise it, or let consumers and replication catch up.",
+  total_storage:
+    "The namespace is at its storage limit. Raise it, or let consumers and replication catch up.",
   tenant_storage: "The tenant is at its storage limit. Raise it, or let consumers and replication catch up.",
   disk: "The disk is nearly full. Enlarge it, or let consumers and replication catch up.",
 };
