@@ -26,6 +26,25 @@ tests:
             exp_annotations: {summary: A node process is down or stalled}
       - {eval_time: 7m, alertname: ScalableOutage, exp_alerts: []}
 
+  - name: a task stays paused, and commits stop waiting for the disk
+    interval: 1m
+    input_series:
+      - {series: 'scalable_unhealthy_components{instance="a",kind="task"}', values: 1+0x16}
+      - {series: 'scalable_unhealthy_components{instance="a",kind="postgres"}', values: 0+0x9 1+0x6}
+    alert_rule_test:
+      - {eval_time: 9m, alertname: ScalableTaskUnhealthy, exp_alerts: []}
+      - {eval_time: 9m, alertname: ScalableCommitsNotDurable, exp_alerts: []}
+      - eval_time: 16m
+        alertname: ScalableTaskUnhealthy
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations: {summary: A periodic task is paused or keeps failing}
+      - eval_time: 16m
+        alertname: ScalableCommitsNotDurable
+        exp_alerts:
+          - exp_labels: {severity: critical}
+            exp_annotations: {summary: "synchronous_commit is off, so a crash of PostgreSQL loses confirmed messages"}
+
   - name: one node stays saturated, and another recovers
     interval: 1m
     input_series:

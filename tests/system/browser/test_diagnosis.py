@@ -147,6 +147,12 @@ async def test_each_problem_appears_everywhere_and_clears(
         await console.open_topic(name)
         await expect(page.locator("#diagnosis")).to_contain_text(sentence)
 
+    await console.open_topic("logs")
+    await expect(page.locator("#diagnosis")).to_contain_text("Subscription archive has the largest backlog.")
+    await console.screenshot("full-topic")
+    await page.locator("#diagnosis").get_by_role("link", name="Manage subscription").click()
+    await expect(page).to_have_url(re.compile("subscription=archive"))
+
     await console.open_topic("payments")
     await expect(page.locator("#totals")).to_contain_text("Behind a transaction")
     await console.screenshot("blocked-topic")
