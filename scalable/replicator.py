@@ -35,10 +35,12 @@ from scalable.domain.errors import (
     UnknownField,
     error_from_json,
 )
+from scalable.domain.failover import TopicDescription
 from scalable.domain.names import TopicName
 from scalable.domain.replication import LinkState, subscription_name
 from scalable.domain.versions import VERSION
 from scalable.metadata import topics
+from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.replication import links, peers, progress
 from scalable.metadata.replication.links import LinkLease
 from scalable.metadata.replication.peers import get_installation, read_signing_key
@@ -47,7 +49,8 @@ from scalable.metadata.versions import BUILD
 from scalable.node.executor import drop
 from scalable.services import cluster
 from scalable.services.replication import outbound
-from scalable.services.replication.outbound import MAX_SCALE, Confirmed, LinkCursors, Outbound, read_outbound
+from scalable.services.replication.descriptions import describe_topic
+from scalable.services.replication.outbound import MAX_SCALE, Confirmed, LinkCursors, Outbound, measure_completeness, read_outbound
 from scalable.services.replication.remote import PeerConnection, describe_replica
 from scalable.services.replication.subscriptions import ProgressExchange
 from scalable.services.timelines import run_on_timeline
@@ -215,7 +218,13 @@ class LinkStatus:
 MIN_DELAY_SECONDS = 0.05
 ACTIVE_DELAY_SECONDS = 1.0
 CHECK_SECONDS = 15.0
-"""How often an idle link checks that the peer is reachable and has lost nothing."""
+"""How often an idle link tells the peer that it is complete, and checks that it has lost nothing."""
+DESCRIBE_SECONDS = 10.0
+"""How long a link waits before it looks for changes to the topic's settings, subscriptions and gaps."""
+FAILOVER_VERSION = "0.5.0"
+"""From this version on, a peer understands the completeness, the description and the activity of consumers."""
+UPGRADE_CHECK_SECONDS = 60.0
+"""How often a link to an older peer opens again, to notice an upgrade."""
 EXCHANGE_SECONDS = 1.0
 """How often a link exchanges the progress of replicated subscriptions."""
 SHIPMENT_SECONDS = 2.0
@@ -240,17 +249,38 @@ class PeerState:
     source: SourceState
     sign: Callable[[SourceState], str]
     cursors: LinkCursors
-    answered_at: float
+    opened_at: float
     peer_lineage_id: str
     scale: int = 1
+    check_at: float = 0.0
+    """When the link sends a shipment even if it has no messages."""
+    description: TopicDescription | None = None
+    describe_at: float = 0.0
 
-    def ship(self, outbound: Outbound) -> None:
+    @property
+    def is_outdated(self) -> bool:
+        """Whether the peer may have been upgraded since it announced an older version."""
+        is_older = not self.replica.supports(FAILOVER_VERSION)
+        return is_older and time.monotonic() - self.opened_at >= UPGRADE_CHECK_SECONDS
+
+    def ship(self, outbound: Outbound, description: TopicDescription | None = None) -> None:
         source = replace(self.source, progress=outbound.reached)
         source = replace(source, signature=self.sign(source))
-        content = outbound.batches, outbound.starts, outbound.schemas
-        version = self.peer.ship(Shipment(self.lineage_id, self.replica.version, source, *content))
+        shipment = Shipment(
+            lineage_id=self.lineage_id,
+            version=self.replica.version,
+            source=source,
+            batches=outbound.batches,
+            starts=outbound.starts,
+            schemas=outbound.schemas,
+            completeness=outbound.completeness,
+            description=description,
+        )
+
+        version = self.peer.ship(shipment)
         self.replica = replace(self.replica, version=version, source=source)
-        self.source, self.answered_at = source, time.monotonic()
+        self.source = source
+        self.description = description or self.description
 
     def resize(self, shipped: Outbound, seconds: float) -> None:
         """Choose the size of the next shipment. Only a full one proves that a larger one can fit."""
@@ -282,9 +312,12 @@ class LinkReplicator:
         """
         state, self._state = self._state, None
         try:
-            state = state or self._open()
+            if state is None or state.is_outdated:
+                state = self._open()
             if time.monotonic() >= self._exchange_at:
                 self._exchange_progress(state)
+            if description := self._find_new_description(state):
+                state.ship(Outbound(state.source.progress), description)
             delay_seconds = self._send(state)
         except (LeaseLost, DatabaseError):
             raise
@@ -323,16 +356,24 @@ class LinkReplicator:
         # The peer creates its subscriptions, and drops progress from before a restore, ahead of any shipment.
         self._exchange_progress(state)
         # This changes the version, which fences every request from before that is still in flight.
-        state.ship(Outbound(source.progress))
+        state.ship(Outbound(source.progress), self._find_new_description(state))
         self._rejected.clear()
         return state
+
+    def _find_new_description(self, state: PeerState) -> TopicDescription | None:
+        """Return the topic's description if it is due for a check, and the peer has another one."""
+        if time.monotonic() < state.describe_at or not state.replica.supports(FAILOVER_VERSION):
+            return None
+        state.describe_at = time.monotonic() + DESCRIBE_SECONDS
+        description = describe_topic(self.lease)
+        return None if description == state.description else description
 
     def _exchange_progress(self, state: PeerState) -> None:
         self._exchange.run(
             state.peer.name,
             partial(state.peer.post, "progress"),
             peer_lineage_id=state.peer_lineage_id,
-            with_activity=state.replica.supports("0.5.0"),
+            with_activity=state.replica.supports(FAILOVER_VERSION),
         )
         self._exchange_at = time.monotonic() + EXCHANGE_SECONDS
 
@@ -341,8 +382,9 @@ class LinkReplicator:
         try:
             cursors, outbound = run_on_timeline(timeline, lambda: self._read(state))
             has_advanced = outbound.reached != state.source.progress
-            if has_advanced or time.monotonic() - state.answered_at >= CHECK_SECONDS:
+            if has_advanced or time.monotonic() >= state.check_at:
                 state.ship(outbound)
+                state.check_at = time.monotonic() + CHECK_SECONDS
         except ReplicationRejected as error:
             # Nothing was stored. The next shipment ends this stream just before the rejected message.
             self._rejected[error.segment_id] = error
@@ -356,9 +398,11 @@ class LinkReplicator:
         if has_advanced:
             self._delay_seconds = 0.0 if outbound.has_more else MIN_DELAY_SECONDS
             return self._delay_seconds
-        return self._back_off(ACTIVE_DELAY_SECONDS if self._status.has_traffic else CHECK_SECONDS)
+        delay_seconds = self._back_off(ACTIVE_DELAY_SECONDS if self._status.has_traffic else CHECK_SECONDS)
+        return min(delay_seconds, max(MIN_DELAY_SECONDS, state.check_at - time.monotonic()))
 
     def _read(self, state: PeerState) -> tuple[dict[int, CursorBacklog], Outbound]:
+        read_at_ms = milliseconds(database_now())
         # Read the layout first. The end offset of a segment that it shows as sealed is then final.
         incarnation, reached = self.lease.incarnation, state.source.progress
         layout = topics.read_unfinished(incarnation, reached.finished, only_readable=True).layout
@@ -368,7 +412,7 @@ class LinkReplicator:
             for key, error in self._rejected.items()
             if key in cursors and cursors[key].next_offset <= error.offset
         }
-        return cursors, read_outbound(
+        outbound = read_outbound(
             incarnation,
             layout,
             reached,
@@ -377,6 +421,11 @@ class LinkReplicator:
             max_request_bytes=state.replica.max_request_bytes,
             scale=state.scale,
         )
+        if state.replica.supports(FAILOVER_VERSION):
+            outbound.completeness = measure_completeness(
+                incarnation, layout, outbound.reached, cursors, read_at_ms=read_at_ms
+            )
+        return cursors, outbound
 
     def _report(self, outbound: Outbound) -> None:
         self._status.count(messages=outbound.messages, size_bytes=outbound.size_bytes)

@@ -237,6 +237,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.peer }} is more than five minutes behind"
+      - alert: ScalableReplicationSourceLagging
+        expr: max by (source) (scalable_replication_source_lag_seconds) > 300
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A failover from {{ $labels.source }} could lack more than five minutes of messages"
       - alert: ScalableReplicationBacklogFilling
         expr: max by (peer) (scalable_replication_quota_ratio) > 0.8
         labels: {severity: critical}

@@ -8,9 +8,10 @@ from typing import Any, Literal, NamedTuple, get_args
 
 from msgspec import to_builtins
 
+from scalable.domain.failover import SETTINGS_FIX, Difference
 from scalable.domain.load import MINUTE_MS
 from scalable.domain.quotas import QuotaAction, QuotaKeeper, QuotaUsage
-from scalable.domain.replication import find_peer
+from scalable.domain.replication import LinkState, find_peer
 from scalable.domain.retention import Keeper
 from scalable.domain.stats import LAGGING_MS
 from scalable.domain.subscriptions.jobs import StreamJob
@@ -205,6 +206,15 @@ QUOTAS = {
     "disk": ("The tenant", "its share of the nearly full disk", "Enlarge the disk"),
 }
 """What is full, its limit, and how to raise that limit."""
+LINK_QUOTA_WARNING_RATIO = 0.8
+FORGOTTEN_PAUSE_MS = 86_400_000
+LINK_FIXES = {
+    LinkState.WAITING: "Start a replicator.",
+    LinkState.UNREACHABLE: "Repair the peer or the network. Replication then catches up by itself.",
+    LinkState.PAUSED: "Resume the link.",
+    LinkState.REPLICATING: "Wait if the lag is shrinking. Otherwise, check the peer's load and the bandwidth.",
+}
+"""How to shrink a link's backlog, by its state."""
 SHARING_OBSTACLES: Mapping[Obstacle, tuple[str, str]] = {
     "sole_consumer": (
         "an Exclusive or Failover consumer reads the whole topic",
@@ -540,21 +550,60 @@ def describe_dropping(resource: Resource, keeper: QuotaKeeper) -> Finding:
     return Finding("quota", "critical", resource, f"{summary} {reason}", fix, details)
 
 
-def describe_link(resource: Resource, peer: str, *, state: str, lag_ms: int, missed: int | None) -> Finding:
-    """Describe the worst of a link's faults. `missed` is None if it has no gap."""
+class LinkFacts(NamedTuple):
+    """A replication link as last measured. `missed` is None if it has no gap."""
+
+    peer: str
+    state: LinkState
+    lag_ms: int
+    quota_ratio: float
+    missed: int | None
+
+
+def describe_link(resource: Resource, link: LinkFacts, thresholds: Thresholds, *, is_blocked: bool) -> Finding | None:
+    """Describe the worst of a link's faults, if any. `is_blocked` says that a transaction holds up the topic."""
+    peer = link.peer
+    is_lagging = reaches(link.lag_ms / 1000, thresholds.replication_lag_seconds) and link.lag_ms > 0
+    behind = f"Replication to {peer} is {_duration(link.lag_ms)} behind"
     severity: Severity = "critical"
-    if state == "stopped":
-        cause, summary = state, f"Replication to {peer} has stopped, because the peer rejected a request."
-        fix = "Read the link's reason. Correct it and resume the link, or skip the rejected message."
-    elif missed is not None:
-        size = f" of up to {_count(missed, 'message')}" if missed else ""
+
+    if link.state is LinkState.STOPPED:
+        cause, summary = "stopped", f"Replication to {peer} has stopped, because the peer rejected a request."
+        fix = "Correct what the link's reason names, and resume it. A rejected message that you skip never reaches the peer."
+    elif link.missed is not None:
+        size = f" of up to {_count(link.missed, 'message')}" if link.missed else ""
         cause, summary = "gap", f"Replication to {peer} has a gap{size}."
-        fix = "Send the missing messages again if the peer needs them, and then acknowledge the gap."
+        fix = (
+            "Read the gap's cause. Let the consumers finish its messages on the side that has them, and then"
+            " acknowledge the gap. Publishing them again would repeat them for every subscription."
+        )
+    elif link.quota_ratio >= LINK_QUOTA_WARNING_RATIO:
+        cause = "quota"
+        summary = f"The backlog for {peer} is close to its quota. Beyond that, messages are not replicated."
+        fix = "Raise the backlog quota of the replication rule. " + LINK_FIXES[link.state]
+    elif link.state is LinkState.PAUSED:
+        # An operator who pauses a link expects its lag, but can forget the pause.
+        if not is_lagging or link.lag_ms < FORGOTTEN_PAUSE_MS:
+            return None
+        severity, cause = "warning", "paused"
+        summary, fix = f"{behind}, because it is paused.", LINK_FIXES[link.state]
+    elif not is_lagging:
+        return None
+    elif link.state is LinkState.REPLICATING and is_blocked:
+        severity, cause = "warning", "transaction"
+        summary = f"{behind}, because messages wait behind an open transaction."
+        fix = "End the transaction, or wait until it times out."
     else:
         severity, cause = "warning", "lag"
-        summary = f"Replication to {peer} is {_duration(lag_ms)} behind."
-        fix = "Check that a replicator is running, and that it can reach the peer."
+        summary, fix = f"{behind}.", LINK_FIXES[link.state]
     return Finding("replication", severity, resource, summary, fix, {"cause": cause, "peer": peer}, peer)
+
+
+def describe_differences(resource: Resource, source: str, differences: Sequence[Difference]) -> Finding:
+    sentences = " ".join(difference.describe(source) for difference in differences)
+    summary = f"After a failover from {source}, the topic would behave differently. {sentences}"
+    details = {"cause": "settings", "peer": source}
+    return Finding("replication", "warning", resource, summary, SETTINGS_FIX, details, f"{source} (settings)")
 
 
 def describe_loss(resource: Resource, ranges: Sequence[LostRange], *, peers: Sequence[str]) -> Finding:

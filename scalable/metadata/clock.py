@@ -7,6 +7,9 @@ from django.db.models.expressions import CombinedExpression
 
 from scalable.utils import prepared
 
+MAX_TIME_MS = 253_402_300_799_000
+"""The end of the year 9999, after which Python has no dates."""
+
 
 class ClockTimestamp(Func):
     """The current database time. Unlike `now()`, it advances during a transaction."""

@@ -11,10 +11,12 @@ from django.db.models.functions import Coalesce
 
 from scalable.domain import replication
 from scalable.domain.access import SYSTEM_TENANT
-from scalable.domain.diagnosis import KINDS, Problem, ProblemKind, Resource, Severity, Thresholds
+from scalable.domain.diagnosis import KINDS, LinkFacts, Problem, ProblemKind, Resource, Severity, Thresholds
 from scalable.domain.quotas import Quota
 from scalable.domain.subscriptions import dead_letters
 from scalable.metadata import stats
+from scalable.domain.replication import LinkState
+from scalable.metadata.replication.links import LINK_STATE
 from scalable.metadata.rows import update_rows
 from scalable.models import Namespace, ReplicationLink, Topic
 from scalable.models import Problem as ProblemRow
@@ -294,20 +296,19 @@ def list_topics_in(tenants: Collection[str]) -> list[tuple[int, str, str]]:
     return list(rows.values_list("pk", "namespace__tenant", "namespace__name"))
 
 
-def read_links() -> list[tuple[Watched, str, str, float, int | None]]:
-    """Return the topic, peer, state, lag in seconds and missed messages of the links that may have a problem.
-
-    An operator who pauses a link expects its lag, so only its gaps count.
-    """
+def read_links() -> list[tuple[Watched, LinkFacts]]:
+    """Return the links that may have a problem, with their topics."""
     links = ReplicationLink.objects.filter(Q(state="stopped") | Q(lag_seconds__gt=0) | Q(gaps__isnull=False))
-    topic = (f"topic__{column}" for column in _TOPIC_COLUMNS)
-    rows = links.values_list(*topic, "peer__name", "paused", "state", "lag_seconds").annotate(
-        missed=Sum("gaps__messages")
-    )
-    return [
-        (_to_watched(row), row[6], "paused" if row[7] else row[8], 0 if row[7] else row[9], row[10])
-        for row in rows
-    ]
+    topic_columns = (f"topic__{column}" for column in _TOPIC_COLUMNS)
+    rows: Any = links.values_list(
+        *topic_columns, "peer__name", "lag_seconds", "backlog_bytes", "backlog_quota_bytes"
+    ).annotate(status=LINK_STATE, missed=Sum("gaps__messages"))
+
+    found = []
+    for *topic, peer, lag_seconds, backlog_bytes, quota_bytes, state, missed in rows:
+        link = LinkFacts(peer, LinkState(state), round(lag_seconds * 1000), backlog_bytes / quota_bytes, missed)
+        found.append((_to_watched(topic), link))
+    return found
 
 
 def _user_topics() -> QuerySet[Topic]:

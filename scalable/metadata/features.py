@@ -15,6 +15,7 @@ has_transaction_records = _any("transaction_header", "transaction_label")
 has_recent_jobs = _any("scalable_sparkjob WHERE ended_at IS NULL OR ended_at > now() - interval '5 minutes'")
 """A job that ends can push an old one out of the table, and the old one's output must then be deleted."""
 has_peers = _any("scalable_peer")
+has_peers_or_sources = _any("scalable_peer", "scalable_replicationsource")
 has_replicated_subscriptions = _any("scalable_subscriptionreplication")
 has_attached_clusters = _any("scalable_attachedcluster")
 has_migrations = _any("scalable_topicmigration")

@@ -131,6 +131,9 @@ class ReplicationSource(models.Model):
     `state` is a `scalable.wire.replication.SourceState`. `version` is random, because a restored database
     would repeat the values of a counter. Only `role` may use the row, and no other row of the topic may use
     its `installation_ids`. `origin_starts` has the next batch's origin start, by source and local segment id.
+
+    `description` is a `scalable.domain.failover.TopicDescription`. Every message that the source confirmed
+    before `complete_at_ms` has arrived, apart from gaps. `is_forgotten` hides the row from the failover check.
     """
 
     topic = models.ForeignKey(Topic, on_delete=models.CASCADE, related_name="replication_sources")
@@ -140,6 +143,10 @@ class ReplicationSource(models.Model):
     role = models.CharField(max_length=255, default="")
     installation_ids = models.JSONField(default=list)
     origin_starts = models.JSONField(default=dict)
+    has_created_topic = models.BooleanField(db_default=False)
+    description = models.JSONField(null=True)
+    complete_at_ms = models.BigIntegerField(null=True)
+    is_forgotten = models.BooleanField(db_default=False)
 
     class Meta:
         constraints = [
@@ -175,6 +182,8 @@ class SubscriptionReplication(models.Model):
     has_consumers = models.BooleanField(db_default=False)
     consumer_term = models.PositiveBigIntegerField(db_default=0)
     peer_reports = models.JSONField(null=True)
+    advances = models.JSONField(null=True)
+    """The recent cursor moves that followed a peer, as a list of `scalable.domain.failover.Advance`."""
 
     def __str__(self) -> str:
         return f"Replication of subscription {self.subscription_id}"

@@ -20,6 +20,7 @@ from scalable.services.diagnosis.reports import get_cluster_diagnosis
 from scalable.services.migration.requests import list_unfinished
 from scalable.services.stats.metrics import StorageMetrics, read_lags, read_storage_metrics
 from scalable.services.webhooks.lifecycle import list_webhooks
+from scalable.services.replication.failover import measure_source_lags
 from scalable.storage.pulsar import cluster as pulsar_cluster
 from scalable.storage.pulsar.catalog import stored_bytes
 from scalable.wire import rest
@@ -318,6 +319,15 @@ def replication_metrics() -> Iterator[Metric]:
         for peer, total in totals.items():
             gauge.add_metric([peer], getattr(total, attribute))
         yield gauge
+
+    source_lag = GaugeMetricFamily(
+        "scalable_replication_source_lag_seconds",
+        "Time since this installation had all messages of another one.",
+        labels=["source"],
+    )
+    for source, lag_seconds in measure_source_lags().items():
+        source_lag.add_metric([source], lag_seconds)
+    yield source_lag
 
 
 # Replicated subscriptions

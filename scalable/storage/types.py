@@ -467,6 +467,25 @@ class Block(NamedTuple):
     waiting_ms: int
 
 
+class Held(NamedTuple):
+    """The confirmed messages of a segment that wait behind an open transaction, and when the first was stored."""
+
+    messages: int
+    oldest_at_ms: int
+
+
+class OriginCount(NamedTuple):
+    """Retained messages from certain installations. Unless `is_exact`, the scan did not reach all batches.
+
+    `last_due_at_ms` is the latest delivery time of the `delayed` ones, which are not due yet.
+    """
+
+    messages: int
+    delayed: int
+    last_due_at_ms: int | None
+    is_exact: bool
+
+
 class Spare(NamedTuple):
     """The batches that a trim must keep.
 

@@ -6,6 +6,7 @@ import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType
 
 from scalable.domain.access import EVERY_ROLE, MAX_SUBSCRIPTION_ROLES
+from scalable.domain.failover import TopicDescription
 from scalable.domain.keyspace import MAX_HASH
 from scalable.domain.replication import Coverage, LinkPosition, Origin, Pairing, Progress
 from scalable.domain.schemas import MAX_VERSION_NUMBERS, Schema
@@ -66,12 +67,22 @@ class SourceBatch(msgspec.Struct, frozen=True, array_like=True):
     payload: bytes
 
 
-class Shipment(msgspec.Struct, frozen=True, rename="camel"):
+class Completeness(msgspec.Struct, frozen=True, array_like=True):
+    """With this shipment, the peer has every message that was confirmed before `complete_at_ms`.
+
+    Both times are on the source's clock. Their difference holds on the peer's clock too.
+    """
+
+    complete_at_ms: Number
+    measured_at_ms: Number
+
+
+class Shipment(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True):
     """Batches that the peer stores together with the new `source` state, if it is still at `version`.
 
     `starts` has, by segment id, the offset from which the batches leave no message out. An advance of the
     position that does not start there is a gap. `schemas` has those that the batches use, by the source's
-    version.
+    version. The peer keeps the last `completeness` and `description`, which are new in 0.5.
     """
 
     lineage_id: Identifier
@@ -80,6 +91,8 @@ class Shipment(msgspec.Struct, frozen=True, rename="camel"):
     batches: Annotated[list[SourceBatch], Meta(max_length=MAX_SHIPMENT_BATCHES)]
     starts: dict[Number, Number] = {}
     schemas: Annotated[dict[Number, Schema], Meta(max_length=MAX_VERSION_NUMBERS)] = {}
+    completeness: Completeness | None = None
+    description: TopicDescription | None = None
 
 
 class ShipmentReceipt(msgspec.Struct, frozen=True):

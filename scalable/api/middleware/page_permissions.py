@@ -61,7 +61,7 @@ PAGE_PERMISSIONS: Mapping[str, Permission] = {
 }
 """The permission that each page requires in the scope of its path. Unlisted pages are forbidden."""
 OPTIONAL_PAGES: Mapping[str, Callable[[], bool]] = {
-    "replication": features.has_peers,
+    "replication": features.has_peers_or_sources,
     "pulsar": features.has_attached_clusters,
     "migrations": features.has_migrations,
 }

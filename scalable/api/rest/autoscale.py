@@ -5,7 +5,6 @@ from typing import Annotated, Any, cast
 from msgspec import Meta
 
 from scalable.api.rest.common import (
-    MAX_TIME_MS,
     NAMESPACE,
     TOPIC,
     EpochQuery,
@@ -32,6 +31,7 @@ from scalable.domain.errors import (
 from scalable.domain.names import NamespaceName, TopicName
 from scalable.metadata.autoscale import DecisionRecord
 from scalable.replay.recorded import PolicyRun
+from scalable.metadata.clock import MAX_TIME_MS
 from scalable.services import policies
 from scalable.services.autoscale import evaluate, simulation
 from scalable.services.autoscale.simulation import Simulation

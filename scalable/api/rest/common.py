@@ -9,6 +9,7 @@ from scalable.api.core.parsing import Query
 from scalable.domain.names import NamespaceName, TopicName
 from scalable.domain.stats import MAX_WINDOW_MS, TimeRange
 from scalable.domain.subscriptions.key_ranges import KeyRange
+from scalable.metadata.clock import MAX_TIME_MS
 from scalable.metadata.access import TopicSelector
 from scalable.node.limits import Throttle
 from scalable.node.runtime import node
@@ -27,7 +28,6 @@ NAMESPACE = "admin/v2/namespaces/<str:tenant>/<str:namespace>"
 TOTAL_HEADER = "X-Scalable-Total"
 
 MAX_BIGINT = 2**63 - 1
-MAX_TIME_MS = 253_402_300_799_000
 MAX_PAGE = 1_000
 MAX_NAMES_PAGE = 10_000
 Identifier = Annotated[int, Meta(ge=0, le=MAX_BIGINT)]

@@ -5,13 +5,14 @@ from typing import Any
 
 from scalable.api.core.json_limits import BULK
 from scalable.api.core.parsing import Body, Query
-from scalable.api.rest.common import MAX_TIME_MS, TOPIC, Identifier, TimeMs, TimeRangeQuery
+from scalable.api.rest.common import TOPIC, Identifier, TimeMs, TimeRangeQuery
 from scalable.api.rest.router import Router
 from scalable.api.rest.topics import serialize_range
 from scalable.domain.access import Permission
 from scalable.domain.errors import LeaseLost, MalformedLoadReport, TopicNotFound
 from scalable.domain.names import TopicName
 from scalable.metadata.load import RollupRecord
+from scalable.metadata.clock import MAX_TIME_MS
 from scalable.services import load as load_service
 from scalable.services.stats import segments as segment_stats
 from scalable.services.stats.segments import LoadMap

@@ -41,6 +41,7 @@ from scalable.domain.errors import (
     TopicLeased,
     TopicNotFound,
 )
+from scalable.domain.failover import NOTES
 from scalable.domain.names import SettingScope, TopicName, validate_part
 from scalable.domain.replication import validate_peer_name
 from scalable.domain.subscriptions.standby import PeerReport
@@ -48,7 +49,7 @@ from scalable.metadata.replication import peers as peer_metadata
 from scalable.metadata.replication.links import LinkStatus, PeerStatus
 from scalable.metadata.replication.peers import PeerRecord
 from scalable.metadata.replication.rules import RuleRecord
-from scalable.services.replication import inbound, peers, progress, rules, subscriptions
+from scalable.services.replication import failover, inbound, peers, progress, rules, subscriptions
 from scalable.services.replication.remote import PeerConnection
 from scalable.services.subscriptions import lifecycle
 from scalable.wire import rest
@@ -66,6 +67,7 @@ api = Router("Replication")
 
 PEER = "admin/v2/peers/<str:peer>"
 RULE = f"{TOPIC}/replication/peers/<str:peer>"
+SOURCE = f"{TOPIC}/replication/sources/<str:lineage>"
 
 SCOPE_ERRORS = (PeerNotFound, NamespaceNotFound, TopicNotFound)
 REMOTE_ERRORS = (PeerInvalid, CredentialUnreadable)
@@ -296,15 +298,60 @@ class RebindSourceBody(Body):
     role: str
 
 
-@api.put(
-    f"{TOPIC}/replication/sources/<str:lineage>",
-    Permission.ADMIN,
-    audit="replication.rebind",
-    namespace_too=True,
-)
+@api.put(SOURCE, Permission.ADMIN, audit="replication.rebind", namespace_too=True)
 def rebind_replication_source(scope: SettingScope, lineage: str, body: RebindSourceBody) -> None:
     """Choose the role that may write to a topic in the name of another installation."""
     inbound.rebind_source(scope=scope, lineage_id=validate_part(lineage, "lineage"), role=body.role)
+
+
+# Failover
+
+
+@api.get("admin/v2/scalable-failover", Permission.AUTHENTICATED)
+def check_failover(query: TopicSelectorQuery, subject: Subject) -> rest.Failover:
+    """Check whether the applications of the caller's topics can move here from the topics' sources."""
+    check = failover.check_failover(
+        subject=subject, selector=query.to_selector(), limit=query.fetch_limit, offset=query.offset
+    )
+    return {
+        "status": check.readiness,
+        "checkedAtMs": check.checked_at_ms,
+        "sources": [serialize_failover_source(source) for source in check.sources],
+        "topics": query.page(check.topics, serialize_failover_topic),
+        "nextOffset": query.next_offset(check.topics),
+    }
+
+
+def serialize_failover_source(source: failover.SourceSummary) -> rest.FailoverSource:
+    return {
+        "name": source.name,
+        "lineageId": source.lineage_id,
+        "status": source.readiness,
+        "completeUpToMs": source.complete_at_ms,
+        "topics": source.topics,
+        "readyTopics": source.ready_topics,
+    }
+
+
+def serialize_failover_topic(check: failover.TopicCheck) -> rest.FailoverTopic:
+    return {
+        "topic": str(check.status.topic),
+        "source": check.status.source,
+        "lineageId": check.status.lineage_id,
+        "status": check.readiness,
+        "completeUpToMs": check.status.complete_at_ms,
+        "risks": [
+            {"cause": risk.cause, "note": risk.cause in NOTES, "summary": risk.summary, "fix": risk.fix}
+            for risk in check.risks
+        ],
+        "replays": [{"subscription": name, "fromMs": time_ms} for name, time_ms in check.replay_times],
+    }
+
+
+@api.delete(SOURCE, Permission.ADMIN, audit="replication.forget", namespace_too=True)
+def forget_replication_source(scope: SettingScope, lineage: str) -> None:
+    """Leave an installation out of the failover check of a topic, until it sends again."""
+    failover.forget_source(scope=scope, lineage_id=validate_part(lineage, "lineage"))
 
 
 # Replicated subscriptions and checkpoints

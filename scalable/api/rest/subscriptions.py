@@ -15,7 +15,6 @@ from scalable.api.core.json_limits import BULK, MESSAGES
 from scalable.api.core.parsing import Body, Query
 from scalable.api.rest.common import (
     MAX_BIGINT,
-    MAX_TIME_MS,
     SUBSCRIPTION,
     TOPIC,
     Identifier,
@@ -78,6 +77,7 @@ from scalable.node.forwarding import forward_to_leader
 from scalable.node.leader import SessionState
 from scalable.node.limits import Throttle
 from scalable.node.runtime import node
+from scalable.metadata.clock import MAX_TIME_MS
 from scalable.services.access import authorization
 from scalable.services.controller import blocked_keys, checkpoints
 from scalable.services.controller.assignment import Unit

@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+import time
+from collections.abc import Mapping, Sequence
 from typing import TextIO
 
 import click
 
 from scalable.cli.commands.settings import SIZE
+from scalable.cli.exit_codes import FAILED
+from scalable.cli.output import format_timestamp
 from scalable.cli.invocation import Invocation, fetch_all, with_admin
-from scalable.cli.params import TARGET, Target, limit_option, target_argument, target_field, yes_option
+from scalable.cli.params import DURATION, TARGET, Target, limit_option, target_argument, target_field, yes_option
 from scalable.client import Admin
 from scalable.domain.quotas import UNLIMITED
+from scalable.wire import rest
 
 # The `peers` commands
 
@@ -211,3 +216,111 @@ def rebind(invocation: Invocation, admin: Admin, target: Target, lineage_id: str
     invocation.output.done(
         f"Bound source {lineage_id} of {target} to {role}", role=role, **target_field(target)
     )
+
+
+@replication.command()
+@target_argument
+@click.argument("lineage_id")
+@with_admin
+def forget(invocation: Invocation, admin: Admin, target: Target, lineage_id: str) -> None:
+    """Leave a lost or retired installation out of the failover check."""
+    admin.forget_replication_source(target, lineage_id)
+    invocation.output.done(f"Forgot source {lineage_id} of {target}", **target_field(target))
+
+
+# The failover check
+
+SOURCE_COLUMNS = ("source", "lineageId", "status", "topics", "complete up to")
+RISK_COLUMNS = ("topic", "source", "complete up to", "risk", "fix")
+REPLAY_COLUMNS = ("topic", "subscription", "replay from")
+VERDICTS: Mapping[rest.Readiness, str] = {
+    "ready": "Ready to take over.",
+    "not_ready": "Not ready to take over.",
+    "unknown": "It is not known whether this installation can take over.",
+}
+WAIT_POLL_SECONDS = 1
+
+
+@replication.command("check-failover")
+@filter_argument
+@click.option(
+    "--wait",
+    "wait_seconds",
+    type=DURATION,
+    help="Wait this long for all messages that the sources have confirmed so far, and fail without them.",
+)
+@limit_option
+@with_admin
+def check_failover(
+    invocation: Invocation, admin: Admin, target: Target | None, wait_seconds: float | None, limit: int | None
+) -> int:
+    """Show whether applications can move to this installation. Run it on the receiving side.
+
+    Exits with 0 only if every topic is ready.
+    """
+    has_all_messages = wait_seconds is None or _wait_for_messages(invocation, admin, target, wait_seconds)
+
+    pages: list[rest.Failover] = []
+
+    def fetch_page(size: int, offset: int) -> list[rest.FailoverTopic]:
+        pages.append(admin.check_failover(target, limit=size, offset=offset))
+        return pages[-1]["topics"]
+
+    topics = fetch_all(fetch_page, limit)
+    status = pages[0]["status"] if has_all_messages else "not_ready"
+    sources = pages[0]["sources"]
+
+    if invocation.output.as_json:
+        invocation.output.document({"status": status, "sources": sources, "topics": topics})
+    else:
+        _show_failover(invocation, sources, topics)
+        invocation.output.note(VERDICTS[status])
+    return 0 if status == "ready" else FAILED
+
+
+def _wait_for_messages(invocation: Invocation, admin: Admin, target: Target | None, seconds: float) -> bool:
+    """Return whether all topics have become complete up to the time of this call."""
+    deadline = time.monotonic() + seconds
+    check = admin.check_failover(target, limit=1)
+    started_at_ms = check["checkedAtMs"]
+    invocation.output.note(f"Waiting for the messages up to {format_timestamp(started_at_ms)}...")
+
+    while any((source["completeUpToMs"] or 0) < started_at_ms for source in check["sources"]):
+        if time.monotonic() >= deadline:
+            invocation.output.warn("Some of those messages may still be missing.")
+            return False
+        time.sleep(WAIT_POLL_SECONDS)
+        check = admin.check_failover(target, limit=1)
+    return True
+
+
+def _show_failover(
+    invocation: Invocation, sources: Sequence[rest.FailoverSource], topics: Sequence[rest.FailoverTopic]
+) -> None:
+    source_rows = [
+        {
+            **source,
+            "source": source["name"],
+            "topics": f"{source['readyTopics']} of {source['topics']} ready",
+            "complete up to": format_timestamp(source["completeUpToMs"]) or "unknown",
+        }
+        for source in sources
+    ]
+    invocation.output.rows(source_rows, SOURCE_COLUMNS, empty="No installation replicates to this one.")
+
+    risk_rows = []
+    replay_rows = []
+    for topic in topics:
+        complete_up_to = format_timestamp(topic["completeUpToMs"]) or "unknown"
+        for risk in topic["risks"]:
+            summary = f"Note: {risk['summary']}" if risk["note"] else risk["summary"]
+            risk_rows.append({**topic, "complete up to": complete_up_to, "risk": summary, "fix": risk["fix"]})
+        for replay in topic["replays"]:
+            replay_rows.append({**topic, **replay, "replay from": format_timestamp(replay["fromMs"])})
+
+    if risk_rows:
+        invocation.output.note("")
+        invocation.output.rows(risk_rows, RISK_COLUMNS, empty="")
+    if replay_rows:
+        invocation.output.note("\nIf a source is lost, seek the consumers that publish results to these times:")
+        invocation.output.rows(replay_rows, REPLAY_COLUMNS, empty="")

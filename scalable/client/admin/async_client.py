@@ -109,6 +109,8 @@ class AsyncAdmin:
     rebind_replication_source = _to_async(Admin.rebind_replication_source)
     acknowledge_replication_gaps = _to_async(Admin.acknowledge_replication_gaps)
     get_replication = _to_async(Admin.get_replication)
+    check_failover = _to_async(Admin.check_failover)
+    forget_replication_source = _to_async(Admin.forget_replication_source)
     get_limits = _to_async(Admin.get_limits)
     set_limits = _to_async(Admin.set_limits)
     remove_limits = _to_async(Admin.remove_limits)

@@ -165,11 +165,43 @@ class ReplicationAdmin(RestClient):
             limit: The maximum length of each list, up to 1,000.
             offset: The number of entries to skip in each list.
         """
-        params: dict[str, int | str] = {"limit": limit, "offset": offset}
-        if scope is not None:
-            name = _resolve(scope)
-            params["topic" if isinstance(name, TopicName) else "namespace"] = name.path
+        params = _select(scope, limit=limit, offset=offset)
         return self._result(rest.Replication, "GET", "/admin/v2/scalable-replication", params=params)
+
+    def check_failover(
+        self, scope: SettingScope | str | None = None, *, limit: int = 100, offset: int = 0
+    ) -> rest.Failover:
+        """Return whether applications can move to this installation from those that replicate to it.
+
+        The answer rests on what has arrived here, so it is also available after the other one is lost.
+
+        Args:
+            scope: A topic or `tenant/namespace`. The default is everything that the caller can see.
+            limit: The maximum number of topics, up to 1,000. The status covers all of them.
+            offset: The number of topics to skip.
+        """
+        params = _select(scope, limit=limit, offset=offset)
+        return self._result(rest.Failover, "GET", "/admin/v2/scalable-failover", params=params)
+
+    def forget_replication_source(self, scope: SettingScope | str, lineage_id: str) -> None:
+        """Leave an installation out of `check_failover`, until it sends again. Its messages stay.
+
+        Args:
+            scope: A topic or `tenant/namespace`.
+            lineage_id: The lineage id of the other installation, as `check_failover` returns it.
+
+        Raises:
+            InvalidParameter: No topic in the scope receives messages from that installation.
+        """
+        self._call("DELETE", _scope_path(scope, "replication", "sources", lineage_id))
+
+
+def _select(scope: SettingScope | str | None, *, limit: int, offset: int) -> dict[str, int | str]:
+    params: dict[str, int | str] = {"limit": limit, "offset": offset}
+    if scope is not None:
+        name = _resolve(scope)
+        params["topic" if isinstance(name, TopicName) else "namespace"] = name.path
+    return params
 
 
 def rule_path(scope: SettingScope | str, peer: str, *suffix: str) -> str:

@@ -126,6 +126,10 @@ def record_gap(link_id: int, cause: GapCause, *, messages: int = 0, detail: str)
     prepared.execute(_RECORD_GAP, [cause.value, messages, detail, link_id])
 
 
+def list_gap_details(link_id: int) -> list[str]:
+    return list(ReplicationGap.objects.filter(link_id=link_id).order_by("pk").values_list("detail", flat=True))
+
+
 def delete_gaps(link_ids: Collection[int]) -> dict[str, int]:
     """Delete the gaps of locked links. Return their message counts by cause."""
     rows = ReplicationGap.objects.filter(link_id__in=link_ids)
@@ -211,7 +215,7 @@ def find_link(link_id: int) -> ReplicationLink | None:
 # A set of scopes of None stands for all scopes.
 
 _HAS_GAP = Exists(ReplicationGap.objects.filter(link=OuterRef("pk")))
-_STATE = Case(
+LINK_STATE = Case(
     When(paused=True, then=Value(LinkState.PAUSED.value)),
     When(state=LinkState.STOPPED, then=F("state")),
     When(Q(lease_expires_at=None) | Q(lease_expires_at__lte=Now()), then=Value(LinkState.WAITING.value)),
@@ -270,7 +274,7 @@ class PeerStatus:
 def summarize_peers(scopes: Collection[Scope] | None) -> defaultdict[int, PeerStatus]:
     """Return the totals of the links in the scopes, by peer id."""
     links = ReplicationLink.objects.filter(topic__in=access.visible_topics(scopes))
-    groups = links.values("peer_id", status=_STATE, has_gap=_HAS_GAP).annotate(
+    groups = links.values("peer_id", status=LINK_STATE, has_gap=_HAS_GAP).annotate(
         count=Count("pk"),
         total_msg_rate=Sum("msg_rate"),
         total_byte_rate=Sum("byte_rate"),
@@ -298,7 +302,7 @@ def list_links(scopes: Collection[Scope] | None, selector: TopicSelector, page: 
     """Return a page of links, with the most urgent states first."""
     rows = (
         ReplicationLink.objects.filter(topic__in=selector.select(scopes))
-        .annotate(status=_STATE)
+        .annotate(status=LINK_STATE)
         .order_by(_URGENCY, "topic__name", "pk")
         .select_related("peer", "topic__namespace")
         .prefetch_related("gaps")

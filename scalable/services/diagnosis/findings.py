@@ -30,6 +30,7 @@ from scalable.services.limits import list_split_limits, list_storage_limits
 from scalable.services.load import load_known
 from scalable.services.policies import MALFORMED_POLICY_ERRORS, resolve_auto_scale_policy
 from scalable.services.quotas import TopicUsage
+from scalable.services.replication import failover
 from scalable.services.subscriptions.counting import read_common_backlog
 from scalable.storage.registry import get_storage
 
@@ -103,6 +104,7 @@ def find_topic_problems(*, now_ms: int, overloaded: Collection[int | None]) -> I
     yield from _find_full_scopes()
     yield from _find_split_limits()
     yield from _find_link_problems()
+    yield from _find_differing_settings()
     yield from _find_missing_schemas()
 
 
@@ -340,12 +342,18 @@ def _find_missing_schemas() -> Iterator[Finding]:
 
 
 def _find_link_problems() -> Iterator[Finding]:
-    for (resource, thresholds), peer, state, lag_seconds, missed in facts.read_links():
-        if (
-            state == "stopped"
-            or missed is not None
-            or reaches(lag_seconds, thresholds.replication_lag_seconds)
-        ):
-            yield diagnosis.describe_link(
-                resource, peer, state=state, lag_ms=round(lag_seconds * 1000), missed=missed
-            )
+    links = facts.read_links()
+    held = get_storage().find_held(incarnations=[topic.resource.incarnation or 0 for topic, _ in links]) if links else {}
+    blocked = {incarnation for incarnation, _ in held}
+
+    for (resource, thresholds), link in links:
+        is_blocked = resource.incarnation in blocked
+        if finding := diagnosis.describe_link(resource, link, thresholds, is_blocked=is_blocked):
+            yield finding
+
+
+def _find_differing_settings() -> Iterator[Finding]:
+    for status, differences in failover.find_differences():
+        name = status.topic
+        resource = Resource(name.tenant, name.namespace, name.name, status.incarnation)
+        yield diagnosis.describe_differences(resource, status.source, differences)

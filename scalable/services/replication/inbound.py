@@ -43,6 +43,7 @@ from scalable.services import audit, limits, quotas
 from scalable.services.decoding import Scan, is_encrypted_batch
 from scalable.services.messages import appends
 from scalable.services.messages.publish import NewMessage
+from scalable.services.replication.descriptions import adopt_settings
 from scalable.services.schemas import register_replicated_schema
 from scalable.services.topics.lifecycle import create_topic
 from scalable.services.versions import find_oldest_version
@@ -243,12 +244,14 @@ def open_replica(
     try:
         topic = topics.read_active(name)
     except TopicNotFound:
-        with suppress(TopicExists):
+        with suppress(TopicExists), transaction.atomic():
             recreate = recreate and not topics.has_recent_tombstone(name, seconds=link_age_seconds)
             count = min(segments, MAX_INITIAL_SEGMENTS, limits.get_max_initial_segments(name))
-            create_topic(
+            created = create_topic(
                 name=name, initial_segments=count, properties=properties, recreate=recreate, actor=role
             )
+            authorize_source(name, created.incarnation, lineage_id, role=role)
+            sources.mark_creator(created.incarnation, lineage_id)
         topic = topics.read_active(name)
     record = authorize_source(name, topic.incarnation, lineage_id, role=role)
     return ReplicaState(
@@ -284,6 +287,8 @@ def receive(*, name: TopicName, shipment: Shipment, role: str) -> Received:
     ):
         before, known_starts = stored.progress, record.origin_starts
     _check_offsets(before, shipment, headers)
+    if record.awaits_settings and shipment.description and shipment.description.settings:
+        adopt_settings(name, shipment.description.settings, role=role)
     try:
         return _store(
             topic,
@@ -375,13 +380,7 @@ def _store(
         quotas.admit(topic.incarnation, [batch.payload for batch in batches], from_peer=True)
         request = appends.upload(request)
     with transaction.atomic():
-        version = sources.replace(
-            topic.incarnation,
-            shipment.lineage_id,
-            version=shipment.version,
-            state=source,
-            origin_starts=origin_starts,
-        )
+        version = sources.replace(topic.incarnation, shipment, origin_starts)
         if version is None:
             raise _outdated()
         if batches:

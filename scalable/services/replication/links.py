@@ -26,7 +26,8 @@ def prepare_deletion(topic: TopicRecord, *, force: bool) -> None:
     """Lock a topic's links. Raise ReplicationPending if one has a backlog, unless `force` is set."""
     for link in link_metadata.lock_for_topic(topic.incarnation):
         cursors = get_storage().backlogs(incarnation=topic.incarnation, subscription=link.subscription)
-        if not force and any(cursor.backlog for cursor in cursors):
+        has_unsent = any(cursor.backlog or cursor.stable_offset < cursor.end_offset for cursor in cursors)
+        if has_unsent and not force:
             raise ReplicationPending(topic=str(topic.name), peer=link.peer)
 
 

@@ -28,6 +28,8 @@ from scalable.domain.schemas import MAX_VERSION_NUMBERS, Schema
 from scalable.domain.segments import Segment
 from scalable.domain.topics import Layout
 from scalable.metadata import subscriptions, timelines, topics
+from scalable.metadata.clock import MAX_TIME_MS, to_datetime
+from scalable.metadata.replication import peers, sources
 from scalable.metadata.replication.links import LinkLease, record_gap
 from scalable.metadata.replication.peers import get_installation
 from scalable.metadata.schemas import find as find_schema
@@ -47,7 +49,7 @@ from scalable.storage.types import (
 from scalable.utils.budget import Budget
 from scalable.wire.records.batch import decode_batch, encode_batch
 from scalable.wire.records.header import decode_header, peek_uncompressed_bytes
-from scalable.wire.replication import MAX_SHIPMENT_BATCHES, ReplicaState, SourceBatch, SourceState
+from scalable.wire.replication import MAX_SHIPMENT_BATCHES, Completeness, ReplicaState, SourceBatch, SourceState
 
 logger = logging.getLogger(__name__)
 
@@ -79,6 +81,7 @@ class Outbound:
     messages: int = 0
     size_bytes: int = 0
     has_more: bool = False
+    completeness: Completeness | None = None
 
 
 def read_outbound(
@@ -148,6 +151,30 @@ def read_outbound(
     outbound.starts = {key: start for key, start in starts.items() if start < offsets[key]}
     outbound.has_more = bool(ended) or any(offsets[key] < ends[key] for key in readable)
     return outbound
+
+
+def measure_completeness(
+    incarnation: int, layout: Layout, reached: LinkPosition, cursors: Mapping[int, CursorBacklog], *, read_at_ms: int
+) -> Completeness:
+    """Return the time before which a peer at `reached` has every confirmed message.
+
+    `layout` has the readable segments. It and the cursors were read after `read_at_ms`, so they show every
+    message that was confirmed by then.
+    """
+    times_ms = [read_at_ms]
+    unsent = []
+    for key, segment in layout.segments.items():
+        # A child is not readable yet, but its messages are newer than the seal of its parent.
+        if not segment.is_active:
+            times_ms.append(segment.sealed_at_ms)
+        if key in cursors and not reached.is_finished(key):
+            offset = max(reached.offsets.get(key, 0), cursors[key].next_offset)
+            if offset < cursors[key].end_offset:
+                unsent.append((key, offset))
+
+    heads = get_storage().find_heads(incarnation=incarnation, positions=unsent)
+    times_ms += [head.stored_at_ms for head in heads.values()]
+    return Completeness(complete_at_ms=min(times_ms), measured_at_ms=read_at_ms)
 
 
 def _list_oldest(
@@ -341,6 +368,7 @@ class LinkCursors:
 #
 # Either installation may have lost data since the last shipment.
 
+MAX_COUNTED_BATCHES = 1_000_000
 FORGED_DETAIL = (
     "The peer had progress that this installation never sent, and may have forged messages. "
     "Replication continues from the last confirmed message."
@@ -404,6 +432,7 @@ def resume_link(lease: LinkLease, replica: ReplicaState, sign: Callable[[SourceS
             lease.update(confirmed=current.to_json())
             if confirmed is None:
                 _record_kept_jobs(lease)
+                _record_lost_sources(lease)
     reached = _retire(reached, pruned)  # A later rewind must not count these segments again.
     return SourceState(installation_id, topic.incarnation, topic.created_at_ms, timeline, reached)
 
@@ -413,6 +442,38 @@ def _record_kept_jobs(lease: LinkLease) -> None:
     if any(cursor.first_offset < cursor.start_offset for cursor in LinkCursors(lease).read().values()):
         detail = "Unfinished jobs from before the replication began stay on this installation."
         record_gap(lease.row_id, GapCause.DROPPED, detail=detail)
+
+
+def _record_lost_sources(lease: LinkLease) -> None:
+    """Report the retained messages that nobody will send to a new peer.
+
+    Only the installation that produced a message sends it. If east was lost and rebuilt, west still has the
+    messages of the old east, which is no longer a peer.
+    """
+    registered = {peer.lineage_id for peer in peers.read_all()}
+    lost_ids = [
+        installation_id
+        for lineage_id, source in sources.read_all(lease.incarnation).items()
+        if lineage_id not in registered
+        for installation_id in source.installation_ids
+    ]
+    if not lost_ids:
+        return
+
+    found = get_storage().count_from_installations(
+        incarnation=lease.incarnation, installation_ids=lost_ids, max_batches=MAX_COUNTED_BATCHES
+    )
+    if found.is_exact and not found.messages:
+        return
+
+    detail = "The peer lacks the history and any unfinished jobs that began on an installation that is not a peer."
+    if found.last_due_at_ms is not None:
+        last_due = to_datetime(min(found.last_due_at_ms, MAX_TIME_MS)).isoformat(timespec="seconds")
+        detail += f" {found.delayed:,} of them are delayed, and the last is due at {last_due}."
+    if not found.is_exact:
+        detail += " The topic is too large to examine them all."
+    messages = found.messages if found.is_exact else 0
+    record_gap(lease.row_id, GapCause.PEER_RESTORED, messages=messages, detail=detail)
 
 
 def _rewind(lease: LinkLease, current: Confirmed, known: LinkPosition, cause: GapCause) -> None:

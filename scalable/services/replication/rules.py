@@ -27,6 +27,7 @@ from scalable.metadata.replication.rules import RuleKey, RuleRecord
 from scalable.services import audit
 from scalable.services.replication.links import apply_rules
 from scalable.services.replication.remote import PeerConnection, RemotePeer
+from scalable.services.subscriptions.backlog import read_lags
 from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey
 
@@ -178,9 +179,7 @@ def sweep_links(*, seconds: float) -> None:
 def _measure(link: LinkRecord) -> int:
     """Store a link's backlog and lag, and return the backlog in bytes."""
     storage = get_storage()
-    lags = [
-        lag for lag in storage.lags(incarnations=[link.incarnation]) if lag.subscription == link.subscription
-    ]
+    lags = [lag for lag in read_lags([link.incarnation]) if lag.subscription == link.subscription]
     now_ms = milliseconds(database_now())
     oldest_ms = min([now_ms, *(lag.oldest_at_ms for lag in lags if lag.oldest_at_ms is not None)])
     usage = storage.usage(incarnation=link.incarnation, subscription=link.subscription)

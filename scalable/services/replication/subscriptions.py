@@ -23,6 +23,7 @@ from scalable.domain.errors import (
     Throttled,
     TopicNotFound,
 )
+from scalable.domain.failover import Advance
 from scalable.domain.names import TopicName, validate_part
 from scalable.domain.ranges import Ranges, subtract_ranges
 from scalable.domain.replication import Origin, Pairing, Progress, reject_reserved
@@ -30,8 +31,10 @@ from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.standby import PeerStatus, Sharing
 from scalable.metadata import subscriptions as subscription_metadata
 from scalable.metadata import topics
+from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.replication import progress as progress_metadata
 from scalable.metadata.replication import standby as standby_metadata
+from scalable.metadata.replication.failover import record_advance
 from scalable.metadata.stats_schedule import schedule_measurement_on_commit
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.services.replication import progress as replication_progress
@@ -153,6 +156,9 @@ def _synchronize(subscription: SubscriptionRecord) -> None:
             reached = get_storage().follow_ranges(
                 incarnation=subscription.incarnation, subscription=subscription.name, ranges=covered
             )
+        if reached:
+            first_offsets = {key: cursors[key].next_offset for key in targets}
+            _record_advance(subscription, first_offsets | {key: runs[0][0] for key, runs in covered.items() if runs})
         progress_metadata.merge(subscription_id, progress)
         progress_metadata.write_scans(subscription_id, scans, finished)
     if reached:
@@ -183,6 +189,14 @@ def _move_cursors(
     return get_storage().follow(
         incarnation=subscription.incarnation, subscription=subscription.name, positions=positions
     )
+
+
+def _record_advance(subscription: SubscriptionRecord, first_offsets: Mapping[int, int]) -> None:
+    """Remember when the oldest of the passed messages was stored, in case a failover must replay them."""
+    heads = get_storage().find_heads(incarnation=subscription.incarnation, positions=first_offsets.items())
+    if heads:
+        from_ms = min(head.stored_at_ms for head in heads.values())
+        record_advance(subscription.subscription_id, Advance(milliseconds(database_now()), from_ms))
 
 
 def _report_drained(subscription: SubscriptionRecord, positions: Mapping[int, int]) -> None:

@@ -44,6 +44,7 @@ from scalable.services.subscriptions.backlog import (
     SegmentBacklog,
     SegmentUsage,
     read_backlog,
+    read_lags,
 )
 from scalable.services.subscriptions.counting import RangeBacklog
 from scalable.services.subscriptions.due import count_messages, group_by_range
@@ -119,7 +120,7 @@ def measure(
     sizes = get_storage().topic_sizes(incarnations=incarnations)
     records = subscriptions.list_for_topics(incarnations)
     lags = defaultdict(list)
-    for lag in get_storage().lags(incarnations=incarnations):
+    for lag in read_lags(incarnations):
         lags[lag.incarnation, lag.subscription].append(lag)
     divided = [
         each

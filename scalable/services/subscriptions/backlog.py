@@ -3,14 +3,15 @@
 One query reads the cursors and end offsets of a whole topic. Only divided segments need more.
 """
 
-from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cached_property
 
 from scalable.domain.errors import SegmentStoreMissing
 from scalable.domain.ranges import clip_ranges
+from scalable.domain.replication import is_reserved
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.backlog import (
     NO_BLOCKERS,
@@ -28,7 +29,7 @@ from scalable.metadata.topics import TopicRecord
 from scalable.services.decoding import Scan
 from scalable.services.subscriptions.counting import DividedCount, RangeBacklog, Unacknowledged
 from scalable.storage.registry import get_storage
-from scalable.storage.types import CursorBacklog, CursorUsage, Head
+from scalable.storage.types import CursorBacklog, CursorUsage, Head, SegmentLag
 
 Usages = Mapping[tuple[int, str, Hashes], CursorUsage]
 
@@ -205,8 +206,11 @@ def _backlog(
                 )
     if subscription.type is SubscriptionType.QUEUE:
         return Backlog(segments)
-    unacknowledged = {key: segment.messages for key, segment in segments.items()}
     pinned = {key for key, segment in segments.items() if segment.stable_offset < segment.end_offset}
+    if pinned and is_reserved(subscription.name):
+        for key, count in _count_held(subscription.incarnation, pinned).items():
+            segments[key] = replace(segments[key], messages=segments[key].messages + count)
+    unacknowledged = {key: segment.messages for key, segment in segments.items()}
     passed = {key for key, segment in segments.items() if all(each.is_drained for each in segment.ranges)}
     finished = (drained_segments(layout, unacknowledged) | passed) - pinned
     recorded = drained.get(subscription.subscription_id, frozenset())
@@ -222,13 +226,50 @@ def count_backlogs(
 ) -> Counter[str]:
     """Count the unacknowledged messages of some cursors, by subscription."""
     counts: Counter[str] = Counter()
+    pinned = defaultdict(set)
     for (key, subscription), cursors in index_backlogs(rows).items():
         if key in layout.segments and any(each.backlog for each in cursors):
             with suppress(SegmentStoreMissing):
                 counts[subscription] += _segment_backlog(
                     incarnation, layout.segments[key], tuple(cursors), scan
                 ).messages
+        if key in layout.segments and is_reserved(subscription) and cursors[0].stable_offset < cursors[0].end_offset:
+            pinned[subscription].add(key)
+    for subscription, segment_ids in pinned.items():
+        counts[subscription] += sum(_count_held(incarnation, segment_ids).values())
     return counts
+
+
+def _count_held(incarnation: int, segment_ids: Collection[int]) -> dict[int, int]:
+    """Count the confirmed messages behind open transactions, by segment id.
+
+    No consumer can read them yet, so they are not part of its backlog. But they are part of a replication
+    link's, because the peer lacks them.
+    """
+    found = get_storage().find_held(incarnations=[incarnation])
+    return {key: held.messages for (_, key), held in found.items() if key in segment_ids}
+
+
+def read_lags(incarnations: Sequence[int]) -> list[SegmentLag]:
+    """Return the lag of every subscription of these topics, in each segment.
+
+    The lag of a replication link includes the confirmed messages behind an open transaction.
+    """
+    lags = list(get_storage().lags(incarnations=incarnations))
+    replicated = {lag.incarnation for lag in lags if is_reserved(lag.subscription)}
+    if not replicated:
+        return lags
+
+    found = get_storage().find_held(incarnations=list(replicated))
+    for index, lag in enumerate(lags):
+        held = found.get((lag.incarnation, lag.segment_id))
+        if held and is_reserved(lag.subscription):
+            lags[index] = lag._replace(
+                stable_offset=lag.stable_offset + held.messages,
+                backlog=lag.backlog + held.messages,
+                oldest_at_ms=lag.oldest_at_ms if lag.backlog else held.oldest_at_ms,
+            )
+    return lags
 
 
 def _segment_backlog(

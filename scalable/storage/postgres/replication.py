@@ -6,6 +6,7 @@ from scalable.storage.postgres.base import PostgresBase, multirange, range_param
 from scalable.storage.types import (
     MAX_UNACKNOWLEDGED_RANGES,
     BatchOrigin,
+    OriginCount,
     OriginRun,
     Ranges,
     Span,
@@ -37,6 +38,21 @@ WITH batch AS (
     WHERE origin IS NOT NULL AND NOT aborted GROUP BY segment, origin
 )
 SELECT segment, origin, lower(run), upper(run) FROM summary, unnest(runs) AS run
+"""
+_COUNT_ORIGINS = """
+SELECT coalesce(sum(count) FILTER (WHERE is_wanted), 0),
+       coalesce(sum(count) FILTER (WHERE is_wanted AND is_delayed), 0),
+       max(deliver_at_ms) FILTER (WHERE is_wanted AND is_delayed),
+       count(*) < %(max_batches)s
+FROM (
+    SELECT b.count, b.deliver_at_ms,
+           split_part(b.origin, ':', 1) = ANY (%(installation_ids)s::text[]) AS is_wanted,
+           b.deliver_at_ms > extract(epoch FROM now()) * 1000 AS is_delayed
+    FROM segment_log l CROSS JOIN LATERAL (
+        SELECT count, deliver_at_ms, origin FROM segment_batch WHERE log_id = l.log_id ORDER BY base_offset
+        LIMIT %(max_batches)s) AS b
+    WHERE l.incarnation = %(incarnation)s LIMIT %(max_batches)s
+) AS batch
 """
 _FOLLOW_RANGES = """
 SELECT id, segment_follow_ranges(
@@ -84,6 +100,18 @@ class ProgressStore(PostgresBase):
         """Summarize the batches that lie completely within a span. Local offsets omit only hidden ones."""
         rows = prepared.run(_SUMMARIZE, _span_parameters(incarnation, spans), prepare=True).fetchall()
         return [OriginRun(*row) for row in rows]
+
+    def count_from_installations(
+        self, *, incarnation: int, installation_ids: Collection[str], max_batches: int
+    ) -> OriginCount:
+        """Count a topic's retained messages that were produced on these installations."""
+        parameters = {
+            "incarnation": incarnation,
+            "installation_ids": list(installation_ids),
+            "max_batches": max_batches,
+        }
+        (row,) = prepared.run(_COUNT_ORIGINS, parameters, prepare=False).fetchall()
+        return OriginCount(*row)
 
     def find_hidden_end(self, *, incarnation: int, span: Span) -> int:
         """Return the end of the last hidden batch that overlaps the span, or 0."""

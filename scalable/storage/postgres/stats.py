@@ -11,6 +11,7 @@ from scalable.storage.types import (
     CursorUsage,
     GroupPositions,
     Head,
+    Held,
     ProducerRecord,
     SegmentKey,
     SegmentLag,
@@ -104,6 +105,25 @@ CROSS JOIN LATERAL (
 CROSS JOIN LATERAL least(behind.waiting_since, l.terminated_at) AS since
 WHERE since IS NOT NULL AND (%(incarnation)s::bigint IS NULL OR l.incarnation = %(incarnation)s)
 ORDER BY l.incarnation, since
+"""
+# As above, the batches after the first ones count as confirmed, unless they were aborted.
+_HELD = """
+SELECT l.incarnation, l.segment_id,
+       (log_end - p.first_offset - behind.open
+        - segment_count_offsets(segment_aborted_offsets(l.log_id, p.first_offset, log_end)))::bigint,
+       (extract(epoch FROM behind.waiting_since) * 1000)::bigint
+FROM (SELECT DISTINCT ON (log_id) * FROM transaction_participant ORDER BY log_id, first_offset) p
+JOIN segment_log l USING (log_id)
+CROSS JOIN LATERAL segment_end_offset(l) AS log_end
+CROSS JOIN LATERAL (
+    SELECT coalesce(sum(count) FILTER (WHERE outcome = 'open'), 0) AS open,
+           coalesce(min(appended_at) FILTER (WHERE outcome IS NULL OR outcome = 'committed'),
+                    max(appended_at)) AS waiting_since
+    FROM (
+        SELECT b.count, b.appended_at, segment_batch_outcome(l.log_id, b.base_offset, b.transaction_id) AS outcome
+        FROM segment_first_batches(l.log_id, p.first_offset, %(batches)s) b OFFSET 0) AS batches
+) AS behind
+WHERE l.incarnation = ANY(%(incarnations)s::bigint[])
 """
 _BLOCK_BATCHES = 1_000
 _MESSAGE_COUNTS = """
@@ -268,3 +288,13 @@ class StorageStats(PostgresBase):
         """Return the transaction that has kept messages waiting longest, for one topic or for each."""
         rows = prepared.run(_BLOCKS, {"incarnation": incarnation, "batches": _BLOCK_BATCHES}, prepare=False)
         return {row[0]: Block(*row[1:]) for row in rows}
+
+    def find_held(self, *, incarnations: Sequence[int]) -> Mapping[tuple[int, int], Held]:
+        """Return the confirmed messages after the stable offsets, by incarnation and segment id."""
+        parameters = {"incarnations": list(incarnations), "batches": _BLOCK_BATCHES}
+        rows = prepared.run(_HELD, parameters, prepare=False)
+        return {
+            (incarnation, segment_id): Held(messages, oldest_at_ms)
+            for incarnation, segment_id, messages, oldest_at_ms in rows
+            if messages > 0
+        }

@@ -122,3 +122,68 @@ class ImportedCheckpoint(TypedDict):
 
     checkpoint: Checkpoint
     complete: bool
+
+
+Readiness = Literal["ready", "not_ready", "unknown"]
+
+
+class FailoverRisk(TypedDict):
+    """Something that a failover would lose, repeat or refuse.
+
+    `cause` is `behind`, `gap`, `setting`, `missing_subscription`, `conflict` or `unknown`. A risk that is only
+    a `note` has the cause `checkpoint_group` or `properties`, and does not change the topic's status.
+    """
+
+    cause: str
+    note: bool
+    summary: str
+    fix: str
+
+
+class FailoverReplay(TypedDict):
+    """The time to seek a subscription to after an unplanned failover, if its consumers publish results.
+
+    It covers the results in the selected namespace, or in any if none is selected.
+    """
+
+    subscription: str
+    fromMs: int
+
+
+class FailoverTopic(TypedDict):
+    """A topic, and an installation that replicates it to this one.
+
+    Every message that the source confirmed before `completeUpToMs` is here, unless it is in a gap.
+    That time is null if it is unknown, and `replays` is then empty.
+    """
+
+    topic: str
+    source: str
+    lineageId: str
+    status: Readiness
+    completeUpToMs: int | None
+    risks: list[FailoverRisk]
+    replays: list[FailoverReplay]
+
+
+class FailoverSource(TypedDict):
+    """All selected topics of one installation. `name` is its name as a peer, or else its role."""
+
+    name: str
+    lineageId: str
+    status: Readiness
+    completeUpToMs: int | None
+    topics: int
+    readyTopics: int
+
+
+class Failover(Page):
+    """Whether applications can move to this installation. `status` and `sources` cover all pages.
+
+    The topics that are least ready come first. Without any, the status is `not_ready`.
+    """
+
+    status: Readiness
+    checkedAtMs: int
+    sources: list[FailoverSource]
+    topics: list[FailoverTopic]

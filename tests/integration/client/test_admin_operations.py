@@ -113,6 +113,9 @@ CALLS: dict[str, Call] = {
     "acknowledgeNamespaceReplicationGaps": lambda admin: admin.acknowledge_replication_gaps(
         NAMESPACE, "west"
     ),
+    "checkFailover": lambda admin: admin.check_failover(NAMESPACE),
+    "forgetReplicationSource": lambda admin: admin.forget_replication_source(TOPIC, "ab12"),
+    "forgetNamespaceReplicationSource": lambda admin: admin.forget_replication_source(NAMESPACE, "ab12"),
     "rebindReplicationSource": lambda admin: admin.rebind_replication_source(TOPIC, "ab12", "east"),
     "rebindNamespaceReplicationSource": lambda admin: admin.rebind_replication_source(
         NAMESPACE, "ab12", "east"

@@ -12,12 +12,11 @@ from scalable.domain.entries import EARLIEST, LATEST
 from scalable.domain.errors import FeatureUnsupported
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.node.runtime import node
+from scalable.metadata.clock import MAX_TIME_MS
 from scalable.pulsar.protocol import commands
 from scalable.services.subscriptions import seek as seeking
 from scalable.services.subscriptions.cursors import AtPositions, AtTime, Start
 
-MAX_TIME_MS = 253_402_300_799_000
-"""The end of the year 9999."""
 
 
 @handles(commands.Seek)

@@ -26,7 +26,7 @@ const FIXES = {
   ],
   dead_letters: ({ topic }) => primaryLink("Inspect and redrive", topicUrl(topic, "messages")),
   quota: quotaFix,
-  replication: ({ topic }) => primaryLink("Manage replication", replicationUrl(topic)),
+  replication: replicationFix,
   service: ({ details }) =>
     can("superuser") &&
     (["autoscaler", "diagnosis", "task"].includes(details.cause)
@@ -35,6 +35,12 @@ const FIXES = {
 };
 
 export const fixButtons = (problem) => FIXES[problem.kind]?.(problem);
+
+function replicationFix({ topic, details }) {
+  if (details.cause === "settings") return primaryLink("Change settings", scopeUrl(topic));
+  if (details.cause === "transaction") return primaryLink("View transactions", pageUrl("transactions"));
+  return primaryLink("Manage replication", replicationUrl(topic));
+}
 
 function quotaFix({ resource, details }) {
   if (["segments", "cursors"].includes(details.cause)) return primaryLink("View limits", scopeUrl(resource));

@@ -1,4 +1,4 @@
-/** Peers, replication rules and the state of each replicated topic. */
+/** The failover check, peers, replication rules and the state of each replicated topic. */
 
 import { scopeLevel, scopeUrl } from "../admin/scopes.js";
 import { SIZE } from "../admin/units.js";
@@ -18,6 +18,7 @@ import {
   timestamp,
   topicUrl,
 } from "../kit/index.js";
+import { mountFailover } from "../replication/failover.js";
 import { openDeletePeer, openSetPeer } from "../replication/peers.js";
 import { openAcknowledgeGaps, openEnable, openPause, openRemove, openResume } from "../replication/rules.js";
 
@@ -137,6 +138,7 @@ const loadList =
     return { rows: rows.slice(0, limit), nextOffset: rows.length > limit ? offset + limit : null };
   };
 
+mountFailover(byId("failover-verdicts"), byId("failover"));
 remoteTable(byId("peers"), {
   label: "Peers",
   key: (peer) => peer.name,

@@ -1,0 +1,166 @@
+"""Queries for what a failover depends on: the settings and subscriptions of topics, and their sources."""
+
+import hashlib
+from collections import defaultdict
+from collections.abc import Collection, Mapping
+from typing import Any, NamedTuple
+
+import msgspec
+from django.conf import settings
+from django.db.models import Exists, Min, OuterRef, Q, QuerySet, Subquery
+from django.db.models.functions import Coalesce
+
+from scalable.domain.failover import (
+    Advance,
+    SubscriptionDescription,
+    TopicDescription,
+    TopicSettings,
+    add_advance,
+)
+from scalable.domain.names import TopicName
+from scalable.domain.quotas import Quota
+from scalable.domain.replication import SUBSCRIPTION_PREFIX
+from scalable.domain.retention import SettingSource, resolve
+from scalable.domain.schemas import DEFAULT_STRATEGY, Strategy
+from scalable.domain.subscriptions.dead_letters import REDRIVE_PREFIX
+from scalable.models import Peer, ReplicationSource, Subscription, SubscriptionReplication, Topic
+
+# Settings
+
+_SETTING_COLUMNS = (
+    "retention_seconds",
+    "quota",
+    "schema_strategy",
+    "properties",
+    "namespace__retention_seconds",
+    "namespace__quota",
+    "namespace__schema_strategy",
+    "namespace__deduplication",
+)
+
+
+def read_settings(incarnations: Collection[int]) -> dict[int, TopicSettings]:
+    """Return the settings in effect for those of the topics that exist."""
+    rows: Any = Topic.objects.filter(pk__in=incarnations).values("pk", *_SETTING_COLUMNS)
+    return {row["pk"]: _to_settings(row) for row in rows}
+
+
+def _to_settings(row: Mapping[str, Any]) -> TopicSettings:
+    retention = resolve(
+        row["retention_seconds"], row["namespace__retention_seconds"], settings.SCALABLE_RETENTION_SECONDS
+    )
+    quota = Quota.resolve(row["quota"], row["namespace__quota"])
+    strategy = row["schema_strategy"] or row["namespace__schema_strategy"] or DEFAULT_STRATEGY
+    properties = msgspec.json.encode(row["properties"], order="sorted")
+
+    return TopicSettings(
+        retention_seconds=retention.value,
+        has_default_retention=retention.source is SettingSource.DEFAULT,
+        message_ttl_seconds=quota.message_ttl_seconds,
+        storage_bytes=quota.storage_bytes,
+        backlog_bytes=quota.backlog_bytes,
+        drops_oldest=quota.action == "drop_oldest",
+        max_message_bytes=settings.SCALABLE_MAX_MESSAGE_BYTES,
+        schema_strategy=Strategy(strategy),
+        deduplicates=bool(row["namespace__deduplication"]),
+        properties_digest=hashlib.sha256(properties).hexdigest()[:16],
+    )
+
+
+# Subscriptions
+
+
+def describe_subscriptions(incarnations: Collection[int]) -> defaultdict[int, list[SubscriptionDescription]]:
+    """Return the subscriptions that applications use, by topic, with the replicated ones first."""
+    conflicts = SubscriptionReplication.objects.filter(subscription=OuterRef("pk")).exclude(conflict="")
+    is_internal = Q(name__startswith=SUBSCRIPTION_PREFIX) | Q(name__startswith=REDRIVE_PREFIX)
+    rows: Any = (
+        Subscription.objects.filter(~is_internal, topic_id__in=incarnations)
+        .order_by("-replicated", "name")
+        .values_list("topic_id", "name", "type", "replicated", Exists(conflicts))
+    )
+
+    by_topic = defaultdict(list)
+    for incarnation, *fields in rows:
+        by_topic[incarnation].append(SubscriptionDescription(*fields))
+    return by_topic
+
+
+def record_advance(subscription_id: int, advance: Advance) -> None:
+    """Add to a replicated subscription's history. The caller holds the subscription lock."""
+    rows = SubscriptionReplication.objects.filter(subscription_id=subscription_id)
+    for stored in rows.values_list("advances", flat=True):
+        rows.update(advances=add_advance(_to_advances(stored), advance))
+
+
+def read_advances(incarnations: Collection[int]) -> defaultdict[int, dict[str, list[Advance]]]:
+    """Return the history of each replicated subscription, by topic and name."""
+    rows = SubscriptionReplication.objects.filter(subscription__topic_id__in=incarnations).values_list(
+        "subscription__topic_id", "subscription__name", "advances"
+    )
+
+    by_topic: defaultdict[int, dict[str, list[Advance]]] = defaultdict(dict)
+    for incarnation, name, stored in rows:
+        by_topic[incarnation][name] = _to_advances(stored)
+    return by_topic
+
+
+def _to_advances(stored: Any) -> list[Advance]:
+    return [Advance(*pair) for pair in stored or ()]
+
+
+# Sources
+
+# With one-way replication, the source need not be a registered peer.
+_SOURCE_NAME = Coalesce(Subquery(Peer.objects.filter(lineage_id=OuterRef("lineage_id")).values("name")), "role")
+
+
+class SourceStatus(NamedTuple):
+    """What one source has said about one topic. `source` is its name as a peer, or else its role."""
+
+    topic: TopicName
+    incarnation: int
+    lineage_id: str
+    source: str
+    complete_at_ms: int | None
+    description: TopicDescription | None
+
+
+def list_sources(topics: QuerySet[Topic], *, limit: int) -> list[SourceStatus]:
+    """Return the sources of these topics, apart from the forgotten ones."""
+    rows: Any = (
+        _current_sources(topics)
+        .order_by("topic_id", "lineage_id")
+        .values_list(
+            "topic__namespace__tenant",
+            "topic__namespace__name",
+            "topic__name",
+            "topic_id",
+            "lineage_id",
+            _SOURCE_NAME,
+            "complete_at_ms",
+            "description",
+        )
+    )
+
+    found = []
+    for tenant, namespace, name, incarnation, lineage_id, source, complete_at_ms, stored in rows[:limit]:
+        description = msgspec.convert(stored, TopicDescription | None)
+        topic = TopicName(tenant, namespace, name)
+        found.append(SourceStatus(topic, incarnation, lineage_id, source, complete_at_ms, description))
+    return found
+
+
+def find_complete_times(topics: QuerySet[Topic]) -> dict[str, int | None]:
+    """Return the time up to which all these topics are complete, by the source's name. None is unknown."""
+    rows: Any = (
+        _current_sources(topics)
+        .annotate(source=_SOURCE_NAME)
+        .values_list("source")
+        .annotate(oldest_ms=Min(Coalesce("complete_at_ms", 0)))
+    )
+    return {source: oldest_ms or None for source, oldest_ms in rows}
+
+
+def _current_sources(topics: QuerySet[Topic]) -> QuerySet[ReplicationSource]:
+    return ReplicationSource.objects.filter(topic__in=topics, is_forgotten=False)

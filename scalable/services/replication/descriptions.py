@@ -1,0 +1,63 @@
+"""Describe a topic to a peer, and give a new replica the settings of its original."""
+
+from django.db import transaction
+
+from scalable.domain.access import Subject
+from scalable.domain.failover import (
+    MAX_DESCRIBED_SUBSCRIPTIONS,
+    MAX_GAP_DETAIL_CHARACTERS,
+    TopicDescription,
+    TopicSettings,
+    keeps_longer,
+)
+from scalable.domain.names import TopicName
+from scalable.domain.subscriptions import dead_letters
+from scalable.metadata import overrides, topics
+from scalable.metadata.replication import failover as facts
+from scalable.metadata.replication import links, sources
+from scalable.metadata.replication.links import LinkLease
+from scalable.services import policies, quotas, schemas
+
+
+def describe_topic(lease: LinkLease) -> TopicDescription:
+    """Return what the peer needs in order to judge a failover to it."""
+    incarnation = lease.incarnation
+    topic_sources = sources.read_all(incarnation).values()
+    awaits_settings = any(source.awaits_settings for source in topic_sources)
+
+    subscriptions = facts.describe_subscriptions([incarnation])[incarnation]
+    gaps = links.list_gap_details(lease.row_id)
+    return TopicDescription(
+        is_replica=any(source.has_created_topic for source in topic_sources),
+        settings=None if awaits_settings else facts.read_settings([incarnation]).get(incarnation),
+        subscriptions=tuple(subscriptions[:MAX_DESCRIBED_SUBSCRIPTIONS]),
+        gaps=tuple(detail[:MAX_GAP_DETAIL_CHARACTERS] for detail in gaps),
+    )
+
+
+@transaction.atomic
+def adopt_settings(name: TopicName, original: TopicSettings, *, role: str) -> None:
+    """Give a new replica the original's retention, TTL and schema strategy, where nobody has set them here.
+
+    Raises TopicNotFound.
+    """
+    topics.lock_name(name)
+
+    retention = overrides.read(name, "retention_seconds")
+    # The server itself sets the retention of a new dead-letter topic.
+    is_retention_unset = retention.namespace is None and retention.topic in (None, dead_letters.RETENTION_SECONDS)
+    current_seconds = policies.RETENTION.resolve(retention).value
+    if is_retention_unset and keeps_longer(original.retention_seconds, current_seconds):
+        seconds = min(original.retention_seconds, policies.MAX_SECONDS)
+        policies.set_setting(scope=name, setting=policies.RETENTION, seconds=seconds)
+
+    quota = overrides.read(name, "quota")
+    is_ttl_unset = all("message_ttl_seconds" not in (level or {}) for level in (quota.topic, quota.namespace))
+    if is_ttl_unset and original.message_ttl_seconds is not None:
+        changes = {"message_ttl_seconds": min(original.message_ttl_seconds, policies.MAX_SECONDS)}
+        quotas.set_quota(scope=name, changes=changes, subject=Subject(role))
+
+    strategy = overrides.read(name, "schema_strategy")
+    is_strategy_unset = not (strategy.topic or strategy.namespace)
+    if is_strategy_unset and original.schema_strategy != schemas.get_strategy(scope=name):
+        schemas.set_strategy(scope=name, strategy=original.schema_strategy)

@@ -1,0 +1,209 @@
+"""Tell whether the applications of replicated topics can move to this installation.
+
+See docs/design/failover.md.
+"""
+
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from typing import NamedTuple
+
+from django.db import transaction
+
+from scalable.domain.access import Subject
+from scalable.domain.errors import InvalidParameter
+from scalable.domain.failover import (
+    READINESS_BY_URGENCY,
+    Difference,
+    Readiness,
+    Replica,
+    Risk,
+    compare_settings,
+    find_replay_time,
+    find_risks,
+    judge,
+)
+from scalable.domain.names import NamespaceName, SettingScope
+from scalable.domain.subscriptions.dead_letters import REDRIVE_PREFIX
+from scalable.metadata.access import TopicSelector
+from scalable.metadata.clock import database_now, milliseconds
+from scalable.metadata.replication import failover as facts
+from scalable.metadata.replication import sources
+from scalable.metadata.replication.failover import SourceStatus
+from scalable.services import audit
+from scalable.services.access.authorization import visible_scopes
+from scalable.storage.registry import get_storage
+
+MAX_SOURCES = 20_000
+"""The most pairs of a topic and a source that one check examines."""
+ALL_TOPICS = TopicSelector(None, None, "")
+
+
+@dataclass(frozen=True, slots=True)
+class TopicCheck:
+    """The result for one topic and source.
+
+    `replay_times` has the time to which a processor must seek, by replicated subscription.
+    """
+
+    status: SourceStatus
+    risks: Sequence[Risk]
+    replay_times: Sequence[tuple[str, int]] = ()
+
+    @property
+    def readiness(self) -> Readiness:
+        return judge(self.risks)
+
+
+class SourceSummary(NamedTuple):
+    """The result for all selected topics of one source. `complete_at_ms` is None if it is unknown for any."""
+
+    name: str
+    lineage_id: str
+    readiness: Readiness
+    complete_at_ms: int | None
+    topics: int
+    ready_topics: int
+
+
+class FailoverCheck(NamedTuple):
+    """A page of topics, with the least ready first. `sources` and `readiness` cover all pages."""
+
+    checked_at_ms: int
+    sources: list[SourceSummary]
+    topics: list[TopicCheck]
+
+    @property
+    def readiness(self) -> Readiness:
+        """An installation that receives nothing is not ready to take over."""
+        states = [source.readiness for source in self.sources]
+        return min(states, key=READINESS_BY_URGENCY.index, default="not_ready")
+
+
+def check_failover(*, subject: Subject, selector: TopicSelector, limit: int, offset: int) -> FailoverCheck:
+    """Check the selected topics that the subject can see. Raises InvalidParameter if there are too many."""
+    scopes = visible_scopes(subject=subject)
+    statuses = facts.list_sources(selector.select(scopes), limit=MAX_SOURCES + 1)
+    if len(statuses) > MAX_SOURCES:
+        problem = f"it selects more than {MAX_SOURCES:,} replicated topics, so check fewer at a time"
+        raise InvalidParameter(parameter="namespace", value=str(selector.namespace or ""), problem=problem)
+
+    now_ms = milliseconds(database_now())
+    checks = list(_check_topics(statuses, now_ms))
+    checks.sort(key=lambda check: (READINESS_BY_URGENCY.index(check.readiness), check.status.topic.path))
+
+    # A processor's results are in other topics than its input, so the selection of one topic is too narrow.
+    topic = selector.topic
+    namespace = NamespaceName(topic.tenant, topic.namespace) if topic else selector.namespace
+    complete_times = facts.find_complete_times(TopicSelector(None, namespace, "").select(scopes))
+    page = _add_replay_times(checks[offset : offset + limit], complete_times)
+
+    return FailoverCheck(now_ms, _summarize(checks), page)
+
+
+def _check_topics(statuses: Sequence[SourceStatus], now_ms: int) -> Iterator[TopicCheck]:
+    incarnations = {status.incarnation for status in statuses}
+    settings = facts.read_settings(incarnations)
+    subscriptions = facts.describe_subscriptions(incarnations)
+
+    for status in statuses:
+        if status.incarnation not in settings:  # The topic has just been deleted.
+            continue
+        replica = Replica(
+            source=status.source,
+            complete_at_ms=status.complete_at_ms,
+            description=status.description,
+            settings=settings[status.incarnation],
+            subscriptions={local.name: local for local in subscriptions[status.incarnation]},
+        )
+        yield TopicCheck(status, find_risks(replica, now_ms=now_ms))
+
+
+def _add_replay_times(checks: Sequence[TopicCheck], complete_times: dict[str, int | None]) -> list[TopicCheck]:
+    histories = facts.read_advances({check.status.incarnation for check in checks})
+    backlog_times = _read_backlog_times(list(histories))
+
+    completed = []
+    for check in checks:
+        incarnation = check.status.incarnation
+        complete_at_ms = complete_times.get(check.status.source)
+        replay_times = []
+        for name, advances in sorted(histories[incarnation].items()):
+            if complete_at_ms is None or name.startswith(REDRIVE_PREFIX):
+                continue
+            backlog_from_ms = backlog_times.get((incarnation, name))
+            time_ms = find_replay_time(advances, complete_at_ms=complete_at_ms, backlog_from_ms=backlog_from_ms)
+            if time_ms is not None:
+                # The stored times are rounded to milliseconds, and the seek must not pass the message.
+                replay_times.append((name, time_ms - 1))
+        completed.append(replace(check, replay_times=replay_times))
+    return completed
+
+
+def _read_backlog_times(incarnations: list[int]) -> dict[tuple[int, str], int]:
+    """Return when the oldest unacknowledged message was stored, by topic and subscription."""
+    times_ms: dict[tuple[int, str], int] = {}
+    for lag in get_storage().lags(incarnations=incarnations) if incarnations else ():
+        if lag.backlog and lag.oldest_at_ms is not None:
+            key = lag.incarnation, lag.subscription
+            times_ms[key] = min(lag.oldest_at_ms, times_ms.get(key, lag.oldest_at_ms))
+    return times_ms
+
+
+def _summarize(checks: Sequence[TopicCheck]) -> list[SourceSummary]:
+    by_source = defaultdict(list)
+    for check in checks:
+        by_source[check.status.source, check.status.lineage_id].append(check)
+
+    summaries = []
+    for (name, lineage_id), topics in sorted(by_source.items()):
+        states = [check.readiness for check in topics]
+        oldest_ms = min(check.status.complete_at_ms or 0 for check in topics)
+        summaries.append(
+            SourceSummary(
+                name=name,
+                lineage_id=lineage_id,
+                readiness=min(states, key=READINESS_BY_URGENCY.index),
+                complete_at_ms=oldest_ms or None,
+                topics=len(topics),
+                ready_topics=states.count("ready"),
+            )
+        )
+    return summaries
+
+
+def find_differences() -> Iterator[tuple[SourceStatus, list[Difference]]]:
+    """Yield each topic and source whose settings differ in a way that matters for a failover."""
+    statuses = facts.list_sources(ALL_TOPICS.select(None), limit=MAX_SOURCES)
+    settings = facts.read_settings({status.incarnation for status in statuses})
+
+    for status in statuses:
+        here = settings.get(status.incarnation)
+        if here and status.description and (differences := list(compare_settings(here, status.description))):
+            yield status, differences
+
+
+def measure_source_lags() -> dict[str, float]:
+    """Return the seconds since all topics of a source were complete, by its name, if that is known."""
+    complete_times = facts.find_complete_times(ALL_TOPICS.select(None))
+    now_ms = milliseconds(database_now()) if complete_times else 0
+    return {
+        source: (now_ms - complete_at_ms) / 1000
+        for source, complete_at_ms in complete_times.items()
+        if complete_at_ms is not None and complete_at_ms <= now_ms
+    }
+
+
+@transaction.atomic
+def forget_source(*, scope: SettingScope, lineage_id: str) -> None:
+    """Leave a source out of the check for the topics of a scope, until it sends again.
+
+    Its messages and their deduplication state stay. Raises InvalidParameter.
+    """
+    incarnations = sources.list_topics(scope, lineage_id)
+    if not incarnations:
+        problem = f"{scope} receives no messages from this installation"
+        raise InvalidParameter(parameter="lineageId", value=lineage_id, problem=problem)
+
+    sources.forget(incarnations, lineage_id)
+    audit.record("replication.forget", scope, before={"lineageId": lineage_id})

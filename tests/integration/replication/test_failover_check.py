@@ -1,0 +1,306 @@
+"""The receiving side knows what a failover would lose, and following its advice loses nothing."""
+
+from collections.abc import Iterator
+from typing import Any
+
+import httpx
+import msgspec
+import pytest
+from django.db.models import F
+
+from scalable.client import Admin
+from scalable.domain.access import Scope
+from scalable.metadata.clock import database_now, milliseconds
+from scalable.models import Heartbeat, ReplicationSource
+from scalable.services import cluster
+from scalable.services.access import grants
+from scalable.services.access.authorization import mint_token
+from scalable.services.diagnosis.runs import diagnose
+from scalable.services.messages.publish import NewMessage, publish
+from scalable.services.replication import peers, rules, subscriptions
+from scalable.services.stats import collector
+from scalable.wire import rest
+from scalable.wire.records.batch import Record
+from tests.support.replication import NAMESPACE, TOPIC, Link, Site, Sites
+from tests.support.services.aged_topics import acknowledge
+from tests.support.services.replication import connect
+from tests.support.services.transactional_writes import abort, commit, send_open
+from tests.support.topology import ACTOR
+
+pytestmark = pytest.mark.slow
+
+DAY_SECONDS = 86_400
+
+
+@pytest.fixture(autouse=True)
+def without_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Every step of a link describes the topic, exchanges the progress and sends a shipment."""
+    for name in ("CHECK_SECONDS", "DESCRIBE_SECONDS", "EXCHANGE_SECONDS"):
+        monkeypatch.setattr(f"scalable.replicator.{name}", 0)
+
+
+@pytest.fixture
+def primary(east: Site) -> Iterator[Admin]:
+    with connect(east) as admin:
+        yield admin
+
+
+@pytest.fixture
+def standby(west: Site) -> Iterator[Admin]:
+    with connect(west) as admin:
+        yield admin
+
+
+def check(admin: Admin) -> rest.FailoverTopic:
+    (topic,) = admin.check_failover(TOPIC)["topics"]
+    return topic
+
+
+def list_risks(admin: Admin) -> list[str]:
+    return [risk["cause"] for risk in check(admin)["risks"]]
+
+
+def list_problems(site: Site) -> list[rest.Problem]:
+    with site, connect(site) as admin:
+        rules.sweep_links(seconds=60)
+        diagnose()
+        return admin.get_diagnosis(kind="replication")["problems"]
+
+
+def read_clock(site: Site) -> int:
+    with site:
+        return milliseconds(database_now())
+
+
+def let_time_pass(site: Site, seconds: int) -> None:
+    with site:
+        ReplicationSource.objects.update(complete_at_ms=F("complete_at_ms") - 1000 * seconds)
+
+
+def read_settings(admin: Admin) -> tuple[object, ...]:
+    retention = admin.get_retention(TOPIC)["effective"]["value"]
+    ttl = admin.get_quota(TOPIC)["effective"]["messageTtlSeconds"]
+    return retention, ttl, admin.get_schema_strategy(TOPIC)
+
+
+# Completeness
+
+
+@pytest.mark.core
+def test_completeness_stops_at_the_first_message_that_the_peer_lacks(
+    east: Site, west: Site, link: Link, primary: Admin, standby: Admin
+) -> None:
+    assert standby.check_failover()["status"] == "not_ready"
+    east.produce(3)
+    before_ms = read_clock(east)
+    link.drain()
+    assert (check(standby)["status"], check(standby)["source"]) == ("ready", "peer")
+    assert before_ms - 1 <= (check(standby)["completeUpToMs"] or 0) <= read_clock(west)
+
+    with east:
+        transaction_id = send_open(east.topic, range(2))
+        abort(send_open(east.topic, range(2, 4)))
+    blocked_ms = read_clock(east)
+    east.produce(5)
+    east.split(0)
+    east.produce(2)
+    link.drain()
+    assert (check(standby)["completeUpToMs"] or 0) <= blocked_ms
+
+    with east:
+        rules.sweep_links(seconds=60)
+        levels = collector.measure([east.topic.incarnation], now_ms=read_clock(east))
+    (status,) = primary.get_replication()["links"]
+    assert (status["backlogMessages"], status["lagSeconds"] > 0) == (7, True)
+    assert primary.get_stats(TOPIC)["subscriptions"]["__replication.west"]["msgBacklog"] == 7
+    assert levels[east.topic.incarnation].levels.backlog == 7
+
+    primary.set_thresholds(TOPIC, replication_lag_seconds=0)
+    assert [problem["details"]["cause"] for problem in list_problems(east)] == ["transaction"]
+    with east:
+        commit(transaction_id)
+    link.drain()
+    assert (list_problems(east), len(west.messages())) == ([], 12)
+    assert (check(standby)["completeUpToMs"] or 0) > blocked_ms
+
+
+def test_lost_source_stays_in_the_check_until_it_is_forgotten(west: Site, link: Link, standby: Admin) -> None:
+    link.drain()
+    let_time_pass(west, 60)
+    assert (standby.check_failover(NAMESPACE)["status"], list_risks(standby)) == ("not_ready", ["behind"])
+    let_time_pass(west, -3_600)
+    assert check(standby)["status"] == "unknown"
+
+    with west:
+        grants.grant(scope=Scope("public", "default", "other"), role="bob", actions=["lookup"], actor=ACTOR)
+    with Admin(west.url, mint_token(role="bob")) as stranger:
+        assert stranger.check_failover()["sources"] == []
+
+    standby.forget_replication_source(NAMESPACE, check(standby)["lineageId"])
+    assert standby.check_failover()["sources"] == []
+    link.drain()
+    assert standby.check_failover()["status"] == "ready"
+
+
+def test_older_peer_gets_no_new_fields_until_it_is_upgraded(
+    west: Site, link: Link, standby: Admin, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def record(request: httpx.Request) -> httpx.Response:
+        if request.url.path.endswith("/messages"):
+            fields.update(msgspec.msgpack.decode(request.read()))
+        return west.serve(request)
+
+    fields: set[str] = set()
+    west.handle = record
+    with west:
+        cluster.record_heartbeat("worker", "old")
+        Heartbeat.objects.update(version="0.4.1")
+    link.drain()
+    assert fields == {"lineageId", "version", "source", "batches"}
+    assert (check(standby)["status"], check(standby)["completeUpToMs"]) == ("unknown", None)
+
+    with west:
+        Heartbeat.objects.all().delete()
+    monkeypatch.setattr("scalable.replicator.UPGRADE_CHECK_SECONDS", 0)
+    link.drain()
+    assert check(standby)["status"] == "ready"
+
+
+# Settings
+
+
+@pytest.mark.parametrize(
+    ("retention_seconds", "is_set_on_namespace", "expected", "differences"),
+    [
+        (-1, False, (-1, 600, "BACKWARD"), 0),
+        (60, False, (DAY_SECONDS, 600, "BACKWARD"), 0),
+        (-1, True, (3_600, None, "FORWARD"), 3),
+    ],
+)
+def test_new_replica_gets_the_settings_that_its_namespace_does_not_set(
+    east: Site,
+    west: Site,
+    link: Link,
+    primary: Admin,
+    standby: Admin,
+    retention_seconds: int,
+    is_set_on_namespace: bool,
+    expected: Any,
+    differences: int,
+) -> None:
+    primary.set_retention(TOPIC, retention_seconds)
+    primary.set_quota(TOPIC, message_ttl_seconds=600, backlog_bytes=2**30)
+    primary.set_schema_strategy(TOPIC, "BACKWARD")
+    if is_set_on_namespace:
+        standby.set_retention(NAMESPACE, 3_600)
+        standby.set_quota(NAMESPACE, message_ttl_seconds=-1)
+        standby.set_schema_strategy(NAMESPACE, "FORWARD")
+
+    link.drain()
+    assert read_settings(standby) == expected
+    assert list_risks(standby) == ["setting"] * differences
+
+    if not is_set_on_namespace:  # The replica's defaults are no reason to change the original.
+        west.replicate_to(east).drain()
+        assert (list_risks(primary), list_problems(east), list_problems(west)) == ([], [], [])
+
+
+def test_existing_topic_keeps_its_settings_and_reports_the_difference(
+    east: Site, west: Site, link: Link, primary: Admin, standby: Admin
+) -> None:
+    west.create_topic()
+    primary.set_retention(TOPIC, -1)
+    sent = east.produce(3)
+    link.drain()
+    assert read_settings(standby) == (DAY_SECONDS, None, "FULL")
+    (problem,) = list_problems(west)
+    assert problem["summary"].endswith("The retention is 1 d here and unlimited on peer.")
+
+    standby.set_retention(TOPIC, -1)
+    assert (list_problems(west), check(standby)["status"]) == ([], "ready")
+    assert east.messages() == west.messages() == sent
+
+    primary.set_schema_strategy(TOPIC, "BACKWARD")
+    link.drain()
+    assert (list_risks(standby), standby.get_schema_strategy(TOPIC)) == (["setting"], "FULL")
+
+
+# Subscriptions
+
+
+def test_missing_and_conflicting_subscriptions_are_risks(link: Link, primary: Admin, standby: Admin) -> None:
+    primary.create_subscription(TOPIC, "billing")
+    primary.create_subscription(TOPIC, "export", kind="CHECKPOINT")
+    link.drain()
+    assert list_risks(standby) == ["missing_subscription", "checkpoint_group"]
+
+    primary.enable_subscription_replication(TOPIC, "billing")
+    link.drain()
+    assert (list_risks(standby), check(standby)["status"]) == (["checkpoint_group"], "ready")
+
+    standby.create_subscription(TOPIC, "audit", kind="QUEUE")
+    primary.create_subscription(TOPIC, "audit", replicated=True)
+    link.drain()
+    assert list_risks(standby) == ["conflict", "checkpoint_group"]
+
+
+@pytest.mark.parametrize("kind", ["STREAM", "QUEUE"])
+def test_seek_to_the_replay_time_delivers_the_inputs_whose_results_may_be_missing(
+    east: Site, west: Site, link: Link, primary: Admin, standby: Admin, kind: Any
+) -> None:
+    def process(until: int) -> None:
+        with east:
+            acknowledge(east.topic, until, cursor="posting")
+        link.drain()
+
+    primary.create_subscription(TOPIC, "posting", kind=kind, replicated=True)
+    for _ in range(3):
+        east.produce(10)
+        link.drain()
+    process(10)
+    with west:
+        subscriptions.sweep(seconds=60)
+    link.drain()
+    results_complete_ms = check(standby)["completeUpToMs"]
+
+    # The inputs are far older than the last result that arrives, so its time would be too late for the seek.
+    process(30)
+    assert standby.get_stats(TOPIC)["subscriptions"]["posting"]["msgBacklog"] == 0
+    with west:
+        ReplicationSource.objects.update(complete_at_ms=results_complete_ms)
+
+    (replay,) = check(standby)["replays"]
+    standby.seek(TOPIC, replay["subscription"], replay["fromMs"])
+    assert standby.get_stats(TOPIC)["subscriptions"]["posting"]["msgBacklog"] == 20
+
+
+# Rebuilt regions
+
+
+def test_rebuilt_region_has_a_gap_for_what_began_on_the_lost_one(
+    sites: Sites, east: Site, west: Site, link: Link, standby: Admin
+) -> None:
+    east.produce(3)
+    with east:
+        publish(name=TOPIC, messages=[NewMessage(Record(None, b"job"), deliver_at_ms=4_102_444_800_000)])
+    link.drain()
+    back = west.replicate_to(east)
+    back.drain()
+    assert back.gaps == {}
+
+    own = west.produce(2)
+    with west:
+        peers.delete_peer(name="east", force=True)
+    rebuilt = sites.add("rebuilt")
+    forward = west.replicate_to(rebuilt)
+    forward.drain()
+    forward.drain()
+    assert (rebuilt.messages(), forward.gaps) == (own, {"peer_restored": 4})
+    with connect(rebuilt) as admin:
+        (risk,) = check(admin)["risks"]
+        assert "1 of them are delayed, and the last is due at 2100-01-01" in risk["summary"]
+
+        standby.acknowledge_replication_gaps(TOPIC, "rebuilt")
+        forward.take_over()
+        forward.drain()
+        assert (list_problems(west), check(admin)["status"], rebuilt.messages()) == ([], "ready", own)

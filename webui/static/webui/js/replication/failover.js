@@ -1,0 +1,117 @@
+/** The answer to "Can I fail over now?", for the topics that other installations replicate to this one. */
+
+import { scopePath } from "../admin/scopes.js";
+import {
+  actionDialog,
+  api,
+  banner,
+  button,
+  config,
+  format,
+  h,
+  pill,
+  remoteTable,
+  render,
+  topicUrl,
+} from "../kit/index.js";
+
+const INTERVAL_MS = 5000;
+const STATUSES = {
+  ready: { label: "Ready", tone: "success", title: "Ready to take over from" },
+  not_ready: { label: "Not ready", tone: "danger", title: "Not ready to take over from" },
+  unknown: { label: "Unknown", tone: "warning", title: "Not known whether it can take over from" },
+};
+
+const note = (...content) => h("p", { class: "muted small" }, content);
+
+function sourceBanner({ name, status, completeUpToMs, topics, readyTopics }) {
+  const completeness =
+    completeUpToMs === null
+      ? "It is not known up to which time the messages are complete."
+      : `Apart from gaps, all messages up to ${format.dateTime(completeUpToMs)} are here.`;
+  return banner({
+    tone: STATUSES[status].tone,
+    title: `${STATUSES[status].title} ${name}`,
+    text: `${format.number(readyTopics)} of ${format.count(topics, "topic")} ready. ${completeness}`,
+  });
+}
+
+function verdicts(sources) {
+  if (sources.length > 0) return sources.map(sourceBanner);
+  return note("No installation replicates to this one. Open this page on the side that would take over.");
+}
+
+function statusCell({ status, risks }) {
+  const describe = (risk) => [
+    h("p", { class: "small" }, risk.note && h("b", {}, "Note: "), risk.summary),
+    note(risk.fix),
+  ];
+  return [pill(STATUSES[status].label, STATUSES[status].tone), risks.map(describe)];
+}
+
+function completenessCell({ completeUpToMs }) {
+  if (completeUpToMs === null) return "Unknown";
+  return [h("span", { class: "nowrap" }, format.relative(completeUpToMs)), note(format.dateTime(completeUpToMs))];
+}
+
+const replayCell = ({ scope, replays }) =>
+  replays.map(({ subscription, fromMs }) => [
+    h("a", { href: topicUrl(scope, "subscriptions", { subscription }) }, subscription),
+    note(format.dateTime(fromMs)),
+  ]);
+
+function forgetButton(row) {
+  const isSilent = row.risks.some((risk) => ["behind", "unknown"].includes(risk.cause));
+  return isSilent && button("Forget…", { permission: "admin", scope: row.scope, onclick: () => openForget(row) });
+}
+
+function openForget({ scope, source, lineageId }) {
+  const target = ({ wholeNamespace }) => (wholeNamespace ? scope.split("/", 2).join("/") : scope);
+  actionDialog({
+    title: `Forget ${source}`,
+    submitLabel: "Forget",
+    description: `Do this if ${source} is lost or no longer replicates ${scope}, and you have finished the failover. The check leaves it out until it sends again. Its messages stay.`,
+    fields: [{ name: "wholeNamespace", label: "For all topics of the namespace", type: "checkbox" }],
+    request: (values) => ({
+      method: "DELETE",
+      path: scopePath(target(values), "replication", "sources", lineageId),
+    }),
+    cli: (values) => ["replication", "forget", target(values), lineageId],
+    successMessage: `Forgot ${source}.`,
+  });
+}
+
+/** Show a verdict for each source in `summary`, and the topics in `table`. */
+export function mountFailover(summary, table) {
+  async function load({ limit, offset }) {
+    const page = await api.get("scalable-failover", { namespace: config.namespace, limit, offset });
+    render(summary, verdicts(page.sources));
+    const rows = page.topics.map((row) => ({ scope: row.topic.replace("topic://", ""), ...row }));
+    return { rows, nextOffset: page.nextOffset };
+  }
+
+  remoteTable(table, {
+    label: "Received topics",
+    key: (row) => `${row.lineageId} ${row.scope}`,
+    prefix: "failover-",
+    pageSize: 10,
+    intervalMs: INTERVAL_MS,
+    // A verdict that cannot be renewed must not stay on the screen.
+    load: (query) =>
+      load(query).catch((error) => {
+        render(summary);
+        throw error;
+      }),
+    columns: [
+      {
+        label: "Topic",
+        cell: ({ scope, source }) => [h("a", { href: topicUrl(scope) }, scope), note(`From ${source}`)],
+      },
+      { label: "Status", cell: statusCell },
+      { label: "Complete up to", cell: completenessCell },
+      { label: "If lost, seek processors to", cell: replayCell },
+      { label: "Actions", numeric: true, cell: forgetButton },
+    ],
+    empty: () => h("div", {}),
+  });
+}
