@@ -94,6 +94,7 @@ nav:
       - Run in several regions:
           - how-to/geo-replication.md
           - how-to/replicated-subscriptions.md
+          - how-to/failover.md
       - Use Apache Pulsar:
           - how-to/pulsar-clients.md
           - how-to/pulsar-storage.md
@@ -158,6 +159,7 @@ nav:
       - Replication:
           - design/replication.md
           - design/replicated-subscriptions.md
+          - design/failover.md
       - Apache Pulsar:
           - design/binary-protocol.md
           - design/pulsar-storage.md

@@ -50,7 +50,14 @@ from scalable.node.executor import drop
 from scalable.services import cluster
 from scalable.services.replication import outbound
 from scalable.services.replication.descriptions import describe_topic
-from scalable.services.replication.outbound import MAX_SCALE, Confirmed, LinkCursors, Outbound, measure_completeness, read_outbound
+from scalable.services.replication.outbound import (
+    MAX_SCALE,
+    Confirmed,
+    LinkCursors,
+    Outbound,
+    measure_completeness,
+    read_outbound,
+)
 from scalable.services.replication.remote import PeerConnection, describe_replica
 from scalable.services.replication.subscriptions import ProgressExchange
 from scalable.services.timelines import run_on_timeline
@@ -218,7 +225,7 @@ class LinkStatus:
 MIN_DELAY_SECONDS = 0.05
 ACTIVE_DELAY_SECONDS = 1.0
 CHECK_SECONDS = 15.0
-"""How often an idle link tells the peer that it is complete, and checks that it has lost nothing."""
+"""How often an idle link reports that the peer is complete, and checks that it has lost nothing."""
 DESCRIBE_SECONDS = 10.0
 """How long a link waits before it looks for changes to the topic's settings, subscriptions and gaps."""
 FAILOVER_VERSION = "0.5.0"

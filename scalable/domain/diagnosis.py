@@ -212,7 +212,7 @@ LINK_FIXES = {
     LinkState.WAITING: "Start a replicator.",
     LinkState.UNREACHABLE: "Repair the peer or the network. Replication then catches up by itself.",
     LinkState.PAUSED: "Resume the link.",
-    LinkState.REPLICATING: "Wait if the lag is shrinking. Otherwise, check the peer's load and the bandwidth.",
+    LinkState.REPLICATING: "Wait if the lag shrinks. Otherwise, check the peer's load and the bandwidth.",
 }
 """How to shrink a link's backlog, by its state."""
 SHARING_OBSTACLES: Mapping[Obstacle, tuple[str, str]] = {
@@ -560,8 +560,10 @@ class LinkFacts(NamedTuple):
     missed: int | None
 
 
-def describe_link(resource: Resource, link: LinkFacts, thresholds: Thresholds, *, is_blocked: bool) -> Finding | None:
-    """Describe the worst of a link's faults, if any. `is_blocked` says that a transaction holds up the topic."""
+def describe_link(
+    resource: Resource, link: LinkFacts, thresholds: Thresholds, *, is_blocked: bool
+) -> Finding | None:
+    """Describe the worst of a link's faults, if any. `is_blocked` says that a transaction holds it up."""
     peer = link.peer
     is_lagging = reaches(link.lag_ms / 1000, thresholds.replication_lag_seconds) and link.lag_ms > 0
     behind = f"Replication to {peer} is {_duration(link.lag_ms)} behind"
@@ -569,7 +571,7 @@ def describe_link(resource: Resource, link: LinkFacts, thresholds: Thresholds, *
 
     if link.state is LinkState.STOPPED:
         cause, summary = "stopped", f"Replication to {peer} has stopped, because the peer rejected a request."
-        fix = "Correct what the link's reason names, and resume it. A rejected message that you skip never reaches the peer."
+        fix = "Correct what the link's reason names, and resume it. A skipped message never reaches the peer."
     elif link.missed is not None:
         size = f" of up to {_count(link.missed, 'message')}" if link.missed else ""
         cause, summary = "gap", f"Replication to {peer} has a gap{size}."

@@ -191,12 +191,11 @@ def find_risks(replica: Replica, *, now_ms: int) -> list[Risk]:
     if description is None:
         return risks
 
-    for detail in description.gaps:
-        fix = f"Review the gap on {source}. Let the consumers finish its messages where they are stored."
-        risks.append(Risk("gap", f"The link from {source} has a gap. {detail}", fix))
+    gap_fix = f"Review the gap on {source}. Let the consumers finish its messages where they are stored."
+    risks += [Risk("gap", f"The link from {source} has a gap. {gap}", gap_fix) for gap in description.gaps]
 
-    for difference in compare_settings(replica.settings, description):
-        risks.append(Risk("setting", difference.describe(source), SETTINGS_FIX))
+    differences = compare_settings(replica.settings, description)
+    risks += [Risk("setting", difference.describe(source), SETTINGS_FIX) for difference in differences]
     if description.settings and description.settings.properties_digest != replica.settings.properties_digest:
         fix = "Copy the properties if consumers select topics by them, or Pulsar's clients count partitions."
         risks.append(Risk("properties", f"The topic has other properties on {source}.", fix))
@@ -265,7 +264,7 @@ MAX_ADVANCES = 64
 
 
 class Advance(NamedTuple):
-    """By `at_ms`, a peer's acknowledgements had moved a subscription past messages stored from `from_ms` on."""
+    """By `at_ms`, a peer's progress had moved a subscription past messages stored from `from_ms` on."""
 
     at_ms: int
     from_ms: int
@@ -286,11 +285,15 @@ def add_advance(advances: Sequence[Advance], latest: Advance) -> list[Advance]:
 
     index = min(range(1, len(history) - 1), key=relative_span)
     earlier, later = history[index], history[index + 1]
-    history[index : index + 2] = [Advance(max(earlier.at_ms, later.at_ms), min(earlier.from_ms, later.from_ms))]
+    history[index : index + 2] = [
+        Advance(max(earlier.at_ms, later.at_ms), min(earlier.from_ms, later.from_ms))
+    ]
     return history
 
 
-def find_replay_time(advances: Iterable[Advance], *, complete_at_ms: int, backlog_from_ms: int | None) -> int | None:
+def find_replay_time(
+    advances: Iterable[Advance], *, complete_at_ms: int, backlog_from_ms: int | None
+) -> int | None:
     """Return the time to seek to, so that every input is delivered whose result may be missing.
 
     The results are complete up to `complete_at_ms`. `backlog_from_ms` is when the oldest unacknowledged

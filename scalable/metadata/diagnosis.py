@@ -13,9 +13,9 @@ from scalable.domain import replication
 from scalable.domain.access import SYSTEM_TENANT
 from scalable.domain.diagnosis import KINDS, LinkFacts, Problem, ProblemKind, Resource, Severity, Thresholds
 from scalable.domain.quotas import Quota
+from scalable.domain.replication import LinkState
 from scalable.domain.subscriptions import dead_letters
 from scalable.metadata import stats
-from scalable.domain.replication import LinkState
 from scalable.metadata.replication.links import LINK_STATE
 from scalable.metadata.rows import update_rows
 from scalable.models import Namespace, ReplicationLink, Topic
@@ -306,7 +306,9 @@ def read_links() -> list[tuple[Watched, LinkFacts]]:
 
     found = []
     for *topic, peer, lag_seconds, backlog_bytes, quota_bytes, state, missed in rows:
-        link = LinkFacts(peer, LinkState(state), round(lag_seconds * 1000), backlog_bytes / quota_bytes, missed)
+        link = LinkFacts(
+            peer, LinkState(state), round(lag_seconds * 1000), backlog_bytes / quota_bytes, missed
+        )
         found.append((_to_watched(topic), link))
     return found
 

@@ -133,7 +133,8 @@ class ReplicationSource(models.Model):
     its `installation_ids`. `origin_starts` has the next batch's origin start, by source and local segment id.
 
     `description` is a `scalable.domain.failover.TopicDescription`. Every message that the source confirmed
-    before `complete_at_ms` has arrived, apart from gaps. `is_forgotten` hides the row from the failover check.
+    before `complete_at_ms` has arrived, apart from gaps. The failover check leaves out a row that
+    `is_forgotten`.
     """
 
     topic = models.ForeignKey(Topic, on_delete=models.CASCADE, related_name="replication_sources")

@@ -18,9 +18,9 @@ from scalable.services import audit, cluster, limits, quotas, transactions
 from scalable.services.attached.clusters import list_clusters
 from scalable.services.diagnosis.reports import get_cluster_diagnosis
 from scalable.services.migration.requests import list_unfinished
+from scalable.services.replication.failover import measure_source_lags
 from scalable.services.stats.metrics import StorageMetrics, read_lags, read_storage_metrics
 from scalable.services.webhooks.lifecycle import list_webhooks
-from scalable.services.replication.failover import measure_source_lags
 from scalable.storage.pulsar import cluster as pulsar_cluster
 from scalable.storage.pulsar.catalog import stored_bytes
 from scalable.wire import rest

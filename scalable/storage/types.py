@@ -468,7 +468,7 @@ class Block(NamedTuple):
 
 
 class Held(NamedTuple):
-    """The confirmed messages of a segment that wait behind an open transaction, and when the first was stored."""
+    """A segment's confirmed messages behind an open transaction, and when the first was stored."""
 
     messages: int
     oldest_at_ms: int

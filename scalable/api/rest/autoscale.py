@@ -30,8 +30,8 @@ from scalable.domain.errors import (
 )
 from scalable.domain.names import NamespaceName, TopicName
 from scalable.metadata.autoscale import DecisionRecord
-from scalable.replay.recorded import PolicyRun
 from scalable.metadata.clock import MAX_TIME_MS
+from scalable.replay.recorded import PolicyRun
 from scalable.services import policies
 from scalable.services.autoscale import evaluate, simulation
 from scalable.services.autoscale.simulation import Simulation

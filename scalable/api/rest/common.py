@@ -9,8 +9,8 @@ from scalable.api.core.parsing import Query
 from scalable.domain.names import NamespaceName, TopicName
 from scalable.domain.stats import MAX_WINDOW_MS, TimeRange
 from scalable.domain.subscriptions.key_ranges import KeyRange
-from scalable.metadata.clock import MAX_TIME_MS
 from scalable.metadata.access import TopicSelector
+from scalable.metadata.clock import MAX_TIME_MS
 from scalable.node.limits import Throttle
 from scalable.node.runtime import node
 from scalable.node.sampling import sampler

@@ -11,8 +11,8 @@ from scalable.api.rest.topics import serialize_range
 from scalable.domain.access import Permission
 from scalable.domain.errors import LeaseLost, MalformedLoadReport, TopicNotFound
 from scalable.domain.names import TopicName
-from scalable.metadata.load import RollupRecord
 from scalable.metadata.clock import MAX_TIME_MS
+from scalable.metadata.load import RollupRecord
 from scalable.services import load as load_service
 from scalable.services.stats import segments as segment_stats
 from scalable.services.stats.segments import LoadMap

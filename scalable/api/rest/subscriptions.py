@@ -70,6 +70,7 @@ from scalable.domain.subscriptions.checkpoint import MAX_POSITIONS
 from scalable.domain.subscriptions.dead_letters import default_topic
 from scalable.domain.subscriptions.jobs import MAX_INTERVAL_MS, Engine
 from scalable.domain.subscriptions.lag import RangeProgress
+from scalable.metadata.clock import MAX_TIME_MS
 from scalable.metadata.presence import ConnectedClient
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.node import metrics
@@ -77,7 +78,6 @@ from scalable.node.forwarding import forward_to_leader
 from scalable.node.leader import SessionState
 from scalable.node.limits import Throttle
 from scalable.node.runtime import node
-from scalable.metadata.clock import MAX_TIME_MS
 from scalable.services.access import authorization
 from scalable.services.controller import blocked_keys, checkpoints
 from scalable.services.controller.assignment import Unit

@@ -10,9 +10,17 @@ import click
 
 from scalable.cli.commands.settings import SIZE
 from scalable.cli.exit_codes import FAILED
-from scalable.cli.output import format_timestamp
 from scalable.cli.invocation import Invocation, fetch_all, with_admin
-from scalable.cli.params import DURATION, TARGET, Target, limit_option, target_argument, target_field, yes_option
+from scalable.cli.output import format_timestamp
+from scalable.cli.params import (
+    DURATION,
+    TARGET,
+    Target,
+    limit_option,
+    target_argument,
+    target_field,
+    yes_option,
+)
 from scalable.client import Admin
 from scalable.domain.quotas import UNLIMITED
 from scalable.wire import rest
@@ -316,11 +324,14 @@ def _show_failover(
             summary = f"Note: {risk['summary']}" if risk["note"] else risk["summary"]
             risk_rows.append({**topic, "complete up to": complete_up_to, "risk": summary, "fix": risk["fix"]})
         for replay in topic["replays"]:
-            replay_rows.append({**topic, **replay, "replay from": format_timestamp(replay["fromMs"])})
+            replay_from = format_timestamp(replay["fromMs"])
+            replay_rows.append({**topic, **replay, "replay from": replay_from})
 
     if risk_rows:
         invocation.output.note("")
         invocation.output.rows(risk_rows, RISK_COLUMNS, empty="")
     if replay_rows:
-        invocation.output.note("\nIf a source is lost, seek the consumers that publish results to these times:")
+        invocation.output.note(
+            "\nIf a source is lost, seek the consumers that publish results to these times:"
+        )
         invocation.output.rows(replay_rows, REPLAY_COLUMNS, empty="")

@@ -112,7 +112,9 @@ def _to_advances(stored: Any) -> list[Advance]:
 # Sources
 
 # With one-way replication, the source need not be a registered peer.
-_SOURCE_NAME = Coalesce(Subquery(Peer.objects.filter(lineage_id=OuterRef("lineage_id")).values("name")), "role")
+_SOURCE_NAME = Coalesce(
+    Subquery(Peer.objects.filter(lineage_id=OuterRef("lineage_id")).values("name")), "role"
+)
 
 
 class SourceStatus(NamedTuple):

@@ -127,7 +127,9 @@ def record_gap(link_id: int, cause: GapCause, *, messages: int = 0, detail: str)
 
 
 def list_gap_details(link_id: int) -> list[str]:
-    return list(ReplicationGap.objects.filter(link_id=link_id).order_by("pk").values_list("detail", flat=True))
+    return list(
+        ReplicationGap.objects.filter(link_id=link_id).order_by("pk").values_list("detail", flat=True)
+    )
 
 
 def delete_gaps(link_ids: Collection[int]) -> dict[str, int]:

@@ -71,14 +71,18 @@ def bind(incarnation: int, lineage_id: str, *, role: str, installation_ids: list
 
 def mark_creator(incarnation: int, lineage_id: str) -> None:
     """Record that a source has created the topic, in the same transaction."""
-    ReplicationSource.objects.filter(topic_id=incarnation, lineage_id=lineage_id).update(has_created_topic=True)
+    ReplicationSource.objects.filter(topic_id=incarnation, lineage_id=lineage_id).update(
+        has_created_topic=True
+    )
 
 
 def forget(incarnations: Collection[int], lineage_id: str) -> None:
     """Hide a source from the failover check. Its next shipment undoes this."""
     rows = ReplicationSource.objects.filter(topic_id__in=incarnations, lineage_id=lineage_id)
     locked = rows.select_for_update(no_key=True).order_by("pk")
-    ReplicationSource.objects.filter(pk__in=list(locked.values_list("pk", flat=True))).update(is_forgotten=True)
+    ReplicationSource.objects.filter(pk__in=list(locked.values_list("pk", flat=True))).update(
+        is_forgotten=True
+    )
 
 
 def list_topics(scope: SettingScope, lineage_id: str) -> list[int]:

@@ -343,7 +343,11 @@ def _find_missing_schemas() -> Iterator[Finding]:
 
 def _find_link_problems() -> Iterator[Finding]:
     links = facts.read_links()
-    held = get_storage().find_held(incarnations=[topic.resource.incarnation or 0 for topic, _ in links]) if links else {}
+    held = (
+        get_storage().find_held(incarnations=[topic.resource.incarnation or 0 for topic, _ in links])
+        if links
+        else {}
+    )
     blocked = {incarnation for incarnation, _ in held}
 
     for (resource, thresholds), link in links:

@@ -45,7 +45,10 @@ def adopt_settings(name: TopicName, original: TopicSettings, *, role: str) -> No
 
     retention = overrides.read(name, "retention_seconds")
     # The server itself sets the retention of a new dead-letter topic.
-    is_retention_unset = retention.namespace is None and retention.topic in (None, dead_letters.RETENTION_SECONDS)
+    is_retention_unset = retention.namespace is None and retention.topic in (
+        None,
+        dead_letters.RETENTION_SECONDS,
+    )
     current_seconds = policies.RETENTION.resolve(retention).value
     if is_retention_unset and keeps_longer(original.retention_seconds, current_seconds):
         seconds = min(original.retention_seconds, policies.MAX_SECONDS)

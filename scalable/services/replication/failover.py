@@ -119,7 +119,9 @@ def _check_topics(statuses: Sequence[SourceStatus], now_ms: int) -> Iterator[Top
         yield TopicCheck(status, find_risks(replica, now_ms=now_ms))
 
 
-def _add_replay_times(checks: Sequence[TopicCheck], complete_times: dict[str, int | None]) -> list[TopicCheck]:
+def _add_replay_times(
+    checks: Sequence[TopicCheck], complete_times: dict[str, int | None]
+) -> list[TopicCheck]:
     histories = facts.read_advances({check.status.incarnation for check in checks})
     backlog_times = _read_backlog_times(list(histories))
 
@@ -132,7 +134,9 @@ def _add_replay_times(checks: Sequence[TopicCheck], complete_times: dict[str, in
             if complete_at_ms is None or name.startswith(REDRIVE_PREFIX):
                 continue
             backlog_from_ms = backlog_times.get((incarnation, name))
-            time_ms = find_replay_time(advances, complete_at_ms=complete_at_ms, backlog_from_ms=backlog_from_ms)
+            time_ms = find_replay_time(
+                advances, complete_at_ms=complete_at_ms, backlog_from_ms=backlog_from_ms
+            )
             if time_ms is not None:
                 # The stored times are rounded to milliseconds, and the seek must not pass the message.
                 replay_times.append((name, time_ms - 1))

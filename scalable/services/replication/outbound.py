@@ -49,7 +49,13 @@ from scalable.storage.types import (
 from scalable.utils.budget import Budget
 from scalable.wire.records.batch import decode_batch, encode_batch
 from scalable.wire.records.header import decode_header, peek_uncompressed_bytes
-from scalable.wire.replication import MAX_SHIPMENT_BATCHES, Completeness, ReplicaState, SourceBatch, SourceState
+from scalable.wire.replication import (
+    MAX_SHIPMENT_BATCHES,
+    Completeness,
+    ReplicaState,
+    SourceBatch,
+    SourceState,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -154,7 +160,12 @@ def read_outbound(
 
 
 def measure_completeness(
-    incarnation: int, layout: Layout, reached: LinkPosition, cursors: Mapping[int, CursorBacklog], *, read_at_ms: int
+    incarnation: int,
+    layout: Layout,
+    reached: LinkPosition,
+    cursors: Mapping[int, CursorBacklog],
+    *,
+    read_at_ms: int,
 ) -> Completeness:
     """Return the time before which a peer at `reached` has every confirmed message.
 
@@ -466,7 +477,9 @@ def _record_lost_sources(lease: LinkLease) -> None:
     if found.is_exact and not found.messages:
         return
 
-    detail = "The peer lacks the history and any unfinished jobs that began on an installation that is not a peer."
+    detail = (
+        "The peer lacks the history and any unfinished jobs that began on an installation that is not a peer."
+    )
     if found.last_due_at_ms is not None:
         last_due = to_datetime(min(found.last_due_at_ms, MAX_TIME_MS)).isoformat(timespec="seconds")
         detail += f" {found.delayed:,} of them are delayed, and the last is due at {last_due}."

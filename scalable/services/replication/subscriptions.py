@@ -158,7 +158,9 @@ def _synchronize(subscription: SubscriptionRecord) -> None:
             )
         if reached:
             first_offsets = {key: cursors[key].next_offset for key in targets}
-            _record_advance(subscription, first_offsets | {key: runs[0][0] for key, runs in covered.items() if runs})
+            _record_advance(
+                subscription, first_offsets | {key: runs[0][0] for key, runs in covered.items() if runs}
+            )
         progress_metadata.merge(subscription_id, progress)
         progress_metadata.write_scans(subscription_id, scans, finished)
     if reached:

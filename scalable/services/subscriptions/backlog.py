@@ -233,7 +233,11 @@ def count_backlogs(
                 counts[subscription] += _segment_backlog(
                     incarnation, layout.segments[key], tuple(cursors), scan
                 ).messages
-        if key in layout.segments and is_reserved(subscription) and cursors[0].stable_offset < cursors[0].end_offset:
+        if (
+            key in layout.segments
+            and is_reserved(subscription)
+            and cursors[0].stable_offset < cursors[0].end_offset
+        ):
             pinned[subscription].add(key)
     for subscription, segment_ids in pinned.items():
         counts[subscription] += sum(_count_held(incarnation, segment_ids).values())

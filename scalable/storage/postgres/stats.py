@@ -120,7 +120,8 @@ CROSS JOIN LATERAL (
            coalesce(min(appended_at) FILTER (WHERE outcome IS NULL OR outcome = 'committed'),
                     max(appended_at)) AS waiting_since
     FROM (
-        SELECT b.count, b.appended_at, segment_batch_outcome(l.log_id, b.base_offset, b.transaction_id) AS outcome
+        SELECT b.count, b.appended_at,
+               segment_batch_outcome(l.log_id, b.base_offset, b.transaction_id) AS outcome
         FROM segment_first_batches(l.log_id, p.first_offset, %(batches)s) b OFFSET 0) AS batches
 ) AS behind
 WHERE l.incarnation = ANY(%(incarnations)s::bigint[])

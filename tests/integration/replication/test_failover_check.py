@@ -6,6 +6,7 @@ from typing import Any
 import httpx
 import msgspec
 import pytest
+from django.db import connection
 from django.db.models import F
 
 from scalable.client import Admin
@@ -21,7 +22,8 @@ from scalable.services.replication import peers, rules, subscriptions
 from scalable.services.stats import collector
 from scalable.wire import rest
 from scalable.wire.records.batch import Record
-from tests.support.replication import NAMESPACE, TOPIC, Link, Site, Sites
+from tests.support.cli import Command, Result
+from tests.support.replication import NAMESPACE, TOPIC, Link, Site, Sites, by_key
 from tests.support.services.aged_topics import acknowledge
 from tests.support.services.replication import connect
 from tests.support.services.transactional_writes import abort, commit, send_open
@@ -33,10 +35,11 @@ DAY_SECONDS = 86_400
 
 
 @pytest.fixture(autouse=True)
-def without_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
+def without_intervals(monkeypatch: pytest.MonkeyPatch, settings: Any) -> None:
     """Every step of a link describes the topic, exchanges the progress and sends a shipment."""
     for name in ("CHECK_SECONDS", "DESCRIBE_SECONDS", "EXCHANGE_SECONDS"):
-        monkeypatch.setattr(f"scalable.replicator.{name}", 0)
+        monkeypatch.setattr(f"scalable.replicator.{name}", 1e-9)
+    settings.SCALABLE_RETENTION_SECONDS = DAY_SECONDS
 
 
 @pytest.fixture
@@ -115,7 +118,8 @@ def test_completeness_stops_at_the_first_message_that_the_peer_lacks(
     assert primary.get_stats(TOPIC)["subscriptions"]["__replication.west"]["msgBacklog"] == 7
     assert levels[east.topic.incarnation].levels.backlog == 7
 
-    primary.set_thresholds(TOPIC, replication_lag_seconds=0)
+    with east, connection.cursor() as cursor:
+        cursor.execute("UPDATE segment_batch SET appended_at = appended_at - interval '2 minutes'")
     assert [problem["details"]["cause"] for problem in list_problems(east)] == ["transaction"]
     with east:
         commit(transaction_id)
@@ -304,3 +308,44 @@ def test_rebuilt_region_has_a_gap_for_what_began_on_the_lost_one(
         forward.take_over()
         forward.drain()
         assert (list_problems(west), check(admin)["status"], rebuilt.messages()) == ([], "ready", own)
+
+
+# Links that need attention
+
+
+def test_paused_link_is_a_problem_before_it_drops_messages(
+    east: Site, west: Site, link: Link, primary: Admin
+) -> None:
+    link.drain()
+    primary.pause_replication(TOPIC, "west")
+    sent = east.produce(50)
+    assert list_problems(east) == []
+
+    with east, connection.cursor() as cursor:
+        cursor.execute("UPDATE segment_batch SET appended_at = appended_at - interval '25 hours'")
+    assert [problem["fix"] for problem in list_problems(east)] == ["Resume the link."]
+    primary.enable_replication(NAMESPACE, "west", backlog_quota_bytes=link.row.backlog_bytes + 1)
+    assert [problem["details"]["cause"] for problem in list_problems(east)] == ["quota"]
+
+    primary.resume_replication(TOPIC, "west")
+    assert [problem["fix"].rpartition(". ")[2] for problem in list_problems(east)] == ["Start a replicator."]
+    link.take_over()
+    link.drain()
+    assert (list_problems(east), link.gaps, west.messages()) == ([], {}, by_key(sent))
+
+
+def test_command_fails_unless_all_confirmed_messages_arrive(
+    east: Site, west: Site, link: Link, offline_command: Command
+) -> None:
+    def run(*options: str) -> Result:
+        access = ["--url", west.url, "--token", mint_token(role="admin")]
+        return offline_command(*access, "replication", "check-failover", *options)
+
+    assert run().status == 1
+    east.produce(1)
+    link.drain()
+    assert (run().status, run("--wait", "0").status) == (0, 1)
+
+    let_time_pass(west, 60)
+    result = run(TOPIC.path)
+    assert (result.status, "may be missing" in result.text) == (1, True)

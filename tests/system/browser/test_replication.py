@@ -4,13 +4,19 @@ import pytest
 from playwright.async_api import Locator, expect
 
 from scalable.domain.replication import GapCause
-from scalable.metadata.clock import seconds_from_now
+from msgspec import to_builtins
+from msgspec.structs import replace
+from scalable.domain.failover import SubscriptionDescription, TopicDescription
+from scalable.metadata.topics import read as read_topic
+from scalable.metadata.clock import database_now, milliseconds, seconds_from_now
+from scalable.metadata.replication.failover import read_settings
+from scalable.models import ReplicationSource
 from scalable.metadata.replication import links
 from scalable.metadata.replication.links import record_gap
 from tests.support.console import Console
 from tests.support.services.aged_topics import subscribe
 from tests.support.services.replication import add_link
-from tests.support.topology import make_topic
+from tests.support.topology import make_topic, topic_name
 from tests.support.ws.peers import run_sync
 
 pytestmark = pytest.mark.slow
@@ -23,6 +29,19 @@ def replicate_with_a_gap() -> None:
     links.update(link_id, state="replicating", lease_expires_at=seconds_from_now(3600), msg_rate=250)
     links.write_backlog(link_id, messages=1_200, size_bytes=2**19, lag_seconds=5)
     record_gap(link_id, GapCause.DROPPED, messages=40, detail="The backlog exceeded its quota.")
+
+
+def receive_from_a_lost_source() -> None:
+    incarnation = read_topic(topic_name("orders")).incarnation
+    forever = replace(read_settings([incarnation])[incarnation], retention_seconds=-1)
+    subscription = SubscriptionDescription("mail", "QUEUE", is_replicated=False, has_conflict=False)
+    description = TopicDescription(is_replica=False, settings=forever, subscriptions=(subscription,), gaps=())
+    ReplicationSource.objects.create(
+        topic_id=incarnation,
+        lineage_id="west",
+        complete_at_ms=milliseconds(database_now()) - 120_000,
+        description=to_builtins(description),
+    )
 
 
 async def test_manage_replication(console: Console) -> None:
@@ -38,11 +57,18 @@ async def test_manage_replication(console: Console) -> None:
         await dialog.locator("[type=submit]").click()
 
     await run_sync(replicate_with_a_gap)
+    await run_sync(receive_from_a_lost_source)
     await console.open("/replication")
+    await expect(page.locator("#failover-verdicts")).to_contain_text("Not ready to take over from west")
+    await expect(page.locator("#failover")).to_contain_text("here and unlimited on west")
     await expect(peers).to_contain_text("250/s")
     await expect(topics).to_contain_text("Gap of up to 40 messages")
     await console.check_accessibility()
     await console.screenshot("replication")
+
+    await page.get_by_role("button", name="Forget…").click()
+    await submit()
+    await expect(page.locator("#failover-verdicts")).to_contain_text("No installation replicates to this one")
 
     for action, state in (("Acknowledge gaps", "Replicating"), ("Pause", "Paused"), ("Resume", "Waiting")):
         await choose(topics, action)

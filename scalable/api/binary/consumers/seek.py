@@ -10,13 +10,12 @@ from scalable.api.binary.handlers import handles
 from scalable.api.sessions.commit_order import CommitOrderReader
 from scalable.domain.entries import EARLIEST, LATEST
 from scalable.domain.errors import FeatureUnsupported
+from scalable.metadata.clock import MAX_TIME_MS
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.node.runtime import node
-from scalable.metadata.clock import MAX_TIME_MS
 from scalable.pulsar.protocol import commands
 from scalable.services.subscriptions import seek as seeking
 from scalable.services.subscriptions.cursors import AtPositions, AtTime, Start
-
 
 
 @handles(commands.Seek)

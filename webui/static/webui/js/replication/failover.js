@@ -51,7 +51,10 @@ function statusCell({ status, risks }) {
 
 function completenessCell({ completeUpToMs }) {
   if (completeUpToMs === null) return "Unknown";
-  return [h("span", { class: "nowrap" }, format.relative(completeUpToMs)), note(format.dateTime(completeUpToMs))];
+  return [
+    h("span", { class: "nowrap" }, format.relative(completeUpToMs)),
+    note(format.dateTime(completeUpToMs)),
+  ];
 }
 
 const replayCell = ({ scope, replays }) =>
@@ -62,7 +65,9 @@ const replayCell = ({ scope, replays }) =>
 
 function forgetButton(row) {
   const isSilent = row.risks.some((risk) => ["behind", "unknown"].includes(risk.cause));
-  return isSilent && button("Forget…", { permission: "admin", scope: row.scope, onclick: () => openForget(row) });
+  return (
+    isSilent && button("Forget…", { permission: "admin", scope: row.scope, onclick: () => openForget(row) })
+  );
 }
 
 function openForget({ scope, source, lineageId }) {
