@@ -229,7 +229,7 @@ CHECK_SECONDS = 15.0
 DESCRIBE_SECONDS = 10.0
 """How long a link waits before it looks for changes to the topic's settings, subscriptions and gaps."""
 FAILOVER_VERSION = "0.5.0"
-"""From this version on, a peer understands the completeness, the description and the activity of consumers."""
+"""The first version that understands completeness, descriptions and the activity of consumers."""
 UPGRADE_CHECK_SECONDS = 60.0
 """How often a link to an older peer opens again, to notice an upgrade."""
 EXCHANGE_SECONDS = 1.0

@@ -22,12 +22,14 @@ from scalable.services.replication import peers, rules, subscriptions
 from scalable.services.stats import collector
 from scalable.wire import rest
 from scalable.wire.records.batch import Record
-from tests.support.cli import Command, Result
+from tests.support.cli import Command, Result, offline_command
 from tests.support.replication import NAMESPACE, TOPIC, Link, Site, Sites, by_key
 from tests.support.services.aged_topics import acknowledge
 from tests.support.services.replication import connect
 from tests.support.services.transactional_writes import abort, commit, send_open
 from tests.support.topology import ACTOR
+
+__all__ = ["offline_command"]
 
 pytestmark = pytest.mark.slow
 

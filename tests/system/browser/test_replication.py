@@ -1,18 +1,18 @@
 """The Replication page, and the switch for replicated subscriptions."""
 
 import pytest
-from playwright.async_api import Locator, expect
-
-from scalable.domain.replication import GapCause
 from msgspec import to_builtins
 from msgspec.structs import replace
+from playwright.async_api import Locator, expect
+
 from scalable.domain.failover import SubscriptionDescription, TopicDescription
-from scalable.metadata.topics import read as read_topic
+from scalable.domain.replication import GapCause
 from scalable.metadata.clock import database_now, milliseconds, seconds_from_now
-from scalable.metadata.replication.failover import read_settings
-from scalable.models import ReplicationSource
 from scalable.metadata.replication import links
+from scalable.metadata.replication.failover import read_settings
 from scalable.metadata.replication.links import record_gap
+from scalable.metadata.topics import read as read_topic
+from scalable.models import ReplicationSource
 from tests.support.console import Console
 from tests.support.services.aged_topics import subscribe
 from tests.support.services.replication import add_link
