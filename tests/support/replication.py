@@ -20,6 +20,7 @@ from scalable.metadata import limits, topics
 from scalable.metadata.engine.base import DatabaseWrapper
 from scalable.metadata.replication import links
 from scalable.metadata.topics import TopicRecord
+from scalable.metadata.versions import BUILD
 from scalable.models import ReplicationGap, ReplicationLink
 from scalable.replicator import LinkReplicator
 from scalable.services import quotas
@@ -186,7 +187,7 @@ class Link:
         """Let the lease expire, and continue with a new replicator."""
         with self._site:
             ReplicationLink.objects.filter(pk=self.row.pk).update(lease_expires_at=None)
-            owned = links.acquire_leases(uuid4().hex, lease_seconds=3600)
+            owned = links.acquire_leases(f"{uuid4().hex}@{BUILD}", lease_seconds=3600)
         self._replicator = LinkReplicator(next(lease for lease in owned if lease.peer == self._peer))
         return self._replicator
 
