@@ -485,10 +485,10 @@ def _advise_on_backlog(subscription: str, *, is_replicated: bool) -> str:
         return f"let replication to {peer} catch up. Consumers cannot release its backlog."
     if is_replicated:
         return (
-            "let its consumers catch up on the installation where they run."
+            "let the subscription's consumers catch up on the installation where they run."
             " Clearing its backlog would discard the messages on its peers too."
         )
-    return "let its consumers catch up. If nobody needs its messages, clear its backlog."
+    return "let the subscription's consumers catch up. If nobody needs its messages, clear its backlog."
 
 
 def _identify_keeper(keeper: Keeper | QuotaKeeper) -> dict[str, str | None]:
