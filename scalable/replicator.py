@@ -259,8 +259,8 @@ class PeerState:
     opened_at: float
     peer_lineage_id: str
     scale: int = 1
-    check_at: float = 0.0
-    """When the link sends a shipment even if it has no messages."""
+    checked_at: float | None = None
+    """When the link last shipped the result of a read, even an empty one."""
     description: TopicDescription | None = None
     describe_at: float = 0.0
 
@@ -269,6 +269,12 @@ class PeerState:
         """Whether the peer may have been upgraded since it announced an older version."""
         is_older = not self.replica.supports(FAILOVER_VERSION)
         return is_older and time.monotonic() - self.opened_at >= UPGRADE_CHECK_SECONDS
+
+    @property
+    def seconds_until_check(self) -> float:
+        if self.checked_at is None:
+            return 0.0
+        return max(0.0, self.checked_at + CHECK_SECONDS - time.monotonic())
 
     def ship(self, outbound: Outbound, description: TopicDescription | None = None) -> None:
         source = replace(self.source, progress=outbound.reached)
@@ -389,9 +395,9 @@ class LinkReplicator:
         try:
             cursors, outbound = run_on_timeline(timeline, lambda: self._read(state))
             has_advanced = outbound.reached != state.source.progress
-            if has_advanced or time.monotonic() >= state.check_at:
+            if has_advanced or not state.seconds_until_check:
                 state.ship(outbound)
-                state.check_at = time.monotonic() + CHECK_SECONDS
+                state.checked_at = time.monotonic()
         except ReplicationRejected as error:
             # Nothing was stored. The next shipment ends this stream just before the rejected message.
             self._rejected[error.segment_id] = error
@@ -406,7 +412,7 @@ class LinkReplicator:
             self._delay_seconds = 0.0 if outbound.has_more else MIN_DELAY_SECONDS
             return self._delay_seconds
         delay_seconds = self._back_off(ACTIVE_DELAY_SECONDS if self._status.has_traffic else CHECK_SECONDS)
-        return min(delay_seconds, max(MIN_DELAY_SECONDS, state.check_at - time.monotonic()))
+        return min(delay_seconds, max(MIN_DELAY_SECONDS, state.seconds_until_check))
 
     def _read(self, state: PeerState) -> tuple[dict[int, CursorBacklog], Outbound]:
         read_at_ms = milliseconds(database_now())
