@@ -178,6 +178,7 @@ nav:
           - design/timelines.md
           - design/upgrades.md
           - design/deadlines.md
+          - design/clocks.md
           - design/gevent.md
           - design/health.md
           - design/diagnosis.md

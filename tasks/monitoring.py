@@ -159,6 +159,7 @@ class ReportingScheduler(PersistentScheduler):
             super().apply_entry(entry, producer)
 
     def tick(self, *args: Any, **kwargs: Any) -> Any:
+        self._restart_future_waits()
         if time.monotonic() >= self._publish_at:
             with best_effort("publish the schedule"), limit_statements(SHORT_STATEMENT_SECONDS):
                 if not self._is_start_recorded:
@@ -171,6 +172,16 @@ class ReportingScheduler(PersistentScheduler):
                 diagnose_services_if_stale()
             self._publish_at = time.monotonic() + cluster.HEARTBEAT_INTERVAL_SECONDS
         return min(super().tick(*args, **kwargs), cluster.HEARTBEAT_INTERVAL_SECONDS)
+
+    def _restart_future_waits(self) -> None:
+        """Celery waits from each task's last run. That is in the future if the clock was set back."""
+        now = self.app.now()
+        ahead = [entry for entry in self.schedule.values() if entry.last_run_at and entry.last_run_at > now]
+
+        for entry in ahead:
+            entry.last_run_at = now
+        if ahead:
+            self.populate_heap()
 
     def close(self) -> None:
         """Record a clean stop. Beat also calls this method while an error unwinds its main loop."""

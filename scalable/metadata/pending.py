@@ -38,10 +38,12 @@ unnest(%(key_ids)s::bigint[]) AS id, LATERAL (SELECT ctid, * FROM {_KEYS} AND ke
 """
 _WRITE = f"""
 WITH deleted AS (DELETE FROM scalable_pendingkey WHERE ctid = ANY (ARRAY(SELECT k.ctid FROM {_EACH_KEY})))
-INSERT INTO scalable_pendingkey (subscription_id, {_COLUMNS})
+INSERT INTO scalable_pendingkey AS stored (subscription_id, {_COLUMNS})
 SELECT %(id)s, {_COLUMNS} FROM json_populate_recordset(NULL::scalable_pendingkey, %(keys)s::text::json)
 ON CONFLICT (subscription_id, key_id) DO UPDATE
-SET {", ".join(f"{each} = excluded.{each}" for each in _FIELDS[1:])}
+SET {", ".join(f"{each} = excluded.{each}" for each in _FIELDS[1:])},
+    scheduled_at = CASE WHEN stored.due_at_ms = excluded.due_at_ms THEN stored.scheduled_at
+                        ELSE excluded.scheduled_at END
 """
 _POINT = f"point(k.key_hash >> 16, k.key_hash & {MAX_HASH})"
 _IN_RANGES = f"{_POINT} <@ ANY (%(ranges)s::text::box[])"
@@ -244,7 +246,7 @@ SELECT holder, count(*) FROM {_LISTED} LEFT JOIN owned USING (holder)
  WHERE holder IS NOT NULL AND ({_POINT} <@ ANY (boxes)) IS NOT TRUE GROUP BY 1
 """
 _RETRY = f"""
-UPDATE scalable_pendingkey SET due_at_ms = {_NOW_MS}
+UPDATE scalable_pendingkey SET due_at_ms = {_NOW_MS}, scheduled_at = DEFAULT
  WHERE subscription_id = %(id)s AND key_id = coalesce(%(key_id)s::bigint, key_id) AND {_AWAITS_RETRY}
 """
 

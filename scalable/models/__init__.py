@@ -8,7 +8,7 @@ from scalable.models.access import AccessStamp, Grant, LoginLink, ServiceToken, 
 from scalable.models.attached import AttachedCluster, AttachedTopic
 from scalable.models.audit import AuditEvent, IdempotentRequest
 from scalable.models.autoscale import Decision, Evaluation, RetiredCount
-from scalable.models.cluster import Heartbeat, Process, Release, Schedule
+from scalable.models.cluster import Clock, Heartbeat, Process, Release, Schedule
 from scalable.models.controller import ClientConnection, ControllerLease, Node
 from scalable.models.diagnosis import Problem
 from scalable.models.identity import ExternalProfile, MappedRole
@@ -64,6 +64,7 @@ __all__ = [
     "AttachedTopic",
     "AuditEvent",
     "ClientConnection",
+    "Clock",
     "ConsumerRegistration",
     "ControllerLease",
     "DailyReport",

@@ -1,4 +1,4 @@
-"""The state of processes and periodic tasks."""
+"""The state of processes, periodic tasks and the clock."""
 
 from django.db import models
 from django.db.models import F, Q
@@ -45,6 +45,23 @@ class Process(models.Model):
 
     def __str__(self) -> str:
         return self.name
+
+
+class Clock(models.Model):
+    """The last reading of the database's clock, and its last step back. The table has one row.
+
+    `restart_at` is when the stored waits are next searched for times from before that step.
+    """
+
+    id = models.SmallIntegerField(primary_key=True)
+    seen_at = models.DateTimeField()
+    set_back_from = models.DateTimeField(null=True)
+    set_back_to = models.DateTimeField(null=True)
+    last_xid = models.TextField(null=True)
+    restart_at = models.DateTimeField(null=True)
+
+    def __str__(self) -> str:
+        return self.seen_at.isoformat()
 
 
 class Release(models.Model):

@@ -3,6 +3,7 @@
 from django.contrib.postgres.fields import ArrayField
 from django.db import models
 from django.db.models import Q
+from django.db.models.functions import Now
 
 from scalable.domain.keyspace import MAX_HASH
 from scalable.models.topics import Topic
@@ -146,6 +147,7 @@ class PendingKey(models.Model):
     key_id = models.BigIntegerField()
     key_hash = models.BigIntegerField()
     due_at_ms = models.BigIntegerField()
+    scheduled_at = models.DateTimeField(db_default=Now())  # When `due_at_ms` was set.
     holder = models.CharField(max_length=255, null=True)
     held_until = ArrayField(models.BigIntegerField(), size=2, null=True)
     has_waiting = models.BooleanField()

@@ -31,7 +31,7 @@ from scalable.node.leader import SessionTracker
 from scalable.node.sampling import FINISH_SECONDS, SamplePublisher, sampler
 from scalable.node.tail_cache import tail_cache
 from scalable.node.usage import UsageMeter
-from scalable.services import cluster, quotas, timelines
+from scalable.services import clock_steps, cluster, quotas, timelines
 from scalable.services.access import provider
 from scalable.services.access.authorization import rules
 from scalable.services.controller import balancer
@@ -156,6 +156,9 @@ class Node:
             self._heartbeat,
             every_seconds=settings.SCALABLE_NODE_HEARTBEAT_SECONDS,
             allocation=HEARTBEAT,
+        )
+        self._start_task(
+            "clock", partial(self.call, clock_steps.check_clock), every_seconds=clock_steps.CHECK_SECONDS
         )
         self._start_task("node_usage", self.usage.measure_node, every_seconds=0)
         self._start_task(

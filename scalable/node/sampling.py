@@ -331,6 +331,7 @@ class Sampler:
         self._above_row = 0
         self._new_due_ms = 0
         self._idle_due_ms = 0
+        self._checked_ms = 0
 
     def note_loss(self, publisher: SamplePublisher) -> None:
         """Count all unpublished traffic as lost. Queued messages may arrive too late, or never."""
@@ -404,6 +405,10 @@ class Sampler:
         """Queue the samples that are due. Return whether a message was queued."""
         self._count_waiting()
         now_ms = self._clock_ms()
+        if now_ms < self._checked_ms:
+            self._follow_clock_back(now_ms, step_ms=self._checked_ms - now_ms)
+        self._checked_ms = now_ms
+
         due = [tracked for tracked in self._topics.values() if tracked.due_ms <= now_ms]
         if not due and not self._new and now_ms < self._idle_due_ms:
             return False
@@ -412,6 +417,20 @@ class Sampler:
         publisher.add([*samples, *self._first_samples()], at_ms=now_ms, every_ms=every_ms)
         self._idle_due_ms = _next_multiple(now_ms, every_ms)
         return True
+
+    def _follow_clock_back(self, now_ms: int, *, step_ms: int) -> None:
+        """Move the times from before the step, so that sampling continues and no interval looks shorter."""
+        self._idle_due_ms = self._new_due_ms = 0
+
+        for tracked in self._topics.values():
+            tracked.due_ms = min(tracked.due_ms, _next_multiple(now_ms, tracked.sampling.interval_ms))
+            tracked.taken_ms -= step_ms
+            tracked.used_ms -= step_ms
+
+        for segments in self._counts.values():
+            for counts in segments.values():
+                if counts.since_ms > now_ms:
+                    counts.since_ms -= step_ms
 
     def _get_counts(self, incarnation: int, segment_id: int) -> SegmentCounts:
         segments = self._counts.setdefault(incarnation, {})

@@ -15,6 +15,7 @@ from scalable.domain.load import MIN_STALE_SECONDS
 from scalable.domain.names import validate_part
 from scalable.domain.quotas import DiskSpace
 from scalable.domain.usage import DatabaseRates, describe_saturation
+from scalable.metadata import clock_steps
 from scalable.metadata import cluster as cluster_metadata
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.cluster import HeartbeatKind, Restarts, ScheduleEntry, ScheduleRecord
@@ -227,6 +228,14 @@ DISK_EXHAUSTED = (
     "PostgreSQL cannot extend its files, so producers are rejected and other writes can fail."
     " Enlarge the disk. Deleting messages may not free space in time."
 )
+MAX_CLOCK_BEHIND_MS = 86_400_000
+"""A clock that was set back is reported until it has caught up, but no longer than this."""
+CLOCK_BEHIND = (
+    "It was set back by about {seconds:,.0f} s. Retries, timeouts and periodic tasks continue. Until it has"
+    " caught up, lags are too low, and delivery times, TTL and retention are late."
+    " Check the host's time synchronization."
+)
+SEEN_IN_FUTURE = "Its last report is dated in the future, so it may have stopped. Check the database's clock."
 
 
 @dataclass(frozen=True, slots=True)
@@ -294,8 +303,9 @@ def check_health() -> Health:
         components.append(Component("disk", "Disk", "full", now_ms, OUTAGES["disk"]))
     elif any(usage.is_disk_full for usage in usages):
         components.append(Component("disk", "Disk", "full", now_ms, DISK_EXHAUSTED))
+    components += _check_clock(now_ms)
     return Health(
-        _excuse_starting(components, nodes, now_ms),
+        [_reject_future(component, now_ms) for component in _excuse_starting(components, nodes, now_ms)],
         autoscale.last_run_at_ms if autoscale else None,
         space,
         next((usage.database for usage in usages if usage.database), None),
@@ -308,7 +318,34 @@ def check_health() -> Health:
 def is_diagnosis_current() -> bool:
     """Return whether the task that diagnoses topics is healthy."""
     found = cluster_metadata.find_schedule(DIAGNOSIS_TASK)
-    return found is not None and _check_task("diagnosis", *found).status == "healthy"
+    if found is None:
+        return False
+
+    task, now_ms = found
+    return _reject_future(_check_task("diagnosis", task, now_ms), now_ms).status == "healthy"
+
+
+def _reject_future(component: Component, now_ms: int) -> Component:
+    """A report from the future says nothing about the component, however old the report is."""
+    if component.status not in {"healthy", "saturated"} or component.last_seen_at_ms is None:
+        return component
+
+    earliest_ms = component.last_seen_at_ms - clock_steps.TOLERANCE_SECONDS * 1000
+    # Read the clock again, because the report may have arrived during a slow health check.
+    if earliest_ms > now_ms and earliest_ms > milliseconds(database_now()):
+        return replace(component, status="stalled", detail=SEEN_IN_FUTURE)
+    return component
+
+
+def _check_clock(now_ms: int) -> Iterator[Component]:
+    step = clock_steps.read_last_step()
+    if step is None:
+        return
+
+    at_ms = milliseconds(step.to_time)
+    if now_ms < min(milliseconds(step.from_time), at_ms + MAX_CLOCK_BEHIND_MS):
+        detail = CLOCK_BEHIND.format(seconds=step.size.total_seconds())
+        yield Component("clock", "Clock", "behind", at_ms, detail)
 
 
 def _excuse_starting(components: list[Component], nodes: sessions.NodePage, now_ms: int) -> list[Component]:

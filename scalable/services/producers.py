@@ -94,7 +94,7 @@ def _is_new_child(layout: Layout, applicant: Applicant) -> bool:
         return False
     segment = layout.get(applicant.segment_id)
     age_seconds = (milliseconds(database_now()) - segment.created_at_ms) / 1_000
-    return bool(segment.parent_ids and age_seconds < settings.SCALABLE_NODE_TIMEOUT_SECONDS)
+    return bool(segment.parent_ids and 0 <= age_seconds < settings.SCALABLE_NODE_TIMEOUT_SECONDS)
 
 
 def _cut(incarnation: int, lease: LeaseRecord, taken: HashRange, *, is_live: bool) -> None:

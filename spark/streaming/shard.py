@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 from scalable import estimation
 from scalable.domain.load import DEFAULT_CHANGE_THRESHOLD, METRICS
 from scalable.wire.load import POLLER_PREFIX
-from spark.streaming.completeness import RETENTION_MS, Completeness, Header
+from spark.streaming.completeness import CLOCK_TOLERANCE_MS, RETENTION_MS, Completeness, Header
 from spark.streaming.samples import COUNTS
 
 STATE_VERSION = 4
@@ -118,6 +118,11 @@ class Shard:
         self, rows: pd.DataFrame, *, now_ms: int, change_threshold: float = DEFAULT_CHANGE_THRESHOLD
     ) -> ShardUpdate:
         """Apply the shard's rows of a micro-batch, in any order. See `spark.streaming.rates.shard_rows`."""
+        # After the clock was set back, every new sample would be late until it has caught up.
+        if self.completeness.watermark_ms > now_ms + CLOCK_TOLERANCE_MS:
+            self.completeness, self.topics = Completeness(), {}
+            self.segments, self.samples = self.segments[:0], self.samples[:0]
+
         before_ms = self.completeness.watermark_ms
         kinds = rows["kind"].to_numpy()
         message_faults = Counter[str]()

@@ -18,7 +18,7 @@ from scalable.domain.versions import OLDEST_COMPATIBLE_VERSION
 from scalable.metadata import versions as version_metadata
 from scalable.metadata.engine.deadlines import limit_statements
 from scalable.metadata.schema import SchemaUnusable, check_schema, claim_schema, install_functions
-from scalable.services import versions
+from scalable.services import clock_steps, versions
 from scalable.storage.postgres import disk
 from scalable.utils.servers import check_database
 
@@ -75,6 +75,7 @@ class Command(migrate.Command):
         deadline = time.monotonic() + versions.RUNNING_SECONDS + RETRY_SECONDS
         if names := versions.list_incompatible_processes():
             self.stdout.write(f"Checking whether these processes have stopped: {', '.join(names)}.")
+            clock_steps.restart_heartbeats()
         while names := versions.list_incompatible_processes():
             if time.monotonic() > deadline:
                 raise CommandError(

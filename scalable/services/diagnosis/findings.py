@@ -45,6 +45,7 @@ SERVICE_NAMES = {
     "task": "The periodic task {}",
     "spark": "The Spark load reporter",
     "disk": "The database's disk",
+    "clock": "The database's clock",
 }
 CRITICAL_SERVICES = {"worker", "beat", "diagnosis", "valkey", "pulsar", "disk"}
 CELERY_TASKS = {"autoscaler", "diagnosis"}

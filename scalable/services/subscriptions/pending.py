@@ -211,7 +211,12 @@ class _Sync:
         key.held_until, key.is_paused = holding.until, holding.is_paused and holding.until is not None
         key.is_suspect &= holding.until is None
         key.attempt = holding.attempt or key.attempt
-        key.due_at_ms = max(key.due_at_ms, self._now_ms + holding.delay_ms)  # Keys thus take turns.
+
+        # A new delay replaces the stored time, which may be from before the clock was set back.
+        if holding.attempt and holding.delay_ms:
+            key.due_at_ms = self._now_ms + holding.delay_ms
+        else:
+            key.due_at_ms = max(key.due_at_ms, self._now_ms + holding.delay_ms)  # Keys thus take turns.
 
     def _change_cursors(self, finished: Collection[tuple[int, Location]]) -> Mapping[int, int]:
         """Pass offsets, add the new pending messages and delete the `finished` ones, in one statement."""

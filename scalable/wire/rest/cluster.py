@@ -16,8 +16,11 @@ ComponentKind = Literal[
     "valkey",
     "pulsar",
     "disk",
+    "clock",
 ]
-ComponentStatus = Literal["healthy", "starting", "stalled", "down", "paused", "failing", "full", "saturated"]
+ComponentStatus = Literal[
+    "healthy", "starting", "stalled", "down", "paused", "failing", "full", "saturated", "behind"
+]
 ProcessKind = Literal["node", "worker", "beat", "replicator", "spark", "postgres", "valkey", "pulsar"]
 
 

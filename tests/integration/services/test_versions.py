@@ -86,6 +86,16 @@ def test_migrate_refuses_to_break_a_running_process(
         assert versions.list_incompatible_processes() == []
 
 
+def test_migrate_does_not_wait_for_the_clock_to_reach_a_heartbeat(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(versions, "RUNNING_SECONDS", 0.5)
+    monkeypatch.setattr(migrate, "RETRY_SECONDS", 0.1)
+    cluster.record_heartbeat("worker", "dead")
+    execute("UPDATE scalable_heartbeat SET version = '0.0.1', seen_at = seen_at + interval '1 hour'")
+
+    call_command("migrate", verbosity=0, stdout=StringIO())
+    assert versions.list_incompatible_processes() == []
+
+
 @pytest.fixture
 def last_release(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     path = tmp_path / "last_release.json"

@@ -1,7 +1,7 @@
 """Beat sends the tasks of optional features only while those features are in use."""
 
 from collections.abc import Iterator
-from datetime import timedelta
+from datetime import datetime, timedelta
 from pathlib import Path
 from typing import Any
 from uuid import uuid4
@@ -49,6 +49,21 @@ def test_task_is_sent_only_while_its_feature_is_used(beat: Beat) -> None:
     assert set(IS_NEEDED) - beat.find_skipped() == {"sweep-operations", "finish-namespace-deletions"}
     drive(operation)
     assert "sweep-operations" in beat.find_skipped()
+
+
+def test_tasks_continue_after_the_clock_was_set_back(beat: Beat, monkeypatch: pytest.MonkeyPatch) -> None:
+    def tick_at(time: datetime) -> None:
+        monkeypatch.setattr(app, "now", lambda: time)
+        while beat.tick() == 0:
+            pass
+
+    started_at, beat.sent = app.now(), set()
+    tick_at(started_at)
+
+    tick_at(started_at - timedelta(hours=1))
+    assert not beat.sent
+    tick_at(started_at - timedelta(minutes=59))
+    assert {"collect-stats", "sweep-retention"} <= beat.sent
 
 
 def test_job_sweep_runs_only_around_a_job(beat: Beat) -> None:

@@ -96,11 +96,11 @@ def make_orders(rest: Rest) -> Orders:
 
 
 def snapshot_rows() -> list[tuple[str, str]]:
-    """Return each row and its table, except audit events and idempotency keys."""
+    """Return each row and its table, except audit events, idempotency keys and the clock."""
     tables = [
         model._meta.db_table
         for model in apps.get_app_config("scalable").get_models()
-        if model.__name__ not in {"AuditEvent", "IdempotentRequest"}
+        if model.__name__ not in {"AuditEvent", "Clock", "IdempotentRequest"}
     ]
     with connection.cursor() as cursor:
         cursor.execute(" UNION ALL ".join(f"SELECT '{name}', {name}::text FROM {name}" for name in tables))

@@ -10,6 +10,7 @@ from playwright.async_api import Browser, Page, Request, Response, async_playwri
 from launch.processes.process import ManagedProcess
 from tests.support.chromium import ARGUMENTS, CHROMIUM, NO_CHROMIUM
 from tests.support.console import DESKTOP, Console
+from tests.support.heartbeats import Repeat
 from tests.support.processes import LiveNode
 
 TIMEOUT_MS = 60_000
@@ -66,6 +67,14 @@ async def console(transactional_db: None, live_node: LiveNode, browser: Browser)
     for context in browser.contexts:
         await context.close()
     assert errors == []
+
+
+@pytest_asyncio.fixture(loop_scope="session")
+async def repeat(console: Console) -> AsyncIterator[Repeat]:
+    """Keep a simulated process alive for the rest of the test."""
+    repeating = Repeat()
+    yield repeating
+    await repeating.stop()
 
 
 @pytest.fixture

@@ -10,7 +10,6 @@ import pytest
 from django.contrib.auth.models import User
 from django.db import OperationalError
 from django.db.models import F
-from django.utils import timezone
 from playwright.async_api import Page, expect
 
 from launch.processes.logs import DATABASE_OUTAGE, PAUSED_CLIENT
@@ -18,11 +17,12 @@ from scalable.client import AsyncStreamConsumer
 from scalable.domain.jobs import Counts, JobKind, JobState
 from scalable.domain.stats import Rates
 from scalable.domain.usage import DatabaseRates, NodeUsage
-from scalable.models import Heartbeat, LoadWatermark, Node, Schedule
+from scalable.models import Heartbeat, Schedule
 from scalable.services import cluster, jobs
 from scalable.services.access import users
 from scalable.services.controller.sessions import heartbeat_node
 from tests.support.console import Console
+from tests.support.heartbeats import Repeat, report_as_spark
 from tests.support.processes import ProcessFactory
 from tests.support.ws.peers import run_sync
 
@@ -45,7 +45,7 @@ def age_heartbeats() -> None:
 
 @pytest.mark.expected_errors(PAUSED_CLIENT, DATABASE_OUTAGE)
 async def test_see_autoscale_schedule_and_stalled_components(
-    console: Console, processes: ProcessFactory
+    console: Console, processes: ProcessFactory, repeat: Repeat
 ) -> None:
     page, celery = console.page, [processes.beat(), processes.worker(concurrency=2)]
     await console.open("/schedules?view=tasks")
@@ -72,8 +72,7 @@ async def test_see_autoscale_schedule_and_stalled_components(
     console.call("POST", f"schedules/{name}/resume")
 
     await console.open("/cluster")
-    later = timezone.now() + timedelta(minutes=5)  # Keeps Spark healthy for the whole test.
-    await run_sync(LoadWatermark.objects.create, reporter="spark", watermark=later, updated_at=later)
+    await repeat(report_as_spark)
     batch = {"reporter": "r", "query": "rates", "queryId": "q", "batchId": 0, "durationMs": 420}
     console.call("POST", "scalable-load/progress", batch | {"late": 1_200, "missing": 3}, role="system")
     await console.refresh()
@@ -100,12 +99,10 @@ async def test_see_autoscale_schedule_and_stalled_components(
 
 
 @pytest.mark.fresh_servers
-async def test_see_a_saturated_node(console: Console) -> None:
+async def test_see_a_saturated_node(console: Console, repeat: Repeat) -> None:
     node_id, rates = uuid.uuid4(), Rates(13_400, 14_700_000, 26_800, 29_400_000)
     usage = NodeUsage(0.97, 140, 2_400, rates, is_saturated=True, database=DatabaseRates(900, 16_000_000))
-    await run_sync(heartbeat_node, node_id=node_id, url="https://node-2.example:8443", usage=usage)
-    later = timezone.now() + timedelta(minutes=5)  # Keeps it alive for the whole test.
-    await run_sync(Node.objects.filter(pk=node_id).update, heartbeat_at=later)
+    await repeat(lambda: heartbeat_node(node_id=node_id, url="https://node-2.example:8443", usage=usage))
     await console.open("/cluster")
     cells = console.page.locator(f'#nodes tr[data-key="{node_id}"] td')
     await expect(cells).to_contain_text(["Saturated", "97%", "140 ms", "2,400", "13.4k/s", "29.4 MB/s"])

@@ -6,17 +6,15 @@ import re
 import subprocess
 import sys
 import time
-from datetime import timedelta
 
 import httpx
 import pytest
-from django.utils import timezone
 from playwright.async_api import Locator, expect
 
 from scalable.domain.names import TopicName
 from scalable.metadata import topics
-from scalable.models import LoadWatermark
 from tests.support.console import Console
+from tests.support.heartbeats import Repeat, report_as_spark
 from tests.support.processes import ProcessFactory
 from tests.support.services.replication import add_link
 from tests.support.ws.peers import run_sync
@@ -106,12 +104,11 @@ async def press(control: Locator) -> None:
 
 @pytest.mark.timeout(600)
 async def test_each_problem_appears_everywhere_and_clears(
-    console: Console, processes: ProcessFactory
+    console: Console, processes: ProcessFactory, repeat: Repeat
 ) -> None:
     page = console.page
     attention, health = page.locator("#attention"), page.locator("#health")
-    later = timezone.now() + timedelta(hours=1)  # Stands in for Spark.
-    await run_sync(LoadWatermark.objects.create, reporter="spark", watermark=later, updated_at=later)
+    await repeat(report_as_spark)
     processes.beat()
     worker = processes.worker(concurrency=2)
     await provoke_problems(console)

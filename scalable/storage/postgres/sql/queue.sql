@@ -142,7 +142,7 @@ BEGIN
     FOR target IN
         SELECT locked.i, stored.log, newest.state, newest.ctid, newest.ranges > 0 AND (
             SELECT true FROM segment_pending p
-            WHERE p.cursor_id = locked.id AND p.due_at BETWEEN newest.due_floor AND greatest(started_at, newest.due_floor)
+            WHERE p.cursor_id = locked.id AND p.due_at BETWEEN newest.due_floor AND started_at
             ORDER BY p.due_at LIMIT 1) AS has_due,
             EXISTS (SELECT FROM scalable_topicschema s WHERE s.topic_id = p_incarnation) AS has_schemas
         FROM unnest(cursor_ids) WITH ORDINALITY AS locked (id, i),
@@ -161,7 +161,8 @@ BEGIN
             SELECT state.ranges - count(*) INTO state.undelivered
             FROM segment_list_claims(state.cursor_id, state.position, state.frontier);
         END IF;
-        now_at := greatest(started_at, state.due_floor);  -- Tolerate a clock that jumps back.
+        -- If the clock was set back, waits start at the floor until clock.sql moves them. Only the clock makes a range due.
+        now_at := greatest(started_at, state.due_floor);
         remaining := NULL;
         scanned := 0;
         next_due_at := NULL;
@@ -186,7 +187,7 @@ BEGIN
                            p.unreported + (NOT p.reported)::integer AS unreported
                     FROM segment_pending p, LATERAL (
                         SELECT * FROM segment_batch b WHERE b.log_id = log.log_id AND b.base_offset = p.batch_offset LIMIT 1) AS b
-                    WHERE p.cursor_id = state.cursor_id AND p.due_at >= state.due_floor AND p.due_at <= now_at
+                    WHERE p.cursor_id = state.cursor_id AND p.due_at >= state.due_floor AND p.due_at <= started_at
                     ORDER BY p.due_at, p.first_offset
                 LOOP
                     state.due_floor := candidate.due_at;
@@ -245,12 +246,12 @@ BEGIN
                         state.position := CASE WHEN state.ranges = 0 THEN claim_end ELSE state.position END;
                         scanned := scanned + 1;
                         CONTINUE;
-                    ELSIF segment_due_at(candidate.deliver_at_ms) > now_at THEN
+                    ELSIF segment_due_at(candidate.deliver_at_ms) > started_at THEN
                         next_due_at := least(next_due_at, segment_due_at(candidate.deliver_at_ms));
                         state.undelivered := state.undelivered + 1;
                         new_pending := new_pending || ROW(
                             state.cursor_id, claim_first, claim_end, candidate.base_offset,
-                            segment_due_at(candidate.deliver_at_ms), 0, NULL, NULL, true, 0, NULL)::segment_pending;
+                            greatest(segment_due_at(candidate.deliver_at_ms), now_at), 0, NULL, NULL, true, 0, NULL)::segment_pending;
                     ELSE
                         batch_payload := CASE WHEN candidate.base_offset IS DISTINCT FROM batch_base THEN candidate.payload END;
                         batch_location := CASE WHEN batch_payload IS NOT NULL THEN candidate.location END;
@@ -302,7 +303,7 @@ BEGIN
         ELSE
             next_due_seconds := greatest(0, extract(epoch FROM least(next_due_at, (
                 SELECT p.due_at FROM segment_pending p
-                WHERE p.cursor_id = state.cursor_id AND p.due_at >= state.due_floor ORDER BY p.due_at LIMIT 1)) - now_at));
+                WHERE p.cursor_id = state.cursor_id AND p.due_at >= state.due_floor ORDER BY p.due_at LIMIT 1)) - started_at));
         END IF;
         batch_base := NULL;
         batch_payload := NULL;

@@ -55,8 +55,9 @@ TASKS = (cluster.AUTOSCALE_TASK, cluster.DIAGNOSIS_TASK)
 
 
 @pytest.fixture(autouse=True)
-def services(rest: Rest) -> None:
+def services(rest: Rest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Make every service healthy for the whole test."""
+    monkeypatch.setattr("scalable.metadata.clock_steps.TOLERANCE_SECONDS", 7_200)
     later = database_now() + timedelta(hours=1)
     cluster.publish_schedule([ScheduleEntry(name, "", 10, 10) for name in TASKS])
     cluster.record_heartbeat("worker", "worker-1")

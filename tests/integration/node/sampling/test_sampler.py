@@ -66,6 +66,18 @@ async def test_counts_are_reported_once_without_overlap(clock: Clock, interval_m
     assert all(1 <= end - start <= MAX_SAMPLE_MS for start, end, _ in found)
 
 
+async def test_sampling_continues_after_the_clock_was_set_back(clock: Clock) -> None:
+    node, _ = make_node(clock, 10_000)
+    node.count(TOPIC, 0, 10)
+    await advance_clock(node, clock, 15_000)
+
+    node.count(TOPIC, 0, 7)
+    clock.now_ms -= HOUR_MS
+    (start_ms, end_ms, messages_in), *_ = iter_samples(await advance_clock(node, clock, 10_000))
+    assert messages_in == 7
+    assert 9_500 <= end_ms - start_ms <= 10_500
+
+
 async def test_count_at_end_of_interval_is_not_delayed(clock: Clock) -> None:
     node, _ = make_node(clock, HOUR_MS)
     clock.now_ms = START_MS - START_MS % HOUR_MS + HOUR_MS - 1

@@ -132,6 +132,14 @@ class TestWatermark:
         update = feed_heartbeat(state, LONG_AFTER_MS + 3_600_000, 0, node="ahead")
         assert (update.watermark_ms, update.message_faults["future"]) == (START_MS, 1)
 
+    def test_starts_again_after_the_clock_was_set_back(self) -> None:
+        state = Shard()
+        feed_sample(state, START_MS + 3_600_000, 0)
+
+        rows = shard_rows([make_message(START_MS, 1, {})])
+        update = state.advance(rows, now_ms=START_MS)
+        assert (update.watermark_ms, update.sample_faults["late"]) == (START_MS, 0)
+
 
 class TestBounds:
     def test_old_samples_segments_and_nodes_are_evicted(self) -> None:

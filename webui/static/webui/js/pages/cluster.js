@@ -42,6 +42,7 @@ const KINDS = {
   diagnosis: { icon: "timer", label: "Periodic task" },
   task: { icon: "timer", label: "Periodic task" },
   disk: { icon: "hard-drive", label: "Database volume" },
+  clock: { icon: "timer", label: "Database time" },
 };
 
 const RECENT_RESTART_MS = 3_600_000;
@@ -65,6 +66,7 @@ const TONES = {
   paused: "warning",
   restarted: "warning",
   saturated: "warning",
+  behind: "warning",
 };
 const tone = (status) => TONES[status] ?? "danger";
 const statusPill = (status) => pill(status[0].toUpperCase() + status.slice(1), tone(status));

@@ -1,0 +1,20 @@
+"""Restart the leases and retry delays of pending ranges after the clock was set back."""
+
+from datetime import timedelta
+
+from scalable.utils import prepared
+
+# This takes no lock, so a queue that only has delayed messages is not held up.
+_LIST_CURSORS = """
+SELECT cursor_id FROM segment_position AS state
+ WHERE due_floor > statement_timestamp() OR ranges > 0 AND EXISTS (
+    SELECT FROM segment_list_restarted(state, statement_timestamp(), %s::interval, %s::text::xid))
+ ORDER BY ranges
+"""
+_RESTART = "SELECT segment_restart_waits(%s::bigint, %s::interval, %s::text::xid)"
+
+
+def restart_pending_ranges(*, step: timedelta, last_xid: str | None) -> None:
+    """Commit once for each cursor, smallest first. `sql/clock.sql` describes the arguments."""
+    for (cursor_id,) in prepared.execute(_LIST_CURSORS, [step, last_xid], prepare=False):
+        prepared.execute(_RESTART, [cursor_id, step, last_xid], prepare=False)
