@@ -396,6 +396,7 @@ class LinkReplicator:
             cursors, outbound = run_on_timeline(timeline, lambda: self._read(state))
             has_advanced = outbound.reached != state.source.progress
             if has_advanced or not state.seconds_until_check:
+                self._adapt_targets(state, outbound)
                 state.ship(outbound)
                 state.checked_at = time.monotonic()
         except ReplicationRejected as error:
@@ -413,6 +414,24 @@ class LinkReplicator:
             return self._delay_seconds
         delay_seconds = self._back_off(ACTIVE_DELAY_SECONDS if self._status.has_traffic else CHECK_SECONDS)
         return min(delay_seconds, max(MIN_DELAY_SECONDS, state.seconds_until_check))
+
+    def _adapt_targets(self, state: PeerState, outbound: Outbound) -> None:
+        """Send redriven batches without their targets, unless the peer can store those."""
+        if state.replica.supports("0.5.0") or not any(batch.target for batch in outbound.batches):
+            return
+
+        # The peer may have finished its upgrade since the link was opened.
+        topic, registered = topics.read_incarnation(self.lease.incarnation), peers.read(self.lease.peer)
+        current = state.peer.open(describe_replica(topic, registered, recreate=False))
+        state.replica = replace(state.replica, server_version=current.server_version)
+
+        if not state.replica.supports("0.5.0"):
+            logger.warning(
+                "All subscriptions of %s on peer %s get its redriven messages, because the peer runs 0.4",
+                topic.name,
+                self.lease.peer,
+            )
+            outbound.batches = [replace(batch, target=None) for batch in outbound.batches]
 
     def _read(self, state: PeerState) -> tuple[dict[int, CursorBacklog], Outbound]:
         read_at_ms = milliseconds(database_now())

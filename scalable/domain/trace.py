@@ -5,6 +5,7 @@ from typing import Literal
 MessageState = Literal[
     "uncommitted",
     "aborted",
+    "excluded",
     "acknowledged",
     "dead_lettered",
     "expired",

@@ -20,6 +20,7 @@ _PACKAGE = Path(__file__).parents[1]
 SQL_FILES = (
     _PACKAGE / "models/sql/triggers.sql",
     _PACKAGE / "storage/postgres/sql/visibility.sql",
+    _PACKAGE / "storage/postgres/sql/targets.sql",
     _PACKAGE / "storage/postgres/sql/pulsar.sql",
     _PACKAGE / "storage/postgres/sql/payloads.sql",
     _PACKAGE / "storage/postgres/sql/schemas.sql",

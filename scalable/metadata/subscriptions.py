@@ -154,6 +154,10 @@ class SubscriptionRecord:
         """Whether its segments can be divided into key ranges."""
         return self.type is SubscriptionType.STREAM and not self.exclusive
 
+    def excludes(self, target: str | None) -> bool:
+        """Return whether its consumers pass a batch with this target. A checkpoint group gets every batch."""
+        return target is not None and target != self.name and self.type is not SubscriptionType.CHECKPOINT
+
 
 @dataclass(frozen=True, slots=True)
 class Ownerships:

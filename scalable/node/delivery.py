@@ -36,7 +36,8 @@ Sent = tuple[int, int, int]
 class Prepared(NamedTuple, Generic[B]):
     """A batch with its payload, or the `error` that makes it unreadable.
 
-    The `covered` offsets were acknowledged on another installation, and must not be delivered.
+    The `covered` offsets must not be delivered. They were acknowledged on another installation, or
+    redriven for another subscription.
     """
 
     batch: B
@@ -58,13 +59,13 @@ class Read(Protocol[B, T_co]):
 
 
 class DeliveryStages:
-    """One consumer's rate limits, payloads, replication filter and statistics.
+    """One consumer's rate limits, payloads, filters and statistics.
 
     A session calls `wait_for_room`, `read` and `record` in a loop. A REST request calls `serve_request`.
     """
 
     def __init__(self, topic: TopicName, incarnation: int, subscription: SubscriptionRecord | None) -> None:
-        self._topic, self._incarnation = topic, incarnation
+        self._topic, self._incarnation, self._subscription = topic, incarnation, subscription
         self._replicated = subscription if subscription and subscription.replicated else None
         self.is_filtered = self._replicated is not None
         """Whether the batches of a shared read or of the tail cache must pass `filter_pages`."""
@@ -119,6 +120,10 @@ class DeliveryStages:
         """Filter pages that are in memory. The filter can ignore the messages outside the `keys`."""
         return await node.call(read.assemble, self._prepare(read.list_batches(), {}, keys=keys))
 
+    def excludes(self, batch: StoredBatch) -> bool:
+        """Return whether a batch was redriven for another subscription. This needs no query."""
+        return self._subscription is not None and self._subscription.excludes(batch.target)
+
     def record(self, sent: Sequence[Sent]) -> None:
         """Count a delivery towards the rate limits and the statistics."""
         self._spend(sent)
@@ -161,6 +166,9 @@ class DeliveryStages:
             DeliveryFilter(self._replicated, fetched, keys) if self._replicated and not shared else None
         )
         for segment_id, batch in fetched:
+            if not shared and isinstance(batch, StoredBatch) and self.excludes(batch):
+                yield Prepared(batch, ((batch.base_offset, batch.base_offset + batch.count),))
+                continue
             try:
                 loaded = payloads.fill(segment_id, batch, entries)
             except ScalableError as error:

@@ -102,6 +102,8 @@ class NewBatch(msgspec.Struct, frozen=True):
     """Set after an upload. The database then stores it in place of the payload."""
     continues: bool = False
     """The batch has no sequence, and is a duplicate if the previous batch of its request is one."""
+    target: str | None = None
+    """The only subscription that gets the batch. It is not in the payload, so no producer can set it."""
 
 
 class SequenceUse(NamedTuple):
@@ -183,6 +185,8 @@ class StoredBatch(msgspec.Struct, frozen=True, gc=False):
     """Whether this is only a part of the stored batch."""
     schema_version: int | None = None
     """As in `AppendResult`. `payloads.fill` writes it into a header that has none."""
+    target: str | None = None
+    """As in `NewBatch`. Only pages of `read_index` have it."""
 
 
 class LogBounds(NamedTuple):
@@ -314,6 +318,7 @@ class OffsetState(NamedTuple):
 
     A seek or a trim also makes a message acknowledged. `is_trimmed` means that it is below the start offset.
     `due_at_ms` is the end of a running claim or delay, and `reserved_by` an open transaction.
+    A message that `is_excluded` was redriven for another subscription, and counts as acknowledged.
     """
 
     is_acknowledged: bool
@@ -322,6 +327,7 @@ class OffsetState(NamedTuple):
     claimant: str | None
     due_at_ms: int | None
     reserved_by: UUID | None
+    is_excluded: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -331,6 +337,7 @@ class CursorBacklog:
     `acknowledged` counts the offsets above `position` that the cursor has dealt with, and `aborted` the other
     aborted ones below `stable_offset`. `next_offset` is the position moved past aborted messages. No message
     from `frontier` on was claimed or acknowledged. Only a queue's position can be below `start_offset`.
+    Here, messages that were redriven for another subscription count as aborted.
     """
 
     segment_id: int

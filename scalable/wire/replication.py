@@ -58,13 +58,17 @@ class ReplicaState(msgspec.Struct, frozen=True, rename="camel"):
         return not is_older(self.server_version, version)
 
 
-class SourceBatch(msgspec.Struct, frozen=True, array_like=True):
-    """A batch as the source stores it. `keyless_hash` routes it if it has neither keys nor a routing hash."""
+class SourceBatch(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
+    """A batch as the source stores it. `keyless_hash` routes it if it has neither keys nor a routing hash.
+
+    `target` is the subscription for which it was redriven. Only a peer from 0.5 on gets it.
+    """
 
     segment_id: Number
     base_offset: Number
     keyless_hash: Annotated[int, Meta(ge=0, le=MAX_HASH)]
     payload: bytes
+    target: Annotated[str, Meta(min_length=1, max_length=255, pattern=r"^[^\x00]*$")] | None = None
 
 
 class Completeness(msgspec.Struct, frozen=True, array_like=True):

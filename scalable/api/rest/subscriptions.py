@@ -60,6 +60,7 @@ from scalable.domain.errors import (
     TopicMigrating,
     TopicNameReserved,
     TopicNotFound,
+    UpgradeIncomplete,
     ValueUnencodable,
 )
 from scalable.domain.names import TopicName, validate_part
@@ -790,9 +791,13 @@ def create_dead_letter_topic(topic: TopicName, subscription: str, subject: Subje
 
 
 class DeadLetterQuery(Query):
-    """`deadLetterTopic` defaults to `<topic>-<subscription>-DLQ`."""
+    """`deadLetterTopic` defaults to `<topic>-<subscription>-DLQ`.
+
+    With `allSubscriptions`, the topic's other subscriptions get the messages too.
+    """
 
     dead_letter_topic: str | UnsetType = UNSET
+    all_subscriptions: bool = False
 
     def authorize(self, topic: TopicName, subscription: str, subject: Subject) -> TopicName:
         """Return the dead-letter topic, if the subject may consume it."""
@@ -807,13 +812,17 @@ class DeadLetterQuery(Query):
 
 
 class RedriveQuery(DeadLetterQuery):
-    """`deadLetterTopic` defaults to `<topic>-<subscription>-DLQ`, and `beforeMs` to the current time."""
+    """`deadLetterTopic` defaults to `<topic>-<subscription>-DLQ`, and `beforeMs` to the current time.
+
+    With `allSubscriptions`, the topic's other subscriptions get the messages too.
+    """
 
     max_messages: Annotated[int, Meta(ge=1, le=MAX_MESSAGES)] = MAX_MESSAGES
     before_ms: TimeMs | UnsetType = UNSET
 
 
 REDRIVE_ERRORS = (
+    UpgradeIncomplete,
     TopicNotFound,
     TopicDeleted,
     SubscriptionNotFound,
@@ -842,6 +851,7 @@ def redrive(topic: TopicName, subscription: str, query: RedriveQuery, subject: S
         dead_letter_topic=query.authorize(topic, subscription, subject),
         max_messages=query.max_messages,
         before_ms=None if query.before_ms is UNSET else query.before_ms,
+        all_subscriptions=query.all_subscriptions,
         subject=subject,
     )
     _count_redriven(topic, result)
@@ -886,7 +896,12 @@ def redrive_selected(
     if edited := [each for each in selection.values() if each]:
         Throttle.for_publishing(topic).admit(len(edited), len(msgspec.json.encode(edited)))
     result = redrive_service.redrive_selected(
-        name=topic, subscription=subscription, dead_letter_topic=source, selection=selection, subject=subject
+        name=topic,
+        subscription=subscription,
+        dead_letter_topic=source,
+        selection=selection,
+        all_subscriptions=query.all_subscriptions,
+        subject=subject,
     )
     _count_redriven(topic, result)
     return {"redriven": result.redriven, "skipped": result.skipped, "remaining": result.remaining}

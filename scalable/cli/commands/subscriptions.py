@@ -373,6 +373,9 @@ def clear_backlog(
     multiple=True,
     help="Publish only this message of the dead-letter topic. Repeatable.",
 )
+@click.option(
+    "--all-subscriptions", is_flag=True, help="Also deliver them to the topic's other subscriptions."
+)
 @edit_options
 @with_admin
 def redrive(
@@ -384,11 +387,12 @@ def redrive(
     dead_letter_topic: TopicName | None,
     count: int | None,
     selected: tuple[rest.MessageId, ...],
+    all_subscriptions: bool,
     **edits: Any,
 ) -> None:
     """Publish a subscription's dead letters to TOPIC again, or an edited copy in place of one.
 
-    Every subscription of the topic gets the messages. The command is safe to interrupt and to repeat.
+    The topic's other subscriptions pass the messages. The command is safe to interrupt and to repeat.
     """
     is_edited = any(edit not in (None, {}, False) for edit in edits.values())
     if is_edited and len(selected) != 1:
@@ -402,7 +406,9 @@ def redrive(
             for each in selected
         ]
         invocation.output.document(
-            admin.redrive_selected(topic, subscription, letters, dead_letter_topic=source)
+            admin.redrive_selected(
+                topic, subscription, letters, dead_letter_topic=source, all_subscriptions=all_subscriptions
+            )
         )
         return
     result = admin.redrive(
@@ -410,6 +416,7 @@ def redrive(
         subscription,
         dead_letter_topic=dead_letter_topic,
         max_messages=count,
+        all_subscriptions=all_subscriptions,
         on_progress=lambda totals: invocation.output.note(
             f"{totals['redriven']:,} redriven, {totals['remaining']:,} remaining"
         ),

@@ -393,18 +393,21 @@ class SubscriptionAdmin(RestClient):
         *,
         dead_letter_topic: TopicName | str | None = None,
         max_messages: int | None = None,
+        all_subscriptions: bool = False,
         on_progress: Callable[[rest.Redrive], None] | None = None,
     ) -> rest.Redrive:
         """Publish a subscription's dead letters to its topic again.
 
         Each dead letter is published once, even if the call is interrupted or repeated. Dead letters that
-        arrive during the call are left for the next one. Every subscription of the topic gets the messages.
+        arrive during the call are left for the next one. The topic's other subscriptions pass the messages.
+        Readers and checkpoint groups get them, with the original's id in the property `redrive-of`.
 
         Args:
             topic: The topic on which the messages failed.
             subscription: The subscription on which they failed.
             dead_letter_topic: Defaults to `<topic>-<subscription>-DLQ`.
             max_messages: The most messages to publish. The default is all.
+            all_subscriptions: Whether the topic's other subscriptions get the messages too.
             on_progress: Called with the totals after each request. `AsyncAdmin` calls it in a worker thread.
 
         Returns:
@@ -415,8 +418,9 @@ class SubscriptionAdmin(RestClient):
             SubscriptionNotFound: The subscription does not exist.
             SubscriptionTypeMismatch: It is a checkpoint group.
             Forbidden: The role lacks `produce` on the topic or `consume` on the dead-letter topic.
+            UpgradeIncomplete: A process still runs 0.4, and `all_subscriptions` is not set.
         """
-        params: Json = {} if dead_letter_topic is None else {"deadLetterTopic": str(dead_letter_topic)}
+        params = _redrive_params(dead_letter_topic, all_subscriptions=all_subscriptions)
         redriven = skipped = 0
         while True:
             if max_messages is not None:
@@ -437,6 +441,7 @@ class SubscriptionAdmin(RestClient):
         messages: Sequence[Mapping[str, Any]],
         *,
         dead_letter_topic: TopicName | str | None = None,
+        all_subscriptions: bool = False,
     ) -> rest.SelectedRedrive:
         """Publish chosen dead letters again. A later `redrive` publishes all others, and not these.
 
@@ -446,6 +451,7 @@ class SubscriptionAdmin(RestClient):
             messages: 1 to 1,000 objects with a `segmentId` and an `offset` in the dead-letter topic, such as
                 those from `browse_messages`. One can have `edited`, as in `resend_message`.
             dead_letter_topic: Defaults to `<topic>-<subscription>-DLQ`.
+            all_subscriptions: Whether the topic's other subscriptions get the messages too.
 
         Returns:
             The totals of this call. `skipped` counts the dead letters that had already been redriven.
@@ -454,8 +460,9 @@ class SubscriptionAdmin(RestClient):
             InvalidParameter: A dead letter does not exist, or came from another subscription.
             SubscriptionNotFound: The subscription does not exist.
             Forbidden: The role lacks `produce` on the topic or `consume` on the dead-letter topic.
+            UpgradeIncomplete: A process still runs 0.4, and `all_subscriptions` is not set.
         """
-        params: Json = {} if dead_letter_topic is None else {"deadLetterTopic": str(dead_letter_topic)}
+        params = _redrive_params(dead_letter_topic, all_subscriptions=all_subscriptions)
         names = ("segmentId", "offset", "edited")
         body = {"messages": [{name: each[name] for name in names if name in each} for each in messages]}
         path, redriven = _path(topic, subscription, "redriveSelected"), 0
@@ -486,6 +493,13 @@ class SubscriptionAdmin(RestClient):
 
 def _path(topic: TopicName | str, subscription: str, *suffix: str) -> str:
     return topic_path(topic, "subscriptions", subscription, *suffix)
+
+
+def _redrive_params(dead_letter_topic: TopicName | str | None, *, all_subscriptions: bool) -> Json:
+    params: Json = {} if dead_letter_topic is None else {"deadLetterTopic": str(dead_letter_topic)}
+    if all_subscriptions:
+        params["allSubscriptions"] = "true"
+    return params
 
 
 def _timestamp_params(start: Edge | int | Checkpoint) -> Json:

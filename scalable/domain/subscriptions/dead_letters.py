@@ -37,6 +37,8 @@ ORIGIN_PROPERTIES = frozenset(
         *PULSAR_RETRY_PROPERTIES,
     }
 )
+REDRIVE_OF = "redrive-of"
+"""On a redriven copy, the id of the message that failed first."""
 MAX_REASON_CHARACTERS = 1_000
 REDRIVE_PREFIX = "dlq-redrive-"
 REDRIVEN = f"{REDRIVE_PREFIX}all"
@@ -128,6 +130,12 @@ def original_entry(properties: Mapping[str, str]) -> EntryId | None:
         except EntryIdOverflow:
             return None
     return EntryId(first if first >= MIN_TIMESTAMP_US else 0, second & ~PART_BIT)
+
+
+def original_id(properties: Mapping[str, str]) -> str | None:
+    """Return the id that a dead letter states for its original. A copy that failed again keeps the first."""
+    own = properties.get(ORIGINAL_MESSAGE_ID if ORIGINAL_TOPIC in properties else PULSAR_MESSAGE_ID)
+    return properties.get(REDRIVE_OF, own)
 
 
 def original_schema_version(properties: Mapping[str, str]) -> int | None:

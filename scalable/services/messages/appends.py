@@ -95,6 +95,7 @@ def append(name: TopicName, request: AppendRequest, *, admitted: bool = False) -
         (outcome,) = explain([Rejection(name, request.incarnation, outcome)])
     if isinstance(outcome, Exception):
         raise outcome
+    get_storage().add_targets(request, outcome)
     results = zip(request.batches, outcome, strict=True)
     for segment_id in {batch.segment_id for batch, result in results if not result.duplicate}:
         events.publish(events.SegmentAppended(request.incarnation, segment_id))

@@ -6,6 +6,7 @@ from msgspec.structs import replace
 from scalable.domain.access import Subject
 from scalable.domain.errors import InvalidParameter, ValueUnencodable
 from scalable.domain.names import TopicName
+from scalable.domain.subscriptions.dead_letters import REDRIVE_OF
 from scalable.services.messages.browse import Filters, browse
 from scalable.services.messages.decoder import schema_key
 from scalable.services.messages.publish import NewMessage
@@ -54,4 +55,9 @@ def read_copy(
     key = schema_key(record, attributes, found[0].stored_at_ms)
     copy = copy_message(record, attributes).with_version(WriterSchemas(name, subject).renumber(key, name))
     with Encoder(name) as encoder:
-        return edit_message(copy, changes, encoder)
+        edited = edit_message(copy, changes, encoder)
+
+    # A reader that drops redriven copies must not drop the new message.
+    properties = dict(edited.record.properties)
+    properties.pop(REDRIVE_OF, None)
+    return edited._replace(record=replace(edited.record, properties=properties))

@@ -71,8 +71,11 @@ def publish(
     messages: Sequence[NewMessage],
     append: Append = append_in_transaction,
     transaction: TransactionRef | None = None,
+    target: str | None = None,
 ) -> Published:
     """Store all messages or none, preserving the order of each key.
+
+    With a `target`, no other subscription gets the messages. `append` must then use `appends.append`.
 
     The batches have no producer name, so they create no deduplication state. Raises TopicNotFound,
     MessageTooLarge, or any error of `appends.append`.
@@ -83,17 +86,21 @@ def publish(
     topic = topics.read_active(name)
     for _ in range(MAX_ATTEMPTS - 1):
         try:
-            return _store(topic, messages, append, transaction)
+            return _store(topic, messages, append, transaction, target)
         except (SegmentTerminated, SegmentNotFound):
             # A segment is sealed in the transaction that creates its children, so they are visible now.
             stale, topic = topic, topics.read_active(name)
             if topic.epoch == stale.epoch:
                 raise
-    return _store(topic, messages, append, transaction)
+    return _store(topic, messages, append, transaction, target)
 
 
 def _store(
-    topic: TopicRecord, messages: Sequence[NewMessage], append: Append, transaction: TransactionRef | None
+    topic: TopicRecord,
+    messages: Sequence[NewMessage],
+    append: Append,
+    transaction: TransactionRef | None,
+    target: str | None,
 ) -> Published:
     routes = _route(topic, messages)
     encoded = [
@@ -101,7 +108,9 @@ def _store(
         for segment_id, indexes in routes.items()
         for group in _group([messages[index] for index in indexes])
     ]
-    batches = [NewBatch(each.segment_id, each.batch, check_batch(each.batch)) for each in encoded]
+    batches = [
+        NewBatch(frame.segment_id, frame.batch, check_batch(frame.batch), target=target) for frame in encoded
+    ]
     results = append(topic.name, AppendRequest(topic.incarnation, batches, transaction=transaction))
     stored = [
         (batch.segment_id, result.base_offset + position)

@@ -1,4 +1,4 @@
-"""Publish dead letters to their original topic again.
+"""Publish dead letters to their original topic again, for the subscription on which they failed.
 
 A subscription on the dead-letter topic records which of them are done. It acknowledges them in the
 transaction that stores the messages, so a failed, repeated or concurrent request neither loses nor duplicates
@@ -45,6 +45,7 @@ from scalable.services.messages.values import Encoder, WriterSchemas
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.subscriptions.counting import read_batches, read_common_backlog
 from scalable.services.topics.dead_letters import find_other_writer
+from scalable.services.versions import require_upgraded
 from scalable.storage.registry import get_storage
 from scalable.storage.types import (
     MAX_UNACKNOWLEDGED_RANGES,
@@ -95,18 +96,20 @@ def redrive(
     dead_letter_topic: TopicName,
     max_messages: int = MAX_MESSAGES,
     before_ms: int | None = None,
+    all_subscriptions: bool = False,
     subject: Subject | None = None,
 ) -> RedriveResult:
     """Redrive the next dead letters that were stored before `before_ms` (default: now).
 
     Dead letters of other subscriptions are skipped, and count towards `max_messages`.
+    With `all_subscriptions`, the topic's other subscriptions get the messages too.
 
     Raises TopicNotFound, SubscriptionNotFound, SubscriptionForbidden, SubscriptionTypeMismatch,
-    InvalidParameter or any error of `publish`.
+    InvalidParameter, UpgradeIncomplete or any error of `publish`.
     """
     if before_ms is None:
         before_ms = milliseconds(database_now()) + 1
-    route = _Route(name, subscription, dead_letter_topic, subject)
+    route = _Route(name, subscription, dead_letter_topic, subject, all_subscriptions=all_subscriptions)
     return _retry(lambda: _Bulk(route, before_ms, max_messages))
 
 
@@ -116,6 +119,7 @@ def redrive_selected(
     subscription: str,
     dead_letter_topic: TopicName,
     selection: Mapping[LetterId, MessageChanges | None],
+    all_subscriptions: bool = False,
     subject: Subject | None = None,
 ) -> RedriveResult:
     """Redrive the selected dead letters, with the changes that `selection` maps them to.
@@ -124,7 +128,7 @@ def redrive_selected(
 
     Raises the errors of `redrive`.
     """
-    route = _Route(name, subscription, dead_letter_topic, subject)
+    route = _Route(name, subscription, dead_letter_topic, subject, all_subscriptions=all_subscriptions)
     return _retry(lambda: _Selected(route, selection))
 
 
@@ -143,7 +147,13 @@ class _Route:
     """The way from a dead-letter topic back to a subscription's topic, which the subject may use."""
 
     def __init__(
-        self, name: TopicName, subscription: str, source: TopicName, subject: Subject | None
+        self,
+        name: TopicName,
+        subscription: str,
+        source: TopicName,
+        subject: Subject | None,
+        *,
+        all_subscriptions: bool,
     ) -> None:
         _check_source(name, source)
         self.name, self.subscription, self.source = name, subscription, source
@@ -151,6 +161,10 @@ class _Route:
         self.incarnation = get_incarnation(source)
         self.cursor = dead_letters.redrive_subscription(name, subscription)
         self._writers = WriterSchemas(source, subject, origin=name)
+
+        self.target = None if all_subscriptions else subscription
+        if self.target is not None:
+            require_upgraded("0.5.0", feature="A redrive to only one subscription")
 
     def store(self, segment_id: int) -> SegmentKey:
         return SegmentKey(self.incarnation, segment_id)
@@ -220,6 +234,8 @@ class _Route:
         for each in sorted([self.origin.incarnation, self.incarnation]):
             topics.lock_row(each)
         self._subscribe(self.cursor, limited=True)
+        if self.origin.replicated and self.is_shared():  # An unreplicated subscription may have created it.
+            self._subscribe(dead_letters.REDRIVEN, limited=False)
 
     def is_shared(self) -> bool:
         return subscription_metadata.find(self.incarnation, dead_letters.REDRIVEN) is not None
@@ -255,6 +271,7 @@ class _Route:
             limited=limited,
             kind=SubscriptionType.QUEUE,
             holds_pruning=False,
+            replicated=self.origin.replicated,  # After a failover, the peer must not redrive them again.
             incarnation=self.incarnation,
             roles=[SYSTEM_ROLE],  # The consumers of the dead-letter topic must not move it.
         )
@@ -291,7 +308,10 @@ class _Attempt(ABC):
 
     def run(self) -> RedriveResult:
         if self._messages:
-            published = publish(name=self._route.name, messages=self._messages, append=self._append)
+            route = self._route
+            published = publish(
+                name=route.name, messages=self._messages, append=self._append, target=route.target
+            )
             return self._result._replace(published=published)
         with self._advance():
             return self._result
@@ -321,6 +341,7 @@ class _Attempt(ABC):
                 f"{route.name}/subscriptions/{route.subscription}",
                 after={
                     "deadLetterTopic": str(route.source),
+                    "allSubscriptions": route.target is None,
                     "redriven": self._result.redriven,
                     "skipped": self._result.skipped,
                     **self._acknowledge(),
@@ -340,7 +361,11 @@ class _Bulk(_Attempt):
             for segment_id, start in sorted(positions.items())
             if (offsets := range(start, ends.get(segment_id, 0)))
         }
-        counts = dict(get_storage().count_visible_many(incarnation=route.incarnation, spans=self._unread))
+        counts = dict(
+            get_storage().count_visible_many(
+                incarnation=route.incarnation, spans=self._unread, subscription=route.cursor
+            )
+        )
         for segment_id in with_gaps & counts.keys():
             counts[segment_id] = get_storage().count_unacknowledged(
                 route.store(segment_id), subscription=route.cursor, before=ends[segment_id]
@@ -350,7 +375,7 @@ class _Bulk(_Attempt):
         letters = [letter_id for letter_id in page if letter_id not in self._done]
         self._redriven = [letter_id for letter_id in letters if route.carries(page[letter_id])]
         self._skips_others = self._redriven != letters
-        self._messages = [_without_origin(page[letter_id]) for letter_id in self._redriven]
+        self._messages = [_to_copy(page[letter_id]) for letter_id in self._redriven]
         redriven, remaining = len(self._messages), max(0, sum(counts.values()) - len(letters))
         self._result = RedriveResult(redriven, len(letters) - redriven, remaining, before_ms)
 
@@ -394,8 +419,8 @@ class _Selected(_Attempt):
         self._edited = [letter_id for letter_id in page if selection[letter_id]]
         with Encoder(route.name) as encoder:
             self._messages = [
-                _without_origin(
-                    edit_message(letter, changes, encoder) if (changes := selection[at]) else letter
+                _to_copy(
+                    letter, edit_message(letter, changes, encoder) if (changes := selection[at]) else None
                 )
                 for at, letter in page.items()
             ]
@@ -472,7 +497,12 @@ def _decode(segment_id: int, batch: StoredBatch, scan: Scan) -> Iterator[tuple[L
         yield LetterId(segment_id, offset), copy_message(record, attributes)
 
 
-def _without_origin(letter: NewMessage) -> NewMessage:
-    stated = letter.record.properties
+def _to_copy(letter: NewMessage, edited: NewMessage | None = None) -> NewMessage:
+    """Replace the properties that describe a dead letter's failure by the id of its original."""
+    copy = edited or letter
+    stated = copy.record.properties
     kept = {name: value for name, value in stated.items() if name not in dead_letters.ORIGIN_PROPERTIES}
-    return letter._replace(record=replace(letter.record, properties=kept))
+
+    if original_id := dead_letters.original_id(letter.record.properties):
+        kept[dead_letters.REDRIVE_OF] = original_id
+    return copy._replace(record=replace(copy.record, properties=kept))

@@ -162,6 +162,8 @@ class _Deliveries:
         if message.outcome != "committed":
             is_open = message.outcome == "open"
             return Delivery("uncommitted" if is_open else "aborted", transaction_id=message.transaction_id)
+        if state.is_excluded:
+            return Delivery("excluded")
         if state.is_acknowledged:
             # A trim moves the cursor of a stream past the batches that it keeps for queues.
             may_be_missed = state.is_trimmed and not is_queue and subscription.missed_messages

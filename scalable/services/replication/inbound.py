@@ -372,7 +372,9 @@ def _store(
         for part in router.route(batch, header):
             routed.append(part)
             part_header, start = decode_header(part.batch), starts.get(part.segment_id, first)
-            batches.append(NewBatch(part.segment_id, part.batch, part_header, origin, start))
+            batches.append(
+                NewBatch(part.segment_id, part.batch, part_header, origin, start, target=batch.target)
+            )
             starts[part.segment_id] = part_header.last_sequence + 1
     origin_starts = {key: each for key, each in origin_starts.items() if key in source.progress.offsets}
     request = AppendRequest(topic.incarnation, batches)

@@ -246,13 +246,14 @@ def _add_batch(
         return span.start
     schemas = _find_new_schema(outbound, incarnation, batch.payload)
     extra_bytes = ENTRY_BYTES + sum(schema.size_bytes for schema in schemas.values())
+    extra_bytes += len(msgspec.json.encode(batch.target)) if batch.target else 0
     payload, count = _fit(segment.segment_id, batch, span, limit_bytes - extra_bytes)
     size_bytes = outbound.size_bytes + len(payload) + extra_bytes
     is_too_large = size_bytes > limit_bytes or peek_uncompressed_bytes(payload) > outbound.budget.size_bytes
     if outbound.batches and is_too_large:
         return span.start
     routing_hash = keyless_hash(segment.hash_range, batch.base_offset)
-    outbound.batches.append(SourceBatch(segment.segment_id, span.start, routing_hash, payload))
+    outbound.batches.append(SourceBatch(segment.segment_id, span.start, routing_hash, payload, batch.target))
     outbound.schemas |= schemas
     outbound.messages += count
     outbound.size_bytes = size_bytes

@@ -28,6 +28,7 @@ from scalable.domain.names import TopicName, validate_part
 from scalable.domain.ranges import Ranges, subtract_ranges
 from scalable.domain.replication import Origin, Pairing, Progress, reject_reserved
 from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.domain.subscriptions.dead_letters import REDRIVE_PREFIX
 from scalable.domain.subscriptions.standby import PeerStatus, Sharing
 from scalable.metadata import subscriptions as subscription_metadata
 from scalable.metadata import topics
@@ -41,6 +42,7 @@ from scalable.services.replication import progress as replication_progress
 from scalable.services.replication import standby
 from scalable.services.replication.inbound import authorize_source
 from scalable.services.replication.progress import TopicStreams, collect, cover_deleted, is_truncated
+from scalable.services.replication.redrives import replicate_earlier_redrives
 from scalable.services.subscriptions import lifecycle, roles
 from scalable.services.subscriptions.reconcile import reconcile_subscription
 from scalable.storage.registry import get_storage
@@ -244,6 +246,7 @@ class ProgressExchange:
         `send` posts a JSON body and returns the response. Raises its errors or a ScalableError.
         A peer before 0.5 refuses a report `with_activity`.
         """
+        replicate_earlier_redrives(name, self._incarnation)
         topic = TopicStreams(self._incarnation)
         ours = _build_report(
             topic, peer_lineage_id, self._versions, self._conflicts, with_activity=with_activity
@@ -277,6 +280,7 @@ def respond_to_exchange(*, name: TopicName, request: ProgressRequest, role: str)
     authorize_source(
         name, topic.incarnation, report.lineage_id, role=role, installation_id=report.installation_id
     )
+    replicate_earlier_redrives(name, topic.incarnation)
     conflicts = _receive(name, topic, report, is_trusted=False)
     with_activity = report.activity is not UNSET
     return _build_report(topic, report.lineage_id, request.since, conflicts, with_activity=with_activity)
@@ -403,6 +407,7 @@ def _create(name: TopicName, topic: TopicStreams, entry: SubscriptionProgress) -
         subscription=entry.name,
         kind=SubscriptionType(entry.type),
         exclusive=entry.whole_segments,
+        holds_pruning=not entry.name.startswith(REDRIVE_PREFIX),  # Dead letters expire on the peer too.
         incarnation=topic.incarnation,
         roles=entry.roles,
     )

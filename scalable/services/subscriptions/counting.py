@@ -123,12 +123,17 @@ class Unacknowledged:
         passed = merge_ranges(run for each in self.by_cursor for run in subtract_ranges([(0, end)], each))
         self.agreed = subtract_ranges(self.offsets, passed)
 
-    def read_aborted(self) -> Ranges:
+    def read_visible(self) -> Ranges:
+        """Return the `offsets` that are neither aborted nor redriven for another subscription."""
         if not (self.offsets and any(cursor.aborted for cursor in self.cursors)):
-            return ()
-        return merge_ranges(
-            get_storage().aborted_ranges(self.store, first=self.offsets[0][0], end=self.offsets[-1][1])
+            return self.offsets
+        invisible = get_storage().invisible_ranges(
+            self.store,
+            subscription=self.cursors[0].subscription,
+            first=self.offsets[0][0],
+            end=self.offsets[-1][1],
         )
+        return subtract_ranges(self.offsets, merge_ranges(invisible))
 
     def find_cursors(self, batch: StoredBatch) -> list[int]:
         """Return the index of each message's cursor. A corrupt batch counts for the slowest one."""
@@ -150,7 +155,7 @@ class Unacknowledged:
     def read_messages(self, scan: Scan, **page_limits: int) -> Iterator[tuple[StoredBatch, list[int]]]:
         """Yield batches with the offsets of their unacknowledged messages, until the scan is spent."""
         position = 0
-        for first, end in self.offsets:
+        for first, end in self.read_visible():
             for batch in read_batches(self.store, range(max(first, position), end), scan, **page_limits):
                 scan.charge(batch.payload)
                 position, indexes = batch.base_offset + batch.count, self.find_cursors(batch)
@@ -175,7 +180,7 @@ def read_common_backlog(incarnation: int, is_counted: Callable[[str], bool]) -> 
     )
     for (segment_id, _), own in groupby(cursors, lambda each: (each.segment_id, each.subscription)):
         unread = Unacknowledged(incarnation, list(own))
-        offsets = subtract_ranges(unread.offsets, unread.read_aborted())
+        offsets = unread.read_visible()
         if segment_id in found:
             offsets = intersect_ranges(offsets, found[segment_id].offsets)
         found[segment_id] = CommonBacklog(offsets, unread.cursors[0].stable_offset)
@@ -216,7 +221,7 @@ class DividedCount:
         self._unread, self._scan = unread, scan
         self._seen, self._waiting = Counter[int](), Counter[int]()
         self._oldest: dict[int, int] = {}
-        self._unknown = subtract_ranges(unread.offsets, unread.read_aborted())
+        self._unknown = unread.read_visible()
         self._sample(subtract_ranges(self._unknown, unread.agreed), WINDOWS)
         self.exact = unread.is_complete and not subtract_ranges(self._unknown, unread.agreed)
         self.at_most = self._waiting.total() + count_offsets(self._unknown)

@@ -398,7 +398,10 @@ def _plan_seek(
         # A sealed segment that is drained before and after the seek needs no move.
         if entry.position < entry.stable_offset or spans[segment_id] or entry.segment.is_active:
             moves |= dict.fromkeys(_list_cursors(subscription, entry), Move(position, forward_only))
-    return _Plan(moves, get_storage().count_visible_many(incarnation=subscription.incarnation, spans=spans))
+    remaining = get_storage().count_visible_many(
+        incarnation=subscription.incarnation, spans=spans, subscription=subscription.name
+    )
+    return _Plan(moves, remaining)
 
 
 def _plan_skip(subscription: SubscriptionRecord, backlog: Backlog, layout: Layout, total: int) -> _Plan:
@@ -436,7 +439,7 @@ def _plan_skip(subscription: SubscriptionRecord, backlog: Backlog, layout: Layou
 
 
 def _position_after_skip(cursor: Cursor, entry: SegmentBacklog, count: int) -> int:
-    passed = list(_aborted_ahead(cursor.key, entry))
+    passed = list(_invisible_ahead(cursor, entry))
     if entry.cursors[0].acknowledged:  # Each range follows at least one unacknowledged message.
         limit = min(count, MAX_UNACKNOWLEDGED_RANGES)
         for state in get_storage().cursors(cursor.key, subscription=cursor.name, max_ranges=limit):
@@ -444,10 +447,12 @@ def _position_after_skip(cursor: Cursor, entry: SegmentBacklog, count: int) -> i
     return min(position_after(entry.position, passed, count), entry.stable_offset)
 
 
-def _aborted_ahead(key: SegmentKey, entry: SegmentBacklog) -> Ranges:
-    if not any(cursor.aborted for cursor in entry.cursors):
+def _invisible_ahead(cursor: Cursor, entry: SegmentBacklog) -> Ranges:
+    if not any(row.aborted for row in entry.cursors):
         return ()
-    return get_storage().aborted_ranges(key, first=entry.position, end=entry.stable_offset)
+    return get_storage().invisible_ranges(
+        cursor.key, subscription=cursor.name, first=entry.position, end=entry.stable_offset
+    )
 
 
 def _skip_below(cursors: list[Cursor], entry: SegmentBacklog, end: int) -> dict[Cursor, Move]:
@@ -464,7 +469,7 @@ class _Oldest:
     """
 
     def __init__(self, unread: Unacknowledged, limit: int, scan: Scan) -> None:
-        visible = subtract_ranges(unread.offsets, unread.read_aborted())
+        visible = unread.read_visible()
         disputed = subtract_ranges(visible, unread.agreed)
         found, position, end = list[int](), 0, disputed[-1][1] if disputed else 0
         for batch, offsets in unread.read_messages(scan) if disputed else ():

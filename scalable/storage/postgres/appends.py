@@ -4,7 +4,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from uuid import UUID
 
 import msgspec
-from django.db import Error
+from django.db import Error, connection
 from msgspec.structs import replace
 
 from scalable.domain.errors import (
@@ -49,6 +49,13 @@ _LOG_ERRORS = frozenset({"outside_range", "partly_duplicate"})
 APPEND = """
 SELECT errors, base_offsets, duplicates, stamps, schema_versions FROM segment_append(
     %(logs)s::jsonb, %(transactions)s::jsonb, %(batches)s::jsonb, %(payloads)b::bytea, %(wait)s::text)
+"""
+_ADD_TARGETS = """
+INSERT INTO segment_target (log_id, first_offset, end_offset, subscription)
+SELECT (SELECT log_id FROM segment_log WHERE incarnation = %s AND segment_id = batch.segment_id),
+       first_offset, end_offset, subscription
+FROM unnest(%s::bigint[], %s::bigint[], %s::bigint[], %s::text[])
+     AS batch (segment_id, first_offset, end_offset, subscription)
 """
 _HAS_APPENDS = """
 SELECT EXISTS (
@@ -228,6 +235,20 @@ class Appends(PostgresBase):
             else each
             for index, each in enumerate(group.read_outcomes(*results))
         ]
+
+    def add_targets(self, request: AppendRequest, results: Sequence[AppendResult]) -> None:
+        """Store the targets of a request's batches, in the transaction that has appended them."""
+        rows = [
+            (batch.segment_id, result.base_offset, result.base_offset + batch.header.count, batch.target)
+            for batch, result in zip(request.batches, results, strict=True)
+            if batch.target is not None and not result.duplicate
+        ]
+        if not rows:
+            return
+
+        assert connection.in_atomic_block, "a reader could see the batches without their targets"
+        columns = [list(column) for column in zip(*rows, strict=True)]
+        prepared.run(_ADD_TARGETS, [request.incarnation, *columns], prepare=False)
 
     def check_leases(self, *, incarnation: int) -> None:
         """Wait for the running appends, and make later ones check the leases. The topic must be locked."""

@@ -78,9 +78,15 @@ SELECT segment_count_unacknowledged(
     %(before)s::bigint)
 """
 _OFFSET_STATES = """
-SELECT * FROM segment_offset_states(
-    %(incarnation)s::bigint, %(segment_id)s::bigint, %(cursors)s::text[], %(hash)s::integer,
-    %(offsets)s::bigint[])
+SELECT cursor_name, at_offset, is_acknowledged OR is_excluded, is_trimmed, delivery_count, claimant,
+       due_at_ms, held_by, is_excluded
+FROM segment_log l, segment_offset_states(
+    l.incarnation, l.segment_id, %(cursors)s::text[], %(hash)s::integer, %(offsets)s::bigint[]),
+LATERAL (
+    SELECT CASE WHEN EXISTS (SELECT FROM segment_target t WHERE t.log_id = l.log_id)
+        THEN segment_is_excluded(l.log_id, cursor_name, at_offset) ELSE false END AS is_excluded
+    OFFSET 0) AS target
+WHERE l.incarnation = %(incarnation)s AND l.segment_id = %(segment_id)s
 """
 _FIRST_UNACKNOWLEDGED = """
 SELECT c.hash_start, c.hash_end, (

@@ -27,8 +27,8 @@ from scalable.utils import prepared
 
 READ = """
 SELECT payload, at_offset, end_offset, terminated, start_offset, stable_offset, origin, location, stamp,
-       schema_version
-FROM segment_read(
+       schema_version, batch_target
+FROM segment_read_pages(
     %(incarnation)s::bigint, %(segment_ids)s::bigint[], %(offsets)s::bigint[], %(max_messages)s::bigint[],
     %(max_bytes)s::bigint, %(max_batches)s::integer)
 """
@@ -55,15 +55,16 @@ SELECT l.* FROM unnest(%s::bigint[], %s::bigint[]) AS wanted (incarnation, segme
     WHERE incarnation = wanted.incarnation AND segment_id = wanted.segment_id AND end_offset IS NOT NULL
     LIMIT 1) AS l
 """
-_ABORTED_RANGES = """
-SELECT lower(part), upper(part)
-FROM segment_log l, unnest(segment_aborted_offsets(l.log_id, %(first)s::bigint, %(end)s::bigint)) AS part
+_INVISIBLE_RANGES = """
+SELECT lower(part), upper(part) FROM segment_log l, unnest(
+    segment_invisible_offsets(l.log_id, %(subscription)s::text, %(first)s::bigint, %(end)s::bigint)) AS part
 WHERE l.incarnation = %(incarnation)s AND l.segment_id = %(segment_id)s
 """
-# Counts the aborted offsets, and the deleted ones between kept batches.
+# Counts the aborted and the excluded offsets, and the deleted ones between kept batches.
 _COUNT_INVISIBLE = """
 SELECT l.segment_id, segment_count_offsets(
-    segment_aborted_offsets(l.log_id, low, high) + CASE WHEN l.kept_bytes > 0 AND low < l.start_offset THEN
+    segment_invisible_offsets(l.log_id, %(subscription)s::text, low, high)
+    + CASE WHEN l.kept_bytes > 0 AND low < l.start_offset THEN
         multirange(int8range(low, greatest(low, least(high, l.start_offset)))) - (
             SELECT range_agg(int8range(b.base_offset, b.base_offset + b.count)) FROM segment_batch b
             WHERE b.log_id = l.log_id AND b.base_offset < l.start_offset) ELSE '{}' END)
@@ -169,7 +170,14 @@ class SegmentLog(PostgresBase):
                 location = row[7] and EntryLocation(*row[7])
                 batches.append(
                     StoredBatch(
-                        offset, end_offset - offset, payload, row[6], location, row[8], schema_version=row[9]
+                        offset,
+                        end_offset - offset,
+                        payload,
+                        row[6],
+                        location,
+                        row[8],
+                        schema_version=row[9],
+                        target=row[10],
                     )
                 )
             else:
@@ -209,15 +217,28 @@ class SegmentLog(PostgresBase):
         columns = [key.incarnation for key in keys], [key.segment_id for key in keys]
         return {SegmentKey(*key): end for *key, end in prepared.execute(_FINAL_OFFSETS, columns)}
 
-    def aborted_ranges(self, key: SegmentKey, *, first: int, end: int) -> Ranges:
-        """Return the aborted parts of the retained offsets [first, end). A missing store has none."""
-        parameters = {**key_parameters(key), "first": first, "end": end}
-        return prepared.run(_ABORTED_RANGES, parameters, prepare=True).fetchall()
+    def invisible_ranges(self, key: SegmentKey, *, subscription: str, first: int, end: int) -> Ranges:
+        """Return the parts of the retained offsets [first, end) that are aborted or for another subscription.
 
-    def count_visible_many(self, *, incarnation: int, spans: Mapping[int, range]) -> Mapping[int, int]:
-        """Count the stored offsets that are not aborted, by segment id. Spans must be stable."""
+        A missing store has none.
+        """
+        parameters = {**key_parameters(key), "subscription": subscription, "first": first, "end": end}
+        return prepared.run(_INVISIBLE_RANGES, parameters, prepare=True).fetchall()
+
+    def count_visible_many(
+        self, *, incarnation: int, spans: Mapping[int, range], subscription: str | None = None
+    ) -> Mapping[int, int]:
+        """Count the stored offsets that are not aborted, by segment id. Spans must be stable.
+
+        With a `subscription`, also leave out the batches that are for another one.
+        """
         bounds = range_parameters([(span.start, span.stop) for span in spans.values()])
-        parameters = {"incarnation": incarnation, "segment_ids": list(spans), **bounds}
+        parameters = {
+            "incarnation": incarnation,
+            "segment_ids": list(spans),
+            "subscription": subscription,
+            **bounds,
+        }
         hidden: dict[int, int] = dict(prepared.run(_COUNT_INVISIBLE, parameters, prepare=False).fetchall())
         return {segment_id: len(span) - hidden.get(segment_id, 0) for segment_id, span in spans.items()}
 

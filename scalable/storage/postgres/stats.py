@@ -51,7 +51,8 @@ _LAGS = f"""
 SELECT l.incarnation, c.subscription, l.segment_id, max(log_end),
        ceil(sum((c.hash_end - c.hash_start + 1) * (greatest(0, log_end - at.frontier) + at.pending
          - at.set_aside
-         - segment_count_offsets(segment_aborted_offsets(l.log_id, at.frontier, log_end)))) / 65536)::bigint
+         - segment_count_offsets(segment_invisible_offsets(l.log_id, c.subscription, at.frontier, log_end))
+         )) / 65536)::bigint
          + sum(at.set_aside),
        count(*) > 1,
        min(head.stored_at_ms),
@@ -68,7 +69,9 @@ SELECT l.incarnation, c.subscription, l.segment_id, max(log_end),
                 FROM segment_first_batches(l.log_id, segment_batch_at(l.log_id, at.frontier), 100) b
                 WHERE at.frontier < log_end AND b.base_offset < log_end
                   AND segment_batch_outcome(l.log_id, b.base_offset, b.transaction_id)
-                      IS DISTINCT FROM 'aborted')
+                      IS DISTINCT FROM 'aborted'
+                  AND CASE WHEN EXISTS (SELECT FROM segment_target t WHERE t.log_id = l.log_id)
+                      THEN NOT segment_is_excluded(l.log_id, c.subscription, b.base_offset) ELSE true END)
            ) AS later)) ELSE head.stored_at_ms END),
        array_agg(ARRAY[c.hash_start, c.hash_end, CASE WHEN at.ranges = 0 THEN head.stored_at_ms ELSE (
            SELECT (extract(epoch FROM b.appended_at) * 1000)::bigint
@@ -80,7 +83,7 @@ CROSS JOIN LATERAL segment_stable_offset(l) AS log_end
 LEFT JOIN LATERAL (
     SELECT (extract(epoch FROM b.appended_at) * 1000)::bigint AS stored_at_ms, greatest(b.deliver_at_ms, (
         SELECT {_RETRY_AT_MS} FROM segment_list_pending(at, 1) p WHERE at.ranges > 0)) AS deliver_at_ms
-    FROM segment_last_batch(l.log_id, segment_pass_aborted(l.log_id, at.position)) b
+    FROM segment_last_batch(l.log_id, segment_pass_invisible(l.log_id, c.subscription, at.position)) b
     WHERE at.position < log_end LIMIT 1
 ) AS head ON true
 WHERE l.incarnation = ANY(%(incarnations)s::bigint[]) GROUP BY 1, 2, 3

@@ -196,8 +196,11 @@ class SegmentReader:
         """Move to a page's first batch. The offsets on the way count as aborted, unless they are trimmed."""
         if self.offset < page.start_offset:
             self.move_to(page.start_offset)
-        visible = max(self.offset, page.batches[0].base_offset if page.batches else page.next_offset)
-        self.offset, self.aborted = visible, self.aborted + visible - self.offset
+        self.pass_as_aborted(page.batches[0].base_offset if page.batches else page.next_offset)
+
+    def pass_as_aborted(self, end: int) -> None:
+        if end > self.offset:
+            self.offset, self.aborted = end, self.aborted + end - self.offset
 
     def move_to(self, offset: int) -> None:
         self.offset, self.aborted = offset, 0
@@ -670,6 +673,11 @@ class Dispatcher:
                 self._restart(reader)
                 break
             current.scanned_batches += 1
+            if batch.target is not None and self.stages.excludes(batch):
+                reader.pass_as_aborted(end)
+                if current.is_full:
+                    break
+                continue
             if reader.must_select(batch):
                 if is_oversized(batch):
                     current.oversized = reader, batch

@@ -27,8 +27,8 @@ $$;
 --
 -- The first rows describe the logs, and only they have a log id. They give the offset at which reading starts, the timestamp
 -- of its batch and the final offset if there are any, the cursor's incarnation and the id of the subscription's last seek.
--- Each further row is a batch. `unread` has the offsets to deliver. If it is empty, because they are aborted or
--- acknowledged, there is no payload.
+-- Each further row is a batch. `unread` has the offsets to deliver. If it is empty, because they are aborted,
+-- excluded or acknowledged, there is no payload.
 CREATE FUNCTION segment_merge_logs(
     p_incarnation bigint, p_segment_ids bigint[], after_log_id bigint, p_subscription text, offsets jsonb,
     until_stamp bigint, until_segment bigint, max_messages bigint, max_bytes bigint, max_batches integer
@@ -50,6 +50,7 @@ DECLARE
     states      segment_position[] := '{}';
     times       timestamptz[] := '{}';
     bases       bigint[] := '{}';
+    has_targets boolean[] := '{}';
     i           integer := 0;
     messages    bigint := 0;
     total_bytes bigint := 0;
@@ -75,7 +76,9 @@ BEGIN
         described_log_id := target.log_id;
         stamp := NULL;
         IF until_offset IS NULL OR at_offset < until_offset THEN
-            SELECT b.base_offset, b.count, b.appended_at INTO head FROM segment_batch b
+            SELECT b.base_offset, b.count, b.appended_at,
+                   EXISTS (SELECT FROM segment_target t WHERE t.log_id = target.log_id AND t.end_offset > at_offset) AS has_targets
+            INTO head FROM segment_batch b
             WHERE b.log_id = target.log_id AND b.base_offset <= at_offset ORDER BY b.base_offset DESC LIMIT 1;
             stamp := CASE WHEN head.base_offset + head.count > at_offset THEN segment_microseconds(head.appended_at) END;
         END IF;
@@ -88,6 +91,7 @@ BEGIN
         states[i] := target.state;
         times[i] := head.appended_at;
         bases[i] := head.base_offset;
+        has_targets[i] := head.has_targets;
     END LOOP;
 
     described_log_id := NULL;
@@ -100,13 +104,15 @@ BEGIN
         SELECT b.count, b.payload, b.payload_table, b.payload_id, segment_batch_bytes(b) AS size_bytes,
                segment_location(b.log_id, b.ledger_id, b.entry_id, b.entry_bytes, b.checksum) AS location,
                segment_batch_outcome(b.log_id, b.base_offset, b.transaction_id) AS outcome,
+               CASE WHEN has_targets[i] THEN segment_is_excluded(b.log_id, p_subscription, b.base_offset) END AS is_excluded,
                (SELECT n.appended_at FROM segment_batch n
                 WHERE n.log_id = b.log_id AND n.base_offset = b.base_offset + b.count) AS next_time
         INTO batch FROM segment_batch b WHERE b.log_id = log_ids[i] AND b.base_offset = bases[i];
         EXIT WHEN batch.outcome = 'open';
         at_offset := bases[i];
         until_offset := at_offset + batch.count;
-        unread := CASE WHEN batch.outcome = 'aborted' THEN '{}' ELSE multirange(int8range(greatest(at_offset, starts[i]), until_offset)) END;
+        unread := CASE WHEN batch.outcome = 'aborted' OR batch.is_excluded THEN '{}'
+                       ELSE multirange(int8range(greatest(at_offset, starts[i]), until_offset)) END;
         IF at_offset < (states[i]).frontier THEN
             SELECT unread * (multirange(int8range((states[i]).frontier, NULL))
                              + coalesce(range_agg(int8range(p.first_offset, p.end_offset)), '{}'))

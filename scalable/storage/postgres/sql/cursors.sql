@@ -197,7 +197,7 @@ BEGIN
 END
 $$;
 
--- Move the frontier forward to an offset. The messages in between become pending and unclaimed, unless aborted.
+-- Move the frontier forward to an offset. The messages in between become pending and unclaimed, unless aborted or excluded.
 CREATE FUNCTION segment_advance_frontier(INOUT state segment_position, p_log_id bigint, p_offset bigint)
 LANGUAGE plpgsql
 SET enable_seqscan = off SET enable_bitmapscan = off AS $$
@@ -216,6 +216,10 @@ BEGIN
         WHERE b.log_id = p_log_id AND b.base_offset >= segment_batch_at(p_log_id, state.frontier)
           AND b.base_offset < p_offset AND b.base_offset + b.count > state.frontier
           AND segment_batch_outcome(b.log_id, b.base_offset, b.transaction_id) IS DISTINCT FROM 'aborted'
+          AND CASE WHEN EXISTS (SELECT FROM segment_target t WHERE t.log_id = p_log_id AND t.end_offset > state.frontier)
+                   THEN NOT segment_is_excluded(
+                       b.log_id, (SELECT c.subscription FROM segment_cursor c WHERE c.cursor_id = state.cursor_id), b.base_offset)
+                   ELSE true END
         RETURNING first_offset, end_offset
     )
     SELECT coalesce(sum(end_offset - first_offset), 0), count(*) INTO messages, range_count FROM inserted;
@@ -278,7 +282,7 @@ BEGIN
     END IF;
     state := segment_current_position(cursor.cursor_id);
     RETURN greatest(0, high - state.frontier)
-         - segment_count_offsets(segment_aborted_offsets(cursor.log_id, state.frontier, high))
+         - segment_count_offsets(segment_invisible_offsets(cursor.log_id, p_subscription, state.frontier, high))
          + (SELECT coalesce(sum(least(p.end_offset, high) - p.first_offset), 0) FROM segment_pending p
             WHERE p.cursor_id = cursor.cursor_id AND p.first_offset >= state.position AND p.first_offset < high);
 END
@@ -310,6 +314,7 @@ BEGIN
         SELECT c.cursor_id, c.subscription AS name FROM segment_cursor c
         WHERE c.log_id = log.log_id ORDER BY c.cursor_id FOR NO KEY UPDATE
     LOOP
+        CONTINUE WHEN segment_is_excluded(log.log_id, target.name, low);
         before := segment_current_position(target.cursor_id);
         after := segment_remove_pending(before, log.log_id, low, high);
         missed := missed || jsonb_build_object(target.name, greatest(
@@ -662,7 +667,7 @@ LANGUAGE sql STABLE AS $$
 $$;
 
 -- Return the backlogs of a topic's cursors. A subscription or a list of segments selects among them.
--- Unless is_exact, `aborted` counts only the next 100 aborted ranges of each cursor.
+-- `aborted` includes the excluded offsets. Unless is_exact, it ends with the next 100 aborted ranges of each cursor.
 CREATE FUNCTION segment_cursor_backlogs(
     p_incarnation bigint, p_subscription text, p_segment_ids bigint[] DEFAULT NULL, is_exact boolean DEFAULT true
 ) RETURNS TABLE (
@@ -676,15 +681,16 @@ BEGIN
     RETURN QUERY
     SELECT l.segment_id, c.subscription::text, at.position, at.frontier - at.position - at.pending,
            l.start_offset, bounds.log_end, l.end_offset IS NOT NULL, coalesce(bounds.pin, bounds.log_end),
-           CASE WHEN bounds.has_aborted THEN segment_count_offsets(segment_aborted_offsets(
-               l.log_id, at.frontier, least(bounds.pin, bounds.log_end, (
+           CASE WHEN bounds.has_invisible THEN segment_count_offsets(segment_invisible_offsets(
+               l.log_id, c.subscription, at.frontier, least(bounds.pin, bounds.log_end, (
                    SELECT a.end_offset FROM segment_aborted a
                    WHERE NOT is_exact AND a.log_id = l.log_id AND a.end_offset > at.frontier
                    ORDER BY a.end_offset OFFSET 99 LIMIT 1)))) ELSE 0 END,
-           CASE WHEN bounds.has_aborted THEN segment_pass_aborted(l.log_id, at.position) ELSE at.position END,
+           CASE WHEN bounds.has_invisible THEN segment_pass_invisible(l.log_id, c.subscription, at.position) ELSE at.position END,
            at.frontier, CASE WHEN l.kept_bytes > 0 THEN segment_first_offset(l) ELSE l.start_offset END, at.missed_from,
            c.hash_start, c.hash_end, at.set_aside,
-           CASE WHEN bounds.has_aborted AND at.set_aside > 0 THEN segment_pass_aborted(l.log_id, at.passed) ELSE at.passed END
+           CASE WHEN bounds.has_invisible AND at.set_aside > 0
+                THEN segment_pass_invisible(l.log_id, c.subscription, at.passed) ELSE at.passed END
     FROM (
         SELECT segment_id FROM segment_log WHERE p_segment_ids IS NULL AND incarnation = p_incarnation
         UNION SELECT unnest(p_segment_ids)) AS wanted
@@ -693,7 +699,8 @@ BEGIN
     CROSS JOIN LATERAL (
         SELECT segment_end_offset(l) AS log_end,
                (SELECT min(p.first_offset) FROM transaction_participant p WHERE p.log_id = l.log_id) AS pin,
-               (SELECT true FROM segment_aborted a WHERE a.log_id = l.log_id LIMIT 1) AS has_aborted
+               coalesce((SELECT true FROM segment_aborted a WHERE a.log_id = l.log_id LIMIT 1),
+                        (SELECT true FROM segment_target t WHERE t.log_id = l.log_id LIMIT 1)) AS has_invisible
         OFFSET 0) AS bounds
     -- OFFSET 0 forces one index lookup per log, however small the tables were when this was planned.
     CROSS JOIN LATERAL (SELECT * FROM segment_log_cursors(l.log_id, p_subscription) OFFSET 0) AS c

@@ -125,6 +125,6 @@ BEGIN
         LATERAL (SELECT cursor_id FROM segment_cursor WHERE log_id = l.log_id AND subscription = p_subscription OFFSET 0) AS c,
         segment_current_position(c.cursor_id) AS state
         WHERE l.incarnation = p_incarnation AND l.segment_id = p_segment_id
-          AND segment_pass_aborted(l.log_id, segment_ordered_position(state)) >= l.end_offset);
+          AND segment_pass_invisible(l.log_id, p_subscription, segment_ordered_position(state)) >= l.end_offset);
 END
 $$;

@@ -150,12 +150,12 @@ $$;
 -- A page is one row per batch, with its offsets and payload, and then a row without a payload. That row has the
 -- offset of the next page and the bounds of the log, or only NULLs if the log is missing. Payloads beyond
 -- max_bytes are not fetched. A batch in Pulsar has an empty payload and a location.
-CREATE FUNCTION segment_read(
+CREATE FUNCTION segment_read_pages(
     p_incarnation bigint, segment_ids bigint[], offsets bigint[], max_messages bigint[], max_bytes bigint,
     max_batches integer
 ) RETURNS TABLE (
     payload bytea, at_offset bigint, end_offset bigint, terminated boolean, start_offset bigint, stable_offset bigint,
-    origin text, location jsonb, stamp bigint, schema_version integer
+    origin text, location jsonb, stamp bigint, schema_version integer, batch_target text
 )
 LANGUAGE plpgsql STABLE
 SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off
@@ -181,10 +181,11 @@ BEGIN
                (SELECT p.first_offset FROM transaction_participant p
                 WHERE p.log_id = l.log_id AND p.first_offset >= l.pin_floor ORDER BY p.first_offset LIMIT 1) AS pin,
                EXISTS (SELECT FROM segment_aborted a WHERE a.log_id = l.log_id AND a.end_offset > offsets[i]) AS has_aborted,
+               EXISTS (SELECT FROM segment_target t WHERE t.log_id = l.log_id AND t.end_offset > offsets[i]) AS has_targets,
                EXISTS (SELECT FROM scalable_topicschema s WHERE s.topic_id = p_incarnation) AS has_schemas
         INTO target FROM segment_log l WHERE l.incarnation = p_incarnation AND l.segment_id = segment_ids[i];
         IF NOT FOUND THEN
-            RETURN QUERY SELECT NULL::bytea, NULL::bigint, NULL::bigint, NULL::boolean, NULL::bigint, NULL::bigint, NULL::text, NULL::jsonb, NULL::bigint, NULL::integer;
+            RETURN QUERY SELECT NULL::bytea, NULL::bigint, NULL::bigint, NULL::boolean, NULL::bigint, NULL::bigint, NULL::text, NULL::jsonb, NULL::bigint, NULL::integer, NULL::text;
             CONTINUE;
         END IF;
         log := target.log;
@@ -195,12 +196,13 @@ BEGIN
         next_offset := first_offset;
         terminated := log.end_offset IS NOT NULL;
         end_unknown := true;
-        FOR at_offset, end_offset, size_bytes, payload, payload_table, payload_id, origin, location, stamp, stored_at, outcome IN
+        FOR at_offset, end_offset, size_bytes, payload, payload_table, payload_id, origin, location, stamp, stored_at, outcome, batch_target IN
             SELECT b.base_offset, b.base_offset + b.count, segment_batch_bytes(b), b.payload, b.payload_table, b.payload_id, b.origin,
                    segment_location(b.log_id, b.ledger_id, b.entry_id, b.entry_bytes, b.checksum),
                    CASE WHEN log.stamped THEN segment_microseconds(b.appended_at) ELSE 0 END,
                    b.appended_at,
-                   CASE WHEN target.has_aborted THEN segment_batch_outcome(b.log_id, b.base_offset, b.transaction_id) END
+                   CASE WHEN target.has_aborted THEN segment_batch_outcome(b.log_id, b.base_offset, b.transaction_id) END,
+                   CASE WHEN target.has_targets THEN segment_find_target(b.log_id, b.base_offset) END
             FROM segment_batch b
             WHERE b.log_id = log.log_id AND b.base_offset + b.count > first_offset AND b.base_offset >= coalesce((
                 SELECT head.base_offset FROM segment_batch head
@@ -237,6 +239,19 @@ BEGIN
         EXIT WHEN is_full;
     END LOOP;
 END
+$$;
+
+-- The same without the targets. Only processes of version 0.4 call it.
+CREATE FUNCTION segment_read(
+    p_incarnation bigint, segment_ids bigint[], offsets bigint[], max_messages bigint[], max_bytes bigint,
+    max_batches integer
+) RETURNS TABLE (
+    payload bytea, at_offset bigint, end_offset bigint, terminated boolean, start_offset bigint, stable_offset bigint,
+    origin text, location jsonb, stamp bigint, schema_version integer
+)
+LANGUAGE sql STABLE AS $$
+    SELECT payload, at_offset, end_offset, terminated, start_offset, stable_offset, origin, location, stamp, schema_version
+    FROM segment_read_pages(p_incarnation, segment_ids, offsets, max_messages, max_bytes, max_batches)
 $$;
 
 -- List the batches from an offset onward, or those before it, without their payloads.
@@ -331,6 +346,7 @@ BEGIN
     PERFORM segment_retire_sequences(p_incarnation, logs);
     DELETE FROM segment_batch WHERE log_id = ANY (logs);
     DELETE FROM segment_aborted WHERE log_id = ANY (logs);
+    DELETE FROM segment_target WHERE log_id = ANY (logs);
     DELETE FROM segment_log WHERE log_id = ANY (logs);
     DELETE FROM segment_trim_search
     WHERE incarnation = p_incarnation AND NOT EXISTS (SELECT FROM segment_log WHERE incarnation = p_incarnation);

@@ -231,7 +231,9 @@ BEGIN
                            CASE WHEN cached -> b.base_offset::text IS NULL
                                THEN coalesce(b.payload, segment_payload(b.payload_table, b.payload_id), '') END AS payload,
                            segment_location(b.log_id, b.ledger_id, b.entry_id, b.entry_bytes, b.checksum) AS location,
-                           segment_batch_outcome(b.log_id, b.base_offset, b.transaction_id) AS outcome
+                           segment_batch_outcome(b.log_id, b.base_offset, b.transaction_id) AS outcome,
+                           CASE WHEN EXISTS (SELECT FROM segment_target t WHERE t.log_id = log.log_id AND t.end_offset > state.frontier)
+                               THEN segment_is_excluded(b.log_id, p_subscription, b.base_offset) END AS is_excluded
                     FROM segment_batch b
                     WHERE b.log_id = log.log_id AND b.base_offset + b.count > state.frontier AND b.base_offset >= coalesce((
                         SELECT a.base_offset FROM segment_batch a WHERE a.log_id = log.log_id AND a.base_offset <= state.frontier
@@ -241,7 +243,7 @@ BEGIN
                     EXIT WHEN state.ranges - state.undelivered >= max_ranges OR candidate.outcome = 'open';
                     claim_first := greatest(candidate.base_offset, state.frontier);
                     claim_end := candidate.base_offset + candidate.count;
-                    IF candidate.outcome = 'aborted' THEN
+                    IF candidate.outcome = 'aborted' OR candidate.is_excluded THEN
                         state.frontier := claim_end;
                         state.position := CASE WHEN state.ranges = 0 THEN claim_end ELSE state.position END;
                         scanned := scanned + 1;

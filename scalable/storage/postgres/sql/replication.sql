@@ -1,6 +1,6 @@
 -- Geo-replication. See docs/design/replication.md.
 
--- List the batches of the stable offsets [first, end) of several logs, oldest first, within the limits of segment_read.
+-- List the batches of the stable offsets [first, end) of several logs, oldest first, within the limits of segment_read_pages.
 -- Once a log in parent_ids is exhausted, the list ends at the time of its seal.
 -- This examines one batch per log and one per result.
 CREATE FUNCTION segment_list_oldest(

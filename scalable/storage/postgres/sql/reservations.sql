@@ -279,7 +279,7 @@ END
 $$;
 
 -- Return the cursors of undivided segments, each with those of the `wanted` offsets that are neither acknowledged nor
--- aborted. `wanted` maps segment ids to multiranges.
+-- invisible. `wanted` maps segment ids to multiranges.
 CREATE FUNCTION transaction_find_holdable(p_incarnation bigint, p_subscription text, wanted jsonb)
 RETURNS TABLE (segment bigint, cursor_incarnation bigint, cursor_generation bigint, offsets int8multirange)
 LANGUAGE plpgsql STABLE
@@ -299,7 +299,7 @@ BEGIN
         IF NOT isempty(offsets) THEN
             SELECT offsets * (multirange(int8range(state.frontier, NULL))
                               + coalesce(range_agg(int8range(p.first_offset, p.end_offset)), '{}'))
-                   - segment_aborted_offsets(cursor.log_id, lower(offsets), upper(offsets))
+                   - segment_invisible_offsets(cursor.log_id, p_subscription, lower(offsets), upper(offsets))
             INTO offsets FROM segment_find_pending(cursor.cursor_id, cursor.log_id, offsets) AS p;
         END IF;
         RETURN NEXT;

@@ -187,7 +187,8 @@ BEGIN
                 after := segment_remove_pending(after, log.log_id, lower(part), upper(part));
             END LOOP;
             messages := before.pending - after.pending
-                      + segment_count_offsets(lost * multirange(int8range(before.frontier, NULL)) - hidden);
+                      + segment_count_offsets(lost * multirange(int8range(before.frontier, NULL))
+                                              - segment_invisible_offsets(log.log_id, cursor.subscription, before.frontier, new_start));
             IF cursor.subscription = ANY (queues) THEN
                 after := segment_advance_frontier(after, log.log_id, new_start);
             END IF;
@@ -201,6 +202,8 @@ BEGIN
         DELETE FROM segment_aborted a WHERE a.log_id = log.log_id AND a.end_offset <= new_start AND NOT EXISTS (
             SELECT FROM segment_batch b
             WHERE b.log_id = log.log_id AND b.base_offset >= a.first_offset AND b.base_offset < a.end_offset);
+        DELETE FROM segment_target t WHERE t.log_id = log.log_id AND t.end_offset <= new_start AND NOT EXISTS (
+            SELECT FROM segment_batch b WHERE b.log_id = log.log_id AND b.base_offset = t.first_offset);
         UPDATE segment_log l
         SET start_offset = new_start, kept_bytes = old_bytes - freed - segment_bytes_from(log.log_id, new_start)
         WHERE l.log_id = log.log_id;

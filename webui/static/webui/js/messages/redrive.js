@@ -8,7 +8,7 @@ import { messageId } from "./values.js";
 export const MAX_MESSAGES_PER_REQUEST = 1000;
 // Any producer can set the properties of a dead letter, so accept only a well-formed topic name.
 const TOPIC_NAME = /^topic:\/(\/(?!\.\.?(\/|$))[^/]{1,255}){3}$/;
-const DESCRIPTION = "Every subscription of the topic receives them as new messages.";
+const DESCRIPTION = "The subscription on which they failed receives them as new messages.";
 
 /**
  * Return the topic and the subscription on which a message says that it failed, or null.
@@ -48,6 +48,13 @@ const subscriptionField = (value, suggestions) => ({
   errorCodes: ["subscription_not_found", "subscription_type_mismatch"],
 });
 
+const allSubscriptionsField = {
+  name: "allSubscriptions",
+  label: "Deliver to all subscriptions",
+  type: "checkbox",
+  help: "The other subscriptions then repeat their work. Readers and stream jobs always get the messages.",
+};
+
 /** The fields that say where to publish the dead letters of this topic. */
 export const originFields = ({ target, subscription, foreign }) => [
   {
@@ -62,6 +69,7 @@ export const originFields = ({ target, subscription, foreign }) => [
     errorCodes: ["topic_not_found", "forbidden"],
   },
   subscriptionField(subscription),
+  allSubscriptionsField,
 ];
 
 async function sourceFields() {
@@ -79,6 +87,7 @@ async function sourceFields() {
       help: `Defaults to ${topic.shortName}-SUBSCRIPTION-DLQ.`,
       errorCodes: ["topic_not_found", "forbidden"],
     },
+    allSubscriptionsField,
   ];
 }
 
@@ -93,7 +102,8 @@ const route = ({ target = topic.name, subscription, deadLetterTopic = topic.name
 function request(values, action, { query, body }) {
   const { target, subscription, deadLetterTopic } = route(values);
   const path = api.subscriptionPath(target, subscription, action);
-  return { method: "POST", path, query: { deadLetterTopic, ...query }, body };
+  const allSubscriptions = values.allSubscriptions || undefined;
+  return { method: "POST", path, query: { deadLetterTopic, allSubscriptions, ...query }, body };
 }
 
 function cli(values, ...options) {
@@ -106,6 +116,7 @@ function cli(values, ...options) {
     subscription,
     "--dead-letter-topic",
     deadLetterTopic,
+    ...(values.allSubscriptions ? ["--all-subscriptions"] : []),
     ...options,
   ];
 }

@@ -41,6 +41,7 @@ const STATES = {
   blocked: ["Blocked", "danger", "It waits for an earlier message's open transaction."],
   uncommitted: ["Uncommitted", "warning", "Its transaction is still open."],
   aborted: ["Aborted", "", "Its transaction was aborted, so no consumer receives it."],
+  excluded: ["Excluded", "", "It was redriven for another subscription, so this one does not receive it."],
   dead_lettered: ["Dead-lettered", "danger", "It failed too often."],
   expired: [
     "Expired",
