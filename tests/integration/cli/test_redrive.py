@@ -90,6 +90,16 @@ def test_new_dead_letters_wait_for_the_next_redrive(live_node: LiveNode, command
     )
 
 
+@pytest.mark.parametrize("selected", [[], ["-m", "0:0"]])
+def test_option_delivers_to_all_subscriptions(command: Command, selected: list[str]) -> None:
+    create_subscription(name=JOBS, subscription="other", kind=SubscriptionType.STREAM)
+    add_dead_letters(range(8))
+
+    command("subscriptions", "redrive", str(JOBS), "-s", "s", "--all-subscriptions", *selected)
+
+    assert Rest().json(f"{NAMESPACE}/jobs/subscriptions/other")["msgBacklog"] == (1 if selected else 8)
+
+
 def test_failed_redrive_changes_nothing() -> None:
     add_dead_letters(range(3))
     redrive(name=JOBS, subscription="s", dead_letter_topic=DEAD, max_messages=1)

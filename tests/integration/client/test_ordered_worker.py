@@ -373,6 +373,29 @@ async def test_key_continues_after_a_dead_letter_that_can_be_traced_and_redriven
     assert str(admin.trace_key(topic, "k")).count("dead_lettered") == 2
     assert admin.redrive(topic, "group")["redriven"] == 2
     assert backlog(admin, topic) == 2
+    assert admin.get_subscription(topic, "keeper")["msgBacklog"] == 3
+
+
+async def test_blocked_key_passes_the_redrive_of_another_subscription(
+    live_node: LiveNode, admin: Admin, topic: str
+) -> None:
+    admin.create_subscription(topic, "mail")
+    admin.create_topic(f"{topic}-mail-DLQ")
+    await publish(live_node, topic, [("k", "1")])
+    await publish(live_node, f"{topic}-mail-DLQ", [("k", "9")])
+    admin.redrive(topic, "mail")
+    await publish(live_node, topic, [("k", "2"), ("other", "3")])
+    handled: list[int] = []
+
+    async def handle(message: Message[int]) -> None:
+        if message.key == "k" and 3 not in handled:
+            raise Reject("not yet", delay_seconds=0.1)
+        handled.append(message.value)
+
+    consumer = AsyncStreamConsumer(live_node.url, topic, "group", live_node.admin_token, serializer=JSON)
+    async with running(consumer, handle):
+        await eventually(lambda: 2 in handled)
+    assert (handled, backlog(admin, topic)) == ([3, 1, 2], 0)
 
 
 @pytest.mark.parametrize("is_multi_topic", [False, True])

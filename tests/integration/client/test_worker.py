@@ -185,7 +185,7 @@ def test_dead_letter_keeps_the_last_reason_and_a_redrive_drops_it(
     assert backlog(admin, topic) == 0
     assert admin.redrive(topic, "tasks")["redriven"] == len(letters)
     redriven = admin.peek(topic, "tasks", count=len(letters))
-    assert [each["properties"] for each in redriven] == [{}] * len(letters)
+    assert [list(message["properties"]) for message in redriven] == [["redrive-of"]] * len(letters)
 
 
 def test_rejection_just_before_closing_keeps_its_reason(

@@ -67,6 +67,29 @@ def test_published_and_redriven_messages_are_counted(live_node: LiveNode) -> Non
         assert count() == before + 6
 
 
+def test_redrive_reaches_only_its_subscription_and_readers(live_node: LiveNode) -> None:
+    topic = make_topic(segments=1)
+
+    def redrive(target: str) -> None:
+        publish(name=topic.name, messages=[NewMessage(Record("key", target.encode()))], target=target)
+
+    kinds = {name: kind.subscription for name, kind in KINDS.items() if kind.subscription}
+    redrive("mail")
+    store(topic, [b"first"])
+    for name in kinds:
+        redrive(name)
+    store(topic, [LAST])
+
+    for_readers = [b"mail", b"first", *(name.encode() for name in kinds), LAST]
+    expected = {name: [b"first", name.encode(), LAST] if name in kinds else for_readers for name in KINDS}
+    assert consume_all(KINDS, live_node, topic) == expected
+
+    redrive("mail")
+    with Admin(live_node.url, live_node.admin_token) as admin:
+        backlogs = {name: admin.get_subscription(topic.name, name)["msgBacklog"] for name in kinds}
+    assert backlogs == dict.fromkeys(kinds, 0)
+
+
 @pytest.mark.parametrize(
     "limit", ["deliveryMessagesPerSecond", pytest.param("deliveryBytesPerSecond", marks=pytest.mark.slow)]
 )

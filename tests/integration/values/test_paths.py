@@ -289,6 +289,9 @@ def test_message_keeps_its_fields_and_its_meaning(
     }
     if topic == DEAD:
         found["properties"] = {k: v for k, v in found["properties"].items() if k not in ORIGIN_PROPERTIES}
+    if path is Paths.redrive:
+        found["properties"] = dict(found["properties"])
+        assert found["properties"].pop("redrive-of") == "0:0"
     fields = {*found, *OutgoingMessage.__struct_fields__} - {"deliver_at", "deliver_after"}
     assert fields == set(SENT) == set(f"{CONTENT} {kept} {replaced}".split()), (
         "Decide each field on each path."

@@ -196,7 +196,7 @@ def test_apaches_dead_letter_is_redriven_with_its_writers_schema(
     assert admin.redrive(TOPIC, "s", dead_letter_topic="failed")["redriven"] == 1
     letter, copy = (admin.browse_messages(each, decode=True)["messages"][-1] for each in ("failed", TOPIC))
     assert [json.loads(each["decoded"] or "") for each in (letter, copy)] == [BILL, BILL]
-    assert (copy["offset"], copy["properties"]) == (1, {})
+    assert (copy["offset"], list(copy["properties"])) == (1, ["redrive-of"])
 
 
 @pytest.mark.pulsar

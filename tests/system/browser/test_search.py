@@ -123,9 +123,13 @@ async def test_redrive_selected_edited_and_remaining_dead_letters(console: Conso
     await press(page, "Repair")
     await press(page, "Redrive dead letters")
     await expect(dialog).to_contain_text("orders-billing-DLQ and publishes to public/default/orders.")
+    console.call("PUT", f"{TOPIC}/subscriptions/audit")
+    await dialog.get_by_label("Deliver to all subscriptions").check()
+    await console.screenshot("redrive")
     await press(dialog, "Redrive")
     await expect(page.get_by_text("Redrove 2 messages, 0 remaining.")).to_be_visible()
     assert values(console) == ["b", "d", "fixed", "a", "e"]
+    assert console.call("GET", f"{TOPIC}/subscriptions/audit")["msgBacklog"] == 2
 
 
 async def test_edited_avro_dead_letter_reaches_apaches_typed_consumer(
