@@ -422,7 +422,10 @@ def describe_block(resource: Resource, *, transaction_id: str, messages: int, wa
 
 def describe_dead_letters(resource: Resource, messages: int) -> Finding:
     summary = f"The topic holds {_count(messages, 'dead letter')} that nobody has handled."
-    fix = "Find out why they failed. Then redrive them to the subscription that failed, or acknowledge them with a subscription."
+    fix = (
+        "Find out why they failed. Then redrive them to the subscription that failed, "
+        "or acknowledge them with a subscription."
+    )
     details = {"cause": "unhandled", "messages": messages}
     return Finding("dead_letters", "warning", resource, summary, fix, details)
 

@@ -120,9 +120,11 @@ class DeliveryStages:
         """Filter pages that are in memory. The filter can ignore the messages outside the `keys`."""
         return await node.call(read.assemble, self._prepare(read.list_batches(), {}, keys=keys))
 
-    def excludes(self, batch: StoredBatch) -> bool:
+    def excludes(self, batch: StoredBatch | ClaimedBatch) -> bool:
         """Return whether a batch was redriven for another subscription. This needs no query."""
-        return self._subscription is not None and self._subscription.excludes(batch.target)
+        if isinstance(batch, ClaimedBatch) or self._subscription is None:  # A claim has passed such batches.
+            return False
+        return self._subscription.excludes(batch.target)
 
     def record(self, sent: Sequence[Sent]) -> None:
         """Count a delivery towards the rate limits and the statistics."""
@@ -166,7 +168,7 @@ class DeliveryStages:
             DeliveryFilter(self._replicated, fetched, keys) if self._replicated and not shared else None
         )
         for segment_id, batch in fetched:
-            if not shared and isinstance(batch, StoredBatch) and self.excludes(batch):
+            if not shared and self.excludes(batch):
                 yield Prepared(batch, ((batch.base_offset, batch.base_offset + batch.count),))
                 continue
             try:
