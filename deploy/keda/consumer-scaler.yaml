@@ -17,7 +17,7 @@ metadata:
 spec:
   scaleTargetRef:
     name: billing
-  minReplicaCount: 1
+  minReplicaCount: 0  # Only the standby of a replicated subscription suggests no consumers.
   maxReplicaCount: 32
   advanced:
     horizontalPodAutoscalerConfig:

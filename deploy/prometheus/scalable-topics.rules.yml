@@ -253,3 +253,9 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Replication to {{ $labels.peer }} has a gap"
+      - alert: ScalableSubscriptionConflict
+        expr: max by (topic, subscription) (scalable_replicated_subscription_conflict) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.subscription }} of {{ $labels.topic }} shares no progress with a peer"

@@ -144,3 +144,16 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, resource: acme/shop/orders}
             exp_annotations: {summary: A client reports that a failover or restore lost messages of acme/shop/orders}
+
+  - name: a replicated subscription has a conflict
+    interval: 1m
+    input_series:
+      - {series: 'scalable_replicated_subscription_conflict{topic="orders",subscription="billing"}', values: 0 1x9}
+      - {series: 'scalable_replicated_subscription_conflict{topic="orders",subscription="mail"}', values: 0x10}
+    alert_rule_test:
+      - {eval_time: 2m, alertname: ScalableSubscriptionConflict, exp_alerts: []}
+      - eval_time: 7m
+        alertname: ScalableSubscriptionConflict
+        exp_alerts:
+          - exp_labels: {severity: warning, topic: orders, subscription: billing}
+            exp_annotations: {summary: billing of orders shares no progress with a peer}

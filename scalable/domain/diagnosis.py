@@ -17,6 +17,7 @@ from scalable.domain.stats import LAGGING_MS
 from scalable.domain.subscriptions.jobs import StreamJob
 from scalable.domain.subscriptions.lag import OBSERVATION_MS, Explanation, Lag, Obstacle
 from scalable.domain.subscriptions.pending import MAX_BLOCKED_KEYS, MAX_PENDING_MESSAGES
+from scalable.domain.subscriptions.standby import Sharing
 from scalable.domain.timelines import MAX_LOST_RANGES, LostRange
 
 ProblemKind = Literal[
@@ -69,6 +70,9 @@ def reaches(value: float, threshold: int) -> bool:
 
 # Problems
 
+SUBSCRIPTION_SUBJECT = "subscriptions/"
+"""Tells a subscription from a peer in the subject of a replication problem."""
+
 
 class Resource(NamedTuple):
     """What a problem affects: a topic, a namespace, a tenant or, if all parts are empty, the cluster."""
@@ -112,6 +116,8 @@ class Problem:
 
     @property
     def subscription(self) -> str | None:
+        if self.kind == "replication" and self.subject.startswith(SUBSCRIPTION_SUBJECT):
+            return self.subject.removeprefix(SUBSCRIPTION_SUBJECT)
         return self.subject if self.kind == "lag" else None
 
     @property
@@ -239,6 +245,9 @@ SHARING_OBSTACLES: Mapping[Obstacle, tuple[str, str]] = {
     ),
 }
 """Why consumers cannot share a backlog, and the fix."""
+SKIPPABLE_CAUSES = frozenset({"blocked_limit", "failing_message", "stuck_message"})
+STRANDED_WAIT_MS = 60_000
+"""Longer than a standby takes to follow its peer and to be measured again."""
 
 
 def describe_lag(resource: Resource, subscription: str, lag: Lag, explanation: Explanation) -> Finding:
@@ -256,6 +265,11 @@ def describe_lag(resource: Resource, subscription: str, lag: Lag, explanation: E
         "msgBacklog": lag.backlog,
         "suggestedConsumers": lag.suggested_consumers,
     }
+    if lag.sharing and lag.sharing.peers:
+        details |= {"peers": lag.sharing.peer_names, "standby": lag.sharing.is_standby}
+        if explanation.cause in SKIPPABLE_CAUSES:
+            fix += f" A skip also applies to {_join(lag.sharing.peer_names)}."
+
     # Only a second run can tell whether the consumer advances, and webhooks hear of a problem once.
     wait_ms = min(OBSERVATION_MS, lag.threshold_ms) if explanation.watch else 0
     return Finding("lag", "warning", resource, summary.strip(), fix, details, subscription, wait_ms=wait_ms)
@@ -276,9 +290,67 @@ def _describe_job(job: StreamJob) -> tuple[str, str]:
     return f"{subject} is running.", f"If the lag does not shrink, {remedy}."
 
 
+def _describe_idle_replicated(sharing: Sharing) -> tuple[str, str]:
+    """Advise consumers only if no peer can have any. The cause stays `no_consumers`, which 0.4 can read."""
+    warning = f"Clearing the backlog would discard its messages on {_join(sharing.peer_names)} too."
+
+    if peer := sharing.active_peer:
+        return (
+            f"It is a standby of {peer}, which no longer reports its progress.",
+            f"Check {peer}, and resume or repair the replication. If {peer} is lost, make sure that its"
+            f" consumers have stopped, and fail over. {warning}",
+        )
+    if unknown := _join(sharing.unknown_peers):
+        return (
+            f"It is replicated, and whether it has consumers on {unknown} is unknown.",
+            f"Check whether its consumers run on {unknown}. Start them here only if they do not, because both"
+            f" sides would process the same messages. {warning}",
+        )
+    return (
+        "No peer has consumers for it either.",
+        f"Start a consumer here. If nobody needs the subscription, delete it and its copies. {warning}",
+    )
+
+
+def describe_conflict(resource: Resource, subscription: str, sharing: Sharing) -> Finding:
+    peers = [name for name, report in sharing.reports.items() if report.status == "conflict"]
+    summary = (
+        f"Subscription {subscription} shares no progress with {_join(peers) or 'a peer'}, so its consumers"
+        f" cannot fail over. {sharing.conflict}"
+    )
+    fix = (
+        "Keep the subscription whose consumers ran last, and delete the other. That affects only one"
+        " installation. Then enable the replication of the one that you kept, and the peer creates a copy."
+        " If the two serve different applications, disable the replication of both instead."
+    )
+    details = {"cause": "subscription_conflict", "peers": peers}
+    subject = SUBSCRIPTION_SUBJECT + subscription
+    return Finding("replication", "warning", resource, summary, fix, details, subject)
+
+
+def describe_stranded(resource: Resource, subscription: str, sharing: Sharing) -> Finding:
+    peer = sharing.active_peer
+    summary = (
+        f"The standby {subscription} keeps older messages than any that {peer} waits for. They expired or were"
+        " dropped there, or never arrived. They can keep all later messages stored, and a failover would"
+        " deliver them late."
+    )
+    fix = (
+        f"Give the topic the message TTL and quota that it has on {peer}. If the messages were produced here,"
+        f" replicate the topic to {peer}. Clearing the backlog would discard newer messages on {peer} too."
+    )
+    details = {"cause": "stranded_messages", "peers": [peer]}
+    subject = SUBSCRIPTION_SUBJECT + subscription
+    return Finding(
+        "replication", "warning", resource, summary, fix, details, subject, wait_ms=STRANDED_WAIT_MS
+    )
+
+
 def _describe_cause(lag: Lag, found: Explanation) -> tuple[str, str]:
     if lag.job:
         return _describe_job(lag.job)
+    if found.cause == "no_consumers" and lag.sharing and lag.sharing.peers:
+        return _describe_idle_replicated(lag.sharing)
     if found.obstacle:
         reason, fix = SHARING_OBSTACLES[found.obstacle]
         idle = f"Of those, {found.idle_consumers:,}" if found.idle_consumers else "More consumers"
@@ -420,12 +492,18 @@ def describe_block(resource: Resource, *, transaction_id: str, messages: int, wa
     )
 
 
-def describe_dead_letters(resource: Resource, messages: int) -> Finding:
+def describe_dead_letters(resource: Resource, messages: int, *, active_peer: str | None = None) -> Finding:
+    """`active_peer` is set if the subscription on which they failed is a standby here."""
     summary = f"The topic holds {_count(messages, 'dead letter')} that nobody has handled."
     fix = (
         "Find out why they failed. Then redrive them to the subscription that failed, "
         "or acknowledge them with a subscription."
     )
+    if active_peer:
+        fix = (
+            f"Handle them on {active_peer}, where the consumers of their subscription run. Redrive here only"
+            f" those that {active_peer} lacks, and only if the original topic is replicated to it."
+        )
     details = {"cause": "unhandled", "messages": messages}
     return Finding("dead_letters", "warning", resource, summary, fix, details)
 
@@ -635,6 +713,10 @@ def describe_missing_schemas(resource: Resource) -> Finding:
         " topic. Its subscriptions would repeat finished work. This problem ends when the old copies expire."
     )
     return Finding("migration", "critical", resource, summary, fix, {"cause": "schemas_missing"})
+
+
+def _join(names: Sequence[str]) -> str:
+    return ", ".join(names)
 
 
 def _count(number: int, noun: str) -> str:

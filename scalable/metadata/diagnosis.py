@@ -11,14 +11,25 @@ from django.db.models.functions import Coalesce
 
 from scalable.domain import replication
 from scalable.domain.access import SYSTEM_TENANT
-from scalable.domain.diagnosis import KINDS, LinkFacts, Problem, ProblemKind, Resource, Severity, Thresholds
+from scalable.domain.diagnosis import (
+    KINDS,
+    SUBSCRIPTION_SUBJECT,
+    LinkFacts,
+    Problem,
+    ProblemKind,
+    Resource,
+    Severity,
+    Thresholds,
+)
 from scalable.domain.quotas import Quota
 from scalable.domain.replication import LinkState
 from scalable.domain.subscriptions import dead_letters
+from scalable.domain.subscriptions.standby import Sharing
 from scalable.metadata import stats
+from scalable.metadata.replication import standby
 from scalable.metadata.replication.links import LINK_STATE
 from scalable.metadata.rows import update_rows
-from scalable.models import Namespace, ReplicationLink, Topic
+from scalable.models import Namespace, ReplicationLink, Subscription, Topic
 from scalable.models import Problem as ProblemRow
 from scalable.utils import prepared
 
@@ -111,8 +122,9 @@ def read_worst(names: Collection[str]) -> list[Problem]:
 
 def read_for_subscriptions(topic_names: Collection[str], names: Collection[str]) -> list[Problem]:
     """Return the problems that can affect subscriptions with these names, in topics with these names."""
-    rows = _current().filter(Q(kind="transaction") | Q(kind="lag", subject__in=names), topic__in=topic_names)
-    return _to_problems(rows)
+    subjects = [SUBSCRIPTION_SUBJECT + name for name in names]
+    own = Q(kind="lag", subject__in=names) | Q(kind="replication", subject__in=subjects)
+    return _to_problems(_current().filter(Q(kind="transaction") | own, topic__in=topic_names))
 
 
 def _current() -> QuerySet[ProblemRow]:
@@ -178,6 +190,26 @@ class HotSegment(NamedTuple):
     active_segments: int
     rates: Sequence[float]
     has_classic_clients: bool
+
+
+class ReplicatedSubscription(NamedTuple):
+    topic: Watched
+    name: str
+    lag_ms: int
+    sharing: Sharing
+
+
+def read_replicated_subscriptions() -> list[ReplicatedSubscription]:
+    topic = (f"topic__{column}" for column in _TOPIC_COLUMNS)
+    rows = list(
+        Subscription.objects.filter(replicated=True).values_list("pk", "name", "stats__lag_ms", *topic)
+    )
+    shared = standby.read_sharing([row[0] for row in rows])
+    return [
+        ReplicatedSubscription(_to_watched(columns), name, lag_ms or 0, shared[key])
+        for key, name, lag_ms, *columns in rows
+        if key in shared
+    ]
 
 
 def read_topics(incarnations: Collection[int]) -> dict[int, Watched]:

@@ -15,6 +15,7 @@ from scalable.domain.operations import OperationKind, Outcome
 from scalable.domain.segments import SegmentState
 from scalable.metadata.autoscale import COUNTERS
 from scalable.metadata.clock import database_now
+from scalable.metadata.replication import standby
 from scalable.models import ConsumerRegistration, Operation, Segment, SegmentLoad, Subscription, Topic
 
 _TOTALS = """
@@ -173,12 +174,18 @@ def most_lagging(*, limit: int) -> list[SubscriptionLag]:
         "stats__pending_messages",
         "stats__blocked_keys",
         "stats__failing_keys",
+        "pk",
+        "replicated",
     )
-    return [
-        SubscriptionLag(TOPIC_SCHEME + "/".join(row[:3]), *row[3:])
-        for row in columns[:limit]
-        if not is_attached(row[0])
-    ]
+    page = [row for row in columns[:limit] if not is_attached(row[0])]
+    shared = standby.read_sharing([key for *_, key, replicated in page if replicated])
+
+    lags = []
+    for row in page:
+        lag = SubscriptionLag(TOPIC_SCHEME + "/".join(row[:3]), *row[3:-2])
+        sharing = shared.get(row[-2])
+        lags.append(lag._replace(suggested_consumers=0) if sharing and not sharing.expects_consumers else lag)
+    return lags
 
 
 def segment_rates(

@@ -19,6 +19,7 @@ from scalable.cli.params import (
     exclusive_option,
     filter_option,
     pairs_to_dict,
+    yes_option,
 )
 from scalable.client import (
     AcknowledgementOverdue,
@@ -36,7 +37,7 @@ from scalable.client import (
 )
 from scalable.client.connection import RETRIABLE_ERRORS
 from scalable.client.consumer.base import MAX_INTERVAL_SECONDS, MIN_INTERVAL_SECONDS
-from scalable.domain.errors import ScalableError, TopicDeleted, TopicNotFound
+from scalable.domain.errors import ScalableError, SubscriptionNotFound, TopicDeleted, TopicNotFound
 from scalable.domain.names import TopicName
 from scalable.wire.json_messages import labels_to_json, value_to_json
 
@@ -81,6 +82,7 @@ AnyConsumer = (
     help="Give the work to other consumers while the output is blocked for longer than this.",
 )
 @click.option("--ack/--no-ack", default=True, help="Acknowledge printed messages (the default).")
+@yes_option
 @click.pass_obj
 def consume(
     invocation: Invocation,
@@ -97,11 +99,12 @@ def consume(
     name: str | None,
     max_poll_interval: float | None,
     ack: bool,
+    yes: bool,
 ) -> None:
     """Print and acknowledge messages.
 
     Creates the subscription if it does not exist. Without --subscription, the command changes nothing on
-    the server. Runs until Ctrl-C unless --count or --idle is set.
+    the server. Runs until Ctrl-C unless --count or --idle is set. Asks before it consumes a standby.
     """
     if kind == "checkpoint" and not ack:
         raise click.UsageError("--no-ack cannot be used with --type checkpoint.")
@@ -126,6 +129,9 @@ def consume(
         if not MIN_INTERVAL_SECONDS <= max_poll_interval <= MAX_INTERVAL_SECONDS:
             raise click.UsageError("--max-poll-interval must be between 0.1s and 7d.")
         options["max_poll_interval_seconds"] = max_poll_interval
+
+    if topic is not None and not yes:
+        _confirm_takeover(invocation, topic, subscription)
     consumer = (
         _topic_consumer(invocation, topic, subscription, kind, start, options)
         if topic is not None
@@ -135,6 +141,21 @@ def consume(
     )
     read = asyncio.run(_read(invocation, consumer, count=count, idle=idle, acknowledge=ack))
     invocation.output.note(f"Messages consumed: {read}")
+
+
+def _confirm_takeover(invocation: Invocation, topic: TopicName, subscription: str) -> None:
+    try:
+        with invocation.admin() as admin:
+            peer = admin.get_subscription_replication(topic, subscription).get("activePeer")
+    except (TopicNotFound, SubscriptionNotFound):
+        return
+
+    if peer:
+        invocation.output.warn(
+            f"{subscription} is a standby of {peer}. The messages that you acknowledge here count as"
+            " acknowledged there."
+        )
+        click.confirm("Consume it here?", abort=True, err=True)
 
 
 def _browse(

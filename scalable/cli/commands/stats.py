@@ -29,6 +29,7 @@ SUBSCRIPTION_COLUMNS = (
     "topic",
     "type",
     "status",
+    "standby",
     "consumerCount",
     "suggestedConsumers",
     "msgAckRate",

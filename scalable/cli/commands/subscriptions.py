@@ -290,6 +290,7 @@ def _decode_value(message: rest.PeekedMessage) -> str | None:
 @click.option("-n", "--count", type=click.IntRange(1), help="Number of messages.")
 @click.option("-m", "--message", type=MESSAGE_ID, help="Skip only this message, such as a stuck one.")
 @preview_option
+@yes_option
 @with_admin
 def skip(
     invocation: Invocation,
@@ -299,10 +300,16 @@ def skip(
     count: int | None,
     message: rest.MessageId | None,
     preview: bool,
+    yes: bool,
 ) -> None:
-    """Skip the oldest messages, or one chosen message."""
+    """Skip the oldest messages, or one chosen message.
+
+    A replicated subscription also skips them on its peers, so the command asks first.
+    """
     if (count is None) == (message is None):
         raise click.UsageError("Pass either --count or --message.")
+
+    _confirm_skip(invocation, _describe_peers(admin, topic, subscription), ask=not (yes or preview))
     _show_result(
         invocation,
         "Skipped the message" if message else f"Skipped up to {count} messages",
@@ -318,6 +325,7 @@ def skip(
 )
 @click.option("--checkpoint", type=START, help="Serialized checkpoint.")
 @preview_option
+@yes_option
 @with_admin
 def seek(
     invocation: Invocation,
@@ -327,16 +335,24 @@ def seek(
     timestamp_ms: int | None,
     checkpoint: Any,
     preview: bool,
+    yes: bool,
 ) -> None:
     """Reset a subscription to a time or checkpoint.
 
-    The reset is atomic across all segments.
+    The reset is atomic across all segments. A replicated subscription that moves forward also skips the
+    messages on its peers, so the command asks first.
     """
     if (timestamp_ms is None) == (checkpoint is None):
         raise click.UsageError("Pass either --time or --checkpoint.")
     start = checkpoint if timestamp_ms is None else timestamp_ms
     if isinstance(start, str):
         raise click.UsageError("--checkpoint must be a serialized checkpoint.")
+
+    peers = _describe_peers(admin, topic, subscription)
+    effect = admin.seek(topic, subscription, start, preview=True) if peers else None
+    if effect and any(segment["toPosition"] > segment["fromPosition"] for segment in effect["segments"]):
+        _confirm_skip(invocation, peers, ask=not (yes or preview))
+
     _show_result(
         invocation,
         f"Reset the position of {subscription}",
@@ -348,11 +364,16 @@ def seek(
 @topic_argument
 @subscription_option
 @preview_option
+@yes_option
 @with_admin
 def clear_backlog(
-    invocation: Invocation, admin: Admin, topic: TopicName, subscription: str, preview: bool
+    invocation: Invocation, admin: Admin, topic: TopicName, subscription: str, preview: bool, yes: bool
 ) -> None:
-    """Skip all messages in the backlog."""
+    """Skip all messages in the backlog.
+
+    A replicated subscription also skips them on its peers, so the command asks first.
+    """
+    _confirm_skip(invocation, _describe_peers(admin, topic, subscription), ask=not (yes or preview))
     _show_result(
         invocation,
         f"Cleared the backlog of {subscription}",
@@ -484,6 +505,23 @@ def import_checkpoint(invocation: Invocation, admin: Admin, topic: TopicName, fi
     Reads the output of export-checkpoint from FILE or standard input.
     """
     click.echo(admin.import_checkpoint(topic, file.read()).to_text())
+
+
+def _describe_peers(admin: Admin, topic: TopicName, subscription: str) -> list[str]:
+    peers = admin.get_subscription_replication(topic, subscription).get("peers", [])
+    return [
+        f"{peer['name']}, where its consumers run" if peer["hasConsumers"] else peer["name"] for peer in peers
+    ]
+
+
+def _confirm_skip(invocation: Invocation, peers: list[str], *, ask: bool) -> None:
+    if not peers:
+        return
+    invocation.output.warn(
+        f"The subscription is replicated. The skipped messages also count as acknowledged on {'; '.join(peers)}."
+    )
+    if ask:
+        click.confirm("Skip them there too?", abort=True, err=True)
 
 
 def _show_result(invocation: Invocation, message: str, preview: rest.SeekPreview | None) -> None:

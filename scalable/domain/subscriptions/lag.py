@@ -15,6 +15,7 @@ from scalable.domain.subscriptions.blocked_keys import MANY_KEYS, BlockedKey, Pe
 from scalable.domain.subscriptions.jobs import StreamJob
 from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.domain.subscriptions.pending import Bound
+from scalable.domain.subscriptions.standby import Sharing
 
 CATCH_UP_SECONDS = 300
 OBSERVATION_MS = 8_000
@@ -159,6 +160,7 @@ class Lag:
     capacity: float
     clears_in_seconds: int | None
     job: StreamJob | None = None
+    sharing: Sharing | None = None
 
     def update(self, known: Explanation | None) -> Explanation:
         """Keep a cause that the key ranges or claims have shown. Otherwise, find one in the current rates."""

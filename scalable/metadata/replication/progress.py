@@ -129,8 +129,12 @@ def record_conflict(subscription_id: int, installation_id: str, conflict: str) -
 
 
 def list_stalest(*, limit: int) -> list[tuple[TopicName, str, int | None, bool]]:
-    """Return (topic, name, time of the last exchange in ms, has a conflict), oldest exchange first."""
-    rows = SubscriptionReplication.objects.order_by(F("exchanged_at").asc(nulls_first=True)).values_list(
+    """Return (topic, name, time of the last exchange in ms, has a conflict).
+
+    Conflicts come first, and then the oldest exchanges.
+    """
+    states = SubscriptionReplication.objects.alias(is_paired=Q(conflict=""))
+    rows = states.order_by("is_paired", F("exchanged_at").asc(nulls_first=True)).values_list(
         "subscription__topic__namespace__tenant",
         "subscription__topic__namespace__name",
         "subscription__topic__name",

@@ -2,13 +2,14 @@
 
 from collections import defaultdict
 from collections.abc import Collection, Mapping
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import msgspec
 from django.db import transaction
 from django.db.models import Q, QuerySet
 
 from scalable.domain.replication import Pairing
+from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.standby import (
     COPY_TERM,
     ORIGINAL_TERM,
@@ -46,7 +47,9 @@ def _read(states: QuerySet[SubscriptionReplication]) -> dict[int, StandbyRecord]
         "subscription_id",
         "subscription__topic_id",
         "subscription__pairing",
+        "subscription__type",
         "subscription__has_deferred",
+        "subscription__stats__backlog",
         "subscription__stats__lag_ms",
         "subscription__topic__stats__measured_at_ms",
         "created_by_peer",
@@ -61,21 +64,29 @@ def _read(states: QuerySet[SubscriptionReplication]) -> dict[int, StandbyRecord]
     for row in rows:
         now_ms = milliseconds(row["now"])
         term = row["consumer_term"] or (COPY_TERM if row["created_by_peer"] else ORIGINAL_TERM)
-
-        # The lag leaves out deferred messages, but that of a standby includes them.
-        lag_ms = None if row["subscription__has_deferred"] else row["subscription__stats__lag_ms"]
-        if lag_ms:
-            lag_ms += max(0, now_ms - (row["subscription__topic__stats__measured_at_ms"] or now_ms))
-
         records[row["subscription_id"]] = StandbyRecord(
             incarnation=row["subscription__topic_id"],
-            activity=Activity(term, row["has_consumers"], lag_ms),
+            activity=Activity(term, row["has_consumers"], _find_lag_ms(row, now_ms)),
             conflict=row["conflict"],
             reports=msgspec.convert(row["peer_reports"] or {}, dict[str, PeerReport]),
             partners=list(msgspec.convert(row["subscription__pairing"] or {}, Pairing).partners),
             now_ms=now_ms,
         )
     return records
+
+
+def _find_lag_ms(row: Mapping[str, Any], now_ms: int) -> int | None:
+    """Return the current lag, if that of a standby with the same backlog would be no greater."""
+    if row["subscription__stats__backlog"] == 0:
+        return 0
+
+    # Such a lag leaves out the messages that wait for a retry or a delay, which a standby may not know of.
+    if row["subscription__type"] == SubscriptionType.QUEUE or row["subscription__has_deferred"]:
+        return None
+
+    lag_ms: int | None = row["subscription__stats__lag_ms"]
+    measured_at_ms: int = row["subscription__topic__stats__measured_at_ms"] or now_ms
+    return None if lag_ms is None else lag_ms + max(0, now_ms - measured_at_ms)
 
 
 def read_sharing(subscription_ids: Collection[int]) -> dict[int, Sharing]:

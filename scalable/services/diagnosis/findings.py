@@ -20,12 +20,14 @@ from scalable.domain.quotas import RECLAIM_TO_FRACTION, Quota, QuotaKeeper, Quot
 from scalable.domain.ranges import count_offsets
 from scalable.domain.replication import is_reserved
 from scalable.domain.subscriptions.dead_letters import select_handlers
+from scalable.domain.subscriptions.standby import Sharing
 from scalable.metadata import autoscale, load, losses, migration, subscriptions
 from scalable.metadata import diagnosis as facts
 from scalable.metadata import limits as limit_metadata
 from scalable.metadata.diagnosis import HotSegment
 from scalable.services import quotas, retention
 from scalable.services.cluster import Component, Health
+from scalable.services.diagnosis.replicated import find_standby_dead_letters, find_subscription_problems
 from scalable.services.limits import list_split_limits, list_storage_limits
 from scalable.services.load import load_known
 from scalable.services.policies import MALFORMED_POLICY_ERRORS, resolve_auto_scale_policy
@@ -97,10 +99,13 @@ DROPPING_FRACTION = RECLAIM_TO_FRACTION - 0.15
 
 def find_topic_problems(*, now_ms: int, overloaded: Collection[int | None]) -> Iterator[Finding]:
     """`overloaded` are the topics that already have an overload problem."""
+    replicated = facts.read_replicated_subscriptions()
+
     yield from _find_scaling_problems(now_ms, overloaded)
     yield from _find_losses()
     yield from _find_blocks()
-    yield from _find_dead_letters()
+    yield from _find_dead_letters(find_standby_dead_letters(replicated))
+    yield from find_subscription_problems(replicated)
     yield from _find_full_topics()
     yield from _find_full_scopes()
     yield from _find_split_limits()
@@ -204,7 +209,7 @@ def _find_blocks() -> Iterator[Finding]:
             yield diagnosis.describe_block(resource, **blocks[key]._asdict())
 
 
-def _find_dead_letters() -> Iterator[Finding]:
+def _find_dead_letters(standbys: Mapping[str, Sharing]) -> Iterator[Finding]:
     topics = [
         (topic, {name: count for name in select_handlers(backlogs) if (count := backlogs[name]) is not None})
         for topic, backlogs in facts.read_dead_letter_topics()
@@ -213,6 +218,10 @@ def _find_dead_letters() -> Iterator[Finding]:
     stored = get_storage().count_messages(incarnations=unread) if unread else {}
     deadline = monotonic() + COMPARING_SECONDS
     for (resource, thresholds), backlogs in topics:
+        standby = standbys.get("/".join(resource[:3]))
+        if standby and not standby.has_had_consumers:
+            continue  # All of them came from a peer, which reports them.
+
         incarnation = resource.incarnation or 0
         messages = min(backlogs.values(), default=stored.get(incarnation, 0))
         # Several subscriptions may each have handled a part.
@@ -221,7 +230,9 @@ def _find_dead_letters() -> Iterator[Finding]:
                 left = read_common_backlog(incarnation, backlogs.__contains__).values()
                 messages = min(messages, sum(count_offsets(each.offsets) for each in left))
         if reaches(messages, thresholds.dead_letters):
-            yield diagnosis.describe_dead_letters(resource, messages)
+            yield diagnosis.describe_dead_letters(
+                resource, messages, active_peer=standby.active_peer if standby else None
+            )
 
 
 def _find_full_topics() -> Iterator[Finding]:

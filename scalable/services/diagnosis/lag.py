@@ -84,6 +84,7 @@ def _to_lag(summary: SubscriptionSummary) -> Lag:
         capacity=summary.consumer_capacity,
         clears_in_seconds=summary.clears_in_seconds,
         job=None if summary.consumers else summary.job,
+        sharing=summary.sharing,
     )
 
 

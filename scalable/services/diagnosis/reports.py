@@ -1,6 +1,6 @@
 """Read the diagnosis. Services are checked anew, because a failed one may keep the runs from storing it."""
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 from typing import Literal, NamedTuple
@@ -141,10 +141,14 @@ def read_subscription_statuses(keys: Collection[tuple[str, str]]) -> dict[tuple[
     found = problem_metadata.read_for_subscriptions(
         {_name(path) for path, _ in keys}, {name for _, name in keys}
     )
-    problems = {(each.path, each.subject): each for each in found}
+    problems: dict[tuple[str, str | None], list[Problem | None]] = defaultdict(list)
+    for problem in found:
+        problems[problem.path, problem.subscription].append(problem)
+
     is_current = cluster.is_diagnosis_current()
     return {
-        key: _status([problems.get(key), problems.get((key[0], ""))], is_current=is_current) for key in keys
+        (path, name): _status([*problems[path, name], *problems[path, None]], is_current=is_current)
+        for path, name in keys
     }
 
 

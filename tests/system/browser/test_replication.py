@@ -7,12 +7,15 @@ from playwright.async_api import Locator, expect
 
 from scalable.domain.failover import SubscriptionDescription, TopicDescription
 from scalable.domain.replication import GapCause
+from scalable.domain.subscriptions.standby import Activity, PeerReport
 from scalable.metadata.clock import database_now, milliseconds, seconds_from_now
 from scalable.metadata.replication import links
 from scalable.metadata.replication.failover import read_settings
 from scalable.metadata.replication.links import record_gap
+from scalable.metadata.replication.standby import record_report
 from scalable.metadata.topics import read as read_topic
 from scalable.models import ReplicationSource
+from scalable.services.subscriptions.lifecycle import set_replicated
 from tests.support.console import Console
 from tests.support.services.aged_topics import subscribe
 from tests.support.services.replication import add_link
@@ -102,3 +105,35 @@ async def test_manage_replication(console: Console) -> None:
     await submit()
     await expect(page.locator("#subscription-header")).to_contain_text("Replicated")
     await console.screenshot("replicated-subscription")
+
+
+def add_standby() -> None:
+    topic = make_topic("orders")
+    subscribe(topic, "billing")
+    add_link(topic)
+    record = set_replicated(name=topic.name, subscription="billing", replicated=True, created_by_peer=True)
+    report = PeerReport("shared", Activity(2, has_consumers=True), "west", milliseconds(database_now()))
+    record_report(record.subscription_id, "west", report)
+
+
+async def test_standby_names_its_peer_before_a_backlog_is_cleared(console: Console) -> None:
+    page, warning = console.page, "This also applies to west, where its consumers run."
+    dialog = page.get_by_role("dialog")
+
+    await run_sync(add_standby)
+    await console.open("/topics/public/default/orders/subscriptions?subscription=billing")
+    await expect(page.locator("#subscription-header")).to_contain_text("Standby of west")
+    await console.screenshot("standby")
+
+    for action in ("Skip…", "Clear backlog…"):
+        await page.locator("#subscription-header").get_by_role("button", name=action).click()
+        await expect(dialog).to_contain_text(warning)
+        await console.screenshot("standby-dialog")
+        await dialog.get_by_role("button", name="Cancel").click()
+
+    await console.open("/topics")
+    await page.get_by_label("Select public/default/orders").check()
+    await page.get_by_role("button", name="Clear backlogs…").click()
+    await expect(dialog).to_contain_text("This also applies to west.")
+    await expect(dialog).to_contain_text("billing on public/default/orders")
+    await console.screenshot("standby-bulk")

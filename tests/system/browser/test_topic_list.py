@@ -124,7 +124,7 @@ async def test_clear_and_delete_several_subscriptions(console: Console) -> None:
         await page.get_by_label("Select all on this page").check()
         await page.get_by_role("button", name=action).click()
         await dialog.get_by_label("to confirm").fill(confirmation)
-        await page.keyboard.press("Enter")
+        await dialog.locator("[type=submit]").click()
         await expect(dialog).to_be_hidden()
 
     for noun in ("topics", "subscriptions"):

@@ -36,7 +36,9 @@ const FIXES = {
 
 export const fixButtons = (problem) => FIXES[problem.kind]?.(problem);
 
-function replicationFix({ topic, details }) {
+function replicationFix({ topic, subscription, details }) {
+  if (subscription)
+    return primaryLink("Manage subscription", topicUrl(topic, "subscriptions", { subscription }));
   if (details.cause === "settings") return primaryLink("Change settings", scopeUrl(topic));
   if (details.cause === "transaction") return primaryLink("View transactions", pageUrl("transactions"));
   return primaryLink("Manage replication", replicationUrl(topic));

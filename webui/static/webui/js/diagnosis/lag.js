@@ -2,6 +2,7 @@
 
 import { actionDialog, api, button, can, config, format, h, params, render, topicUrl } from "../kit/index.js";
 import { textPreview } from "../messages/values.js";
+import { peerWarning } from "../replication/shared_progress.js";
 
 const keysByProblem = new Map();
 const messageId = ({ segmentId, offset }) => `${segmentId}:${offset}`;
@@ -35,7 +36,11 @@ export function lagFixes(problem) {
       return [consumer];
     case "hot_key":
       return [message, details.consumer && consumer];
-    case "no_consumers":
+    case "no_consumers": // If it is a standby, or may be one, a peer may have the consumers.
+      return [
+        manage,
+        (!details.peers || details.standby === false) && link("Add a consumer", "connect", {}, "primary"),
+      ];
     case "too_few_consumers":
       return [manage, link("Add a consumer", "connect", {}, "primary")];
     default:
@@ -69,7 +74,8 @@ export function openSkipMessage(topic, subscription, { segmentId, offset }) {
   const id = messageId({ segmentId, offset });
   actionDialog({
     title: "Skip message",
-    description: `Message ${id} will count as acknowledged for ${subscription}, and its key will continue with the next message. Other subscriptions are not affected.`,
+    description: `Message ${id} will count as acknowledged for ${subscription}, and its key will continue with the next message. Subscriptions with other names still receive it.`,
+    preview: () => peerWarning(topic, subscription),
     permission: "consume",
     scope: topic,
     danger: true,

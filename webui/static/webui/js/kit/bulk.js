@@ -11,6 +11,7 @@
  * @property {(row: any, values: any) => import("./api.js").Request} request
  * @property {(row: any, values: any) => Promise<any>} [send] Replaces sending `request`.
  * @property {import("./fields.js").Field[]} [fields]
+ * @property {(rows: any[]) => Promise<any>} [preview] Returns nodes that the user sees before confirming.
  * @property {boolean} [danger] Makes the user type the number of rows.
  *
  * @typedef {object} Bulk
@@ -133,6 +134,7 @@ function openAction({ noun, name }, action, rows, onDone) {
     submitLabel: action.label,
     description: h("div", { class: "stack" }, action.description, list, progress),
     fields: action.fields,
+    preview: action.preview && (async () => action.preview?.(rows)),
     confirmText: action.danger ? counted : undefined,
     request: (values) => action.request(rows[0], values),
     send: sendAll,

@@ -9,7 +9,7 @@
  * @property {import("./fields.js").Field[]} [fields]
  * @property {import("./session.js").Permission} [permission] See `button`.
  * @property {?string} [scope]
- * @property {(values: object) => Promise<any>} [preview] Returns nodes.
+ * @property {(values: object) => Promise<any>} [preview] Returns nodes, or null if there is nothing to show.
  *   The form can be submitted once they are shown.
  * @property {string} [confirmText] Text that the user must type to confirm. Implies `danger`.
  * @property {boolean} [danger]
@@ -115,7 +115,7 @@ export function actionForm(action) {
       // A preview may complete the request.
       render(commands, equivalents(action.request(values), action.cli?.(values)));
       preview.classList.remove("stale");
-      preview.replaceChildren(h("div", { class: "stack" }, content));
+      preview.replaceChildren(...(content ? [h("div", { class: "stack" }, content)] : []));
       setPending({ preview: false });
     } catch (error) {
       if (edit !== latestEdit) return;

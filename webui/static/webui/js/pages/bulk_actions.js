@@ -3,6 +3,7 @@
 import { copySettings } from "../admin/settings.js";
 import { DURATION } from "../admin/units.js";
 import { api, parseName, parsePairs } from "../kit/index.js";
+import { bulkPeerWarning, readUnlessRefused } from "../replication/shared_progress.js";
 import { isReserved } from "../stats/subscriptions.js";
 
 const fullName = ({ namespace, name }) => `${namespace}/${name}`;
@@ -27,6 +28,16 @@ async function clearBacklogs(topic) {
       .catch((error) => failures.push(`${name}: ${error.message}`));
   }
   if (failures.length > 0) throw new api.ApiError(409, { reason: failures.join(" ") });
+}
+
+async function warnOfTopicPeers(topics) {
+  const replicated = [];
+  for (const topic of topics) {
+    const { subscriptions = [] } = await readUnlessRefused(topicPath(topic, "subscriptions"));
+    for (const subscription of subscriptions)
+      if (subscription.replicated) replicated.push({ topic: fullName(topic), name: subscription.name });
+  }
+  return bulkPeerWarning(replicated);
 }
 
 const cloneOf = (topic, { suffix }) => ({ ...topic, name: topic.name + suffix });
@@ -116,8 +127,9 @@ export const topicActions = {
       permission: "consume",
       danger: true,
       description:
-        "Every subscription of these topics will skip all its unacknowledged messages, and retention then deletes them. Checkpoint groups and replication keep their positions.",
+        "Every subscription of these topics will skip all its unacknowledged messages, and retention then deletes them. Checkpoint groups and replication links keep their positions.",
       request: (topic) => clearRequest({ topic: fullName(topic), name: "SUBSCRIPTION" }),
+      preview: warnOfTopicPeers,
       send: clearBacklogs,
     },
     {
@@ -149,6 +161,7 @@ export const subscriptionActions = {
       permission: "consume",
       danger: true,
       description: "These subscriptions will skip all their unacknowledged messages.",
+      preview: bulkPeerWarning,
       request: clearRequest,
     },
     {

@@ -29,6 +29,7 @@ function clearsIn({ lagging, clearsInSeconds }) {
 
 function status(row) {
   if (row.problem) return statusPill(row);
+  if (row.standby) return statusPill(row) ?? pill("Standby", "accent");
   if (row.msgBacklog === null) return pill("Not measured yet");
   if (row.lagMs === null) return pill("Lag unknown");
   // A lag becomes a problem only once its cause is known.

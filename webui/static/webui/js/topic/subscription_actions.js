@@ -14,6 +14,7 @@ import {
   params,
   pill,
 } from "../kit/index.js";
+import { peerWarning } from "../replication/shared_progress.js";
 import { isReserved } from "../stats/subscriptions.js";
 import { topic } from "./store.js";
 
@@ -155,6 +156,7 @@ export function subscriptionButtons({ name, type, exclusive }, replication) {
       "span",
       { class: "row" },
       replication?.replicated && pill("Replicated", "accent"),
+      replication?.standby && pill(`Standby of ${replication.activePeer}`, "accent"),
       replication?.conflict && pill("Replication conflict", "danger"),
       replication &&
         type !== "CHECKPOINT" &&
@@ -216,7 +218,15 @@ function openRoles(name, current) {
   });
 }
 
-function openReplication(name, { replicated, createdByPeer, exchangedAtMs, conflict, truncated }) {
+function describePeer({ hasConsumers, reportedAtMs }) {
+  if (hasConsumers === null) return "Consumers unknown";
+  return `${hasConsumers ? "Has consumers" : "No consumers"}, reported ${format.relative(reportedAtMs)}`;
+}
+
+function openReplication(
+  name,
+  { replicated, createdByPeer, exchangedAtMs, conflict, truncated, peers = [] },
+) {
   actionDialog({
     title: `Replication of ${name}`,
     submitLabel: "Save",
@@ -224,6 +234,7 @@ function openReplication(name, { replicated, createdByPeer, exchangedAtMs, confl
     description: facts({
       "Created by": createdByPeer ? "A peer" : "This installation",
       "Last exchange": exchangedAtMs ? format.relative(exchangedAtMs) : "Never",
+      ...Object.fromEntries(peers.map((peer) => [`Peer ${peer.name}`, describePeer(peer)])),
       ...(conflict && { Conflict: conflict }),
       ...(truncated && { Progress: "Too many gaps. A failover would repeat acknowledged messages." }),
     }),
@@ -233,7 +244,7 @@ function openReplication(name, { replicated, createdByPeer, exchangedAtMs, confl
         label: "Replicated",
         type: "checkbox",
         value: replicated,
-        help: "Share its progress with the topic's peers, so that consumers can move between the installations.",
+        help: "Share its progress with the topic's peers, so that consumers can move between the installations. What it has acknowledged or skipped then counts as acknowledged there.",
       },
     ],
     isUnchanged: ({ enabled }) => enabled === replicated,
@@ -313,7 +324,7 @@ function openSkip(name) {
 function openClear(name) {
   openMove(name, "skip-all", {
     title: "Clear backlog",
-    description: `Subscription ${name} will skip all its unacknowledged messages. Other subscriptions are not affected.`,
+    description: `Subscription ${name} will skip all its unacknowledged messages. Subscriptions with other names keep theirs.`,
     danger: true,
     cli: () => command("clear-backlog", name),
     successMessage: `Cleared the backlog of ${name}.`,
@@ -334,7 +345,13 @@ function openMove(name, endpoint, { query, ...action }) {
     ...action,
     permission: "consume",
     request,
-    preview: async (values) => describeMove(await api.send(request(values, true))),
+    async preview(values) {
+      const move = await api.send(request(values, true));
+      // A replay applies only to this installation.
+      const isForward = move.segments.some((segment) => segment.toPosition > segment.fromPosition);
+      const reachesPeers = endpoint !== "seek" || isForward;
+      return [reachesPeers && (await peerWarning(topic.name, name)), describeMove(move)];
+    },
   });
 }
 

@@ -66,6 +66,12 @@ const consumers = localTable(byId("consumers"), {
   empty() {
     if (job)
       return emptyState({ icon: "activity", title: `Held by a ${jobLabel(job)}`, text: lastSeen(job) });
+    if (isStandby)
+      return emptyState({
+        icon: "globe",
+        title: "Standby",
+        text: "Its consumers run, or last ran, on a peer.",
+      });
     return emptyState({
       icon: "unplug",
       title: params.get("consumer") ? "This consumer is not connected" : "No consumers connected",
@@ -76,6 +82,7 @@ const consumers = localTable(byId("consumers"), {
 let shownKey;
 let shownStats;
 let problem;
+let isStandby;
 let polls = [];
 
 function describeConsumer({ standby, segmentIds }, stats, ranges) {
@@ -134,6 +141,7 @@ export function showSubscription(summary) {
   const key = summary && `${typeLabel(summary)} ${summary.name}`;
   problem = summary?.problem;
   job = summary?.job;
+  isStandby = summary?.standby;
   render(byId("subscription-problem"), problem && problemBanner(problem));
   if (key === shownKey) {
     if (shownStats) showStats(summary.name, shownStats);

@@ -1,0 +1,48 @@
+/** Name the peers that an action on a replicated subscription also reaches. */
+
+import { api, banner } from "../kit/index.js";
+
+const MAX_NAMED_SUBSCRIPTIONS = 10;
+
+const describePeer = ({ name, hasConsumers }) => (hasConsumers ? `${name}, where its consumers run` : name);
+
+/** Return a warning for a dialog's preview, or null if the subscription has no peers. */
+export async function peerWarning(topic, subscription) {
+  const { peers = [] } = await api.get(api.subscriptionPath(topic, subscription, "replication"));
+  if (peers.length === 0) return null;
+  return banner({
+    tone: "warning",
+    title: `This also applies to ${peers.map(describePeer).join("; ")}.`,
+    text: "The subscription is replicated, so the messages that it skips here count as acknowledged there.",
+  });
+}
+
+/** Like `peerWarning`, for several subscriptions, each with its `topic` and `name`. */
+export async function bulkPeerWarning(subscriptions) {
+  const shared = [];
+  for (const { topic, name } of subscriptions) {
+    const path = api.subscriptionPath(topic, name, "replication");
+    const { peers = [] } = await readUnlessRefused(path);
+    if (peers.length > 0) shared.push({ label: `${name} on ${topic}`, peers });
+  }
+  if (shared.length === 0) return null;
+
+  const names = new Set(shared.flatMap(({ peers }) => peers.map(({ name }) => name)));
+  const labels = shared.slice(0, MAX_NAMED_SUBSCRIPTIONS).map(({ label }) => label);
+  const others = shared.length > labels.length ? ` and ${shared.length - labels.length} more` : "";
+  return banner({
+    tone: "warning",
+    title: `This also applies to ${[...names].sort().join("; ")}.`,
+    text: `Skipped messages count as acknowledged there for these replicated subscriptions: ${labels.join(", ")}${others}.`,
+  });
+}
+
+/** A bulk action reports such a row when its turn comes, so the row must not hold up the others. */
+export async function readUnlessRefused(path) {
+  try {
+    return await api.get(path);
+  } catch (error) {
+    if (!(error instanceof api.ApiError) || error.isTransient) throw error;
+    return {};
+  }
+}
