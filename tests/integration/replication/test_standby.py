@@ -27,15 +27,15 @@ from scalable.services.stats.collector import collect_stats
 from scalable.wire.records.batch import Record
 from tests.integration.replication.test_replicated_subscriptions import (
     admin,
-    backlog,
     consume,
+    record,
     run,
     subscribe,
     unacknowledged,
 )
 from tests.support.cli import Command, offline_command
 from tests.support.replication import TOPIC, Link, Site, Sites, by_key
-from tests.support.services.consumer_group import Group
+from tests.support.services.consumer_group import URL, Group
 from tests.support.topology import ACTOR, make_topic
 
 __all__ = ["offline_command"]
@@ -52,7 +52,7 @@ def start_consumer(site: Site) -> Callable[[], None]:
     """Return a function that stops the consumer."""
     topic = site.topic
     with site:
-        heartbeat_node(node_id=NODE_ID, url=site.url)
+        heartbeat_node(node_id=NODE_ID, url=URL)
         group = Group(topic, exclusive=False, node_id=NODE_ID)
         group.join("worker")
 
@@ -92,6 +92,10 @@ def diagnose(site: Site) -> dict[str, Any]:
 def summary(site: Site) -> Any:
     (found,) = [row for row in admin(site).get_stats_summary(TOPIC)["subscriptions"] if row["name"] == "s"]
     return found
+
+
+def backlog(site: Site) -> int:
+    return int(summary(site)["msgBacklog"])
 
 
 def assert_standby(site: Site) -> None:
@@ -264,7 +268,7 @@ def test_rebuilt_installation_gets_the_subscriptions_that_were_not_deleted(
     run(new_link)
     status = admin(rebuilt).get_subscription_replication(TOPIC, "s")
     assert (status["conflict"], status["standby"]) == (None, True)
-    assert admin(rebuilt).get_subscription(TOPIC, "s")["roles"] == ["billing"]
+    assert record(rebuilt).roles == ("billing",)
     assert unacknowledged(rebuilt) == by_key(sent[15:] if is_pushed else [])
 
     admin(rebuilt).delete_subscription(TOPIC, "s")
