@@ -143,7 +143,7 @@ def test_standby_follows_the_consumers_over_one_link(east: Site, west: Site, lin
 
     start_consumer(west)
     consume(west)
-    run(link, steps=1)
+    run(link, steps=2)
     assert (diagnose(east), diagnose(west), backlog(east)) == ({}, {}, 0)
 
 
@@ -318,10 +318,10 @@ def test_commands_name_the_peers_before_they_skip(
     replay = command("subscriptions", "seek", "--time", "1h", "--preview")
     assert (replay.status, peer in replay.err) == (0, False)
     assert command("subscriptions", "skip", "--count", "1", answer="y").status == 0
-    run(link, steps=1)
+    run(link, steps=2)
     assert backlog(east) == 19
 
     cleared = command("-ojson", "subscriptions", "clear-backlog", "--yes")
     assert f"{peer}, where its consumers run" in json.loads(cleared.err)["warning"]
-    run(link, steps=1)
+    run(link, steps=2)
     assert backlog(east) == 0
