@@ -20,6 +20,7 @@ from scalable.cli.params import (
     yes_option,
 )
 from scalable.client import Admin
+from scalable.domain.errors import SubscriptionNotFound
 from scalable.domain.load import abbreviate_key
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.checkpoint import checkpoint_from_text
@@ -309,7 +310,8 @@ def skip(
     if (count is None) == (message is None):
         raise click.UsageError("Pass either --count or --message.")
 
-    _confirm_skip(invocation, _describe_peers(admin, topic, subscription), ask=not (yes or preview))
+    peers = _describe_peers(admin.get_subscription_replication(topic, subscription))
+    _confirm_skip(invocation, peers, ask=not (yes or preview))
     _show_result(
         invocation,
         "Skipped the message" if message else f"Skipped up to {count} messages",
@@ -348,7 +350,7 @@ def seek(
     if isinstance(start, str):
         raise click.UsageError("--checkpoint must be a serialized checkpoint.")
 
-    peers = _describe_peers(admin, topic, subscription)
+    peers = _describe_peers(admin.get_subscription_replication(topic, subscription))
     effect = admin.seek(topic, subscription, start, preview=True) if peers else None
     if effect and any(segment["toPosition"] > segment["fromPosition"] for segment in effect["segments"]):
         _confirm_skip(invocation, peers, ask=not (yes or preview))
@@ -373,7 +375,8 @@ def clear_backlog(
 
     A replicated subscription also skips them on its peers, so the command asks first.
     """
-    _confirm_skip(invocation, _describe_peers(admin, topic, subscription), ask=not (yes or preview))
+    peers = _describe_peers(admin.get_subscription_replication(topic, subscription))
+    _confirm_skip(invocation, peers, ask=not (yes or preview))
     _show_result(
         invocation,
         f"Cleared the backlog of {subscription}",
@@ -398,6 +401,7 @@ def clear_backlog(
     "--all-subscriptions", is_flag=True, help="Also deliver them to the topic's other subscriptions."
 )
 @edit_options
+@yes_option
 @with_admin
 def redrive(
     invocation: Invocation,
@@ -406,6 +410,7 @@ def redrive(
     topic: TopicName,
     subscription: str,
     dead_letter_topic: TopicName | None,
+    yes: bool,
     count: int | None,
     selected: tuple[rest.MessageId, ...],
     all_subscriptions: bool,
@@ -420,6 +425,8 @@ def redrive(
         raise click.UsageError("To change a dead letter, select exactly one with --message.")
     if selected and count is not None:
         raise click.UsageError("Pass either --count or --message.")
+
+    _confirm_redrive(invocation, admin, topic, subscription, ask=not yes)
     if selected:
         source = dead_letter_topic or default_topic(topic, subscription)
         letters = [
@@ -507,21 +514,39 @@ def import_checkpoint(invocation: Invocation, admin: Admin, topic: TopicName, fi
     click.echo(admin.import_checkpoint(topic, file.read()).to_text())
 
 
-def _describe_peers(admin: Admin, topic: TopicName, subscription: str) -> list[str]:
-    peers = admin.get_subscription_replication(topic, subscription).get("peers", [])
-    return [
-        f"{peer['name']}, where its consumers run" if peer["hasConsumers"] else peer["name"] for peer in peers
-    ]
+def _describe_peers(status: rest.SubscriptionReplication) -> str:
+    return "; ".join(
+        f"{peer['name']}, where its consumers run" if peer["hasConsumers"] else peer["name"]
+        for peer in status.get("peers", [])
+    )
 
 
-def _confirm_skip(invocation: Invocation, peers: list[str], *, ask: bool) -> None:
+def _confirm_skip(invocation: Invocation, peers: str, *, ask: bool) -> None:
     if not peers:
         return
     invocation.output.warn(
-        f"The subscription is replicated. The skipped messages also count as acknowledged on {'; '.join(peers)}."
+        f"The subscription is replicated. The skipped messages also count as acknowledged on {peers}."
     )
     if ask:
         click.confirm("Skip them there too?", abort=True, err=True)
+
+
+def _confirm_redrive(
+    invocation: Invocation, admin: Admin, topic: TopicName, subscription: str, *, ask: bool
+) -> None:
+    """Ask on a standby, from which the redriven messages may never reach the consumers."""
+    try:
+        status = admin.get_subscription_replication(topic, subscription)
+    except SubscriptionNotFound:
+        return
+
+    if peers := _describe_peers(status):
+        invocation.output.warn(
+            f"If the dead-letter topic is replicated, the dead letters also count as redriven on {peers}."
+        )
+    if ask and (peer := status.get("activePeer")):
+        question = f"The consumers on {peer} get them only if this topic is replicated to it. Redrive here?"
+        click.confirm(question, abort=True, err=True)
 
 
 def _show_result(invocation: Invocation, message: str, preview: rest.SeekPreview | None) -> None:

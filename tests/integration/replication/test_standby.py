@@ -309,6 +309,7 @@ def test_commands_name_the_peers_before_they_skip(
         ("subscriptions", "skip", "--count", "1"),
         ("subscriptions", "skip", "--message", "0:3"),
         ("subscriptions", "seek", "--time", "2999-01-01T00:00:00Z"),
+        ("subscriptions", "redrive"),
         ("consume",),
     ):
         declined = command(*arguments)

@@ -34,7 +34,9 @@ def values(console: Console) -> list[str]:
 
 
 async def press(scope: Page | Locator, name: str) -> None:
-    await scope.get_by_role("button", name=name, exact=True).press("Enter")
+    button = scope.get_by_role("button", name=name, exact=True)
+    await expect(button).to_be_enabled()
+    await button.press("Enter")
 
 
 async def save(page: Page, file_format: str) -> str:

@@ -1,6 +1,7 @@
 /** Redrive dead letters. The parameters `subscription` and `deadLetterTopic` fill the dialog in. */
 
 import { actionDialog, api, config, format, h, params, toast, topicUrl } from "../kit/index.js";
+import { redrivePeerWarning } from "../replication/shared_progress.js";
 import { topic } from "../topic/store.js";
 import { addProgress } from "./progress.js";
 import { messageId } from "./values.js";
@@ -140,8 +141,11 @@ export async function openRedrive(origin, onSent) {
       { name: "count", label: "Maximum messages", type: "number", min: 1, placeholder: "All" },
     ],
     async preview(values) {
-      const { target, deadLetterTopic } = route(values);
-      return h("p", {}, "Reads from ", link(deadLetterTopic), " and publishes to ", link(target), ".");
+      const { target, subscription, deadLetterTopic } = route(values);
+      return [
+        await redrivePeerWarning(target, subscription),
+        h("p", {}, "Reads from ", link(deadLetterTopic), " and publishes to ", link(target), "."),
+      ];
     },
     request: bulkRequest,
     cli: (values) => cli(values, ...(values.count ? ["--count", values.count] : [])),
@@ -182,6 +186,7 @@ export function openSelectedRedrive(letters, onSent) {
     permission: "consume",
     description: `${DESCRIPTION} The other dead letters stay available for a later redrive.`,
     fields: originFields(findOrigin(letters)),
+    preview: ({ target, subscription }) => redrivePeerWarning(target, subscription),
     request: (values) => selectedRequest(values, letters),
     cli: (values) => cli(values, ...letters.flatMap((letter) => ["-m", messageId(letter)])),
     async send(values) {

@@ -37,7 +37,23 @@ export async function bulkPeerWarning(subscriptions) {
   });
 }
 
-/** A bulk action reports such a row when its turn comes, so the row must not hold up the others. */
+/** Like `peerWarning`, for a redrive to a subscription. */
+export async function redrivePeerWarning(topic, subscription) {
+  const { peers = [], activePeer } = await readUnlessRefused(
+    api.subscriptionPath(topic, subscription, "replication"),
+  );
+  if (peers.length === 0) return null;
+  return banner({
+    tone: "warning",
+    title: `This also applies to ${peers.map(describePeer).join("; ")}.`,
+    text: [
+      "If the dead-letter topic is replicated, the dead letters count as redriven there.",
+      activePeer && ` Redrive on ${activePeer} instead, unless this installation replicates ${topic} to it.`,
+    ],
+  });
+}
+
+/** The action itself reports a refusal, so that one row of a bulk action does not hold up the others. */
 export async function readUnlessRefused(path) {
   try {
     return await api.get(path);
