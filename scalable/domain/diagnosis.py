@@ -331,8 +331,8 @@ def describe_conflict(resource: Resource, subscription: str, sharing: Sharing) -
 def describe_stranded(resource: Resource, subscription: str, sharing: Sharing) -> Finding:
     peer = sharing.active_peer
     summary = (
-        f"The standby {subscription} keeps older messages than any that {peer} waits for. They expired or were"
-        " dropped there, or never arrived. They can keep all later messages stored, and a failover would"
+        f"The standby {subscription} keeps older messages than any that {peer} waits for. They expired or"
+        " were dropped there, or never arrived. They can keep all later messages stored, and a failover would"
         " deliver them late."
     )
     fix = (

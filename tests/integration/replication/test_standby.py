@@ -46,6 +46,7 @@ NODE_ID = uuid4()
 @pytest.fixture(autouse=True)
 def exchange_in_every_step(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(replicator, "EXCHANGE_SECONDS", 0)
+    monkeypatch.setattr(replicator, "DESCRIBE_SECONDS", 0)
 
 
 def start_consumer(site: Site) -> Callable[[], None]:
@@ -72,7 +73,7 @@ def age_messages(*sites: Site) -> None:
 def age_reports(site: Site) -> None:
     with site:
         for row in SubscriptionReplication.objects.all():
-            for report in row.peer_reports.values():
+            for report in (row.peer_reports or {}).values():
                 report["received_at_ms"] -= 120_000
             row.save()
 
