@@ -130,8 +130,7 @@ def consume(
             raise click.UsageError("--max-poll-interval must be between 0.1s and 7d.")
         options["max_poll_interval_seconds"] = max_poll_interval
 
-    if topic is not None and not yes:
-        _confirm_takeover(invocation, topic, subscription)
+    _confirm_takeover(invocation, topic, subscription, yes=yes)
     consumer = (
         _topic_consumer(invocation, topic, subscription, kind, start, options)
         if topic is not None
@@ -143,7 +142,12 @@ def consume(
     invocation.output.note(f"Messages consumed: {read}")
 
 
-def _confirm_takeover(invocation: Invocation, topic: TopicName, subscription: str) -> None:
+def _confirm_takeover(
+    invocation: Invocation, topic: TopicName | None, subscription: str, *, yes: bool
+) -> None:
+    if topic is None or yes:
+        return
+
     try:
         with invocation.admin() as admin:
             peer = admin.get_subscription_replication(topic, subscription).get("activePeer")

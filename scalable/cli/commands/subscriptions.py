@@ -525,7 +525,7 @@ def _confirm_skip(invocation: Invocation, peers: str, *, ask: bool) -> None:
     if not peers:
         return
     invocation.output.warn(
-        f"The subscription is replicated. The skipped messages also count as acknowledged on {peers}."
+        f"The subscription is replicated. Skipped messages also count as acknowledged on {peers}."
     )
     if ask:
         click.confirm("Skip them there too?", abort=True, err=True)
