@@ -246,6 +246,8 @@ SHARING_OBSTACLES: Mapping[Obstacle, tuple[str, str]] = {
 }
 """Why consumers cannot share a backlog, and the fix."""
 SKIPPABLE_CAUSES = frozenset({"blocked_limit", "failing_message", "stuck_message"})
+MOVE_WAIT_MS = 90_000
+"""After a move to a peer, the old consumers still count during their session grace."""
 STRANDED_WAIT_MS = 60_000
 """Longer than a standby takes to follow its peer and to be measured again."""
 
@@ -328,6 +330,17 @@ def describe_conflict(resource: Resource, subscription: str, sharing: Sharing) -
     return Finding("replication", "warning", resource, summary, fix, details, subject)
 
 
+def describe_double_consumption(resource: Resource, subscription: str, sharing: Sharing) -> Finding:
+    summary = (
+        f"Subscription {subscription} has consumers both here and on {_join(sharing.consuming_peers)},"
+        " so most messages are processed twice."
+    )
+    fix = "Stop the consumers on all installations but one. The remaining ones skip no message."
+    details = {"cause": "consumed_twice", "peers": sharing.consuming_peers}
+    subject = SUBSCRIPTION_SUBJECT + subscription
+    return Finding("replication", "warning", resource, summary, fix, details, subject, wait_ms=MOVE_WAIT_MS)
+
+
 def describe_stranded(resource: Resource, subscription: str, sharing: Sharing) -> Finding:
     peer = sharing.active_peer
     summary = (
@@ -351,6 +364,12 @@ def _describe_cause(lag: Lag, found: Explanation) -> tuple[str, str]:
         return _describe_job(lag.job)
     if found.cause == "no_consumers" and lag.sharing and lag.sharing.peers:
         return _describe_idle_replicated(lag.sharing)
+    if found.cause == "disconnected_consumer" and lag.sharing and lag.sharing.consuming_peers:
+        peers = _join(lag.sharing.consuming_peers)
+        return (
+            f"Consumer {found.consumer} has disconnected, and the subscription has consumers on {peers}.",
+            "Do not restart it here, because both sides would process the same messages.",
+        )
     if found.obstacle:
         reason, fix = SHARING_OBSTACLES[found.obstacle]
         idle = f"Of those, {found.idle_consumers:,}" if found.idle_consumers else "More consumers"

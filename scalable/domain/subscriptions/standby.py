@@ -95,6 +95,16 @@ class Sharing:
         return None if self.has_consumers else max(terms, key=terms.__getitem__, default=None)
 
     @property
+    def consuming_peers(self) -> list[str]:
+        """The peers that share the progress, and have recently reported consumers."""
+        recent = {name: report for name, report in self.reports.items() if report.is_recent(self.now_ms)}
+        return [
+            name
+            for name, report in recent.items()
+            if report.status == "shared" and report.activity and report.activity.has_consumers
+        ]
+
+    @property
     def unknown_peers(self) -> list[str]:
         """The peers on which consumers may be running without a report of that."""
         return [

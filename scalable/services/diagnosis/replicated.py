@@ -21,6 +21,8 @@ def find_subscription_problems(subscriptions: Iterable[ReplicatedSubscription]) 
 
         if sharing.conflict:
             yield diagnosis.describe_conflict(resource, name, sharing)
+        elif sharing.has_consumers and sharing.consuming_peers:
+            yield diagnosis.describe_double_consumption(resource, name, sharing)
         elif is_stranded and not name.startswith(REDRIVE_PREFIX):
             yield diagnosis.describe_stranded(resource, name, sharing)
 

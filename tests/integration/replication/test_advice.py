@@ -13,12 +13,14 @@ import pytest
 from django.db import connection
 
 from scalable import replicator
+from scalable.domain import diagnosis
 from scalable.domain.subscriptions import blocked_keys
 from scalable.domain.timelines import LostRange
 from scalable.metadata import losses, operations
 from scalable.metadata.clock import database_now
 from scalable.models import Namespace, Node, Operation, Subscription, TopicStats
 from scalable.services import quotas, retention
+from scalable.services.controller.sessions import report_disconnected
 from scalable.services.diagnosis import runs
 from scalable.services.stats.collector import collect_stats
 from scalable.storage.registry import get_storage
@@ -197,7 +199,7 @@ def test_skip_of_a_failing_message_reaches_the_peers_copy(operator: Operator) ->
     block_keys(group, ["east-3"])
     operator.replicate()
     operator.diagnose("lag")
-    operator.expect("lag", "failing_message", "skip the message")
+    operator.expect("lag", "failing_message", "skip the message. A skip also applies to west.")
 
     operator.call("POST", f"{SUBSCRIPTION}/skip?segmentId=0&offset=3")
     operator.replicate()
@@ -248,6 +250,28 @@ def test_idle_consumer_gets_work(operator: Operator, obstacle: str) -> None:
     assert group.units("b")
     assert "idle_consumers" not in [problem["details"]["cause"] for problem in operator.diagnose("lag")]
     assert by_key(peek(operator.east, "s")) == by_key(operator.sent[1:])
+
+
+def test_consumers_on_both_installations_are_stopped_on_one(
+    operator: Operator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(diagnosis, "MOVE_WAIT_MS", 15_000)
+    group = start_consumer(operator, replicated=True)
+    operator.replicate()
+    with operator.west:
+        Group(operator.west.topic, exclusive=False).join("b")
+    operator.replicate()
+    assert operator.diagnose("replication") == []
+
+    report_disconnected(leader=group.leader, consumers={group.subscription_id: ["a"]})
+    operator.diagnose("lag")
+    operator.expect("lag", "disconnected_consumer", "do not restart it here")
+    operator.expect("replication", "consumed_twice", "stop the consumers on all installations but one")
+
+    group.leave("a")
+    operator.replicate()
+    assert operator.diagnose("replication") == operator.diagnose("lag") == []
+    assert peek(operator.west, "s") == operator.sent
 
 
 # Transactions and losses
