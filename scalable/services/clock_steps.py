@@ -131,4 +131,5 @@ def _list_schedules() -> list[Wait]:
         Wait.since("scalable_subscriptionreplication", "swept_at"),
         Wait.since("segment_payload_table", "measured_at"),
         Wait.since("segment_payload_table", "sparse_since"),
+        Wait.since("segment_pulsar_check", "visited_at"),
     ]

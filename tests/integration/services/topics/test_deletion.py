@@ -63,6 +63,7 @@ pytestmark = pytest.mark.django_db(transaction=True)
 KEPT = {
     "scalable_installation",
     "scalable_release",
+    "scalable_clock",
     "scalable_peer",
     "scalable_dailyreport",
     "scalable_quotastamp",
