@@ -224,9 +224,9 @@ def _check_completeness(replica: Replica, now_ms: int) -> Iterator[Risk]:
     elif now_ms - complete_at_ms > MAX_BEHIND_MS:
         fix = (
             f"If {source} is running, check its replication status and its open transactions. If it is lost,"
-            " fail over, and let the producers send their messages again from that time."
+            " fail over, and let the producers send again from the time up to which the topic is complete."
         )
-        yield Risk("behind", f"Messages that {source} confirmed after that time may be missing.", fix)
+        yield Risk("behind", f"The latest messages of {source} may be missing.", fix)
 
 
 def _check_subscription(

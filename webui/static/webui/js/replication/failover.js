@@ -41,12 +41,18 @@ function verdicts(sources) {
   return note("No installation replicates to this one. Open this page on the side that would take over.");
 }
 
-function statusCell({ status, risks }) {
-  const describe = (risk) => [
-    h("p", { class: "small" }, risk.note && h("b", {}, "Note: "), risk.summary),
-    note(risk.fix),
-  ];
-  return [pill(STATUSES[status].label, STATUSES[status].tone), risks.map(describe)];
+function topicCell({ scope, source, status, risks }) {
+  const heading = h(
+    "div",
+    { class: "row" },
+    h("a", { href: topicUrl(scope) }, scope),
+    h("span", { class: "muted small" }, `from ${source}`),
+    pill(STATUSES[status].label, STATUSES[status].tone),
+  );
+  const describe = (risk) =>
+    h("div", {}, h("p", { class: "small" }, risk.note && h("b", {}, "Note: "), risk.summary), note(risk.fix));
+
+  return h("div", { class: "stack", style: { "min-width": "16rem" } }, heading, risks.map(describe));
 }
 
 function completenessCell({ completeUpToMs }) {
@@ -108,13 +114,9 @@ export function mountFailover(summary, table) {
         throw error;
       }),
     columns: [
-      {
-        label: "Topic",
-        cell: ({ scope, source }) => [h("a", { href: topicUrl(scope) }, scope), note(`From ${source}`)],
-      },
-      { label: "Status", cell: statusCell },
+      { label: "Topic", cell: topicCell },
       { label: "Complete up to", cell: completenessCell },
-      { label: "If lost, seek processors to", cell: replayCell },
+      { label: "Replay processors from", cell: replayCell },
       { label: "Actions", numeric: true, cell: forgetButton },
     ],
     empty: () => h("div", {}),
