@@ -242,7 +242,7 @@ SOURCE_COLUMNS = ("source", "lineageId", "status", "topics", "complete up to")
 RISK_COLUMNS = ("topic", "source", "complete up to", "risk", "fix")
 REPLAY_COLUMNS = ("topic", "subscription", "replay from")
 VERDICTS: Mapping[rest.Readiness, str] = {
-    "ready": "Ready to take over.",
+    "ready": "Ready to take over. Messages after the time up to which a source is complete may be missing.",
     "not_ready": "Not ready to take over.",
     "unknown": "It is not known whether this installation can take over.",
 }
