@@ -292,7 +292,7 @@ def add_advance(advances: Sequence[Advance], latest: Advance) -> list[Advance]:
 
 
 def find_replay_time(
-    advances: Iterable[Advance], *, complete_at_ms: int, backlog_from_ms: int | None
+    advances: Iterable[Advance], *, complete_at_ms: int, backlog_from_ms: int | None, is_queue: bool = False
 ) -> int | None:
     """Return the time to seek to, so that every input is delivered whose result may be missing.
 
@@ -300,6 +300,12 @@ def find_replay_time(
     message was stored, which the seek must not skip. Returns None if there is nothing to deliver.
     """
     times_ms = [advance.from_ms for advance in advances if advance.at_ms >= complete_at_ms]
+
+    # A queue applies every acknowledgement at once. A stream's cursor stops at its first unacknowledged
+    # message, so the later ones can be acknowledged without an advance.
+    if is_queue and not times_ms:
+        return None
+
     if backlog_from_ms is not None:
         times_ms.append(backlog_from_ms)
     return min(times_ms, default=None)

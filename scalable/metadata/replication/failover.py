@@ -93,15 +93,20 @@ def record_advance(subscription_id: int, advance: Advance) -> None:
         rows.update(advances=add_advance(_to_advances(stored), advance))
 
 
-def read_advances(incarnations: Collection[int]) -> defaultdict[int, dict[str, list[Advance]]]:
+class History(NamedTuple):
+    is_queue: bool
+    advances: list[Advance]
+
+
+def read_advances(incarnations: Collection[int]) -> defaultdict[int, dict[str, History]]:
     """Return the history of each replicated subscription, by topic and name."""
     rows = SubscriptionReplication.objects.filter(subscription__topic_id__in=incarnations).values_list(
-        "subscription__topic_id", "subscription__name", "advances"
+        "subscription__topic_id", "subscription__name", "subscription__type", "advances"
     )
 
-    by_topic: defaultdict[int, dict[str, list[Advance]]] = defaultdict(dict)
-    for incarnation, name, stored in rows:
-        by_topic[incarnation][name] = _to_advances(stored)
+    by_topic: defaultdict[int, dict[str, History]] = defaultdict(dict)
+    for incarnation, name, kind, stored in rows:
+        by_topic[incarnation][name] = History(kind == "QUEUE", _to_advances(stored))
     return by_topic
 
 

@@ -24,7 +24,6 @@ from scalable.domain.failover import (
     judge,
 )
 from scalable.domain.names import NamespaceName, SettingScope
-from scalable.domain.subscriptions.dead_letters import REDRIVE_PREFIX
 from scalable.metadata.access import TopicSelector
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.replication import failover as facts
@@ -125,22 +124,25 @@ def _add_replay_times(
     histories = facts.read_advances({check.status.incarnation for check in checks})
     backlog_times = _read_backlog_times(list(histories))
 
-    completed = []
-    for check in checks:
-        incarnation = check.status.incarnation
-        complete_at_ms = complete_times.get(check.status.source)
-        replay_times = []
-        for name, advances in sorted(histories[incarnation].items()):
-            if complete_at_ms is None or name.startswith(REDRIVE_PREFIX):
-                continue
-            backlog_from_ms = backlog_times.get((incarnation, name))
+    def list_replay_times(incarnation: int, complete_at_ms: int) -> Iterator[tuple[str, int]]:
+        for name, history in sorted(histories[incarnation].items()):
             time_ms = find_replay_time(
-                advances, complete_at_ms=complete_at_ms, backlog_from_ms=backlog_from_ms
+                history.advances,
+                complete_at_ms=complete_at_ms,
+                backlog_from_ms=backlog_times.get((incarnation, name)),
+                is_queue=history.is_queue,
             )
             if time_ms is not None:
                 # The stored times are rounded to milliseconds, and the seek must not pass the message.
-                replay_times.append((name, time_ms - 1))
-        completed.append(replace(check, replay_times=replay_times))
+                yield name, time_ms - 1
+
+    completed = []
+    for check in checks:
+        complete_at_ms = complete_times.get(check.status.source)
+        replay_times = (
+            () if complete_at_ms is None else list_replay_times(check.status.incarnation, complete_at_ms)
+        )
+        completed.append(replace(check, replay_times=list(replay_times)))
     return completed
 
 

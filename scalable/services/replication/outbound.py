@@ -29,6 +29,7 @@ from scalable.domain.segments import Segment
 from scalable.domain.topics import Layout
 from scalable.metadata import subscriptions, timelines, topics
 from scalable.metadata.clock import MAX_TIME_MS, to_datetime
+from scalable.metadata.clock_steps import TOLERANCE_SECONDS
 from scalable.metadata.replication import peers, sources
 from scalable.metadata.replication.links import LinkLease, record_gap
 from scalable.metadata.replication.peers import get_installation
@@ -166,13 +167,14 @@ def measure_completeness(
     cursors: Mapping[int, CursorBacklog],
     *,
     read_at_ms: int,
-) -> Completeness:
+) -> Completeness | None:
     """Return the time before which a peer at `reached` has every confirmed message.
 
     `layout` has the readable segments. It and the cursors were read after `read_at_ms`, so they show every
-    message that was confirmed by then.
+    message that was confirmed by then. Returns None if an unsent message is dated in the future, because the
+    clock was set back and its age is unknown.
     """
-    times_ms = [read_at_ms]
+    times_ms = []
     unsent = []
     for key, segment in layout.segments.items():
         # A child is not readable yet, but its messages are newer than the seal of its parent.
@@ -185,7 +187,9 @@ def measure_completeness(
 
     heads = get_storage().find_heads(incarnation=incarnation, positions=unsent)
     times_ms += [head.stored_at_ms for head in heads.values()]
-    return Completeness(complete_at_ms=min(times_ms), measured_at_ms=read_at_ms)
+    if any(time_ms > read_at_ms + 1000 * TOLERANCE_SECONDS for time_ms in times_ms):
+        return None
+    return Completeness(complete_at_ms=min([read_at_ms, *times_ms]), measured_at_ms=read_at_ms)
 
 
 def _list_oldest(

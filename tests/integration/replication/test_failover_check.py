@@ -120,8 +120,13 @@ def test_completeness_stops_at_the_first_message_that_the_peer_lacks(
     assert primary.get_stats(TOPIC)["subscriptions"]["__replication.west"]["msgBacklog"] == 7
     assert levels[east.topic.incarnation].levels.backlog == 7
 
+    with east, connection.cursor() as cursor:  # As after the clock was set back.
+        cursor.execute("UPDATE segment_batch SET appended_at = appended_at + interval '1 hour'")
+    link.drain()
+    assert (check(standby)["completeUpToMs"] or 0) <= blocked_ms
+
     with east, connection.cursor() as cursor:
-        cursor.execute("UPDATE segment_batch SET appended_at = appended_at - interval '2 minutes'")
+        cursor.execute("UPDATE segment_batch SET appended_at = appended_at - interval '62 minutes'")
     assert [problem["details"]["cause"] for problem in list_problems(east)] == ["transaction"]
     with east:
         commit(transaction_id)
