@@ -4,7 +4,6 @@ import asyncio
 import time
 from collections.abc import Callable
 
-from scalable.services.load import advance_watermark
 from tests.support.ws.peers import run_sync
 
 
@@ -30,4 +29,6 @@ class Repeat:
 
 
 def report_as_spark() -> None:
+    from scalable.services.load import advance_watermark  # needs Django to be set up
+
     advance_watermark(reporter="spark", watermark_ms=time.time_ns() // 1_000_000)
