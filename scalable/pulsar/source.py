@@ -1,7 +1,7 @@
 """Inspect, hold and terminate the regular Pulsar topic that a migration copies."""
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import closing
 from dataclasses import dataclass
 from http import HTTPStatus
@@ -139,6 +139,20 @@ class SourceTopic:
             schema_strategy=Strategy(self._get_policy("schemaCompatibilityStrategy") or Strategy.UNDEFINED),
             roles=roles,
         )
+
+    def find_retry_topics(self, subscriptions: Collection[str]) -> list[str]:
+        """Return the retry and dead-letter topics that exist under the default names of Pulsar's clients."""
+        if not subscriptions:
+            return []
+
+        namespace, _, topic = self.name.rpartition("/")
+        # Some clients include the partition in the name, and old ones omit the topic.
+        prefix = rf"{re.escape(namespace)}/(?:{re.escape(topic)}(?:-partition-\d+)?-)?"
+        names = "|".join(map(re.escape, subscriptions))
+        pattern = re.compile(rf"({prefix}(?:{names})-(?:RETRY|DLQ))(?:-partition-\d+)?")
+
+        matches = map(pattern.fullmatch, self.admin.get(admin_path(namespace)))
+        return sorted({match[1] for match in matches if match} - {self.name})
 
     def _get_policy(self, policy: str) -> Any:
         try:

@@ -236,11 +236,14 @@ def open_source(name: TopicName) -> Iterator[SourceTopic]:
 
 
 def review(name: TopicName, details: MigrationDetails, source: SourceTopic) -> list[Partition]:
-    """Take a snapshot of the source, `observe` it and compare the policies."""
+    """Take a snapshot of the source, `observe` it, and look for what would not be copied."""
     policies, partitions = source.read_policies(), source.inspect()
     observe(details, partitions)
     details.schema_strategy = policies.schema_strategy
-    details.policy_warnings = list(warnings.compare_policies(name, policies, partitions))
+    details.policy_warnings = [
+        *warnings.compare_policies(name, policies, partitions),
+        *warnings.check_retry_topics(source.find_retry_topics(details.observed_modes)),
+    ]
     return partitions
 
 

@@ -40,7 +40,23 @@ def _check_subscriptions(details: MigrationDetails) -> Iterator[MigrationWarning
             )
 
 
-# Policies, which are not copied
+# Policies and other topics, which are not copied
+
+MAX_NAMED_TOPICS = 100
+
+
+def check_retry_topics(topics: Sequence[str]) -> Iterator[MigrationWarning]:
+    """Warn even of empty ones, because a job can fail until the consumers stop."""
+    if not topics:
+        return
+
+    named = ", ".join(topics[:MAX_NAMED_TOPICS])
+    more = f" and {len(topics) - MAX_NAMED_TOPICS} more" if len(topics) > MAX_NAMED_TOPICS else ""
+    yield MigrationWarning(
+        "unsupported",
+        f"The messages in these retry and dead-letter topics are not copied: {named}{more}. "
+        "Let the consumers finish them before the cut-over, or migrate these topics too.",
+    )
 
 
 def compare_policies(

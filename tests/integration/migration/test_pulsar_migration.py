@@ -123,6 +123,23 @@ def test_copy_follows_the_source_until_an_explicit_cut_over(rest: Rest, source: 
     assert not any(partition.migration_subscriptions for partition in source.partitions())
 
 
+def test_dry_run_names_retry_and_dead_letter_topics(rest: Rest, source: Source) -> None:
+    source.send(range(1))
+    source.request("PUT", "/subscription/billing", {"ledgerId": 2**63 - 1, "entryId": 2**63 - 1})
+    source.request("PUT", "-billing-RETRY/partitions", 2)
+    for suffix in ("-billing-DLQ", "-eu-billing-DLQ"):  # The second belongs to another topic.
+        source.request("PUT", suffix, {})
+
+    options = {"source": source.name, "subscriptionTypes": {"billing": "QUEUE"}}
+    (warning,) = rest.call("POST", f"{TOPIC}/migrate?preview=true", options).json()["warnings"]
+    assert f": {source.name}-billing-DLQ, {source.name}-billing-RETRY. " in warning["message"]
+
+    rest.call("POST", f"{TOPIC}/migrate", options)
+    advance()
+    assert rest.error("POST", CUT_OVER, {"terminateSource": source.name})[1] == "cut_over_refused"
+    finish(rest, source, accept=["unsupported"])
+
+
 def test_cut_over_waits_until_each_warning_is_resolved_or_accepted(rest: Rest, source: Source) -> None:
     def refusal(**options: Any) -> str:
         response = rest.call("POST", CUT_OVER, {"terminateSource": source.name, **options}).json()
