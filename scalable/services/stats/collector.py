@@ -207,7 +207,8 @@ def _count_due(record: SubscriptionRecord) -> dict[KeyRange, int]:
 
 # Attached topics
 #
-# Pulsar reports no offsets or registration times, so those are 0.
+# Pulsar reports no offsets or registration times, so those are 0. Its backlogs count entries, each of which
+# can be a batch, so they are not exact.
 
 _NO_CURSOR = CursorBacklog(
     segment_id=0,
@@ -234,7 +235,7 @@ def measure_attached(
         stats = observations[key].stats
         by_subscription = {
             record.subscription_id: SubscriptionLevels(
-                max(0, find_attached_subscription(stats, record).msg_backlog), 0, {}
+                max(0, find_attached_subscription(stats, record).msg_backlog), 0, {}, backlog_exact=False
             )
             for record in records
             if record.incarnation == key
@@ -260,6 +261,7 @@ def to_backlog(remote: RemoteSubscription, layout: Layout) -> Backlog:
             (_NO_CURSOR,),
             count,
             (RangeBacklog(KeyRange(key), count, 0, key in drained),),
+            exact=False,
         )
         for key, count in unacknowledged.items()
     }

@@ -82,7 +82,11 @@ export const subscriptionColumns = {
     value: (row) => row.msgBacklog,
     cell: ({ msgBacklog, backlogExact }) =>
       backlogExact === false
-        ? h("span", { title: "An estimate: too many messages to count" }, `≈ ${format.number(msgBacklog)}`)
+        ? h(
+            "span",
+            { title: "An estimate: the messages are too many to count, or Pulsar counts only their batches" },
+            `≈ ${format.number(msgBacklog)}`,
+          )
         : format.number(msgBacklog),
   },
   lag: { label: "Lag", sort: "lag", numeric: true, value: (row) => row.lagMs, cell: lagLabel },
