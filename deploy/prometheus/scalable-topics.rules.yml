@@ -62,7 +62,7 @@ groups:
             or on () max(scalable_problems{kind="loss"}) > 0
         labels: {severity: critical}
         annotations:
-          summary: 'A client reports that a failover or restore lost messages{{ with $labels.resource }} of {{ . }}{{ end }}'
+          summary: 'A failover, a restore or Pulsar has lost messages{{ with $labels.resource }} of {{ . }}{{ end }}'
       - alert: ScalableDiagnosisStale
         expr: max(scalable_diagnosis_stale) == 1
         for: 5m

@@ -143,7 +143,7 @@ tests:
         alertname: ScalableMessagesLost
         exp_alerts:
           - exp_labels: {severity: critical, resource: acme/shop/orders}
-            exp_annotations: {summary: A client reports that a failover or restore lost messages of acme/shop/orders}
+            exp_annotations: {summary: "A failover, a restore or Pulsar has lost messages of acme/shop/orders"}
 
   - name: a replicated subscription has a conflict
     interval: 1m

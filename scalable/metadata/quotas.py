@@ -118,6 +118,21 @@ class QuotaCache:
         return topic
 
 
+def count_pulsar_segments() -> dict[int, int]:
+    """Return the number of active segments of each topic whose policy selects Pulsar."""
+    rows = Topic.objects.exclude(namespace__tenant=SYSTEM_TENANT)
+    if settings.SCALABLE_STORAGE_BACKEND != "pulsar":
+        rows = rows.filter(Q(storage_backend="pulsar") | Q(namespace__storage_backend="pulsar"))
+
+    resolve = partial(resolve_storage, server=settings.SCALABLE_STORAGE_BACKEND)
+    columns = ("pk", "active_segments", "namespace__tenant", "storage_backend", "namespace__storage_backend")
+    return {
+        incarnation: active_segments
+        for incarnation, active_segments, tenant, own, inherited in rows.values_list(*columns)
+        if resolve(tenant, topic=own, namespace=inherited).backend == "pulsar"
+    }
+
+
 def read_local_tenants() -> dict[int, str]:
     """Return the tenant of each topic that stores its payloads in PostgreSQL, except the system's."""
     rows = Topic.objects.exclude(namespace__tenant=SYSTEM_TENANT).values_list(

@@ -17,10 +17,10 @@ from django.conf import settings
 from django.db import DEFAULT_DB_ALIAS, OperationalError
 from prometheus_client import Counter, Histogram
 
-from scalable.domain.errors import DiskFull, Unavailable
+from scalable.domain.errors import DiskFull, PulsarUnavailable, Unavailable
 from scalable.domain.names import TopicName
 from scalable.metadata.engine.deadlines import SHORT_STATEMENT_SECONDS
-from scalable.node import fairness, lanes, pubsub
+from scalable.node import fairness, lanes, memory, pubsub
 from scalable.node.database import Connector, LoopConnection
 from scalable.node.executor import Call
 from scalable.node.fairness import Caller, TenantAllocation
@@ -32,8 +32,9 @@ from scalable.storage.postgres import disk
 from scalable.storage.postgres.appends import Refusal
 from scalable.storage.postgres.optimistic import OptimisticAppends
 from scalable.storage.pulsar.payloads import upload_async
+from scalable.storage.pulsar.uploader import BUSY
 from scalable.storage.types import AppendRequest, AppendResult, LockWait, LogLocked, StoredBatch
-from scalable.utils.threads import release_before_waiting
+from scalable.utils.threads import on_upload, release_before_waiting
 from scalable.wire.records.header import with_schema_version
 
 logger = logging.getLogger(__name__)
@@ -64,9 +65,22 @@ Outcome = list[AppendResult] | Exception
 
 
 class PendingAppend:
-    """A request and the callback that receives its outcome on the event loop, after the commit."""
+    """A request and the callback that receives its outcome on the event loop, after the commit.
 
-    __slots__ = ("caller", "lock_deadline", "name", "on_done", "rejection", "request", "rows", "size_bytes")
+    `on_upload` is told when the request starts (1) and stops (-1) waiting for Pulsar.
+    """
+
+    __slots__ = (
+        "caller",
+        "lock_deadline",
+        "name",
+        "on_done",
+        "on_upload",
+        "rejection",
+        "request",
+        "rows",
+        "size_bytes",
+    )
 
     def __init__(
         self,
@@ -74,7 +88,9 @@ class PendingAppend:
         request: AppendRequest,
         on_done: Callable[[Outcome], None],
         caller: Caller | None = None,
+        on_upload: Callable[[int], object] | None = None,
     ) -> None:
+        self.on_upload = on_upload
         self.caller = caller or fairness.current()
         self.name, self.request, self.on_done = name, request, on_done
         self.rows = len(request.batches)
@@ -179,7 +195,8 @@ class Appender:
             raise Unavailable(reference="append interrupted")
         release_before_waiting()  # Waiting threads must leave a connection in the pool for the lane.
         result: Future[Outcome] = Future()
-        loop.call_soon_threadsafe(self.submit, [PendingAppend(name, request, result.set_result)])
+        pending = PendingAppend(name, request, result.set_result, on_upload=on_upload.get())
+        loop.call_soon_threadsafe(self.submit, [pending])
         try:
             outcome = result.result(THREAD_WAIT_SECONDS)
         except TimeoutError:
@@ -194,7 +211,7 @@ class Appender:
     async def _upload(self, pending: PendingAppend) -> None:
         """Join a group only after Pulsar has the payloads, so that no lane waits for Pulsar."""
         try:
-            pending.request = await upload_async(pending.request)
+            pending.request = await _wait_for_pulsar(pending)
         except Exception as error:
             pending.finish(error)
         else:
@@ -282,6 +299,25 @@ class Appender:
             pending.finish(
                 OperationalError(f"An append to {pending.name} was blocked beyond the lock timeout.")
             )
+
+
+async def _wait_for_pulsar(pending: PendingAppend) -> AppendRequest:
+    if not memory.uploads.has_room(pending.caller):
+        raise refuse_upload(pending.caller)
+
+    if pending.on_upload:
+        pending.on_upload(1)
+    try:
+        return await upload_async(pending.request)
+    finally:
+        if pending.on_upload:
+            pending.on_upload(-1)
+
+
+def refuse_upload(caller: Caller) -> PulsarUnavailable:
+    """Count a refusal by the full pool of uploads, and return its error."""
+    fairness.REFUSALS.labels(memory.uploads.name, caller.allocation.name).inc()
+    return PulsarUnavailable(problem=BUSY)
 
 
 def _notify_readers(group: Sequence[PendingAppend], outcomes: Sequence[Outcome]) -> None:

@@ -5,7 +5,7 @@ Each pool covers one stage of a message's way. A stage waits only for later ones
 
 from django.conf import settings
 
-from scalable.node.fairness import FairPool
+from scalable.node.fairness import FairPool, Reservation
 
 FREE_BYTES = 4_096
 """A connection needs no reservation for this much."""
@@ -34,3 +34,41 @@ appends = _create_pool("append bytes")
 """Batches that wait for their commit."""
 outgoing = _create_pool("outgoing bytes", factor=2)
 """Deliveries and responses that clients have yet to read."""
+uploads = _create_pool("upload bytes", factor=4)
+"""Batches and bodies that wait for Pulsar. Producers share sockets, so an excess is refused, not delayed."""
+
+
+class Movable:
+    """A reservation that moves to `uploads` while its holder waits for Pulsar.
+
+    In its own pool, it would make the role's other topics wait for a hanging Pulsar too.
+    """
+
+    def __init__(self, reservation: Reservation) -> None:
+        self.caller = reservation.caller
+        self._reservation = reservation
+        self._parked: Reservation | None = None
+        self._uploads = 0
+
+    @property
+    def is_uploading(self) -> bool:
+        return self._parked is not None
+
+    def count_uploads(self, change: int) -> None:
+        """Note that an upload has started (1) or ended (-1)."""
+        self._uploads += change
+
+        if self._uploads and self._parked is None:
+            self._parked = uploads.reservation(self.caller)
+            self._parked.resize(self._reservation.amount)
+            self._reservation.resize(0)
+        elif not self._uploads and self._parked is not None:
+            parked, self._parked = self._parked, None
+            self._reservation.resize(parked.amount)
+            parked.release()
+
+    def resize(self, amount: int) -> None:
+        (self._parked or self._reservation).resize(amount)
+
+    def release(self) -> None:
+        self.resize(0)

@@ -1,7 +1,9 @@
 """Administer single segments."""
 
-from collections.abc import Collection
+from collections import Counter
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from django.db import transaction
 
@@ -236,6 +238,14 @@ class SkippedBatch:
     problem: str
 
 
+class Unreadable(NamedTuple):
+    """`origin` is None unless a peer has sent the batch."""
+
+    base_offset: int
+    messages: int
+    origin: str | None
+
+
 def skip_corrupt_batch(*, name: TopicName, segment_id: int, offset: int) -> SkippedBatch:
     """Hide the batch that contains an offset, and count its messages as dropped. A repetition does nothing.
 
@@ -251,7 +261,10 @@ def skip_corrupt_batch(*, name: TopicName, segment_id: int, offset: int) -> Skip
         raise InvalidParameter(parameter="offset", value=offset, problem=problem)
     skipped = SkippedBatch(segment_id, batch.base_offset, batch.count, _diagnose(segment_id, batch, offset))
     with transaction.atomic():
-        _hide(name, key, batch, skipped.problem)
+        unreadable = Unreadable(batch.base_offset, batch.count, batch.origin)
+        if hide_batches(key, [unreadable], problem=skipped.problem):
+            details = {"segmentId": segment_id, "offset": batch.base_offset, "count": batch.count}
+            audit.record("topic.skip_corrupt_batch", name, before={**details, "problem": skipped.problem})
     reconcile_subscriptions(topic_id=key.incarnation)  # A sealed segment may now be drained.
     return skipped
 
@@ -266,18 +279,35 @@ def _diagnose(segment_id: int, batch: StoredBatch, offset: int) -> str:
     raise InvalidParameter(parameter="offset", value=offset, problem=problem)
 
 
-def _hide(name: TopicName, key: SegmentKey, batch: StoredBatch, problem: str) -> None:
+def hide_batches(key: SegmentKey, batches: Sequence[Unreadable], *, problem: str) -> set[int]:
+    """Hide batches in the caller's transaction, and count the loss. Return the offsets of the newly hidden.
+
+    After the commit, the caller must reconcile the subscriptions.
+    """
     topics.lock_row(key.incarnation)
-    subscriptions.lock_many([each.subscription_id for each in subscriptions.list_for_topic(key.incarnation)])
+    subscriptions.lock_many(
+        [found.subscription_id for found in subscriptions.list_for_topic(key.incarnation)]
+    )
     replicated = links.lock_for_topic(key.incarnation)
-    missed = get_storage().hide_batch(key, base_offset=batch.base_offset)
-    if missed is None:
-        return
+
+    hidden: dict[int, int] = {}
+    missed: Counter[str] = Counter()
+    missed_local: Counter[str] = Counter()
+    for batch in batches:
+        unacknowledged = get_storage().hide_batch(key, base_offset=batch.base_offset)
+        if unacknowledged is None:
+            continue
+        hidden[batch.base_offset] = batch.messages
+        missed.update(unacknowledged)
+        if batch.origin is None:  # A link sends only the messages that were published here.
+            missed_local.update(unacknowledged)
+    if not hidden:
+        return set()
+
     quotas.add_missed(key.incarnation, missed)
-    quotas.increment(key.incarnation, {"dropped_messages": batch.count})
+    quotas.increment(key.incarnation, {"dropped_messages": sum(hidden.values())})
     for link in replicated:
-        if batch.origin is None and (count := missed.get(link.subscription)):
+        if count := missed_local[link.subscription]:
             links.record_gap(link.link_id, GapCause.SKIPPED, messages=count, detail=problem)
-    details = {"segmentId": key.segment_id, "offset": batch.base_offset, "count": batch.count}
-    audit.record("topic.skip_corrupt_batch", name, before={**details, "problem": problem})
     events.publish(events.SegmentTrimmed(key.incarnation, key.segment_id))
+    return set(hidden)

@@ -1,5 +1,7 @@
 """Choose where topics store their payloads, and maintain the storage in Pulsar."""
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import NamedTuple
 
 from django.conf import settings
@@ -111,15 +113,20 @@ def find_pulsar_problem() -> str | None:
     return None
 
 
+@contextmanager
+def open_namespace() -> Iterator[StorageNamespace]:
+    """Raises PulsarNotConfigured."""
+    config = PulsarConfig.from_settings()
+    with PulsarAdmin(config, timeout_seconds=settings.SCALABLE_PULSAR_TIMEOUT_SECONDS) as admin:
+        yield StorageNamespace(admin, settings.SCALABLE_PULSAR_NAMESPACE)
+
+
 def sweep_storage() -> None:
-    """Restore the namespace's policies, and free the space that no backup needs. Raises Pulsar's errors."""
+    """Restore the policies, look for losses and free what no backup needs. Raises Pulsar's errors."""
     if not is_pulsar_used():
         return
     release_before_waiting()
-    with PulsarAdmin(
-        PulsarConfig.from_settings(), timeout_seconds=settings.SCALABLE_PULSAR_TIMEOUT_SECONDS
-    ) as admin:
-        namespace = StorageNamespace(admin, settings.SCALABLE_PULSAR_NAMESPACE)
+    with open_namespace() as namespace:
         namespace.prepare()
         sweep(
             namespace,

@@ -9,6 +9,8 @@ from contextvars import ContextVar
 from django.db import connection
 
 on_release: ContextVar[Callable[[], object] | None] = ContextVar("scalable_on_release", default=None)
+on_upload: ContextVar[Callable[[int], object] | None] = ContextVar("scalable_on_upload", default=None)
+"""Told when the request starts (1) and stops (-1) waiting for an upload to Pulsar. It is thread-safe."""
 
 
 def release_before_waiting() -> None:

@@ -39,7 +39,7 @@ from scalable.domain.names import NamespaceName, TopicName
 from scalable.domain.producers import AccessMode
 from scalable.metadata import presence, topics
 from scalable.metadata.producers import is_leased
-from scalable.node import fairness, memory
+from scalable.node import fairness
 from scalable.node.appender import BATCH_MEMORY_BYTES
 from scalable.node.runtime import node
 from scalable.pulsar.protocol import commands
@@ -279,7 +279,7 @@ class Producer:
 
     async def _wait_for_room(self) -> None:
         await self._wait_until(MAX_QUEUED_BYTES)
-        await memory.appends.wait_for_room()
+        await self._session.wait_for_memory()
 
     async def _wait_until(self, max_waiting_bytes: int) -> None:
         while self._is_ready and self._session.queued_bytes > max_waiting_bytes:

@@ -5,6 +5,7 @@ import json
 import logging
 import time
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any
 
 from django.conf import settings
@@ -15,6 +16,7 @@ from scalable.api.core.request import has_body
 from scalable.domain.errors import BodyTooSlow, MessageTooLarge, ScalableError
 from scalable.node import callers, memory
 from scalable.node.fairness import Reservation
+from scalable.utils.threads import on_upload
 from scalable.wire.transport import MIN_BYTES_PER_SECOND
 
 Message = dict[str, Any]
@@ -56,9 +58,17 @@ class BodyLimitMiddleware:
                 if reservation.caller.allocation in {callers.ANONYMOUS, callers.PROBES}:
                     limit_bytes = ANONYMOUS_BODY_BYTES
                 body = _LimitedBody(receive, limit_bytes, content_length, reservation)
-                await self._application(scope, body.receive, send)
+                await self._run_with_body(scope, body.receive, send, memory.Movable(reservation))
             if body.error is not None:
                 await send_error(scope, send, body.error)
+
+    async def _run_with_body(self, scope: Any, receive: Receive, send: Send, held: memory.Movable) -> None:
+        token = on_upload.set(partial(asyncio.get_running_loop().call_soon_threadsafe, held.count_uploads))
+        try:
+            await self._application(scope, receive, send)
+        finally:
+            on_upload.reset(token)
+            held.release()
 
 
 class _LimitedBody:

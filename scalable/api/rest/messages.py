@@ -28,6 +28,8 @@ from scalable.domain.errors import (
     InvalidParameter,
     MalformedBody,
     MessageTooLarge,
+    PulsarNotConfigured,
+    PulsarRefused,
     PulsarUnavailable,
     QuotaExceeded,
     SchemaLimitExceeded,
@@ -55,8 +57,8 @@ from scalable.domain.transactions import parse_transaction_id
 from scalable.node import fairness
 from scalable.node.limits import Throttle
 from scalable.node.runtime import node
+from scalable.services import lost_batches, transactions
 from scalable.services import segments as segment_service
-from scalable.services import transactions
 from scalable.services.access import authorization
 from scalable.services.messages import appends
 from scalable.services.messages import trace as trace_service
@@ -453,6 +455,45 @@ def skip_corrupt_batch(topic: TopicName, segment_id: int, query: SkipCorruptBatc
         "count": skipped.count,
         "problem": skipped.problem,
     }
+
+
+LOST_BATCH_ERRORS = [TopicNotFound, PulsarNotConfigured, PulsarRefused, PulsarUnavailable]
+
+
+class LostBatchesQuery(Query):
+    """`fromSegmentId` is the `nextSegmentId` of the previous response."""
+
+    from_segment_id: Identifier = 0
+
+
+@api.get(f"{TOPIC}/lostBatches", Permission.ADMIN, errors=LOST_BATCH_ERRORS)
+def list_lost_batches(topic: TopicName, query: LostBatchesQuery) -> rest.LostBatches:
+    """Ask Pulsar which of a topic's batches it has lost."""
+    page = lost_batches.list_lost_batches(name=topic, from_segment_id=query.from_segment_id)
+    return serialize_lost_batches(page)
+
+
+@api.post(
+    f"{TOPIC}/skipLostBatches", Permission.ADMIN, errors=LOST_BATCH_ERRORS, audit="topic.skip_lost_batches"
+)
+def skip_lost_batches(topic: TopicName, query: LostBatchesQuery) -> rest.LostBatches:
+    """Drop the batches that Pulsar confirms as missing, for all readers (idempotent)."""
+    page = lost_batches.skip_lost_batches(name=topic, from_segment_id=query.from_segment_id)
+    return serialize_lost_batches(page)
+
+
+def serialize_lost_batches(page: lost_batches.Page) -> rest.LostBatches:
+    segments: list[rest.SegmentLoss] = [
+        {
+            "segmentId": segment_id,
+            "batches": loss.batches,
+            "messages": loss.messages,
+            "firstOffset": loss.first_offset,
+            "endOffset": loss.end_offset,
+        }
+        for segment_id, loss in page.losses.items()
+    ]
+    return {"segments": segments, "nextSegmentId": page.next_segment_id}
 
 
 # Producers

@@ -32,7 +32,7 @@ from scalable.domain.errors import (
 from scalable.domain.names import TopicName, validate_part
 from scalable.domain.producers import DeduplicationExpiry
 from scalable.node import decoding, fairness, memory
-from scalable.node.appender import BATCH_MEMORY_BYTES, Outcome, PendingAppend
+from scalable.node.appender import BATCH_MEMORY_BYTES, Outcome, PendingAppend, refuse_upload
 from scalable.node.connections import Credentials
 from scalable.node.limits import Throttle
 from scalable.node.runtime import node
@@ -133,7 +133,7 @@ class BaseProducerSession(Lifetime):
         self.expiry: DeduplicationExpiry = "close"
         self.lease_id: int | None = None
         self.queued_bytes = 0
-        self._memory = memory.appends.reservation()
+        self._memory = memory.Movable(memory.appends.reservation())
         self._in_flight = 0
         self._throttle = Throttle.for_publishing(topic)
         self._is_open = self._is_stopped = False
@@ -211,6 +211,10 @@ class BaseProducerSession(Lifetime):
         self._memory.release()
         await super().release()
 
+    def _build_append(self, storing: Sequence[Accepted], on_done: Callable[[Outcome], None]) -> PendingAppend:
+        request = self._build_request(storing)
+        return PendingAppend(self.topic, request, on_done, self._memory.caller, self._memory.count_uploads)
+
     def _build_request(self, storing: Sequence[Accepted]) -> AppendRequest:
         batches, transaction = [accepted.batch for accepted in storing], None
         if transaction_id := storing[0].publish.transaction_id:
@@ -235,6 +239,10 @@ class AtomicProducerSession(BaseProducerSession):
         if not self._is_stopped:
             self._memory.resize(self.queued_bytes)
 
+    async def wait_for_memory(self) -> None:
+        """Wait until the adapter may queue more. Its protocol cannot refuse a message and keep the order."""
+        await (memory.uploads if self._memory.is_uploading else memory.appends).wait_for_room()
+
     async def wait_for_room(self) -> tuple[int, int]:
         """Wait for the rate limits. Return the messages and bytes at which the next `store` should end."""
         if not self._throttle.is_open:
@@ -248,8 +256,7 @@ class AtomicProducerSession(BaseProducerSession):
         self._throttle.spend(
             sum(each.batch.header.count for each in batches), sum(len(each.publish.batch) for each in batches)
         )
-        request = self._build_request(batches)
-        node.appender.submit([PendingAppend(self.topic, request, done.set_result, self._memory.caller)])
+        node.appender.submit([self._build_append(batches, done.set_result)])
         outcome = await asyncio.shield(done)
         if isinstance(outcome, Exception):
             raise known_error(outcome)
@@ -276,6 +283,12 @@ class ProducerSession(BaseProducerSession):
         if self._in_flight + len(batches) > self.permits:
             raise PermitsExceeded(limit=self.permits)
         self._in_flight += len(batches)
+
+        if self._memory.is_uploading and not memory.uploads.has_room(self._memory.caller):
+            # They wait for their turn to be rejected, but without their payloads.
+            error = refuse_upload(self._memory.caller)
+            batches = [Invalid(msgspec.structs.replace(batch.publish, batch=b""), error) for batch in batches]
+
         for validated in batches:
             publish = validated.publish
             stream = self._changed[publish.segment_id] = self._stream(publish.segment_id)
@@ -340,10 +353,7 @@ class ProducerSession(BaseProducerSession):
                     max_messages - messages, min(max_bytes - size_bytes, MAX_REQUEST_BYTES)
                 )
                 messages, size_bytes = messages + taken[0], size_bytes + taken[1]
-                request = self._build_request(stream.storing)
-                requests.append(
-                    PendingAppend(self.topic, request, partial(self._on_outcome, stream), self._memory.caller)
-                )
+                requests.append(self._build_append(stream.storing, partial(self._on_outcome, stream)))
             elif stream.broken_by is None:
                 del self._streams[stream.segment_id]
         self._count_queued()

@@ -38,9 +38,11 @@ from scalable.wire.json_messages import JsonMessage, value_to_json
 from scalable.wire.records.header import MAX_UNCOMPRESSED_BYTES
 from scalable.wire.rest import (
     BrowsedMessage,
+    LostBatches,
     MessageId,
     MessagePage,
     SchemaHistory,
+    SegmentLoss,
     TracedDelivery,
 )
 
@@ -511,6 +513,53 @@ def skip_corrupt(
         click.confirm(f"Drop the batch at offset {offset} of segment {segment_id}?", abort=True, err=True)
     skipped = admin.skip_corrupt_batch(topic, segment_id, offset)
     invocation.output.done(f"Messages dropped: {skipped['count']}. {skipped['problem']}", **skipped)
+
+
+LOSS_COLUMNS = ("segmentId", "batches", "messages", "firstOffset", "endOffset")
+
+
+@messages.command("skip-lost")
+@topic_argument
+@click.option("--dry-run", is_flag=True, help="Only list the lost batches.")
+@yes_option
+@with_admin
+def skip_lost(invocation: Invocation, admin: Admin, topic: TopicName, dry_run: bool, yes: bool) -> None:
+    """Drop all batches that Pulsar has lost, for all readers.
+
+    The command lists them first. The server drops only batches that Pulsar confirms as missing.
+    """
+    output, total = invocation.output, None
+    if dry_run or not yes:
+        lost = _collect_losses(partial(admin.list_lost_batches, topic), "Lost messages")
+        output.rows(lost, LOSS_COLUMNS, empty="Pulsar has every batch of this topic.")
+        if dry_run or not lost:
+            return
+
+        total = sum(loss["messages"] for loss in lost)
+        click.confirm(
+            f"Drop {total:,} messages for all readers? This cannot be undone.", abort=True, err=True
+        )
+
+    dropped = _collect_losses(partial(admin.skip_lost_batches, topic), "Dropped messages", total)
+    count = sum(loss["messages"] for loss in dropped)
+    advice = " Restart the consumers that stopped." if count else ""
+    output.done(f"Messages dropped: {count}.{advice}", messages=count, segments=dropped)
+
+
+def _collect_losses(
+    request: Callable[..., LostBatches], label: str, total: int | None = None
+) -> list[SegmentLoss]:
+    losses: list[SegmentLoss] = []
+    segment_id: int | None = 0
+
+    with progress_bar(quiet=False) as progress:
+        task = progress.add_task(label, total=total)
+        while segment_id is not None:
+            page = request(from_segment_id=segment_id)
+            losses += page["segments"]
+            segment_id = page["nextSegmentId"]
+            progress.advance(task, sum(loss["messages"] for loss in page["segments"]))
+    return losses
 
 
 # The `producers` commands

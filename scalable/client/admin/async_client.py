@@ -169,6 +169,8 @@ class AsyncAdmin:
     trace_key = _to_async(Admin.trace_key)
     get_hot_keys = _to_async(Admin.get_hot_keys)
     skip_corrupt_batch = _to_async(Admin.skip_corrupt_batch)
+    list_lost_batches = _to_async(Admin.list_lost_batches)
+    skip_lost_batches = _to_async(Admin.skip_lost_batches)
     read_batches = _to_async(Admin.read_batches)
     report_loads = _to_async(Admin.report_loads)
     claim_reporter_lease = _to_async(Admin.claim_reporter_lease)

@@ -196,3 +196,27 @@ class MessageAdmin(RestClient):
         """
         path = topic_path(topic, "segments", str(segment_id), "skipCorruptBatch")
         return self._result(rest.SkippedBatch, "POST", path, params={"offset": offset})
+
+    def list_lost_batches(self, topic: TopicName | str, *, from_segment_id: int = 0) -> rest.LostBatches:
+        """Ask Pulsar which of a topic's batches it has lost. This is the preview of `skip_lost_batches`.
+
+        One call works for about five seconds. Repeat it until the result's `nextSegmentId` is None.
+
+        Args:
+            topic: The topic name.
+            from_segment_id: The `nextSegmentId` of the previous result.
+
+        Raises:
+            PulsarUnavailable: The server cannot tell which batches are lost.
+        """
+        path = topic_path(topic, "lostBatches")
+        return self._result(rest.LostBatches, "GET", path, params={"fromSegmentId": from_segment_id})
+
+    def skip_lost_batches(self, topic: TopicName | str, *, from_segment_id: int = 0) -> rest.LostBatches:
+        """Drop the batches that Pulsar confirms as missing for all readers, and return what was dropped.
+
+        This cannot be undone. Repeat the call as for `list_lost_batches`, which has the same arguments and
+        errors. Then restart the consumers that stopped.
+        """
+        path = topic_path(topic, "skipLostBatches")
+        return self._result(rest.LostBatches, "POST", path, params={"fromSegmentId": from_segment_id})

@@ -38,7 +38,10 @@ class StoredBatchLost(Conflict):
     message_template = (
         "Cannot read {count} messages from offset {offset} of segment {segment_id}: Pulsar {problem}."
     )
-    hint_template = f"Restore the entry in Pulsar if you can. {SKIP_CORRUPT_HINT}"
+    hint_template = (
+        f"Restore the entry in Pulsar if you can. {SKIP_CORRUPT_HINT}"
+        " To drop all missing batches of the topic, run `scalable-topics messages skip-lost TOPIC`."
+    )
     segment_id: int
     offset: int
     count: int

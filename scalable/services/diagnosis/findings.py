@@ -28,6 +28,7 @@ from scalable.metadata.diagnosis import HotSegment
 from scalable.services import quotas, retention
 from scalable.services.cluster import Component, Health
 from scalable.services.diagnosis.replicated import find_standby_dead_letters, find_subscription_problems
+from scalable.services.diagnosis.storage import find_storage_problems
 from scalable.services.limits import list_split_limits, list_storage_limits
 from scalable.services.load import load_known
 from scalable.services.policies import MALFORMED_POLICY_ERRORS, resolve_auto_scale_policy
@@ -103,6 +104,7 @@ def find_topic_problems(*, now_ms: int, overloaded: Collection[int | None]) -> I
 
     yield from _find_scaling_problems(now_ms, overloaded)
     yield from _find_losses()
+    yield from find_storage_problems()
     yield from _find_blocks()
     yield from _find_dead_letters(find_standby_dead_letters(replicated))
     yield from find_subscription_problems(replicated)

@@ -6,6 +6,8 @@ from typing import Any, NamedTuple
 
 from django.db import connection
 
+from scalable.domain.storage import WriteRates
+from scalable.storage.pulsar.ledgers import Position
 from scalable.storage.types import MAX_TRIM_BYTES, EntryLocation, SegmentKey
 from scalable.utils import prepared
 
@@ -50,9 +52,75 @@ SELECT * FROM (
     WHERE {_IS_OWN} AND recorded_at <= {_CUTOFF} ORDER BY name, ledger_id DESC, entry_id DESC
 ) AS highest ORDER BY random() LIMIT %(limit)s
 """
-_DELETE_FLOORS = """
-DELETE FROM segment_pulsar_floor
-WHERE name = %(topic)s AND (ledger_id, entry_id) <= (%(ledger_id)s, %(entry_id)s)
+_RELEASE = """
+WITH topic AS (
+    SELECT name FROM segment_pulsar_topic WHERE name = %(topic)s FOR KEY SHARE
+), passed AS (
+    DELETE FROM segment_pulsar_floor
+    WHERE name = (SELECT name FROM topic) AND (ledger_id, entry_id) <= (%(ledger_id)s, %(entry_id)s)
+)
+INSERT INTO segment_pulsar_check AS c (name, released_ledger_id, released_entry_id, is_urgent)
+SELECT name, %(ledger_id)s, %(entry_id)s, true FROM topic
+ON CONFLICT (name) DO UPDATE
+SET released_ledger_id = excluded.released_ledger_id, released_entry_id = excluded.released_entry_id,
+    is_urgent = true
+WHERE (c.released_ledger_id, c.released_entry_id) < (excluded.released_ledger_id, excluded.released_entry_id)
+"""
+_URGENT = f"""
+SELECT name FROM segment_pulsar_check t WHERE {_IS_OWN} AND is_urgent ORDER BY random() LIMIT %(limit)s
+"""
+_LEAST_RECENTLY_VISITED = f"""
+SELECT name FROM segment_pulsar_topic t LEFT JOIN segment_pulsar_check c USING (name)
+WHERE {_IS_OWN} AND (t.is_created OR t.log_id IS NULL) ORDER BY c.visited_at NULLS FIRST LIMIT %(limit)s
+"""
+# If no floor waits, the topic's own has passed the window. Version 0.4 does not record which one has.
+_START_VISIT = """
+WITH topic AS (
+    SELECT name FROM segment_pulsar_topic WHERE name = %(topic)s FOR KEY SHARE
+), visited AS (
+    INSERT INTO segment_pulsar_check (name, visited_at) SELECT name, clock_timestamp() FROM topic
+    ON CONFLICT (name) DO UPDATE SET visited_at = excluded.visited_at RETURNING *
+)
+SELECT CASE WHEN has_waiting THEN released_ledger_id ELSE floor_ledger_id END,
+       CASE WHEN has_waiting THEN released_entry_id ELSE floor_entry_id END
+FROM visited JOIN segment_pulsar_topic t USING (name),
+     LATERAL (SELECT EXISTS (SELECT FROM segment_pulsar_floor f WHERE f.name = t.name)) AS f (has_waiting)
+"""
+_SET_URGENT = """
+UPDATE segment_pulsar_check SET is_urgent = %(is_urgent)s
+WHERE name = %(topic)s AND is_urgent <> %(is_urgent)s
+"""
+_SEGMENT_TOPICS = """
+SELECT l.segment_id, t.name FROM segment_log l JOIN segment_pulsar_topic t USING (log_id)
+WHERE l.incarnation = %(incarnation)s AND l.segment_id >= %(segment_id)s ORDER BY l.segment_id LIMIT %(limit)s
+"""
+_CLOSED = """
+SELECT * FROM unnest(%(incarnations)s::bigint[], %(segment_ids)s::bigint[]) AS key (incarnation, segment_id)
+WHERE NOT EXISTS (
+    SELECT FROM segment_log l
+    WHERE l.incarnation = key.incarnation AND l.segment_id = key.segment_id AND l.end_offset IS NULL)
+"""
+# A segment with few batches may have just started, so its age says nothing about its rate.
+# Larger batches count only while they are new, because older ones may precede the policy.
+_WRITE_RATES = """
+SELECT l.incarnation, sum(total_bytes / seconds)::float8, sum(small_bytes / seconds)::float8,
+       sum(large_bytes / seconds)::float8, coalesce(sum(small_bytes) / nullif(sum(small_batches), 0), 0)::int
+FROM segment_log l, segment_last_batch(l.log_id) newest, LATERAL (
+    SELECT sum(size) AS total_bytes,
+           coalesce(sum(size) FILTER (WHERE is_inline AND size < %(inline_bytes)s), 0) AS small_bytes,
+           count(*) FILTER (WHERE is_inline AND size < %(inline_bytes)s) AS small_batches,
+           coalesce(sum(size) FILTER (
+               WHERE is_inline AND size >= %(inline_bytes)s AND age < interval '1 minute'), 0) AS large_bytes,
+           greatest(extract(epoch FROM max(age)), CASE WHEN count(*) < %(sample)s THEN 600 ELSE 0.001 END)
+               AS seconds
+    FROM (
+        SELECT size_bytes AS size, is_inline, statement_timestamp() - appended_at AS age
+        FROM segment_newest_sizes(l.log_id, %(sample)s)
+    ) AS sampled
+) AS log_rates
+WHERE l.incarnation = ANY (%(incarnations)s::bigint[]) AND l.end_offset IS NULL
+  AND newest.appended_at > statement_timestamp() - interval '10 minutes'
+GROUP BY l.incarnation
 """
 _SWEEPER = """
 SELECT lineage_id, scalable_current_timeline(), (extract(epoch FROM clock_timestamp()) * 1000000)::bigint
@@ -194,12 +262,50 @@ def raise_floor(limit: Floor) -> None:
 
 
 def find_floors(namespace: str, *, age_seconds: float, limit: int) -> list[Floor]:
-    """Return each topic's highest floor that has this age and has not been applied in Pulsar."""
+    """Return each topic's highest floor that has this age and has not been released."""
     return [Floor(*row) for row in _query(_FLOORS, namespace=namespace, age_seconds=age_seconds, limit=limit)]
 
 
-def mark_applied(floor: Floor) -> None:
-    _query(_DELETE_FLOORS, **floor._asdict())
+def release(floor: Floor) -> None:
+    """Record that Pulsar may delete the entries before a floor, and make the topic urgent."""
+    _query(_RELEASE, **floor._asdict())
+
+
+def find_urgent(namespace: str, *, limit: int) -> list[str]:
+    return [name for (name,) in _query(_URGENT, namespace=namespace, limit=limit)]
+
+
+def find_least_recently_visited(namespace: str, *, limit: int) -> list[str]:
+    return [name for (name,) in _query(_LEAST_RECENTLY_VISITED, namespace=namespace, limit=limit)]
+
+
+def start_visit(topic: str) -> Position | None:
+    """Send a topic to the back of the queue. Return its released floor, or None if it has been deleted."""
+    rows = _query(_START_VISIT, topic=topic)
+    return (rows[0][0], rows[0][1]) if rows else None
+
+
+def set_urgent(topic: str, is_urgent: bool) -> None:
+    _query(_SET_URGENT, topic=topic, is_urgent=is_urgent)
+
+
+def list_segment_topics(incarnation: int, from_segment_id: int, *, limit: int) -> dict[int, str]:
+    """Return the Pulsar topics of a topic's segments, by ascending segment id."""
+    return dict(_query(_SEGMENT_TOPICS, incarnation=incarnation, segment_id=from_segment_id, limit=limit))
+
+
+def find_closed(keys: Sequence[SegmentKey]) -> list[SegmentKey]:
+    """Return those of the segments that are sealed or deleted."""
+    incarnations, segment_ids = [key.incarnation for key in keys], [key.segment_id for key in keys]
+    return [SegmentKey(*row) for row in _query(_CLOSED, incarnations=incarnations, segment_ids=segment_ids)]
+
+
+def estimate_write_rates(
+    incarnations: Sequence[int], *, sample: int, inline_bytes: int
+) -> dict[int, WriteRates]:
+    """Estimate the rates of recently written topics from the newest `sample` batches of each segment."""
+    rows = _query(_WRITE_RATES, incarnations=list(incarnations), sample=sample, inline_bytes=inline_bytes)
+    return {incarnation: WriteRates(*rates) for incarnation, *rates in rows}
 
 
 def stored_bytes(incarnations: Sequence[int] | None = None) -> int:

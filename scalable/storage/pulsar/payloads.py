@@ -25,7 +25,7 @@ from scalable.storage.pulsar.cluster import Cluster
 from scalable.storage.pulsar.downloader import TIMED_OUT, Downloader, Entries, Failure
 from scalable.storage.pulsar.uploader import Uploader
 from scalable.storage.types import AppendRequest, ClaimedBatch, EntryLocation, ReadResult, StoredBatch
-from scalable.utils.threads import release_before_waiting
+from scalable.utils.threads import on_upload, release_before_waiting
 from scalable.wire.records.header import with_schema_version
 
 B = TypeVar("B", StoredBatch, ClaimedBatch)
@@ -109,10 +109,16 @@ def upload(request: AppendRequest) -> AppendRequest:
     if connection.in_atomic_block:
         return request
     release_before_waiting()
+
+    if notify := on_upload.get():
+        notify(1)
     try:
         return get_transfers().uploader.start(request).result(settings.SCALABLE_PULSAR_TIMEOUT_SECONDS)
     except TimeoutError:
         raise PulsarUnavailable(problem=_UNCONFIRMED) from None
+    finally:
+        if notify:
+            notify(-1)
 
 
 async def upload_async(request: AppendRequest) -> AppendRequest:

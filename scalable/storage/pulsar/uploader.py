@@ -10,6 +10,7 @@ from time import monotonic
 from typing import Any
 
 from django.conf import settings
+from django.db import Error
 from msgspec.structs import replace
 
 from scalable.domain.errors import PulsarUnavailable
@@ -25,6 +26,8 @@ MAX_PENDING_BYTES = 128 * 1024 * 1024
 IDLE_SECONDS = 600.0
 REOPEN_SECONDS = 1.0
 RECENT_SECONDS = 30.0
+SEAL_CHECK_SECONDS = 10.0
+BUSY = "too many writes are waiting for it"
 
 
 @dataclass(slots=True)
@@ -37,6 +40,7 @@ class _Writer:
     is_opening: bool = False
     reopen_at: float = 0.0
     used_at: float = 0.0
+    unconfirmed: int = 0
 
 
 class _Upload:
@@ -71,6 +75,8 @@ class Uploader:
         self._pool = ThreadPoolExecutor(OPENING_THREADS, thread_name_prefix="pulsar_open")
         self._preparing = threading.Lock()
         self._is_prepared = False
+        self._seal_check: Future[None] | None = None
+        self._seal_check_at = monotonic() + SEAL_CHECK_SECONDS
 
     def start(self, request: AppendRequest) -> Future[AppendRequest]:
         """Send all batches at once. The result has their locations, or is PulsarUnavailable."""
@@ -80,10 +86,12 @@ class Uploader:
                 if writer := self._select_writer(upload, batch):
                     sends.append((index, writer, writer.topic, writer.producer))
             if sends and self._pending_bytes >= MAX_PENDING_BYTES:
-                upload.problem = "too many writes are waiting for it"
+                upload.problem = BUSY
             if upload.problem:
                 sends = []
             upload.remaining = len(sends)
+            for _, writer, *_ in sends:
+                writer.unconfirmed += 1
             self._pending_bytes += sum(_memory_bytes(request.batches[index]) for index, *_ in sends)
         if not sends:
             upload.finish()
@@ -104,7 +112,7 @@ class Uploader:
             return next((writer.problem for writer in recent if writer.problem), None)
 
     def maintain(self) -> None:
-        """Close idle producers and reopen failed ones, so that the first write after an outage succeeds."""
+        """Close unneeded producers. Reopen failed ones, so that the first write after an outage succeeds."""
         with self._lock:
             for key, writer in list(self._writers.items()):
                 if not writer.is_opening and monotonic() - writer.used_at > IDLE_SECONDS:
@@ -112,8 +120,33 @@ class Uploader:
                 elif writer.problem:
                     self._start_opening(key, writer)
 
+        is_checking = self._seal_check is not None and not self._seal_check.done()
+        if monotonic() >= self._seal_check_at and not is_checking:
+            self._seal_check_at = monotonic() + SEAL_CHECK_SECONDS
+            self._seal_check = self._pool.submit(self._close_sealed)
+
     def close(self) -> None:
         self._pool.shutdown(cancel_futures=True)
+
+    def _close_sealed(self) -> None:
+        """Close the producers of sealed and deleted segments, whose topics a restarted broker would load."""
+        with self._lock:
+            quiet = [key for key, writer in self._writers.items() if _is_quiet(writer)]
+        if not quiet:
+            return
+
+        try:
+            closed = catalog.find_closed(quiet)
+        except Error as error:
+            logger.warning("Could not look for sealed segments: %s", error)
+            return
+        finally:
+            catalog.release_connection()
+
+        with self._lock:
+            for key in closed:
+                if key in self._writers and _is_quiet(self._writers[key]):
+                    self._retire(self._writers.pop(key))
 
     def _select_writer(self, upload: _Upload, batch: NewBatch) -> _Writer | None:
         """Return an open writer if the batch must be sent, and start opening one if there is none."""
@@ -164,6 +197,7 @@ class Uploader:
                 upload.problem = writer.problem = problem
                 self._retire(writer)
             self._pending_bytes -= _memory_bytes(batch)
+            writer.unconfirmed -= 1
             upload.remaining -= 1
             is_last = not upload.remaining
         if is_last:
@@ -223,6 +257,11 @@ class Uploader:
             max_pending_messages=0,  # MAX_PENDING_BYTES is the limit.
             batching_enabled=False,
         )
+
+
+def _is_quiet(writer: _Writer) -> bool:
+    is_busy = writer.is_opening or writer.unconfirmed > 0
+    return not is_busy and monotonic() - writer.used_at >= SEAL_CHECK_SECONDS
 
 
 def _memory_bytes(batch: NewBatch) -> int:

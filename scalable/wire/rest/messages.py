@@ -164,6 +164,26 @@ class SkippedBatch(TypedDict):
     problem: str
 
 
+class SegmentLoss(TypedDict):
+    """A segment's lost batches. They lie from `firstOffset` up to `endOffset`, possibly among intact ones."""
+
+    segmentId: int
+    batches: int
+    messages: int
+    firstOffset: int
+    endOffset: int
+
+
+class LostBatches(TypedDict):
+    """Batches whose payloads Pulsar has lost.
+
+    Unless `nextSegmentId` is null, the request ran out of time. Repeat it with that id as `fromSegmentId`.
+    """
+
+    segments: list[SegmentLoss]
+    nextSegmentId: int | None
+
+
 class ProducerState(TypedDict):
     """A producer's deduplication state. `lastUsedAtMs` can lag its last message by 10 seconds.
 

@@ -213,6 +213,8 @@ CALLS: dict[str, Call] = {
     "seek": lambda admin: admin.seek(TOPIC, SUBSCRIPTION, 1),
     "clearBacklog": lambda admin: admin.clear_backlog(TOPIC, SUBSCRIPTION),
     "skip": lambda admin: admin.skip(TOPIC, SUBSCRIPTION, 1),
+    "listLostBatches": lambda admin: admin.list_lost_batches(TOPIC),
+    "skipLostBatches": lambda admin: admin.skip_lost_batches(TOPIC),
     "skipCorruptBatch": lambda admin: admin.skip_corrupt_batch(TOPIC, 0, 1),
     "publishMessages": lambda admin: admin.publish_messages(TOPIC, [{"value": "a"}]),
     "browseMessages": lambda admin: admin.browse_messages(

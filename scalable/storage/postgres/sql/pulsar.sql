@@ -39,6 +39,55 @@ BEGIN
 END
 $$;
 
+-- Return the size and the place of a log's newest batches.
+CREATE FUNCTION segment_newest_sizes(p_log_id bigint, max_batches bigint)
+RETURNS TABLE (size_bytes integer, is_inline boolean, appended_at timestamptz) LANGUAGE plpgsql STABLE ROWS 10
+SET jit = off SET plan_cache_mode = force_generic_plan
+SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off AS $$
+BEGIN
+    RETURN QUERY
+    SELECT segment_batch_bytes(b), b.ledger_id IS NULL, b.appended_at FROM segment_batch b
+    WHERE b.log_id = p_log_id ORDER BY b.base_offset DESC LIMIT max_batches;
+END
+$$;
+
+-- Return the batch that refers to a log's highest entry.
+CREATE FUNCTION segment_highest_entry(p_log_id bigint)
+RETURNS SETOF segment_batch LANGUAGE plpgsql STABLE ROWS 1
+SET jit = off SET plan_cache_mode = force_generic_plan
+SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off AS $$
+BEGIN
+    RETURN QUERY
+    SELECT * FROM segment_batch b WHERE b.log_id = p_log_id AND b.ledger_id IS NOT NULL
+    ORDER BY b.ledger_id DESC, b.entry_id DESC LIMIT 1;
+END
+$$;
+
+-- Return the committed batches that refer to the entries from the first position up to the end one.
+CREATE FUNCTION segment_entries_between(
+    p_log_id bigint, first_ledger bigint, first_entry bigint, end_ledger bigint, end_entry bigint, max_batches bigint
+) RETURNS SETOF segment_batch LANGUAGE plpgsql STABLE ROWS 10
+SET jit = off SET plan_cache_mode = force_generic_plan
+SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off AS $$
+BEGIN
+    -- An index scan ends only at the first column of a row comparison. Without the first query, finding nothing at the
+    -- end of a ledger would read the whole next ledger.
+    IF NOT coalesce((
+        SELECT (b.ledger_id, b.entry_id) < (end_ledger, end_entry) FROM segment_batch b
+        WHERE b.log_id = p_log_id AND b.ledger_id IS NOT NULL AND (b.ledger_id, b.entry_id) >= (first_ledger, first_entry)
+        ORDER BY b.ledger_id, b.entry_id LIMIT 1), false) THEN
+        RETURN;
+    END IF;
+    RETURN QUERY
+    SELECT * FROM segment_batch b
+    WHERE b.log_id = p_log_id AND b.ledger_id IS NOT NULL
+      AND (b.ledger_id, b.entry_id) >= (first_ledger, first_entry) AND (b.ledger_id, b.entry_id) < (end_ledger, end_entry)
+      AND CASE WHEN b.transaction_id = segment_hidden_id() THEN false
+               ELSE coalesce(segment_batch_outcome(b.log_id, b.base_offset, b.transaction_id), 'committed') = 'committed' END
+    ORDER BY b.ledger_id, b.entry_id LIMIT max_batches;
+END
+$$;
+
 -- Raise a topic's floor to the lowest entry that a batch refers to, or to the given end if there is none.
 -- That is not always the entry of the first batch, because uploads can commit in any order.
 CREATE FUNCTION segment_raise_floor(p_name text, end_ledger_id bigint, end_entry_id bigint) RETURNS void

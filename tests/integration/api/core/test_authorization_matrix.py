@@ -181,6 +181,8 @@ EXPECTED_PERMISSIONS = {
     "grantOnInstallation": Permission.SUPERUSER,
     "beginTransaction": Permission.TRANSACT,
     "createSubscription": Permission.CONSUME,
+    "listLostBatches": Permission.ADMIN,
+    "skipLostBatches": Permission.ADMIN,
     "skipCorruptBatch": Permission.ADMIN,
     "createDeadLetterTopic": Permission.PRODUCE,
     "redrive": Permission.PRODUCE,

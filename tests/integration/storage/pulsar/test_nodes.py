@@ -1,6 +1,8 @@
 """Clients of real nodes whose topics store their payloads in Pulsar."""
 
 import asyncio
+import os
+import re
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -8,7 +10,9 @@ from typing import Any
 import httpx
 import pulsar
 import pytest
+from click.testing import CliRunner, Result
 
+from scalable.cli import root
 from scalable.client import (
     Admin,
     AsyncProducer,
@@ -21,8 +25,14 @@ from scalable.client import (
     StreamConsumer,
     TransactionClient,
 )
+from scalable.domain.diagnosis import ProblemKind
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.dead_letters import redrive_subscription
+from scalable.metadata import topics
+from scalable.pulsar.admin import PulsarAdmin
+from scalable.services.diagnosis.runs import diagnose
+from scalable.services.storage import sweep_storage
+from scalable.storage.pulsar import catalog
 from scalable.utils.prepared import execute
 from tests.support.client.proxy import TcpProxy
 from tests.support.processes import LiveNode, ProcessFactory
@@ -249,3 +259,112 @@ async def test_producer_retries_in_order_while_the_broker_is_down(
             assert len(await run_sync(admin.peek, TOPIC, "stream", count=100)) == len(values)
         async with AsyncStreamConsumer(url, TOPIC, "stream", token) as stream:
             assert [(await stream.receive(timeout_seconds=WAIT_SECONDS)).value for _ in values] == values
+
+
+async def test_uploads_to_a_hanging_broker_delay_no_other_topic(
+    start_node: StartNode, pulsar_cluster: PulsarCluster
+) -> None:
+    """A role has 0.7 MiB for appends and for bodies, and 2.7 MiB for uploads."""
+
+    async def wait_for_metric(pattern: str) -> None:
+        def read_metrics() -> str:
+            return httpx.get(f"{url}/metrics", headers=node.headers, timeout=WAIT_SECONDS).text
+
+        await run_sync(wait_until, lambda: re.search(pattern, read_metrics()))
+
+    values = [b"%03d" % number + os.urandom(100_000) for number in range(40)]
+    async with TcpProxy(pulsar_cluster.service_url) as binary, TcpProxy(pulsar_cluster.admin_url) as web:
+        node = await run_sync(start_node, SCALABLE_TENANT_BUFFER_BYTES=str(2**20), **through(binary, web))
+        url, token = node.url, node.admin_token
+        with Admin(url, token) as admin:
+            await run_sync(admin.create_topic, OTHER)
+            await run_sync(create_topic, admin, TOPIC)
+
+        async with (
+            httpx.AsyncClient(base_url=url, headers=node.headers, timeout=WAIT_SECONDS) as http,
+            AsyncProducer(url, TOPIC, token, send_timeout_seconds=None) as producer,
+            AsyncProducer(url, OTHER, token) as other,
+        ):
+            binary.pause_responses()
+            body = {"key": "rest", "value": "x" * 750_000}
+            calls = [
+                asyncio.create_task(http.post(MESSAGES, json=body, headers=headers))
+                for headers in ({}, {"Idempotency-Key": "one"})
+            ]
+            await wait_for_metric(r'scalable_pool_used\{.*"upload bytes".*\} 1\.5\d*e\+06')
+            sends = [await producer.submit("k", value) for value in values]
+            await wait_for_metric(r'scalable_pool_refusals_total\{.*"upload bytes"')
+
+            await other.send("k", os.urandom(10_000))
+            assert (await http.post(MESSAGES.replace(TOPIC, OTHER), json=body)).is_success
+            assert not any(task.done() for task in (*sends, *calls))
+
+            binary.resume_responses()
+            await asyncio.gather(*sends)
+            assert [response.status_code for response in await asyncio.gather(*calls)] == [200] * 2
+
+        async with AsyncStreamConsumer(url, TOPIC, "stream", token) as stream:
+            received = [await stream.receive(timeout_seconds=WAIT_SECONDS) for _ in range(len(values) + 2)]
+        assert [message.value for message in received if message.key == "k"] == values
+
+
+def find_problems(admin: Admin, kind: ProblemKind) -> list[Any]:
+    diagnose()
+    return admin.get_diagnosis(topic=TOPIC, kind=kind)["problems"]
+
+
+def test_loss_is_reported_and_ends_with_a_skip(
+    start_node: StartNode,
+    pulsar_cluster: PulsarCluster,
+    pulsar_namespace: str,
+    admin: PulsarAdmin,
+    settings: Any,
+) -> None:
+    def skip_lost(*options: str, answer: str = "") -> Result:
+        arguments = ["--url", node.url, "--token", token, "messages", "skip-lost", TOPIC, *options]
+        return CliRunner().invoke(root.command, arguments, input=answer)
+
+    settings.PULSAR_URL, settings.PULSAR_ADMIN_URL = pulsar_cluster.service_url, pulsar_cluster.admin_url
+    settings.SCALABLE_PULSAR_NAMESPACE = pulsar_namespace
+    writer = start_node()
+    with Admin(writer.url, writer.admin_token) as server:
+        create_topic(server, TOPIC)
+        for value in ("lost", "lost too"):
+            server.publish_messages(TOPIC, [{"key": "k", "value": value}] * 2)
+        split(topics.read(TopicName.resolve(TOPIC)), 0)
+        server.publish_messages(TOPIC, [{"key": "k", "value": "in the child"}])
+    writer.process.stop()
+
+    node = start_node()
+    token = node.admin_token
+    with Admin(node.url, token) as server:
+        sweep_storage()
+        assert find_problems(server, "loss") == []
+        assert server.skip_lost_batches(TOPIC) == {"segments": [], "nextSegmentId": None}
+
+        parent = catalog.list_segment_topics(server.get_topic(TOPIC)["incarnation"], 0, limit=1)[0]
+        admin.request("DELETE", f"persistent/{parent}", params={"force": True})
+        sweep_storage()
+        (problem,) = find_problems(server, "loss")
+        assert (problem["severity"], problem["details"]["cause"]) == ("critical", "missing_in_pulsar")
+        with StreamConsumer(node.url, TOPIC, "stream", token) as stream, pytest.raises(StoredBatchLost):
+            receive(stream, 1)
+
+        # The last warm-up message is lost too.
+        assert problem["details"]["messages"] == 5
+        assert skip_lost("--dry-run").exit_code == 0
+        assert "Drop 5 messages" in skip_lost(answer="n").output
+        assert len(find_problems(server, "loss")) == 1
+        assert "Messages dropped: 5." in skip_lost(answer="y").output
+        assert find_problems(server, "loss") == []
+
+        sweep_storage()
+        assert find_problems(server, "loss") == []
+        assert "Messages dropped: 0." in skip_lost("--yes").output
+        assert server.get_quota(TOPIC)["usage"]["droppedMessages"] == 5
+        server.publish_messages(TOPIC, [{"key": "k", "value": "last"}])
+
+    with StreamConsumer(node.url, TOPIC, "stream", token) as stream:
+        assert receive(stream, 2) == [b"in the child", b"last"]
+    with QueueConsumer(node.url, TOPIC, "queue", token) as queue:
+        assert receive(queue, 2) == [b"in the child", b"last"]

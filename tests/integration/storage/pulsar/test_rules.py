@@ -1,6 +1,5 @@
 """The rules in docs/design/pulsar-storage.md, against a real broker."""
 
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -21,72 +20,29 @@ from scalable.services.subscriptions.backlog import read_backlog
 from scalable.services.subscriptions.lifecycle import create_subscription
 from scalable.services.subscriptions.seek import skip
 from scalable.storage.postgres import disk
-from scalable.storage.postgres.appends import validate_batches
 from scalable.storage.pulsar import catalog, cluster, payloads
 from scalable.storage.pulsar.namespace import StorageNamespace
 from scalable.storage.pulsar.payloads import close_transfers
-from scalable.storage.registry import SegmentStorage
-from scalable.storage.types import AppendOutcome, AppendRequest, EntryLocation, ReadRequest, SegmentKey
+from scalable.storage.types import SegmentKey
 from scalable.utils.prepared import execute
 from scalable.wire.records.batch import Record, encode_batch
-from tests.support.pulsar import PulsarCluster
-from tests.support.pulsar_storage import WAIT_SECONDS, UploadingStorage
+from tests.support.pulsar_storage import (
+    WAIT_SECONDS,
+    commit,
+    held_entries,
+    locations,
+    pass_backup_window,
+    read_from_broker,
+    request,
+    storage,
+    topic_path,
+    upload,
+)
 from tests.support.rest.client import NAMESPACE, Rest
 from tests.support.services.consumer_group import Group
 from tests.support.storage import batch, new_store, read_all, remove_store, sequences
 from tests.support.values import non_null
 from tests.support.waiting import wait_until
-
-storage = SegmentStorage()
-
-
-@pytest.fixture
-def key(pulsar_storage: UploadingStorage) -> SegmentKey:
-    return new_store(storage)
-
-
-@pytest.fixture
-def admin(pulsar_cluster: PulsarCluster) -> Iterator[PulsarAdmin]:
-    with pulsar_cluster.admin() as client:
-        yield client
-
-
-def request(key: SegmentKey, *batches: bytes) -> AppendRequest:
-    return AppendRequest(key.incarnation, validate_batches(key.segment_id, batches))
-
-
-def upload(key: SegmentKey, *numbers: int) -> AppendRequest:
-    return UploadingStorage().upload(request(key, *(batch(number, number + 1) for number in numbers)))
-
-
-def commit(uploaded: AppendRequest) -> AppendOutcome:
-    return storage.append_group([uploaded], wait="fully")[0]
-
-
-def locations(key: SegmentKey) -> list[EntryLocation | None]:
-    (page,) = storage.read_index(
-        incarnation=key.incarnation, requests=[ReadRequest(0, 0)], max_bytes=2**30, max_batches=100
-    )
-    return [each.location for each in non_null(page).batches]
-
-
-def topic_path(key: SegmentKey) -> str:
-    return f"persistent/{next(filter(None, locations(key))).topic}"
-
-
-def read_from_broker(key: SegmentKey) -> list[int]:
-    close_transfers(WAIT_SECONDS)
-    return sequences(storage, key)
-
-
-def held_entries(admin: PulsarAdmin, path: str) -> int:
-    stats = admin.get(f"{path}/stats", params={"getPreciseBacklog": True})
-    return int(stats["subscriptions"]["hold"]["msgBacklog"])
-
-
-def pass_backup_window() -> None:
-    execute("UPDATE segment_pulsar_floor SET recorded_at = recorded_at - interval '3 days'")
-    execute("UPDATE segment_pulsar_topic SET unused_since = unused_since - interval '3 days'")
 
 
 def test_seal_rejects_the_commit_but_leaves_the_pulsar_topic_open(key: SegmentKey) -> None:
@@ -222,7 +178,7 @@ def test_space_is_freed_only_after_the_backup_window(
     sweep_storage()
 
     def is_ledger_deleted() -> bool:
-        admin.request("POST", f"{path}/trim")
+        sweep_storage()
         return first.ledger_id not in [
             each["ledgerId"] for each in admin.get(f"{path}/internalStats")["ledgers"]
         ]

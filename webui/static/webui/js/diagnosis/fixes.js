@@ -2,9 +2,11 @@
 
 import { scopeUrl } from "../admin/scopes.js";
 import { actionDialog, api, button, can, format, pageUrl, toast, topicUrl } from "../kit/index.js";
+import { openSkipLost } from "../messages/lost.js";
 import { lagFixes } from "./lag.js";
 
 const MAX_SEGMENTS = 65_536;
+export const INLINE_CAUSES = ["small_batches", "large_batches"];
 
 const link = (label, href) => button(label, { href });
 const primaryLink = (label, href) => button(label, { variant: "primary", href });
@@ -14,7 +16,10 @@ const change = (label, scope, onclick) =>
 
 const FIXES = {
   lag: lagFixes,
-  loss: ({ topic }) => change("Acknowledge…", topic, () => openAcknowledgeLoss(topic)),
+  loss: ({ topic, details }) =>
+    details.cause === "missing_in_pulsar"
+      ? change("Skip lost batches…", topic, () => openSkipLost(topic))
+      : change("Acknowledge…", topic, () => openAcknowledgeLoss(topic)),
   overload: (problem) => [
     link("Simulate a policy", topicUrl(problem.topic, "autoscaling", { action: "simulate" })),
     overloadFix(problem),
@@ -45,6 +50,7 @@ function replicationFix({ topic, subscription, details }) {
 }
 
 function quotaFix({ resource, details }) {
+  if (INLINE_CAUSES.includes(details.cause)) return link("View storage policy", scopeUrl(resource));
   if (["segments", "cursors"].includes(details.cause)) return primaryLink("View limits", scopeUrl(resource));
   const keeper = keeperLink(resource, details);
   if (details.cause !== "sealed_segments") return [keeper, primaryLink("Change quota", scopeUrl(resource))];

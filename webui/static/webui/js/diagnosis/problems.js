@@ -2,7 +2,7 @@
 
 import { scopeUrl } from "../admin/scopes.js";
 import { banner, format, h, pill, timestamp, topicUrl } from "../kit/index.js";
-import { fixButtons } from "./fixes.js";
+import { fixButtons, INLINE_CAUSES } from "./fixes.js";
 import { lagNote } from "./lag.js";
 
 const LABELS = {
@@ -23,7 +23,8 @@ export const severityTone = (severity) => (severity === "critical" ? "danger" : 
 /** Return the pill for a row of a list, or null if the row is known to have no problem. */
 export function statusPill({ status, problem }) {
   if (status === "healthy") return null;
-  const element = problem ? pill(LABELS[status], severityTone(problem.severity)) : pill("Unknown");
+  const label = INLINE_CAUSES.includes(problem?.details.cause) ? "Not in Pulsar" : LABELS[status];
+  const element = problem ? pill(label, severityTone(problem.severity)) : pill("Unknown");
   element.title = problem?.summary ?? "Topics have not been diagnosed recently.";
   return element;
 }

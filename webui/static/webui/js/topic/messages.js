@@ -20,6 +20,7 @@ import {
 } from "../kit/index.js";
 import { openSelectedMessage } from "../messages/details.js";
 import { openDownload } from "../messages/download.js";
+import { openSkipLost } from "../messages/lost.js";
 import { openProduce } from "../messages/produce.js";
 import { PAGE_SIZE, read, readTail, TAIL_SIZE } from "../messages/reader.js";
 import {
@@ -311,6 +312,7 @@ function start() {
         onclick: redriveAll,
       }),
       button("Skip a corrupt batch", { permission: "admin", onclick: () => openSkipCorrupt(restart) }),
+      button("Skip lost batches", { permission: "admin", onclick: () => openSkipLost(topic.name, restart) }),
     ]),
   );
   polling?.stop();
