@@ -5,7 +5,6 @@ import json
 import logging
 import time
 from collections.abc import Awaitable, Callable
-from functools import partial
 from typing import Any
 
 from django.conf import settings
@@ -63,7 +62,8 @@ class BodyLimitMiddleware:
                 await send_error(scope, send, body.error)
 
     async def _run_with_body(self, scope: Any, receive: Receive, send: Send, held: memory.Movable) -> None:
-        token = on_upload.set(partial(asyncio.get_running_loop().call_soon_threadsafe, held.count_uploads))
+        loop = asyncio.get_running_loop()
+        token = on_upload.set(lambda change: loop.call_soon_threadsafe(held.count_uploads, change))
         try:
             await self._application(scope, receive, send)
         finally:

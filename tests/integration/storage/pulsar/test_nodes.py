@@ -297,7 +297,8 @@ async def test_uploads_to_a_hanging_broker_delay_no_other_topic(
 
             await other.send("k", os.urandom(10_000))
             assert (await http.post(MESSAGES.replace(TOPIC, OTHER), json=body)).is_success
-            assert not any(task.done() for task in (*sends, *calls))
+            assert not any(send.done() for send in sends)
+            assert not any(call.done() for call in calls)
 
             binary.resume_responses()
             await asyncio.gather(*sends)

@@ -62,6 +62,11 @@ def entries_after_trim(admin: PulsarAdmin, path: str) -> int:
     return int(admin.get(f"{path}/internalStats")["numberOfEntries"])
 
 
+def entries_after_sweep(admin: PulsarAdmin, path: str) -> int:
+    sweep_storage()
+    return entries_after_trim(admin, path)
+
+
 def clear_hold(admin: PulsarAdmin, path: str) -> None:
     admin.request("POST", f"{path}/subscription/hold/skip_all")
 
@@ -120,7 +125,7 @@ def test_repair_keeps_the_backup_window(key: SegmentKey, admin: PulsarAdmin) -> 
     storage.trim(key, before_offset=2, max_batches=10)
 
     clear_hold(admin, path)
-    wait_until(lambda: (sweep_storage(), entries_after_trim(admin, path))[1] < 3)
+    wait_until(lambda: entries_after_sweep(admin, path) < 3)
     assert (entries_after_trim(admin, path), held_entries(admin, path)) == (2, 2)
 
     # A backup also needs the topic of a deleted segment.
@@ -136,7 +141,7 @@ def test_floor_that_an_older_sweep_applied_frees_its_space(key: SegmentKey, admi
     sweep_storage()
 
     execute("DELETE FROM segment_pulsar_floor")
-    wait_until(lambda: (sweep_storage(), entries_after_trim(admin, path))[1] == 1)
+    wait_until(lambda: entries_after_sweep(admin, path) == 1)
     assert read_from_broker(key) == [1]
 
 
@@ -169,7 +174,7 @@ def test_sweep_can_die_at_each_step_of_freeing_space(
         clear_hold(admin, path)
         assert entries_after_trim(admin, path) >= 1
 
-        wait_until(lambda: (sweep_storage(), entries_after_trim(admin, path))[1] == 1)
+        wait_until(lambda: entries_after_sweep(admin, path) == 1)
         assert admin.get(f"{path}/retention")["retentionTimeInMinutes"] == -1
         assert list(admin.get(f"{path}/stats")["subscriptions"]) == ["hold"]
         assert held_entries(admin, path) == 1
