@@ -30,7 +30,7 @@ def live_node(
 
 async def test_preview_and_skip_lost_batches(console: Console, pulsar_cluster: PulsarCluster) -> None:
     def is_uploaded() -> bool:
-        console.call("POST", f"{TOPIC}/messages", {"messages": [{"value": "x" * 5_000}] * 3})
+        console.call("POST", f"{TOPIC}/messages", [{"value": "x" * 5_000}] * 3)
         return bool(console.call("GET", f"{TOPIC}/storagePolicy")["pulsarBytes"])
 
     def lose_a_batch() -> None:
