@@ -26,6 +26,7 @@ from scalable.domain.errors import TenantNotFound, TokenNotFound, UserExists, Us
 from scalable.domain.identity import EXTERNAL_USER_PREFIX, ExternalName, RoleMapping, is_external_user
 from scalable.domain.names import NamespaceName, TopicName
 from scalable.metadata.clock import ClockTimestamp, milliseconds, optional_milliseconds, seconds_from_now
+from scalable.metadata.clock_steps import read_last_step
 from scalable.metadata.identity import read_mappings
 from scalable.models import LoginLink, Namespace, Topic
 from scalable.models.access import AccessStamp, Grant, ServiceToken, Tenant, TokenCutoff
@@ -469,7 +470,12 @@ def _bypass(rows: QuerySet[ServiceToken]) -> None:
 
 def cut_off_tokens(role: str) -> None:
     """Invalidate a user's tokens so far. The time is this process's, like that in the tokens it signs."""
-    TokenCutoff.objects.update_or_create(role=role, defaults={"changed_at": datetime.now(UTC)})
+    times = [datetime.now(UTC), *TokenCutoff.objects.filter(role=role).values_list("changed_at", flat=True)]
+    # A token from before the clock was set back looks as if it were issued later.
+    if step := read_last_step():
+        times.append(step.from_time)
+
+    TokenCutoff.objects.update_or_create(role=role, defaults={"changed_at": max(times)})
 
 
 def delete_expired_tokens(*, before: datetime) -> int:

@@ -8,15 +8,19 @@ from typing import Any
 import pytest
 from django.db.models import F
 
+from scalable.domain.access import Subject
+from scalable.domain.errors import Unauthenticated
 from scalable.domain.operations import OperationKind
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.pending import Attempt, Holding, Record, identify_delayed
 from scalable.metadata import autoscale, operations, retention
+from scalable.metadata.access import change_rules_version, cut_off_tokens
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.cluster import ScheduleEntry
 from scalable.metadata.load import newest_watermark_ms
 from scalable.models import Clock, Heartbeat, Node, TopicStats
 from scalable.services import cluster, load, transactions, versions
+from scalable.services.access import authorization
 from scalable.services.clock_steps import check_clock
 from scalable.services.controller import sessions
 from scalable.services.diagnosis.reports import get_cluster_diagnosis
@@ -262,3 +266,14 @@ def test_passes_end_a_minute_after_the_step() -> None:
     Clock.objects.update(set_back_to=F("set_back_to") - timedelta(minutes=1))
     run_next_pass()
     assert Clock.objects.get().restart_at is None
+
+
+def test_deleting_a_user_ends_the_tokens_from_before_the_step() -> None:
+    issued = Subject("user:ada", issued_at_seconds=time.time() + HOUR - 60)
+    step_back()
+    check_clock()
+
+    cut_off_tokens("user:ada")
+    change_rules_version()
+    with pytest.raises(Unauthenticated):
+        authorization.check_revoked(subject=issued, known=authorization.rules.refresh())
