@@ -9,16 +9,14 @@ import pytest
 from django.db import connection
 
 from scalable import replicator
-from scalable.client import Admin, Checkpoint
+from scalable.client import Checkpoint
 from scalable.domain.replication import MAX_RANGES, Coverage
 from scalable.domain.subscriptions.key_ranges import message_hash
 from scalable.metadata import subscriptions as subscription_metadata
 from scalable.metadata.replication import progress as progress_metadata
-from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.node import delivery
 from scalable.node.cluster_metrics import replicated_subscription_metrics
 from scalable.services import quotas, retention
-from scalable.services.access.authorization import mint_token
 from scalable.services.messages.publish import NewMessage, publish
 from scalable.services.replication import progress, rules, subscriptions
 from scalable.services.replication.progress import DeliveryFilter, read_timelines
@@ -26,10 +24,20 @@ from scalable.services.segments import skip_corrupt_batch
 from scalable.services.subscriptions import seek
 from scalable.services.subscriptions.cursors import AtPositions
 from scalable.storage.registry import get_storage
-from scalable.storage.types import ReadRequest, SegmentKey
+from scalable.storage.types import SegmentKey
 from scalable.utils.budget import Budget
 from scalable.wire.records.batch import Record, decode_batch
 from tests.support.growth import count_work
+from tests.support.replicated_subscriptions import (
+    admin,
+    backlog,
+    consume,
+    positions,
+    record,
+    run,
+    subscribe,
+    unacknowledged,
+)
 from tests.support.replication import NAMESPACE, TOPIC, Link, Message, Site, by_key
 from tests.support.rest.client import NAMESPACE as REST_NAMESPACE
 from tests.support.rest.client import Rest
@@ -46,67 +54,6 @@ from tools.old_topic import add_history
 @pytest.fixture(autouse=True)
 def exchange_in_every_step(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(replicator, "EXCHANGE_SECONDS", 0)
-
-
-def admin(site: Site) -> Admin:
-    return Admin(site.url, mint_token(role="admin"))
-
-
-def subscribe(site: Site, **options: Any) -> None:
-    admin(site).create_subscription(TOPIC, "s", replicated=True, **options)
-
-
-def run(*links: Link, steps: int = 3) -> None:
-    for link in links * steps:
-        link.step()
-        assert not link.row.reason
-
-
-def record(site: Site) -> SubscriptionRecord:
-    with site:
-        found = subscription_metadata.find(site.topic.incarnation, "s")
-    assert found is not None
-    return found
-
-
-def positions(site: Site) -> dict[int, int]:
-    with site:
-        rows = get_storage().backlogs(incarnation=site.topic.incarnation, subscription="s")
-    return {row.segment_id: row.next_offset for row in sorted(rows, key=lambda row: -row.next_offset)}
-
-
-def backlog(site: Site) -> int:
-    return admin(site).get_subscription(TOPIC, "s")["msgBacklog"]
-
-
-def unacknowledged(site: Site) -> list[Message]:
-    """Return the messages after the cursors that the exchanged progress does not cover."""
-    requests = [ReadRequest(*each) for each in sorted(positions(site).items())]
-    subscription, messages = record(site), []
-    with site:
-        for request in requests:
-            key = SegmentKey(subscription.incarnation, request.segment_id)
-            stored = get_storage().read(
-                key, offset=request.offset, max_bytes=2**30, max_batches=1_000, kept=True
-            )
-            replicas = DeliveryFilter(subscription, [(key.segment_id, each) for each in stored.batches])
-            for batch in stored.batches:
-                done = [(0, request.offset), *replicas.find_covered(key.segment_id, batch)]
-                messages += [
-                    Message(each.key, each.value)
-                    for offset, each in enumerate(decode_batch(batch.payload), start=batch.base_offset)
-                    if not any(first <= offset < end for first, end in done)
-                ]
-    return by_key(messages)
-
-
-def consume(site: Site, targets: dict[int, int] | None = None) -> None:
-    """Acknowledge up to an offset in some segments, or else everything."""
-    topic = site.topic
-    with site:
-        for row in get_storage().backlogs(incarnation=topic.incarnation, subscription="s"):
-            position = row.stable_offset if targets is None else targets.get(row.segment_id, 0)
-            acknowledge(topic, position, segment_id=row.segment_id)
 
 
 @pytest.mark.parametrize(

@@ -25,7 +25,8 @@ from scalable.services.messages.publish import NewMessage, publish
 from scalable.services.replication import inbound, subscriptions
 from scalable.services.stats.collector import collect_stats
 from scalable.wire.records.batch import Record
-from tests.integration.replication.test_replicated_subscriptions import (
+from tests.support.cli import Command, offline_command
+from tests.support.replicated_subscriptions import (
     admin,
     consume,
     record,
@@ -33,7 +34,6 @@ from tests.integration.replication.test_replicated_subscriptions import (
     subscribe,
     unacknowledged,
 )
-from tests.support.cli import Command, offline_command
 from tests.support.replication import TOPIC, Link, Site, Sites, by_key
 from tests.support.services.consumer_group import URL, Group
 from tests.support.topology import ACTOR, make_topic

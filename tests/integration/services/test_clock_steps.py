@@ -28,11 +28,11 @@ from scalable.services.stats.collector import collect_stats
 from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey
 from scalable.utils import prepared
-from tests.integration.services.subscriptions.test_pending import Consumers, X
 from tests.support.clock import set_clock_back
 from tests.support.services.aged_topics import subscribe
 from tests.support.services.autoscale import mark_due
 from tests.support.services.consumer_group import elect_leader, new_node
+from tests.support.services.pending_keys import Consumers, X
 from tests.support.services.transactions import OWNER, authorized
 from tests.support.storage import append_batches, batch
 from tests.support.topology import make_topic, request
