@@ -251,7 +251,9 @@ def _check_subscription(
 
     if here.is_replicated != there.is_replicated:
         summary = f"Subscription {name} is replicated on only one side, so it does not follow {source}."
-        return Risk("conflict", summary, "Enable its replication on both sides.")
+        # Enabling it on the second side would count whatever either has acknowledged for both.
+        fix = "Delete the one that no consumer needs, and enable the replication of the other."
+        return Risk("conflict", summary, fix)
     return None
 
 

@@ -28,6 +28,7 @@ T = TypeVar("T")
 SUBSCRIPTION_PREFIX = "__replication."
 DEFAULT_BACKLOG_QUOTA_BYTES = 10 * 2**30
 MAX_PEERS = 32
+SHORT_ID_CHARACTERS = 8
 
 
 class LinkState(StrEnum):
@@ -73,6 +74,12 @@ def validate_peer_name(name: str) -> str:
         problem = "it must have 1 to 64 letters, digits, hyphens or underscores"
         raise InvalidName(field="peer", value=name, problem=problem)
     return name
+
+
+def name_sender(lineage_id: str, role: str | None) -> str:
+    """The receiver of a one-way link need not register the sender, and then knows only the sender's role."""
+    installation = f"installation {lineage_id[:SHORT_ID_CHARACTERS]}"
+    return f"{role} ({installation})" if role else installation
 
 
 def subscription_name(peer: str) -> str:

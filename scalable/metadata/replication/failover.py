@@ -19,7 +19,7 @@ from scalable.domain.failover import (
 )
 from scalable.domain.names import TopicName
 from scalable.domain.quotas import Quota
-from scalable.domain.replication import SUBSCRIPTION_PREFIX
+from scalable.domain.replication import SUBSCRIPTION_PREFIX, name_sender
 from scalable.domain.retention import SettingSource, resolve
 from scalable.domain.schemas import DEFAULT_STRATEGY, Strategy
 from scalable.domain.subscriptions.dead_letters import REDRIVE_PREFIX
@@ -116,14 +116,11 @@ def _to_advances(stored: Any) -> list[Advance]:
 
 # Sources
 
-# With one-way replication, the source need not be a registered peer.
-_SOURCE_NAME = Coalesce(
-    Subquery(Peer.objects.filter(lineage_id=OuterRef("lineage_id")).values("name")), "role"
-)
+_PEER_NAME = Subquery(Peer.objects.filter(lineage_id=OuterRef("lineage_id")).values("name"))
 
 
 class SourceStatus(NamedTuple):
-    """What one source has said about one topic. `source` is its name as a peer, or else its role."""
+    """What one source has said about one topic."""
 
     topic: TopicName
     incarnation: int
@@ -144,29 +141,42 @@ def list_sources(topics: QuerySet[Topic], *, limit: int) -> list[SourceStatus]:
             "topic__name",
             "topic_id",
             "lineage_id",
-            _SOURCE_NAME,
+            _PEER_NAME,
+            "role",
             "complete_at_ms",
             "description",
         )
     )
 
     found = []
-    for tenant, namespace, name, incarnation, lineage_id, source, complete_at_ms, stored in rows[:limit]:
+    for tenant, namespace, name, incarnation, lineage_id, peer, role, complete_at_ms, stored in rows[:limit]:
         description = msgspec.convert(stored, TopicDescription | None)
-        topic = TopicName(tenant, namespace, name)
+        topic, source = TopicName(tenant, namespace, name), peer or name_sender(lineage_id, role)
         found.append(SourceStatus(topic, incarnation, lineage_id, source, complete_at_ms, description))
     return found
 
 
-def find_complete_times(topics: QuerySet[Topic]) -> dict[str, int | None]:
-    """Return the time up to which all these topics are complete, by the source's name. None is unknown."""
+class SourceCompleteness(NamedTuple):
+    """`complete_at_ms` is None if it is unknown for any of the topics."""
+
+    source: str
+    complete_at_ms: int | None
+
+
+def find_completeness(topics: QuerySet[Topic]) -> dict[str, SourceCompleteness]:
+    """Return the time up to which all these topics are complete, by the lineage id of each source."""
     rows: Any = (
         _current_sources(topics)
-        .annotate(source=_SOURCE_NAME)
-        .values_list("source")
-        .annotate(oldest_ms=Min(Coalesce("complete_at_ms", 0)))
+        .values_list("lineage_id")
+        .annotate(any_role=Min("role"), oldest_ms=Min(Coalesce("complete_at_ms", 0)))
     )
-    return {source: oldest_ms or None for source, oldest_ms in rows}
+    peers = dict(Peer.objects.values_list("lineage_id", "name")) if rows else {}
+    return {
+        lineage_id: SourceCompleteness(
+            peers.get(lineage_id) or name_sender(lineage_id, role), oldest_ms or None
+        )
+        for lineage_id, role, oldest_ms in rows
+    }
 
 
 def _current_sources(topics: QuerySet[Topic]) -> QuerySet[ReplicationSource]:

@@ -8,7 +8,7 @@ import msgspec
 from django.db import transaction
 from django.db.models import Q, QuerySet
 
-from scalable.domain.replication import Pairing
+from scalable.domain.replication import Pairing, name_sender
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.standby import (
     COPY_TERM,
@@ -20,8 +20,6 @@ from scalable.domain.subscriptions.standby import (
 )
 from scalable.metadata.clock import ClockTimestamp, milliseconds
 from scalable.models import Peer, ReplicationLink, ReplicationSource, Subscription, SubscriptionReplication
-
-SHORT_ID_CHARACTERS = 8
 
 
 class StandbyRecord(NamedTuple):
@@ -113,7 +111,7 @@ def read_sharing(subscription_ids: Collection[int]) -> dict[int, Sharing]:
             if lineage_id in registered:
                 peers[registered[lineage_id]] = report
             elif not report.is_removed:
-                peers[_name_sender(lineage_id, roles.get((record.incarnation, lineage_id)))] = report
+                peers[name_sender(lineage_id, roles.get((record.incarnation, lineage_id)))] = report
 
         found[subscription_id] = Sharing(
             term=record.activity.term,
@@ -123,12 +121,6 @@ def read_sharing(subscription_ids: Collection[int]) -> dict[int, Sharing]:
             now_ms=record.now_ms,
         )
     return found
-
-
-def _name_sender(lineage_id: str, role: str | None) -> str:
-    """The receiver of a one-way link need not register the sender, and then knows only the sender's role."""
-    installation = f"installation {lineage_id[:SHORT_ID_CHARACTERS]}"
-    return f"{role} ({installation})" if role else installation
 
 
 @transaction.atomic

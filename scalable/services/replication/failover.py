@@ -31,6 +31,7 @@ from scalable.metadata.replication import sources
 from scalable.metadata.replication.failover import SourceStatus
 from scalable.services import audit
 from scalable.services.access.authorization import visible_scopes
+from scalable.services.replication import standby
 from scalable.storage.registry import get_storage
 
 MAX_SOURCES = 20_000
@@ -94,7 +95,8 @@ def check_failover(*, subject: Subject, selector: TopicSelector, limit: int, off
     # A processor's results are in other topics than its input, so the selection of one topic is too narrow.
     topic = selector.topic
     namespace = NamespaceName(topic.tenant, topic.namespace) if topic else selector.namespace
-    complete_times = facts.find_complete_times(TopicSelector(None, namespace, "").select(scopes))
+    completeness = facts.find_completeness(TopicSelector(None, namespace, "").select(scopes))
+    complete_times = {lineage_id: found.complete_at_ms for lineage_id, found in completeness.items()}
     page = _add_replay_times(checks[offset : offset + limit], complete_times)
 
     return FailoverCheck(now_ms, _summarize(checks), page)
@@ -138,7 +140,7 @@ def _add_replay_times(
 
     completed = []
     for check in checks:
-        complete_at_ms = complete_times.get(check.status.source)
+        complete_at_ms = complete_times.get(check.status.lineage_id)
         replay_times = (
             () if complete_at_ms is None else list_replay_times(check.status.incarnation, complete_at_ms)
         )
@@ -191,11 +193,11 @@ def find_differences() -> Iterator[tuple[SourceStatus, list[Difference]]]:
 
 def measure_source_lags() -> dict[str, float]:
     """Return the seconds since all topics of a source were complete, by its name, if that is known."""
-    complete_times = facts.find_complete_times(ALL_TOPICS.select(None))
-    now_ms = milliseconds(database_now()) if complete_times else 0
+    completeness = facts.find_completeness(ALL_TOPICS.select(None))
+    now_ms = milliseconds(database_now()) if completeness else 0
     return {
         source: (now_ms - complete_at_ms) / 1000
-        for source, complete_at_ms in complete_times.items()
+        for source, complete_at_ms in completeness.values()
         if complete_at_ms is not None and complete_at_ms <= now_ms
     }
 
@@ -213,3 +215,4 @@ def forget_source(*, scope: SettingScope, lineage_id: str) -> None:
 
     sources.forget(incarnations, lineage_id)
     audit.record("replication.forget", scope, before={"lineageId": lineage_id})
+    transaction.on_commit(lambda: standby.forget_peer(lineage_id, incarnations=incarnations))

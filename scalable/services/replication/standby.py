@@ -1,6 +1,6 @@
 """Record where the consumers of replicated subscriptions run, here and on the peers."""
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 from msgspec.structs import replace
 
@@ -77,9 +77,12 @@ def should_restore(record: StandbyRecord, lineage_id: str) -> bool:
     return lineage_id not in record.partners and all(report.status == "shared" for report in reports)
 
 
-def forget_peer(lineage_id: str) -> None:
-    """Stop waiting for the reports of a deleted peer. If it sends another, it counts again."""
+def forget_peer(lineage_id: str, *, incarnations: Collection[int] | None = None) -> None:
+    """Stop waiting for a peer's reports, in these topics or in all. If it sends another, it counts again."""
     for subscription_id, record in standby_metadata.read_shared_with(lineage_id).items():
+        if incarnations is not None and record.incarnation not in incarnations:
+            continue
+
         known = record.reports.get(lineage_id, PeerReport())
         standby_metadata.record_report(subscription_id, lineage_id, replace(known, is_removed=True))
         progress_metadata.record_conflict(subscription_id, known.installation_id, "")

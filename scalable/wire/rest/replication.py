@@ -167,7 +167,7 @@ class FailoverTopic(TypedDict):
 
 
 class FailoverSource(TypedDict):
-    """All selected topics of one installation. `name` is its name as a peer, or else its role."""
+    """All selected topics of one installation. `name` is its name as a peer, or else its role and id."""
 
     name: str
     lineageId: str

@@ -19,6 +19,7 @@ from scalable.services.access.authorization import mint_token
 from scalable.services.diagnosis.runs import diagnose
 from scalable.services.messages.publish import NewMessage, publish
 from scalable.services.replication import peers, rules, subscriptions
+from scalable.services.replication.failover import measure_source_lags
 from scalable.services.stats import collector
 from scalable.wire import rest
 from scalable.wire.records.batch import Record
@@ -99,7 +100,7 @@ def test_completeness_stops_at_the_first_message_that_the_peer_lacks(
     east.produce(3)
     before_ms = read_clock(east)
     link.drain()
-    assert (check(standby)["status"], check(standby)["source"]) == ("ready", "peer")
+    assert (check(standby)["status"], check(standby)["source"][:18]) == ("ready", "peer (installation")
     assert before_ms - 1 <= (check(standby)["completeUpToMs"] or 0) <= read_clock(west)
 
     with east:
@@ -139,6 +140,8 @@ def test_lost_source_stays_in_the_check_until_it_is_forgotten(west: Site, link: 
     link.drain()
     let_time_pass(west, 60)
     assert (standby.check_failover(NAMESPACE)["status"], list_risks(standby)) == ("not_ready", ["behind"])
+    with west:
+        assert [60 <= lag_seconds < 120 for lag_seconds in measure_source_lags().values()] == [True]
     let_time_pass(west, -3_600)
     assert check(standby)["status"] == "unknown"
 
@@ -225,7 +228,7 @@ def test_existing_topic_keeps_its_settings_and_reports_the_difference(
     link.drain()
     assert read_settings(standby) == (DAY_SECONDS, None, "FULL")
     (problem,) = list_problems(west)
-    assert problem["summary"].endswith("The retention is 1 d here and unlimited on peer.")
+    assert "The retention is 1 d here and unlimited on peer" in problem["summary"]
 
     standby.set_retention(TOPIC, -1)
     assert (list_problems(west), check(standby)["status"]) == ([], "ready")
@@ -253,6 +256,11 @@ def test_missing_and_conflicting_subscriptions_are_risks(link: Link, primary: Ad
     primary.create_subscription(TOPIC, "audit", replicated=True)
     link.drain()
     assert list_risks(standby) == ["conflict", "checkpoint_group"]
+
+    standby.delete_subscription(TOPIC, "audit")
+    link.drain()
+    link.drain()
+    assert list_risks(standby) == ["checkpoint_group"]
 
 
 @pytest.mark.parametrize("kind", ["STREAM", "QUEUE"])
