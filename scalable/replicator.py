@@ -228,8 +228,8 @@ CHECK_SECONDS = 15.0
 """How often an idle link reports that the peer is complete, and checks that it has lost nothing."""
 DESCRIBE_SECONDS = 10.0
 """How long a link waits before it looks for changes to the topic's settings, subscriptions and gaps."""
-FAILOVER_VERSION = "0.5.0"
-"""The first version that understands completeness, descriptions and the activity of consumers."""
+FULL_PROTOCOL_VERSION = "0.5.0"
+"""The first version that understands every field of a shipment and a progress report."""
 UPGRADE_CHECK_SECONDS = 60.0
 """How often a link to an older peer opens again, to notice an upgrade."""
 EXCHANGE_SECONDS = 1.0
@@ -267,7 +267,7 @@ class PeerState:
     @property
     def is_outdated(self) -> bool:
         """Whether the peer may have been upgraded since it announced an older version."""
-        is_older = not self.replica.supports(FAILOVER_VERSION)
+        is_older = not self.replica.supports(FULL_PROTOCOL_VERSION)
         return is_older and time.monotonic() - self.opened_at >= UPGRADE_CHECK_SECONDS
 
     @property
@@ -329,8 +329,7 @@ class LinkReplicator:
                 state = self._open()
             if time.monotonic() >= self._exchange_at:
                 self._exchange_progress(state)
-            if description := self._find_new_description(state):
-                state.ship(Outbound(state.source.progress), description)
+            self._describe(state)
             delay_seconds = self._send(state)
         except (LeaseLost, DatabaseError):
             raise
@@ -373,9 +372,13 @@ class LinkReplicator:
         self._rejected.clear()
         return state
 
+    def _describe(self, state: PeerState) -> None:
+        if description := self._find_new_description(state):
+            state.ship(Outbound(state.source.progress), description)
+
     def _find_new_description(self, state: PeerState) -> TopicDescription | None:
         """Return the topic's description if it is due for a check, and the peer has another one."""
-        if time.monotonic() < state.describe_at or not state.replica.supports(FAILOVER_VERSION):
+        if time.monotonic() < state.describe_at or not state.replica.supports(FULL_PROTOCOL_VERSION):
             return None
         state.describe_at = time.monotonic() + DESCRIBE_SECONDS
         description = describe_topic(self.lease)
@@ -386,7 +389,7 @@ class LinkReplicator:
             state.peer.name,
             partial(state.peer.post, "progress"),
             peer_lineage_id=state.peer_lineage_id,
-            with_activity=state.replica.supports(FAILOVER_VERSION),
+            with_activity=state.replica.supports(FULL_PROTOCOL_VERSION),
         )
         self._exchange_at = time.monotonic() + EXCHANGE_SECONDS
 
@@ -395,6 +398,11 @@ class LinkReplicator:
         try:
             cursors, outbound = run_on_timeline(timeline, lambda: self._read(state))
             has_advanced = outbound.reached != state.source.progress
+            if outbound.has_gap_after(state.source.progress):
+                # The peer must learn of the gap before it counts as complete.
+                state.describe_at = 0.0
+                self._describe(state)
+
             if has_advanced or not state.seconds_until_check:
                 self._adapt_targets(state, outbound)
                 state.ship(outbound)
@@ -417,7 +425,9 @@ class LinkReplicator:
 
     def _adapt_targets(self, state: PeerState, outbound: Outbound) -> None:
         """Send redriven batches without their targets, unless the peer can store those."""
-        if state.replica.supports("0.5.0") or not any(batch.target for batch in outbound.batches):
+        if state.replica.supports(FULL_PROTOCOL_VERSION) or not any(
+            batch.target for batch in outbound.batches
+        ):
             return
 
         # The peer may have finished its upgrade since the link was opened.
@@ -453,7 +463,7 @@ class LinkReplicator:
             max_request_bytes=state.replica.max_request_bytes,
             scale=state.scale,
         )
-        if state.replica.supports(FAILOVER_VERSION):
+        if state.replica.supports(FULL_PROTOCOL_VERSION):
             outbound.completeness = measure_completeness(
                 incarnation, layout, outbound.reached, cursors, read_at_ms=read_at_ms
             )

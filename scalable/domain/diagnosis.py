@@ -349,8 +349,9 @@ def describe_stranded(resource: Resource, subscription: str, sharing: Sharing) -
         " deliver them late."
     )
     fix = (
-        f"Give the topic the message TTL and quota that it has on {peer}. If the messages were produced here,"
-        f" replicate the topic to {peer}. Clearing the backlog would discard newer messages on {peer} too."
+        f"If the messages were produced here, replicate the topic to {peer}. Otherwise, if it has another"
+        f" message TTL or quota on {peer}, set the same here. Clearing the backlog would discard newer"
+        f" messages on {peer} too."
     )
     details = {"cause": "stranded_messages", "peers": [peer]}
     subject = SUBSCRIPTION_SUBJECT + subscription

@@ -12,13 +12,14 @@ from typing import Annotated, Literal, NamedTuple
 
 from msgspec import Meta, Struct
 
-from scalable.domain.retention import INFINITE_RETENTION_SECONDS
+from scalable.domain.retention import INFINITE_RETENTION_SECONDS, is_past_retention
 from scalable.domain.schemas import Strategy
 
 # What a source says about its topic
 
 MAX_DESCRIBED_SUBSCRIPTIONS = 500
 MAX_GAP_DETAIL_CHARACTERS = 500
+MAX_WAITING_TOPICS = 20
 
 Number = Annotated[int, Meta(ge=0, le=2**63 - 1)]
 Positive = Annotated[int, Meta(ge=1, le=2**63 - 1)]
@@ -53,7 +54,8 @@ class TopicDescription(Struct, frozen=True, kw_only=True, rename="camel"):
     """A source's side of a topic.
 
     `is_replica` says that replication created the topic there. Its `settings` are null until it has received
-    those of the original. `gaps` has the details of the link's unacknowledged gaps.
+    those of the original. `gaps` has the details of the link's unacknowledged gaps. `waiting_topics` names
+    other topics of the namespace whose links do not run, so the peer may never have heard of them.
     """
 
     is_replica: bool
@@ -62,6 +64,7 @@ class TopicDescription(Struct, frozen=True, kw_only=True, rename="camel"):
         tuple[SubscriptionDescription, ...], Meta(max_length=MAX_DESCRIBED_SUBSCRIPTIONS)
     ]
     gaps: Annotated[tuple[Line, ...], Meta(max_length=32)]
+    waiting_topics: Annotated[tuple[Line, ...], Meta(max_length=MAX_WAITING_TOPICS)] = ()
 
 
 # Settings
@@ -143,7 +146,8 @@ MAX_BEHIND_MS = 30_000
 """An idle link reports every 15 seconds, so a healthy topic is always complete up to a later time."""
 SETTINGS_FIX = (
     "Give both sides the same setting. Choose the longer period or the higher limit,"
-    " because the other choice deletes or refuses messages."
+    " because the other choice deletes or refuses messages. Change it on the topic itself: a replica has"
+    " values of its own, which override those of its namespace."
 )
 
 Readiness = Literal["not_ready", "unknown", "ready"]
@@ -151,14 +155,16 @@ READINESS_BY_URGENCY: tuple[Readiness, ...] = ("not_ready", "unknown", "ready")
 RiskCause = Literal[
     "unknown",
     "behind",
+    "missing_topic",
     "gap",
     "setting",
     "missing_subscription",
     "conflict",
     "checkpoint_group",
     "properties",
+    "replay_deleted",
 ]
-NOTES: frozenset[RiskCause] = frozenset({"checkpoint_group", "properties"})
+NOTES: frozenset[RiskCause] = frozenset({"checkpoint_group", "properties", "replay_deleted"})
 """These can be present in a correct set-up, so they do not change a topic's readiness."""
 
 
@@ -206,6 +212,11 @@ def find_risks(replica: Replica, *, now_ms: int) -> list[Risk]:
     return risks
 
 
+def describe_missing_topic(source: str) -> Risk:
+    summary = f"{source} should replicate this topic, but the topic is missing here or has received nothing."
+    return Risk("missing_topic", summary, f"Read the state and the reason of its link on {source}.")
+
+
 def judge(risks: Iterable[Risk]) -> Readiness:
     causes = {risk.cause for risk in risks} - NOTES
     if causes - {"unknown"}:
@@ -223,8 +234,9 @@ def _check_completeness(replica: Replica, now_ms: int) -> Iterator[Risk]:
         yield Risk("unknown", summary, "Wait for the next shipment.")
     elif now_ms - complete_at_ms > MAX_BEHIND_MS:
         fix = (
-            f"If {source} is running, check its replication status and its open transactions. If it is lost,"
-            " fail over, and let the producers send again from the time up to which the topic is complete."
+            f"If {source} is running, check its replication status and its open transactions. If it no longer"
+            " replicates the topic, forget it as a source. If it is lost, fail over, and let the producers"
+            " send again from the time up to which the topic is complete."
         )
         yield Risk("behind", f"The latest messages of {source} may be missing.", fix)
 
@@ -311,3 +323,24 @@ def find_replay_time(
     if backlog_from_ms is not None:
         times_ms.append(backlog_from_ms)
     return min(times_ms, default=None)
+
+
+def check_replay(
+    subscription: str,
+    advances: Iterable[Advance],
+    *,
+    complete_at_ms: int,
+    retention_seconds: int,
+    now_ms: int,
+) -> Risk | None:
+    """Warn if a replay needs acknowledged messages that are older than the topic's retention."""
+    oldest_ms = find_replay_time(advances, complete_at_ms=complete_at_ms, backlog_from_ms=None)
+    if oldest_ms is None or not is_past_retention(retention_seconds, since_ms=oldest_ms, now_ms=now_ms):
+        return None
+
+    summary = f"Retention may have deleted inputs that a replay of subscription {subscription} would need."
+    fix = (
+        "If its consumers publish results, keep the topic's messages for longer than they wait."
+        " After a loss, send those inputs again."
+    )
+    return Risk("replay_deleted", summary, fix)

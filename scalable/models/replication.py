@@ -100,6 +100,9 @@ class ReplicationLink(models.Model):
                 name="replication_link_state",
             ),
         ]
+        indexes = [
+            models.Index(fields=["peer"], condition=~Q(state="replicating"), name="replication_link_waiting")
+        ]
 
     def __str__(self) -> str:
         return f"Topic #{self.topic_id} to peer #{self.peer_id}"

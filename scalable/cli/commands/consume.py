@@ -10,7 +10,7 @@ from typing import Any
 import click
 
 from scalable.cli.commands.messages import WHOLE_VALUE_BYTES, MessageReader, format_message
-from scalable.cli.invocation import MAX_PAGE_SIZE, Invocation
+from scalable.cli.invocation import MAX_PAGE_SIZE, Invocation, fetch_all
 from scalable.cli.params import (
     DURATION,
     NAMESPACE,
@@ -23,6 +23,7 @@ from scalable.cli.params import (
 )
 from scalable.client import (
     AcknowledgementOverdue,
+    Admin,
     AsyncCheckpointConsumer,
     AsyncMultiTopicQueueConsumer,
     AsyncMultiTopicStreamConsumer,
@@ -130,7 +131,7 @@ def consume(
             raise click.UsageError("--max-poll-interval must be between 0.1s and 7d.")
         options["max_poll_interval_seconds"] = max_poll_interval
 
-    _confirm_takeover(invocation, topic, subscription, yes=yes)
+    _confirm_takeover(invocation, topic, str(namespace), subscription, yes=yes)
     consumer = (
         _topic_consumer(invocation, topic, subscription, kind, start, options)
         if topic is not None
@@ -143,23 +144,41 @@ def consume(
 
 
 def _confirm_takeover(
-    invocation: Invocation, topic: TopicName | None, subscription: str, *, yes: bool
+    invocation: Invocation, topic: TopicName | None, namespace: str, subscription: str, *, yes: bool
 ) -> None:
-    if topic is None or yes:
+    if yes:
         return
 
-    try:
-        with invocation.admin() as admin:
-            peer = admin.get_subscription_replication(topic, subscription).get("activePeer")
-    except (TopicNotFound, SubscriptionNotFound):
-        return
+    with invocation.admin() as admin:
+        peers = _find_active_peers(admin, topic, namespace, subscription)
 
-    if peer:
+    if peers:
         invocation.output.warn(
-            f"{subscription} is a standby of {peer}. The messages that you acknowledge here count as"
-            " acknowledged there."
+            f"{subscription} is a standby of {', '.join(sorted(peers))}. The messages that you acknowledge"
+            " here count as acknowledged there."
         )
         click.confirm("Consume it here?", abort=True, err=True)
+
+
+def _find_active_peers(admin: Admin, topic: TopicName | None, namespace: str, subscription: str) -> set[str]:
+    """Return the peers on which the consumers run, for one topic or else for those of a namespace."""
+    if topic is None:
+        summaries = fetch_all(
+            lambda size, offset: admin.search_subscriptions(
+                namespace, search=subscription, limit=size, offset=offset
+            )["subscriptions"],
+            None,
+        )
+        standbys = [
+            summary for summary in summaries if summary["name"] == subscription and summary.get("standby")
+        ]
+        return {peer for summary in standbys for peer in summary.get("peers", [])}
+
+    try:
+        peer = admin.get_subscription_replication(topic, subscription).get("activePeer")
+    except (TopicNotFound, SubscriptionNotFound):
+        return set()
+    return {peer} if peer else set()
 
 
 def _browse(

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from typing import Any, Literal, cast
 
 from scalable.client.admin.http import Json, RestClient, decode_body, page_items, topic_path
-from scalable.domain.errors import InvalidParameter, UnknownField
+from scalable.domain.errors import InvalidParameter, UnknownField, UpgradeIncomplete
 from scalable.domain.names import TopicName
 from scalable.domain.strict_json import load_shallow_json
 from scalable.domain.subscriptions.checkpoint import Checkpoint, checkpoint_from_json
@@ -418,14 +418,16 @@ class SubscriptionAdmin(RestClient):
             SubscriptionNotFound: The subscription does not exist.
             SubscriptionTypeMismatch: It is a checkpoint group.
             Forbidden: The role lacks `produce` on the topic or `consume` on the dead-letter topic.
-            UpgradeIncomplete: A process still runs 0.4, and `all_subscriptions` is not set.
+            UpgradeIncomplete: The node runs 0.4, or another process does and `all_subscriptions` is not set.
         """
         params = _redrive_params(dead_letter_topic, all_subscriptions=all_subscriptions)
         redriven = skipped = 0
         while True:
             if max_messages is not None:
                 params["maxMessages"] = min(max_messages - redriven, REDRIVE_PAGE_MESSAGES)
-            result = self._result(rest.Redrive, "POST", _path(topic, subscription, "redrive"), params=params)
+            with _refusing_older_nodes():
+                path = _path(topic, subscription, "redrive")
+                result = self._result(rest.Redrive, "POST", path, params=params)
             result["redriven"] = redriven = redriven + result["redriven"]
             result["skipped"] = skipped = skipped + result["skipped"]
             if on_progress is not None:
@@ -460,14 +462,15 @@ class SubscriptionAdmin(RestClient):
             InvalidParameter: A dead letter does not exist, or came from another subscription.
             SubscriptionNotFound: The subscription does not exist.
             Forbidden: The role lacks `produce` on the topic or `consume` on the dead-letter topic.
-            UpgradeIncomplete: A process still runs 0.4, and `all_subscriptions` is not set.
+            UpgradeIncomplete: The node runs 0.4, or another process does and `all_subscriptions` is not set.
         """
         params = _redrive_params(dead_letter_topic, all_subscriptions=all_subscriptions)
         names = ("segmentId", "offset", "edited")
         body = {"messages": [{name: each[name] for name in names if name in each} for each in messages]}
         path, redriven = _path(topic, subscription, "redriveSelected"), 0
         while True:
-            result = self._result(rest.SelectedRedrive, "POST", path, params=params, json=body)
+            with _refusing_older_nodes():
+                result = self._result(rest.SelectedRedrive, "POST", path, params=params, json=body)
             redriven += result["redriven"]
             if not result["remaining"]:
                 return {"redriven": redriven, "skipped": len(messages) - redriven, "remaining": 0}
@@ -497,9 +500,23 @@ def _path(topic: TopicName | str, subscription: str, *suffix: str) -> str:
 
 def _redrive_params(dead_letter_topic: TopicName | str | None, *, all_subscriptions: bool) -> Json:
     params: Json = {} if dead_letter_topic is None else {"deadLetterTopic": str(dead_letter_topic)}
-    if all_subscriptions:
-        params["allSubscriptions"] = "true"
+    # Send the default too, so that a node of 0.4 refuses the request instead of reaching all subscriptions.
+    params["allSubscriptions"] = "true" if all_subscriptions else "false"
     return params
+
+
+@contextmanager
+def _refusing_older_nodes() -> Iterator[None]:
+    """Explain the error of a node of 0.4. A retry without the option could reach a newer node."""
+    try:
+        yield
+    except UnknownField as error:
+        if error.field != "allSubscriptions":
+            raise
+        processes = "the node that answered"
+        raise UpgradeIncomplete(
+            feature="This client's redrive", version="0.5.0", processes=processes
+        ) from error
 
 
 def _timestamp_params(start: Edge | int | Checkpoint) -> Json:

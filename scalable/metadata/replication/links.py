@@ -17,7 +17,7 @@ from scalable.metadata.clock import ClockTimestamp, database_now, milliseconds, 
 from scalable.metadata.leases import Lease
 from scalable.metadata.replication import rules
 from scalable.metadata.replication.rules import EffectiveRule, RuleKey
-from scalable.models import ReplicationGap, ReplicationLink, ReplicationRule, Subscription
+from scalable.models import ReplicationGap, ReplicationLink, ReplicationRule, Subscription, Topic
 from scalable.utils import prepared
 
 # Links
@@ -206,6 +206,19 @@ def read_lease_age_seconds(lease: LinkLease) -> float:
     if row is None:
         raise lease.lost_error()
     return max(0.0, (database_now() - row.created_at).total_seconds())
+
+
+def list_waiting_topics(lease: LinkLease, *, limit: int) -> list[str]:
+    """Return the other topics of a link's namespace whose links to the same peer are not replicating.
+
+    The stopped ones come first, because the peer may have refused or deleted them.
+    """
+    namespace = Topic.objects.filter(pk=lease.incarnation).values("namespace_id")[:1]
+    rows = ReplicationLink.objects.filter(
+        ~Q(state=LinkState.REPLICATING.value), peer__name=lease.peer, topic__namespace_id=namespace
+    ).exclude(pk=lease.row_id)
+    ordered = rows.alias(may_start=~Q(state=LinkState.STOPPED.value)).order_by("may_start", "-pk")
+    return list(ordered.values_list("topic__name", flat=True)[:limit])
 
 
 def find_link(link_id: int) -> ReplicationLink | None:

@@ -6,6 +6,7 @@ from scalable.domain.access import Subject
 from scalable.domain.failover import (
     MAX_DESCRIBED_SUBSCRIPTIONS,
     MAX_GAP_DETAIL_CHARACTERS,
+    MAX_WAITING_TOPICS,
     TopicDescription,
     TopicSettings,
     keeps_longer,
@@ -17,6 +18,7 @@ from scalable.metadata.replication import failover as facts
 from scalable.metadata.replication import links, sources
 from scalable.metadata.replication.links import LinkLease
 from scalable.services import policies, quotas, schemas
+from scalable.storage.registry import get_storage
 
 
 def describe_topic(lease: LinkLease) -> TopicDescription:
@@ -32,6 +34,7 @@ def describe_topic(lease: LinkLease) -> TopicDescription:
         settings=None if awaits_settings else facts.read_settings([incarnation]).get(incarnation),
         subscriptions=tuple(subscriptions[:MAX_DESCRIBED_SUBSCRIPTIONS]),
         gaps=tuple(detail[:MAX_GAP_DETAIL_CHARACTERS] for detail in gaps),
+        waiting_topics=tuple(sorted(links.list_waiting_topics(lease, limit=MAX_WAITING_TOPICS))),
     )
 
 
@@ -39,9 +42,14 @@ def describe_topic(lease: LinkLease) -> TopicDescription:
 def adopt_settings(name: TopicName, original: TopicSettings, *, role: str) -> None:
     """Give a new replica the original's retention, TTL and schema strategy, where nobody has set them here.
 
+    A topic that already has messages keeps its settings. Otherwise a peer could delay its first shipment, and
+    then delete the messages of local applications with a short TTL.
+
     Raises TopicNotFound.
     """
-    topics.lock_name(name)
+    incarnation = topics.lock_name(name)
+    if any(stats.end_offset for stats in get_storage().segment_stats(incarnation=incarnation).values()):
+        return
 
     retention = overrides.read(name, "retention_seconds")
     # The server itself sets the retention of a new dead-letter topic.

@@ -4,26 +4,29 @@ See docs/design/failover.md.
 """
 
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
 from typing import NamedTuple
 
 from django.db import transaction
 
-from scalable.domain.access import Subject
-from scalable.domain.errors import InvalidParameter
+from scalable.domain.access import Scope, Subject
+from scalable.domain.errors import InvalidName, InvalidParameter
 from scalable.domain.failover import (
     READINESS_BY_URGENCY,
     Difference,
     Readiness,
     Replica,
     Risk,
+    check_replay,
     compare_settings,
+    describe_missing_topic,
     find_replay_time,
     find_risks,
     judge,
 )
-from scalable.domain.names import NamespaceName, SettingScope
+from scalable.domain.names import NamespaceName, SettingScope, TopicName
 from scalable.metadata.access import TopicSelector
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.replication import failover as facts
@@ -36,6 +39,8 @@ from scalable.storage.registry import get_storage
 
 MAX_SOURCES = 20_000
 """The most pairs of a topic and a source that one check examines."""
+NO_TOPIC = 0
+"""The incarnation of a topic that does not exist here."""
 ALL_TOPICS = TopicSelector(None, None, "")
 
 
@@ -90,6 +95,8 @@ def check_failover(*, subject: Subject, selector: TopicSelector, limit: int, off
 
     now_ms = milliseconds(database_now())
     checks = list(_check_topics(statuses, now_ms))
+    if selector.topic is None and not selector.search:
+        checks += _find_missing_topics(statuses, scopes)
     checks.sort(key=lambda check: (READINESS_BY_URGENCY.index(check.readiness), check.status.topic.path))
 
     # A processor's results are in other topics than its input, so the selection of one topic is too narrow.
@@ -97,7 +104,7 @@ def check_failover(*, subject: Subject, selector: TopicSelector, limit: int, off
     namespace = NamespaceName(topic.tenant, topic.namespace) if topic else selector.namespace
     completeness = facts.find_completeness(TopicSelector(None, namespace, "").select(scopes))
     complete_times = {lineage_id: found.complete_at_ms for lineage_id, found in completeness.items()}
-    page = _add_replay_times(checks[offset : offset + limit], complete_times)
+    page = list(_add_replay_times(checks[offset : offset + limit], complete_times, now_ms))
 
     return FailoverCheck(now_ms, _summarize(checks), page)
 
@@ -120,13 +127,49 @@ def _check_topics(statuses: Sequence[SourceStatus], now_ms: int) -> Iterator[Top
         yield TopicCheck(status, find_risks(replica, now_ms=now_ms))
 
 
+def _find_missing_topics(
+    statuses: Sequence[SourceStatus], scopes: Collection[Scope] | None
+) -> Iterator[TopicCheck]:
+    """Yield the visible topics whose links do not run, and that have no source here.
+
+    `statuses` must have all visible topics of their namespaces.
+    """
+    by_namespace = defaultdict(list)
+    for status in statuses:
+        by_namespace[status.topic.tenant, status.topic.namespace, status.lineage_id].append(status)
+
+    for (tenant, namespace, _), known in by_namespace.items():
+        latest = max(known, key=lambda status: status.complete_at_ms or 0)
+        waiting = set(latest.description.waiting_topics) if latest.description else set()
+
+        for name in waiting - {status.topic.name for status in known}:
+            is_visible = scopes is None or any(
+                scope in scopes for scope in Scope(tenant, namespace, name).enclosing
+            )
+            with suppress(InvalidName):  # The source is not trusted.
+                topic = TopicName(tenant, namespace, name)
+                missing = latest._replace(
+                    topic=topic, incarnation=NO_TOPIC, complete_at_ms=None, description=None
+                )
+                if is_visible:
+                    yield TopicCheck(missing, [describe_missing_topic(latest.source)])
+
+
 def _add_replay_times(
-    checks: Sequence[TopicCheck], complete_times: dict[str, int | None]
-) -> list[TopicCheck]:
+    checks: Sequence[TopicCheck], complete_times: Mapping[str, int | None], now_ms: int
+) -> Iterator[TopicCheck]:
     histories = facts.read_advances({check.status.incarnation for check in checks})
+    settings = facts.read_settings(list(histories))
     backlog_times = _read_backlog_times(list(histories))
 
-    def list_replay_times(incarnation: int, complete_at_ms: int) -> Iterator[tuple[str, int]]:
+    for check in checks:
+        incarnation = check.status.incarnation
+        complete_at_ms = complete_times.get(check.status.lineage_id)
+        if complete_at_ms is None or incarnation not in settings:
+            yield check
+            continue
+
+        risks, replay_times = list(check.risks), []
         for name, history in sorted(histories[incarnation].items()):
             time_ms = find_replay_time(
                 history.advances,
@@ -136,16 +179,19 @@ def _add_replay_times(
             )
             if time_ms is not None:
                 # The stored times are rounded to milliseconds, and the seek must not pass the message.
-                yield name, time_ms - 1
+                replay_times.append((name, time_ms - 1))
 
-    completed = []
-    for check in checks:
-        complete_at_ms = complete_times.get(check.status.lineage_id)
-        replay_times = (
-            () if complete_at_ms is None else list_replay_times(check.status.incarnation, complete_at_ms)
-        )
-        completed.append(replace(check, replay_times=list(replay_times)))
-    return completed
+            retention_seconds = settings[incarnation].retention_seconds
+            if risk := check_replay(
+                name,
+                history.advances,
+                complete_at_ms=complete_at_ms,
+                retention_seconds=retention_seconds,
+                now_ms=now_ms,
+            ):
+                risks.append(risk)
+
+        yield TopicCheck(check.status, risks, replay_times)
 
 
 def _read_backlog_times(incarnations: list[int]) -> dict[tuple[int, str], int]:

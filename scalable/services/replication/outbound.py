@@ -90,6 +90,13 @@ class Outbound:
     has_more: bool = False
     completeness: Completeness | None = None
 
+    def has_gap_after(self, before: LinkPosition) -> bool:
+        """Return whether the shipment leaves out messages that follow the peer's current position."""
+        return any(
+            self.starts.get(key, end) > before.offsets.get(key, 0)
+            for key, end in self.reached.offsets.items()
+        )
+
 
 def read_outbound(
     incarnation: int,

@@ -130,8 +130,8 @@ Readiness = Literal["ready", "not_ready", "unknown"]
 class FailoverRisk(TypedDict):
     """Something that a failover would lose, repeat or refuse.
 
-    `cause` is `behind`, `gap`, `setting`, `missing_subscription`, `conflict` or `unknown`. A risk that is
-    only a `note` has the cause `checkpoint_group` or `properties`, and does not change the topic's status.
+    `cause` is `behind`, `missing_topic`, `gap`, `setting`, `missing_subscription`, `conflict` or `unknown`.
+    A `note` has the cause `checkpoint_group`, `properties` or `replay_deleted` and changes no status.
     """
 
     cause: str

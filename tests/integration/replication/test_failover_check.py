@@ -156,6 +156,39 @@ def test_lost_source_stays_in_the_check_until_it_is_forgotten(west: Site, link: 
     assert standby.check_failover()["status"] == "ready"
 
 
+def test_topic_that_never_arrives_keeps_its_namespace_from_being_ready(
+    east: Site, west: Site, link: Link, primary: Admin, standby: Admin
+) -> None:
+    link.drain()
+    primary.create_topic("public/default/payments")
+    link.drain()
+    checked = standby.check_failover(NAMESPACE)
+    assert (checked["status"], checked["sources"][0]["completeUpToMs"]) == ("not_ready", None)
+    assert [risk["cause"] for risk in checked["topics"][0]["risks"]] == ["missing_topic"]
+
+    with west:
+        grants.grant(scope=Scope("public", "default", "orders"), role="bob", actions=["lookup"], actor=ACTOR)
+    with Admin(west.url, mint_token(role="bob")) as limited:
+        assert [topic["topic"] for topic in limited.check_failover()["topics"]] == [str(TOPIC)]
+
+    primary.delete_topic("public/default/payments")
+    link.drain()
+    assert standby.check_failover(NAMESPACE)["status"] == "ready"
+
+
+def test_gap_arrives_before_the_completeness_passes_it(
+    east: Site, link: Link, primary: Admin, standby: Admin, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("scalable.replicator.DESCRIBE_SECONDS", 3_600)
+    link.drain()
+    east.produce(10)
+    primary.enable_replication(NAMESPACE, "west", backlog_quota_bytes=1)
+    with east:
+        rules.sweep_links(seconds=60)
+    link.drain()
+    assert list_risks(standby) == ["gap"]
+
+
 def test_older_peer_gets_no_new_fields_until_it_is_upgraded(
     west: Site, link: Link, standby: Admin, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -239,6 +272,22 @@ def test_existing_topic_keeps_its_settings_and_reports_the_difference(
     assert (list_risks(standby), standby.get_schema_strategy(TOPIC)) == (["setting"], "FULL")
 
 
+def test_late_first_shipment_cannot_expire_local_messages(
+    east: Site, west: Site, link: Link, primary: Admin, standby: Admin
+) -> None:
+    def refuse_shipments(request: httpx.Request) -> httpx.Response:
+        return httpx.Response(503) if request.url.path.endswith("/messages") else west.serve(request)
+
+    primary.set_quota(TOPIC, message_ttl_seconds=1)
+    west.handle = refuse_shipments
+    link.step()
+    west.produce(5)
+
+    west.handle = west.serve
+    link.drain()
+    assert (read_settings(standby), list_risks(standby)) == ((DAY_SECONDS, None, "FULL"), ["setting"])
+
+
 # Subscriptions
 
 
@@ -288,9 +337,13 @@ def test_seek_to_the_replay_time_delivers_the_inputs_whose_results_may_be_missin
     with west:
         ReplicationSource.objects.update(complete_at_ms=results_complete_ms)
 
+    assert list_risks(standby) == []
     (replay,) = check(standby)["replays"]
     standby.seek(TOPIC, replay["subscription"], replay["fromMs"])
     assert standby.get_stats(TOPIC)["subscriptions"]["posting"]["msgBacklog"] == 20
+
+    standby.set_retention(TOPIC, 0)
+    assert list_risks(standby) == ["setting", "replay_deleted"]
 
 
 # Rebuilt regions

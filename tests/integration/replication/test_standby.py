@@ -315,6 +315,9 @@ def test_commands_name_the_peers_before_they_skip(
     ):
         declined = command(*arguments)
         assert (declined.status, peer in declined.err) == (130, True), arguments
+    monkeypatch.setattr("sys.stdin", io.StringIO("n\n"))
+    declined = offline_command("--url", west.url, "consume", "--namespace", "public/default", "-s", "s")
+    assert (declined.status, peer in declined.err) == (130, True)
     assert backlog(west) == 20
 
     replay = command("subscriptions", "seek", "--time", "1h", "--preview")
