@@ -110,7 +110,7 @@ def test_every_append_path_and_a_lost_payload(start_node: StartNode) -> None:
             with client.transaction() as transaction:
                 producer.send("k", b"committed", transaction=transaction)
             admin.publish_messages(f"{TOPIC}-queue-DLQ", [{"key": "k", "value": "redriven"}])
-            admin.redrive(TOPIC, "queue")
+            admin.redrive(TOPIC, "queue", all_subscriptions=True)
             assert admin.get_storage_policy(TOPIC)["postgresBytes"] == inline_bytes
             admin.remove_storage_policy(TOPIC)
             producer.send("k", b"inline")
