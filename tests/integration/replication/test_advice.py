@@ -7,6 +7,7 @@ installation must have received every message once, and in the order of its key.
 from base64 import b64decode
 from collections.abc import Iterator
 from datetime import timedelta
+from functools import partial
 from typing import Any
 
 import pytest
@@ -24,6 +25,7 @@ from scalable.services.controller.sessions import report_disconnected
 from scalable.services.diagnosis import runs
 from scalable.services.stats.collector import collect_stats
 from scalable.storage.registry import get_storage
+from scalable.storage.types import SegmentKey
 from tests.support.replication import KEYS, TOPIC, Link, Message, Site, by_key
 from tests.support.rest.client import NAMESPACE, ROOT, Rest, complete_operation, drive
 from tests.support.scaling import evaluate_at_rate
@@ -438,6 +440,39 @@ def test_each_keeper_of_a_sealed_segment_is_released(operator: Operator, limit: 
     operator.call("POST", f"{SUBSCRIPTION}/skip-all")
     operator.expect("quota", "sealed_segments", "check that the retention sweep runs")
     expect_room(operator)
+
+
+def test_finished_job_releases_its_sealed_segment(operator: Operator) -> None:
+    operator.call("PUT", f"{SUBSCRIPTION}?type=QUEUE")
+    operator.produce()
+    claim = partial(get_storage().claim, SegmentKey(operator.east.topic.incarnation, 0), subscription="s")
+    claim(consumer="c", session="c", max_messages=100, max_bytes=2**20, lease_seconds=600)
+    complete_operation(Rest(), f"{ORDERS}/split/0")
+    operator.audit()
+    operator.replicate()
+    operator.call("POST", f"{SETTINGS}/limits", {"segments": 3})
+    operator.expect("quota", "sealed_segments", "let the job finish")
+
+    operator.call("POST", f"{SUBSCRIPTION}/skip-all")
+    expect_room(operator)
+
+
+# Replication links
+
+
+def test_stopped_link_resumes_once_its_reason_is_corrected(operator: Operator) -> None:
+    operator.produce()
+    operator.replicate()
+    call(operator.west, "POST", f"{ORDERS}/quota", {"storageBytes": 1})
+    operator.produce()
+    operator.replicate()
+    operator.expect("replication", "stopped", "resume it")
+
+    call(operator.west, "DELETE", f"{ORDERS}/quota")
+    operator.call("POST", f"{ORDERS}/replication/peers/west/resume")
+    operator.link.take_over()
+    operator.replicate()
+    assert operator.diagnose("replication") == []
 
 
 # Scaling
