@@ -116,9 +116,10 @@ class Migrating:
     def halfway(self) -> None:
         if self._current is not self._after:
             name, rest = self._after.name, Rest()
+            accepted = ["repeats", "unsupported"]  # A dead-letter topic is not copied.
             for action, body, state in (
                 ("migrate", {"source": self.topic}, "READY"),
-                ("migration/cutOver", {"terminateSource": self.topic, "accept": ["repeats"]}, "COMPLETED"),
+                ("migration/cutOver", {"terminateSource": self.topic, "accept": accepted}, "COMPLETED"),
             ):
                 response = rest.call("POST", f"/admin/v2/scalable/{name.path}/{action}", body)
                 assert response.status_code == 202, response.content
