@@ -72,7 +72,8 @@ def test_redrive_ends_the_problem_on_both_sides_and_repeats_nothing(
         on_east.create_subscription(TOPIC, "mail", kind="QUEUE", replicated=True)
     fail(on_east, "a", "b", "c")
     replicate(east, west)
-    assert find_unhandled(east) == find_unhandled(west) == [3]
+    assert find_unhandled(east) == [3]
+    assert find_unhandled(west) == ([] if is_replicated_first else [3])  # A standby leaves them to its peer.
 
     on_east.redrive(TOPIC, "mail")
     on_east.create_subscription(TOPIC, "mail", kind="QUEUE", replicated=True)
