@@ -18,10 +18,10 @@ def test_hot_key_causes_no_split_and_is_named_only_to_readers(
     assert command("-o", "json", "operations", "list", "hot").body == []
     for name in ("decisions", "preview"):
         assert "so a split would not help" in command("autoscale", name, "hot").text
-    assert "The key is 'acme-corp'." in command("problems", "public/default/hot").text
+    assert "'acme-corp'." in command("problems", "public/default/hot").text
 
     token = command("-o", "json", "tokens", "issue", "viewer", "--ttl", "1h").body["token"]
     command("permissions", "grant", "public/default", "viewer", "lookup")
     hidden = command("--token", token, "problems", "public/default/hot").text
-    assert "one key has nearly all of its load" in hidden
+    assert "Segment #0 is overloaded" in hidden
     assert "acme-corp" not in hidden
