@@ -15,6 +15,7 @@ from scalable.client.errors import (
     ShutdownTimeout,
     TransactionOutcomeUnknown,
     UsedAfterFork,
+    UsedInAnotherLoop,
 )
 from scalable.client.producer.batches import BatchLimits, MessageId
 from scalable.client.producer.producer import AsyncProducer
@@ -156,6 +157,7 @@ __all__ = [
     "TransactionClient",
     "TransactionOutcomeUnknown",
     "UsedAfterFork",
+    "UsedInAnotherLoop",
     "Worker",
     "checkpoint_from_text",
     "extend_deadline",

@@ -66,6 +66,12 @@ class UsedAfterFork(RuntimeError):
     code = "used_after_fork"
 
 
+class UsedInAnotherLoop(RuntimeError):
+    """An asyncio client was called outside the event loop in which it started. The call had no effect."""
+
+    code = "used_in_another_loop"
+
+
 class TransactionOutcomeUnknown(ConnectionError):
     """No node answered a commit or an abort. The request may still have taken effect.
 

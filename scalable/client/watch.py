@@ -25,6 +25,7 @@ from scalable.client.connection import (
 )
 from scalable.client.fork import current_process, require_process
 from scalable.client.history import ObservedHistory
+from scalable.client.home_loop import HomeLoop
 from scalable.client.names import resolve_topic
 from scalable.domain.errors import TopicDeleted, TopicNotFound
 from scalable.domain.keyspace import FULL_RANGE
@@ -65,6 +66,7 @@ class Watch(Generic[State]):
         self._address, self._resource, self._client = address, resource, client
         self._session_id = uuid.uuid4().hex
         self._process = current_process()
+        self._home_loop = HomeLoop("watch")
         self.backoff = Backoff()
         self._changed = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
@@ -96,6 +98,7 @@ class Watch(Generic[State]):
             TimeoutError: The node did not respond in time.
         """
         require_process(self._process, "watch")
+        self._home_loop.bind()
         self._task = asyncio.create_task(self._run(), name=f"watch {self._resource}")
         # Mark the exception as retrieved, so asyncio does not log it if the watch is never awaited.
         self._task.add_done_callback(lambda task: task.cancelled() or task.exception())
@@ -110,6 +113,7 @@ class Watch(Generic[State]):
         """Stop watching."""
         if self._process != current_process():
             return  # The session belongs to the parent process.
+        self._home_loop.require()
         if self._task is not None:
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)
@@ -140,6 +144,7 @@ class Watch(Generic[State]):
             ConnectionLost: The watch is closed.
         """
         require_process(self._process, "watch")
+        self._home_loop.require()
         await asyncio.sleep(0)  # A loop whose condition already holds must not starve the watch.
         async with time_limit(timeout_seconds):
             while True:

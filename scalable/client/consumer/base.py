@@ -35,6 +35,7 @@ from scalable.client.consumer.worker_loop import WorkerLoop
 from scalable.client.errors import DeserializationError
 from scalable.client.fork import current_process, require_process
 from scalable.client.history import ObservedHistory
+from scalable.client.home_loop import HomeLoop
 from scalable.client.names import resolve_topic
 from scalable.client.serializers import Serializer, TypedSerializer, deserialize_batch, validate_serializer
 from scalable.client.tracing import trace_processing
@@ -203,6 +204,7 @@ class BaseConsumer(ABC, Generic[MessageT]):
             self._schemas = SchemaLoader(serializer, lambda: self._address, self._notify)
             self._serializer = dataclasses.replace(serializer, read=self._schemas.read)
         self._process = current_process()
+        self._home_loop = HomeLoop("consumer")
         self._poll_timer = PollTimer(options.get("max_poll_interval_seconds"))
         self._callbacks = _make_callbacks(cast(StreamOptions, options))
         self._worker: WorkerLoop | None = None
@@ -276,8 +278,13 @@ class BaseConsumer(ABC, Generic[MessageT]):
         """Take the next prefetched message, if a subclass can do that faster than `_peek` and `_take`."""
         return None
 
-    def _record_activity(self) -> None:
+    def _require_home(self) -> None:
         require_process(self._process, "consumer")
+        self._home_loop.require()
+
+    def _record_activity(self) -> None:
+        require_process(self._process, "consumer")  # Not `_require_home`, to save a call per message.
+        self._home_loop.require()
         self._poll_timer.reset()
 
     def _advance(self, state: State) -> None:
@@ -287,6 +294,7 @@ class BaseConsumer(ABC, Generic[MessageT]):
         require_process(self._process, "consumer")
         ended = self._state > State.RUNNING or self._failure is not None
         require_new("consumer", started=self._state is State.RUNNING, ended=ended)
+        self._home_loop.bind()
         self._advance(State.RUNNING)
 
     def _mark_closed(self) -> None:

@@ -28,6 +28,7 @@ from scalable.client.credentials import Token
 from scalable.client.errors import SendTimeout
 from scalable.client.fork import current_process
 from scalable.client.history import ObservedHistory
+from scalable.client.home_loop import HomeLoop
 from scalable.client.names import resolve_topic
 from scalable.client.producer.accumulator import BLOCKED_ERRORS, MessageAccumulator
 from scalable.client.producer.batches import BatchLimits, Entry, MessageId, Run, Submitted
@@ -116,6 +117,7 @@ class AsyncProducer(Generic[SentT]):
         """Create the identity and state that belong to one process."""
         self.name = name or f"producer-{uuid.uuid4().hex[:12]}"
         self._process = current_process()
+        self._home_loop = HomeLoop("producer")
         self._starting = asyncio.Lock()
         self._exit_flusher = exit_flusher.get()
         self._accumulator = MessageAccumulator(self._batch_limits, producer=self.name)
@@ -200,6 +202,7 @@ class AsyncProducer(Generic[SentT]):
         """
         self._detach_from_parent()
         require_new("producer", started=self._task is not None, ended=self._closing)
+        self._home_loop.bind()
         self._loop = asyncio.get_running_loop()
         welcomed = self._welcomed = self._loop.create_future()
         self._task = asyncio.create_task(self._run(), name=f"producer {self.name}")
@@ -248,6 +251,7 @@ class AsyncProducer(Generic[SentT]):
     async def _ensure_open(self) -> None:
         """Connect in a forked child, or raise if the producer cannot send."""
         self._detach_from_parent()
+        self._home_loop.require()
         async with self._starting:
             if self._needs_start and not self._closing:
                 await self.start()
@@ -276,6 +280,7 @@ class AsyncProducer(Generic[SentT]):
     async def close(self, timeout_seconds: float = 60.0) -> None:
         """Flush pending messages and disconnect. See `Producer.close`."""
         self._detach_from_parent()
+        self._home_loop.require()
         self._closing = True
         try:
             await self.flush(timeout_seconds)
@@ -312,6 +317,7 @@ class AsyncProducer(Generic[SentT]):
         """Publish a message and wait until it is stored durably. See `Producer.send`."""
         if not self._is_open():
             await self._ensure_open()
+        self._home_loop.require()
         entry = make_entry(
             self._buffer.limits,
             self._serializer,
@@ -348,6 +354,7 @@ class AsyncProducer(Generic[SentT]):
         """Queue a message without waiting for it to be stored. See `Producer.submit`."""
         if not self._is_open():
             await self._ensure_open()
+        self._home_loop.require()
         entry = make_entry(
             self._buffer.limits,
             self._serializer,
@@ -448,6 +455,7 @@ class AsyncProducer(Generic[SentT]):
     async def flush(self, timeout_seconds: float | None = None) -> None:
         """Wait until every message submitted so far is stored or rejected. See `Producer.flush`."""
         self._detach_from_parent()
+        self._home_loop.require()
         self._send_now()
         try:
             async with time_limit(self._send_timeout_seconds if timeout_seconds is None else timeout_seconds):

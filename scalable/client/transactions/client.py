@@ -27,7 +27,8 @@ from scalable.client.connection import (
 )
 from scalable.client.credentials import Token
 from scalable.client.errors import TransactionOutcomeUnknown
-from scalable.client.fork import PerProcess
+from scalable.client.fork import PerProcess, current_process, require_process
+from scalable.client.home_loop import HomeLoop
 from scalable.client.transactions.work import BaseTransaction, TransactionWork
 from scalable.domain.errors import (
     InvalidParameter,
@@ -116,9 +117,17 @@ class TransactionChannel:
         self._multiplexer: _Multiplexer | None = None
         self._connecting = asyncio.Lock()
         self._is_closed = False
+        self._process = current_process()
+        self._home_loop = HomeLoop("transaction client")
+
+    def require_home(self) -> None:
+        """Raise UsedAfterFork or UsedInAnotherLoop if the caller cannot use the connection."""
+        require_process(self._process, "transaction")
+        self._home_loop.require()
 
     async def request(self, make_frame: Callable[[int], Frame], timeout_seconds: float) -> TransactionStatus:
         """Repeat a request until a node answers it. Raises the server's error or ConnectionLost."""
+        self._home_loop.bind()
         backoff = Backoff(limit_seconds=MAX_RETRY_SECONDS)
         try:
             async with backoff.within(timeout_seconds):
@@ -159,6 +168,7 @@ class TransactionChannel:
             self._multiplexer = None
 
     async def close(self) -> None:
+        self._home_loop.require()
         self._is_closed = True
         async with self._connecting:
             await self._disconnect()
@@ -205,6 +215,7 @@ class AsyncTransaction(BaseTransaction):
 
     async def flush(self) -> None:
         """Wait until the server has confirmed all sends and acknowledgements. See `Transaction.flush`."""
+        self._channel.require_home()
         expires_at = self._expires_at or monotonic() + self._retry_timeout_seconds
         try:
             async with time_limit(expires_at - monotonic()):
@@ -226,6 +237,7 @@ class AsyncTransaction(BaseTransaction):
 
     async def commit(self) -> None:
         """Make all sends and acknowledgements take effect. See `Transaction.commit`."""
+        self._channel.require_home()
         if self._work.deferred:  # This adds work, so the transaction must still accept it.
             async with self._ending:
                 await self._flush_or_abort()
@@ -245,11 +257,13 @@ class AsyncTransaction(BaseTransaction):
 
     async def abort(self) -> None:
         """Discard the sends and have the acknowledged messages redelivered. See `Transaction.abort`."""
+        self._channel.require_home()
         async with self._ending:
             await self._abort(self._retry_timeout_seconds)
 
     async def _clean_up(self) -> None:
         try:
+            self._channel.require_home()
             await self._abort(min(CLEANUP_SECONDS, self._retry_timeout_seconds))
         except Exception as error:
             logger.warning("Could not abort transaction %s: %s", self.transaction_id, error)

@@ -264,6 +264,7 @@ class BaseMultiTopicConsumer(BaseConsumer[MessageT], Generic[MessageT, ConsumerT
             TimeoutError: The server did not confirm them within `timeout_seconds`.
             ScalableError: The consumer has failed, for example with `NamespaceNotFound`.
         """
+        self._require_home()
         self._raise_failure()
         await asyncio.gather(*(_flush(consumer, timeout_seconds) for consumer in self._consumers.values()))
         self._raise_unless_closed()
@@ -337,6 +338,7 @@ class BaseMultiTopicConsumer(BaseConsumer[MessageT], Generic[MessageT, ConsumerT
         """Flush acknowledgements for up to `timeout_seconds`, leave all subscriptions and disconnect."""
         if self._process != current_process():
             return  # The session belongs to the parent process.
+        self._home_loop.require()
         try:
             await self._revoke_keys()
         finally:

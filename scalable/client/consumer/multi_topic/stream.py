@@ -241,6 +241,7 @@ class AsyncMultiTopicStreamConsumer(BaseMultiTopicConsumer[MultiTopicMessage[Rec
         See `MultiTopicStreamConsumer.acknowledge_cumulative`.
         """
         if self._worker is None and self._is_own(message.consumer):
+            self._require_home()
             positions = self._tracker.up_to(message.number)
             self._tracker.acknowledge(positions)
             for (number, key, generation), position in positions.items():

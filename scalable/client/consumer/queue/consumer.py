@@ -22,7 +22,7 @@ from scalable.client.consumer.queue.reservations import QueueReservations
 from scalable.client.consumer.queue.segment import Claimed, QueueMessage, QueueSegment
 from scalable.client.consumer.reservation_sender import ReservationRequest, ReservationSender
 from scalable.client.credentials import Token
-from scalable.client.fork import current_process, require_process
+from scalable.client.fork import current_process
 from scalable.client.serializers import ReceivedT, Serializer
 from scalable.client.transactions.work import BaseTransaction, work_of
 from scalable.client.watch import AsyncTopologyWatch, Topology
@@ -225,6 +225,7 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
         """Flush acknowledgements for up to `timeout_seconds`, release all other messages and disconnect."""
         if self._process != current_process():
             return  # The session belongs to the parent process.
+        self._home_loop.require()
         self._advance(State.FLUSHING)
         try:
             if self._failure is None and self._fetcher_tasks:
@@ -377,7 +378,7 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
 
     async def flush(self, timeout_seconds: float = DEFAULT_TIMEOUT_SECONDS) -> None:
         """Wait until all acknowledgements are stored durably. See `QueueConsumer.flush`."""
-        require_process(self._process, "consumer")
+        self._require_home()
         async with time_limit(timeout_seconds):
             await self._wait_for_acks()
 

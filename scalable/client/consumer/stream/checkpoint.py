@@ -33,7 +33,7 @@ from scalable.client.consumer.stream.group_member import GroupMember, SessionSta
 from scalable.client.consumer.stream.owned_range import OwnedRange
 from scalable.client.consumer.stream.receive_queue import StreamReceiveQueue
 from scalable.client.credentials import Token
-from scalable.client.fork import require_process
+from scalable.client.fork import current_process
 from scalable.client.serializers import ReceivedT, Serializer
 from scalable.client.transactions.work import current_caller
 from scalable.domain.errors import CheckpointSuperseded, ConsumerStalled
@@ -194,6 +194,7 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
 
         See `CheckpointConsumer.commit`.
         """
+        self._require_home()
         frame = Commit(checkpoint=checkpoint_body(checkpoint), request_id=next(self._request_ids))
         async with time_limit(timeout_seconds):
             committed = parse_checkpoint_body((await self._request(frame)).checkpoint)
@@ -213,6 +214,7 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
 
         See `CheckpointConsumer.restore`.
         """
+        self._require_home()
         frame = Restore(checkpoint=checkpoint_body(checkpoint), request_id=next(self._request_ids))
         self._restores.add(frame.request_id)
         try:
@@ -228,7 +230,6 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
         return parse_checkpoint_body(committed.checkpoint)
 
     async def _request(self, frame: Commit | Restore) -> Committed:
-        require_process(self._process, "consumer")
         response: asyncio.Future[Committed] = asyncio.get_running_loop().create_future()
         self._requests[frame.request_id] = response
         self._unanswered[frame.request_id] = frame
@@ -446,6 +447,9 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
 
     def _end_processing(self, error: BaseException | None) -> None:
         """Count the last messages as processed if their receiver closes the consumer, or has returned."""
+        if self._process == current_process():  # In a forked child, closing does nothing.
+            self._home_loop.require()
+
         if error is not None:
             self._advance(State.ABORTING)
         elif self._receiver is current_caller() or _has_returned(self._receiver):

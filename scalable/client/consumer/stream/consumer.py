@@ -170,6 +170,7 @@ class AsyncStreamConsumer(GroupMember[ReceivedT]):
 
     async def flush(self, timeout_seconds: float = DEFAULT_TIMEOUT_SECONDS) -> None:
         """Wait until all acknowledgements are stored durably. See `StreamConsumer.flush`."""
+        self._require_home()
         async with time_limit(timeout_seconds):
             await self._yielder.yield_if_due()
             await self._finish()

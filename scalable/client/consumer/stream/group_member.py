@@ -197,6 +197,7 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
         """
         if self._process != current_process():
             return  # The session belongs to the parent process.
+        self._home_loop.require()
         try:
             await self._revoke_keys()
         finally:
