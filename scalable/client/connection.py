@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import ipaddress
 import logging
 import os
 import random
@@ -27,6 +26,7 @@ from scalable.client._utils import time_limit
 from scalable.client.credentials import Credentials, Token
 from scalable.client.fork import detach_in_children
 from scalable.client.history import ObservedHistory
+from scalable.client.proxies import find_proxy, is_loopback
 from scalable.domain.errors import (
     Forbidden,
     HelloMissing,
@@ -168,11 +168,7 @@ class ServiceAddress:
     @property
     def is_loopback(self) -> bool:
         """Whether the current node is on this machine, in which case proxies are bypassed."""
-        host = urlsplit(self.url).hostname or ""
-        try:
-            return ipaddress.ip_address(host).is_loopback
-        except ValueError:
-            return host == "localhost"
+        return is_loopback(self.url)
 
     def mark_failed(self, url: str) -> None:
         """Switch to the next node if `url` is still the current one."""
@@ -572,7 +568,7 @@ async def _open_socket(
             additional_headers=headers,
             ssl=address.tls if url.startswith("wss:") else None,
             compression=None,
-            proxy=None if address.is_loopback else True,
+            proxy=find_proxy(node_url),
             max_size=MAX_RECEIVED_BYTES,
             open_timeout=silent_nodes.open_timeout_seconds(node_url),
             close_timeout=CLOSE_TIMEOUT_SECONDS,

@@ -19,6 +19,7 @@ from scalable.client.connection import CLOSE_TOO_BIG, ConnectionLost, ServiceAdd
 from scalable.client.credentials import Token
 from scalable.client.fork import PerProcess
 from scalable.client.names import resolve_topic
+from scalable.client.proxies import find_proxy
 from scalable.domain.errors import (
     IdempotencyKeyBusy,
     IdempotencyKeysFull,
@@ -72,13 +73,7 @@ class RestClient:
         self._retry_timeout_seconds = retry_timeout_seconds
         self._timeout_seconds = timeout_seconds
         self._authorization: dict[str, str] | None = None
-        create_pool = partial(
-            httpx.Client,
-            trust_env=not self._address.is_loopback,
-            # Even for plain HTTP, httpx would load its trust store. An empty context trusts nobody.
-            verify=self._address.tls or ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT),
-        )
-        http = self._http = PerProcess(create_pool)
+        http = self._http = PerProcess(partial(_create_pool, self._address))
         urls = self._address.urls
         self._monitors = PerProcess(lambda: {each: NodeMonitor(each, http.get()) for each in urls})
 
@@ -210,6 +205,20 @@ class RestClient:
         return httpx.Response(
             response.status_code, headers=response.headers, content=bytes(body), request=response.request
         )
+
+
+def _create_pool(address: ServiceAddress) -> httpx.Client:
+    # Even for plain HTTP, httpx would load its trust store. An empty context trusts nobody.
+    tls = address.tls or ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+
+    # A mount without a port covers all ports of its host, so the direct nodes need their entries too.
+    proxies = {url: find_proxy(url) for url in address.urls}
+    mounts: dict[str, httpx.BaseTransport | None] = {}
+    if any(proxies.values()):
+        for url, proxy in proxies.items():
+            mounts[url] = httpx.HTTPTransport(verify=tls, proxy=proxy) if proxy else None
+
+    return httpx.Client(verify=tls, mounts=mounts, trust_env=False)
 
 
 def _is_idempotent(method: str, path: str) -> bool:
