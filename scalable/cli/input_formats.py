@@ -1,4 +1,4 @@
-"""Parse the input formats of `produce`. Every error names the input line."""
+"""Parse the input formats of `produce`. Every error names the input line, or the item of a JSON array."""
 
 from __future__ import annotations
 
@@ -6,11 +6,12 @@ import codecs
 import csv
 import io
 import json
+import re
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from itertools import count
+from itertools import chain, count
 from typing import IO, Any, NamedTuple
 
 import click
@@ -26,19 +27,23 @@ from scalable.wire.rest import SchemaHistory
 
 MAX_LINE_BYTES = 64 * 1024 * 1024
 """Larger than the largest message, even with JSON escaping."""
+MAX_DOCUMENT_BYTES = MAX_LINE_BYTES
+"""A JSON document is checked as a whole before any of it is sent."""
+DOCUMENT_START = re.compile(rb'(\xef\xbb\xbf)?[\s\[]*[\[{]\s*("|\Z)')
 EPOCH = datetime.fromtimestamp(0, UTC)
 
 Lines = Iterable[tuple[int, bytes]]
 
 
 class InputMessage(NamedTuple):
-    """A message and the input line on which it starts."""
+    """A message and the input line on which it starts. In a JSON array, `line` counts the items."""
 
     line: int
     record: Record
     deliver_at: datetime | None = None
     schema_version: int | None = None
     is_encoded: bool = False
+    unit: str = "line"
 
 
 class BadLine(click.ClickException):
@@ -46,8 +51,8 @@ class BadLine(click.ClickException):
 
     exit_code = USAGE
 
-    def __init__(self, number: int, problem: str) -> None:
-        super().__init__(f"Input line {number} {problem.rstrip('.')}.")
+    def __init__(self, number: int, problem: str, unit: str = "line") -> None:
+        super().__init__(f"Input {unit} {number} {problem.rstrip('.')}.")
 
 
 class ExportedSchema(msgspec.Struct, forbid_unknown_fields=True):
@@ -146,33 +151,111 @@ def _read_rows(lines: Lines, delimiter: str) -> Iterator[tuple[int, list[str]]]:
 def parse_json_lines(lines: Lines, *, key_field: str | None) -> Iterator[InputMessage]:
     """Each line is a JSON document, which is sent unchanged."""
     for number, text in _non_blank(lines):
-        try:
-            # Numbers stay text, so that a numeric key is exactly what the file says.
-            document = load_json(text, parse_int=str, parse_float=str)
-        except ValueError as error:
-            problem = (
-                f"{error.msg} (column {error.colno})" if isinstance(error, json.JSONDecodeError) else error
-            )
-            raise BadLine(number, f"is not valid JSON: {problem}") from error
-        key = None if key_field is None else _find_first_key(number, document, key_field)
+        document = _load_document(number, text)
+        key = _find_first_key(number, document, key_field, "line")
         yield InputMessage(number, Record(key, text.encode()))
 
 
-def _find_first_key(number: int, document: Any, fields: str) -> str | None:
-    """Take the first field that the line has. A deleted row has `before.id`, but no `after.id`."""
+def parse_json(lines: Lines, *, key_field: str | None) -> Iterator[InputMessage]:
+    """Each item of an array is a value. Any other document is one value.
+
+    Many tools write JSON Lines to a .json file, so more text after a complete first line means that format.
+    """
+    remaining = iter(lines)
+    non_blank = (line for line in remaining if line[1].strip())
+    first = next(non_blank, None)
+    if first is None:
+        return
+
+    if _is_json(first[1]) and (second := next(non_blank, None)):
+        yield from parse_json_lines(chain([first, second], remaining), key_field=key_field)
+        return
+
+    number = first[0]
+    text = _join_document(chain([first], remaining))
+    document = _load_document(number, text)
+    if not isinstance(document, list):
+        key = _find_first_key(number, document, key_field, "line")
+        yield InputMessage(number, Record(key, text.strip().encode()))
+        return
+
+    for position, (item, value) in enumerate(zip(document, _split_array(number, text), strict=True), start=1):
+        key = _find_first_key(position, item, key_field, "item")
+        yield InputMessage(position, Record(key, value), unit="item")
+
+
+def refuse_json_fragments(lines: Lines) -> Lines:
+    """Pass on the lines, unless the first one only begins a JSON document."""
+    for number, line in lines:
+        if number == 1 and DOCUMENT_START.match(line) and not _is_json(line):
+            raise BadLine(
+                number,
+                "begins a JSON document. To send the document or its items, pass --format json. "
+                "To send each line, pass --format lines",
+            )
+        yield number, line
+
+
+def _is_json(line: bytes) -> bool:
+    try:
+        load_json(line, parse_int=str)
+    except ValueError:
+        return False
+    return True
+
+
+def _join_document(lines: Lines) -> str:
+    text, size_bytes = io.StringIO(), 0
+    for number, line in lines:
+        size_bytes += len(line)
+        if size_bytes > MAX_DOCUMENT_BYTES:
+            raise BadLine(
+                number,
+                f"makes the JSON document longer than {MAX_DOCUMENT_BYTES:,} bytes. "
+                "Convert it to JSON Lines, for example with jq -c '.[]'",
+            )
+        text.write(_decode(number, line))
+    return text.getvalue().rstrip()
+
+
+def _load_document(first_line: int, text: str) -> Any:
+    try:
+        # Numbers stay text, so that a numeric key is exactly what the file says.
+        return load_json(text, parse_int=str, parse_float=str)
+    except json.JSONDecodeError as error:
+        problem = f"is not valid JSON: {error.msg} (column {error.colno})"
+        raise BadLine(first_line + error.lineno - 1, problem) from error
+    except ValueError as error:
+        raise BadLine(first_line, f"is not valid JSON: {error}") from error
+
+
+def _split_array(first_line: int, text: str) -> list[bytes]:
+    """Return the items without their indentation. Encoding the parsed items again could change numbers."""
+    try:
+        items = msgspec.json.decode(text, type=list[msgspec.Raw])
+        return [msgspec.json.format(bytes(item), indent=-1) for item in items]
+    except (RecursionError, msgspec.DecodeError) as error:  # Unlike `json`, msgspec rejects NaN.
+        raise BadLine(first_line, f"begins an array that is not valid JSON: {error}") from error
+
+
+def _find_first_key(number: int, document: Any, fields: str | None, unit: str) -> str | None:
+    """Take the first field that the document has. A deleted row has `before.id`, but no `after.id`."""
+    if fields is None:
+        return None
+
     for field in fields.split(","):
         with suppress(BadLine):
-            return _find_key(number, document, field)
-    return _find_key(number, document, fields)
+            return _find_key(number, document, field, unit)
+    return _find_key(number, document, fields, unit)
 
 
-def _find_key(number: int, value: Any, field: str) -> str | None:
+def _find_key(number: int, value: Any, field: str, unit: str) -> str | None:
     for name in [field] if isinstance(value, dict) and field in value else field.split("."):
         if not isinstance(value, dict) or name not in value:
-            raise BadLine(number, f"has no field {field!r}")
+            raise BadLine(number, f"has no field {field!r}", unit)
         value = value[name]
     if isinstance(value, dict | list):
-        raise BadLine(number, f"has an object or array in the key field {field!r}")
+        raise BadLine(number, f"has an object or array in the key field {field!r}", unit)
     return value if isinstance(value, str | None) else json.dumps(value)
 
 

@@ -45,7 +45,9 @@ class TargetSchemas:
                 record = self._get_encoder(message.schema_version)(message.record)
             except ValueUnencodable as error:
                 problem = f"does not match schema version {version}: {error.problem}"
-                raise BadLine(message.line, f"{problem}. To send it unchanged, pass --raw") from error
+                raise BadLine(
+                    message.line, f"{problem}. To send it unchanged, pass --raw", message.unit
+                ) from error
             yield message._replace(record=record, schema_version=version)
 
     def renumber(self, message: PrintedMessage) -> int | None:

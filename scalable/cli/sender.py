@@ -49,6 +49,7 @@ class Sender:
         on_progress: Callable[[int], None],
     ) -> None:
         self.stored = self.duplicates = self.last_line = 0
+        self.unit = "line"
         self.error: BaseException | None = None
         self.signal_number: int | None = None
         self._producer = producer
@@ -89,7 +90,7 @@ class Sender:
             with suppress(_Stopped):
                 for message in messages:
                     self._parsed.append(message)
-                    self.last_line = message.line
+                    self.last_line, self.unit = message.line, message.unit
         except (click.ClickException, OSError, *SEND_ERRORS) as error:
             return error
         return None
@@ -134,7 +135,7 @@ class Sender:
                 sequence=sequence if self._deduplicate else None,
             )
         except (BatchInvalid, MessageTooLarge) as error:
-            raise BadLine(message.line, f"cannot be sent: {error.reason}") from error
+            raise BadLine(message.line, f"cannot be sent: {error.reason}", message.unit) from error
         if not self._unconfirmed:
             self._progress_at = time.monotonic()
         self._unconfirmed[sequence] = message.line

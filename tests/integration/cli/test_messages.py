@@ -57,6 +57,65 @@ def test_produce_reads_csv_and_json_lines(command: Command, tmp_path: Path) -> N
         assert result.error["reason"].startswith(f"Input line {line} ")
 
 
+def test_produce_sends_whole_json_values(command: Command, tmp_path: Path) -> None:
+    command("topics", "create", TOPIC, "-s", "1")
+    source = tmp_path / "a.json"
+    indented = '{\n  "id": 3\n}'
+    for content in (
+        '\ufeff[\n  {"id": 1.50, "tags": [ "a, b" ]},\n  {\n    "id": 2\n  }\n]\n',
+        f"{indented}\n",
+        '{"id": 4}\n\n{"id": 5}\n',
+        "[]",
+    ):
+        source.write_text(content)
+        assert command("produce", TOPIC, "-f", str(source), "--key-field", "id").status == 0
+
+    for name, content, problem in (
+        ("a.json", '\n[\n  {"id": 6},\n  {"id" 7}\n]', "Input line 4 is not valid JSON"),
+        ("a.json", '[\n  {"id": 6}\n]\n[]', "Input line 4 is not valid JSON"),
+        ("a.json", "[1, NaN]", "Input line 1 begins an array that is not valid JSON"),
+        ("a.txt", indented, "Input line 1 begins a JSON document"),
+        ("a.txt", '[{"id": 6},\n{"id": 7}]', "Input line 1 begins a JSON document"),
+    ):
+        (tmp_path / name).write_text(content)
+        result = command("produce", TOPIC, "-f", str(tmp_path / name), "-o", "json")
+        assert result.error["reason"].startswith(problem)
+
+    stored = [(message["key"], message["value"]) for message in printed(command, "messages", "browse", TOPIC)]
+    assert sorted(stored) == [
+        ("1.50", '{"id":1.50,"tags":["a, b"]}'),
+        ("2", '{"id":2}'),
+        ("3", indented),
+        ("4", '{"id": 4}'),
+        ("5", '{"id": 5}'),
+    ]
+
+
+def test_resume_counts_the_items_of_an_array(command: Command, tmp_path: Path) -> None:
+    command("topics", "create", TOPIC)
+    source = tmp_path / "a.json"
+    produce = (
+        "produce",
+        TOPIC,
+        "-f",
+        str(source),
+        "--key-field",
+        "id",
+        "--name",
+        "a",
+        "--resume",
+        "-o",
+        "json",
+    )
+
+    source.write_text('[{"id": 1}, {"id": 2}, {}]')
+    assert command(*produce).error["reason"].startswith("Input item 3 has no field")
+
+    source.write_text('[{"id": 1}, {"id": 2}, {"id": 3}]')
+    report = command(*produce).body
+    assert (report["sent"], report["duplicates"]) == (1, 2)
+
+
 def test_produce_converts_other_encodings(command: Command, tmp_path: Path) -> None:
     command("topics", "create", TOPIC)
     table = tmp_path / "a.csv"

@@ -164,6 +164,8 @@ async def test_upload_files_and_redrive_dead_letters(console: Console) -> None:
         ("b.csv", b'id\n"open\n\n', "Line 2 has a quote that is not closed"),
         ("c.csv", b"id\n1\n\xff\n", "Line 3 is not valid UTF-8"),
         ("d.jsonl", b"{}\n\n{nope}\n", "Line 3 is not valid JSON"),
+        ("e.json", b"[\n{},\n{nope}\n]", "The file is not valid JSON"),
+        ("f.json", b"{}\n{nope}\n", "Line 2 is not valid JSON"),
     ):
         await upload(page, name, content)
         await expect(dialog).to_contain_text(problem)
@@ -188,6 +190,17 @@ async def test_upload_files_and_redrive_dead_letters(console: Console) -> None:
     await upload(page, "users.jsonl", f"{line}\n{rejected}\n{line}".encode(), key="user.id")
     await expect(dialog).to_contain_text("Line 2 was rejected")
     assert newest(console) == (1_102, LONG_NUMBER, line)
+
+    item = f'{{"id":{LONG_NUMBER},"tags":["a, ]",{{}}]}}'
+    items = json.dumps([{"id": 1}, json.loads(item), {"id": "\ud800"}], indent=2)
+    await upload(page, "users.json", items.encode(), key="id")
+    await expect(dialog).to_contain_text("Item 3 was rejected")
+    assert newest(console) == (1_104, LONG_NUMBER, item)
+
+    indented = '{\n  "name": "ada"\n}'
+    await upload(page, "user.json", indented.encode(), key="name")
+    await expect(page.get_by_text("Sent 1 of 1 message")).to_be_visible()
+    assert newest(console) == (1_105, "ada", indented)
 
     console.call("PUT", f"{TOPIC}/subscriptions/billing?type=QUEUE")
     console.call("PUT", f"{TOPIC}-failed")

@@ -1,6 +1,6 @@
-/** Read CSV and JSON Lines files as a stream, with the rules of `scalable-topics produce`. */
+/** Read CSV, JSON and JSON Lines files, with the rules of `scalable-topics produce`. */
 
-import { parseExact } from "./json_text.js";
+import { parseExact, splitArray } from "./json_text.js";
 
 const MAX_RECORD_LENGTH = 16_000_000;
 const CHUNK_BYTES = 256 * 1024;
@@ -13,17 +13,19 @@ export const DELIMITERS = { csv: ",", semicolon: ";", tsv: "\t" };
 /** A problem with the file, which the user can fix. */
 export class FileError extends Error {}
 
-const badLine = (line, problem) => new FileError(`Line ${line} ${problem}.`);
+const DOCUMENT_TOO_LONG = "makes the JSON document too long. Convert the file to JSON Lines";
+
+const badLine = (line, problem, unit = "Line") => new FileError(`${unit} ${line} ${problem}.`);
 const isObject = (value) => value !== null && typeof value === "object" && !Array.isArray(value);
 
 /**
- * Yield `{line, key, value}` for each record.
- * `fileFormat` is "jsonl" or a key of `DELIMITERS`. Throws FileError.
+ * Yield `{line, unit, key, value}` for each record. In a JSON array, `line` counts the items.
+ * `fileFormat` is "json", "jsonl" or a key of `DELIMITERS`. Throws FileError.
  */
 export async function* readMessages({ file, fileFormat, keyField }) {
-  for await (const { line, fields, value } of readRecords(file, fileFormat)) {
-    const key = keyField ? findKey(line, fields, keyField) : null;
-    yield { line, key: fileFormat === "jsonl" ? key : key || null, value };
+  for await (const { line, unit, fields, value } of readRecords(file, fileFormat)) {
+    const key = keyField ? findKey(line, unit, fields, keyField) : null;
+    yield { line, unit, key: fileFormat in DELIMITERS ? key || null : key, value };
   }
 }
 
@@ -41,25 +43,76 @@ export async function readKeyFields(file, fileFormat) {
     .slice(0, MAX_KEY_FIELDS);
 }
 
-function findKey(line, fields, keyField) {
+function findKey(line, unit, fields, keyField) {
   const has = (value, name) => isObject(value) && Object.hasOwn(value, name);
   let key = fields;
   for (const name of has(fields, keyField) ? [keyField] : keyField.split(".")) {
-    if (!has(key, name)) throw badLine(line, `has no field "${keyField}"`);
+    if (!has(key, name)) throw badLine(line, `has no field "${keyField}"`, unit);
     key = key[name];
   }
-  if (key instanceof Object) throw badLine(line, `has an object or array in the key field "${keyField}"`);
+  if (key instanceof Object)
+    throw badLine(line, `has an object or array in the key field "${keyField}"`, unit);
   return key === null ? null : String(key);
 }
 
-const readRecords = (file, fileFormat) =>
-  fileFormat === "jsonl" ? readJsonLines(file) : readCsv(file, DELIMITERS[fileFormat]);
+function readRecords(file, fileFormat) {
+  if (fileFormat === "json") return readJson(file);
+  return fileFormat === "jsonl" ? readJsonLines(file) : readCsv(file, DELIMITERS[fileFormat]);
+}
+
+/** Yield the items of an array, or the document. Many tools also write JSON Lines to a .json file. */
+async function* readJson(file) {
+  if (await isJsonLines(file)) {
+    yield* readJsonLines(file);
+    return;
+  }
+
+  let content = "";
+  for await (const { line, text } of readLines(file, DOCUMENT_TOO_LONG)) {
+    content += `${text}\n`;
+    if (content.length > MAX_RECORD_LENGTH) throw badLine(line, DOCUMENT_TOO_LONG);
+  }
+  if (!content.trim()) return;
+
+  let parsed;
+  try {
+    parsed = parseExact(content);
+  } catch (error) {
+    throw new FileError(`The file is not valid JSON: ${error.message}.`);
+  }
+
+  if (!Array.isArray(parsed)) {
+    yield { line: 1, unit: "Line", fields: parsed, value: content.trim() };
+    return;
+  }
+  let position = 0;
+  for (const value of splitArray(content)) {
+    yield { line: position + 1, unit: "Item", fields: parsed[position], value };
+    position += 1;
+  }
+}
+
+/** Return whether the first line is a complete document, and more text follows. */
+async function isJsonLines(file) {
+  let hasDocument = false;
+  for await (const { text } of readLines(file, DOCUMENT_TOO_LONG)) {
+    if (!text.trim()) continue;
+    if (hasDocument) return true;
+    try {
+      JSON.parse(text);
+    } catch {
+      return false;
+    }
+    hasDocument = true;
+  }
+  return false;
+}
 
 async function* readJsonLines(file) {
   for await (const { line, text } of readLines(file)) {
     const value = text.trim();
     try {
-      if (value) yield { line, fields: parseExact(value), value };
+      if (value) yield { line, unit: "Line", fields: parseExact(value), value };
     } catch (error) {
       throw badLine(line, `is not valid JSON: ${error.message.replace(/ \(line .*\)$/, "")}`);
     }
@@ -77,7 +130,7 @@ async function* readCsv(file, delimiter) {
     if (cells.length !== columns.length)
       throw badLine(line, `has ${cells.length} fields, but the header has ${columns.length}`);
     const fields = Object.fromEntries(columns.map((name, index) => [name, cells[index]]));
-    yield { line, fields, value: JSON.stringify(fields, columns) };
+    yield { line, unit: "Line", fields, value: JSON.stringify(fields, columns) };
   }
 }
 
@@ -117,7 +170,7 @@ async function* readRows(file, delimiter) {
   if (state === "quoted") throw badLine(row.line, "has a quote that is not closed");
 }
 
-async function* readLines(file) {
+async function* readLines(file, lengthProblem = "is too long for a message") {
   const decoder = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true });
   let line = 1;
   let text = "";
@@ -129,7 +182,7 @@ async function* readLines(file) {
       throw badLine(line, "is not valid UTF-8");
     }
     if (line === 1) text = text.replace(/^\ufeff/, "");
-    if (text.length > MAX_RECORD_LENGTH) throw badLine(line, "is too long for a message");
+    if (text.length > MAX_RECORD_LENGTH) throw badLine(line, lengthProblem);
   }
 
   for (let position = 0; position < file.size; position += CHUNK_BYTES) {

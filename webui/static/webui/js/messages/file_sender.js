@@ -79,7 +79,8 @@ export class FileSender {
 
   #recover(error, messages) {
     if (!INVALID_STATUSES.has(error.status)) throw error;
-    if (messages.length === 1) throw new FileError(`Line ${messages[0].line} was rejected: ${error.reason}`);
+    const [{ unit, line }] = messages;
+    if (messages.length === 1) throw new FileError(`${unit} ${line} was rejected: ${error.reason}`);
     // A rejected request stores nothing, so halving it finds the bad line.
     const middle = Math.floor(messages.length / 2);
     this.#pending.splice(0, 1, newBatch(messages.slice(0, middle)), newBatch(messages.slice(middle)));

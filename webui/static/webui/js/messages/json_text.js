@@ -9,6 +9,25 @@ export function parseExact(text) {
   return JSON.parse(text.replace(TOKEN, (token) => (/^[-\d]/.test(token) ? `"${token}"` : token)));
 }
 
+/** Yield the text of each item of a valid JSON array, without its indentation. */
+export function* splitArray(text) {
+  let depth = 0;
+  let item = "";
+  for (const [token] of text.matchAll(TOKEN)) {
+    if (token === "}" || token === "]") depth -= 1;
+
+    const endsItem = depth === 0 || (depth === 1 && token === ",");
+    if (endsItem) {
+      if (item) yield item;
+      item = "";
+    } else {
+      item += token.startsWith('"') ? token : token.replace(/\s/g, "");
+    }
+
+    if (token === "{" || token === "[") depth += 1;
+  }
+}
+
 /** Return indented JSON, or null if the text is not JSON. */
 export function indentJson(text) {
   try {

@@ -7,12 +7,18 @@ import { FileSender } from "./file_sender.js";
 import { addProgress } from "./progress.js";
 import { visible } from "./values.js";
 
-const FORMATS = { csv: "CSV", semicolon: "CSV with semicolons", tsv: "Tab-separated", jsonl: "JSON Lines" };
+const FORMATS = {
+  csv: "CSV",
+  semicolon: "CSV with semicolons",
+  tsv: "Tab-separated",
+  json: "JSON",
+  jsonl: "JSON Lines",
+};
 const FORMATS_BY_SUFFIX = new Map([
   ["tsv", "tsv"],
   ["jsonl", "jsonl"],
   ["ndjson", "jsonl"],
-  ["json", "jsonl"],
+  ["json", "json"],
 ]);
 
 export function openUpload(onSent) {
@@ -22,7 +28,7 @@ export function openUpload(onSent) {
     submitLabel: "Upload",
     permission: "produce",
     description:
-      "Each CSV row after the header becomes a JSON object. Each JSON line is one value. The file's syntax is checked first. If the topic has a schema, it encodes the values.",
+      "Each CSV row after the header becomes a JSON object. Each JSON line, or each item of a JSON array, is one value. The file's syntax is checked first. If the topic has a schema, it encodes the values.",
     fields: [
       {
         name: "file",
@@ -47,7 +53,7 @@ export function openUpload(onSent) {
         min: 1,
         value: 1,
         required: true,
-        help: "Skips the lines that an earlier upload stored.",
+        help: "Skips the lines that an earlier upload stored. In a JSON array, count the items.",
       },
     ],
     request: ({ keyField }) => ({
@@ -61,9 +67,9 @@ export function openUpload(onSent) {
       "--file",
       file.name,
       ...(keyField ? ["--key-field", keyField] : []),
-      ...(fileFormat === "jsonl"
-        ? ["--format", "jsonl"]
-        : ["--format", "csv", "--delimiter", DELIMITERS[fileFormat]]),
+      ...(fileFormat in DELIMITERS
+        ? ["--format", "csv", "--delimiter", DELIMITERS[fileFormat]]
+        : ["--format", fileFormat]),
     ],
     send,
     onSuccess(isComplete) {
