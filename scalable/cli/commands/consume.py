@@ -131,7 +131,6 @@ def consume(
             raise click.UsageError("--max-poll-interval must be between 0.1s and 7d.")
         options["max_poll_interval_seconds"] = max_poll_interval
 
-    _confirm_takeover(invocation, topic, str(namespace), subscription, yes=yes)
     consumer = (
         _topic_consumer(invocation, topic, subscription, kind, start, options)
         if topic is not None
@@ -139,6 +138,9 @@ def consume(
             invocation, str(namespace), pairs_to_dict(properties), subscription, kind, start, options
         )
     )
+
+    # This makes the first request, so it comes after all checks of the arguments.
+    _confirm_takeover(invocation, topic, str(namespace), subscription, yes=yes)
     read = asyncio.run(_read(invocation, consumer, count=count, idle=idle, acknowledge=ack))
     invocation.output.note(f"Messages consumed: {read}")
 
