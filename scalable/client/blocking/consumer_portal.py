@@ -9,9 +9,12 @@ Before any task of the consumer continues, the loop withdraws the snapshot and a
 from __future__ import annotations
 
 import asyncio
+import atexit
 import inspect
 import sys
 import threading
+import warnings
+import weakref
 from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -23,7 +26,7 @@ from time import monotonic
 from typing import Any, ParamSpec, TypeVar
 
 from scalable.client.blocking.portal import MAX_WAIT_SECONDS, Portal, require_application_thread
-from scalable.client.connection import ConnectionLost
+from scalable.client.connection import ConnectionLost, logger
 from scalable.client.consumer.base import BaseConsumer, ConsumerControl
 from scalable.client.consumer.key_callbacks import NESTED_RECEIVE, KeyCallbacks, watch_exceptions
 from scalable.client.errors import DeserializationError
@@ -132,6 +135,7 @@ class ConsumerPortal(Portal):
         """Whether no timer will apply the deferred calls."""
         self._callback_lock = threading.RLock()
         self._is_in_callback = False
+        self._detach_finalizer: Callable[[], object] = lambda: None
         super().__init__(observer=self)
 
     # Application threads
@@ -230,6 +234,7 @@ class ConsumerPortal(Portal):
         caller, callbacks = current_caller(), self.key_callbacks
 
         async def invoke() -> None:
+            self._detach_finalizer()
             if callbacks:  # Even after an interrupt, the event loop must not run them.
                 callbacks.is_closing = True
             with acting_for(caller):
@@ -244,6 +249,42 @@ class ConsumerPortal(Portal):
 
     def _wake(self) -> None:
         self._call_soon(self._attend)
+
+    # The garbage collector
+
+    def close_when_dropped(self, owner: object, consumer: BaseConsumer[Any]) -> None:
+        """Close the consumer if `owner` is garbage-collected. Its session would otherwise keep its keys."""
+        problem = (
+            f"{type(owner).__name__} {consumer.name} of subscription {consumer.subscription} was "
+            "garbage-collected while it was open. Call close(), or use a `with` block."
+        )
+        # The type stubs declare `atexit` in a way that forbids assigning it.
+        finalizer: Any = weakref.finalize(owner, self._on_dropped, consumer, problem)
+        finalizer.atexit = False  # Other threads and exit handlers may still use the consumer.
+        self._detach_finalizer = finalizer.detach
+
+    def _on_dropped(self, consumer: BaseConsumer[Any], problem: str) -> None:
+        """This can interrupt any thread, even the event loop's, so it must not wait or take a lock."""
+        if self._process != current_process():
+            return
+
+        cleanup = partial(self._close_dropped, consumer, problem)
+        _dropped[self] = cleanup
+        self.close_soon(cleanup)
+        warnings.warn(problem, ResourceWarning, stacklevel=3)  # Last, because a filter can make it raise.
+
+    async def _close_dropped(self, consumer: BaseConsumer[Any], problem: str) -> None:
+        logger.warning("%s", problem)  # Python hides a ResourceWarning by default.
+        if self.key_callbacks:  # `on_revoked` could acknowledge, and no application thread is left to run it.
+            self.key_callbacks.is_closing = True
+
+        try:
+            # As after an exception, a checkpoint consumer must not count its messages as processed.
+            await consumer.__aexit__(ResourceWarning, ResourceWarning(problem), None)
+        except Exception as error:
+            logger.warning("Consumer %s did not close cleanly: %s", consumer.name, error)
+        finally:
+            del _dropped[self]
 
     # The event loop
 
@@ -353,8 +394,19 @@ class ConsumerPortal(Portal):
         self._attend_within(BUSY_INTERVAL_SECONDS)
 
 
-def start_consumer(factory: Callable[[], ConsumerT]) -> tuple[ConsumerPortal, ConsumerT]:
-    """Create and start an asyncio consumer in the shared event loop."""
+_dropped: dict[ConsumerPortal, Callable[[], Awaitable[None]]] = {}
+"""The cleanups of the garbage-collected consumers that are still closing."""
+
+
+@atexit.register
+def _wait_for_dropped_consumers() -> None:
+    """A script can end right after the function that held its consumer. The acknowledgements need time."""
+    for portal, cleanup in _dropped.copy().items():
+        Portal.close(portal, cleanup)  # The subclass's method would call `on_revoked`.
+
+
+def start_consumer(owner: object, factory: Callable[[], ConsumerT]) -> tuple[ConsumerPortal, ConsumerT]:
+    """Create and start an asyncio consumer in the shared event loop. It lives no longer than `owner`."""
 
     def create() -> ConsumerT:
         consumer = factory()
@@ -367,4 +419,5 @@ def start_consumer(factory: Callable[[], ConsumerT]) -> tuple[ConsumerPortal, Co
     consumer = portal.start(create)
     portal.control = ConsumerControl(consumer)
     portal.key_callbacks = portal.control.callbacks
+    portal.close_when_dropped(owner, consumer)
     return portal, consumer

@@ -220,7 +220,8 @@ class StreamConsumer(_BlockingGroupMember[ReceivedT]):
         **options: Unpack[StreamOptions],
     ) -> None:
         self._portal, self._consumer = start_consumer(
-            lambda: AsyncStreamConsumer(url, topic, subscription, token, serializer=serializer, **options)
+            self,
+            lambda: AsyncStreamConsumer(url, topic, subscription, token, serializer=serializer, **options),
         )
 
     def acknowledge(self, message: Message, *, transaction: BaseTransaction | None = None) -> bool:
@@ -336,6 +337,7 @@ class CheckpointConsumer(_BlockingGroupMember[ReceivedT]):
         **options: Unpack[ConsumerOptions],
     ) -> None:
         self._portal, self._consumer = start_consumer(
+            self,
             lambda: AsyncCheckpointConsumer(
                 url,
                 topic,
@@ -344,7 +346,7 @@ class CheckpointConsumer(_BlockingGroupMember[ReceivedT]):
                 group=group,
                 auto_commit_interval_seconds=auto_commit_interval_seconds,
                 **options,
-            )
+            ),
         )
 
     def checkpoint(self) -> Checkpoint:
@@ -458,7 +460,8 @@ class QueueConsumer(BlockingConsumer[QueueMessage[ReceivedT]]):
         **options: Unpack[QueueOptions],
     ) -> None:
         self._portal, self._consumer = start_consumer(
-            lambda: AsyncQueueConsumer(url, topic, subscription, token, serializer=serializer, **options)
+            self,
+            lambda: AsyncQueueConsumer(url, topic, subscription, token, serializer=serializer, **options),
         )
 
     def acknowledge(self, message: QueueMessage, *, transaction: BaseTransaction | None = None) -> None:
@@ -617,9 +620,10 @@ class MultiTopicStreamConsumer(_BlockingMultiTopicConsumer[MultiTopicMessage[Rec
         **options: Unpack[StreamOptions],
     ) -> None:
         self._portal, self._consumer = start_consumer(
+            self,
             lambda: AsyncMultiTopicStreamConsumer(
                 url, namespace, subscription, token, serializer=serializer, properties=properties, **options
-            )
+            ),
         )
 
     def acknowledge(self, message: MultiTopicMessage, *, transaction: BaseTransaction | None = None) -> bool:
@@ -714,9 +718,10 @@ class MultiTopicQueueConsumer(_BlockingMultiTopicConsumer[MultiTopicQueueMessage
         **options: Unpack[QueueOptions],
     ) -> None:
         self._portal, self._consumer = start_consumer(
+            self,
             lambda: AsyncMultiTopicQueueConsumer(
                 url, namespace, subscription, token, serializer=serializer, properties=properties, **options
-            )
+            ),
         )
 
     def acknowledge(

@@ -171,6 +171,10 @@ class Portal:
         if error is not None:
             raise error
 
+    def close_soon(self, cleanup: Callable[[], Awaitable[None]]) -> None:
+        """Begin to close, without waiting or taking a lock. The cleanup must report its own errors."""
+        self._call_soon(self._start_closing, _Call(cleanup))
+
     # The event loop
 
     def _start(self, call: _Call) -> None:
