@@ -1,6 +1,7 @@
 """A TCP proxy that adds the latency of a network, for benchmarks and soak tests on one machine."""
 
 import asyncio
+import selectors
 import socket
 import threading
 from contextlib import suppress
@@ -36,7 +37,8 @@ class DelayingProxy:
         self._listener = socket.create_server((HOST, 0))
         self.port: int = self._listener.getsockname()[1]
 
-        self._loop = asyncio.new_event_loop()
+        # The default selector rounds each wait up to a whole millisecond, which would add to the delay.
+        self._loop = asyncio.SelectorEventLoop(selectors.SelectSelector())
         self._is_stopping = asyncio.Event()
         self._thread = threading.Thread(target=self._run, name="delaying-proxy", daemon=True)
 

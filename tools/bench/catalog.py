@@ -29,7 +29,15 @@ GROUPS = {
 def names() -> list[str]:
     """Return all scenario names in the order of the documentation."""
     found = sorted(path.stem.replace("_", "-") for path in DIRECTORY.glob("[!_]*.py"))
-    first = (*GROUPS["elasticity"], *SIDE_BY_SIDE, *GROUPS["growth"], *GROUPS["fleet"], *GROUPS["scaling"])
+    first = (
+        *GROUPS["elasticity"],
+        *SIDE_BY_SIDE,
+        "distance",
+        "interference",
+        *GROUPS["growth"],
+        *GROUPS["fleet"],
+        *GROUPS["scaling"],
+    )
     return list(dict.fromkeys([*first, *found]))
 
 

@@ -57,7 +57,7 @@ def run(bench: Bench) -> Iterator[Comparison]:
     theirs, first = bench.interleave("first batch", *sides, warm_up_rounds=3)
     yield row(
         label="Time to the first batch (blocking)",
-        required="<= 3",
+        required="<= 2.5",
         goal="<= 1",
         baseline=theirs,
         product=first,
