@@ -7,11 +7,15 @@ therefore use this module instead of the ORM. See docs/design/storage.md.
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Generic, Self, TypeVar
 
 import psycopg
 from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.backends.utils import CursorDebugWrapper, CursorWrapper
+
+from scalable.utils import pipeline
+from scalable.utils.pipeline import PipelinedConnection, PipelinedCursor
 
 Row = tuple[Any, ...]
 Values = Sequence[Any] | Mapping[str, Any]
@@ -21,7 +25,7 @@ T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
 
 
-class _Cursor(psycopg.Cursor[Row]):
+class _Cursor(PipelinedCursor):
     """Binds parameters on the server, and receives binary results. Django's cursors do neither."""
 
     prepare: bool
@@ -37,6 +41,13 @@ class _Cursor(psycopg.Cursor[Row]):
             raise psycopg.OperationalError("A migration changed a statement's result type.") from error
 
 
+class _DeferredCursor(_Cursor):
+    def execute(self, query: Any, params: Any = None, **_: Any) -> Self:
+        assert isinstance(self.connection, PipelinedConnection)
+        self.connection.defer(self, partial(super().execute, query, params))
+        return self
+
+
 def run(statement: str, values: Values = (), *, prepare: bool) -> psycopg.Cursor[Row]:
     """Run one statement and return its cursor. Raises Django's database errors.
 
@@ -46,11 +57,15 @@ def run(statement: str, values: Values = (), *, prepare: bool) -> psycopg.Cursor
 
     JSON columns are decoded. Wrap JSON parameters in `psycopg.types.json.Jsonb`.
     """
+    return _run(_Cursor, statement, values, prepare=prepare)
+
+
+def _run(cursor_class: type[_Cursor], statement: str, values: Values, *, prepare: bool) -> _Cursor:
     connection = connections[DEFAULT_DB_ALIAS]
     connection.ensure_connection()
     connection.validate_no_broken_transaction()
     with connection.wrap_database_errors:
-        cursor = _Cursor(connection.connection)
+        cursor = cursor_class(connection.connection)
         cursor.prepare = prepare
         if not (connection.queries_logged or connection.execute_wrappers):
             return cursor.execute(statement, values)
@@ -65,6 +80,27 @@ def execute(statement: str, values: Values = (), *, prepare: bool = True) -> lis
     """Like `run`, but return the rows, if the statement has any."""
     cursor = run(statement, values, prepare=prepare)
     return [] if cursor.rownumber is None else cursor.fetchall()
+
+
+def defer(statement: str, values: Values = (), *, prepare: bool = True) -> Callable[[], list[Row]]:
+    """Like `execute`, but in a transaction, send the statement with the next one or with the commit.
+
+    The statement takes no lock until then, and `values` must not change. If it fails, that later statement
+    raises the error, and the transaction cannot commit. So do not defer a statement whose error you handle.
+
+    Returns a function that returns the rows. It costs a round trip only if no other statement has run since.
+    """
+    connection = connections[DEFAULT_DB_ALIAS]
+    can_wait = connection.in_atomic_block and isinstance(connection.connection, PipelinedConnection)
+    cursor = _run(_DeferredCursor if can_wait else _Cursor, statement, values, prepare=prepare)
+
+    def fetch_rows() -> list[Row]:
+        with connection.wrap_database_errors:
+            if cursor.pgresult is None:
+                pipeline.flush(cursor.connection)
+            return cursor.fetchall()
+
+    return fetch_rows
 
 
 def to_array_literal(numbers: Iterable[int]) -> str:

@@ -2,6 +2,8 @@
 
 A connection pool normally blocks until its timeout, even if the server is down. This backend gives up
 early when new connections fail and no existing connection has become available recently.
+
+It also sends BEGIN and savepoints together with the next statement. See scalable/utils/pipeline.py.
 """
 
 from __future__ import annotations
@@ -14,10 +16,13 @@ from typing import Any, Self
 from django.core.exceptions import ImproperlyConfigured
 from django.db import DEFAULT_DB_ALIAS
 from django.db.backends.postgresql import base, client, schema
+from django.db.backends.utils import debug_transaction
 from psycopg import pq
 from psycopg_pool import PoolTimeout
 
 from scalable.metadata.engine.deadlines import Server, WatchedConnection, get_server
+from scalable.utils import pipeline
+from scalable.utils.pipeline import PipelinedConnection, PipelinedCursor
 
 POLL_INTERVAL_SECONDS = 0.5
 """How often a waiting caller checks whether the server is reachable."""
@@ -70,6 +75,10 @@ class DatabaseClient(client.DatabaseClient):
         return arguments, variables | (environment or {})
 
 
+class Cursor(PipelinedCursor, base.Cursor):
+    """Django's cursor, which binds parameters on the client."""
+
+
 class DatabaseWrapper(base.DatabaseWrapper):
     """Django's PostgreSQL wrapper with fail-fast connection pooling."""
 
@@ -80,6 +89,9 @@ class DatabaseWrapper(base.DatabaseWrapper):
         super().__init__(settings_dict, alias)
         if pool := settings_dict["OPTIONS"].get("pool"):
             settings_dict["OPTIONS"]["pool"] = {**POOL_OPTIONS, **pool}
+
+    def get_connection_params(self) -> dict[str, Any]:
+        return {**super().get_connection_params(), "cursor_factory": Cursor}
 
     def get_new_connection(self, conn_params: dict[str, Any]) -> Any:
         """Return a connection, or raise PoolTimeout if the server is down or the pool stays exhausted."""
@@ -146,6 +158,48 @@ class DatabaseWrapper(base.DatabaseWrapper):
                 "The pooler ignores the search_path in DATABASE_URL."
                 " Remove it there, and set it with ALTER ROLE ... SET search_path."
             )
+
+    # Deferred statements. Only the pool's connections have them.
+
+    def _start_transaction_under_autocommit(self) -> None:
+        """Django calls this for the outermost atomic block."""
+        with debug_transaction(self, "BEGIN"), self.wrap_database_errors:
+            if isinstance(self.connection, PipelinedConnection):
+                self.connection.begin()
+            else:
+                self.connection.autocommit = False
+
+    def _savepoint(self, sid: str) -> None:
+        self._mark_savepoint(self.ops.savepoint_create_sql(sid))
+
+    def _savepoint_commit(self, sid: str) -> None:
+        self._mark_savepoint(self.ops.savepoint_commit_sql(sid))
+
+    def _mark_savepoint(self, statement: str) -> None:
+        with debug_transaction(self, statement), self.wrap_database_errors:
+            if isinstance(self.connection, PipelinedConnection):
+                self.connection.mark_savepoint(statement)
+            else:
+                self.connection.execute(statement)
+
+    def _savepoint_rollback(self, sid: str) -> None:
+        if isinstance(self.connection, PipelinedConnection):
+            self.connection.discard_work()
+        with self.cursor() as cursor:
+            cursor.execute(self.ops.savepoint_rollback_sql(sid))
+
+    def chunked_cursor(self) -> Any:
+        """A server-side cursor takes no deferred statements along."""
+        self.ensure_connection()
+        with self.wrap_database_errors:
+            pipeline.flush(self.connection)
+        return super().chunked_cursor()
+
+    def close(self) -> None:
+        # The pool rolls back only a transaction that the server knows of.
+        if isinstance(self.connection, PipelinedConnection):
+            self.connection.discard_all()
+        super().close()
 
 
 def _is_unreachable(server: Server) -> bool:

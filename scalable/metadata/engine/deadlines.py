@@ -24,6 +24,7 @@ from django.conf import settings
 from psycopg.abc import PQGen
 
 from scalable.metadata.engine.hosts import Host, connect_to_any, list_candidates
+from scalable.utils.pipeline import PipelinedConnection
 from scalable.wire.transport import SendMonitor
 
 T = TypeVar("T")
@@ -169,7 +170,7 @@ class _Probe(psycopg.Connection[Any]):
         raise ConnectionSilent("The database accepted a connection but did not respond.")
 
 
-class WatchedConnection(psycopg.Connection[Any]):
+class WatchedConnection(PipelinedConnection):
     """Raises ConnectionSilent and closes if no data moves and the server is not working for it."""
 
     server: Server
@@ -222,6 +223,7 @@ class WatchedConnection(psycopg.Connection[Any]):
         ((pid, server_start, now),) = self.execute(_IDENTIFY).fetchall()
         if pid == self.info.backend_pid:  # A pooler reports a made-up process id.
             self.session = {"pid": pid, "server_start": server_start, "now": now}
+            self.is_direct = True
         return server_start
 
     def _watch(self, operation: PQGen[T]) -> PQGen[T]:

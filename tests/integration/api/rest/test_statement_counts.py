@@ -21,7 +21,7 @@ def test_statements_per_request(segments: int, monkeypatch: pytest.MonkeyPatch) 
     statements: list[object] = []
 
     def record(cursor: Any, statement: Any, *args: Any, **kwargs: Any) -> Any:
-        if cursor.connection is connection.connection:
+        if cursor.connection is connection.connection and statement not in {b"BEGIN", b"COMMIT"}:
             statements.append(statement)
         return execute(cursor, statement, *args, **kwargs)
 

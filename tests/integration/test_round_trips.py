@@ -1,0 +1,42 @@
+"""Upper bounds for the database round trips of everyday actions. See docs/design/round-trips.md.
+
+Lower a bound when you save a round trip. Each one adds about a millisecond with a managed database.
+"""
+
+from uuid import uuid4
+
+import pytest
+from pytest_django.fixtures import Settings
+
+from tests.support.rest.client import NAMESPACE, Rest, drive
+from tests.support.round_trips import record_round_trips
+
+pytestmark = [pytest.mark.core, pytest.mark.django_db(transaction=True)]
+
+TOPIC = f"{NAMESPACE}/orders"
+
+
+@pytest.fixture
+def rest(settings: Settings) -> Rest:
+    """A client whose topic has two segments and a subscription."""
+    # An expired cache or a lease renewal would add round trips on a slow machine.
+    settings.SCALABLE_ACCESS_RESYNC_SECONDS = 3_600
+    settings.SCALABLE_OPERATION_LEASE_SECONDS = 3_600
+
+    rest = Rest()
+    assert rest.call("PUT", f"{TOPIC}?numInitialSegments=2").status_code < 300
+    assert rest.call("PUT", f"{TOPIC}/subscriptions/s").status_code < 300
+    return rest
+
+
+def assert_at_most(limit: int, round_trips: list[str]) -> None:
+    assert 0 < len(round_trips) <= limit, "\n".join(round_trips)
+
+
+@pytest.mark.parametrize(("change", "limit"), [("split/0", 41), ("merge/0/1", 40)])
+def test_layout_change(rest: Rest, change: str, limit: int) -> None:
+    with record_round_trips() as round_trips:
+        response = rest.call("POST", f"{TOPIC}/{change}", Prefer="respond-async", Idempotency_Key=uuid4().hex)
+        drive(response.json()["operationId"])
+
+    assert_at_most(limit, round_trips)
