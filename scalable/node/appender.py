@@ -325,9 +325,9 @@ def _notify_readers(group: Sequence[PendingAppend], outcomes: Sequence[Outcome])
     stored = [
         (pending.request.incarnation, batch, result)
         for pending, outcome in zip(group, outcomes, strict=True)
-        if isinstance(outcome, list) and pending.request.transaction is None
+        if isinstance(outcome, list)
         for batch, result in zip(pending.request.batches, outcome, strict=True)
-        if not result.duplicate
+        if not result.duplicate and batch.transaction is None
     ]
     appended: dict[tuple[int, int], list[StoredBatch]] = {}
     for incarnation, batch, result in stored:

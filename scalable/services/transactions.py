@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from functools import partial
+from typing import NamedTuple
 from uuid import UUID, uuid4
 
 from django.conf import settings
@@ -19,6 +19,7 @@ from scalable.domain.errors import (
     FrameInvalid,
     GenerationSuperseded,
     InvalidParameter,
+    ScalableError,
     SegmentNotOwned,
     TransactionCommitted,
     TransactionConflict,
@@ -54,9 +55,9 @@ from scalable.services.subscriptions.reconcile import (
 )
 from scalable.storage.registry import get_storage
 from scalable.storage.types import (
+    NewReservation,
     ReservationRequest,
     ResolvedReservation,
-    SegmentKey,
     TopicUse,
     TransactionAccess,
     TransactionEnd,
@@ -275,50 +276,121 @@ def resume_readers(end: TransactionEnd) -> None:
 
 # Acknowledgements
 
+MAX_GROUP_RESERVATIONS = 32
+"""Per statement. Each is a subtransaction, and PostgreSQL slows down for everybody beyond 64 of those."""
+
+
+class _Part(NamedTuple):
+    """What a request reserves atomically: the `pending` messages of one segment, or all the other messages.
+
+    The cursors of pending messages must be looked up, because their owners and bounds can change at any time.
+    """
+
+    request_index: int
+    reservation: NewReservation
+    pending: ReservedMessages | None = None
+
+    def on_cursors(self, requests: Sequence[ReservationRequest]) -> "_Part":
+        return self._replace(reservation=self.reservation._replace(requests=requests))
+
 
 def add_reservations(
-    *, subject: Subject, subscription: SubscriptionRecord, request: Hold, restarts: bool = True
-) -> None:
-    """Reserve all the messages or none. The caller has verified the permission and a stream's ownership.
+    *, subject: Subject, subscription: SubscriptionRecord, requests: Sequence[Hold], restarts: bool = True
+) -> list[ScalableError | None]:
+    """Store the requests of any transactions in order, with shared statements. Return the error of each.
 
-    Without `restarts`, the caller sends a stream's messages again after an abort.
-    Raises FrameInvalid, TransactionConflict, or the error that explains why the transaction is unusable.
+    The caller has verified the permission and a stream's ownership. Without `restarts`, the caller sends a
+    stream's messages again after an abort. An error is FrameInvalid, TransactionConflict, or the one that
+    explains why the transaction is unusable.
     """
-    for each in request.cursors:
-        if each.is_pending:
-            _reserve_pending(subject, subscription, request, each)
-    in_ranges = [each for each in request.cursors if not each.is_pending]
-    requests = [_build_request(subscription, each)._replace(restarts=restarts) for each in in_ranges]
-    while True:
+    errors: dict[int, ScalableError] = {}
+    parts: list[_Part] = []
+    for index, request in enumerate(requests):
         try:
-            return _store_reservations(subject, subscription, request, requests)
-        except TransactionConflict:
-            parts = _follow_divisions(subscription, requests)
-            if parts == requests:
-                raise
-            requests = parts
+            parts += _divide_request(subscription, index, request, restarts=restarts)
+        except ScalableError as error:
+            errors[index] = error
+
+    parts = _locate_pending(subscription, parts)
+    while parts:
+        errors |= {part.request_index: error for part in parts if (error := _check_part(part))}
+        parts = [part for part in parts if part.request_index not in errors]
+        group, parts = parts[:MAX_GROUP_RESERVATIONS], parts[MAX_GROUP_RESERVATIONS:]
+
+        for part, rejection in _store_parts(subject, subscription, group):
+            moved = (
+                _follow_cursors(subscription, part) if isinstance(rejection, TransactionConflict) else part
+            )
+            if moved == part:
+                errors.setdefault(part.request_index, rejection)
+            else:
+                parts.append(moved)
+
+    return [errors.get(index) for index in range(len(requests))]
 
 
-def _reserve_pending(
-    subject: Subject, subscription: SubscriptionRecord, request: Hold, messages: ReservedMessages
-) -> None:
-    """Find the cursors that have the messages now. Their owners and bounds can change at any time."""
-    store = SegmentKey(subscription.incarnation, messages.segment_id)
-    plan = partial(
-        get_storage().plan_pending_reservations,
-        store,
-        subscription=subscription.name,
-        offsets=messages.ranges,
+def _divide_request(
+    subscription: SubscriptionRecord, index: int, request: Hold, *, restarts: bool
+) -> list[_Part]:
+    """Raises FrameInvalid or TransactionUnknown. An empty request has one part, to check the transaction."""
+    transaction_id = parse_transaction_id(request.transaction_id)
+    empty = NewReservation(transaction_id, [], request.max_deliveries, request.shared)
+    parts = [_Part(index, empty, messages) for messages in request.cursors if messages.is_pending]
+
+    in_ranges = [
+        _build_request(subscription, messages)._replace(restarts=restarts)
+        for messages in request.cursors
+        if not messages.is_pending
+    ]
+    if in_ranges or not parts:
+        parts.append(_Part(index, empty).on_cursors(in_ranges))
+    return parts
+
+
+def _locate_pending(subscription: SubscriptionRecord, parts: Sequence[_Part]) -> list[_Part]:
+    """Give each part of pending messages the cursors that have them now."""
+    wanted = [(part.pending.segment_id, part.pending.ranges) for part in parts if part.pending]
+    plans = iter(
+        get_storage().plan_pending_reservations(
+            wanted, incarnation=subscription.incarnation, subscription=subscription.name
+        )
     )
-    while True:
-        requests = plan()
-        if sum(count_offsets(each.ranges) for each in requests) < count_offsets(messages.ranges):
-            raise conflict_error(request.transaction_id, messages.segment_id, "acknowledged")
-        try:
-            return _store_reservations(subject, subscription, request, requests)
-        except TransactionConflict:
-            if plan() == requests:
-                raise
+    return [part.on_cursors(next(plans)) if part.pending else part for part in parts]
+
+
+def _check_part(part: _Part) -> ScalableError | None:
+    transaction_id, requests = part.reservation.transaction_id, part.reservation.requests
+    if len({(request.segment_id, request.hashes) for request in requests}) < len(requests):
+        return FrameInvalid(problem="a reservation must list each key range only once")
+
+    found_count = sum(count_offsets(request.ranges) for request in requests)
+    if part.pending and found_count < count_offsets(part.pending.ranges):
+        return conflict_error(transaction_id, part.pending.segment_id, "acknowledged")
+    return None
+
+
+def _store_parts(
+    subject: Subject, subscription: SubscriptionRecord, parts: Sequence[_Part]
+) -> list[tuple[_Part, ScalableError]]:
+    """Return the parts that were rejected, with their errors."""
+    if not parts:
+        return []
+
+    errors = get_storage().add_reservations(
+        [part.reservation for part in parts],
+        owner=None if subject.superuser else subject.role,
+        incarnation=subscription.incarnation,
+        subscription_id=subscription.subscription_id,
+        is_queue=subscription.type is SubscriptionType.QUEUE,
+    )
+    return [(part, error) for part, error in zip(parts, errors, strict=True) if error]
+
+
+def _follow_cursors(subscription: SubscriptionRecord, part: _Part) -> _Part:
+    """Return a part for the current cursors. Its conflict may only mean that a key range was divided."""
+    if part.pending:
+        return _locate_pending(subscription, [part])[0]
+    return part.on_cursors(_follow_divisions(subscription, part.reservation.requests))
 
 
 def _follow_divisions(
@@ -334,23 +406,6 @@ def _follow_divisions(
         is_divided = parts and sum(part.size for part in parts) == key.size
         followed += [each._replace(hashes=part.hashes) for part in parts] if is_divided else [each]
     return followed
-
-
-def _store_reservations(
-    subject: Subject, subscription: SubscriptionRecord, request: Hold, requests: Sequence[ReservationRequest]
-) -> None:
-    if len({(each.segment_id, each.hashes) for each in requests}) < len(requests):
-        raise FrameInvalid(problem="a reservation must list each key range only once")
-    get_storage().add_reservations(
-        requests,
-        transaction_id=parse_transaction_id(request.transaction_id),
-        owner=None if subject.superuser else subject.role,
-        incarnation=subscription.incarnation,
-        subscription_id=subscription.subscription_id,
-        is_queue=subscription.type is SubscriptionType.QUEUE,
-        max_deliveries=request.max_deliveries,
-        shared=request.shared,
-    )
 
 
 def _build_request(subscription: SubscriptionRecord, messages: ReservedMessages) -> ReservationRequest:

@@ -89,6 +89,13 @@ class EntryLocation(NamedTuple):
         return self.ledger_id, self.entry_id
 
 
+class TransactionRef(NamedTuple):
+    """A transaction to write in, and the role that must own it. An owner of None matches every role."""
+
+    transaction_id: UUID
+    owner: str | None
+
+
 class NewBatch(msgspec.Struct, frozen=True):
     """An encoded batch for a segment. `header` comes from `check_batch`, which verifies the payload."""
 
@@ -104,6 +111,7 @@ class NewBatch(msgspec.Struct, frozen=True):
     """The batch has no sequence, and is a duplicate if the previous batch of its request is one."""
     target: str | None = None
     """The only subscription that gets the batch. It is not in the payload, so no producer can set it."""
+    transaction: TransactionRef | None = None
 
 
 class SequenceUse(NamedTuple):
@@ -119,25 +127,17 @@ class SequenceUse(NamedTuple):
     is_hidden: bool
 
 
-class TransactionRef(NamedTuple):
-    """A transaction to write in, and the role that must own it. An owner of None matches every role."""
-
-    transaction_id: UUID
-    owner: str | None
-
-
 class AppendRequest(msgspec.Struct, frozen=True):
     """One or more batches for the segments of one topic, to be stored atomically and in order.
 
     Deduplication state belongs to `producer` and `role` together. The server's own writes have no role.
-    Only an exclusive producer has a `lease_id`.
+    Only an exclusive producer has a `lease_id`. The batches can belong to different transactions.
     """
 
     incarnation: int
     batches: Sequence[NewBatch]
     producer: str | None = None
     expiry: DeduplicationExpiry = "idle"
-    transaction: TransactionRef | None = None
     role: str = NO_ROLE
     lease_id: int | None = None
 
@@ -158,7 +158,7 @@ class AppendResult(msgspec.Struct, frozen=True):
 
 
 class LogLocked(Exception):
-    """A request was skipped, because its producer, one of its logs or its transaction's header is locked."""
+    """A request was skipped, because its producer, one of its logs or one of its transactions is locked."""
 
 
 AppendOutcome = list[AppendResult] | Exception
@@ -744,6 +744,15 @@ class ReservationRequest(NamedTuple):
     hashes: Hashes = ALL_HASHES
     restarts: bool = True
     """Whether an abort starts a new generation of a stream, even if the range has kept its owner."""
+
+
+class NewReservation(NamedTuple):
+    """Messages that a transaction reserves on distinct cursors, all or none. See `Hold` for the options."""
+
+    transaction_id: UUID
+    requests: Sequence[ReservationRequest]
+    max_deliveries: int | None = None
+    shared: bool = False
 
 
 class StoredReservation(NamedTuple):

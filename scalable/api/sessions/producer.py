@@ -27,7 +27,13 @@ from scalable.domain.errors import (
     StreamBroken,
     TopicDeleted,
     TopicLeased,
+    TransactionAborted,
+    TransactionCommitted,
+    TransactionConflict,
+    TransactionExpired,
     TransactionSequenceUsed,
+    TransactionTooLarge,
+    TransactionUnknown,
 )
 from scalable.domain.names import TopicName, validate_part
 from scalable.domain.producers import DeduplicationExpiry
@@ -61,6 +67,15 @@ BATCH_ERRORS = (
     TopicLeased,
 )
 """Errors that may apply to only some batches of a request."""
+TRANSACTION_ERRORS = (
+    TransactionAborted,
+    TransactionCommitted,
+    TransactionConflict,
+    TransactionExpired,
+    TransactionTooLarge,
+    TransactionUnknown,
+)
+"""Errors that apply to the batches of one transaction."""
 
 
 class Accepted(msgspec.Struct):
@@ -90,17 +105,16 @@ class SegmentStream:
     retry_singly: int = 0
 
     def start_request(self, max_messages: int, max_bytes: int) -> tuple[int, int]:
-        """Move the leading valid batches of one transaction to `storing`. Return their messages and bytes.
+        """Move the leading valid batches to `storing`. Return their messages and bytes.
 
         The batch that reaches a maximum is included.
         """
         limit, messages, size_bytes = (1 if self.retry_singly else MAX_REQUEST_BATCHES), 0, 0
-        transaction_id = self.pending[0].publish.transaction_id
         while (
             self.pending and len(self.storing) < limit and messages < max_messages and size_bytes < max_bytes
         ):
             first = self.pending[0]
-            if isinstance(first, Invalid) or first.publish.transaction_id != transaction_id:
+            if isinstance(first, Invalid):
                 break
             self.pending.popleft()
             self.storing.append(first)
@@ -216,18 +230,16 @@ class BaseProducerSession(Lifetime):
         return PendingAppend(self.topic, request, on_done, self._memory.caller, self._memory.count_uploads)
 
     def _build_request(self, storing: Sequence[Accepted]) -> AppendRequest:
-        batches, transaction = [accepted.batch for accepted in storing], None
-        if transaction_id := storing[0].publish.transaction_id:
-            transaction = transactions.build_reference(self.subject, uuid.UUID(bytes=transaction_id))
+        batches = [self._with_transaction(accepted) for accepted in storing]
         return AppendRequest(
-            self.incarnation,
-            batches,
-            self.producer,
-            self.expiry,
-            transaction,
-            self.subject.role,
-            self.lease_id,
+            self.incarnation, batches, self.producer, self.expiry, self.subject.role, self.lease_id
         )
+
+    def _with_transaction(self, accepted: Accepted) -> NewBatch:
+        if not (transaction_id := accepted.publish.transaction_id):
+            return accepted.batch
+        transaction = transactions.build_reference(self.subject, uuid.UUID(bytes=transaction_id))
+        return msgspec.structs.replace(accepted.batch, transaction=transaction)
 
 
 class AtomicProducerSession(BaseProducerSession):
@@ -251,7 +263,7 @@ class AtomicProducerSession(BaseProducerSession):
         return messages, min(size_bytes, MAX_REQUEST_BYTES)
 
     async def store(self, batches: Sequence[Accepted]) -> list[AppendResult]:
-        """Store all batches or none. They must have the same transaction. Raises any error of an append."""
+        """Store all batches or none. Raises any error of an append."""
         done: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
         self._throttle.spend(
             sum(each.batch.header.count for each in batches), sum(len(each.publish.batch) for each in batches)
@@ -382,7 +394,7 @@ class ProducerSession(BaseProducerSession):
         if isinstance(outcome, list):
             for accepted, result in zip(batches, outcome, strict=True):
                 self._confirm(accepted, result)
-        elif len(batches) > 1 and isinstance(outcome, BATCH_ERRORS):
+        elif _may_spare_some(outcome, batches):
             stream.pending.extendleft(reversed(batches))
             stream.retry_singly = len(batches)
         else:
@@ -425,6 +437,13 @@ class ProducerSession(BaseProducerSession):
     def _release(self, publish: Publish) -> None:
         self._in_flight -= 1
         self.queued_bytes -= len(publish.batch)
+
+
+def _may_spare_some(error: Exception, batches: Sequence[Accepted]) -> bool:
+    """Return whether some batches of a failed request might be stored without the others."""
+    if isinstance(error, TRANSACTION_ERRORS):
+        return len({accepted.publish.transaction_id for accepted in batches}) > 1
+    return len(batches) > 1 and isinstance(error, BATCH_ERRORS)
 
 
 async def validate_all(batches: list[Publish]) -> list[Accepted | Invalid]:

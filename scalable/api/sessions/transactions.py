@@ -1,13 +1,17 @@
 """The sessions for transactions and their acknowledgements."""
 
 import asyncio
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+from msgspec.structs import replace
 
 from scalable.api.sessions.base import Session, Sink, SubscriptionSession
 from scalable.api.sessions.lifetime import MAX_CONCURRENT_CALLS, known_error
 from scalable.api.sessions.stream.acks import OwnershipVerifier
 from scalable.domain.access import Subject
-from scalable.domain.errors import GenerationSuperseded, ScalableError, SegmentNotOwned
-from scalable.domain.names import validate_part
+from scalable.domain.errors import FrameInvalid, GenerationSuperseded, ScalableError, SegmentNotOwned
+from scalable.domain.names import TopicName, validate_part
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.domain.transactions import conflict_error, parse_transaction_id
@@ -18,6 +22,7 @@ from scalable.services import transactions as transaction_service
 from scalable.services.subscriptions.lifecycle import OwnershipClaim, find_acknowledging
 from scalable.storage.types import TransactionRecord
 from scalable.wire.frames import (
+    MAX_RANGES,
     Accepted,
     BeginTransaction,
     EndTransaction,
@@ -25,6 +30,7 @@ from scalable.wire.frames import (
     Hello,
     Hold,
     Redeliver,
+    ReservedMessages,
     TransactionStatus,
 )
 
@@ -77,13 +83,30 @@ class TransactionSession(Session):
 # Store the transactional acknowledgements of a stream or queue consumer
 
 
+class _Waiting(NamedTuple):
+    request: Hold
+    on_done: Callable[[Exception | None], None]
+
+
 class ReservationSession(SubscriptionSession):
-    """Handles one request at a time. Reservations outlive the session."""
+    """Stores one group of requests at a time, and answers in order. Reservations outlive the session.
+
+    The requests that arrive during a write form the next group. Concurrent transactions mostly reserve on the
+    same cursor, so separate writes would wait for each other's commits.
+    """
 
     subscription: SubscriptionRecord
     restarts = True
     """False if the consumer itself sends a stream's messages again after an abort."""
     _ownership: OwnershipVerifier
+
+    def __init__(self, sink: Sink, subject: Subject, topic: TopicName, subscription_name: str) -> None:
+        super().__init__(sink, subject, topic, subscription_name)
+        self._waiting: list[_Waiting] = []
+        self._waiting_ranges = 0
+        self._has_room = asyncio.Event()
+        self._has_room.set()
+        self._storing: asyncio.Task[None] | None = None
 
     async def open(self, hello: Hello) -> None:
         consumer = validate_part(hello.consumer or "", "consumer")
@@ -100,41 +123,114 @@ class ReservationSession(SubscriptionSession):
 
     async def receive(self, frame: Frame) -> None:
         if isinstance(frame, Hold):
-            if self.subscription.type is SubscriptionType.STREAM:
-                await self._verify_ownership(frame)
-            await node.call(
-                transaction_service.add_reservations,
-                subject=self.subject,
-                subscription=self.subscription,
-                request=frame,
-                restarts=self.restarts,
-            )
+            try:
+                transaction_id = parse_transaction_id(frame.transaction_id)
+            except ScalableError:
+                await self._flush()  # The earlier responses go first.
+                raise
+            # A waiting request must be small, but the text of a valid id can have any amount of padding.
+            await self.submit(replace(frame, transaction_id=str(transaction_id)), self._respond)
         elif isinstance(frame, Redeliver):
+            await self._flush()  # The new generation would reject the earlier reservations.
             await node.call(
                 transaction_service.redeliver_owned,
                 subscription=self.subscription,
                 consumer=self._ownership.consumer,
                 generations={KeyRange(*entry[:2]): entry[2] for entry in frame.cursors},
             )
-        self.sink.push(Accepted())
+            self.sink.push(Accepted())
 
-    async def _verify_ownership(self, frame: Hold) -> None:
-        """Raise TransactionConflict unless the messages are still with this consumer.
+    async def submit(self, request: Hold, on_done: Callable[[Exception | None], None]) -> None:
+        """Wait for room in the next group, and add a request. `on_done` gets its error, or None.
+
+        The caller must await one call before it makes the next.
+        """
+        await self._has_room.wait()
+        self._waiting.append(_Waiting(request, on_done))
+        self._waiting_ranges += sum(len(messages.ranges) for messages in request.cursors)
+
+        is_full = len(self._waiting) >= transaction_service.MAX_GROUP_RESERVATIONS
+        if is_full or self._waiting_ranges >= MAX_RANGES:
+            self._has_room.clear()
+        if self._storing is None or self._storing.done():
+            self._storing = self.spawn_detached(self._store_waiting())
+
+    async def closed(self) -> None:
+        await self._flush()
+
+    async def _flush(self) -> None:
+        if self._storing is not None:
+            await asyncio.wait([self._storing])
+
+    def _respond(self, error: Exception | None) -> None:
+        if error is None:
+            self.sink.push(Accepted())
+        elif isinstance(error, ScalableError) and not isinstance(error, FrameInvalid):
+            self.send_error(error)
+        elif not self.sink.is_ended:
+            self.fail(error)
+
+    async def _store_waiting(self) -> None:
+        while self._waiting:
+            group, self._waiting, self._waiting_ranges = self._waiting, [], 0
+            self._has_room.set()
+
+            errors: Sequence[Exception | None]
+            try:
+                errors = await self._store([waiting.request for waiting in group])
+            except Exception as failure:
+                errors = [failure] * len(group)
+
+            for waiting, error in zip(group, errors, strict=True):
+                waiting.on_done(error)
+
+    async def _store(self, requests: Sequence[Hold]) -> list[ScalableError | None]:
+        refusals: list[ScalableError | None] = [None] * len(requests)
+        if self.subscription.type is SubscriptionType.STREAM:
+            refusals = await self._verify_ownership(requests)
+
+        errors = await node.call(
+            transaction_service.add_reservations,
+            subject=self.subject,
+            subscription=self.subscription,
+            requests=[request for request, refusal in zip(requests, refusals, strict=True) if not refusal],
+            restarts=self.restarts,
+        )
+        remaining_errors = iter(errors)
+        return [refusal or next(remaining_errors) for refusal in refusals]
+
+    async def _verify_ownership(self, requests: Sequence[Hold]) -> list[ScalableError | None]:
+        """Return TransactionConflict for each request whose messages are no longer with this consumer.
 
         The fence of a pending message is the member epoch. That of any other is the generation of its range.
         """
-        if pending := [each for each in frame.cursors if each.is_pending]:
+        named = [messages for request in requests for messages in request.cursors]
+
+        member = None
+        if any(messages.is_pending for messages in named):
             member = await node.call(read_member, self.subscription.subscription_id, self._ownership.consumer)
-            if member is None or any(each.fence != member.epoch for each in pending):
-                raise conflict_error(frame.transaction_id, pending[0].segment_id, "superseded")
-        claims = [
-            OwnershipClaim(key, each.fence)
-            for each in frame.cursors
-            if not each.is_pending
-            and not self._ownership.is_verified(key := KeyRange(each.segment_id, each.hashes), each.fence)
+
+        claims = dict.fromkeys(_claim_of(messages) for messages in named if not messages.is_pending)
+        unverified = [
+            claim for claim in claims if not self._ownership.is_verified(claim.key, claim.generation)
         ]
-        for outcome in await self._ownership.verify(claims):
-            if isinstance(outcome, GenerationSuperseded | SegmentNotOwned):
-                raise conflict_error(frame.transaction_id, outcome.segment_id, "superseded")
-            if isinstance(outcome, ScalableError):
-                raise outcome
+        outcomes = dict(zip(unverified, await self._ownership.verify(unverified), strict=True))
+
+        def find_refusal(request: Hold) -> ScalableError | None:
+            for messages in request.cursors:
+                if messages.is_pending:
+                    is_superseded = member is None or messages.fence != member.epoch
+                else:
+                    outcome = outcomes.get(_claim_of(messages))
+                    is_superseded = isinstance(outcome, GenerationSuperseded | SegmentNotOwned)
+                    if isinstance(outcome, ScalableError) and not is_superseded:
+                        return outcome
+                if is_superseded:
+                    return conflict_error(request.transaction_id, messages.segment_id, "superseded")
+            return None
+
+        return [find_refusal(request) for request in requests]
+
+
+def _claim_of(messages: ReservedMessages) -> OwnershipClaim:
+    return OwnershipClaim(KeyRange(messages.segment_id, messages.hashes), messages.fence)

@@ -1,6 +1,8 @@
 """Send a consumer's transactional acknowledgements, which *reserve* messages until the transaction ends.
 
 The protocol calls a reservation `hold`, and this socket `holds`. It opens on first use.
+
+The node answers in order, so the sender does not wait for one response before it sends the next request.
 """
 
 from __future__ import annotations
@@ -34,6 +36,9 @@ from scalable.wire.frames.queue import group_by_ranges
 
 CHECK_SECONDS = 1.0
 """How often to ask about long transactions, which another client can commit."""
+MAX_REQUESTS_IN_FLIGHT = 128
+MAX_CHECKS_IN_FLIGHT = 4
+"""However many transactions are open, a new reservation waits behind no more checks than this."""
 
 
 class Source(NamedTuple):
@@ -98,8 +103,28 @@ def report_conflict(work: TransactionWork, segment_id: int, cause: str) -> None:
     work.track(failed)
 
 
+class _Watch(NamedTuple):
+    due_at: float
+    on_end: Callable[[bool], None]
+
+
+class _Check(NamedTuple):
+    """An empty reservation. Its rejection says how the transaction has ended."""
+
+    transaction_id: str
+    on_end: Callable[[bool], None]
+
+
+class _InFlight(NamedTuple):
+    request: ReservationRequest | Redeliver | _Check
+    frame_count: int
+
+
 class ReservationSender:
-    """Sends one request at a time, and repeats it after a reconnect. `on_change` follows each response."""
+    """Sends requests in order, and repeats the unanswered ones after a reconnect.
+
+    `on_change` follows the response to each request.
+    """
 
     def __init__(
         self,
@@ -115,18 +140,21 @@ class ReservationSender:
         self._wait_for_sync = wait_for_sync
         self._address, self._membership, self._max_deliveries = address, membership, max_deliveries
         self._on_change, self._on_failure, self._on_rejected = on_change, on_failure, on_rejected
-        self._requests: deque[ReservationRequest | Redeliver] = deque()
+        self._waiting: deque[ReservationRequest | Redeliver] = deque()
+        self._in_flight: deque[_InFlight] = deque()
+        self._checks_in_flight = 0
         self._unsent: dict[str, ReservationRequest] = {}
-        self._watched: dict[str, tuple[float, Callable[[bool], None]]] = {}
+        self._watched: dict[str, _Watch] = {}
+        """By transaction id, in the order in which their checks are due."""
         self._callbacks: asyncio.Queue[Callable[[], None]] = asyncio.Queue()
-        self._wake = asyncio.Event()
+        self._wake, self._expects_response = asyncio.Event(), asyncio.Event()
         self._backoff = Backoff()
         self._task: asyncio.Task[None] | None = None
         self._failure: BaseException | None = None
 
     @property
     def is_busy(self) -> bool:
-        return bool(self._requests)
+        return bool(self._waiting) or len(self._in_flight) > self._checks_in_flight
 
     def start(self) -> None:
         self._task = asyncio.create_task(self._run(), name=f"reservations of {self._membership.consumer}")
@@ -138,9 +166,11 @@ class ReservationSender:
         self._failure = error
         if self._task is not None:
             self._task.cancel()
+
         self._unsent.clear()
-        while self._requests:
-            if isinstance(request := self._requests.popleft(), ReservationRequest):
+        self._requeue_unanswered()
+        while self._waiting:
+            if isinstance(request := self._waiting.popleft(), ReservationRequest):
                 request.stored.set_exception(error)
 
     async def wait_stopped(self) -> None:
@@ -168,7 +198,7 @@ class ReservationSender:
         work.has_acknowledgements = True
         if self._failure is None:
             self._unsent[request.transaction_id] = request
-            self._requests.append(request)
+            self._waiting.append(request)
             self._wake.set()
         else:
             request.stored.set_exception(self._failure)
@@ -177,12 +207,13 @@ class ReservationSender:
     def redeliver(self, sources: list[Source]) -> None:
         if self._failure is None:
             for start in range(0, len(sources), MAX_RANGES):
-                self._requests.append(Redeliver(cursors=[*sources[start : start + MAX_RANGES]]))
+                self._waiting.append(Redeliver(cursors=[*sources[start : start + MAX_RANGES]]))
                 self._wake.set()
 
     def watch(self, transaction_id: str, on_end: Callable[[bool], None]) -> None:
         """Call `on_end(committed)` if the server reports that the transaction is no longer usable."""
-        self._watched[transaction_id] = monotonic() + CHECK_SECONDS, on_end
+        self.unwatch(transaction_id)
+        self._watched[transaction_id] = _Watch(monotonic() + CHECK_SECONDS, on_end)
 
     def unwatch(self, transaction_id: str) -> None:
         self._watched.pop(transaction_id, None)
@@ -215,14 +246,72 @@ class ReservationSender:
             history=member.history,
         )
         try:
-            while True:
-                await self._check_watched(connection)
-                if self._requests:
-                    await self._send_first(connection)
-                else:
-                    await self._wait()
+            await race(self._send_requests(connection), self._read_responses(connection))
         finally:
+            self._requeue_unanswered()
             await connection.close()
+
+    def _requeue_unanswered(self) -> None:
+        """Put the requests in flight back, in their order. A check is not repeated before it is due again."""
+        while self._in_flight:
+            request = self._in_flight.pop().request
+            if not isinstance(request, _Check):
+                self._waiting.appendleft(request)
+        self._checks_in_flight = 0
+
+    # Requests
+
+    async def _send_requests(self, connection: Connection) -> None:
+        while True:
+            if check := self._take_due_check():
+                self._checks_in_flight += 1
+                self._expect_response(check, frame_count=1)
+                await connection.send(Hold(transaction_id=check.transaction_id))
+            elif self._waiting and len(self._in_flight) - self._checks_in_flight < MAX_REQUESTS_IN_FLIGHT:
+                await self._send(connection, self._waiting.popleft())
+            else:
+                await self._wait()
+
+    def _take_due_check(self) -> _Check | None:
+        """Return the check that is most overdue, if there is room for one, and plan its repetition."""
+        now = monotonic()
+        while self._watched and self._checks_in_flight < MAX_CHECKS_IN_FLIGHT:
+            transaction_id, watch = next(iter(self._watched.items()))
+            if watch.due_at > now:
+                break
+
+            self.watch(transaction_id, watch.on_end)
+            if not self._is_unanswered(transaction_id):
+                return _Check(transaction_id, watch.on_end)
+        return None
+
+    def _is_unanswered(self, transaction_id: str) -> bool:
+        """Return whether the node has yet to answer a reservation or a check of the transaction."""
+        return transaction_id in self._unsent or any(
+            not isinstance(request, Redeliver) and request.transaction_id == transaction_id
+            for request, _ in self._in_flight
+        )
+
+    async def _send(self, connection: Connection, request: ReservationRequest | Redeliver) -> None:
+        if isinstance(request, Redeliver):
+            self._expect_response(request, frame_count=1)
+            await connection.send(request)
+            return
+
+        # From now on, the transaction's acknowledgements go into a new request.
+        if self._unsent.get(request.transaction_id) is request:
+            del self._unsent[request.transaction_id]
+        frames = list(request.frames(self._max_deliveries))
+        self._expect_response(request, frame_count=len(frames))
+
+        if self._wait_for_sync:
+            await self._wait_for_sync(request.sync_id)
+        for frame in frames:
+            await connection.send(frame)
+
+    def _expect_response(self, request: ReservationRequest | Redeliver | _Check, *, frame_count: int) -> None:
+        self._in_flight.append(_InFlight(request, frame_count))
+        self._expects_response.set()
 
     async def _wait(self) -> None:
         self._wake.clear()
@@ -232,44 +321,47 @@ class ReservationSender:
         finally:
             timer.cancel()
 
-    async def _send_first(self, connection: Connection) -> None:
-        """The request stays in the queue until it is answered, so that a new connection repeats it."""
-        request = self._requests[0]
-        if isinstance(request, Redeliver):
-            if error := await self._request(connection, request):
-                raise error
-        else:
-            await self._send_reservation(connection, request)
-        self._requests.popleft()
-        self._on_change()
+    # Responses
 
-    async def _send_reservation(self, connection: Connection, request: ReservationRequest) -> None:
-        """Send a request, and complete its `stored`. Acknowledgements made meanwhile go into a new one."""
-        if self._unsent.get(request.transaction_id) is request:
-            del self._unsent[request.transaction_id]
-        if self._wait_for_sync:
-            await self._wait_for_sync(request.sync_id)
-        for frame in request.frames(self._max_deliveries):
-            if error := await self._request(connection, frame):
-                self._on_rejected(request)
-                request.stored.set_exception(error)
+    async def _read_responses(self, connection: Connection) -> None:
+        while True:
+            while not self._in_flight:
+                self._expects_response.clear()
+                await self._expects_response.wait()
+
+            request, frame_count = self._in_flight[0]
+            rejections = [await self._read_rejection(connection) for _ in range(frame_count)]
+            if self._failure is not None:  # `stop` has completed the request meanwhile.
                 return
-        request.stored.set_result(None)
 
-    async def _check_watched(self, connection: Connection) -> None:
-        """Send an empty reservation for each long transaction. A rejection says how it has ended."""
-        for transaction_id, (due_at, on_end) in list(self._watched.items()):
-            if monotonic() >= due_at and transaction_id in self._watched:
-                self.watch(transaction_id, on_end)
-                if error := await self._request(connection, Hold(transaction_id=transaction_id)):
-                    on_end(isinstance(error, TransactionCommitted))
+            self._in_flight.popleft()
+            self._wake.set()
+            self._complete(request, next(filter(None, rejections), None))
 
-    async def _request(self, connection: Connection, frame: Hold | Redeliver) -> ScalableError | None:
-        """Return the server's rejection, if any. Raise the errors that call for a retry."""
-        await connection.send(frame)
+    async def _read_rejection(self, connection: Connection) -> ScalableError | None:
+        """Return the error in the next response, if any. Raise the errors that call for a retry."""
         response = await connection.receive()
         error = error_from_frame(response) if isinstance(response, ErrorFrame) else None
         if isinstance(error, RETRIABLE_ERRORS):
             raise error
         self._backoff.reset()
         return error
+
+    def _complete(
+        self, request: ReservationRequest | Redeliver | _Check, rejection: ScalableError | None
+    ) -> None:
+        if isinstance(request, _Check):
+            self._checks_in_flight -= 1
+            if rejection:
+                request.on_end(isinstance(rejection, TransactionCommitted))
+            return
+
+        if isinstance(request, Redeliver):
+            if rejection:
+                raise rejection
+        elif rejection:
+            request.stored.set_exception(rejection)
+            self._on_rejected(request)
+        else:
+            request.stored.set_result(None)
+        self._on_change()

@@ -35,6 +35,7 @@ from scalable.storage.types import (
     MAX_UNACKNOWLEDGED_RANGES,
     CommitOrderPage,
     CursorAck,
+    NewReservation,
     Ranges,
     ReservationRequest,
     SegmentKey,
@@ -323,21 +324,22 @@ def reserve(request: AckRequest, *, subject: Subject, transaction_id: UUID) -> N
     """
     reservations = _build_reservations(request, transaction_id)
     while True:
-        try:
-            return get_storage().add_reservations(
-                reservations,
-                transaction_id=transaction_id,
-                owner=None if subject.superuser else subject.role,
-                incarnation=request.subscription.incarnation,
-                subscription_id=request.subscription.subscription_id,
-                is_queue=False,
-                max_deliveries=None,
-                shared=False,
-            )
-        except TransactionConflict:  # A child gets a new generation when its parents have drained.
-            refused, reservations = reservations, _build_reservations(request, transaction_id)
-            if reservations == refused:
-                raise
+        (error,) = get_storage().add_reservations(
+            [NewReservation(transaction_id, reservations)],
+            owner=None if subject.superuser else subject.role,
+            incarnation=request.subscription.incarnation,
+            subscription_id=request.subscription.subscription_id,
+            is_queue=False,
+        )
+        if error is None:
+            return
+        if not isinstance(error, TransactionConflict):
+            raise error
+
+        # A child gets a new generation when its parents have drained.
+        refused, reservations = reservations, _build_reservations(request, transaction_id)
+        if reservations == refused:
+            raise error
 
 
 def _build_reservations(request: AckRequest, transaction_id: UUID) -> list[ReservationRequest]:

@@ -109,9 +109,12 @@ def _store(
         for group in _group([messages[index] for index in indexes])
     ]
     batches = [
-        NewBatch(frame.segment_id, frame.batch, check_batch(frame.batch), target=target) for frame in encoded
+        NewBatch(
+            frame.segment_id, frame.batch, check_batch(frame.batch), target=target, transaction=transaction
+        )
+        for frame in encoded
     ]
-    results = append(topic.name, AppendRequest(topic.incarnation, batches, transaction=transaction))
+    results = append(topic.name, AppendRequest(topic.incarnation, batches))
     stored = [
         (batch.segment_id, result.base_offset + position)
         for batch, result in zip(batches, results, strict=True)

@@ -92,7 +92,7 @@ def append(
     Raises SegmentTerminated, SegmentNotFound, SegmentStoreMissing, TopicDeleted, BatchInvalid,
     BatchPartlyDuplicate, QuotaExceeded, DiskFull or a transaction error.
     """
-    request = AppendRequest(incarnation, validate_batches(segment_id, batches), producer, expiry, transaction)
+    request = AppendRequest(incarnation, validate_batches(segment_id, batches, transaction), producer, expiry)
     return appends.append(name, request, admitted=admitted)
 
 

@@ -1,6 +1,6 @@
 """Append batches, and keep the deduplication state of their producers."""
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from uuid import UUID
 
 import msgspec
@@ -223,8 +223,8 @@ class Appends(PostgresBase):
         A request gets BatchInvalid if it has keys outside the segment's range, and BatchPartlyDuplicate if
         the producer must rebuild a batch. SegmentTerminated has epoch 0, because storage has no layout.
 
-        A request also fails if its transaction is unusable, or with TransactionSequenceUsed. `wait` applies
-        to the transaction and the logs of the first request. The other requests never wait for either.
+        A request also fails if a transaction is unusable, or with TransactionSequenceUsed. `wait` applies
+        to the transactions and the logs of the first request. The other requests never wait for either.
         Only `fully` waits for producers. A request that is not stored because of a lock gets LogLocked.
         """
         group = AppendGroup(requests)
@@ -296,8 +296,8 @@ class Appends(PostgresBase):
             return TransactionSequenceUsed(
                 producer=request.producer or "", sequence=batch.header.first_sequence
             )
-        if request.transaction is not None and error not in _LOG_ERRORS:
-            return rejection_error(request.transaction.transaction_id, error)
+        if batch.transaction is not None and error not in _LOG_ERRORS:
+            return rejection_error(batch.transaction.transaction_id, error)
         key = SegmentKey(request.incarnation, batch.segment_id)
         try:
             log_id, hash_range, _ = self._find_log(key)
@@ -361,13 +361,15 @@ class ProducerStore(PostgresBase):
         return prepared.run(_EXPIRE_PRODUCERS, parameters, prepare=False).rowcount
 
 
-def validate_batches(segment_id: int, batches: Sequence[bytes]) -> list[NewBatch]:
+def validate_batches(
+    segment_id: int, batches: Sequence[bytes], transaction: TransactionRef | None = None
+) -> list[NewBatch]:
     """Verify the batches of one append. Raises BatchInvalid or BatchTooLarge."""
     if not 1 <= len(batches) <= MAX_BATCHES_PER_APPEND:
         raise BatchInvalid(
             problem=f"an append must contain 1 to {MAX_BATCHES_PER_APPEND} batches, not {len(batches)}"
         )
-    return [NewBatch(segment_id, batch, validate_batch(batch)) for batch in batches]
+    return [NewBatch(segment_id, batch, validate_batch(batch), transaction=transaction) for batch in batches]
 
 
 def group_parameters(requests: Sequence[AppendRequest], *, awaited: AppendRequest) -> dict[str, object]:
@@ -379,11 +381,10 @@ def group_parameters(requests: Sequence[AppendRequest], *, awaited: AppendReques
     keys = sorted({(each.incarnation, batch.segment_id) for each in requests for batch in each.batches})
     awaited_keys = {(awaited.incarnation, batch.segment_id) for batch in awaited.batches}
     log_indexes = {key: index for index, key in enumerate(keys, start=1)}
-    transactions = _transaction_rows(requests, log_indexes, awaited.transaction)
+    transactions = _transaction_rows(requests, log_indexes, {batch.transaction for batch in awaited.batches})
     stream_indexes: dict[tuple[int, str | None, str], int] = {}
     rows, payloads, start = [], [], 1
     for request in requests:
-        transaction_index = transactions[request.transaction].index if request.transaction else None
         for position, batch in enumerate(request.batches):
             header, log_index = batch.header, log_indexes[request.incarnation, batch.segment_id]
             producer = None if header.first_sequence == NO_SEQUENCE else request.producer
@@ -406,7 +407,7 @@ def group_parameters(requests: Sequence[AppendRequest], *, awaited: AppendReques
                     start=start,
                     size=len(batch.payload),
                     is_large=len(batch.payload) > TOAST_THRESHOLD_BYTES,
-                    transaction_index=transaction_index,
+                    transaction_index=transactions[batch.transaction].index if batch.transaction else None,
                     origin=batch.origin,
                     origin_start=batch.origin_start,
                     location=batch.location,
@@ -429,17 +430,16 @@ def group_parameters(requests: Sequence[AppendRequest], *, awaited: AppendReques
 def _transaction_rows(
     requests: Sequence[AppendRequest],
     log_indexes: Mapping[tuple[int, int], int],
-    awaited: TransactionRef | None,
+    awaited: Collection[TransactionRef | None],
 ) -> dict[TransactionRef, TransactionRow]:
     rows: dict[TransactionRef, TransactionRow] = {}
     for request in requests:
-        if transaction := request.transaction:
-            row = rows.setdefault(
-                transaction, TransactionRow(len(rows) + 1, *transaction, transaction == awaited)
-            )
-            row.log_indexes.update(
-                log_indexes[request.incarnation, batch.segment_id] for batch in request.batches
-            )
+        for batch in request.batches:
+            if transaction := batch.transaction:
+                row = rows.setdefault(
+                    transaction, TransactionRow(len(rows) + 1, *transaction, transaction in awaited)
+                )
+                row.log_indexes.add(log_indexes[request.incarnation, batch.segment_id])
     return rows
 
 

@@ -140,7 +140,7 @@ class OptimisticAppends:
         for request in requests:
             for batch in request.batches:
                 tail = self._tails.get((request.incarnation, batch.segment_id))
-                if tail is None or tail.is_contended or not _is_ordinary(request, batch, tail):
+                if tail is None or tail.is_contended or not _is_ordinary(batch, tail):
                     return None
                 row = last_rows[tail] = _build_row(batch, tail, last_rows.get(tail), start)
                 row.incarnation, row.schema_version = request.incarnation, tail.schema_version
@@ -226,10 +226,10 @@ class OptimisticAppends:
             tail.sequences[stored.producer_id] = stored.sequence
 
 
-def _is_ordinary(request: AppendRequest, batch: NewBatch, tail: Tail) -> bool:
+def _is_ordinary(batch: NewBatch, tail: Tail) -> bool:
     header = batch.header
     return (
-        request.transaction is None
+        batch.transaction is None
         and batch.origin is None
         and batch.location is None
         and len(batch.payload) <= TOAST_THRESHOLD_BYTES

@@ -62,13 +62,17 @@ SELECT c.hash_start, c.hash_end, segment_ordered_position(at), at.set_aside,
  WHERE l.incarnation = %(incarnation)s AND l.segment_id = %(segment_id)s AND c.subscription = %(subscription)s
 """
 _LOCATE = """
-SELECT c.hash_start, c.hash_end, c.generation, array_agg(p.first_offset)
-  FROM segment_log l JOIN segment_cursor c USING (log_id), unnest(%(offsets)s::text::int8multirange) AS run,
-       LATERAL (SELECT * FROM segment_pending WHERE cursor_id = c.cursor_id
-                   AND first_offset >= lower(run) AND first_offset < upper(run) OFFSET 0) AS p
- WHERE l.incarnation = %(incarnation)s AND l.segment_id = %(segment_id)s AND c.subscription = %(subscription)s
-   AND p.key_id IS NOT NULL
- GROUP BY 1, 2, 3 ORDER BY 1
+SELECT wanted.number, found.*
+  FROM unnest(%(segment_ids)s::bigint[], %(offsets)s::text[])
+       WITH ORDINALITY AS wanted (segment_id, offsets, number), LATERAL (
+    SELECT c.hash_start, c.hash_end, c.generation, array_agg(p.first_offset)
+      FROM segment_log l JOIN segment_cursor c USING (log_id), unnest(wanted.offsets::int8multirange) AS run,
+           LATERAL (SELECT * FROM segment_pending WHERE cursor_id = c.cursor_id
+                       AND first_offset >= lower(run) AND first_offset < upper(run) OFFSET 0) AS p
+     WHERE l.incarnation = %(incarnation)s AND l.segment_id = wanted.segment_id
+       AND c.subscription = %(subscription)s AND p.key_id IS NOT NULL
+     GROUP BY 1, 2, 3) AS found
+ ORDER BY 1, 2
 """
 
 
@@ -173,13 +177,23 @@ class PendingStore(PostgresBase):
         ]
 
     def plan_pending_reservations(
-        self, key: SegmentKey, *, subscription: str, offsets: Ranges
-    ) -> list[ReservationRequest]:
-        """Return a request for each cursor that has set aside any of these offsets."""
-        parameters = {**key_parameters(key), "subscription": subscription, "offsets": multirange(offsets)}
-        return [
-            ReservationRequest(
-                key.segment_id,
+        self, wanted: Sequence[tuple[int, Ranges]], *, incarnation: int, subscription: str
+    ) -> list[list[ReservationRequest]]:
+        """For each segment id with offsets, return a request per cursor that has set any of them aside."""
+        if not wanted:
+            return []
+
+        segment_ids = [segment_id for segment_id, _ in wanted]
+        parameters = {
+            "incarnation": incarnation,
+            "subscription": subscription,
+            "segment_ids": segment_ids,
+            "offsets": [multirange(offsets) for _, offsets in wanted],
+        }
+        plans: list[list[ReservationRequest]] = [[] for _ in wanted]
+        for number, first, last, generation, found in prepared.execute(_LOCATE, parameters, prepare=False):
+            request = ReservationRequest(
+                segment_ids[number - 1],
                 subscription,
                 generation,
                 merge_ranges((at, at + 1) for at in found),
@@ -188,8 +202,8 @@ class PendingStore(PostgresBase):
                 hashes=(first, last),
                 restarts=False,
             )
-            for first, last, generation, found in prepared.execute(_LOCATE, parameters, prepare=False)
-        ]
+            plans[number - 1].append(request)
+        return plans
 
     def restore_order(self, *, incarnation: int, subscription: str) -> None:
         """Make the pending messages of locked cursors ordinary unacknowledged ones."""

@@ -6,7 +6,7 @@ from uuid import UUID
 import msgspec
 
 from scalable.domain.access import Scope, Subject
-from scalable.domain.errors import TransactionUnknown
+from scalable.domain.errors import ScalableError, TransactionUnknown
 from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.domain.transactions import AbortReason, TransactionState, conflict_error, rejection_error
 from scalable.storage.postgres.base import PostgresBase, multirange, to_cursor_state, to_json
@@ -15,9 +15,9 @@ from scalable.storage.types import (
     MAX_UNACKNOWLEDGED_RANGES,
     CursorState,
     LabelState,
+    NewReservation,
     Ranges,
     Reservable,
-    ReservationRequest,
     ResolvedReservation,
     StoredReservation,
     TopicUse,
@@ -46,10 +46,9 @@ _COMMIT = f"SELECT {_HEADER}, segments, holds FROM transaction_commit(%(id)s, %(
 _ABORT = f"SELECT {_HEADER}, segments, holds FROM transaction_abort(%(id)s, %(reason)s)"
 
 _ADD_RESERVATIONS = """
-SELECT cause, rejected_segment_id FROM transaction_add_holds(
-    %(id)s, %(owner)s::text, %(incarnation)s::bigint, %(subscription_id)s::bigint, %(is_queue)s,
-    %(requests)s::jsonb, %(max_deliveries)s::bigint, %(shared)s,
-    %(max_ranges)s::integer, %(max_ahead)s::integer)
+SELECT cause, rejected_segment_id FROM transaction_add_hold_group(
+    %(owner)s::text, %(incarnation)s::bigint, %(subscription_id)s::bigint, %(is_queue)s,
+    %(reservations)s::jsonb, %(max_ranges)s::integer, %(max_ahead)s::integer)
 """
 _RESERVATIONS = """
 SELECT h.transaction_id, l.segment_id, h.position > 0, h.offsets
@@ -212,39 +211,32 @@ class ReservationStore(PostgresBase):
 
     def add_reservations(
         self,
-        requests: Sequence[ReservationRequest],
+        reservations: Sequence[NewReservation],
         *,
-        transaction_id: UUID,
         owner: str | None,
         incarnation: int,
         subscription_id: int,
         is_queue: bool,
-        max_deliveries: int | None,
-        shared: bool,
-    ) -> None:
-        """Reserve messages on distinct cursors, atomically and idempotently.
+    ) -> list[ScalableError | None]:
+        """Store reservations in order with one statement, each atomically and idempotently.
 
-        Raises TransactionConflict, or the error that explains why the transaction is unusable.
+        Return None for each that was stored. Any other gets TransactionConflict, or the error that explains
+        why its transaction is unusable.
         """
-        rows = [each._asdict() | {"ranges": multirange(each.ranges)} for each in requests]
         parameters = {
-            "id": transaction_id,
             "owner": owner,
             "incarnation": incarnation,
             "subscription_id": subscription_id,
             "is_queue": is_queue,
-            "requests": msgspec.json.encode(rows).decode(),
-            "max_deliveries": max_deliveries,
-            "shared": shared,
+            "reservations": msgspec.json.encode(list(map(_to_row, reservations))).decode(),
             "max_ranges": MAX_RESERVED_RANGES,
             "max_ahead": MAX_UNACKNOWLEDGED_RANGES,
         }
-        ((cause, segment_id),) = prepared.run(_ADD_RESERVATIONS, parameters, prepare=True).fetchall()
-        if cause is None:
-            return
-        if segment_id is None:
-            raise rejection_error(transaction_id, cause)
-        raise conflict_error(transaction_id, segment_id, cause)
+        rows = prepared.execute(_ADD_RESERVATIONS, parameters)
+        return [
+            _read_rejection(reservation.transaction_id, *row)
+            for reservation, row in zip(reservations, rows, strict=True)
+        ]
 
     def list_reservations(self, subscription_id: int) -> list[StoredReservation]:
         """Return a subscription's reservations, except those that a seek has made void."""
@@ -296,6 +288,21 @@ class ReservationStore(PostgresBase):
             if row[1] is not None:
                 cursors[row[0]].append(to_cursor_state(row[1:]))
         return [cursors.get(number + 1) for number in range(len(starts))], _to_key_ranges(reserved)
+
+
+def _to_row(reservation: NewReservation) -> dict[str, object]:
+    requests = [
+        request._asdict() | {"ranges": multirange(request.ranges)} for request in reservation.requests
+    ]
+    return reservation._asdict() | {"requests": requests}
+
+
+def _read_rejection(transaction_id: UUID, cause: str | None, segment_id: int | None) -> ScalableError | None:
+    if cause is None:
+        return None
+    if segment_id is None:
+        return rejection_error(transaction_id, cause)
+    return conflict_error(transaction_id, segment_id, cause)
 
 
 def _to_key_ranges(rows: list[Row]) -> set[KeyRange]:

@@ -130,9 +130,9 @@ class Group:
                 owner = self.consumers[message_hash(key, offset) * len(self.consumers) // KEYSPACE_SIZE]
                 if offset not in self.covered:
                     self.expected[owner].append(offset)
-        valid = validate_batches(0, [each.payload for each in batches])
         reference = transactions.build_reference(OWNER, transaction_id) if transaction_id else None
-        appends.append(self.topic.name, AppendRequest(self.topic.incarnation, valid, None, "idle", reference))
+        valid = validate_batches(0, [each.payload for each in batches], reference)
+        appends.append(self.topic.name, AppendRequest(self.topic.incarnation, valid))
         return batches
 
     def publish(self, counts: Sequence[int]) -> None:

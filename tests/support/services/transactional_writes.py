@@ -18,7 +18,7 @@ def build_request(
     """Build one batch whose values and sequence ids are `numbers`."""
     payload = batch(numbers.start, numbers.stop, within=read_layout(topic).get(segment_id).hash_range)
     transaction = None if transaction_id is None else transactions.build_reference(OWNER, transaction_id)
-    return AppendRequest(topic.incarnation, validate_batches(segment_id, [payload]), "p", "idle", transaction)
+    return AppendRequest(topic.incarnation, validate_batches(segment_id, [payload], transaction), "p")
 
 
 def send(

@@ -244,6 +244,7 @@ class SessionConsumer(Consumer, Generic[S]):
 
     async def store_reservation(self, transaction: UUID, cursors: list[ReservedMessages]) -> None:
         """Reserve messages for a transaction, through a session that opens on first use."""
+        done: asyncio.Future[Exception | None] = asyncio.get_running_loop().create_future()
         async with self._reserving:
             if self._reservations is None:
                 self._reservations = ReservationSession(
@@ -255,7 +256,11 @@ class SessionConsumer(Consumer, Generic[S]):
                 except BaseException:
                     self._reservations = None
                     raise
-            await self._reservations.receive(Hold(transaction_id=str(transaction), cursors=cursors))
+            request = Hold(transaction_id=str(transaction), cursors=cursors)
+            await self._reservations.submit(request, done.set_result)
+
+        if error := await asyncio.shield(done):
+            raise error
 
     # Commands
 

@@ -215,7 +215,7 @@ BEGIN
                     state, transaction_ids[batch.transaction_index],
                     batch.hash_low, batch.hash_high, batch.first_sequence, batch.last_sequence
                 ) OR transactions IS NOT NULL AND EXISTS (  -- The original can be part of this group.
-                    SELECT FROM generate_series(1, kept_rows) AS i
+                    SELECT FROM generate_series(1, row_count) AS i
                     WHERE new_rows[i].log_id = batch.log_id AND new_rows[i].producer_id = state.producer_id
                       AND new_rows[i].last_sequence >= batch.first_sequence
                       AND batch.last_sequence > last_stored

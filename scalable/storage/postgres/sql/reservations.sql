@@ -179,6 +179,45 @@ EXCEPTION WHEN SQLSTATE 'ST001' THEN
 END
 $$;
 
+-- Call transaction_add_holds for each element of `reservations`, an array of NewReservation (scalable/storage/types.py).
+-- Return its results in the same order. A rejected reservation does not affect the others.
+CREATE FUNCTION transaction_add_hold_group(
+    p_owner text, p_incarnation bigint, p_subscription_id bigint, is_queue boolean, reservations jsonb,
+    max_ranges integer, max_ahead integer
+) RETURNS TABLE (cause text, rejected_segment_id bigint) LANGUAGE plpgsql
+SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off SET plan_cache_mode = force_generic_plan AS $$
+DECLARE
+    used_id        uuid;
+    used_cursor_id bigint;
+    reservation    record;
+BEGIN
+    -- The calls alone would break the lock order: the second would lock a header after the first has locked a cursor.
+    FOR used_id IN SELECT DISTINCT r.transaction_id FROM jsonb_to_recordset(reservations) AS r (transaction_id uuid) ORDER BY 1 LOOP
+        PERFORM transaction_use(used_id, p_owner, true);
+    END LOOP;
+    FOR used_cursor_id IN
+        SELECT DISTINCT (SELECT c.cursor_id FROM segment_cursor c
+                         WHERE c.subscription = request.subscription AND c.hash_start = request.hashes[1] AND c.log_id = (
+                             SELECT l.log_id FROM segment_log l
+                             WHERE l.incarnation = p_incarnation AND l.segment_id = request.segment_id))
+        FROM jsonb_to_recordset(reservations) AS r (requests jsonb),
+             jsonb_to_recordset(r.requests) AS request (segment_id bigint, subscription text, hashes integer[])
+        ORDER BY 1
+    LOOP
+        PERFORM FROM segment_cursor c WHERE c.cursor_id = used_cursor_id FOR NO KEY UPDATE;
+    END LOOP;
+
+    FOR reservation IN
+        SELECT * FROM jsonb_to_recordset(reservations) AS r (
+            transaction_id uuid, requests jsonb, max_deliveries bigint, shared boolean)
+    LOOP
+        RETURN QUERY SELECT * FROM transaction_add_holds(
+            reservation.transaction_id, p_owner, p_incarnation, p_subscription_id, is_queue, reservation.requests,
+            reservation.max_deliveries, reservation.shared, max_ranges, max_ahead);
+    END LOOP;
+END
+$$;
+
 -- Lock the cursors of a transaction's reservations. Return whether the transaction can still acknowledge all reserved messages.
 -- Because of this check, other writers of a cursor need not look for reservations.
 CREATE FUNCTION transaction_lock_holds(p_id uuid) RETURNS boolean

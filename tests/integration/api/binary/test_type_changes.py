@@ -19,7 +19,7 @@ from scalable.services.subscriptions.lifecycle import create_subscription, set_r
 from scalable.services.subscriptions.seek import seek
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.registry import get_storage
-from scalable.storage.types import ReservationRequest, SegmentKey
+from scalable.storage.types import NewReservation, ReservationRequest, SegmentKey
 from scalable.wire.records.slices import record_bucket_hashes
 from tests.support.classic import EARLIEST, by_key, connect, name_of, numbers, receive, send
 from tests.support.processes import LiveNode
@@ -161,16 +161,14 @@ def test_queue_keeps_its_type_until_its_transactions_end(
     (record,) = subscriptions.list_for_topic(topic.incarnation)
     (cursor,) = get_storage().cursors(SegmentKey(topic.incarnation, 0))
     transaction_id = send_open(make_topic("output", segments=1), range(1))
-    get_storage().add_reservations(
-        [ReservationRequest(0, "a/b", cursor.incarnation, [(0, 1)], 0, 0)],
-        transaction_id=transaction_id,
+    request = ReservationRequest(0, "a/b", cursor.incarnation, [(0, 1)], 0, 0)
+    assert get_storage().add_reservations(
+        [NewReservation(transaction_id, [request])],
         owner=None,
         incarnation=topic.incarnation,
         subscription_id=record.subscription_id,
         is_queue=True,
-        max_deliveries=None,
-        shared=False,
-    )
+    ) == [None]
     consumer.close()
     with pytest.raises(pulsar.NotAllowedError):
         subscribe(client, topic, Type.Exclusive)

@@ -10,6 +10,7 @@ from scalable.domain.operations import Outcome
 from scalable.services.operations import requests as operation_requests
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics.lifecycle import TopicRecord
+from scalable.utils import prepared
 from scalable.wire.frames import (
     ErrorFrame,
     Publish,
@@ -247,6 +248,26 @@ def merge(topic: TopicRecord) -> None:
     operation = operation_requests.request_merge(name=topic.name, segment_ids=[0, 1], actor=ACTOR)
     assert drive(operation).outcome is Outcome.SUCCEEDED
     assert topics.get_topic(name=topic.name).layout.active[0].hash_range == FULL_RANGE
+
+
+async def test_batches_of_different_transactions_share_a_commit(
+    live_node: LiveNode, topic: TopicRecord
+) -> None:
+    ids = [await run_sync(begin) for _ in range(16)]
+    payloads = [batch(keys_in(LOW, 1), first_sequence=number) for number in range(len(ids))]
+    batches = [
+        Publish(number, 0, False, payloads[number], count_parts(LOW, [0]), transaction_id.bytes)
+        for number, transaction_id in enumerate(ids)
+    ]
+    async with socket(live_node, PATH) as peer:
+        await peer.expect(Welcome)
+        await peer.connection.send(encode_publish(*batches))
+        assert [(await peer.expect(Receipt)).base_offset for _ in ids] == list(range(len(ids)))
+
+    statement = "SELECT transaction_id, xmin::text FROM segment_batch ORDER BY base_offset"
+    rows = await run_sync(prepared.execute, statement)
+    assert [transaction_id for transaction_id, _ in rows] == ids
+    assert len({database_transaction for _, database_transaction in rows}) == 1
 
 
 async def test_batches_of_one_frame_keep_their_own_transactions(

@@ -16,7 +16,8 @@ from scalable.domain.subscriptions.key_ranges import ALL_HASHES
 from scalable.domain.transactions import parse_transaction_id
 from scalable.services import transactions as transaction_service
 from scalable.services.operations.requests import request_split
-from scalable.wire.frames import Accepted, ErrorFrame, Hold, Redeliver, ReservedMessages
+from scalable.utils import prepared
+from scalable.wire.frames import Accepted, ErrorFrame, Hold, Redeliver, ReservedMessages, Welcome
 from tests.support.client.proxy import TcpProxy
 from tests.support.client.streams import DividedConsumer
 from tests.support.processes import LiveNode
@@ -263,6 +264,69 @@ async def test_individual_acknowledgements_end_independently(
         await second.commit()
         await first.abort()
         assert numbers(await take(consumer, 2)) == [0, 2]
+
+
+def count_reservations() -> int:
+    ((count,),) = prepared.execute("SELECT count(*) FROM transaction_hold")
+    return int(count)
+
+
+@pytest.mark.parametrize("kind", ["Stream", "MultiTopicStream", "Queue", "MultiTopicQueue"])
+async def test_concurrent_transactions_do_not_wait_for_each_others_responses(
+    live_node: LiveNode, admin: Admin, topic: str, transactions: AsyncTransactionClient, kind: str
+) -> None:
+    concurrency = 40  # More than the node stores together.
+    await publish(live_node, topic, range(1 + concurrency))
+    async with TcpProxy(live_node.url) as proxy, make(kind, live_node, topic, url=proxy.url) as consumer:
+        acknowledge = consumer.acknowledge_individually if kind in ORDERED else consumer.acknowledge
+        first, *messages = await take(consumer, 1 + concurrency)
+        async with transactions.transaction() as transaction:  # This opens the socket.
+            acknowledge(first, transaction=transaction)
+
+        opened = [await transactions.begin() for _ in messages]
+        proxy.pause_responses()
+        for message, transaction in zip(messages, opened, strict=True):
+            acknowledge(message, transaction=transaction)
+        await eventually(lambda: run_sync(lambda: count_reservations() == concurrency), "all reservations")
+
+        proxy.cut()  # All the responses are lost, so the consumer repeats its requests.
+        proxy.resume_responses()
+        await asyncio.gather(*(transaction.commit() for transaction in opened))
+        assert backlog(admin, topic, kind) == 0
+
+
+async def test_node_answers_the_requests_of_a_group_in_order(
+    live_node: LiveNode, topic: str, transactions: AsyncTransactionClient
+) -> None:
+    await publish(live_node, topic, range(2))
+    async with (
+        make("Stream", live_node, topic, name="a") as consumer,
+        socket(live_node, f"holds/{TopicName.resolve(topic).path}/Stream", consumer="a") as peer,
+    ):
+        await peer.expect(Welcome)
+        generation = (await consumer.receive(WAIT_SECONDS)).generation
+        first, second = [(await transactions.begin()).transaction_id for _ in range(2)]
+
+        def hold(transaction_id: str, offset: int, fence: int = generation) -> Hold:
+            messages = ReservedMessages(segment_id=0, fence=fence, ranges=[(offset, offset + 1)])
+            return Hold(transaction_id=transaction_id, cursors=[messages])
+
+        exchanges: list[tuple[Hold | Redeliver, str | None]] = [
+            (hold(first, 0), None),
+            (hold(second, 0), "transaction_conflict"),
+            (hold(second, 1, fence=generation + 1), "transaction_conflict"),
+            (Hold(transaction_id=first), None),
+            (hold("malformed", 1), "transaction_unknown"),
+            (hold(second, 1), None),
+            (Redeliver(cursors=[(0, ALL_HASHES, generation)]), None),
+            (hold(second, 1), "transaction_conflict"),
+        ]
+        for request, _ in exchanges:
+            await peer.send(request)
+        responses = [await peer.receive() for _ in exchanges]
+
+        codes = [response.code if isinstance(response, ErrorFrame) else None for response in responses]
+        assert codes == [code for _, code in exchanges]
 
 
 async def test_consumer_learns_of_a_commit_by_another_client(

@@ -6,10 +6,11 @@ from functools import partial
 from uuid import UUID
 
 import pytest
-from django.db import transaction
+from django.db import connection, transaction
+from django.test.utils import CaptureQueriesContext
 
 from scalable.domain.access import Subject
-from scalable.domain.errors import TransactionConflict, TransactionExpired, TransactionUnknown
+from scalable.domain.errors import ScalableError, TransactionConflict, TransactionExpired, TransactionUnknown
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.services import transactions
 from scalable.services.subscriptions import lifecycle as subscriptions
@@ -59,7 +60,9 @@ class Input:
         )
         return [batch.base_offset for batch in result.batches]
 
-    def hold(self, transaction_id: UUID, offsets: dict[int, int], max_deliveries: int | None = None) -> UUID:
+    def request(
+        self, transaction_id: UUID, offsets: dict[int, int], max_deliveries: int | None = None
+    ) -> Hold:
         cursors = [
             ReservedMessages(
                 segment_id=key,
@@ -69,8 +72,15 @@ class Input:
             )
             for key, offset in offsets.items()
         ]
-        request = Hold(transaction_id=str(transaction_id), cursors=cursors, max_deliveries=max_deliveries)
-        transactions.add_reservations(subject=OWNER, subscription=self.subscription, request=request)
+        return Hold(transaction_id=str(transaction_id), cursors=cursors, max_deliveries=max_deliveries)
+
+    def reserve(self, *requests: Hold) -> list[ScalableError | None]:
+        return transactions.add_reservations(subject=OWNER, subscription=self.subscription, requests=requests)
+
+    def hold(self, transaction_id: UUID, offsets: dict[int, int], max_deliveries: int | None = None) -> UUID:
+        (error,) = self.reserve(self.request(transaction_id, offsets, max_deliveries))
+        if error:
+            raise error
         return transaction_id
 
     def acknowledge_first(self) -> None:
@@ -113,6 +123,50 @@ def test_rejected_hold_changes_nothing(source: Input) -> None:
     commit(second)
     assert source.backlogs == [3, 2]
     assert not source.is_queue or source.claim(0) == [0, 1, 2]
+
+
+def test_transactions_share_one_statement(source: Input) -> None:
+    first, second = begin(), begin()
+    requests = source.request(first, {0: 0}), source.request(second, {1: 0}), source.request(first, {})
+    with CaptureQueriesContext(connection) as statements:
+        assert source.reserve(*requests) == [None, None, None]
+    assert len(statements) == 1
+
+    commit(second)
+    assert source.backlogs == [3, 2]
+
+
+def test_rejection_affects_only_its_own_request_of_a_group(source: Input) -> None:
+    first, rival, expired, last = begin(), begin(), begin(), begin()
+    expire(expired)
+    errors = source.reserve(
+        source.request(first, {1: 0}),
+        source.request(rival, {0: 0, 1: 0}),
+        source.request(expired, {0: 0}),
+        Hold(transaction_id="malformed"),
+        source.request(last, {0: 0}),
+    )
+    codes = [error.code if error else None for error in errors]
+    assert codes == [None, "transaction_conflict", "transaction_expired", "transaction_unknown", None]
+
+    commit(first)
+    commit(last)
+    assert source.backlogs == [2, 2]
+
+
+@pytest.mark.parametrize("busy", ["header", "cursor"])
+def test_group_locks_all_headers_and_then_the_cursors_in_order(source: Input, busy: str) -> None:
+    first, second = begin(), begin()
+    reserve = partial(source.reserve, source.request(first, {1: 0}), source.request(second, {0: 0}))
+    with ThreadPoolExecutor() as pool, transaction.atomic():
+        if busy == "header":
+            get_storage().lock_transaction(second)
+        else:
+            prepared.execute("SELECT FROM segment_cursor ORDER BY cursor_id LIMIT 1 FOR UPDATE")
+        reserving = pool.submit(in_threads, [reserve])
+        wait_for_lock_waiters()
+        prepared.execute("SELECT FROM segment_cursor FOR UPDATE NOWAIT")
+    assert reserving.result() == [[None, None]]
 
 
 def test_one_of_many_racing_transactions_commits(source: Input) -> None:

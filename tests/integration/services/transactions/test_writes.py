@@ -54,7 +54,8 @@ def test_unusable_transactions_fail_only_their_own_requests(topic: TopicRecord) 
     )
     ids = [uuid4(), committed, aborted, expired, full, usable, None]
     requests = [build_request(topic, range(number, number + 1), each) for number, each in enumerate(ids)]
-    foreign = replace(requests[0], transaction=TransactionRef(usable, "another role"))
+    foreign_batch = replace(requests[0].batches[0], transaction=TransactionRef(usable, "another role"))
+    foreign = replace(requests[0], batches=[foreign_batch])
     outcomes = get_storage().append_group([foreign, *requests], wait="never")
     assert list(map(type, outcomes[:6])) == [
         TransactionUnknown,
@@ -117,6 +118,13 @@ def test_original_in_the_same_group_is_found(topic: TopicRecord) -> None:
     )
     assert same == [AppendResult(-1, True)]
     assert isinstance(plain, TransactionSequenceUsed)
+
+
+def test_original_of_another_transaction_in_the_same_request_is_found(topic: TopicRecord) -> None:
+    original, repeated = build_request(topic, range(2), begin()), build_request(topic, range(2), begin())
+    both = replace(original, batches=[*original.batches, *repeated.batches])
+    (outcome,) = get_storage().append_group([both], wait="never")
+    assert isinstance(outcome, TransactionSequenceUsed)
 
 
 def test_role_inherits_aborted_sequences_and_those_of_ancestors(topic: TopicRecord) -> None:
