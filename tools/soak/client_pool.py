@@ -162,7 +162,7 @@ class ClientPool:
             return (*command, member.role, member.name, url, token_file, journal, rate)
         return (
             *(sys.executable, "-m", "tools.soak.client", member.role, "--name", member.name),
-            *("--urls", ",".join(services.urls), "--token-file", token_file, "--journal", journal),
+            *("--urls", ",".join(services.public_urls), "--token-file", token_file, "--journal", journal),
             *("--rate", rate, "--input-topic", str(plan.topics[0])),
         )
 

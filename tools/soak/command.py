@@ -21,9 +21,9 @@ from rich.table import Table
 from launch import pulsar_storage
 from launch.embedded import remove_postgres
 from launch.instance import Instance
-from launch.ports import free_port
 from launch.processes.logs import LogCheck
 from launch.supervisor import Report
+from tools.soak.distance import delayed_links
 from tools.soak.plan import (
     EXPECTED_ERRORS,
     NODES,
@@ -72,6 +72,9 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
     parser.add_argument(
         "--segments", type=int, default=0, metavar="N", help="start on a topic that retains N segments"
     )
+    parser.add_argument(
+        "--delay-ms", type=int, default=0, metavar="N", help="add N ms to each round trip of the clients"
+    )
     parser.add_argument("--light", action="store_true", help="use a quarter of the load")
     parser.add_argument("--seed", type=int, metavar="N", help="seed of the fault schedule (default: random)")
     parser.add_argument("--json", action="store_true", help="print one line of JSON instead of a table")
@@ -85,6 +88,12 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
     ):
         parser.error(
             "--segments must be positive, and does not apply to --geo, --endurance or --transactions"
+        )
+    if options.delay_ms < 0 or (
+        options.delay_ms and (options.geo or options.endurance or options.pulsar_clients)
+    ):
+        parser.error(
+            "--delay-ms must be positive, and does not apply to --geo, --endurance or --pulsar-clients"
         )
     return options
 
@@ -120,16 +129,20 @@ def run(options: argparse.Namespace, report: Report) -> int:
     report(f"seed {seed}; logs and journals in {folder}")
     problems = ["the soak test was interrupted"]
     try:
-        with Instance(
-            folder / "data",
-            port=free_port(),
-            report=report,
-            nodes=NODES,
-            workers=WORKERS,
-            with_spark=False,
-            with_pulsar=plan.pulsar,
-            settings=SETTINGS,
-        ) as instance:
+        with (
+            delayed_links(nodes=NODES, round_trip_seconds=options.delay_ms / 1000) as (port, addresses),
+            Instance(
+                folder / "data",
+                port=port,
+                report=report,
+                nodes=NODES,
+                workers=WORKERS,
+                with_spark=False,
+                with_pulsar=plan.pulsar,
+                settings=SETTINGS,
+                addresses=addresses,
+            ) as instance,
+        ):
             soak = Soak(plan, instance, folder, report)
             asyncio.run(_run(soak, console))
             directories = (folder, *instance.running.log_directories)
