@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from typing import ClassVar
+from collections.abc import Callable, Mapping
+from typing import Any, ClassVar
 from uuid import uuid4
 
-from django.db import connections, models, router
+from django.db import OperationalError, connections, models, router
 from django.db.models.expressions import RawSQL
 from django.utils import timezone
 
@@ -13,6 +14,8 @@ from scalable.outbox import Backlog
 
 MAX_TOPIC_LENGTH = 767
 """Three parts of 255 characters, and two slashes."""
+MAX_STATEMENT_ATTEMPTS = 10
+SERIALIZATION_FAILURE = "40001"
 
 
 class Message(models.Model):
@@ -70,6 +73,26 @@ class Topic(models.Model):
 def find_database(using: str | None) -> str:
     """Return the alias to use. The outbox never reads from a replica, which may lag."""
     return using or router.db_for_write(Message)
+
+
+def repeat_on_conflict(
+    execute: Callable[..., Any], statement: str, values: Any, many: bool, context: Mapping[str, Any]
+) -> Any:
+    """An execute wrapper that repeats a statement if it conflicts with another in a strict isolation level.
+
+    The relay must not lower the level, because a pooler may share its session with the application.
+    """
+    can_repeat = context["connection"].get_autocommit()
+    attempts = 0
+    while True:
+        try:
+            return execute(statement, values, many, context)
+        except OperationalError as error:
+            attempts += 1
+            # The second name is that of psycopg2.
+            code = getattr(error.__cause__, "sqlstate", None) or getattr(error.__cause__, "pgcode", None)
+            if code != SERIALIZATION_FAILURE or not can_repeat or attempts == MAX_STATEMENT_ATTEMPTS:
+                raise
 
 
 def parked_messages(using: str, topic: str) -> models.QuerySet[Message]:

@@ -21,6 +21,7 @@ from scalable.outbox.models import (
     find_database,
     read_backlogs,
     ready_messages,
+    repeat_on_conflict,
     waiting_topic_rows,
     waiting_topics,
 )
@@ -110,6 +111,7 @@ class Relay:
         with (
             ThreadPoolExecutor(MAX_TURNS, thread_name_prefix="outbox-connect") as connector,
             ThreadPoolExecutor(threads, thread_name_prefix="outbox") as self._pool,
+            db.connections[self._using].execute_wrapper(repeat_on_conflict),
         ):
             while self._turns or not self._is_stopping:
                 try:
@@ -247,7 +249,8 @@ class Relay:
 
     def _run_step(self, steps: Steps[None], failure: Exception | None) -> Future[Any] | None:
         try:
-            return _step(steps, failure)
+            with db.connections[self._using].execute_wrapper(repeat_on_conflict):
+                return _step(steps, failure)
         except db.Error as error:
             self._recover(error)
             return None

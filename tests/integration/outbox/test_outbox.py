@@ -37,6 +37,7 @@ from scalable.outbox.models import Message, Topic
 from scalable.outbox.publisher import Publisher
 from scalable.outbox.relay import Relay
 from tests.support import outbox_app
+from tests.support.locks import wait_for_lock_waiters
 from tests.support.paths import ROOT
 from tests.support.processes import LiveNode
 from tests.support.schemas import BILL, BILLS
@@ -312,6 +313,33 @@ def test_batch_of_a_killed_relay_is_published_once(
     outbox.drain()
 
     assert published() == ["1", "2", "3"]
+
+
+def test_conflict_at_a_strict_isolation_level_does_not_interrupt_the_relay(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    take_lease = Publisher.take_lease
+
+    def take_lease_strictly(publisher: Publisher, *, skip_pause: bool) -> bool:
+        with connection.cursor() as cursor:
+            cursor.execute("SET default_transaction_isolation = serializable")
+            try:
+                return take_lease(publisher, skip_pause=skip_pause)
+            finally:
+                cursor.execute("RESET default_transaction_isolation")
+
+    monkeypatch.setattr(Publisher, "take_lease", take_lease_strictly)
+    Topic.objects.create(name="public/default/orders")
+    write("first")
+
+    with ExitStack() as stack:
+        with transaction.atomic():
+            Topic.objects.update(error="")
+            stack.enter_context(running_relay())
+            wait_for_lock_waiters()
+        wait_until(lambda: not Message.objects.exists())
+    assert published() == ["first"]
+    assert "Cannot use the outbox's database" not in caplog.text
 
 
 def test_expiry_of_an_idle_label_is_harmless(admin: Admin) -> None:
