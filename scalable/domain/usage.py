@@ -16,23 +16,33 @@ RECOVERED_WINDOWS = 12
 
 @dataclass(frozen=True, slots=True)
 class DatabaseRates:
-    """Commits and bytes of write-ahead log per second."""
+    """Commits and bytes of write-ahead log per second. None means that the database does not tell."""
 
-    commit_rate: float
-    wal_byte_rate: float
+    commit_rate: float | None
+    wal_byte_rate: float | None
 
 
 class DatabaseCounters(NamedTuple):
     at_seconds: float
-    commits: int
-    wal_bytes: int
+    commits: int | None
+    wal_bytes: int | None
 
     def rates_since(self, earlier: "DatabaseCounters") -> DatabaseRates | None:
-        """Return None if the counters were reset or the clock was set back."""
-        seconds, commits, wal_bytes = (new - old for new, old in zip(self, earlier, strict=True))
-        if seconds <= 0 or commits < 0 or wal_bytes < 0:
+        """Return None if no time has passed or a counter was reset."""
+        seconds = self.at_seconds - earlier.at_seconds
+        commits = _subtract(self.commits, earlier.commits)
+        wal_bytes = _subtract(self.wal_bytes, earlier.wal_bytes)
+        if seconds <= 0 or (commits or 0) < 0 or (wal_bytes or 0) < 0:
             return None
-        return DatabaseRates(round(commits / seconds, 1), round(wal_bytes / seconds))
+
+        return DatabaseRates(
+            commit_rate=None if commits is None else round(commits / seconds, 1),
+            wal_byte_rate=None if wal_bytes is None else round(wal_bytes / seconds),
+        )
+
+
+def _subtract(later: int | None, earlier: int | None) -> int | None:
+    return None if later is None or earlier is None else later - earlier
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,9 +1,12 @@
 """Queries for the state of processes and periodic tasks."""
 
+import logging
+import time
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import Literal, cast
 
+from django.db import InternalError, NotSupportedError, ProgrammingError
 from django.db.models import F
 
 from scalable.domain.errors import ScheduleNotFound
@@ -13,6 +16,8 @@ from scalable.metadata.versions import BUILD
 from scalable.models import Heartbeat, LoadWatermark, Process, Schedule
 from scalable.utils import prepared
 from scalable.wire.rest import ProcessKind
+
+logger = logging.getLogger(__name__)
 
 # PostgreSQL's settings
 
@@ -59,15 +64,34 @@ def read_last_load_report() -> tuple[int, int] | None:
 
 # The database's activity
 
-_DATABASE_COUNTERS = """
-SELECT extract(epoch FROM clock_timestamp())::float8, xact_commit, wal_bytes::bigint
-  FROM pg_stat_database, pg_stat_wal WHERE datname = current_database()
-"""
+_COMMITS = "SELECT xact_commit FROM pg_stat_database WHERE datname = current_database()"
+_WAL_BYTES = "SELECT wal_bytes::bigint FROM pg_stat_wal"
 
 
-def read_database_counters() -> DatabaseCounters:
-    """Return this database's commits and the whole server's WAL. Any role may read them."""
-    return DatabaseCounters(*prepared.execute(_DATABASE_COUNTERS, [])[0])
+class DatabaseStatistics:
+    """Reads the counters that the database provides. A managed service may refuse either of them."""
+
+    def __init__(self) -> None:
+        self._refused: set[str] = set()
+
+    def read_counters(self) -> DatabaseCounters:
+        """Return this database's commits and the whole server's WAL. Call this outside a transaction."""
+        commits, wal_bytes = self._read(_COMMITS), self._read(_WAL_BYTES)
+        return DatabaseCounters(time.monotonic(), commits, wal_bytes)
+
+    def _read(self, query: str) -> int | None:
+        # Do not ask again, because PostgreSQL logs every refusal.
+        if query in self._refused:
+            return None
+
+        try:
+            ((count,),) = prepared.execute(query)
+        except (ProgrammingError, NotSupportedError, InternalError) as error:
+            self._refused.add(query)
+            reason = str(error).partition("\n")[0]
+            logger.info("A statistic of the database is unknown until this node restarts: %s", reason)
+            return None
+        return int(count)
 
 
 # Restarts

@@ -75,13 +75,26 @@ def heartbeat_cutoff(timeout_seconds: float) -> "ExpressionWrapper[Any]":
     return ExpressionWrapper(oldest, output_field=DateTimeField())
 
 
+def _dump_usage(usage: NodeUsage) -> dict[str, Any]:
+    stored: dict[str, Any] = msgspec.to_builtins(usage)
+    # Version 0.4 fails to list the nodes if one rate is null, but it ignores keys that it does not know.
+    if stored["database"] and None in stored["database"].values():
+        stored |= {"database": None, "partial_database": stored["database"]}
+    return stored
+
+
+def _load_usage(stored: dict[str, Any]) -> NodeUsage:
+    database = stored.get("partial_database", stored["database"])
+    return msgspec.convert(stored | {"database": database}, NodeUsage)
+
+
 def write_heartbeat(
     node_id: uuid.UUID, url: str, binary_urls: BinaryUrls = NO_LISTENER, usage: NodeUsage | None = None
 ) -> None:
     """Record a heartbeat, registering the node if it is new."""
     row = Node(id=node_id, url=url, started_at=ClockTimestamp(), heartbeat_at=ClockTimestamp(), version=BUILD)
     row.binary_url, row.binary_tls_url = binary_urls
-    row.usage = msgspec.to_builtins(usage)
+    row.usage = _dump_usage(usage) if usage else None
     Node.objects.bulk_create(
         [row], update_conflicts=True, unique_fields=["id"], update_fields=["url", "heartbeat_at", "usage"]
     )
@@ -123,7 +136,7 @@ def list_nodes(*, limit: int, offset: int) -> tuple[list[NodeRecord], int]:
             row.led,
             BinaryUrls(row.binary_url, row.binary_tls_url),
             row.version,
-            msgspec.convert(row.usage, NodeUsage) if row.usage else None,
+            _load_usage(row.usage) if row.usage else None,
         )
         for row in rows[offset : offset + limit]
     ]

@@ -311,8 +311,9 @@ def _usage_metrics() -> Iterator[Metric]:
     )
     commits = CounterMetricFamily("scalable_database_commits", "The database's commits, including reads.")
     wal = CounterMetricFamily("scalable_database_wal_bytes", "Write-ahead log of the database server.")
-    if counters:
+    if counters and counters.commits is not None:
         commits.add_metric([], counters.commits)
+    if counters and counters.wal_bytes is not None:
         wal.add_metric([], counters.wal_bytes)
     yield from (commits, wal)
 

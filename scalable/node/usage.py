@@ -10,7 +10,7 @@ from prometheus_client import Histogram
 
 from scalable.domain.stats import Traffic
 from scalable.domain.usage import WINDOW_SECONDS, DatabaseCounters, DatabaseRates, NodeUsage, Saturation
-from scalable.metadata.cluster import read_database_counters
+from scalable.metadata.cluster import DatabaseStatistics
 from scalable.node.connections import connection_registry
 from scalable.node.executor import Call
 from scalable.node.sampling import sampler
@@ -33,6 +33,7 @@ class UsageMeter:
         self.latest: NodeUsage | None = None
         self.database_counters: DatabaseCounters | None = None
         self._database_rates: DatabaseRates | None = None
+        self._statistics = DatabaseStatistics()
         self._saturation = Saturation()
         self.is_disk_full = False
 
@@ -57,7 +58,7 @@ class UsageMeter:
     async def measure_database(self, call: Call) -> None:
         earlier = self.database_counters
         try:
-            self.database_counters = await call(read_database_counters)
+            self.database_counters = await call(self._statistics.read_counters)
         except Exception:
             self.database_counters = self._database_rates = None
             raise

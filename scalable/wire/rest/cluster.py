@@ -70,10 +70,13 @@ class Restarts(TypedDict):
 
 
 class DatabaseRates(TypedDict):
-    """The database's commits per second, including reads, and its server's bytes of WAL per second."""
+    """The database's commits per second, including reads, and its server's bytes of WAL per second.
 
-    commitRate: float
-    walByteRate: float
+    A rate is null if the database does not provide its statistic, as on some managed services.
+    """
+
+    commitRate: float | None
+    walByteRate: float | None
 
 
 class Health(TypedDict):

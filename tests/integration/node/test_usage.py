@@ -7,7 +7,7 @@ import pytest
 from django.db import connection, transaction
 
 from scalable.client import Admin, Producer
-from scalable.metadata.cluster import read_database_counters
+from scalable.metadata.cluster import DatabaseStatistics
 from scalable.node.usage import PROBE_SECONDS, UsageMeter
 from tests.support.metrics import read_metric
 from tests.support.processes import LiveNode
@@ -28,8 +28,31 @@ async def test_blocked_event_loop_is_measured() -> None:
 def test_database_counters_need_no_privileges() -> None:
     with transaction.atomic(), connection.cursor() as cursor:
         cursor.execute("SET LOCAL ROLE pg_database_owner")
-        assert read_database_counters().wal_bytes > 0
+        counters = DatabaseStatistics().read_counters()
+        assert counters.commits is not None
+        assert counters.wal_bytes
         transaction.set_rollback(True)
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize("code", ["insufficient_privilege", "feature_not_supported"])
+def test_refused_statistic_is_unknown_and_is_not_read_again(code: str) -> None:
+    statistics = DatabaseStatistics()
+    with connection.cursor() as cursor:
+        # A temporary view hides the one in the catalog.
+        cursor.execute(
+            f"CREATE FUNCTION pg_temp.refuse() RETURNS int LANGUAGE plpgsql AS 'BEGIN RAISE {code}; END';"
+            "CREATE TEMPORARY VIEW pg_stat_wal AS SELECT pg_temp.refuse() AS wal_bytes"
+        )
+        try:
+            first = statistics.read_counters()
+        finally:
+            cursor.execute("DISCARD TEMP")
+
+    rates = statistics.read_counters().rates_since(first)
+    assert rates is not None
+    assert (rates.commit_rate is None, rates.wal_byte_rate) == (False, None)
+    assert statistics.read_counters().wal_bytes is None
 
 
 @pytest.mark.slow

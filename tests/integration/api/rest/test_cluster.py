@@ -85,6 +85,14 @@ def test_saturated_node_is_a_problem_and_its_death_another(rest: Rest, cpu_ratio
     assert rest.json("/admin/v2/nodes")["nodes"][0]["usage"] is None
 
 
+@override_settings(SCALABLE_NODE_TIMEOUT_SECONDS=600)
+def test_unknown_database_rate_is_null_and_hidden_from_the_previous_version(rest: Rest) -> None:
+    usage = NodeUsage(0.1, 1, 7, Rates(), is_saturated=False, database=DatabaseRates(20, None))
+    heartbeat_node(node_id=uuid.uuid4(), url="http://managed", usage=usage)
+    assert rest.json(HEALTH)["database"] == {"commitRate": 20, "walByteRate": None}
+    assert Node.objects.filter(url="http://managed", usage__contains={"database": None}).exists()
+
+
 def restarts(rest: Rest) -> list[tuple[str, int, str]]:
     return [(each["name"], each["count"], each["lastError"]) for each in rest.json(HEALTH)["restarts"]]
 
