@@ -118,6 +118,7 @@ nav:
           - reference/spark.md
       - Run a server:
           - reference/settings.md
+          - reference/database.md
           - reference/autoscaling-policy.md
           - reference/metrics.md
           - reference/benchmarks.md

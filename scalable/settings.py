@@ -27,6 +27,7 @@ from scalable.domain.autoscale.policy import SETTING_PREFIX as POLICY_PREFIX
 from scalable.domain.errors import InvalidParameter, MalformedPolicy, PolicyInvalid
 from scalable.domain.jobs import UTC_OFFSET, history_zone
 from scalable.locations import STORAGE_SETTING, storage_location
+from scalable.utils import session_settings
 from scalable.utils.env import (
     SettingsEnv,
     listener_url,
@@ -69,7 +70,9 @@ def _database(url: str, *, pool_size: int) -> dict[str, Any]:
     # An explicit value hides the one in PGOPTIONS or the service file, so include that.
     effective = read_libpq_defaults(parameters.get("service")) | parameters
     session_options = effective.get("options", "")
-    # A stalled process that holds a lock or an open transaction must not block a takeover.
+    wanted = session_settings.list_settings(
+        lock_timeout_ms=_lock_timeout_ms, idle_timeout_ms=_idle_timeout_ms
+    )
     timeouts_ms = {"lock_timeout": _lock_timeout_ms, "idle_in_transaction_session_timeout": _idle_timeout_ms}
     if any(name in session_options.lower().replace("-", "_") for name in timeouts_ms):
         raise EnvError(
@@ -83,9 +86,9 @@ def _database(url: str, *, pool_size: int) -> dict[str, Any]:
     options |= parameters
     # The ORM binds parameters on the client, so its queries are never prepared.
     options["prepare_threshold"] = 5 if _prepares_statements else None
-    if not _uses_pooler:  # A pooler sets the timeouts itself, and the engine checks them.
-        timeout_options = " ".join(f"-c {name}={value}" for name, value in timeouts_ms.items())
-        options["options"] = " ".join(filter(None, [timeout_options, session_options]))
+    if not _uses_pooler:  # A pooler refuses these options. The engine checks the settings in either case.
+        startup_options = session_settings.format_startup_options(wanted)
+        options["options"] = " ".join(filter(None, [startup_options, session_options]))
     if pool_size:
         options["pool"] = {"min_size": 1, "max_size": pool_size, "max_idle": 60}
     return {
@@ -96,6 +99,7 @@ def _database(url: str, *, pool_size: int) -> dict[str, Any]:
         "DISABLE_SERVER_SIDE_CURSORS": _uses_pooler,  # Each transaction may run in another session.
         "OPTIONS": options,
         "TIMEOUTS_MS": timeouts_ms,
+        "SESSION_SETTINGS": wanted,
     }
 
 
@@ -305,6 +309,9 @@ if (_limit := min(SCALABLE_MAX_FRAME_BYTES, MAX_BATCH_BYTES) * 7 // 8) < SCALABL
     )
 SCALABLE_HEADER_TIMEOUT_SECONDS = env.float("SCALABLE_HEADER_TIMEOUT_SECONDS", 30, validate=_POSITIVE)
 """Time to receive a request's headers."""
+SCALABLE_KEEP_ALIVE_SECONDS = env.int("SCALABLE_KEEP_ALIVE_SECONDS", 75, validate=_POSITIVE_INT)
+"""How long a node keeps an idle HTTP connection. It must exceed the idle timeout of your
+[load balancer](docs/how-to/deployment.md#use-a-proxy-or-load-balancer)."""
 SCALABLE_REQUEST_BODY_SECONDS = env.float("SCALABLE_REQUEST_BODY_SECONDS", 30, validate=_POSITIVE)
 """Time to receive a request's body. A body gets one more second per 8 KiB."""
 SCALABLE_RESPONSE_TIMEOUT_SECONDS = env.float("SCALABLE_RESPONSE_TIMEOUT_SECONDS", 30, validate=_POSITIVE)

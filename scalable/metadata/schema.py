@@ -89,6 +89,18 @@ class SchemaUnusable(Exception):
     """The session's schema cannot hold an installation. The message gives the remedy."""
 
 
+def find_encoding_problem(connection: BaseDatabaseWrapper) -> str | None:
+    """Describe the problem and its remedy, unless the database can store any text."""
+    connection.ensure_connection()
+    encoding = connection.connection.info.parameter_status("server_encoding")
+    if encoding == "UTF8":
+        return None
+    return (
+        f"The database has the encoding {encoding}, in which text outside ASCII can fail."
+        " Use a database that was created with ENCODING 'UTF8' TEMPLATE template0."
+    )
+
+
 def check_schema(connection: BaseDatabaseWrapper) -> bool:
     """Return whether the session's schema is empty. Raise SchemaUnusable unless it is empty or ours."""
     with connection.cursor() as cursor:
@@ -116,6 +128,8 @@ def check_schema(connection: BaseDatabaseWrapper) -> bool:
                 f"The search path ({search_path}) starts with the empty schema {schema}, but {other[0]}"
                 " has an installation. Keep only the schema that you want to use in the search path."
             )
+        if problem := find_encoding_problem(connection):
+            raise SchemaUnusable(problem)
     return True
 
 

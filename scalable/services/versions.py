@@ -1,13 +1,17 @@
 """Keep versions apart that cannot share a database. See docs/design/upgrades.md."""
 
+import logging
+
 from django.core.management.base import CommandError
 from django.db import connection
 
 from scalable.domain.errors import UpgradeIncomplete
 from scalable.domain.versions import VERSION, can_migrate_beside, is_older
-from scalable.metadata import versions
+from scalable.metadata import schema, versions
 from scalable.services.cluster import HEARTBEAT_TIMEOUT_MS
 from scalable.utils.servers import await_servers, retry_during_outage
+
+logger = logging.getLogger(__name__)
 
 RUNNING_SECONDS = HEARTBEAT_TIMEOUT_MS / 1_000
 """A process counts as running for this long after its last heartbeat."""
@@ -18,6 +22,9 @@ def prepare_process(*, needs_valkey: bool) -> None:
     await_servers(needs_valkey=needs_valkey)
     try:
         retry_during_outage(require_usable_database)
+        # `migrate` refuses this only for a new installation, because the remedy needs downtime.
+        if problem := retry_during_outage(lambda: schema.find_encoding_problem(connection)):
+            logger.warning("%s", problem)
     finally:
         connection.close()
 

@@ -33,7 +33,10 @@ CONNECTION_PARAMETERS = {
 """Maps psycopg parameters to Django's keys."""
 INVALID_URL_ERRORS = (TypeError, ValueError, AttributeError, LookupError, ArithmeticError)
 """Exceptions that the drivers raise for invalid host names or URL options."""
-REFUSAL = re.compile("authentication failed|no password supplied|does not exist|pg_hba.conf|no such database")
+REFUSAL = re.compile(
+    "authentication failed|no password supplied|does not exist|pg_hba.conf|no such database"
+    "|certificate verify failed|does not match host name|does not support SSL"
+)
 """libpq has no error codes for a failed connection. Any other message may be that of an outage."""
 
 

@@ -3,11 +3,14 @@
 import hashlib
 import os
 import subprocess
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from pathlib import Path
 from urllib.parse import urlsplit
 
 import django
 import psycopg
+from django.db import connection as django_connection
 
 from launch.embedded import copy_postgres, embedded_postgres, remove_postgres
 from launch.embedded.service import get_or_create_secret
@@ -27,6 +30,19 @@ SOURCES = (
     "scalable/migrations/*.py",
 )
 """The files that determine the content of a migrated database."""
+
+
+@contextmanager
+def database_defaults(defaults: Mapping[str, str]) -> Iterator[None]:
+    """Change the settings of the test database's new sessions."""
+    name = django_connection.ops.quote_name(str(django_connection.settings_dict["NAME"]))
+    with django_connection.cursor() as cursor:
+        try:
+            for setting, value in defaults.items():
+                cursor.execute(f"ALTER DATABASE {name} SET {setting} = %s", [value])
+            yield
+        finally:
+            cursor.execute(f"ALTER DATABASE {name} RESET ALL")
 
 
 class MigratedSandbox(Sandbox):

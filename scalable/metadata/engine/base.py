@@ -13,7 +13,7 @@ from math import inf
 from time import monotonic
 from typing import Any, Self
 
-from django.core.exceptions import ImproperlyConfigured
+from django.core.management.base import CommandError
 from django.db import DEFAULT_DB_ALIAS
 from django.db.backends.postgresql import base, client, schema
 from django.db.backends.utils import debug_transaction
@@ -21,7 +21,7 @@ from psycopg import pq
 from psycopg_pool import PoolTimeout
 
 from scalable.metadata.engine.deadlines import Server, WatchedConnection, get_server
-from scalable.utils import pipeline
+from scalable.utils import pipeline, session_settings
 from scalable.utils.pipeline import PipelinedConnection, PipelinedCursor
 
 POLL_INTERVAL_SECONDS = 0.5
@@ -46,6 +46,10 @@ _SHOW_TRIGRAMS = """
 SELECT set_config('search_path', current_setting('search_path') || ',' || extnamespace::regnamespace, true)
 FROM pg_extension WHERE extname = 'pg_trgm'
 """
+
+
+class SessionUnusable(CommandError):
+    """The session has a setting that the server cannot work with. A command prints the remedy and exits."""
 
 
 class DatabaseSchemaEditor(schema.DatabaseSchemaEditor):
@@ -128,33 +132,45 @@ class DatabaseWrapper(base.DatabaseWrapper):
         if server.is_verified:
             return
         try:
-            self._verify_timeouts()
+            self._verify_session_settings()
             self._verify_search_path()
         except Exception:
             self.close()
             raise
         server.is_verified = True
 
-    def _verify_timeouts(self) -> None:
-        """Raise ImproperlyConfigured if a pooler has dropped the timeouts that failover depends on."""
-        expected = self.settings_dict["TIMEOUTS_MS"]
-        query = "SELECT name, setting::integer FROM pg_settings WHERE name = ANY(%s) ORDER BY name"
-        for name, actual_ms in self.connection.execute(query, [list(expected)]).fetchall():
-            if actual_ms != expected[name]:
-                statements = "; ".join(f"SET {key} = {value}" for key, value in expected.items())
-                raise ImproperlyConfigured(
-                    f"The database session has {name} = {actual_ms} instead of {expected[name]}."
-                    f" Add connect_query='{statements}' to the database's entry in pgbouncer.ini,"
-                    " and set SCALABLE_TRANSACTION_POOLING=true."
-                )
+    def _verify_session_settings(self) -> None:
+        """Raise SessionUnusable if a pooler or the URL has left a value that the server cannot use."""
+        wanted = self.settings_dict["SESSION_SETTINGS"]
+        query = "SELECT name, setting FROM pg_settings WHERE name = ANY(%s)"
+        actual = dict(self.connection.execute(query, [[setting.name for setting in wanted]]).fetchall())
+        unusable = session_settings.find_unusable(wanted, actual)
+        if not unusable:
+            return
+
+        differences = [
+            f"{setting.name} = {actual[setting.name]} instead of {setting.value}" for setting in unusable
+        ]
+        statements = [
+            f"ALTER ROLE CURRENT_USER SET {setting.name} = '{setting.value}';" for setting in unusable
+        ]
+        is_direct = isinstance(self.connection, WatchedConnection) and self.connection.is_direct
+        if is_direct:
+            remedy = "Remove the setting from the options of DATABASE_URL, the PG variables and the role."
+        else:
+            remedy = (
+                f"As this role, run: {' '.join(statements)} Correct the pooler's connect_query if it sets"
+                " another value, restart the pooler, and set SCALABLE_TRANSACTION_POOLING=true."
+            )
+        raise SessionUnusable(f"The database session has {', and '.join(differences)}. {remedy}")
 
     def _verify_search_path(self) -> None:
-        """Raise ImproperlyConfigured if a pooler has dropped the schema that the URL selects."""
+        """Raise SessionUnusable if a pooler has dropped the schema that the URL selects."""
         if "search_path" not in self.settings_dict["OPTIONS"].get("options", ""):
             return
         query = "SELECT source FROM pg_settings WHERE name = 'search_path'"
         if self.connection.execute(query).fetchone()[0] not in {"client", "session"}:
-            raise ImproperlyConfigured(
+            raise SessionUnusable(
                 "The pooler ignores the search_path in DATABASE_URL."
                 " Remove it there, and set it with ALTER ROLE ... SET search_path."
             )

@@ -25,6 +25,7 @@ from psycopg.abc import PQGen
 
 from scalable.metadata.engine.hosts import Host, connect_to_any, list_candidates
 from scalable.utils.pipeline import PipelinedConnection
+from scalable.utils.session_settings import TRANSACTION_TIMEOUT, TRANSACTION_TIMEOUT_SINCE_VERSION
 from scalable.wire.transport import SendMonitor
 
 T = TypeVar("T")
@@ -194,6 +195,7 @@ class WatchedConnection(PipelinedConnection):
             address = {"host": info.host, "port": info.port, "hostaddr": info.hostaddr}
             connection.parameters = {**parameters, **address, "target_session_attrs": "any"}
             server_start = connection._identify()
+            connection._lift_transaction_timeout()
         except psycopg.Error as error:
             server.connect_error = str(error)
             raise
@@ -220,11 +222,17 @@ class WatchedConnection(PipelinedConnection):
 
     def _identify(self) -> datetime:
         server_start: datetime
-        ((pid, server_start, now),) = self.execute(_IDENTIFY).fetchall()
+        # Text could have a DateStyle that psycopg cannot parse, because the settings are checked later.
+        ((pid, server_start, now),) = psycopg.Cursor(self).execute(_IDENTIFY, binary=True).fetchall()
         if pid == self.info.backend_pid:  # A pooler reports a made-up process id.
             self.session = {"pid": pid, "server_start": server_start, "now": now}
             self.is_direct = True
         return server_start
+
+    def _lift_transaction_timeout(self) -> None:
+        """This cannot be a startup option, because the server's version is not known by then."""
+        if self.is_direct and self.info.server_version >= TRANSACTION_TIMEOUT_SINCE_VERSION:
+            self.execute(f"SET {TRANSACTION_TIMEOUT.name} = {TRANSACTION_TIMEOUT.value}")
 
     def _watch(self, operation: PQGen[T]) -> PQGen[T]:
         """Psycopg resumes this ten times per second. `ready` is false if nothing has happened."""

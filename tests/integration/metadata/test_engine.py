@@ -16,12 +16,34 @@ from pytest_django import DjangoDbBlocker
 
 from launch.ports import free_port
 from scalable.metadata.engine import base
-from scalable.metadata.engine.base import DatabaseWrapper
+from scalable.metadata.engine.base import DatabaseWrapper, SessionUnusable
 from scalable.metadata.engine.deadlines import get_server
+from scalable.metadata.timelines import current_timeline
+from scalable.node.database import _connect
 from scalable.settings import TCP_KEEPALIVE_OPTIONS, _database
+from tests.support.databases import database_defaults
 from tests.support.waiting import wait_until
 
 WAIT_SECONDS = 60.0
+UNSUITABLE_DEFAULTS = {
+    "lock_timeout": "1",
+    "idle_in_transaction_session_timeout": "1",
+    "default_transaction_isolation": "serializable",
+    "statement_timeout": "30000",
+    "transaction_timeout": "30000",
+    "idle_session_timeout": "1",
+    "DateStyle": "German",
+    "IntervalStyle": "iso_8601",
+    "extra_float_digits": "-5",
+    "standard_conforming_strings": "off",
+    "array_nulls": "off",
+    "transform_null_equals": "on",
+    "quote_all_identifiers": "on",
+    "gin_fuzzy_search_limit": "1",
+    "bytea_output": "escape",
+    "jit": "on",
+    "plan_cache_mode": "force_generic_plan",
+}
 
 
 @pytest.fixture
@@ -124,3 +146,38 @@ def test_url_overrides_keepalive_defaults() -> None:
         "tcp_user_timeout": 60_000,
         "keepalives_count": 9,
     }
+
+
+@pytest.mark.django_db(transaction=True)
+def test_defaults_of_the_database_do_not_reach_the_sessions(database: DatabaseWrapper) -> None:
+    query = "SELECT name, setting FROM pg_settings WHERE name = ANY(%s) ORDER BY name"
+    names = [list(UNSUITABLE_DEFAULTS)]
+    timeline = current_timeline()
+    expected = connections["default"].connection.execute(query, names).fetchall()
+
+    with database_defaults(UNSUITABLE_DEFAULTS), _connect(timeline) as of_event_loop:
+        assert of_event_loop.execute(query, names).fetchall() == expected
+        assert connect(database).execute(query, names).fetchall() == expected
+
+
+@pytest.mark.parametrize(
+    ("option", "is_usable"),
+    [
+        ("statement_timeout=5min", True),
+        ("statement_timeout=5s", False),
+        ("default_transaction_isolation=serializable", False),
+        ("session_replication_role=replica", False),
+    ],
+)
+def test_options_of_the_url_are_checked(
+    database: DatabaseWrapper, monkeypatch: pytest.MonkeyPatch, option: str, is_usable: bool
+) -> None:
+    database.settings_dict["OPTIONS"]["options"] += f" -c {option}"
+    monkeypatch.setattr(get_server(database.get_connection_params()), "is_verified", False)
+    database.connection = connect(database)
+    if is_usable:
+        database.init_connection_state()
+        database.close()
+    else:
+        with pytest.raises(SessionUnusable, match=f"has {option.partition('=')[0]} = .* DATABASE_URL"):
+            database.init_connection_state()
