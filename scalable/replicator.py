@@ -143,7 +143,8 @@ def _http_client(peer: PeerConnection) -> httpx.Client:
         headers={"Authorization": f"Bearer {peer.token}"},
         transport=httpx.HTTPTransport(
             verify=peer.ssl_context(),
-            limits=httpx.Limits(keepalive_expiry=2),  # A node closes an idle connection after five seconds.
+            # A node with many idle connections, or of version 0.4, closes one after five seconds.
+            limits=httpx.Limits(keepalive_expiry=2),
             socket_options=[(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT, MAX_UNSENT_BYTES)],
             trust_env=False,
         ),

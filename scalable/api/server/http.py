@@ -5,6 +5,8 @@ Uvicorn alone waits indefinitely for an incomplete request and buffers all of it
 
 import asyncio
 import json
+import resource
+from collections import OrderedDict
 from typing import Any, cast
 
 from django.conf import settings
@@ -30,6 +32,10 @@ MAX_UNSTARTED_HEADS_BYTES = 8 * 1024 * 1024
 MAX_LATE_CHUNKS = 4_096
 """Body chunks tolerated after the response. A rejected client may already have sent them."""
 
+MAX_IDLE_CONNECTIONS = 1_024
+SHORT_KEEP_ALIVE_SECONDS = 5
+"""For a connection that has an incomplete request, or that does not fit among the idle ones."""
+
 
 class UnstartedHeads:
     """The connections with large incomplete headers or with pipelined requests, oldest first."""
@@ -53,13 +59,41 @@ class UnstartedHeads:
             )
 
 
+class IdleConnections:
+    """The connections that get the full keep-alive timeout, oldest first.
+
+    Their number is limited, because any client can open them and new clients need file descriptors too.
+    """
+
+    def __init__(self, limit: int) -> None:
+        self._limit = limit
+        self._connections: OrderedDict[BoundedHttp, None] = OrderedDict()
+
+    def add(self, connection: "BoundedHttp") -> None:
+        self._connections[connection] = None
+        if len(self._connections) > self._limit:
+            oldest, _ = self._connections.popitem(last=False)
+            oldest.shorten_keep_alive()
+
+    def discard(self, connection: "BoundedHttp") -> None:
+        self._connections.pop(connection, None)
+
+
+def _find_idle_limit() -> int:
+    max_files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if max_files == resource.RLIM_INFINITY:
+        return MAX_IDLE_CONNECTIONS
+    return min(MAX_IDLE_CONNECTIONS, max_files // 4)
+
+
 _unstarted_heads = UnstartedHeads()
+_idle_connections = IdleConnections(_find_idle_limit())
 
 
 class BoundedHttp(HttpToolsProtocol):
     """Closes connections that send headers too slowly, send oversized headers or stop reading.
 
-    Between requests, the keep-alive timeout is added to the header timeout.
+    Between requests, the keep-alive timeout applies. The header timeout starts with the next byte.
     """
 
     _header_timer: asyncio.TimerHandle | None = None
@@ -68,6 +102,8 @@ class BoundedHttp(HttpToolsProtocol):
     _header_bytes = 0
     _late_chunks = 0
     _is_reading_body = False
+    _is_reading_request = False
+    _is_idle = False
     _fair: FairTransport
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
@@ -81,6 +117,7 @@ class BoundedHttp(HttpToolsProtocol):
     def connection_lost(self, exc: Exception | None) -> None:
         self._fair.release()
         _unstarted_heads.record(self, 0)
+        _idle_connections.discard(self)
         self._cancel_header_timer()
         self._cancel_response_timer()
         self.pipeline.clear()
@@ -88,6 +125,15 @@ class BoundedHttp(HttpToolsProtocol):
             self._active_cycle.disconnected = True
             self._active_cycle.message_event.set()
         super().connection_lost(exc)
+
+    def shutdown(self) -> None:
+        # Closing a TLS connection waits for the client's reply, but an idle client is not reading.
+        if self._is_idle:
+            self._fair.stop_receiving()
+        super().shutdown()
+
+    def shorten_keep_alive(self) -> None:
+        self._await_request(min(self.timeout_keep_alive, SHORT_KEEP_ALIVE_SECONDS))
 
     def pause_writing(self) -> None:
         super().pause_writing()
@@ -102,6 +148,7 @@ class BoundedHttp(HttpToolsProtocol):
         self._fair.receive(data)
 
     def _parse(self, data: bytes) -> None:
+        self._leave_idle()
         self._header_bytes += len(data)
         super().data_received(data)
         if self._header_bytes > MAX_HEADER_BYTES and not self.transport.is_closing():
@@ -125,6 +172,11 @@ class BoundedHttp(HttpToolsProtocol):
             cycle.disconnected = True
         self._close_now()
 
+    def on_message_begin(self) -> None:
+        self._is_reading_request = True
+        self._leave_idle()  # A late body and the next request can arrive together.
+        super().on_message_begin()
+
     def on_header(self, name: bytes, value: bytes) -> None:
         if len(self.headers) >= MAX_HEADERS:
             raise ValueError("The request has too many headers.")  # Uvicorn responds with 400.
@@ -147,15 +199,40 @@ class BoundedHttp(HttpToolsProtocol):
 
     def on_message_complete(self) -> None:
         self._header_bytes, self._is_reading_body = 0, False
+        self._is_reading_request = False
         super().on_message_complete()
         self._forget_caller()
+        if self._header_timer is not None:  # The response was sent before the body had arrived.
+            self._keep_alive()
 
     def on_response_complete(self) -> None:
         super().on_response_complete()
         self._count_heads()
         self._forget_caller()
         if self.cycle.response_complete:  # No pipelined request is pending.
-            self._start_header_timer(idle_seconds=self.timeout_keep_alive)
+            self._keep_alive()
+
+    def _keep_alive(self) -> None:
+        if self._is_reading_request or self.transport.is_closing():
+            self.shorten_keep_alive()
+            return
+
+        self._is_idle = True
+        self._await_request(self.timeout_keep_alive)
+        _idle_connections.add(self)
+
+    def _leave_idle(self) -> None:
+        if self._is_idle:
+            self._is_idle = False
+            self._unset_keepalive_if_required()
+            _idle_connections.discard(self)
+            self._start_header_timer()
+
+    def _await_request(self, idle_seconds: float) -> None:
+        """Close the connection unless data arrives. The header timer aborts it if that close hangs."""
+        self._unset_keepalive_if_required()
+        self.timeout_keep_alive_task = self.loop.call_later(idle_seconds, self.timeout_keep_alive_handler)
+        self._start_header_timer(idle_seconds=idle_seconds)
 
     def _forget_caller(self) -> None:
         """Behind a proxy, the next request may be anyone's."""

@@ -134,6 +134,15 @@ class FairTransport:
                 raw_socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, NO_LINGERING)
         self.raw.abort()
 
+    def stop_receiving(self) -> None:
+        """Act as if the client had closed its side. Unsent data is still delivered."""
+        raw_socket = self.raw.get_extra_info("socket")
+        if raw_socket is None:
+            return
+        # The event loop's wrapper of the socket has no `shutdown`.
+        with suppress(OSError, ValueError), raw_socket.dup() as duplicate:
+            duplicate.shutdown(socket.SHUT_RD)
+
     def watch_sending(self) -> Callable[[], bool]:
         """Return a function that tells whether the client has accepted waiting data since the last call."""
         raw_socket = self.raw.get_extra_info("socket")

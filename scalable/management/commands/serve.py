@@ -60,6 +60,7 @@ def run_node(*, host: str, port: int, options: Sequence[str], environment: Mappi
     _prepare_process()
     arguments = uvicorn_arguments("scalable.asgi:application", host=host, port=port)
     arguments += ("--app-dir", str(settings.BASE_DIR))  # The default imports from the working directory.
+    arguments += ("--timeout-keep-alive", str(settings.SCALABLE_KEEP_ALIVE_SECONDS))
     # This HTTP protocol times out slow requests.
     uvicorn.main(
         [*arguments, *options, "--http", "scalable.api.server.http:BoundedHttp"], prog_name="uvicorn"

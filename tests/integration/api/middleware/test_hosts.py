@@ -35,7 +35,7 @@ def test_http_1_0_needs_no_host(live_node: LiveNode) -> None:
 
 
 def test_pipelined_websocket_upgrade_is_rejected(processes: ProcessFactory) -> None:
-    node = processes.node(SCALABLE_HEADER_TIMEOUT_SECONDS="0.5")
+    node = processes.node(SCALABLE_HEADER_TIMEOUT_SECONDS="0.5", SCALABLE_KEEP_ALIVE_SECONDS="1")
     own = (node.url.removeprefix("http://"),)
     first = request("/admin/v2/tenants", own, node.headers)
     socket = request("/ws/v2/scalable/topics/public/default", own, {**node.headers, **UPGRADE})

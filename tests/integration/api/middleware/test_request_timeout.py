@@ -72,7 +72,7 @@ def bodies(**headers: str) -> dict[str, RawRequest]:
 
 
 def test_incomplete_headers_time_out(processes: ProcessFactory) -> None:
-    node = processes.node(SCALABLE_HEADER_TIMEOUT_SECONDS=SHORT)
+    node = processes.node(SCALABLE_HEADER_TIMEOUT_SECONDS=SHORT, SCALABLE_KEEP_ALIVE_SECONDS=SHORT)
     results = asyncio.run(send_all_raw(node, HEADS))
     assert {name: end.response for name, end in results.items()} == dict.fromkeys(HEADS, b"")
     assert min(end.seconds for end in results.values()) >= float(SHORT)

@@ -106,7 +106,7 @@ def test_oversized_handshake_gets_error_response(live_node: LiveNode) -> None:
 
 
 def test_request_with_body_is_not_upgraded(processes: ProcessFactory) -> None:
-    node = processes.node(SCALABLE_HEADER_TIMEOUT_SECONDS="0.5")
+    node = processes.node(SCALABLE_HEADER_TIMEOUT_SECONDS="0.5", SCALABLE_KEEP_ALIVE_SECONDS="1")
     requests = {
         what: RawRequest(handshake(node, TOPICS, {**node.headers, **headers}))
         for what, headers in WITH_BODY.items()
