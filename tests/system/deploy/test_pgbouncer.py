@@ -1,28 +1,27 @@
 """Nodes, workers and migrations behind PgBouncer in transaction mode."""
 
 import os
-import pwd
+import re
 import subprocess
 import sys
 import tempfile
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
-from urllib.parse import quote
 
 import pytest
 from django.db import connection, transaction
 
-from launch.ports import free_port
 from launch.processes.logs import PAUSED_CLIENT
-from launch.processes.process import ROOT, ProcessSpec
+from launch.processes.process import ROOT
 from scalable.client import Admin, Producer, QueueConsumer, StreamConsumer
 from scalable.domain.errors import Unavailable
 from scalable.models import Topic
 from tests.support.competing_nodes import compete
+from tests.support.databases import database_defaults
 from tests.support.metrics import read_metric
 from tests.support.processes import ProcessFactory
-from tests.system.deploy.programs import find_program, is_listening, read_configuration
+from tests.system.deploy.programs import start_pgbouncer
 
 pytestmark = pytest.mark.slow
 
@@ -33,35 +32,22 @@ FORGETFUL = {
     "server_reset_query = CLOSE ALL; DEALLOCATE ALL; DISCARD TEMP"
 }
 """Discards session state after every transaction, so that relying on it always fails."""
+WITHOUT_TLS = {
+    "server_tls_sslmode = verify-full\n": "",
+    "server_tls_ca_file = /etc/pgbouncer/database-ca.pem\n": "",
+}
+"""The shared server has no TLS. The tests of the backup guide have one that requires it."""
+SET_ISOLATION = 'SET default_transaction_isolation = "read committed"; '
 StartPooler = Callable[[Mapping[str, str]], dict[str, Any]]
 
 
 @pytest.fixture
 def start_pooler(processes: ProcessFactory) -> Iterator[StartPooler]:
     """A function that starts PgBouncer with edits to its configuration, and returns settings that use it."""
-    pgbouncer, database = find_program("pgbouncer"), connection.settings_dict
-    user_id = pwd.getpwnam("nobody").pw_uid if os.getuid() == 0 else None  # PgBouncer rejects root.
+    database = connection.settings_dict
 
     def start(edits: Mapping[str, str]) -> dict[str, Any]:
-        port, users, file = free_port(), Path(directory, "users"), Path(directory, "pgbouncer.ini")
-        users.write_text('"{USER}" "{PASSWORD}"\n'.format(**database))
-        replacements = {
-            "6432": port,
-            "host=database.example port=5432 dbname=topics": "host={HOST} port={PORT} dbname={NAME}".format(
-                **database
-            ),
-            "/etc/pgbouncer/userlist.txt": users,
-        }
-        file.write_text(read_configuration("pgbouncer/pgbouncer.ini", {**replacements, **edits}))
-        if user_id is not None:
-            for path in (directory, users, file):
-                os.chown(path, user_id, -1)
-        argv = (pgbouncer, str(file))
-        processes.run(
-            ProcessSpec(name="pgbouncer", argv=argv, ready=lambda: is_listening(port), user=user_id)
-        )
-        url = f"postgresql://{quote(database['USER'])}:{quote(database['PASSWORD'])}@127.0.0.1:{port}/topics"
-        return {"DATABASE_URL": url, "SCALABLE_TRANSACTION_POOLING": "true"}
+        return start_pgbouncer(processes, Path(directory), database, {**WITHOUT_TLS, **edits})
 
     with tempfile.TemporaryDirectory() as directory:
         yield start
@@ -112,7 +98,7 @@ def test_messages_flow_across_a_split_and_lock_waits_time_out(
 async def test_two_nodes_append_to_the_same_segment(
     processes: ProcessFactory, start_pooler: StartPooler
 ) -> None:
-    pooled = start_pooler(FORGETFUL)
+    pooled = start_pooler({**FORGETFUL, SET_ISOLATION: ""})  # As in the file of version 0.4.
     await compete([processes.node(**pooled) for _ in range(2)])
 
 
@@ -122,7 +108,27 @@ def test_long_statement_is_not_mistaken_for_silence(start_pooler: StartPooler) -
     assert result.returncode == 0, result.stderr
 
 
-def test_pooler_without_a_timeout_is_rejected(start_pooler: StartPooler) -> None:
-    migration = manage(start_pooler({"; SET idle_in_transaction_session_timeout = 10000": ""}), "migrate")
-    assert migration.returncode != 0
-    assert "idle_in_transaction_session_timeout = 0 instead of 10000. Add connect_query" in migration.stderr
+def test_unusable_settings_are_refused_with_a_remedy_that_works(start_pooler: StartPooler) -> None:
+    defaults = {
+        "default_transaction_isolation": "serializable",
+        "statement_timeout": "30s",
+        "transaction_timeout": "30s",
+        "DateStyle": "German",
+    }
+    edits = {SET_ISOLATION: "", "; SET idle_in_transaction_session_timeout = 10000": ""}
+    with database_defaults(defaults):
+        refusal = manage(start_pooler(edits), "migrate")
+        line = refusal.stderr.strip()
+        assert refusal.returncode != 0
+        assert "\n" not in line, line
+        assert "idle_in_transaction_session_timeout = 0 instead of 10000" in line
+        assert all(f"{name} = " in line for name in defaults)
+
+        # Confine the remedy to this database, because other tests share the role.
+        remedy = " ".join(re.findall("ALTER ROLE [^;]+;", line))
+        with connection.cursor() as cursor:
+            cursor.execute(
+                remedy.replace("ROLE CURRENT_USER", f"DATABASE {connection.settings_dict['NAME']}")
+            )
+        migration = manage(start_pooler(edits), "migrate", "--check")
+        assert migration.returncode == 0, migration.stderr

@@ -30,6 +30,10 @@ from tests.support.waiting import wait_until
 from tests.system.docs import deployment as pages
 
 TOPIC = "topic://public/default/deployed"
+DATABASE_URL = (
+    "postgresql://topics:password@database.example:5432/topics"
+    "?sslmode=verify-full&sslrootcert=/etc/scalable-topics/database-ca.pem"
+)
 START_SECONDS = 120
 SPARK_SECONDS = 300
 
@@ -44,6 +48,16 @@ def test_systemd_units_match_guide(process: str) -> None:
     assert ("File=/etc/scalable-topics/servers.env" in unit_text) == (
         "servers.env" in pages.find_block(process)
     )
+
+
+@pytest.mark.parametrize("process", pages.PROCESSES)
+def test_guide_creates_the_user_and_folders_of_the_units(process: str) -> None:
+    unit = pages.read_unit(process)
+    (commands,) = [text for text in pages.blocks("sh") if "useradd" in text]
+    assert re.search(rf"useradd .* {unit['User']}$", commands, re.MULTILINE)
+    for folder in unit.get("ReadWritePaths", "").split():
+        assert re.search(rf"install -d .* -o {unit['User']} .* {folder}\b", commands)
+    assert f"venv {Path(unit['ExecStart'].split()[0]).parents[1]}\n" in commands
 
 
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="systemd is not installed")
@@ -110,9 +124,9 @@ class Installation:
         self._watchdog = Watchdog()
         self._processes: list[ManagedProcess] = []
         self._replacements = {
+            DATABASE_URL: servers["DATABASE_URL"],
             "/etc/scalable-topics": str(folder / "etc"),
             "/srv/scalable-topics": str(folder / "data"),
-            "postgresql://topics:password@database.example:5432/topics": servers["DATABASE_URL"],
             "redis://:password@redis.example:6379/0": servers["REDIS_URL"],
             "0.0.0.0": "127.0.0.1",
         }

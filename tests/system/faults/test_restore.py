@@ -1,5 +1,8 @@
 """Run the commands of the backup guide as the documented role, while clients stay open.
 
+The server resembles a managed service. It requires TLS, its administrator is no superuser, it refuses
+`pg_stat_wal`, and its default isolation level is SERIALIZABLE.
+
 The tests block their event loop on purpose. The asyncio clients therefore reconnect only after the topic has
 grown past their old positions.
 """
@@ -8,8 +11,9 @@ import os
 import shutil
 import subprocess
 import sys
+import tempfile
 from collections.abc import Iterator
-from contextlib import AsyncExitStack, closing, suppress
+from contextlib import AsyncExitStack, ExitStack, closing, suppress
 from pathlib import Path
 from typing import Any
 from uuid import uuid4
@@ -33,7 +37,11 @@ from scalable.client import (
     ServiceAddress,
     StreamConsumer,
 )
+from scalable.settings import _database
+from scalable.utils.servers import ServerUnusable, check_database
+from tests.support.certificates import LOCAL, Authority
 from tests.support.processes import LiveNode, ProcessFactory, Sandbox
+from tests.system.deploy.programs import start_pgbouncer
 from tests.system.docs.pages import page
 
 pytestmark = [pytest.mark.slow, pytest.mark.expected_errors(DATABASE_OUTAGE)]
@@ -58,22 +66,47 @@ class Database:
         self._data = Path(self._spec.argv[2])
         self._backup = self._data.with_name("backup") / "latest"
         server = "postgresql://topics:password@" + service.url.partition("@")[2].removesuffix("/postgres")
-        self.url = f"{server}/topics"
+        self.authority = Authority(directory, "database-ca")
+        self.ca_file = self._data.with_name("root.crt")
+        query = f"sslmode=verify-full&sslrootcert={self.ca_file}"
+        self.url = f"{server}/topics?{query}"
         self._environment = {
             "PATH": f"{Path(self._spec.argv[0]).parent}:{os.defpath}",
             "DATABASE_URL": self.url,
-            "RESTORED_URL": f"{server}/topics_restored",
-            "MAINTENANCE_URL": f"{server}/postgres",
+            "RESTORED_URL": f"{server}/topics_restored?{query}",
+            "MAINTENANCE_URL": f"{server}/postgres?{query}",
             "REPLICA_ADMIN_URL": service.url,
             "BACKUP": str(self._backup),
         }
+        self._configure()
         self.process = sandbox.run(self._spec)
-        self.administer(read_block("Choose the database", "sql", "deployment"))
         self.administer(
-            "\\connect topics\nCREATE EXTENSION pg_freespacemap;"
-        )  # The role could not create it.
+            "CREATE ROLE administrator CREATEDB CREATEROLE;"
+            "SET SESSION AUTHORIZATION administrator;\n"
+            + read_block("Choose the database", "sql", "deployment")
+        )
+        # The role could not create this extension, so a dump must leave it out.
+        self.administer(
+            "\\connect topics\nCREATE EXTENSION pg_freespacemap; REVOKE ALL ON pg_stat_wal FROM PUBLIC;"
+        )
         self._backup.parent.mkdir()
         shutil.chown(self._backup.parent, self._data.stat().st_uid)
+
+    def _configure(self) -> None:
+        issued = self.authority.issue("database", *LOCAL)
+        copies = {
+            self.authority.file: self.ca_file,
+            issued.cert: self._data / "server.crt",
+            issued.key: self._data / "server.key",
+        }
+        for source, target in copies.items():
+            shutil.copy(source, target)
+            shutil.chown(target, self._data.stat().st_uid)
+
+        with (self._data / "postgresql.conf").open("a") as file:
+            file.write("ssl = on\ndefault_transaction_isolation = serializable\n")
+        rules = self._data / "pg_hba.conf"
+        rules.write_text(f"hostnossl all topics all reject\n{rules.read_text()}")
 
     def restart(self) -> None:
         self.process.stop()
@@ -265,12 +298,43 @@ async def test_failed_restore_keeps_the_database_in_service(database: Database, 
         await app.exchange(b"still served")
 
 
+def test_database_that_cannot_be_verified_is_refused_at_once(database: Database, tmp_path: Path) -> None:
+    other_ca = database.url.replace(str(database.ca_file), str(Authority(tmp_path, "other").file))
+    other_name = f"{database.url}&host=other.example&hostaddr=127.0.0.1"
+    for url, reason in ((other_ca, "certificate verify failed"), (other_name, "does not match host name")):
+        with pytest.raises(ServerUnusable, match=reason) as caught:
+            check_database(_database(url, pool_size=0))
+        assert caught.value.is_permanent
+
+
+@pytest.mark.usefixtures("node")
+def test_pgbouncer_reaches_the_database(database: Database, sandbox: Sandbox) -> None:
+    processes = ProcessFactory(sandbox, {})
+    with tempfile.TemporaryDirectory() as directory, ExitStack() as stack:
+        stack.callback(processes.stop)
+        edits = {"/etc/pgbouncer/database-ca.pem": shutil.copy(database.ca_file, directory)}
+        pooled = start_pgbouncer(processes, Path(directory), _database(database.url, pool_size=0), edits)
+        migrate({**sandbox.environment(), **pooled})
+
+
+def test_new_installation_needs_utf8(
+    sandbox: Sandbox, database: Database, capfd: pytest.CaptureFixture[str]
+) -> None:
+    database.administer(
+        "CREATE DATABASE latin OWNER topics TEMPLATE template0"
+        " ENCODING 'LATIN1' LOCALE_PROVIDER libc LOCALE 'C';"
+    )
+    with pytest.raises(subprocess.CalledProcessError):
+        migrate({**sandbox.environment(), "DATABASE_URL": database.url.replace("/topics?", "/latin?")})
+    assert "The database has the encoding LATIN1" in capfd.readouterr().err
+
+
 def test_schema_is_restored_beside_the_old_one(sandbox: Sandbox, database: Database) -> None:
     database.administer(
         "CREATE DATABASE shop; GRANT CREATE ON DATABASE shop TO topics;\n\\connect shop\n"
         "CREATE EXTENSION btree_gist; CREATE EXTENSION pg_trgm; CREATE SCHEMA AUTHORIZATION topics;"
     )
-    url = database.url.removesuffix("topics") + "shop?options=-c%20search_path%3Dtopics"
+    url = database.url.replace("/topics?", "/shop?options=-c%20search_path%3Dtopics&")
     migrate({**sandbox.environment(), "DATABASE_URL": url})
     database.run(
         read_block("Take a dump", "sh").replace("--file", "--schema=topics --file"), DATABASE_URL=url
