@@ -39,7 +39,8 @@ async def connect(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Connect]:
     monkeypatch.setattr(http, "_idle_connections", IdleConnections(2))
     config = Config(respond_at_once, lifespan="off", timeout_keep_alive=75)
     config.load()
-    state, opened = ServerState(), []
+    state = ServerState()
+    opened: list[BoundedHttp] = []
 
     async def open_connection(data: bytes) -> BoundedHttp:
         connection = BoundedHttp(config, state, {}, asyncio.get_running_loop())
