@@ -89,7 +89,7 @@ def insert(
     target = target.encode(errors="replace")[:MAX_TARGET_BYTES].decode(errors="ignore")
     values = (None if value is None else Jsonb(value) for value in (before, after))
     columns = [actor[:300], action[:64], target[:1024], *values, request_id, outcome]
-    prepared.execute(_INSERT, [*columns, address[:64], token_id[:64]])
+    prepared.defer(_INSERT, [*columns, address[:64], token_id[:64]])
 
 
 def page(criteria: AuditFilter, *, limit: int, offset: int = 0) -> list[AuditRecord]:

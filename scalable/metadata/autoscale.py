@@ -125,7 +125,7 @@ class EvaluationResult:
 
 def schedule(incarnation: int) -> None:
     """Schedule an immediate evaluation after a topic's consumers, policy or layout changed."""
-    prepared.execute(_SCHEDULE_ONE.format(topic="%s", due=_IMMEDIATELY), [incarnation])
+    prepared.defer(_SCHEDULE_ONE.format(topic="%s", due=_IMMEDIATELY), [incarnation])
 
 
 def schedule_after_operation(operation_id: str, *, succeeded: bool) -> None:
@@ -135,7 +135,7 @@ def schedule_after_operation(operation_id: str, *, succeeded: bool) -> None:
     """
     due = _IMMEDIATELY if succeeded else _THROTTLED
     topic = "(SELECT topic_id FROM scalable_operation WHERE id = %s)"
-    prepared.execute(_SCHEDULE_ONE.format(topic=topic, due=due), [operation_id])
+    prepared.defer(_SCHEDULE_ONE.format(topic=topic, due=due), [operation_id])
 
 
 def schedule_for_loads(incarnations: Collection[int]) -> None:

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from django.db import connection
+from psycopg.errors import ObjectInUse
 
 from scalable.models.audit import IdempotentRequest
 from scalable.utils import prepared
@@ -26,6 +27,15 @@ ON CONFLICT (role, key) DO UPDATE
    SET id = DEFAULT, fingerprint = excluded.fingerprint, status = NULL, is_done = false, body = '',
        headers = '{{}}', expires_at = excluded.expires_at
  WHERE {_REUSABLE}
+RETURNING id
+"""
+_BEGIN_UNUSED = """
+INSERT INTO scalable_idempotentrequest (role, key, fingerprint, body, headers, expires_at)
+SELECT %(role)s::text, %(key)s::text, %(fingerprint)s, '', '{}',
+       clock_timestamp() + make_interval(secs => %(seconds)s)
+ WHERE NOT EXISTS (SELECT FROM scalable_idempotentrequest WHERE role = %(role)s AND key = %(key)s)
+   AND (SELECT count(*) FROM scalable_idempotentrequest WHERE role = %(role)s) < %(max_keys)s
+ON CONFLICT (role, key) DO NOTHING
 RETURNING id
 """
 _READ = f"""
@@ -100,6 +110,13 @@ def begin(*, role: str, key: str, fingerprint: str, seconds: float, retention_se
     return rows[0][0] if rows else None
 
 
+def begin_unused(*, role: str, key: str, fingerprint: str, seconds: float, max_keys: int) -> int | None:
+    """Like `begin`, but also return None if the key has expired, or the role already has `max_keys`."""
+    values = {"role": role, "key": key, "fingerprint": fingerprint, "seconds": seconds, "max_keys": max_keys}
+    rows = prepared.execute(_BEGIN_UNUSED, values)
+    return rows[0][0] if rows else None
+
+
 def read(role: str, key: str, *, retention_seconds: float) -> RequestRecord | None:
     rows = prepared.execute(_READ, {"role": role, "key": key, "retention_seconds": retention_seconds})
     return RequestRecord(*rows[0]) if rows else None
@@ -117,6 +134,17 @@ def mark_done(row_id: int) -> bool:
     """
     statement = "UPDATE scalable_idempotentrequest SET is_done = true WHERE id = %s RETURNING id"
     return bool(prepared.execute(statement, [row_id]))
+
+
+def complete(row_id: int, *, status: int, body: str, seconds: float) -> None:
+    """Combine `mark_done` and `finish` in a deferred statement. See `is_taken_over` for its error."""
+    statement = "SELECT scalable_complete_request(%s::bigint, %s::integer, %s::text, %s::float8)"
+    prepared.defer(statement, [row_id, status, body, seconds])
+
+
+def is_taken_over(error: Exception) -> bool:
+    """Return whether a transaction failed because another request had the key that it tried to `complete`."""
+    return isinstance(error.__cause__, ObjectInUse)
 
 
 def release(row_id: int) -> None:

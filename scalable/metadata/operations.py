@@ -89,6 +89,11 @@ class OperationLease:
         return LeaseLost(resource=f"operation {self.operation_id}", token=self.token)
 
 
+class Leased(NamedTuple):
+    lease: OperationLease
+    operation: OperationRecord
+
+
 _COLUMNS = (
     "id",
     "topic_id",
@@ -139,21 +144,22 @@ UPDATE scalable_operation SET lease_token = lease_token + 1, error = NULL, {_SET
 
 # This adds to the latency of every operation, so it is a single statement. A locked row is skipped because
 # its current worker is still writing to it.
-_TAKE_LEASE = """
-UPDATE scalable_operation SET
+_TAKE_LEASE = f"""
+UPDATE scalable_operation AS operation SET
     lease_holder = %(runner)s,
     lease_token = lease_token + 1,
     lease_expires_at = clock_timestamp() + make_interval(secs => %(seconds)s),
     attempts = attempts + 1,
     timings = CASE WHEN attempts > 0 THEN timings ELSE jsonb_build_object(
-        'PLANNED', round(extract(epoch FROM clock_timestamp() - created_at) * 1000, 3)) END
-WHERE id = (
+        'PLANNED', round(extract(epoch FROM clock_timestamp() - operation.created_at) * 1000, 3)) END
+FROM scalable_topic AS topic JOIN scalable_namespace AS namespace ON namespace.id = topic.namespace_id
+WHERE topic.id = operation.topic_id AND operation.id = (
     SELECT id FROM scalable_operation
     WHERE id = %(key)s AND outcome IS NULL
       AND (lease_expires_at IS NULL OR lease_expires_at <= clock_timestamp())
     FOR NO KEY UPDATE SKIP LOCKED
 )
-RETURNING lease_token
+RETURNING lease_token, namespace.tenant, namespace.name, topic.name, {_SELECTED}
 """
 
 _RECENT_FAILURES = """
@@ -292,12 +298,12 @@ def insert(
     return _to_record((topic.tenant, topic.namespace, topic.name, *row))
 
 
-def take_lease(operation_id: str, *, runner: str, seconds: float) -> OperationLease | None:
+def take_lease(operation_id: str, *, runner: str, seconds: float) -> Leased | None:
     """Acquire the lease. Return None if the operation is finished, already leased or backing off."""
-    rows = prepared.execute(
-        _TAKE_LEASE, {"key": _parse_id(operation_id), "runner": runner, "seconds": seconds}
-    )
-    return OperationLease(operation_id, rows[0][0]) if rows else None
+    values = {"key": _parse_id(operation_id), "runner": runner, "seconds": seconds}
+    for row in prepared.execute(_TAKE_LEASE, values):
+        return Leased(OperationLease(operation_id, token=row[0]), _to_record(row[1:]))
+    return None
 
 
 def renew(lease: OperationLease, *, seconds: float) -> None:
@@ -335,7 +341,7 @@ def abort(operation_id: str) -> None:
 
 def _release_claims(operation_id: str, *, succeeded: bool) -> None:
     """Release the claimed segments and let the autoscaler reconsider the topic."""
-    prepared.execute("DELETE FROM scalable_operationclaim WHERE operation_id = %s", [_parse_id(operation_id)])
+    prepared.defer("DELETE FROM scalable_operationclaim WHERE operation_id = %s", [_parse_id(operation_id)])
     autoscale.schedule_after_operation(operation_id, succeeded=succeeded)
 
 

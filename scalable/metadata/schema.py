@@ -43,6 +43,7 @@ SQL_FILES = (
     _PACKAGE / "storage/postgres/sql/stats.sql",
     _PACKAGE / "storage/postgres/sql/poll.sql",
     _PACKAGE / "models/sql/timelines.sql",
+    _PACKAGE / "models/sql/idempotency.sql",
     _PACKAGE / "models/sql/controller.sql",
     _PACKAGE / "models/sql/layouts.sql",
 )

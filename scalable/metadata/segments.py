@@ -86,13 +86,15 @@ def insert_segments(incarnation: int, segments: Iterable[Segment]) -> None:
     remaining = iter(segments)
     while batch := list(islice(remaining, _INSERT_BATCH_SIZE)):
         rows = [{"segment_id": segment.segment_id, **segment_columns(segment)} for segment in batch]
-        prepared.execute(_INSERT, [incarnation, json.dumps(rows, default=str)])
+        # Deferring every batch would keep a large layout in memory, and its transaction idle.
+        send = prepared.execute if len(batch) == _INSERT_BATCH_SIZE else prepared.defer
+        send(_INSERT, [incarnation, json.dumps(rows, default=str)])
 
 
 def update_segment(incarnation: int, segment: Segment) -> None:
     columns = segment_columns(segment)
     assignments = ", ".join(f"{column} = %s" for column in columns)
-    prepared.execute(
+    prepared.defer(
         f"UPDATE scalable_segment SET {assignments} WHERE topic_id = %s AND segment_id = %s",
         [*columns.values(), incarnation, segment.segment_id],
     )

@@ -587,7 +587,7 @@ def write_ownerships(changes: Mapping[int, Ownerships]) -> None:
         for subscription_id, changed in sorted(changes.items())
         for key, each in sorted(changed.owned.items())
     ]
-    prepared.execute(_WRITE_OWNERSHIPS, [list(changes), *map(list, zip(*rows, strict=True))])
+    prepared.defer(_WRITE_OWNERSHIPS, [list(changes), *map(list, zip(*rows, strict=True))])
 
 
 def delete_ownerships(subscription_id: int, within: KeyRange) -> None:
@@ -791,7 +791,7 @@ def read_windows(
 
 def add_new_segments(generations: Mapping[int, int]) -> None:
     """Store a range for each segment without one, given the first generation of each locked subscription."""
-    prepared.execute(_ADD_NEW_SEGMENTS, {"ids": list(generations), "generations": list(generations.values())})
+    prepared.defer(_ADD_NEW_SEGMENTS, {"ids": list(generations), "generations": list(generations.values())})
 
 
 def with_undrained_segments(*, above: int, limit: int) -> list[int]:

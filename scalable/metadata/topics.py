@@ -2,6 +2,7 @@
 
 import functools
 from collections.abc import Collection, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from typing import Any, NamedTuple
@@ -41,6 +42,7 @@ from scalable.utils import lookups, prepared
 # Reading and locking
 
 _LOCK_NAMESPACE = "SELECT id, deleting FROM scalable_namespace WHERE tenant = %s AND name = %s FOR SHARE"
+_LOCK_ROW = "SELECT id FROM scalable_topic WHERE id = %s FOR NO KEY UPDATE"
 
 _TOPICS = "scalable_topic AS topic JOIN scalable_namespace AS namespace ON namespace.id = topic.namespace_id"
 _HAS_NAME = "namespace.tenant = %s AND namespace.name = %s AND topic.name = %s"
@@ -182,8 +184,14 @@ def lock_name(name: TopicName, strength: str = "NO KEY UPDATE") -> int:
 
 def lock_incarnation(incarnation: int) -> TopicRecord:
     """Lock and return the topic with this incarnation, or raise TopicNotFound."""
-    lock_row(incarnation)
-    return read_incarnation(incarnation)
+    with _locking(_LOCK_ROW, [incarnation], topic=f"#{incarnation}"):
+        return read_incarnation(incarnation)
+
+
+def lock_active(name: TopicName, *, including: Collection[int]) -> TopicRecord:
+    """Lock a topic and then `read_active`. Raises TopicNotFound."""
+    with _locking_name(name):
+        return read_active(name, including=including)
 
 
 def lock_many(incarnations: Collection[int], *, skip_locked: bool) -> list[TopicRecord]:
@@ -206,7 +214,7 @@ def read_many(incarnations: Collection[int]) -> list[TopicRecord]:
 
 def lock_row(incarnation: int) -> None:
     """Lock a topic without loading its layout, or raise TopicNotFound."""
-    if not prepared.execute("SELECT id FROM scalable_topic WHERE id = %s FOR NO KEY UPDATE", [incarnation]):
+    if not prepared.execute(_LOCK_ROW, [incarnation]):
         raise TopicNotFound(topic=f"#{incarnation}")
 
 
@@ -307,9 +315,9 @@ def insert(
     return replace(topic, layout=layout)
 
 
-def reserve(topic: TopicRecord, layout: Layout) -> int:
-    """Reserve the segment ids that `layout` has allocated and return the new revision."""
-    return increment_revision(topic.incarnation, next_segment_id=layout.next_segment_id)
+def reserve(topic: TopicRecord, layout: Layout) -> None:
+    """Reserve the segment ids that `layout` has allocated, and increment the revision."""
+    touch(topic.incarnation, next_segment_id=layout.next_segment_id)
 
 
 def write_layout(topic: TopicRecord, layout: Layout, **columns: Any) -> int:
@@ -374,11 +382,19 @@ def write_layout_change(
 
 def increment_revision(incarnation: int, **columns: Any) -> int:
     """Increment and return a topic's revision, also updating `columns`, or raise TopicNotFound."""
-    assignments = ", ".join(["revision = revision + 1", *(f"{column} = %({column})s" for column in columns)])
-    statement = f"UPDATE scalable_topic SET {assignments} WHERE id = %(key)s RETURNING revision"
-    for (revision,) in prepared.execute(statement, {**columns, "key": incarnation}):
+    for (revision,) in prepared.execute(_build_increment(columns), {**columns, "key": incarnation}):
         return int(revision)
     raise TopicNotFound(topic=f"#{incarnation}")
+
+
+def touch(incarnation: int, **columns: Any) -> None:
+    """Like `increment_revision`, as a deferred statement. A deleted topic is ignored."""
+    prepared.defer(_build_increment(columns), {**columns, "key": incarnation})
+
+
+def _build_increment(columns: Collection[str]) -> str:
+    assignments = ", ".join(["revision = revision + 1", *(f"{column} = %({column})s" for column in columns)])
+    return f"UPDATE scalable_topic SET {assignments} WHERE id = %(key)s RETURNING revision"
 
 
 def increment_revisions(incarnations: Collection[int]) -> dict[int, int]:
@@ -420,8 +436,25 @@ def _lock_namespace(tenant: str, namespace: str) -> int:
 
 
 def _lock(name: TopicName, strength: str) -> TopicRecord:
-    # Use a second query. The snapshot of the first one predates any wait for the lock.
-    return read_incarnation(lock_name(name, strength))
+    with _locking_name(name, strength):
+        return read(name)
+
+
+def _locking_name(name: TopicName, strength: str = "NO KEY UPDATE") -> AbstractContextManager[None]:
+    path = [name.tenant, name.namespace, name.name]
+    return _locking(f"{_FIND} FOR {strength} OF topic", path, topic=str(name))
+
+
+@contextmanager
+def _locking(statement: str, values: prepared.Values, *, topic: str) -> Iterator[None]:
+    """Lock a topic in the round trip of the block's query, or raise TopicNotFound.
+
+    They must be two statements, because the snapshot of the first one predates any wait for the lock.
+    """
+    fetch_locked = prepared.defer(statement, values)
+    yield
+    if not fetch_locked():  # The topic was created between the two statements.
+        raise TopicNotFound(topic=topic)
 
 
 def _to_record(row: prepared.Row) -> TopicRecord:

@@ -199,7 +199,7 @@ class Notifier:
         """Block until `predicate` returns a value and return it, or return None on timeout.
 
         The predicate runs immediately, on each notification and once a second. It must release its
-        database connection before it returns.
+        database connection before it returns None.
         """
         deadline = time.monotonic() + timeout_seconds
         with self._blocking(key) as event:

@@ -9,9 +9,13 @@ a retry takes the key over.
 """
 
 import json
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass
+from http import HTTPStatus
+from typing import TypeVar
+
+from django.db import OperationalError, transaction
 
 from scalable.domain.errors import (
     IdempotencyKeyBusy,
@@ -22,6 +26,8 @@ from scalable.domain.errors import (
 )
 from scalable.metadata import idempotency as idempotency_metadata
 from scalable.metadata.idempotency import RequestRecord
+
+T = TypeVar("T")
 
 MAX_KEY_CHARACTERS = 255
 MAX_KEYS = 10_000
@@ -45,6 +51,7 @@ class _ActiveRequest:
     row_id: int
     key: str
     finished: bool = False
+    has_response: bool = False
 
 
 _active_request: ContextVar[_ActiveRequest | None] = ContextVar("scalable_idempotency", default=None)
@@ -59,6 +66,14 @@ def begin(*, role: str, key: str, fingerprint: str) -> int | RequestRecord:
     if not (1 <= len(key) <= MAX_KEY_CHARACTERS and key.isascii() and key.isprintable()):
         problem = f"it must contain 1 to {MAX_KEY_CHARACTERS} printable ASCII characters"
         raise InvalidParameter(parameter="Idempotency-Key", value=key[:MAX_KEY_CHARACTERS], problem=problem)
+
+    row_id = idempotency_metadata.begin_unused(
+        role=role, key=key, fingerprint=fingerprint, seconds=RESERVATION_SECONDS, max_keys=MAX_KEYS
+    )
+    if row_id is not None:
+        return row_id
+
+    # This is a retry, the key has expired, or the role is at its limit.
     stored = idempotency_metadata.read(role, key, retention_seconds=RETENTION_SECONDS)
     if stored is None or stored.is_reusable or _take_over(role=role, key=key, fingerprint=fingerprint):
         if stored is None:
@@ -93,8 +108,34 @@ def mark_done() -> None:
         raise IdempotencyKeyBusy(key=request.key)
 
 
+def commit_with_response(change: Callable[[], T], serialize: Callable[[T], object]) -> T:
+    """Run `change` in a transaction that also stores the response for the current request's key, if any.
+
+    `serialize` returns the JSON body of that response, whose status is 200. Raises IdempotencyKeyBusy.
+    """
+    request = _active_request.get()
+    if request is None or request.finished:
+        with transaction.atomic():
+            return change()
+
+    try:
+        with transaction.atomic(durable=True):
+            result = change()
+            body = json.dumps(serialize(result))
+            idempotency_metadata.complete(
+                request.row_id, status=HTTPStatus.OK.value, body=body, seconds=RETENTION_SECONDS
+            )
+    except OperationalError as error:
+        if idempotency_metadata.is_taken_over(error):
+            raise IdempotencyKeyBusy(key=request.key) from error
+        raise
+
+    request.has_response = True
+    return result
+
+
 def finish(row_id: int, *, status: int, body: str, headers: Mapping[str, str]) -> None:
-    """Store the response to a request.
+    """Store the response to a request, unless its transaction has done so.
 
     Server errors and oversized responses are not stored. The key is then released, unless the request
     already made a change.
@@ -103,6 +144,9 @@ def finish(row_id: int, *, status: int, body: str, headers: Mapping[str, str]) -
     if request is not None and request.row_id == row_id:
         request.finished = True
         _active_request.set(None)
+        if request.has_response:
+            return
+
     if status >= SERVER_ERROR or len(body) > MAX_BODY_CHARACTERS:
         idempotency_metadata.release(row_id)
         return

@@ -124,6 +124,11 @@ class Query(Generic[T_co]):
     def __call__(self, **values: object) -> T_co:
         return self.parse(execute(self.statement, values))
 
+    def defer(self, **values: object) -> Callable[[], T_co]:
+        """Send the query with the transaction's next statement. Return a function that gives the result."""
+        fetch_rows = defer(self.statement, values)
+        return lambda: self.parse(fetch_rows())
+
 
 def as_columns(*statements: str) -> str:
     """Return a select list in which each column holds all the rows of one statement, in their order."""

@@ -8,6 +8,8 @@ from uuid import uuid4
 import pytest
 from pytest_django.fixtures import Settings
 
+from scalable.metadata.quotas import QuotaCache
+from scalable.services import quotas
 from tests.support.rest.client import NAMESPACE, Rest, drive
 from tests.support.round_trips import record_round_trips
 
@@ -33,7 +35,19 @@ def assert_at_most(limit: int, round_trips: list[str]) -> None:
     assert 0 < len(round_trips) <= limit, "\n".join(round_trips)
 
 
-@pytest.mark.parametrize(("change", "limit"), [("split/0", 41), ("merge/0/1", 40)])
+def test_publish_over_rest(rest: Rest, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(quotas, "_quotas", QuotaCache(max_age_seconds=3_600))
+    message = {"key": "k", "value": "v"}
+    rest.call("POST", f"{TOPIC}/messages", message)  # This caches the topic's quota.
+
+    with record_round_trips() as round_trips:
+        response = rest.call("POST", f"{TOPIC}/messages", message, Idempotency_Key=uuid4().hex)
+
+    assert response.status_code == 200
+    assert_at_most(4, round_trips)
+
+
+@pytest.mark.parametrize(("change", "limit"), [("split/0", 24), ("merge/0/1", 23)])
 def test_layout_change(rest: Rest, change: str, limit: int) -> None:
     with record_round_trips() as round_trips:
         response = rest.call("POST", f"{TOPIC}/{change}", Prefer="respond-async", Idempotency_Key=uuid4().hex)

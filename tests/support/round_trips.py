@@ -43,12 +43,12 @@ def _parse(trace: str, prepared: Mapping[str, str]) -> Iterator[str]:
 
     for kind, content in _SENT_MESSAGE.findall(trace):
         if kind == "Parse":
-            last_parsed = content.split('"', 3)[3]
+            last_parsed = content.split('"', 3)[3].rpartition('"')[0]
         elif kind == "Bind":
             name = content.split('"')[3]
             statements.append(prepared.get(name, last_parsed))
         elif kind == "Query":
-            statements.append(content)
+            statements.append(content.strip().strip('"'))
 
         if kind in {"Query", "Sync"} and statements:
             yield " | ".join(" ".join(statement.split())[:60] for statement in statements)

@@ -65,7 +65,7 @@ from scalable.services.messages import trace as trace_service
 from scalable.services.messages.browse import BrowsedMessage, Filters, MessagePage, browse
 from scalable.services.messages.copies import read_copy
 from scalable.services.messages.hot_keys import find_hot_keys
-from scalable.services.messages.publish import Append, NewMessage, append_in_transaction, publish
+from scalable.services.messages.publish import Append, NewMessage, publish
 from scalable.services.messages.search import Search
 from scalable.services.messages.values import Encoder
 from scalable.storage.types import ProducerRecord, TransactionRef
@@ -357,7 +357,7 @@ def publish_messages(
     fairness.current().allocation.note_publish()
     # An idempotency key must commit with its messages, so such a request cannot join a group.
     can_join = node.appender.is_started and "Idempotency-Key" not in request.headers
-    append = node.appender.append_from_thread if can_join else append_in_transaction
+    append = node.appender.append_from_thread if can_join else None
     with Encoder(topic) as encoder:
         messages = _parse_messages(request._request.body, encoder)
     return _publish(topic, messages, append, transaction)
@@ -366,14 +366,14 @@ def publish_messages(
 def _publish(
     topic: TopicName,
     messages: Sequence[NewMessage],
-    append: Append,
+    append: Append | None = None,
     transaction: TransactionRef | None = None,
 ) -> rest.Published:
     size_bytes = sum(message.size_bytes + len(message.record.key or "") for message in messages)
     Throttle.for_publishing(topic).admit(len(messages), size_bytes)
     published = publish(name=topic, messages=messages, append=append, transaction=transaction)
     count_stored(topic, published.incarnation, published.batches)
-    return {"messageIds": [{"segmentId": key, "offset": offset} for key, offset in published.message_ids]}
+    return published.to_json()
 
 
 def _parse_messages(body: bytes, encoder: Encoder) -> list[NewMessage]:
@@ -431,7 +431,7 @@ def resend_message(topic: TopicName, body: ResendBody, subject: Subject) -> rest
     copy = read_copy(
         name=topic, segment_id=body.segment_id, offset=body.offset, changes=changes, subject=subject
     )
-    return _publish(topic, [copy], append_in_transaction)
+    return _publish(topic, [copy])
 
 
 class SkipCorruptBatchQuery(Query):

@@ -127,8 +127,11 @@ def _wait_until_finished(started: OperationRecord) -> OperationRecord:
 
 def _get_if_finished(started: OperationRecord) -> OperationRecord | None:
     operation = operation_requests.get_operation(name=started.topic, operation_id=started.operation_id)
+    if operation.outcome is not None:
+        return operation
+
     release_before_waiting()
-    return operation if operation.outcome is not None else None
+    return None
 
 
 def _raise_failure(operation: OperationRecord) -> None:

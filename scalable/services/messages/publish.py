@@ -3,11 +3,10 @@
 import secrets
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import NamedTuple, Self
 
 from django.conf import settings
-from django.db.transaction import atomic
 from msgspec.structs import replace
 
 from scalable.domain.errors import MessageTooLarge, SegmentNotFound, SegmentTerminated
@@ -19,6 +18,7 @@ from scalable.metadata.topics import TopicRecord
 from scalable.services import idempotency, quotas
 from scalable.services.messages import appends
 from scalable.storage.types import AppendRequest, AppendResult, NewBatch, TransactionRef
+from scalable.wire import rest
 from scalable.wire.frames import Publish, count_parts
 from scalable.wire.records.batch import Record, encode_batch
 from scalable.wire.records.header import NO_ATTRIBUTES, BatchAttributes, check_batch
@@ -50,30 +50,25 @@ class Published(NamedTuple):
     message_ids: list[tuple[int, int]]
     batches: list[Publish]
 
+    def to_json(self) -> rest.Published:
+        return {"messageIds": [{"segmentId": key, "offset": offset} for key, offset in self.message_ids]}
+
 
 Append = Callable[[TopicName, AppendRequest], list[AppendResult]]
-
-
-def append_in_transaction(name: TopicName, request: AppendRequest) -> list[AppendResult]:
-    """Append on this thread's connection, and mark the request's idempotency key in the same commit."""
-    # Admission comes first, because it cannot evict messages inside a transaction.
-    quotas.admit(request.incarnation, [batch.payload for batch in request.batches])
-    request = appends.upload(request)
-    with atomic():
-        results = appends.append(name, request, admitted=True)
-        idempotency.mark_done()
-    return results
 
 
 def publish(
     *,
     name: TopicName,
     messages: Sequence[NewMessage],
-    append: Append = append_in_transaction,
+    append: Append | None = None,
     transaction: TransactionRef | None = None,
     target: str | None = None,
 ) -> Published:
     """Store all messages or none, preserving the order of each key.
+
+    Without `append`, this thread's connection stores them. If the current request has an idempotency key,
+    the same commit stores the result as its response.
 
     With a `target`, no other subscription gets the messages. `append` must then use `appends.append`.
 
@@ -98,7 +93,7 @@ def publish(
 def _store(
     topic: TopicRecord,
     messages: Sequence[NewMessage],
-    append: Append,
+    append: Append | None,
     transaction: TransactionRef | None,
     target: str | None,
 ) -> Published:
@@ -114,14 +109,35 @@ def _store(
         )
         for frame in encoded
     ]
-    results = append(topic.name, AppendRequest(topic.incarnation, batches))
+    request = AppendRequest(topic.incarnation, batches)
+
+    def describe(results: Sequence[AppendResult]) -> Published:
+        return Published(topic.incarnation, _list_message_ids(routes, batches, results), encoded)
+
+    if append is not None:
+        return describe(append(topic.name, request))
+
+    # Admission comes first, because it cannot evict messages inside a transaction.
+    quotas.admit(topic.incarnation, [batch.payload for batch in batches])
+    uploaded = appends.upload(request)
+    return idempotency.commit_with_response(
+        lambda: describe(appends.append(topic.name, uploaded, admitted=True)), Published.to_json
+    )
+
+
+def _list_message_ids(
+    routes: Mapping[int, Sequence[int]], batches: Sequence[NewBatch], results: Sequence[AppendResult]
+) -> list[tuple[int, int]]:
+    """Return the ids in the order of the request. The batches are in the order of `routes`."""
     stored = [
         (batch.segment_id, result.base_offset + position)
         for batch, result in zip(batches, results, strict=True)
         for position in range(batch.header.count)
     ]
-    message_ids = dict(zip((index for indexes in routes.values() for index in indexes), stored, strict=True))
-    return Published(topic.incarnation, [message_ids[index] for index in range(len(messages))], encoded)
+    indexes = [index for routed in routes.values() for index in routed]
+
+    message_ids = dict(zip(indexes, stored, strict=True))
+    return [message_ids[index] for index in range(len(indexes))]
 
 
 def _route(topic: TopicRecord, messages: Sequence[NewMessage]) -> dict[int, list[int]]:

@@ -37,7 +37,7 @@ from scalable.domain.errors import (
 )
 from scalable.domain.operations import WRITE_PAUSE, Phase, may_abort
 from scalable.metadata import migration, operations, topics
-from scalable.metadata.clock import database_now, milliseconds
+from scalable.metadata.clock import NOW, milliseconds
 from scalable.metadata.operations import OperationLease, OperationRecord
 from scalable.services.attached.mirror import apply_in_pulsar
 from scalable.services.operations.requests import publish_operation
@@ -86,13 +86,13 @@ def drive_operation(*, operation_id: str, runner: str, probe: Probe = _no_probe)
     `runner` identifies the lease holder. Errors are stored on the operation instead of raised, and the
     recovery sweep schedules the retry.
     """
-    lease = operations.take_lease(
+    leased = operations.take_lease(
         operation_id, runner=runner, seconds=settings.SCALABLE_OPERATION_LEASE_SECONDS
     )
-    if lease is None:
+    if leased is None:
         return
     try:
-        _Attempt(operations.read(operation_id), lease, probe).run()
+        _Attempt(leased.operation, leased.lease, probe).run()
     except SUPERSEDED_ERRORS as error:
         logger.info("Worker %s no longer holds operation %s: %s", runner, operation_id, error)
 
@@ -141,15 +141,16 @@ class _Attempt:
         with transaction.atomic():
             # The lock also prevents new subscriptions, which would have no cursors in the children.
             topic = topics.lock_incarnation(operation.incarnation)
+            fetch_now = NOW.defer()
             self._create_children()
-            layout = topic.layout.apply(operation.plan, milliseconds(database_now()))
+            layout = topic.layout.apply(operation.plan, milliseconds(fetch_now()))
             revision = topics.write_layout_change(
                 topic, layout, kind=operation.kind, started_at_ms=operation.created_at_ms
             )
             self.probe(Phase.COMMITTED, ProbePoint.AFTER_EFFECT)
             operation = _with_phase(replace(operation, epoch=layout.epoch), Phase.COMMITTED, started_at)
             operations.advance(self.lease, operation, seconds=settings.SCALABLE_OPERATION_LEASE_SECONDS)
-            publish_operation(operation, revision, has_ended=False)
+            _publish_layout(operation, revision)
             # Seal last, because the parents' producers block from here until the commit.
             paused_at = perf_counter()
             self._seal_parents()
@@ -165,7 +166,7 @@ class _Attempt:
             revision = topics.increment_revision(operation.incarnation)
             operations.write_plan(self.lease, operation.plan)
             operations.advance(self.lease, operation, seconds=settings.SCALABLE_OPERATION_LEASE_SECONDS)
-            publish_operation(operation, revision, has_ended=False)
+            _publish_layout(operation, revision)
         self.operation = operation
 
     def _notify(self) -> None:
@@ -175,10 +176,10 @@ class _Attempt:
             reconcile_subscriptions(topic_id=self.operation.incarnation)
         with transaction.atomic():
             self.probe(Phase.NOTIFIED, ProbePoint.AFTER_EFFECT)
-            revision = topics.increment_revision(self.operation.incarnation)
+            topics.touch(self.operation.incarnation)
             operation = _with_phase(self.operation, Phase.NOTIFIED, started_at)
             operations.succeed(self.lease, operation)
-            publish_operation(operation, revision, has_ended=True)
+            publish_operation(operation, has_ended=True)
         self.operation = operation
         self.probe(Phase.NOTIFIED, ProbePoint.AFTER_RECORDING)
 
@@ -216,13 +217,18 @@ class _Attempt:
         permanent = isinstance(error, PERMANENT_ERRORS) or attempts >= MAX_ATTEMPTS
         if permanent and may_abort(self.operation.phase):
             with transaction.atomic():
-                revision = topics.increment_revision(self.operation.incarnation)
+                topics.touch(self.operation.incarnation)
                 operations.fail(self.lease, _serialize_error(error))
-                publish_operation(self.operation, revision, has_ended=True)
+                publish_operation(self.operation, has_ended=True)
         else:
             operations.postpone(
                 self.lease, error=_serialize_error(error), seconds=min(2**attempts, MAX_RETRY_SECONDS)
             )
+
+
+def _publish_layout(operation: OperationRecord, revision: int) -> None:
+    publish_operation(operation, has_ended=False)
+    events.publish(events.TopicChanged(operation.incarnation, str(operation.topic), revision))
 
 
 def _elapsed_ms(started_at: float) -> float:

@@ -4,7 +4,7 @@ A request that is identical to an unfinished operation returns that operation. A
 topic can also raise TopicNotManaged or ChangeUnsupported, and a split or rebucket LimitExceeded.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 from django.conf import settings
 from django.db import transaction
@@ -20,7 +20,7 @@ from scalable.domain.errors import (
     SegmentsProtected,
 )
 from scalable.domain.names import TopicName
-from scalable.domain.operations import OperationKind, Outcome, Phase, may_abort
+from scalable.domain.operations import OperationKind, Outcome, may_abort
 from scalable.domain.topics import Layout, LayoutChange
 from scalable.metadata import attached, topics
 from scalable.metadata import operations as operation_metadata
@@ -173,34 +173,52 @@ def _request(
     reason: str,
 ) -> OperationRecord:
     with transaction.atomic():
-        topics.lock_name(name)
-        topic = topics.read_active(name, including=parent_ids)
+        topic = topics.lock_active(name, including=parent_ids)
         if name.tenant == SYSTEM_TENANT:
             raise SegmentsProtected(topic=str(name))
         topic.check_epoch(expected_epoch)
         plan = planner(topic.layout)
-        return _running(topic, plan) or _begin(topic, plan, actor=actor, reason=reason)
+
+        claims = _find_claims(topic, plan)
+        if running := _running(plan, claims):
+            return running
+
+        pending = {operation.operation_id: operation.plan for operation in claims.values()}
+        return _begin(topic, plan, list(pending.values()), actor=actor, reason=reason)
 
 
-def _running(topic: TopicRecord, plan: LayoutChange) -> OperationRecord | None:
+def _find_claims(topic: TopicRecord, plan: LayoutChange) -> dict[int, OperationRecord]:
+    """Return the claims that can affect a plan. A split or rebucket shares limits with all other changes."""
+    if plan.kind is OperationKind.MERGE:
+        return operation_metadata.find_claims(topic.incarnation, plan.parent_ids)
+
+    active_ids = [segment.segment_id for segment in topic.layout.active]
+    return operation_metadata.find_claims(topic.incarnation, active_ids)
+
+
+def _running(plan: LayoutChange, claims: Mapping[int, OperationRecord]) -> OperationRecord | None:
     """Return an identical unfinished operation, if any. Raises SegmentClaimed on a conflict."""
-    claiming = operation_metadata.find_claims(topic.incarnation, plan.parent_ids)
+    claiming = {key: operation for key, operation in claims.items() if key in plan.parent_ids}
     for segment_id, operation in claiming.items():
         if not operation.plan.same_request_as(plan):
             raise SegmentClaimed(segment_id=segment_id, operation_id=operation.operation_id)
     return next(iter(claiming.values()), None)
 
 
-def _begin(topic: TopicRecord, plan: LayoutChange, *, actor: str, reason: str) -> OperationRecord:
-    """Store the operation and reserve its child ids. Ids are never reused, even after an abort."""
-    pending = [] if plan.kind is OperationKind.MERGE else _pending_plans(topic)
+def _begin(
+    topic: TopicRecord, plan: LayoutChange, pending: Sequence[LayoutChange], *, actor: str, reason: str
+) -> OperationRecord:
+    """Store the operation and reserve its child ids. Ids are never reused, even after an abort.
+
+    `pending` has the plans of the topic's operations that have not committed yet.
+    """
     if plan.kind is OperationKind.REBUCKET:
         topic.layout.check_buckets(plan, pending)
     if is_attached(topic.name.tenant):
         _check_attached(topic, plan)
-        revision = topics.increment_revision(topic.incarnation)  # Pulsar allocates the ids.
+        topics.touch(topic.incarnation)  # Pulsar allocates the ids.
     else:
-        revision = topics.reserve(topic, topic.layout.reserve(plan))
+        topics.reserve(topic, topic.layout.reserve(plan))
     operation = operation_metadata.insert(
         incarnation=topic.incarnation, topic=topic.name, plan=plan, actor=actor, reason=reason
     )
@@ -216,7 +234,7 @@ def _begin(topic: TopicRecord, plan: LayoutChange, *, actor: str, reason: str) -
         after={"operationId": operation.operation_id, "reason": reason, **plan.to_json()},
     )
     events.publish(events.OperationRequested(operation.operation_id))
-    publish_operation(operation, revision, has_ended=False)
+    publish_operation(operation, has_ended=False)
     return operation
 
 
@@ -229,19 +247,9 @@ def _check_attached(topic: TopicRecord, plan: LayoutChange) -> None:
     trim_operations(topic.incarnation)  # The retention sweep does this for local topics.
 
 
-def _pending_plans(topic: TopicRecord) -> list[LayoutChange]:
-    """Return the plans of the operations that have not committed yet."""
-    claiming = operation_metadata.find_claims(
-        topic.incarnation, [segment.segment_id for segment in topic.layout.active]
-    )
-    return list({operation.operation_id: operation.plan for operation in claiming.values()}.values())
-
-
-def publish_operation(operation: OperationRecord, revision: int, *, has_ended: bool) -> None:
+def publish_operation(operation: OperationRecord, *, has_ended: bool) -> None:
     """Notify watchers and waiting requests that an operation has changed."""
     events.publish(events.OperationChanged(operation.operation_id, operation.incarnation, has_ended))
-    if operation.phase is Phase.COMMITTED:  # Only this phase changes the layout.
-        events.publish(events.TopicChanged(operation.incarnation, str(operation.topic), revision))
 
 
 def get_operation(*, name: TopicName, operation_id: str) -> OperationRecord:
@@ -272,5 +280,6 @@ def abort_operation(*, name: TopicName, operation_id: str, actor: str) -> Operat
                 raise OperationNotAbortable(operation_id=operation_id, phase=operation.phase.value)
             operation_metadata.abort(operation_id)
             audit.record("operation.abort", name, actor=actor, after={"operationId": operation_id})
-            publish_operation(operation, topics.increment_revision(topic.incarnation), has_ended=True)
+            topics.touch(topic.incarnation)
+            publish_operation(operation, has_ended=True)
     return operation_metadata.read(operation_id)

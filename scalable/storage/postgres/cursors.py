@@ -266,7 +266,7 @@ class CursorStore(PostgresBase):
             "names": [name for _, name, _ in generations],
             "generations": [generation for _, _, generation in generations],
         }
-        prepared.run(ADVANCE_GENERATIONS, {"incarnation": incarnation, **parameters}, prepare=True)
+        prepared.defer(ADVANCE_GENERATIONS, {"incarnation": incarnation, **parameters})
 
     def acknowledge(
         self,

@@ -190,13 +190,13 @@ def exercise_topic(name: str) -> TopicRecord:
     active = read_layout(topic).active[0].segment_id
     aborted = operation_requests.request_split(name=topic.name, segment_id=active, actor=ACTOR)
     operation_requests.abort_operation(name=topic.name, operation_id=aborted.operation_id, actor=ACTOR)
-    lease = operations.take_lease(
+    leased = operations.take_lease(
         operation_requests.request_split(name=topic.name, segment_id=active, actor=ACTOR).operation_id,
         runner="test",
         seconds=60,
     )
-    assert lease is not None
-    operations.fail(lease, {"code": "internal"})
+    assert leased is not None
+    operations.fail(leased.lease, {"code": "internal"})
     return topic
 
 

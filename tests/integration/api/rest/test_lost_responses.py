@@ -10,9 +10,12 @@ import pytest
 from django.db import connection, transaction
 
 from scalable.domain.errors import IdempotencyKeyBusy, IdempotencyResponseLost
+from scalable.domain.names import TopicName
 from scalable.metadata import idempotency as idempotency_metadata
 from scalable.models.audit import AuditEvent, IdempotentRequest
 from scalable.services import audit, idempotency
+from scalable.services.messages.publish import NewMessage, publish
+from scalable.wire.records.batch import Record
 from tests.support.processes import ProcessFactory
 from tests.support.rest.client import NAMESPACE, Rest
 from tests.support.rest.idempotency import age_key, expire_keys, key_header
@@ -72,6 +75,31 @@ def test_every_change_marks_its_key_as_committed(
     assert rest.error(method, path, body, Prefer="respond-async", **key_header("one")) == LOST
     done = AuditEvent.objects.filter(outcome=audit.DONE).count()
     assert done == before
+
+
+def test_publish_stores_its_response_with_its_messages(rest: Rest, lost: None) -> None:
+    rest.call("PUT", PATH)
+    first = rest.call("POST", f"{PATH}/messages", {"value": 1}, **key_header("one"))
+    retry = rest.call("POST", f"{PATH}/messages", {"value": 1}, **key_header("one"))
+
+    assert (retry.status_code, retry.json()) == (200, first.json())
+    assert len(rest.json(f"{PATH}/messages")["messages"]) == 1
+
+
+@pytest.mark.django_db(transaction=True)
+def test_timed_out_publish_stores_nothing_after_takeover(rest: Rest) -> None:
+    rest.call("PUT", PATH)
+    slow = reserve()
+    expire_keys()
+    other = idempotency.begin(role="r", key="k", fingerprint="f")
+
+    with pytest.raises(IdempotencyKeyBusy):
+        publish(name=TopicName("public", "default", "orders"), messages=[NewMessage(Record("key", b"late"))])
+    idempotency.finish(slow, status=409, body="{}", headers={})
+
+    assert rest.json(f"{PATH}/messages")["messages"] == []
+    kept = IdempotentRequest.objects.get()
+    assert (kept.pk, kept.status, kept.is_done) == (other, None, False)
 
 
 def test_key_with_lost_response_expires_after_a_day(rest: Rest, lost: None) -> None:

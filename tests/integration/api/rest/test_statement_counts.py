@@ -49,7 +49,7 @@ def test_statements_per_request(segments: int, monkeypatch: pytest.MonkeyPatch) 
         "subscribe": 13,
         "get": 1,
         "stats": 1,
-        "split": 32,
-        "merge": 31,
+        "split": 30,
+        "merge": 30,
         "delete": 18,
     }

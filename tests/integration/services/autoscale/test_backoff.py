@@ -40,9 +40,9 @@ def abort(operation: OperationRecord) -> None:
 
 
 def fail(operation: OperationRecord) -> None:
-    lease = rows.take_lease(operation.operation_id, runner="test", seconds=60)
-    assert lease is not None
-    rows.fail(lease, {"code": "internal"})
+    leased = rows.take_lease(operation.operation_id, runner="test", seconds=60)
+    assert leased is not None
+    rows.fail(leased.lease, {"code": "internal"})
 
 
 ENDS = {Outcome.FAILED: fail, Outcome.ABORTED: abort}

@@ -108,9 +108,9 @@ def test_finished_operation_triggers_evaluation(end: str) -> None:
     elif end == "abort":
         operation_requests.abort_operation(name=topic.name, operation_id=manual.operation_id, actor=ACTOR)
     else:
-        lease = operation_rows.take_lease(manual.operation_id, runner="test", seconds=60)
-        assert lease is not None
-        operation_rows.fail(lease, {"code": "internal"})
+        leased = operation_rows.take_lease(manual.operation_id, runner="test", seconds=60)
+        assert leased is not None
+        operation_rows.fail(leased.lease, {"code": "internal"})
     if end != "success":
         assert evaluate_due_topics() == [], "an unchanged topic must wait for its interval"
         assert due_in_seconds(topic) <= 60
