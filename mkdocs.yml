@@ -139,6 +139,7 @@ nav:
           - design/producers.md
           - design/group-commit.md
           - design/storage.md
+          - design/round-trips.md
           - design/transactions.md
           - design/outbox.md
       - Consuming:
