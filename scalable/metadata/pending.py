@@ -1,6 +1,8 @@
 """Queries for pending keys, and for the suspects of a crash. A writer must hold the subscription lock.
 
-The table of keys can grow quickly, so none of its statements is prepared.
+The table of keys can grow quickly, so none of its statements is prepared. A scan starts at the
+subscription's floor (see `scalable/models/sql/pending_floors.sql`). It must also imply the condition of one
+of the indexes by due time, or it visits every key that has finished since the oldest snapshot.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -30,11 +32,12 @@ OVERDUE_MS = 2_000
 _FIELDS = PendingKey.__struct_fields__
 _COLUMNS = ", ".join(_FIELDS)
 _NOW_MS = "floor(extract(epoch FROM clock_timestamp()) * 1000)::bigint"
-_KEYS = "scalable_pendingkey k WHERE k.subscription_id = %(id)s"
+_ALL_KEYS = "scalable_pendingkey k WHERE k.subscription_id = %(id)s"
+_KEYS = f"{_ALL_KEYS} AND k.due_at_ms >= (SELECT scalable_pending_floor(%(id)s))"
 _AS_JSON = "SELECT coalesce(json_agg(found), '[]')::text FROM ({}) AS found"
 # Looking up each key is quick even if the statistics say that the subscription has none.
 _EACH_KEY = f"""
-unnest(%(key_ids)s::bigint[]) AS id, LATERAL (SELECT ctid, * FROM {_KEYS} AND key_id = id OFFSET 0) AS k
+unnest(%(key_ids)s::bigint[]) AS id, LATERAL (SELECT ctid, * FROM {_ALL_KEYS} AND key_id = id OFFSET 0) AS k
 """
 _WRITE = f"""
 WITH deleted AS (DELETE FROM scalable_pendingkey WHERE ctid = ANY (ARRAY(SELECT k.ctid FROM {_EACH_KEY})))
@@ -64,22 +67,27 @@ ORDER BY due_at_ms LIMIT %(max_keys)s
 _BLOCKED = f"""
 SELECT ARRAY(SELECT key_hash FROM {_KEYS} AND key_id <= {MAX_KEY_HASH} AND has_waiting AND {_IN_RANGES}),
        ARRAY({_FOREIGN}),
-       EXISTS (SELECT FROM {_KEYS} AND (has_waiting OR holder <> %(consumer)s) AND {_IN_RANGES}),
+       EXISTS (SELECT FROM {_KEYS} AND has_waiting AND attempt IS NULL AND {_IN_RANGES})
+       OR EXISTS (SELECT FROM {_KEYS} AND has_waiting AND attempt IS NOT NULL AND {_IN_RANGES})
+       OR EXISTS (SELECT FROM {_KEYS} AND holder <> %(consumer)s AND {_IN_RANGES}),
        EXISTS (SELECT FROM {_KEYS} AND has_waiting AND holder = %(consumer)s AND NOT {_IN_RANGES}),
        (SELECT count(*) FROM {_KEYS} AND key_id < {DELAYED} AND has_waiting)
 """
 _DUE_KEYS = f"""
 SELECT {_COLUMNS} FROM scalable_pendingkey
  WHERE subscription_id = id AND has_waiting AND attempt IS {{}} AND NOT is_paused
-   AND due_at_ms <= (SELECT {_NOW_MS}) AND (key_id < {DELAYED} OR due_at_ms <= {_NOW_MS} - {OVERDUE_MS})
+   AND due_at_ms BETWEEN (SELECT scalable_pending_floor(id)) AND (SELECT {_NOW_MS})
+   AND (key_id < {DELAYED} OR due_at_ms <= {_NOW_MS} - {OVERDUE_MS})
  ORDER BY due_at_ms LIMIT {MAX_DUE_KEYS}
 """
 _ALL_DUE_KEYS = f"({_DUE_KEYS.format('NULL')}) UNION ALL ({_DUE_KEYS.format('NOT NULL')})"
 _DUE = f"SELECT id, ({_AS_JSON.format(_ALL_DUE_KEYS)}) FROM unnest(%s::bigint[]) AS id"
 _RELEASE = """
 UPDATE scalable_pendingkey
-   SET holder = NULL, held_until = NULL, is_paused = false, has_waiting = true, is_suspect = is_suspect OR %s
- WHERE subscription_id = %s AND holder = ANY (%s::text[])
+   SET holder = NULL, held_until = NULL, is_paused = false, has_waiting = true,
+       is_suspect = is_suspect OR %(vanished)s
+ WHERE subscription_id = %(id)s AND due_at_ms >= (SELECT scalable_pending_floor(%(id)s))
+   AND holder = ANY (%(holders)s::text[])
 """
 _IS_STUCK = f"attempt ->> 1 = 'stuck' AND due_at_ms > {_NOW_MS}"
 _AWAITS_RETRY = f"has_waiting AND attempt IS NOT NULL AND due_at_ms > {_NOW_MS} AND NOT ({_IS_STUCK})"
@@ -141,7 +149,8 @@ def list_retrying_subscriptions(incarnation: int) -> list[int]:
     """Return the ids of a topic's subscriptions that have `list_delayed_retries`."""
     statement = (
         "SELECT s.id FROM scalable_subscription s WHERE s.topic_id = %s AND EXISTS ("
-        f"SELECT FROM scalable_pendingkey k WHERE k.subscription_id = s.id AND {_AWAITS_RETRY})"
+        f"SELECT FROM scalable_pendingkey k WHERE k.subscription_id = s.id AND {_AWAITS_RETRY}"
+        " AND k.due_at_ms >= (SELECT scalable_pending_floor(s.id)))"
     )
     return [each for (each,) in prepared.execute(statement, [incarnation], prepare=False)]
 
@@ -206,17 +215,23 @@ def count_held(subscription_id: int) -> int:
 
 
 def release_keys(subscription_id: int, holders: Collection[str], *, vanished: bool) -> None:
-    prepared.execute(_RELEASE, [vanished, subscription_id, list(holders)], prepare=False)
+    values = {"id": subscription_id, "holders": list(holders), "vanished": vanished}
+    prepared.execute(_RELEASE, values, prepare=False)
+
+
+def raise_floor(subscription_id: int, now_ms: int) -> None:
+    """Let later scans skip the keys that have finished. This must be the transaction's last write."""
+    prepared.execute("SELECT scalable_raise_pending_floor(%s::bigint, %s::bigint)", [subscription_id, now_ms])
 
 
 def has_keys(subscription_id: int) -> bool:
-    statement = f"SELECT min(key_id) IS NOT NULL FROM {_KEYS}"
-    return bool(prepared.execute(statement, {"id": subscription_id}, prepare=False)[0][0])
+    statement = "SELECT scalable_earliest_pending(%s::bigint) IS NOT NULL"
+    return bool(prepared.execute(statement, [subscription_id])[0][0])
 
 
 def delete_keys(subscription_id: int) -> bool:
     """Delete all keys, except those whose handlers may still run. Return whether there were any."""
-    statement = f"DELETE FROM {_KEYS} AND ({_IS_STUCK}) IS NOT TRUE"
+    statement = f"DELETE FROM {_ALL_KEYS} AND ({_IS_STUCK}) IS NOT TRUE"
     return prepared.run(statement, {"id": subscription_id}, prepare=False).rowcount > 0
 
 
@@ -235,7 +250,9 @@ def _to_boxes(layout: Layout, ranges: Collection[KeyRange]) -> str:
 _HAS_FAILED = "coalesce(attempt ->> 2, '0') <> '0'"
 # A delayed message blocks its key only while a consumer holds it.
 _LISTED = f"""(
-SELECT * FROM {_KEYS} AND key_id < {DELAYED} AND (has_waiting OR {_HAS_FAILED}) UNION ALL
+SELECT * FROM {_KEYS} AND key_id < {DELAYED} AND has_waiting UNION ALL
+SELECT * FROM {_KEYS} AND key_id < {DELAYED} AND holder IS NOT NULL AND NOT has_waiting AND {_HAS_FAILED}
+UNION ALL
 SELECT * FROM {_KEYS} AND key_id >= {DELAYED} AND holder IS NOT NULL AND (
     SELECT has_waiting FROM scalable_pendingkey WHERE subscription_id = %(id)s AND key_id = k.key_hash)
 ) AS k"""

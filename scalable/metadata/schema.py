@@ -46,6 +46,7 @@ SQL_FILES = (
     _PACKAGE / "models/sql/idempotency.sql",
     _PACKAGE / "models/sql/controller.sql",
     _PACKAGE / "models/sql/layouts.sql",
+    _PACKAGE / "models/sql/pending_floors.sql",
 )
 
 _INSTALL_LOCK = 0x5CA1AB1E

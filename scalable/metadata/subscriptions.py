@@ -854,7 +854,7 @@ SELECT coalesce(lease.term, 0), lease.node_id, topic.id, topic.epoch,
 _ASSIGNMENT = f"""
 SELECT {prepared.as_columns(_ASSIGNED)},
        ARRAY(SELECT (name, epoch) FROM scalable_consumerregistration WHERE subscription_id = %(id)s),
-       (SELECT min(key_id) IS NOT NULL FROM scalable_pendingkey WHERE subscription_id = %(id)s), {_NODE_URLS},
+       scalable_earliest_pending(%(id)s) IS NOT NULL, {_NODE_URLS},
        (SELECT coalesce(session_grace_seconds,
                         (SELECT session_grace_seconds FROM scalable_namespace WHERE id = topic.namespace_id))
           FROM scalable_topic topic WHERE id = (SELECT topic_id FROM scalable_subscription WHERE id = %(id)s))

@@ -6,6 +6,7 @@ from django.db.models import Q
 from django.db.models.functions import Now
 
 from scalable.domain.keyspace import MAX_HASH
+from scalable.domain.subscriptions.pending import DELAYED
 from scalable.models.topics import Topic
 
 
@@ -168,9 +169,14 @@ class PendingKey(models.Model):
                 name="pending_key_retry",
             ),
             models.Index(
-                fields=["subscription", "key_hash"],
+                fields=["subscription", "due_at_ms"],
                 condition=Q(holder__isnull=False),
                 name="pending_key_held",
+            ),
+            models.Index(
+                fields=["subscription", "due_at_ms"],
+                condition=Q(has_waiting=True, key_id__lt=DELAYED),
+                name="pending_key_undelayed",
             ),
         ]
         constraints = [

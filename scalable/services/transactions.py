@@ -592,9 +592,9 @@ def delete_expired() -> None:
     storage, age_seconds = get_storage(), settings.SCALABLE_TRANSACTION_RETENTION_SECONDS
     storage.advance_pin_floors(limit=LOGS_PER_SWEEP)
     storage.delete_unused_labels(age_seconds=LABEL_RETENTION_SECONDS, limit=ROWS_PER_DELETE)
+
     for _ in range(MAX_DELETES_PER_SWEEP):
-        if (
-            storage.delete_ended_transactions(age_seconds=age_seconds, limit=ROWS_PER_DELETE)
-            < ROWS_PER_DELETE
-        ):
-            return
+        deleted = storage.delete_ended_transactions(age_seconds=age_seconds, limit=ROWS_PER_DELETE)
+        if deleted < ROWS_PER_DELETE:
+            break
+    storage.delete_unused_tallies(limit=ROWS_PER_DELETE)

@@ -1,7 +1,7 @@
 """Compare the work of an action on a small and a large state, by counts instead of times."""
 
 import cProfile
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Literal, TypeVar
 
@@ -75,8 +75,14 @@ def assert_flat(
     For work that may be linear, compare only the statements.
     """
     measured = [[count_work(partial(action, state)) for state in states] for _ in range(rounds)]
-    small, large = (
-        {count: min(work[count] for work in side) for count in counts} for side in zip(*measured, strict=True)
-    )
-    grown = [count for count in counts if large[count] > small[count] * factor + SLACK[count]]
+    small, large = (find_lowest(side, counts) for side in zip(*measured, strict=True))
+    assert_not_grown(small, large, factor=factor)
+
+
+def find_lowest(rounds: Sequence[Mapping[Count, int]], counts: Sequence[Count]) -> dict[Count, int]:
+    return {count: min(work[count] for work in rounds) for count in counts}
+
+
+def assert_not_grown(small: Mapping[Count, int], large: Mapping[Count, int], *, factor: float) -> None:
+    grown = [count for count in small if large[count] > small[count] * factor + SLACK[count]]
     assert not grown, f"{', '.join(grown)} grew from {small} to {large}"

@@ -344,18 +344,17 @@ def reserve(request: AckRequest, *, subject: Subject, transaction_id: UUID) -> N
 
 def _build_reservations(request: AckRequest, transaction_id: UUID) -> list[ReservationRequest]:
     storage, subscription = get_storage(), request.subscription
-    # A cumulative reservation must conflict with those of other transactions, instead of passing them.
-    reserved = [
-        each
-        for each in list_reservations(subscription)
-        if not request.cumulative or each.transaction_id == transaction_id
-    ]
-    cursors = storage.find_reservable(
-        _find_ranges([request])[0], incarnation=subscription.incarnation, subscription=subscription.name
+    incarnation, wanted = subscription.incarnation, _find_ranges([request])[0]
+    reserved = storage.list_segment_reservations(
+        wanted, incarnation=incarnation, subscription=subscription.name
     )
+    if request.cumulative:  # It must conflict with the reservations of others, instead of passing them.
+        reserved = [reservation for reservation in reserved if reservation.transaction_id == transaction_id]
+
+    cursors = storage.find_reservable(wanted, incarnation=incarnation, subscription=subscription.name)
     reservations = {}
-    for key, (incarnation, generation, offsets) in cursors.items():
-        if request.cursor_incarnations.get(key, incarnation) != incarnation:
+    for key, (cursor_incarnation, generation, offsets) in cursors.items():
+        if request.cursor_incarnations.get(key, cursor_incarnation) != cursor_incarnation:
             raise conflict_error(transaction_id, key, "superseded")
         taken = merge_ranges(part for each in reserved if each.segment_id == key for part in each.offsets)
         if free := subtract_ranges(offsets, taken):

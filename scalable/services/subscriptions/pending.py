@@ -96,6 +96,8 @@ def sync(*, subscription_id: int, consumer: str, request: SyncRequest) -> SyncRe
             pending.write_request_id(subscription_id, consumer, request.request_id)
             positions.update(work.store())
         result = work.respond()
+        if request.has_changes:
+            pending.raise_floor(subscription_id, member.now_ms)
     # A range that has reached the end of a sealed segment may be drained, which lets its children start.
     if positions and get_storage().find_ended(incarnation=locked.incarnation, positions=positions):
         reconcile_subscription(subscription_id=subscription_id)

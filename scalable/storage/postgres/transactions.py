@@ -1,6 +1,6 @@
 """Transactions, and the messages that they reserve. See docs/design/transactions.md."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from uuid import UUID
 
 import msgspec
@@ -55,6 +55,7 @@ SELECT h.transaction_id, l.segment_id, h.position > 0, h.offsets
 FROM transaction_hold h JOIN segment_cursor c USING (cursor_id) JOIN segment_log l USING (log_id)
 WHERE h.subscription_id = %(id)s AND h.cursor_incarnation = c.incarnation
 """
+_SEGMENT_RESERVATIONS = "SELECT * FROM transaction_list_holds(%s::bigint, %s::text, %s::bigint[])"
 _RESERVABLE = "SELECT * FROM transaction_find_holdable(%s::bigint, %s::text, %s::jsonb)"
 _INHERITED_RESERVATIONS = "SELECT * FROM transaction_inherited_holds(%s::bigint)"
 _CURSORS_WITHIN = """
@@ -87,21 +88,22 @@ FROM (
 ) used JOIN segment_log l USING (log_id)
 WHERE used.transaction_id = ANY (%(ids)s::uuid[]) GROUP BY 1, 2
 """
+# Each table is searched by the transaction's id alone. Any other index also has the ended transactions.
 _ACCESS = """
 SELECT h.subject, n.tenant, n.name, t.name, used.roles, array_agg(h.transaction_id)
-FROM transaction_header h LEFT JOIN LATERAL (
-    SELECT l.incarnation, NULL FROM transaction_participant p JOIN segment_log l USING (log_id)
-    WHERE p.transaction_id = h.transaction_id
+FROM (SELECT * FROM transaction_header WHERE {} OFFSET 0) h LEFT JOIN LATERAL (
+    SELECT (SELECT l.incarnation FROM segment_log l WHERE l.log_id = p.log_id), NULL
+    FROM transaction_participant p WHERE p.transaction_id = h.transaction_id
     UNION
     SELECT s.topic_id, s.roles
     FROM transaction_hold o JOIN scalable_subscription s ON s.id = o.subscription_id
     WHERE o.transaction_id = h.transaction_id
 ) used (incarnation, roles) ON true
 LEFT JOIN scalable_topic t ON t.id = used.incarnation LEFT JOIN scalable_namespace n ON n.id = t.namespace_id
-WHERE h.ended_at IS NULL AND h.subject IS NOT NULL
+WHERE h.ended_at IS NULL AND h.subject IS NOT NULL GROUP BY 1, 2, 3, 4, 5
 """
-_ALL_ACCESS = f"{_ACCESS} GROUP BY 1, 2, 3, 4, 5"
-_ONE_ACCESS = f"{_ACCESS} AND h.transaction_id = %(id)s GROUP BY 1, 2, 3, 4, 5"
+_ALL_ACCESS = _ACCESS.format("ended_at IS NULL")
+_ONE_ACCESS = _ACCESS.format("transaction_id = %(id)s")
 _STATS = """
 SELECT count(*), greatest(0, extract(epoch FROM clock_timestamp() - min(started_at)))::float8,
        greatest(0, extract(epoch FROM clock_timestamp() - min(expires_at)))::float8,
@@ -129,6 +131,12 @@ DELETE FROM transaction_header WHERE transaction_id = ANY (ARRAY(
     SELECT transaction_id FROM transaction_header
     WHERE state IN ('COMMITTED', 'ABORTED')
       AND ended_at <= statement_timestamp() - make_interval(secs => %(age)s)
+    LIMIT %(limit)s FOR UPDATE SKIP LOCKED))
+"""
+_DELETE_TALLIES = """
+DELETE FROM transaction_tally WHERE ctid = ANY (ARRAY(
+    SELECT ctid FROM transaction_tally t
+    WHERE (SELECT true FROM transaction_header h WHERE h.transaction_id = t.transaction_id) IS NULL
     LIMIT %(limit)s FOR UPDATE SKIP LOCKED))
 """
 _DELETE_LABELS = """
@@ -240,13 +248,14 @@ class ReservationStore(PostgresBase):
 
     def list_reservations(self, subscription_id: int) -> list[StoredReservation]:
         """Return a subscription's reservations, except those that a seek has made void."""
-        rows = prepared.run(_RESERVATIONS, {"id": subscription_id}, prepare=False)
-        return [
-            StoredReservation(
-                key, segment_id, is_cumulative, tuple((each.lower, each.upper) for each in offsets)
-            )
-            for key, segment_id, is_cumulative, offsets in rows
-        ]
+        return _to_reservations(prepared.execute(_RESERVATIONS, {"id": subscription_id}, prepare=False))
+
+    def list_segment_reservations(
+        self, segment_ids: Collection[int], *, incarnation: int, subscription: str
+    ) -> list[StoredReservation]:
+        """Like `list_reservations` for some segments, without scanning the whole table."""
+        rows = prepared.execute(_SEGMENT_RESERVATIONS, [incarnation, subscription, list(segment_ids)])
+        return _to_reservations(rows)
 
     def find_reservable(
         self, wanted: Mapping[int, Ranges], *, incarnation: int, subscription: str
@@ -303,6 +312,13 @@ def _read_rejection(transaction_id: UUID, cause: str | None, segment_id: int | N
     if segment_id is None:
         return rejection_error(transaction_id, cause)
     return conflict_error(transaction_id, segment_id, cause)
+
+
+def _to_reservations(rows: list[Row]) -> list[StoredReservation]:
+    return [
+        StoredReservation(key, segment_id, is_cumulative, tuple((run.lower, run.upper) for run in offsets))
+        for key, segment_id, is_cumulative, offsets in rows
+    ]
 
 
 def _to_key_ranges(rows: list[Row]) -> set[KeyRange]:
@@ -373,6 +389,10 @@ class TransactionCatalog(PostgresBase):
     def delete_ended_transactions(self, *, age_seconds: float, limit: int) -> int:
         """Delete up to `limit` headers that ended at least `age_seconds` ago. Return the count."""
         return prepared.run(_DELETE_ENDED, {"age": age_seconds, "limit": limit}, prepare=False).rowcount
+
+    def delete_unused_tallies(self, *, limit: int) -> None:
+        """Delete the tallies of up to `limit` owners whose last transaction has been deleted."""
+        prepared.run(_DELETE_TALLIES, {"limit": limit}, prepare=False)
 
     def delete_unused_labels(self, *, age_seconds: float, limit: int) -> int:
         """Delete up to `limit` labels that are idle or whose topics are deleted. Return the count."""

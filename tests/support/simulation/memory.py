@@ -333,6 +333,9 @@ class Pending:
                 key.holder, key.held_until, key.is_paused, key.has_waiting = None, None, False, True
                 key.is_suspect |= vanished
 
+    def raise_floor(self, *_: object) -> None:
+        """Only PostgreSQL has dead rows to skip."""
+
     def has_keys(self, _: int) -> bool:
         return bool(self.keys)
 

@@ -35,7 +35,7 @@ BEGIN
         RETURN cause;
     END IF;
     SELECT count(*) INTO new_logs FROM unnest(log_ids) AS id
-    WHERE (SELECT p.log_id FROM transaction_participant p WHERE p.transaction_id = p_id AND p.log_id = id) IS NULL;
+    WHERE NOT transaction_has_written(p_id, id);
     RETURN CASE WHEN new_logs = 0 THEN NULL WHEN new_logs > transaction_capacity(p_id) THEN 'too_large' END;
 END
 $$;

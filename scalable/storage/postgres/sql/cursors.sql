@@ -698,7 +698,8 @@ BEGIN
         SELECT * FROM segment_log WHERE incarnation = p_incarnation AND segment_id = wanted.segment_id OFFSET 0) AS l
     CROSS JOIN LATERAL (
         SELECT segment_end_offset(l) AS log_end,
-               (SELECT min(p.first_offset) FROM transaction_participant p WHERE p.log_id = l.log_id) AS pin,
+               (SELECT min(p.first_offset) FROM transaction_participant p
+                WHERE p.log_id = l.log_id AND p.first_offset >= l.pin_floor) AS pin,
                coalesce((SELECT true FROM segment_aborted a WHERE a.log_id = l.log_id LIMIT 1),
                         (SELECT true FROM segment_target t WHERE t.log_id = l.log_id LIMIT 1)) AS has_invisible
         OFFSET 0) AS bounds

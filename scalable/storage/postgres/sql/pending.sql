@@ -87,22 +87,31 @@ BEGIN
             ORDER BY p.cursor_id + 0 DESC LIMIT 1) AS previous
     ), cursors AS MATERIALIZED (
         SELECT l.segment_id::bigint, c.cursor_id, c.hash_start, c.hash_end, (segment_current_position(c.cursor_id)).position,
-               (SELECT coalesce(range_agg(h.offsets), '{}') FROM transaction_hold h
-                WHERE h.cursor_id = c.cursor_id AND h.cursor_incarnation = c.incarnation) AS held
+               c.incarnation
         FROM (SELECT DISTINCT cursor_id FROM places) AS used,
         LATERAL (SELECT * FROM segment_cursor WHERE cursor_id = used.cursor_id OFFSET 0) AS c,
         LATERAL (SELECT * FROM segment_log WHERE log_id = c.log_id OFFSET 0) AS l
         WHERE c.subscription = p_subscription AND l.incarnation = p_incarnation
+    ), messages AS MATERIALIZED (
+        SELECT scan.key_id, found.* FROM jsonb_to_recordset(scans) AS scan (key_id bigint, after bigint[], max_messages integer),
+        LATERAL (
+            SELECT c.segment_id, row.first_offset, row.batch_offset, c.cursor_id, c.incarnation FROM cursors c, LATERAL (
+                SELECT p.first_offset, p.batch_offset FROM segment_pending p
+                WHERE p.key_id = scan.key_id AND p.cursor_id + 0 = c.cursor_id
+                  AND p.first_offset > CASE WHEN c.segment_id = scan.after[1] THEN scan.after[2] ELSE c.position - 1 END
+                ORDER BY p.first_offset LIMIT scan.max_messages) AS row
+            WHERE scan.key_id & 65535 BETWEEN c.hash_start AND c.hash_end AND c.segment_id >= coalesce(scan.after[1], 0)
+            ORDER BY 1, 2 LIMIT scan.max_messages) AS found
+    ), reserved AS MATERIALIZED (
+        -- Starting at the oldest listed message avoids the dead rows of earlier reservations.
+        SELECT oldest.cursor_id, (
+            SELECT coalesce(range_agg(h.offsets), '{}') FROM transaction_hold h
+            WHERE h.cursor_id = oldest.cursor_id AND upper(h.offsets) > oldest.first_offset
+              AND h.cursor_incarnation = oldest.incarnation) AS offsets
+        FROM (SELECT m.cursor_id, m.incarnation, min(m.first_offset) AS first_offset FROM messages m GROUP BY 1, 2) AS oldest
     )
-    SELECT scan.key_id, found.* FROM jsonb_to_recordset(scans) AS scan (key_id bigint, after bigint[], max_messages integer),
-    LATERAL (
-        SELECT c.segment_id, row.first_offset, row.batch_offset, c.held @> row.first_offset FROM cursors c, LATERAL (
-            SELECT p.first_offset, p.batch_offset FROM segment_pending p
-            WHERE p.key_id = scan.key_id AND p.cursor_id + 0 = c.cursor_id
-              AND p.first_offset > CASE WHEN c.segment_id = scan.after[1] THEN scan.after[2] ELSE c.position - 1 END
-            ORDER BY p.first_offset LIMIT scan.max_messages) AS row
-        WHERE scan.key_id & 65535 BETWEEN c.hash_start AND c.hash_end AND c.segment_id >= coalesce(scan.after[1], 0)
-        ORDER BY 1, 2 LIMIT scan.max_messages) AS found;
+    SELECT m.key_id, m.segment_id, m.first_offset, m.batch_offset, reserved.offsets @> m.first_offset
+    FROM messages m JOIN reserved USING (cursor_id);
 END
 $$;
 

@@ -85,12 +85,15 @@ DECLARE
     holds    transaction_hold[] := '{}';
     covered  int8multirange;
     capacity bigint;
+    own_ends jsonb;
+    low      bigint;
 BEGIN
     cause := transaction_use(p_id, p_owner, true);
     IF cause IS NOT NULL THEN
         RETURN;
     END IF;
     capacity := transaction_capacity(p_id);
+    own_ends := (SELECT jsonb_object_agg(h.cursor_id, upper(h.offsets)) FROM transaction_hold h WHERE h.transaction_id = p_id);
     FOR request IN
         SELECT r.*, stored.log, (SELECT c.cursor_id FROM segment_cursor c
                                  WHERE c.log_id = (stored.log).log_id AND c.subscription = r.subscription
@@ -117,9 +120,14 @@ BEGIN
         hold := ROW(p_id, cursor.cursor_id, cursor.incarnation, p_subscription_id, request.ranges, request.position,
                     cursor.generation, request.restarts);
         capacity := capacity - 1;
+        -- One waiting message keeps the cursor's position back, and all finished reservations since then may be dead
+        -- rows. Only these matter: one that overlaps, the transaction's own, and one that a stream's position may cover.
+        low := greatest(state.position, least(
+            lower(hold.offsets), (own_ends -> cursor.cursor_id::text)::bigint - 1,
+            CASE WHEN NOT is_queue THEN segment_ordered_position(state) END));
         FOR existing IN
             SELECT * FROM transaction_hold h
-            WHERE h.cursor_id = cursor.cursor_id AND upper(h.offsets) > state.position
+            WHERE h.cursor_id = cursor.cursor_id AND upper(h.offsets) > low
               AND h.cursor_incarnation = cursor.incarnation
         LOOP
             IF existing.transaction_id = p_id THEN
@@ -231,7 +239,8 @@ DECLARE
 BEGIN
     LOOP
         locked := 0;
-        FOR hold IN SELECT * FROM transaction_hold WHERE transaction_id = p_id ORDER BY cursor_id LOOP
+        -- With a plain cursor_id, the plan may get its order from a scan of the whole index by cursor.
+        FOR hold IN SELECT * FROM transaction_hold WHERE transaction_id = p_id ORDER BY cursor_id + 0 LOOP
             SELECT * INTO log FROM segment_log l WHERE l.log_id = (
                 SELECT c.log_id FROM segment_cursor c
                 WHERE c.cursor_id = hold.cursor_id AND c.incarnation = hold.cursor_incarnation FOR NO KEY UPDATE);
@@ -296,6 +305,22 @@ BEGIN
             segment_ordered_position(after), hold.reassigned);
     END LOOP;
     RETURN to_jsonb(resolved);
+END
+$$;
+
+-- Return a subscription's valid reservations in some segments. Starting at the cursors' positions avoids dead rows.
+CREATE FUNCTION transaction_list_holds(p_incarnation bigint, p_subscription text, segment_ids bigint[])
+RETURNS TABLE (transaction_id uuid, segment bigint, is_cumulative boolean, offsets int8multirange) LANGUAGE plpgsql STABLE
+SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off SET plan_cache_mode = force_generic_plan AS $$
+BEGIN
+    RETURN QUERY
+    SELECT h.transaction_id, wanted.id, h.position > 0, h.offsets FROM unnest(segment_ids) AS wanted (id),
+    LATERAL (SELECT l.log_id FROM segment_log l WHERE l.incarnation = p_incarnation AND l.segment_id = wanted.id LIMIT 1) AS log,
+    LATERAL segment_log_cursors(log.log_id, p_subscription) AS c,
+    LATERAL segment_current_position(c.cursor_id) AS state,
+    LATERAL (SELECT * FROM transaction_hold own
+             WHERE own.cursor_id = c.cursor_id AND upper(own.offsets) > state.position
+               AND own.cursor_incarnation = c.incarnation OFFSET 0) AS h;
 END
 $$;
 

@@ -12,13 +12,17 @@ CREATE TRIGGER transaction_outcome_is_final BEFORE UPDATE ON transaction_header
 FOR EACH ROW WHEN (OLD.state <> 'OPEN') EXECUTE FUNCTION transaction_reject_change();
 
 -- Insert and return a header, unless the owner has max_open transactions.
+--
+-- Beside an old snapshot, a count also visits the transactions that have ended before their deadline. The owner's tally
+-- therefore adds one for each begin, and the open transactions are counted only when it reaches the limit.
 CREATE FUNCTION transaction_begin(
     p_id uuid, p_owner text, timeout_seconds float8, p_label text, p_epoch bigint, p_attempt_key text,
     max_open bigint, p_subject jsonb
 ) RETURNS SETOF transaction_header LANGUAGE plpgsql
-SET enable_seqscan = off SET enable_bitmapscan = off SET plan_cache_mode = force_generic_plan AS $$
+SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET plan_cache_mode = force_generic_plan AS $$
 DECLARE
     now_at timestamptz;
+    tally  transaction_tally;
 BEGIN
     IF p_epoch IS NULL THEN
         -- The transaction's first write flushes the header too. A crash before then loses an empty transaction.
@@ -26,13 +30,22 @@ BEGIN
     END IF;
     PERFORM pg_advisory_xact_lock('transaction_header'::regclass::integer, hashtext(p_owner));
     now_at := clock_timestamp();
+
+    SELECT * INTO tally FROM transaction_tally t WHERE t.owner = p_owner ORDER BY t.revision DESC LIMIT 1;
+    IF NOT FOUND OR tally.at_most >= max_open THEN
+        tally.at_most := (SELECT count(*) FROM transaction_header WHERE owner = p_owner AND ended_at IS NULL AND expires_at > now_at);
+    END IF;
+    IF tally.at_most >= max_open THEN
+        RETURN;
+    END IF;
+    INSERT INTO transaction_tally (owner, transaction_id, at_most) VALUES (p_owner, p_id, tally.at_most + 1);
+    DELETE FROM transaction_tally t WHERE t.owner = p_owner AND t.revision = tally.revision;
+
     RETURN QUERY
     INSERT INTO transaction_header (
         transaction_id, owner, label, epoch, attempt, started_at, expires_at, attempt_key, subject)
     SELECT p_id, p_owner, p_label, p_epoch, CASE WHEN p_epoch IS NOT NULL THEN nextval('transaction_attempt') END,
            now_at, now_at + make_interval(secs => timeout_seconds), p_attempt_key, p_subject
-    WHERE max_open > (
-        SELECT count(*) FROM transaction_header WHERE owner = p_owner AND ended_at IS NULL AND expires_at > now_at)
     RETURNING *;
 END
 $$;

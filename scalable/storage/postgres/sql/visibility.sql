@@ -15,15 +15,27 @@ BEGIN
 END
 $$;
 
+-- Return whether an open transaction has written to a log.
+--
+-- Only the primary key can serve a comparison of rows. With two equalities, a plan that was made for a small table
+-- may use the index by log, which visits every ended transaction while an old snapshot is open.
+CREATE FUNCTION transaction_has_written(p_id uuid, p_log_id bigint) RETURNS boolean
+LANGUAGE plpgsql STABLE
+SET enable_seqscan = off SET enable_bitmapscan = off SET plan_cache_mode = force_generic_plan AS $$
+BEGIN
+    RETURN EXISTS (
+        SELECT FROM transaction_participant p
+        WHERE (p.transaction_id, p.log_id) BETWEEN (p_id, p_log_id) AND (p_id, p_log_id));
+END
+$$;
+
 -- Return open, aborted or committed. For a batch without a transaction, STRICT gives NULL without a call.
 CREATE FUNCTION segment_batch_outcome(p_log_id bigint, p_base_offset bigint, p_transaction_id uuid) RETURNS text
 LANGUAGE plpgsql STABLE STRICT
 SET enable_seqscan = off SET enable_bitmapscan = off SET plan_cache_mode = force_generic_plan AS $$
 BEGIN
     RETURN CASE
-        WHEN EXISTS (
-            SELECT FROM transaction_participant p WHERE p.transaction_id = p_transaction_id AND p.log_id = p_log_id)
-        THEN 'open'
+        WHEN transaction_has_written(p_transaction_id, p_log_id) THEN 'open'
         WHEN p_base_offset >= (
             SELECT a.first_offset FROM segment_aborted a WHERE a.log_id = p_log_id AND a.end_offset > p_base_offset
             ORDER BY a.end_offset LIMIT 1)

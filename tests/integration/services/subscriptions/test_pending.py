@@ -1,9 +1,10 @@
 """The server's side of pending messages: fences, repeated requests, and what else moves a cursor."""
 
+from contextlib import closing
 from typing import Any
 
 import pytest
-from django.db import connection
+from django.db import connection, connections
 
 from scalable.domain.errors import ConsumersIncompatible, PositionInvalid
 from scalable.domain.keyspace import key_hash
@@ -21,6 +22,7 @@ from scalable.services.controller import blocked_keys, sessions
 from scalable.services.subscriptions import key_ranges, pending, seek
 from scalable.services.subscriptions.reconcile import reconcile_subscription
 from scalable.storage.registry import get_storage
+from scalable.utils import prepared
 from scalable.wire.records import batch
 from tests.support.services.aged_topics import split
 from tests.support.services.pending import block_keys
@@ -195,3 +197,41 @@ def test_delayed_messages_leave_room_for_blocked_keys(
     keys = non_null(group.leave_x_behind(FAILED, wants_keys=True).keys)
     assert (keys.waiting, keys.bound) == ([X], bound)
     assert blocked_keys.read_counts(subscriptions.get(group.subscription_id), len(KEYS)).bound == bound
+
+
+@pytest.mark.parametrize("statement", ["insert", "update"])
+def test_key_that_is_written_below_the_floor_is_found(group: Consumers, statement: str) -> None:
+    """Nodes of version 0.4 write such due times, and know no floor."""
+    group.leave_x_behind(FAILED)
+    rows = PendingKey.objects.filter(subscription_id=group.subscription_id)
+    assert read_floor(group) > 0
+
+    if statement == "update":
+        rows.update(due_at_ms=0)
+    else:
+        key = rows.get()
+        rows.delete()
+        key.due_at_ms = 0
+        key.save(force_insert=True)
+
+    assert non_null(group.sync(wants_keys=True).keys).waiting == [X]
+    assert group.claim() == [0]
+
+
+@pytest.mark.django_db(transaction=True)
+def test_floor_does_not_pass_a_due_time_that_is_being_moved(group: Consumers) -> None:
+    """After a step of the clock, due times move without the subscription lock."""
+    group.leave_x_behind(FAILED)
+    floor_ms = read_floor(group)
+
+    with closing(connections.create_connection("default")) as other, other.cursor() as cursor:
+        cursor.execute("BEGIN")
+        cursor.execute("UPDATE scalable_pendingkey SET due_at_ms = %s", [floor_ms])
+        metadata.raise_floor(group.subscription_id, floor_ms + 1_000)
+        cursor.execute("COMMIT")
+
+    assert group.claim() == [0]
+
+
+def read_floor(group: Consumers) -> int:
+    return int(prepared.execute("SELECT scalable_pending_floor(%s)", [group.subscription_id])[0][0])

@@ -228,6 +228,7 @@ def test_trimming_and_deletion_leave_no_rows(sink: TopicRecord, settings: Any) -
     transactions.abort_failed()
     transactions.delete_expired()
     assert row_counts() == {}
+    assert not prepared.execute("SELECT owner FROM transaction_tally")
 
 
 @pytest.mark.slow
