@@ -17,14 +17,27 @@ class Lane(Generic[KeyT]):
 
 
 class Lanes(Generic[KeyT]):
-    """Weighted fair queueing. It counts time, because one timeout can outlast a thousand successes."""
+    """Weighted fair queueing. It counts time, because one timeout can outlast a thousand successes.
 
-    def __init__(self) -> None:
+    A running handler cannot be taken back, so the retries also have a limit. It is half of the handlers
+    after a retry has failed, and each success raises it by one. One of several handlers always stays free.
+    """
+
+    def __init__(self, handlers: int) -> None:
         self.new = Lane[KeyT](NEW_SHARE)
         self.retries = Lane[KeyT]((1 - NEW_SHARE) / 2)
         self.catching_up = Lane[KeyT]((1 - NEW_SHARE) / 2)
         self._all = self.retries, self.catching_up, self.new
         self._charged_at = 0.0
+        self._lowest_retry_limit = max(1, handlers // 2)
+        self._highest_retry_limit = max(1, handlers - 1)
+        self._retry_limit = self._lowest_retry_limit
+
+    def on_retry_ended(self, *, has_failed: bool) -> None:
+        if has_failed:
+            self._retry_limit = self._lowest_retry_limit
+        else:
+            self._retry_limit = min(self._retry_limit + 1, self._highest_retry_limit)
 
     def charge(self, now: float) -> None:
         """Count the time of the running handlers. Call this before `pop`, and before one of them ends."""
@@ -35,8 +48,12 @@ class Lanes(Generic[KeyT]):
 
     def pop(self) -> KeyT | None:
         """Take the next key of the lane that is furthest below its share."""
-        if not (waiting := [lane for lane in self._all if lane.ready]):
+        waiting = [lane for lane in self._all if lane.ready]
+        if self.retries.ready and self.retries.running >= self._retry_limit:
+            waiting.remove(self.retries)
+        if not waiting:
             return None
+
         chosen = min(waiting, key=lambda lane: (lane.usage, lane.running / lane.share))
         for lane in self._all:  # A lane without work saves nothing up for later.
             lane.usage = max(lane.usage, chosen.usage)

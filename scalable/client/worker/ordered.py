@@ -96,7 +96,7 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         self._budget = Budget()
         self._keys: dict[Hashable, _Key] = {}
         self._last_received: _Key | None = None
-        self._lanes = Lanes[_Key]()
+        self._lanes = Lanes[_Key](concurrency)
         self._paused_claims: set[StreamReceiveQueue] = set()
         """These claim no more while claimed messages wait for a handler."""
         self._postponed: dict[_Key, None] = {}
@@ -350,6 +350,9 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         except BaseException:  # Such as a panic in an extension. It ends the worker, which records the count.
             key.retry = _plan_retry(key.retry, CRASHED)
             raise
+        if key.lane is self._lanes.retries:
+            self._lanes.on_retry_ended(has_failed=failure is not None)
+
         # This is set if the handler acknowledged the message in a transaction that has not committed.
         transaction = await entry.stream.end_handler(entry.message)
         del self._unfinished[key]

@@ -83,6 +83,29 @@ def test_healthy_keys_keep_up_while_others_fail_slowly_and_recover(concurrency: 
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("concurrency", [2, 8])
+def test_retries_that_time_out_leave_handlers_for_healthy_keys(concurrency: int) -> None:
+    scenario = replace(
+        OUTAGE,
+        concurrency=concurrency,
+        handler_seconds=0.01,
+        slowest_seconds=0.01,
+        failing=0.4,
+        timeout_seconds=5,
+        retry_seconds=1,
+        outage_seconds=60,
+        seconds=60,
+        messages=300,
+        publish_rounds=300,
+        backlog=0,
+    )
+    entries = simulate(scenario).journal.entries.values()
+
+    healthy = [entry for entry in entries if not entry.siblings[0].failures]
+    assert max(entry.started_at - entry.published_at for entry in healthy) < 1
+
+
+@pytest.mark.slow
 def test_retries_and_recovered_keys_do_not_wait_for_a_backlog() -> None:
     scenario = replace(OUTAGE, failing=0.1, outage_seconds=40, seconds=40, messages=800, backlog=1)
     entries = simulate(scenario).journal.entries.values()
