@@ -24,6 +24,8 @@ T = TypeVar("T")
 
 TIME_SLICE_SECONDS = 0.002
 """How long a tenant may keep the event loop before it yields to the others."""
+TIME_SLICE_BYTES = 64 * 1024
+"""How much of a list of batches, uncompressed, a task may process before it waits for its next time slice."""
 WAKES_PER_TIME_SLICE = 16
 BURST_SECONDS = 1.0
 """A tenant can save up the CPU quota of this much time."""
@@ -58,6 +60,24 @@ class Caller(NamedTuple):
             resumed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
             self.allocation.call_in_time_slice(self, partial(_resolve, resumed))
             await resumed
+
+
+class BatchPacer:
+    """Spreads the work on a list of batches over time slices.
+
+    On a busy node, each wait lasts until every other connection has had its turn. A task that waited before
+    each small batch would therefore get far less than one that handles a whole frame.
+    """
+
+    def __init__(self) -> None:
+        self._slice_bytes = 0
+
+    async def admit(self, size_bytes: int) -> None:
+        """Call this before each batch. It waits if the earlier ones have used up the time slice."""
+        if self._slice_bytes > TIME_SLICE_BYTES:
+            self._slice_bytes = 0
+            await current().wait_for_time_slice()
+        self._slice_bytes += size_bytes
 
 
 class FairQueue(Generic[T]):

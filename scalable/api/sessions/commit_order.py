@@ -34,9 +34,11 @@ from scalable.services.controller.sessions import (
 )
 from scalable.services.messages import commit_order
 from scalable.storage.types import CommitOrderBatch, CommitOrderPage, Ranges, StoredBatch
-from scalable.wire.records.header import peek_is_unbatched
+from scalable.wire.records.header import peek_is_unbatched, peek_uncompressed_bytes
 
 MIN_REMEMBERED_CURSORS = 10_000
+MIN_BATCH_BYTES = 1024
+"""Converting a batch has a fixed cost, so a smaller one uses this much of a time slice."""
 
 
 class CommitOrderSink(Protocol):
@@ -115,6 +117,7 @@ class CommitOrderReader:
         self._topic, self.incarnation = topic, incarnation
         self.segment_id, self._subscription = segment_id, subscription
         self._stages = DeliveryStages(topic, incarnation, subscription)
+        self._pacer = fairness.BatchPacer()
         self.cursor_incarnations: dict[int, int] = {}
         """The incarnation of each segment's cursor, also of finished segments. A seek changes it."""
         self._max_incarnations = MIN_REMEMBERED_CURSORS
@@ -238,8 +241,9 @@ class CommitOrderReader:
             self._check_cursors(logs)
             if seek_id != window.seek_id:
                 return logs, seek_id, 0
+
             for key, stored, unread in batches:
-                await fairness.current().wait_for_time_slice()
+                await self._pacer.admit(max(peek_uncompressed_bytes(stored.payload), MIN_BATCH_BYTES))
                 taken, next_offset = unread, stored.base_offset + stored.count
                 messages, size_bytes = sum(end - first for first, end in unread), len(stored.payload)
                 if peek_is_unbatched(stored.payload):

@@ -56,8 +56,6 @@ MAX_REQUEST_BYTES = 4 * 1024 * 1024
 MAX_QUEUED_BYTES = 8 * 1024 * 1024
 """Enough for one request that is being stored and the next."""
 MAX_STREAMS = 4_096
-TIME_SLICE_BYTES = 64 * 1024
-"""After validating this much of a frame, uncompressed, a connection waits for its next time slice."""
 BATCH_ERRORS = (
     BatchInvalid,
     BatchPartlyDuplicate,
@@ -449,13 +447,10 @@ def _may_spare_some(error: Exception, batches: Sequence[Accepted]) -> bool:
 async def validate_all(batches: list[Publish]) -> list[Accepted | Invalid]:
     """Validate the batches of a frame, and let other tenants run between them."""
     await memory.appends.wait_for_room()
-    validated, slice_bytes = [], 0
+    validated, pacer = [], fairness.BatchPacer()
     for publish in batches:
-        if slice_bytes > TIME_SLICE_BYTES:
-            slice_bytes = 0
-            await fairness.current().wait_for_time_slice()
         size_bytes = peek_uncompressed_bytes(publish.batch)
-        slice_bytes += size_bytes
+        await pacer.admit(size_bytes)
         validated.append(await decoding.run(partial(validate, publish), size_bytes=size_bytes))
     return validated
 
