@@ -582,6 +582,52 @@ class ClaimAcks(NamedTuple):
     acks: Sequence[ClaimAck]
 
 
+class ClaimUpdate(NamedTuple):
+    """A renewal or a release of a session's claims in one segment. Without `ranges`, it applies to all."""
+
+    segment_id: int
+    session: str
+    ranges: Ranges | None
+    due_in_seconds: float
+    keeps_claims: bool
+    is_reported: bool
+    delivery_decrement: int = 0
+
+    @classmethod
+    def renewal(
+        cls, segment_id: int, session: str, ranges: Ranges | None, *, lease_seconds: float, attempt: bool
+    ) -> "ClaimUpdate":
+        """Restart the lease. `attempt` reports that the application is about to process the messages."""
+        return cls(segment_id, session, ranges, lease_seconds, keeps_claims=True, is_reported=attempt)
+
+    @classmethod
+    def release(
+        cls,
+        segment_id: int,
+        session: str,
+        ranges: Ranges | None,
+        *,
+        delay_seconds: float,
+        count_delivery: bool,
+        suspect: bool,
+    ) -> "ClaimUpdate":
+        """Let the messages be claimed again after `delay_seconds`.
+
+        If `count_delivery` is false, this delivery does not add to their delivery count. Otherwise, with
+        `suspect` or without `ranges`, it counts as unreported, like an expired claim, unless a renewal has
+        reported an attempt.
+        """
+        return cls(
+            segment_id,
+            session,
+            ranges,
+            delay_seconds,
+            keeps_claims=False,
+            is_reported=(ranges is not None and not suspect) or not count_delivery,
+            delivery_decrement=0 if count_delivery else 1,
+        )
+
+
 class ClaimedRange(NamedTuple):
     """A claimed offset range [first, end) and its delivery count.
 

@@ -5,7 +5,6 @@ because the cursor lock serializes claims.
 """
 
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from itertools import islice
 
 from scalable import events
@@ -20,7 +19,15 @@ from scalable.domain.names import TopicName
 from scalable.metadata import subscriptions, topics
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.storage.registry import get_storage
-from scalable.storage.types import ClaimAck, ClaimAcks, ClaimRequest, ClaimResult, Ranges, SegmentKey
+from scalable.storage.types import (
+    ClaimAck,
+    ClaimAcks,
+    ClaimRequest,
+    ClaimResult,
+    ClaimUpdate,
+    Ranges,
+    SegmentKey,
+)
 from scalable.utils.prepared import AsyncExecute
 
 NO_SEGMENT = -1
@@ -164,26 +171,39 @@ def release(
         _publish_change(subscription, segment_id)
 
 
-def renew(
-    *,
-    subscription: SubscriptionRecord,
-    segment_id: int,
-    session: str,
-    ranges: Ranges,
-    lease_seconds: float,
-    attempt: bool = False,
-) -> int:
-    """Extend the session's claims on these messages and return how many it still holds."""
-    with suppress(SegmentStoreMissing, SubscriptionNotFound):
-        return get_storage().renew(
-            SegmentKey(subscription.incarnation, segment_id),
+def update_claims(*, subscription: SubscriptionRecord, updates: Sequence[ClaimUpdate]) -> list[int]:
+    """Renew and release claims in many segments, normally in one statement.
+
+    A segment's updates stay in order. Return the number of claimed messages that each update has found, which
+    is 0 if the cursor is missing.
+    """
+    waiting: dict[int, list[int]] = {}
+    for index, update in enumerate(updates):
+        waiting.setdefault(update.segment_id, []).append(index)
+
+    counts = [0] * len(updates)
+    while waiting:
+        segment_ids = list(islice(waiting, MAX_SEGMENTS))
+        page = [index for segment_id in segment_ids for index in waiting[segment_id]]
+        written = get_storage().update_claims(
+            [updates[index] for index in page],
+            incarnation=subscription.incarnation,
             subscription=subscription.name,
-            session=session,
-            ranges=ranges,
-            lease_seconds=lease_seconds,
-            attempt=attempt,
         )
-    return 0
+
+        # The statement has waited for the first cursor, so that one is either written or missing.
+        del waiting[segment_ids[0]]
+        released = set()
+        for position, count in written.items():
+            update = updates[page[position]]
+            counts[page[position]] = count
+            waiting.pop(update.segment_id, None)
+            if count and not update.keeps_claims:
+                released.add(update.segment_id)
+
+        for segment_id in released:
+            _publish_change(subscription, segment_id)
+    return counts
 
 
 def _list_drain_events(

@@ -12,6 +12,7 @@ from scalable.storage.types import (
     ClaimedRange,
     ClaimRequest,
     ClaimResult,
+    ClaimUpdate,
     EntryLocation,
     Ranges,
     SegmentKey,
@@ -50,12 +51,7 @@ FROM segment_log l JOIN segment_cursor c USING (log_id), segment_sample_acknowle
     %(page_size)s::integer)
 WHERE l.incarnation = %(incarnation)s AND l.segment_id = %(segment_id)s AND c.subscription = %(subscription)s
 """
-_UPDATE_CLAIMS = """
-SELECT rejected, messages FROM segment_update_claims(
-    %(incarnation)s::bigint, %(segment_id)s::bigint, %(subscription)s::text, %(session)s::text,
-    %(firsts)s::bigint[], %(ends)s::bigint[], %(due_in_seconds)s::float8,
-    %(keep_claims)s::boolean, %(delivery_decrement)s::integer, %(reported)s::boolean)
-"""
+_UPDATE_CLAIMS = "SELECT * FROM segment_update_queue_claims(%s::bigint, %s::text, %s::bigint[], %s::jsonb)"
 
 
 class QueueDispatch(PostgresBase):
@@ -152,6 +148,21 @@ class QueueDispatch(PostgresBase):
         rows = await execute(_ACKNOWLEDGE_CLAIMS, _ack_parameters(requests, wait=False))
         return [written for (written,) in rows] if rows else [() for _ in requests]
 
+    def update_claims(
+        self, updates: Sequence[ClaimUpdate], *, incarnation: int, subscription: str
+    ) -> dict[int, int]:
+        """Apply updates in order, in one commit. Return the number of messages of each, by its index.
+
+        Busy and missing cursors are handled as in `claim_segments`.
+        """
+        segment_ids = list(dict.fromkeys(update.segment_id for update in updates))
+        records = [
+            update._replace(ranges=None)._asdict() | range_parameters(update.ranges) for update in updates
+        ]
+        return dict(
+            prepared.execute(_UPDATE_CLAIMS, [incarnation, subscription, segment_ids, to_json(records)])
+        )
+
     def renew(
         self,
         key: SegmentKey,
@@ -162,13 +173,11 @@ class QueueDispatch(PostgresBase):
         ranges: Ranges | None = None,
         attempt: bool = False,
     ) -> int:
-        """Restart the lease on a session's claims in `ranges` (default: all). Return the message count.
-
-        `attempt` reports that the application is about to process the messages.
-        """
-        return self._update_claims(
-            key, subscription, session, ranges, lease_seconds, keep_claims=True, reported=attempt
+        """Apply one `ClaimUpdate.renewal`, and return its number of messages."""
+        update = ClaimUpdate.renewal(
+            key.segment_id, session, ranges, lease_seconds=lease_seconds, attempt=attempt
         )
+        return self._update_segment(key, subscription, update)
 
     def return_claims(
         self,
@@ -181,50 +190,22 @@ class QueueDispatch(PostgresBase):
         count_delivery: bool = True,
         suspect: bool = False,
     ) -> int:
-        """Release a session's claims in `ranges` (None: all) and return the message count.
-
-        The messages can be claimed again after `delay_seconds`. If `count_delivery` is false, this
-        delivery does not add to their delivery count. Otherwise, with `suspect` or without `ranges`, it
-        counts as unreported, like an expired claim, unless `renew` has reported an attempt.
-        """
-        delivery_decrement = 0 if count_delivery else 1
-        return self._update_claims(
-            key,
-            subscription,
+        """Apply one `ClaimUpdate.release`, and return its number of messages."""
+        update = ClaimUpdate.release(
+            key.segment_id,
             session,
             ranges,
-            delay_seconds,
-            keep_claims=False,
-            reported=(ranges is not None and not suspect) or not count_delivery,
-            delivery_decrement=delivery_decrement,
+            delay_seconds=delay_seconds,
+            count_delivery=count_delivery,
+            suspect=suspect,
         )
+        return self._update_segment(key, subscription, update)
 
-    def _update_claims(
-        self,
-        key: SegmentKey,
-        subscription: str,
-        session: str,
-        ranges: Ranges | None,
-        due_in_seconds: float,
-        *,
-        keep_claims: bool,
-        reported: bool,
-        delivery_decrement: int = 0,
-    ) -> int:
-        rejected, messages = self._call(
-            _UPDATE_CLAIMS,
-            key,
-            subscription=subscription,
-            session=session,
-            due_in_seconds=due_in_seconds,
-            keep_claims=keep_claims,
-            reported=reported,
-            delivery_decrement=delivery_decrement,
-            **range_parameters(ranges),
-        )
-        if rejected:
+    def _update_segment(self, key: SegmentKey, subscription: str, update: ClaimUpdate) -> int:
+        counts = self.update_claims([update], incarnation=key.incarnation, subscription=subscription)
+        if not counts:
             self._raise_missing(key, subscription)
-        return int(messages)
+        return counts[0]
 
 
 def _claim_parameters(requests: Sequence[ClaimRequest], *, wait: bool) -> dict[str, str | int]:

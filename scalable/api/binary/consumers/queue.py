@@ -74,8 +74,8 @@ class QueueConsumer(SessionConsumer[QueueSession]):
         self._feed: TopicFeed | None = None
         self._segment_ids: set[int] = set()
         """Those that the session has attached, or knows to be drained."""
-        self._claimed_ends: dict[int, int] = {}
-        """By segment, an offset above all claims."""
+        self._claimed: dict[int, Range] = {}
+        """By segment, a range of offsets that includes all claims."""
 
     async def open(self) -> None:
         await self.session.authorize()
@@ -138,10 +138,13 @@ class QueueConsumer(SessionConsumer[QueueSession]):
         self, deliveries: Sequence[QueueDelivery], deadline: float, on_late: Callable[[], None]
     ) -> None:
         for delivery in deliveries:
-            segment_id = delivery.segment_id
-            end = max(claimed.end for claimed in delivery.ranges)
-            self._claimed_ends[segment_id] = max(end, self._claimed_ends.get(segment_id, 0))
+            for claimed in delivery.ranges:
+                self._add_claimed(delivery.segment_id, claimed.first, claimed.end)
             self.enqueue(partial(self._convert, delivery), size_bytes=len(delivery.batch))
+
+    def _add_claimed(self, segment_id: int, first: int, end: int) -> None:
+        known_first, known_end = self._claimed.get(segment_id, (first, end))
+        self._claimed[segment_id] = min(first, known_first), max(end, known_end)
 
     async def _convert(self, delivery: QueueDelivery) -> None:
         segment_id, fence = delivery.segment_id, delivery.incarnation
@@ -183,10 +186,13 @@ class QueueConsumer(SessionConsumer[QueueSession]):
         while True:
             await asyncio.sleep(default_ack_timeout_ms() / 1_000 / RENEWALS_PER_LEASE)
             if self.has_capacity:  # No delivery waits for its conversion, so the table names every claim.
-                used = {entry.key.segment_id for entry in self.entries.values()}
-                self._claimed_ends = {key: end for key, end in self._claimed_ends.items() if key in used}
-            for segment_id, end in self._claimed_ends.items():
-                self.request(Renew(segment_id=segment_id, ranges=[(0, end)]))
+                self._claimed.clear()
+                for entry in self.entries.values():
+                    self._add_claimed(entry.key.segment_id, entry.offsets[0], entry.offsets[-1] + 1)
+
+            # A renewal from offset 0 would visit every finished claim that an old snapshot keeps.
+            for segment_id, offsets in self._claimed.items():
+                self.request(Renew(segment_id=segment_id, ranges=[offsets]))
 
     # Acknowledgements
 

@@ -6,8 +6,9 @@ it is returned or the claim expires. A disconnect returns all of the consumer's 
 
 import asyncio
 import uuid
-from collections.abc import Awaitable, Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
+from typing import NamedTuple
 
 from django.conf import settings
 
@@ -30,7 +31,7 @@ from scalable.metadata.subscriptions import SubscriptionRecord, confirm_type
 from scalable.node.runtime import node
 from scalable.services.messages import queues
 from scalable.services.subscriptions import lifecycle as subscriptions
-from scalable.storage.types import ClaimAck
+from scalable.storage.types import ClaimAck, ClaimUpdate
 from scalable.utils.futures import wait_for_result
 from scalable.wire.frames import (
     MAX_ATTACHED,
@@ -58,6 +59,13 @@ from scalable.wire.frames.queue import group_by_ranges
 
 MAX_WAITING_RANGES = 100_000
 """At this many unwritten ranges the session flushes before it takes another frame."""
+
+
+class _ClaimChange(NamedTuple):
+    """A write, and the frames that it answers if it is a renewal."""
+
+    update: ClaimUpdate
+    frames: Sequence[Renew] = ()
 
 
 class QueueSession(SubscriptionSession):
@@ -267,29 +275,67 @@ class QueueSession(SubscriptionSession):
                     for incarnation, ranges in each.acknowledged.items()
                 ]
             )
-            updates = (
-                partial(self._update_claims, *key, each)
-                for key, each in acks.items()
-                if each.returned or each.renewals
-            )
-            for failure in await run_limited(updates):
-                raise failure
+            changes = self._list_claim_changes(acks)
+            while changes:
+                changes = await self._update_claims(changes)
 
-    async def _update_claims(self, segment_id: int, attachment: Attachment | None, acks: AckBatch) -> None:
-        if attachment is None:  # The claims were already returned, or the segment is drained.
-            for renewals in acks.renewals.values():
-                self._confirm_renewals(renewals, complete=False)
-            return
-        for options, ranges in acks.returned.items():
-            await self._report_errors(segment_id, self._return_claims(attachment, ranges, *options))
-        for attempt, renewals in acks.renewals.items():
-            await self._report_errors(segment_id, self._renew(attachment, renewals, attempt=attempt))
+    def _list_claim_changes(
+        self, acks: Mapping[tuple[int, Attachment | None], AckBatch]
+    ) -> list[_ClaimChange]:
+        changes = []
+        for (segment_id, attachment), batch in acks.items():
+            if attachment is None:  # The claims were already returned, or the segment is drained.
+                for frames in batch.renewals.values():
+                    self._confirm_renewals(frames, complete=False)
+                continue
 
-    async def _report_errors(self, segment_id: int, writing: Awaitable[None]) -> None:
+            for (delay_ms, count_delivery, suspect), ranges in batch.returned.items():
+                release = ClaimUpdate.release(
+                    segment_id,
+                    attachment.session,
+                    merge_ranges(ranges),
+                    delay_seconds=delay_ms / 1_000,
+                    count_delivery=count_delivery,
+                    suspect=suspect,
+                )
+                changes.append(_ClaimChange(release))
+            for attempt, frames in batch.renewals.items():
+                renewal = ClaimUpdate.renewal(
+                    segment_id,
+                    attachment.session,
+                    _merge_frames(frames),
+                    lease_seconds=attachment.lease_seconds,
+                    attempt=attempt,
+                )
+                changes.append(_ClaimChange(renewal, frames))
+        return changes
+
+    async def _update_claims(self, changes: Sequence[_ClaimChange]) -> list[_ClaimChange]:
+        """Write the changes of all segments together. Return the renewals that must be repeated in halves."""
+        updates = [change.update for change in changes]
         try:
-            await writing
+            counts = await node.call(queues.update_claims, subscription=self.subscription, updates=updates)
         except Exception as error:
-            self.send_error(known_error(error), segment_id=segment_id)
+            failure = known_error(error)
+            for segment_id in sorted({update.segment_id for update in updates}):
+                self.send_error(failure, segment_id=segment_id)
+            return []
+
+        halves: list[_ClaimChange] = []
+        for (update, frames), count in zip(changes, counts, strict=True):
+            complete = count == count_offsets(update.ranges or ())
+            is_awaited = any(frame.request_id for frame in frames)
+            if complete or not count or len(frames) == 1 or not is_awaited:
+                self._confirm_renewals(frames, complete=complete)
+                continue
+
+            # Find the frames with lost claims. The others may keep long jobs from being redelivered.
+            middle = len(frames) // 2
+            halves += [
+                _ClaimChange(update._replace(ranges=_merge_frames(half)), half)
+                for half in (frames[:middle], frames[middle:])
+            ]
+        return halves
 
     async def _acknowledge(self, acks: Sequence[ClaimAck]) -> None:
         if not acks:
@@ -309,46 +355,16 @@ class QueueSession(SubscriptionSession):
         for group in group_by_ranges(pages, lambda page: len(page[2])):
             self.sink.push(QueueAcked(acks=group))
 
-    async def _return_claims(
-        self, attachment: Attachment, ranges: list[Range], delay_ms: int, count_delivery: bool, suspect: bool
-    ) -> None:
-        await node.call(
-            queues.release,
-            subscription=self.subscription,
-            segment_id=attachment.segment_id,
-            session=attachment.session,
-            ranges=merge_ranges(ranges),
-            delay_seconds=delay_ms / 1_000,
-            count_delivery=count_delivery,
-            suspect=suspect,
-        )
-
-    async def _renew(self, attachment: Attachment, renewals: list[Renew], *, attempt: bool) -> None:
-        ranges = merge_ranges(each for frame in renewals for each in frame.ranges)
-        renewed_count = await node.call(
-            queues.renew,
-            subscription=self.subscription,
-            segment_id=attachment.segment_id,
-            session=attachment.session,
-            ranges=ranges,
-            lease_seconds=attachment.lease_seconds,
-            attempt=attempt,
-        )
-        complete = renewed_count == sum(end - first for first, end in ranges)
-        if complete or not renewed_count or len(renewals) == 1:
-            self._confirm_renewals(renewals, complete=complete)
-            return
-        # Find the frames with lost claims. The others may keep long jobs from being redelivered.
-        middle = len(renewals) // 2
-        for half in (renewals[:middle], renewals[middle:]):
-            await self._renew(attachment, half, attempt=attempt)
-
-    def _confirm_renewals(self, renewals: list[Renew], *, complete: bool) -> None:
+    def _confirm_renewals(self, renewals: Sequence[Renew], *, complete: bool) -> None:
         for frame in renewals:
             if frame.request_id:
                 self.sink.push(
                     Renewed(segment_id=frame.segment_id, request_id=frame.request_id, complete=complete)
                 )
+
+
+def _merge_frames(frames: Sequence[Renew]) -> Ranges:
+    return merge_ranges(offsets for frame in frames for offsets in frame.ranges)
 
 
 def default_ack_timeout_ms() -> int:

@@ -444,3 +444,26 @@ BEGIN
     PERFORM segment_save_position(before, state);
 END
 $$;
+
+-- Apply a list of ClaimUpdate objects, whose ranges are given as `firsts` and `ends`, to the distinct segment_ids.
+-- Return each one's index and number of messages. Those of a missing or busy cursor are left out.
+CREATE FUNCTION segment_update_queue_claims(p_incarnation bigint, p_subscription text, segment_ids bigint[], updates jsonb)
+RETURNS TABLE (update_index bigint, message_count bigint) LANGUAGE plpgsql AS $$
+DECLARE
+    cursor_ids bigint[] := segment_lock_queue_cursors(p_incarnation, p_subscription, segment_ids, true);
+    change     record;
+BEGIN
+    FOR change IN
+        SELECT * FROM ROWS FROM (jsonb_to_recordset(updates) AS (
+            segment_id bigint, session text, firsts bigint[], ends bigint[], due_in_seconds float8, keeps_claims boolean,
+            delivery_decrement integer, is_reported boolean)) WITH ORDINALITY
+    LOOP
+        CONTINUE WHEN cursor_ids[array_position(segment_ids, change.segment_id)] IS NULL;
+        update_index := change.ordinality - 1;
+        message_count := (segment_update_claims(
+            p_incarnation, change.segment_id, p_subscription, change.session, change.firsts, change.ends,
+            change.due_in_seconds, change.keeps_claims, change.delivery_decrement, change.is_reported)).messages;
+        RETURN NEXT;
+    END LOOP;
+END
+$$;

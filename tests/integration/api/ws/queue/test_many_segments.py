@@ -8,17 +8,22 @@ from django.db import connection, transaction
 
 from scalable.api.sessions.lifetime import MAX_CONCURRENT_CALLS
 from scalable.node.executor import WAITING_PER_THREAD
+from scalable.utils import prepared
 from scalable.wire.frames import (
     Detached,
     ErrorFrame,
+    NegativeAck,
     QueueAck,
     QueueAcked,
     QueueAttach,
     QueueBatch,
     QueueDeliveries,
     QueueDetach,
+    Renew,
+    Renewed,
 )
 from tests.support.topology import append_everywhere
+from tests.support.waiting import wait_until
 from tests.support.ws.peers import any_keys, batch, run_sync, wait_until_subscribed
 from tests.support.ws.queue_members import (
     QueuePeer,
@@ -107,6 +112,47 @@ async def test_frames_span_segments_and_errors_stay_separate(live_node: LiveNode
         assert sorted((await a.wait_for(QueueAcked)).acks) == acks
         errors = [await a.wait_for(ErrorFrame) for _ in invalid]
         assert {each.segment_id: each.code for each in errors} == {3: "cursor_reset", 99: "segment_not_found"}
+
+
+async def test_claims_of_all_segments_are_renewed_and_returned_in_one_commit(live_node: LiveNode) -> None:
+    await run_sync(append_everywhere, await run_sync(make_queue, segments=SEGMENTS), "one")
+    async with queue_peer(live_node, "a") as a:
+        for segment_id in range(SEGMENTS):
+            await a.attach(segment_id, permits=1, ack_timeout_ms=NEVER_MS)
+        await a.take(SEGMENTS)
+
+        returns = [NegativeAck(segment_id=n, ranges=[(0, 1)], delay_ms=NEVER_MS) for n in range(10)]
+        renewals = [Renew(segment_id=n, ranges=[(0, 1)], request_id=n + 1) for n in range(SEGMENTS)]
+        await a.peer.send(QueueBatch(frames=[*returns, *renewals]))
+        replies = [await a.wait_for(Renewed) for _ in renewals]
+
+        assert {reply.segment_id for reply in replies if reply.complete} == set(range(10, SEGMENTS))
+        commits = await run_sync(prepared.execute, "SELECT DISTINCT xmin::text FROM segment_pending")
+        assert len(commits) == 1
+
+
+async def test_renewal_holds_no_cursor_while_it_waits_for_a_busy_one(live_node: LiveNode) -> None:
+    def count_attempts() -> int:
+        return len(prepared.execute("SELECT cursor_id FROM segment_pending WHERE reported"))
+
+    await run_sync(append_everywhere, await run_sync(make_queue, segments=3), "one")
+    locked, done = threading.Event(), threading.Event()
+    async with queue_peer(live_node, "a") as a:
+        for segment_id in range(3):
+            await a.attach(segment_id, permits=1, ack_timeout_ms=NEVER_MS)
+        await a.take(3)
+
+        renewals = [Renew(segment_id=n, ranges=[(0, 1)], request_id=n + 1, attempt=True) for n in range(3)]
+        holding = asyncio.create_task(run_sync(lock_cursors, [1], locked, done))
+        try:
+            assert await asyncio.to_thread(locked.wait, 30)
+            await a.peer.send(QueueBatch(frames=[*renewals]))
+            await run_sync(wait_until, lambda: count_attempts() == 2, "the free cursors to be written")
+        finally:
+            done.set()
+            await holding
+
+        assert [(await a.wait_for(Renewed)).complete for _ in renewals] == [True] * 3
 
 
 async def test_busy_cursor_is_claimed_after_the_others(live_node: LiveNode) -> None:
