@@ -23,11 +23,12 @@ from scalable.domain.subscriptions.pending import (
     SyncResponse,
 )
 from scalable.metadata import pending as pending_keys
+from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.services import transactions
 from scalable.services.subscriptions import pending
 from scalable.services.subscriptions.lifecycle import create_subscription
 from scalable.storage.registry import get_storage
-from scalable.storage.types import ReservationRequest, SegmentKey
+from scalable.storage.types import SegmentKey
 from scalable.wire.frames import Hold, ReservedMessages
 from tests.support.growth import Count, assert_not_grown, count_work, find_lowest
 from tests.support.services.consumer_group import Group
@@ -91,6 +92,8 @@ def assert_flat_after(finish_work: Callable[[int], None], *actions: Callable[[],
 
 
 class Application:
+    subscription: SubscriptionRecord
+
     def __init__(self) -> None:
         self.topic = make_topic(segments=1)
         self.key = SegmentKey(self.topic.incarnation, 0)
@@ -104,6 +107,13 @@ class Application:
 
     def begin(self) -> UUID:
         return transactions.begin(subject=self.subject).transaction_id
+
+    def reserve(self, transaction_id: UUID, messages: ReservedMessages) -> None:
+        request = Hold(transaction_id=str(transaction_id), cursors=[messages])
+        errors = transactions.add_reservations(
+            subject=self.subject, subscription=self.subscription, requests=[request], restarts=False
+        )
+        assert errors == [None]
 
     def commit(self, transaction_id: UUID) -> None:
         assert transactions.commit(subject=self.subject, transaction_id=transaction_id).state == "COMMITTED"
@@ -174,8 +184,7 @@ class OrderedWorker(Application):
 
         offset = record.location[1]
         reserved = ReservedMessages(segment_id=0, fence=0, ranges=[(offset, offset + 1)], is_pending=True)
-        request = Hold(transaction_id=str(transaction_id), cursors=[reserved])
-        transactions.add_reservations(subject=self.subject, subscription=self.subscription, request=request)
+        self.reserve(transaction_id, reserved)
         self.commit(transaction_id)
         self.acknowledge([record])
 
@@ -248,8 +257,7 @@ class QueueWorker(Application):
         self.add_messages(1)
         transaction_id = self.begin()
         reserved = ReservedMessages(segment_id=0, fence=self.cursor.incarnation, ranges=self.claim())
-        request = Hold(transaction_id=str(transaction_id), cursors=[reserved])
-        transactions.add_reservations(subject=self.subject, subscription=self.subscription, request=request)
+        self.reserve(transaction_id, reserved)
         self.commit(transaction_id)
 
 
@@ -280,16 +288,10 @@ class Pipeline(Application):
 
         position = storage.backlogs(incarnation=incarnation)[0].position
         assert not storage.list_segment_reservations([0], incarnation=incarnation, subscription="s")
-        storage.add_reservations(
-            [ReservationRequest(0, "s", 0, [(offset, offset + 1)], offset + 1, position, restarts=False)],
-            transaction_id=transaction_id,
-            owner=self.subject.role,
-            incarnation=incarnation,
-            subscription_id=self.subscription.subscription_id,
-            is_queue=False,
-            max_deliveries=None,
-            shared=False,
+        reserved = ReservedMessages(
+            segment_id=0, fence=0, ranges=[(offset, offset + 1)], position=offset + 1, acknowledged=position
         )
+        self.reserve(transaction_id, reserved)
         if commits:
             self.commit(transaction_id)
         else:
