@@ -14,7 +14,6 @@ from django.http import Http404, HttpRequest, HttpResponse, HttpResponseBase
 from django.urls import reverse
 
 from scalable.api.middleware import page_permissions
-from scalable.api.rest.view import UNAUDITED_STATUSES
 from scalable.domain.access import user_role
 from scalable.domain.errors import Forbidden, ReadOnly, ScalableError
 from scalable.services import audit
@@ -43,7 +42,7 @@ def _audit_denials(request: HttpRequest) -> Iterator[None]:
         _record_denied(request, (ReadOnly if settings.SCALABLE_READ_ONLY else Forbidden).code)
         raise
     except ScalableError as error:
-        if error.http_status not in UNAUDITED_STATUSES:
+        if error.http_status not in audit.UNAUDITED_STATUSES:
             _record_denied(request, error.code)
         raise
 

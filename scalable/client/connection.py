@@ -591,22 +591,45 @@ class SpareSocket:
     def __init__(self) -> None:
         self._opening: dict[str, asyncio.Task[ClientConnection | None]] = {}
 
-    async def offer(self, address: ServiceAddress, kind: str, resource: TopicName, *suffix: str) -> None:
-        """Open a socket to the current node, and close it unless it is taken soon. Never returns."""
+    @asynccontextmanager
+    async def kept_ready(
+        self, address: ServiceAddress, kind: str, resource: TopicName, *suffix: str
+    ) -> AsyncIterator[None]:
+        """Open a socket to the current node while the block runs. Close it unless `connect` has used it."""
         url = address.url
         self._opening[url] = asyncio.create_task(self._open(address, kind, resource, *suffix))
         try:
-            await asyncio.sleep(SPARE_SECONDS)
+            yield
         finally:
             if opening := self._opening.pop(url, None):
                 if opening.cancel():
                     await asyncio.wait([opening])
                 if not opening.cancelled() and (socket := opening.result()):
                     await socket.close()
+
+    async def offer(self, address: ServiceAddress, kind: str, resource: TopicName, *suffix: str) -> None:
+        """Keep a socket ready for a short time. Never returns."""
+        async with self.kept_ready(address, kind, resource, *suffix):
+            await asyncio.sleep(SPARE_SECONDS)
         await asyncio.Event().wait()
 
-    async def take(self, address: ServiceAddress) -> ClientConnection | None:
-        """Return the socket for `open_connection`, if it leads to the address's current node."""
+    async def connect(
+        self,
+        address: ServiceAddress,
+        kind: str,
+        resource: TopicName,
+        *suffix: str,
+        hello: Hello,
+        history: ObservedHistory,
+    ) -> Connection:
+        """Like `open_connection`, but use the spare socket if it leads to the address's current node."""
+        open_over = partial(open_connection, address, kind, resource, *suffix, hello=hello, history=history)
+        if socket := await self._take(address):
+            with suppress(HelloMissing):  # The node has stopped waiting.
+                return await open_over(socket=socket)
+        return await open_over()
+
+    async def _take(self, address: ServiceAddress) -> ClientConnection | None:
         url, opening = address.url, self._opening.pop(address.url, None)
         socket = None if opening is None else await opening
         if socket is not None and (socket.state is not State.OPEN or address.url != url):

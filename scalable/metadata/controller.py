@@ -1,7 +1,7 @@
 """Queries for web nodes and the leases that make them topic leaders."""
 
 import uuid
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Any, NamedTuple
@@ -165,11 +165,17 @@ _ACQUIRE_LEASE = f"""
 SELECT * FROM ({INCARNATION}) AS topic, scalable_acquire_lease(topic.id, %s, make_interval(secs => %s))
 """
 # It has no row unless it can lock what a takeover writes. OFFSET keeps that check before the function.
+# A topic has no lease before its first leader, and the topic's lock keeps others from inserting one.
 _TRY_ACQUIRE_LEASE = f"""
 SELECT topic.id, acquired.* FROM (
     SELECT id FROM ({INCARNATION}) AS named
      WHERE EXISTS (SELECT FROM scalable_topic t JOIN scalable_controllerlease l ON l.topic_id = t.id
-                    WHERE t.id = named.id FOR NO KEY UPDATE SKIP LOCKED) OFFSET 0
+                    WHERE t.id = named.id FOR NO KEY UPDATE SKIP LOCKED)
+        OR EXISTS (SELECT FROM scalable_topic t
+                    WHERE t.id = named.id
+                      AND NOT EXISTS (SELECT FROM scalable_controllerlease WHERE topic_id = t.id)
+                      FOR NO KEY UPDATE SKIP LOCKED)
+    OFFSET 0
 ) AS topic, scalable_acquire_lease(topic.id, %s, make_interval(secs => %s)) AS acquired
 """
 _LIVE_LEASE = f"""
@@ -231,11 +237,19 @@ def acquire_lease(
     raise TopicNotFound(topic=str(name))
 
 
-def require_lease(incarnation: int, *, node_id: uuid.UUID, term: int, topic: str) -> None:
-    """Lock the lease if the node still holds it in this term, or raise TermSuperseded."""
-    if not prepared.execute(_REQUIRE_LEASE, [incarnation, node_id, term]):
-        current = ControllerLease.objects.filter(topic_id=incarnation).values_list("term", flat=True).first()
-        raise TermSuperseded(topic=topic, term=term, current_term=current or 0)
+def lock_lease(incarnation: int, *, node_id: uuid.UUID, term: int, topic: str) -> Callable[[], None]:
+    """Lock the lease, together with the next statement, if the node still holds it in this term.
+
+    Returns a function that raises TermSuperseded otherwise. Call it before you write anything.
+    """
+    fetch_held = prepared.defer(_REQUIRE_LEASE, [incarnation, node_id, term])
+
+    def require_held() -> None:
+        if not fetch_held():
+            current = ControllerLease.objects.filter(topic_id=incarnation).values_list("term", flat=True)
+            raise TermSuperseded(topic=topic, term=term, current_term=current.first() or 0)
+
+    return require_held
 
 
 def orphaned_topics(*, timeout_seconds: float, limit: int) -> list[TopicName]:

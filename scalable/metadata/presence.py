@@ -5,11 +5,13 @@ Connections with the same name count as one client, because a client can have se
 
 import uuid
 from collections.abc import Collection, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass, fields
 from typing import NamedTuple
 
+import msgspec
 from django.conf import settings
 from django.db.models import Count, Q, QuerySet
+from psycopg.types.json import Json
 
 from scalable.metadata import controller, subscriptions
 from scalable.models import ClientConnection
@@ -47,6 +49,15 @@ class ConnectionRecord:
     is_key_shared: bool = False
 
 
+_COLUMNS = ", ".join(field.name for field in fields(ConnectionRecord))
+_INSERT = f"""
+INSERT INTO scalable_clientconnection (node_id, {_COLUMNS})
+SELECT %(node_id)s, {_COLUMNS} FROM json_populate_recordset(NULL::scalable_clientconnection, %(rows)s)
+ WHERE EXISTS (SELECT FROM scalable_node WHERE id = %(node_id)s)
+    ON CONFLICT DO NOTHING
+"""
+
+
 class ConnectedClient(NamedTuple):
     name: str
     connected_at_ms: int
@@ -63,10 +74,9 @@ class ClientCounts(NamedTuple):
 
 def insert(node_id: uuid.UUID, connections: Collection[ConnectionRecord]) -> None:
     """Record connections, unless they are recorded already or the node is not registered."""
-    if controller.node_exists(node_id):
-        rows = [ClientConnection(node_id=node_id, **asdict(each)) for each in connections]
-        ClientConnection.objects.bulk_create(rows, ignore_conflicts=True, batch_size=1_000)
-    for subscription_id in {each.subscription_id for each in connections if each.subscription_id}:
+    prepared.execute(_INSERT, {"node_id": node_id, "rows": Json(msgspec.to_builtins(list(connections)))})
+
+    for subscription_id in {record.subscription_id for record in connections if record.subscription_id}:
         subscriptions.mark_active(subscription_id)
 
 

@@ -3,7 +3,7 @@
 import json
 import uuid
 from collections import defaultdict
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Any, NamedTuple
@@ -52,10 +52,18 @@ ON CONFLICT (subscription_id, segment_id, hash_start) DO UPDATE SET
     hash_end = excluded.hash_end, drained = excluded.drained, skipped = excluded.skipped
 """
 
-_SUBSCRIPTIONS = """
-SELECT id, topic_id, name, type, assignment_generation, created_at, exclusive, holds_pruning,
-       restored_generation, multi_topic, replicated, missed_messages, skipped_messages, has_deferred, roles
-  FROM scalable_subscription
+_COLUMNS = """
+id, topic_id, name, type, assignment_generation, created_at, exclusive, holds_pruning, restored_generation,
+multi_topic, replicated, missed_messages, skipped_messages, has_deferred, roles
+"""
+_SUBSCRIPTIONS = f"SELECT {_COLUMNS} FROM scalable_subscription"
+_INSERT = f"""
+INSERT INTO scalable_subscription (
+    topic_id, name, type, exclusive, holds_pruning, roles, created_at, assignment_generation,
+    restored_generation
+)
+VALUES (%s, %s, %s, %s, %s, %s::text[], clock_timestamp(), 0, 0)
+RETURNING {_COLUMNS}
 """
 _RANGE_COLUMNS = (
     "subscription_id, segment_id, hash_start, hash_end, drained, owner, next_owner, generation, skipped"
@@ -115,6 +123,10 @@ SELECT id FROM scalable_topic
  WHERE namespace_id = (SELECT id FROM scalable_namespace WHERE tenant = %s AND name = %s) AND name = %s
 """
 _BY_NAME = f"{_SUBSCRIPTIONS} WHERE topic_id = ({INCARNATION}) AND name = %s"
+_SESSION_BY_NAME = f"""
+SELECT session_id FROM scalable_consumerregistration
+ WHERE subscription_id = (SELECT id FROM ({_BY_NAME}) AS named) AND name = %s
+"""
 _ROLES = """
 SELECT wanted.*, s.roles
   FROM unnest(%s::text[], %s::text[], %s::text[], %s::text[]) AS wanted (tenant, namespace, topic, name)
@@ -252,12 +264,21 @@ def find_segment(incarnation: int, segment_id: int) -> SegmentInTopic | None:
 
 
 def find(incarnation: int, name: str) -> SubscriptionRecord | None:
-    return next(iter(_select("topic_id = %s AND name = %s", incarnation, name)), None)
+    return NAMED(incarnation=incarnation, subscription=name)
 
 
 def find_by_name(topic: TopicName, name: str) -> SubscriptionRecord | None:
     rows = lookups.look_up(_BY_NAME, [topic.tenant, topic.namespace, topic.name, name])
     return next(iter(_to_records(rows)), None)
+
+
+def find_with_session(
+    topic: TopicName, name: str, consumer: str
+) -> tuple[SubscriptionRecord | None, str | None]:
+    """Like `find_by_name`, but also return the session id of a consumer, if it is registered."""
+    path = [topic.tenant, topic.namespace, topic.name, name]
+    rows, sessions = lookups.look_up_together((_BY_NAME, path), (_SESSION_BY_NAME, [*path, consumer]))
+    return next(iter(_to_records(rows)), None), next((session_id for (session_id,) in sessions), None)
 
 
 def get(subscription_id: int) -> SubscriptionRecord:
@@ -285,9 +306,20 @@ def confirm_type(subscription: SubscriptionRecord) -> None:
 
 def lock(subscription_id: int) -> SubscriptionRecord:
     """Lock and return a subscription, or raise SubscriptionNotFound."""
-    for subscription in lock_many([subscription_id]):
-        return subscription
-    raise SubscriptionNotFound(subscription=f"#{subscription_id}")
+    fetch_locked = defer_lock(subscription_id)
+    return fetch_locked()
+
+
+def defer_lock(subscription_id: int) -> Callable[[], SubscriptionRecord]:
+    """Like `lock`, together with the next statement. Return a function that gives the result."""
+    fetch_rows = prepared.defer(f"{_SUBSCRIPTIONS} WHERE id = %s FOR NO KEY UPDATE", [subscription_id])
+
+    def fetch_locked() -> SubscriptionRecord:
+        for subscription in _to_records(fetch_rows()):
+            return subscription
+        raise SubscriptionNotFound(subscription=f"#{subscription_id}")
+
+    return fetch_locked
 
 
 def lock_many(subscription_ids: Collection[int]) -> list[SubscriptionRecord]:
@@ -333,17 +365,9 @@ def insert(
     roles: Collection[str] = (),
 ) -> SubscriptionRecord:
     """Create a subscription. The caller must hold the topic lock and have checked that the name is free."""
-    row = Subscription.objects.create(
-        topic_id=incarnation,
-        name=name,
-        type=kind.value,
-        exclusive=exclusive,
-        holds_pruning=holds_pruning,
-        roles=list(roles),
-        created_at=ClockTimestamp(),
-    )
+    rows = prepared.execute(_INSERT, [incarnation, name, kind.value, exclusive, holds_pruning, list(roles)])
     schedule_measurement_on_commit(incarnation)
-    return get(row.pk)
+    return _to_records(rows)[0]
 
 
 def delete(subscription_id: int) -> None:
@@ -474,7 +498,7 @@ def write_consumers(subscription_id: int, sessions: Mapping[str, str], *, is_sol
     """Register consumers, given their session ids by name. The caller must hold the subscription lock."""
     names = sorted(sessions)
     values = [subscription_id, subscription_id, is_sole, names, [sessions[name] for name in names]]
-    prepared.execute(_WRITE_CONSUMERS, values)
+    prepared.defer(_WRITE_CONSUMERS, values)
 
 
 def disconnected_consumers(subscription_id: int) -> list[str]:
@@ -684,6 +708,10 @@ def _to_records(rows: list[prepared.Row]) -> list[SubscriptionRecord]:
 
 
 OF_TOPIC = prepared.Query(f"{_SUBSCRIPTIONS} WHERE topic_id = %(incarnation)s ORDER BY name", _to_records)
+NAMED = prepared.Query(
+    f"{_SUBSCRIPTIONS} WHERE topic_id = %(incarnation)s AND name = %(subscription)s",
+    lambda rows: next(iter(_to_records(rows)), None),
+)
 
 
 # Windows
@@ -841,7 +869,7 @@ SELECT coalesce(lease.term, 0), lease.node_id, topic.id, topic.epoch,
   LEFT JOIN scalable_controllerlease AS lease ON lease.topic_id = topic.id
   LEFT JOIN LATERAL (
        SELECT unit.segment_id, unit.hash_start, unit.hash_end, unit.owner, unit.next_owner, unit.generation,
-              segment.hash_start, segment.hash_end, segment.state, unit.skipped,
+              segment.hash_start, segment.hash_end, segment.state, unit.skipped, unit.position,
               (SELECT end_offset FROM scalable_segmentsuspects
                 WHERE subscription_id = subscription.id AND segment_id = unit.segment_id)
          FROM scalable_find_assignments(subscription.id, scalable_owned_segments(subscription.id)) AS unit,
@@ -851,8 +879,14 @@ SELECT coalesce(lease.term, 0), lease.node_id, topic.id, topic.epoch,
  WHERE subscription.id = %(id)s
  ORDER BY owned.segment_id, owned.first_hash
 """
+_OWNED_CURSORS = """
+SELECT segment, first_hash, last_hash, cursor_position, passed, missed_from
+  FROM scalable_subscription AS s,
+       segment_cursor_backlogs(s.topic_id, s.name, scalable_owned_segments(s.id), false)
+ WHERE s.id = %(id)s
+"""
 _ASSIGNMENT = f"""
-SELECT {prepared.as_columns(_ASSIGNED)},
+SELECT {prepared.as_columns(_ASSIGNED, _OWNED_CURSORS)},
        ARRAY(SELECT (name, epoch) FROM scalable_consumerregistration WHERE subscription_id = %(id)s),
        scalable_earliest_pending(%(id)s) IS NOT NULL, {_NODE_URLS},
        (SELECT coalesce(session_grace_seconds,
@@ -881,7 +915,10 @@ SELECT subscription_id, segment_id, hash_start, hash_end, owner, next_owner FROM
 
 @dataclass(frozen=True, slots=True)
 class AssignedUnit:
-    """An assigned key range. `next_owner` is set during a handover."""
+    """An assigned key range. `next_owner` is set during a handover.
+
+    In a checkpoint group, `stopped_at` is the offset at which the previous owner stopped, or 0.
+    """
 
     key: KeyRange
     owner: str
@@ -891,6 +928,15 @@ class AssignedUnit:
     state: SegmentState
     skipped: Ranges
     suspect_end: int
+    stopped_at: int = 0
+
+
+class CursorOffsets(NamedTuple):
+    """The fields of a `CursorBacklog` that decide where a new owner starts."""
+
+    position: int
+    passed: int
+    missed_from: int | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -906,6 +952,7 @@ class AssignmentSnapshot:
     generation: int
     restored_generation: int
     units: tuple[AssignedUnit, ...]
+    cursors: Mapping[KeyRange, CursorOffsets]
     consumers: Mapping[str, int]
     """The epoch of each member."""
     exclusive: bool
@@ -918,7 +965,7 @@ class AssignmentSnapshot:
 def read_assignment(subscription_id: int, *, node_timeout_seconds: float) -> AssignmentSnapshot:
     """Return a consistent snapshot of the assignments, or raise SubscriptionNotFound."""
     values = {"id": subscription_id, "node_timeout_seconds": node_timeout_seconds}
-    [(rows, members, has_pending, urls, grace_seconds)] = lookups.look_up(_ASSIGNMENT, values)
+    [(rows, cursors, members, has_pending, urls, grace_seconds)] = lookups.look_up(_ASSIGNMENT, values)
     if not rows:
         raise SubscriptionNotFound(subscription=f"#{subscription_id}")
     term, node_id, incarnation, epoch, name, kind, generation, restored, exclusive = rows[0][:9]
@@ -932,6 +979,10 @@ def read_assignment(subscription_id: int, *, node_timeout_seconds: float) -> Ass
         generation=generation,
         restored_generation=restored,
         units=tuple(_unit(row[9:]) for row in rows if row[9] is not None),
+        cursors={
+            KeyRange(segment_id, (first, last)): CursorOffsets(*offsets)
+            for segment_id, first, last, *offsets in cursors
+        },
         consumers=dict(members),
         exclusive=exclusive,
         has_pending=has_pending,
@@ -941,7 +992,8 @@ def read_assignment(subscription_id: int, *, node_timeout_seconds: float) -> Ass
 
 
 def _unit(row: tuple[Any, ...]) -> AssignedUnit:
-    segment_id, first, last, owner, next_owner, generation, start, end, state, skipped, suspect_end = row
+    segment_id, first, last, owner, next_owner, generation = row[:6]
+    start, end, state, skipped, stopped_at, suspect_end = row[6:]
     return AssignedUnit(
         key=KeyRange(segment_id, (first, last)),
         owner=owner,
@@ -951,6 +1003,7 @@ def _unit(row: tuple[Any, ...]) -> AssignedUnit:
         state=SegmentState(state),
         skipped=_to_ranges(skipped),
         suspect_end=suspect_end or 0,
+        stopped_at=stopped_at or 0,
     )
 
 

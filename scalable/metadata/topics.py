@@ -174,6 +174,14 @@ def lock(name: TopicName) -> TopicRecord:
     return _lock(name, "NO KEY UPDATE")
 
 
+def lock_with(
+    name: TopicName, queries: tuple[prepared.Query[Any], ...], **values: object
+) -> tuple[TopicRecord, prepared.Results]:
+    """Lock a topic and then `read_with`, in one round trip. Raises TopicNotFound."""
+    with _locking_name(name):
+        return read_with(name, queries, **values)
+
+
 def lock_name(name: TopicName, strength: str = "NO KEY UPDATE") -> int:
     """Lock a topic without loading its layout. Return its incarnation, or raise TopicNotFound."""
     statement = f"{_FIND} FOR {strength} OF topic"

@@ -13,34 +13,40 @@ from datetime import datetime
 from typing import Any
 
 from django.db import connection, transaction
-from django.db.models import Q
 from django.db.models.expressions import RawSQL
 
 from scalable.domain.names import TopicName
 from scalable.domain.segments import Segment
-from scalable.metadata.segments import read_segments as read_segment_rows
+from scalable.metadata.segments import SEGMENTS_AS_JSON, parse_segments, read_segments
+from scalable.metadata.subscriptions import INCARNATION
 from scalable.models import Segment as SegmentRow
 from scalable.models import Topic as TopicRow
+from scalable.utils import prepared
 
 BEFORE_ALL_EPOCHS = -1
+AFTER_ALL_EPOCHS = 2**63 - 1
 CHANGE_RETENTION_SECONDS = 3_600
 """How long topic changes are retained. A watcher that falls too far behind reloads the full list."""
 TRIM_BATCH_SIZE = 10_000
 
 
-_HEAD = """
+_HEAD = f"""
 WITH node AS (
-    SELECT id, url FROM scalable_node WHERE heartbeat_at > clock_timestamp() - make_interval(secs => %s)
+    SELECT id, url FROM scalable_node
+     WHERE heartbeat_at > clock_timestamp() - make_interval(secs => %(node_timeout_seconds)s)
 )
 SELECT namespace.tenant, namespace.name, topic.name, topic.epoch, topic.revision, topic.next_segment_id,
        coalesce(lease.term, 0), node.url,
        (SELECT count(*) FROM scalable_segment AS segment WHERE segment.topic_id = topic.id),
-       ARRAY(SELECT url FROM node)
+       ARRAY(SELECT url FROM node),
+       ({SEGMENTS_AS_JSON} FROM scalable_segment
+         WHERE topic_id = topic.id AND topic.epoch > %(since_epoch)s
+           AND (created_epoch > %(since_epoch)s OR sealed_epoch > %(since_epoch)s))
   FROM scalable_topic AS topic
   JOIN scalable_namespace AS namespace ON namespace.id = topic.namespace_id
   LEFT JOIN scalable_controllerlease AS lease ON lease.topic_id = topic.id
   LEFT JOIN node ON node.id = lease.node_id
- WHERE topic.id = %s
+ WHERE topic.id = %(incarnation)s
 """
 
 _DESCENDANTS = """
@@ -91,7 +97,10 @@ DELETE FROM scalable_topicchange
 
 @dataclass(frozen=True, slots=True)
 class TopicHead:
-    """A topic's versions, leader and segment count, and the URLs of the live nodes."""
+    """A topic's versions, leader and segment count, and the URLs of the live nodes.
+
+    `segments` has those that were created or sealed after the requested epoch, sorted by id.
+    """
 
     name: TopicName
     epoch: int
@@ -101,6 +110,7 @@ class TopicHead:
     controller_url: str | None
     segment_count: int
     node_urls: list[str]
+    segments: list[Segment]
 
 
 @contextmanager
@@ -113,25 +123,25 @@ def consistent_snapshot() -> Iterator[None]:
 
 
 def find_incarnation(name: TopicName) -> int | None:
-    rows = TopicRow.objects.filter(
-        namespace__tenant=name.tenant, namespace__name=name.namespace, name=name.name
-    )
-    return rows.values_list("pk", flat=True).first()
+    for (incarnation,) in prepared.execute(INCARNATION, [name.tenant, name.namespace, name.name]):
+        return int(incarnation)
+    return None
 
 
-def read_head(incarnation: int, *, node_timeout_seconds: float) -> TopicHead | None:
-    """Return a topic's versions and leader, or None if it was deleted."""
-    with connection.cursor() as cursor:
-        cursor.execute(_HEAD, [node_timeout_seconds, incarnation])
-        row: tuple[Any, ...] | None = cursor.fetchone()
-    return None if row is None else TopicHead(TopicName(*row[:3]), *row[3:])
+def read_head(incarnation: int, *, since_epoch: int, node_timeout_seconds: float) -> TopicHead | None:
+    """Return a topic's state from one snapshot, or None if it was deleted."""
+    values = {
+        "incarnation": incarnation,
+        "since_epoch": since_epoch,
+        "node_timeout_seconds": node_timeout_seconds,
+    }
+    rows = prepared.execute(_HEAD, values)
+    if not rows:
+        return None
 
-
-def read_segments(incarnation: int, *, since_epoch: int = BEFORE_ALL_EPOCHS) -> list[Segment]:
-    """Return the segments created or sealed after `since_epoch` (by default, all), sorted by id."""
-    later = Q(created_epoch__gt=since_epoch) | Q(sealed_epoch__gt=since_epoch)
-    rows = SegmentRow.objects.filter(later, topic_id=incarnation).order_by("segment_id")
-    return [segment for segment, _ in read_segment_rows(rows)]
+    tenant, namespace, name, *columns, segment_rows = rows[0]
+    segments = [segment for _, segment in sorted(parse_segments(segment_rows).items())]
+    return TopicHead(TopicName(tenant, namespace, name), *(*columns, segments))
 
 
 def read_descendants(incarnation: int, segment_id: int, *, limit: int) -> tuple[int, list[Segment]]:
@@ -141,7 +151,7 @@ def read_descendants(incarnation: int, segment_id: int, *, limit: int) -> tuple[
     """
     descendants = RawSQL(_DESCENDANTS, (incarnation, segment_id, incarnation))
     rows = SegmentRow.objects.filter(topic_id=incarnation, segment_id__in=descendants).order_by("segment_id")
-    found = read_segment_rows(rows[:limit], "topic__epoch")
+    found = read_segments(rows[:limit], "topic__epoch")
     return found[0][1][0] if found else 0, [segment for segment, _ in found]
 
 

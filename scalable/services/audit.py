@@ -34,6 +34,8 @@ ANONYMOUS_ACTOR = "anonymous"
 DELETE_BATCH_SIZE = 10_000
 MIN_RETENTION = timedelta(days=30)
 """The database rejects the deletion of newer events."""
+UNAUDITED_STATUSES = frozenset({400, 401, 405, 413, 415, 429})
+"""These rejections are not audited: they reveal no intent, or a client can cause any number of them."""
 
 
 def record(

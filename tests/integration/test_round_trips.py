@@ -3,15 +3,21 @@
 Lower a bound when you save a round trip. Each one adds about a millisecond with a managed database.
 """
 
+from collections.abc import AsyncIterator
 from uuid import uuid4
 
 import pytest
 from pytest_django.fixtures import Settings
 
+from scalable.api.sessions.queue import dispatcher as queue_dispatcher
+from scalable.client import AsyncProducer, AsyncQueueConsumer, AsyncStreamConsumer
 from scalable.metadata.quotas import QuotaCache
-from scalable.services import quotas
+from scalable.services import limits, quotas
 from tests.support.rest.client import NAMESPACE, Rest, drive
 from tests.support.round_trips import record_round_trips
+from tests.support.topology import make_topic
+from tests.support.ws.counted_node import CountedNode, serve_counted_node
+from tests.support.ws.peers import run_sync
 
 pytestmark = [pytest.mark.core, pytest.mark.django_db(transaction=True)]
 
@@ -54,3 +60,45 @@ def test_layout_change(rest: Rest, change: str, limit: int) -> None:
         drive(response.json()["operationId"])
 
     assert_at_most(limit, round_trips)
+
+
+# Starting a client
+
+
+@pytest.fixture
+async def counted(redis_url: str, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[CountedNode]:
+    """A node whose topic `orders` has one message."""
+    # These depend on the time. A node counts a tenant's clients at most every five seconds.
+    monkeypatch.setattr(limits, "check_client", lambda *_: None)
+    monkeypatch.setattr(queue_dispatcher, "FOLLOW_UP_SECONDS", 3_600)
+
+    await run_sync(make_topic, "orders")
+    async with serve_counted_node(monkeypatch) as node:
+        async with AsyncProducer(node.url, "orders", node.token) as producer:
+            await producer.send("key", "value")
+        await node.start_counting()
+        yield node
+
+
+async def test_first_receipt_of_a_producer(counted: CountedNode) -> None:
+    async with AsyncProducer(counted.url, "orders", counted.token) as producer:
+        await producer.send("key", "value")
+        assert_at_most(6, counted.round_trips)
+
+
+@pytest.mark.parametrize(
+    ("consumer_class", "limit_when_new", "limit"),
+    [(AsyncStreamConsumer, 19, 10), (AsyncQueueConsumer, 16, 8)],
+)
+async def test_first_message_of_a_consumer(
+    counted: CountedNode,
+    consumer_class: type[AsyncStreamConsumer[bytes] | AsyncQueueConsumer[bytes]],
+    limit_when_new: int,
+    limit: int,
+) -> None:
+    for current_limit in (limit_when_new, limit):
+        async with consumer_class(counted.url, "orders", "s", counted.token) as consumer:
+            await consumer.receive(20)
+            assert_at_most(current_limit, counted.round_trips)
+
+        await counted.start_counting()

@@ -32,9 +32,6 @@ from scalable.domain.replication import reject_reserved
 from scalable.services import audit
 from scalable.utils import log_context
 
-UNAUDITED_STATUSES = frozenset({400, 401, 405, 413, 415, 429})
-"""These rejections are not audited: they reveal no intent, or a client can cause any number of them."""
-
 
 class IgnoreAcceptHeader(BaseContentNegotiation):
     """Ignores the Accept header, because each endpoint has one representation."""
@@ -106,7 +103,7 @@ class EndpointView(APIView):
 
     def finalize_response(self, request: Request, response: Any, *args: Any, **kwargs: Any) -> Any:
         """Audit a denied change, and store the response if the request has an idempotency key."""
-        if response.status_code >= 400 and response.status_code not in UNAUDITED_STATUSES:
+        if response.status_code >= 400 and response.status_code not in audit.UNAUDITED_STATUSES:
             self._audit_denied(str(request.method), response)
         if self._idempotency_row_id is not None:
             idempotency.finish(self._idempotency_row_id, response)

@@ -10,6 +10,7 @@ from typing import TypeVar, cast
 from scalable.api.sessions.base import Sink, StreamSink, SubscriptionSession
 from scalable.api.sessions.joins import take_turn
 from scalable.api.sessions.pending import PendingSession
+from scalable.api.sessions.positions import parse_checkpoint, parse_start
 from scalable.domain.access import Subject
 from scalable.domain.errors import (
     CheckpointSuperseded,
@@ -42,13 +43,11 @@ from scalable.services.controller import sessions as session_service
 from scalable.services.controller.assignment import AssignmentRecord, OwnedSegment, Release
 from scalable.services.controller.checkpoints import CheckpointResult
 from scalable.services.controller.sessions import ConsumerSession, Leader
-from scalable.services.subscriptions.cursors import AtPositions, AtTime, Start
 from scalable.services.subscriptions.lifecycle import find_assigned
 from scalable.utils.futures import wait_for_result
 from scalable.wire.frames import (
     AssignedSegment,
     Assignment,
-    CheckpointBody,
     Commit,
     Committed,
     Frame,
@@ -235,7 +234,7 @@ class ControllerSession(SubscriptionSession):
         """
         kind = SubscriptionType(frame.kind)
         if kind is SubscriptionType.CHECKPOINT and frame.checkpoint is not None:
-            checkpoint = _parse_checkpoint(frame.checkpoint)
+            checkpoint = parse_checkpoint(frame.checkpoint)
             joining = asyncio.ensure_future(
                 node.call(
                     checkpoints.join,
@@ -262,7 +261,7 @@ class ControllerSession(SubscriptionSession):
             session_service.find_or_create,
             name=self.topic,
             subscription=self.subscription_name,
-            initial_position=_parse_start(frame),
+            initial_position=parse_start(frame),
             kind=kind,
             exclusive=frame.exclusive,
             multi_topic=frame.multi_topic,
@@ -335,7 +334,7 @@ class ControllerSession(SubscriptionSession):
             self.send_error(error, segment_id=frame.segment_id)
 
     async def _commit_or_restore(self, frame: Commit | Restore) -> None:
-        (led, group), checkpoint = self._registered, _parse_checkpoint(frame.checkpoint)
+        (led, group), checkpoint = self._registered, parse_checkpoint(frame.checkpoint)
         try:
             if checkpoint.incarnation != group.incarnation:
                 problem = (
@@ -466,18 +465,6 @@ def _committed_frame(request_id: int, committed: CheckpointResult) -> Committed:
         generation=committed.generation,
         skipped=[(item.segment_id, list(item.successor_ids)) for item in committed.skipped],
     )
-
-
-def _parse_checkpoint(body: CheckpointBody) -> Checkpoint:
-    positions = {int(key): position for key, position in body.positions.items()}
-    return Checkpoint(body.incarnation, positions, body.restored, body.timeline)
-
-
-def _parse_start(frame: Register) -> Start:
-    if frame.checkpoint is not None:
-        checkpoint = _parse_checkpoint(frame.checkpoint)
-        return AtPositions(checkpoint.positions, checkpoint.incarnation, checkpoint.timeline)
-    return frame.initial_position if frame.start_time_ms is None else AtTime(frame.start_time_ms)
 
 
 def _assignment_frame(

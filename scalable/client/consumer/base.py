@@ -655,8 +655,8 @@ class ReceiveWindow:
     The server delivers until the total for the socket reaches `limit_bytes`. Send the first limit in `hello`
     and later ones in `window` frames. The limit is absolute, so discarded deliveries cannot leak capacity.
 
-    With `start_small`, the limit stays low until a batch has arrived. Otherwise the application would wait
-    for its first batch while the event loop decodes a whole buffer.
+    With `start_small`, the window is no larger than what has arrived so far, as in TCP's slow start.
+    Otherwise the application would wait for its first batches while the event loop decodes a whole buffer.
     """
 
     SMALL_START_BYTES = 16 * 1024
@@ -672,10 +672,8 @@ class ReceiveWindow:
         self._count_sockets = count_sockets
         self._prefetch = prefetch
         self._received_bytes = 0
-        self.limit_bytes = max(0, ceil((prefetch.bytes_per_topic - buffered_bytes) / count_sockets()))
-        self._is_small = start_small and self.limit_bytes > self.SMALL_START_BYTES
-        if self._is_small:
-            self.limit_bytes = self.SMALL_START_BYTES
+        self._starts_small = start_small
+        self.limit_bytes = max(0, self._measure_room(buffered_bytes))
 
     def on_delivery(self, batch: bytes) -> None:
         self._received_bytes += peek_uncompressed_bytes(batch)
@@ -687,14 +685,19 @@ class ReceiveWindow:
 
     def update(self, buffered_bytes: int) -> bool:
         """Move the limit if it is off by half of this socket's share. Return whether it moved."""
-        if self._is_small and not self._received_bytes:
+        target_bytes = max(0, self._received_bytes + self._measure_room(buffered_bytes))
+        if abs(target_bytes - self.limit_bytes) * 2 < self._measure_room(buffered_bytes=0):
             return False
-        budget_bytes, sockets = self._prefetch.bytes_per_topic, self._count_sockets()
-        target_bytes = max(0, self._received_bytes + ceil((budget_bytes - buffered_bytes) / sockets))
-        if not self._is_small and abs(target_bytes - self.limit_bytes) * 2 * sockets < budget_bytes:
-            return False
-        self.limit_bytes, self._is_small = target_bytes, False
+
+        self.limit_bytes = target_bytes
         return True
+
+    def _measure_room(self, buffered_bytes: int) -> int:
+        """Return how many more bytes this socket may receive. It is negative if the buffer is overfull."""
+        room_bytes = ceil((self._prefetch.bytes_per_topic - buffered_bytes) / self._count_sockets())
+        if self._starts_small:
+            return min(room_bytes, max(self._received_bytes, self.SMALL_START_BYTES))
+        return room_bytes
 
 
 def message_bytes(key: str | None, value: bytes | None, properties: Mapping[str, str]) -> int:

@@ -39,7 +39,6 @@ from scalable.metadata.topics import TopicRecord
 from scalable.services.controller.sessions import Leader, require_leader
 from scalable.services.subscriptions.cursors import validate_position
 from scalable.services.subscriptions.reconcile import change_assignment
-from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey
 from scalable.utils.lookups import replayable
 
@@ -99,7 +98,6 @@ class Assignments:
 
     leader: Leader
     stored: AssignmentSnapshot
-    positions: Mapping[KeyRange, int]
 
     @property
     def grace_seconds(self) -> float:
@@ -136,7 +134,7 @@ class Assignments:
         return frozenset(unit.next_owner for unit in self.stored.units)
 
     def _owned_segment(self, unit: AssignedUnit) -> OwnedSegment:
-        position = self.positions.get(unit.key, 0)
+        position = self._find_position(unit)
         return OwnedSegment(
             name=SegmentName(self.leader.topic, unit.hash_range, unit.key.segment_id),
             state=unit.state,
@@ -147,6 +145,21 @@ class Assignments:
             skipped=unit.skipped,
             suspect_end=unit.suspect_end if position < unit.suspect_end else 0,
         )
+
+    def _find_position(self, unit: AssignedUnit) -> int:
+        """Return the start position for a new owner.
+
+        A CHECKPOINT group resumes where the previous owner stopped, but never before its last commit. If a
+        trim has passed that position, the new owner notices the gap and reports it.
+        """
+        cursor = self.stored.cursors.get(unit.key)
+        if cursor is None:
+            return 0
+        if self.stored.type is not SubscriptionType.CHECKPOINT:
+            return max(cursor.position, cursor.passed)
+
+        committed = cursor.position if cursor.missed_from is None else cursor.missed_from
+        return max(committed, unit.stopped_at)
 
 
 @dataclass(frozen=True, slots=True)
@@ -231,8 +244,7 @@ def assignments(*, leader: Leader, subscription_id: int) -> Assignments:
     """Return the assignments of all consumers.
 
     This takes no locks, so it never delays a registration. A stale result is harmless, because a higher
-    version follows it. Positions are read slightly later. If a seek intervenes, reads under the returned
-    generation are rejected.
+    version follows it.
 
     Raises TermSuperseded or SubscriptionNotFound.
     """
@@ -240,34 +252,12 @@ def assignments(*, leader: Leader, subscription_id: int) -> Assignments:
         subscription_id, node_timeout_seconds=settings.SCALABLE_NODE_TIMEOUT_SECONDS
     )
     _require_term(leader, found)
-    positions = _positions(subscription_id, found) if found.units else {}
-    return Assignments(leader, found, positions)
+    return Assignments(leader, found)
 
 
 def _require_term(leader: Leader, current: AssignmentVersion | AssignmentSnapshot) -> None:
     if (current.term, current.node_id) != (leader.term, leader.node_id):
         raise TermSuperseded(topic=str(leader.topic), term=leader.term, current_term=current.term)
-
-
-def _positions(subscription_id: int, found: AssignmentSnapshot) -> dict[KeyRange, int]:
-    """Return the start position for a new owner, by key range.
-
-    A CHECKPOINT group resumes where the previous owner stopped, but never before its last commit. If a trim
-    has passed that position, the new owner notices the gap and reports it.
-    """
-    segment_ids = {unit.key.segment_id for unit in found.units}
-    rows = get_storage().backlogs(
-        incarnation=found.incarnation, subscription=found.name, segment_ids=segment_ids, exact=False
-    )
-    if found.type is not SubscriptionType.CHECKPOINT:
-        return {row.key_range: max(row.position, row.passed) for row in rows}
-    stopped = subscriptions.checkpoint_positions(subscription_id, segment_ids)
-    return {
-        row.key_range: max(
-            row.position if row.missed_from is None else row.missed_from, stopped.get(row.segment_id, 0)
-        )
-        for row in rows
-    }
 
 
 # Membership

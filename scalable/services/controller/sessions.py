@@ -5,7 +5,7 @@ term fences the writes that it bases on them.
 """
 
 import uuid
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 
@@ -228,14 +228,21 @@ def register_consumers(
         if not has_sole and all(known.get(each.consumer) == each.session_id for each in sessions):
             return [None] * len(sessions)
     with transaction.atomic():
-        require_leader(leader)
-        locked = _lock_to_join(subscription_id)
+        # Both locks travel with the read, whose snapshot is taken once they are held.
+        require_term = _lock_lease(leader)
+        fetch_locked = subscriptions.defer_lock(subscription_id)
         known, present_id, has_sole = subscriptions.read_sessions(subscription_id, names)
+
+        require_term()
+        locked = fetch_locked()
+        _check_joinable(locked)
         if has_sole:
             raise ConsumerBusy(subscription=locked.name)
+
         kind = _find_kind(sessions[0].session_id if present_id is None else present_id)
         if present_id is None and (kind == V5_PREFIX or (locked.has_deferred and kind != CLASSIC_PREFIX)):
             locked = pending.restore_order(locked)
+
         changed: dict[str, str] = {}
         errors: list[ScalableError | None] = []
         for session in sessions:
@@ -247,6 +254,7 @@ def register_consumers(
             errors.append(SessionSuperseded(consumer=session.consumer) if rejected else None)
             if not rejected and registered_id != session.session_id:
                 changed[session.consumer] = session.session_id
+
         if changed:
             subscriptions.write_consumers(subscription_id, changed)
             replaced = changed.keys() & known.keys()
@@ -270,7 +278,8 @@ def register_sole_consumer(*, leader: Leader, subscription_id: int, session: Con
         key_ranges.make_whole(subscriptions.get(subscription_id))
     with transaction.atomic():
         require_leader(leader)
-        locked = _lock_to_join(subscription_id)
+        locked = subscriptions.lock(subscription_id)
+        _check_joinable(locked)
         former = subscriptions.consumers(subscription_id)
         is_shared = former and subscriptions.sole_consumer(subscription_id) is None
         if is_shared or key_ranges.list_divided(subscription_id):
@@ -282,12 +291,10 @@ def register_sole_consumer(*, leader: Leader, subscription_id: int, session: Con
         _request_evaluation(locked.incarnation)
 
 
-def _lock_to_join(subscription_id: int) -> SubscriptionRecord:
+def _check_joinable(locked: SubscriptionRecord) -> None:
     """Raises SubscriptionTypeMismatch if the subscription has become a queue since the consumer found it."""
-    locked = subscriptions.lock(subscription_id)
     if locked.type is not SubscriptionType.CHECKPOINT:
         subscriptions.check_type(locked, SubscriptionType.STREAM)
-    return locked
 
 
 def remove_consumers(
@@ -324,7 +331,12 @@ def _request_evaluation(incarnation: int) -> None:
 
 def require_leader(leader: Leader) -> None:
     """Verify the leader's term and lock its lease until the transaction ends. Raises TermSuperseded."""
-    controller.require_lease(
+    require_term = _lock_lease(leader)
+    require_term()
+
+
+def _lock_lease(leader: Leader) -> Callable[[], None]:
+    return controller.lock_lease(
         leader.incarnation, node_id=leader.node_id, term=leader.term, topic=str(leader.topic)
     )
 

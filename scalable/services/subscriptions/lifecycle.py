@@ -112,13 +112,19 @@ def create_subscription(
             value=True,
             problem=f"exclusive assignment requires a STREAM subscription, not {kind.value}",
         )
-    found = _look_up(name, subscription, incarnation)
+
+    found = subscriptions.find_by_name(name, subscription)
+    if found is not None:
+        _check_incarnation(found.incarnation, name, incarnation)
+
     if found is None or roles or (replicated and not found.replicated):
         chosen = subscription_roles.choose(subject, name, subscription, roles, joining=joining)
         with transaction.atomic():
-            topic = topics.lock(name)
+            topic, results = topics.lock_with(name, (subscriptions.NAMED,), subscription=subscription)
             _check_incarnation(topic.incarnation, name, incarnation)
-            found = _create(
+
+            # A concurrent request may have created it.
+            found = results[subscriptions.NAMED] or _create(
                 topic, subscription, kind, start, exclusive, holds_pruning, chosen, limited=limited
             )
             subscriptions.check_type(found, kind)
@@ -129,6 +135,7 @@ def create_subscription(
         if kind is SubscriptionType.STREAM and start != "earliest":
             # Otherwise the first join would drain the history while it locks the whole topic's lease.
             reconcile_subscription(subscription_id=found.subscription_id)
+
     subscription_roles.require(subject, name, found)
     subscriptions.check_type(found, kind)
     return found
@@ -184,13 +191,6 @@ def _check_replicable(subscription: SubscriptionRecord) -> None:
         raise InvalidParameter(parameter="replicated", value=True, problem=problem)
 
 
-def _look_up(name: TopicName, subscription: str, incarnation: int | None) -> SubscriptionRecord | None:
-    """Raises TopicNotFound, or TopicDeleted if the caller expects another incarnation."""
-    found = subscriptions.find_by_name(name, subscription)
-    _check_incarnation(found.incarnation if found else subscriptions.get_incarnation(name), name, incarnation)
-    return found
-
-
 def _check_incarnation(found: int, name: TopicName, incarnation: int | None) -> None:
     if incarnation not in {None, found}:
         raise TopicDeleted(topic=str(name))
@@ -230,12 +230,21 @@ def find_assigned(
     incarnation: int | None = None,
     subscription_id: int | None = None,
     subject: Subject | None = None,
+    consumer: str = "",
+    session_id: str = "",
 ) -> SubscriptionRecord:
-    """Return a STREAM or CHECKPOINT subscription. Raises the same errors as `find_subscription`."""
-    found = _find(name, subscription, incarnation, subscription_id)
+    """Return a STREAM or CHECKPOINT subscription. Raises the errors of `find_subscription`.
+
+    Pass a `consumer` and its `session_id` to `verify_session` in the same statement.
+    """
+    reject_reserved(validate_part(subscription, "subscription"))
+    found, registered_id = subscriptions.find_with_session(name, subscription, consumer)
+    found = _require_expected(found, name, subscription, incarnation, subscription_id)
+
     if found.type is not SubscriptionType.CHECKPOINT:
         subscriptions.check_type(found, SubscriptionType.STREAM)
     subscription_roles.require(subject, name, found)
+    _check_session(consumer, session_id, registered_id)
     return found
 
 
@@ -259,7 +268,19 @@ def _find(
     name: TopicName, subscription: str, incarnation: int | None, subscription_id: int | None
 ) -> SubscriptionRecord:
     reject_reserved(validate_part(subscription, "subscription"))
-    found = _look_up(name, subscription, incarnation)
+    found = subscriptions.find_by_name(name, subscription)
+    return _require_expected(found, name, subscription, incarnation, subscription_id)
+
+
+def _require_expected(
+    found: SubscriptionRecord | None,
+    name: TopicName,
+    subscription: str,
+    incarnation: int | None,
+    subscription_id: int | None,
+) -> SubscriptionRecord:
+    """Raises TopicNotFound, TopicDeleted or SubscriptionNotFound."""
+    _check_incarnation(found.incarnation if found else subscriptions.get_incarnation(name), name, incarnation)
     if found is None or subscription_id not in {None, found.subscription_id}:
         raise SubscriptionNotFound(subscription=subscription)
     return found
@@ -437,40 +458,44 @@ def _create(
     *,
     limited: bool,
 ) -> SubscriptionRecord:
-    """Create the subscription unless a concurrent request did. The caller holds the topic lock."""
-    found = subscriptions.find(topic.incarnation, subscription)
-    if found is None:
-        found = subscriptions.insert(
-            topic.incarnation,
-            subscription,
-            kind,
-            exclusive=exclusive,
-            holds_pruning=holds_pruning,
-            roles=roles,
-        )
-        extents = read_extents(topic, kept=kind is SubscriptionType.QUEUE)
-        positions = resolve_start(topic, start, extents)
-        create_cursors(found, topic.layout, positions)
-        if any(position > extents[key].start_offset for key, position in positions.items()):
-            progress.write_pairing(found.subscription_id, Pairing(exclusive=True))
-        if kind is SubscriptionType.CHECKPOINT and start != "earliest":
-            # Otherwise its members would have to report the end of each earlier segment, one after another.
-            stores = read_segment_extents(topic.incarnation, topic.layout)
-            drained = find_drained(Checkpoint(topic.incarnation, positions), stores)
-            reconcile_after_seek(found, segment_ids=(), ended=drained)
-        if limited:
-            limits.check_subscription(topic.name)
-        audit.record(
-            "subscription.create",
-            f"{topic.name}/subscriptions/{subscription}",
-            after={
-                "type": kind.value,
-                "exclusive": exclusive,
-                "holdsPruning": holds_pruning,
-                "roles": list(roles),
-            },
-        )
-    return found
+    """The caller holds the topic lock, and has checked that the name is free."""
+    created = subscriptions.insert(
+        topic.incarnation, subscription, kind, exclusive=exclusive, holds_pruning=holds_pruning, roles=roles
+    )
+    _start_cursors(topic, created, start)
+
+    if limited:
+        limits.check_subscription(topic.name)
+    audit.record(
+        "subscription.create",
+        f"{topic.name}/subscriptions/{subscription}",
+        after={
+            "type": kind.value,
+            "exclusive": exclusive,
+            "holdsPruning": holds_pruning,
+            "roles": list(roles),
+        },
+    )
+    return created
+
+
+def _start_cursors(topic: TopicRecord, created: SubscriptionRecord, start: Start) -> None:
+    is_queue = created.type is SubscriptionType.QUEUE
+    if start == "earliest" and not is_queue:  # A cursor starts there by default. A queue can start earlier.
+        create_cursors(created, topic.layout, {})
+        return
+
+    extents = read_extents(topic, kept=is_queue)
+    positions = resolve_start(topic, start, extents)
+    create_cursors(created, topic.layout, positions)
+    if any(position > extents[key].start_offset for key, position in positions.items()):
+        progress.write_pairing(created.subscription_id, Pairing(exclusive=True))
+
+    if created.type is SubscriptionType.CHECKPOINT:
+        # Otherwise its members would have to report the end of each earlier segment, one after another.
+        stores = read_segment_extents(topic.incarnation, topic.layout)
+        drained = find_drained(Checkpoint(topic.incarnation, positions), stores)
+        reconcile_after_seek(created, segment_ids=(), ended=drained)
 
 
 # Connected clients

@@ -5,7 +5,7 @@ list of topics followed by changes to it.
 """
 
 from collections.abc import Mapping
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from hashlib import sha256
 
@@ -21,7 +21,15 @@ from scalable.metadata import attached, autoscale, operations, subscriptions, to
 from scalable.metadata import watch as watch_metadata
 from scalable.metadata.clock import milliseconds
 from scalable.metadata.operations import OperationRecord
-from scalable.metadata.watch import Change, Changes, Position, TopicHead, TopicList
+from scalable.metadata.watch import (
+    AFTER_ALL_EPOCHS,
+    BEFORE_ALL_EPOCHS,
+    Change,
+    Changes,
+    Position,
+    TopicHead,
+    TopicList,
+)
 from scalable.services import load
 from scalable.services.policies import get_switch, resolve_auto_scale_policy
 from scalable.services.topics.lifecycle import ensure_topic
@@ -152,22 +160,19 @@ def topology(*, incarnation: int, detail: bool = False, known: Topology | None =
 
     Pass an earlier state as `known` to read only the changes since then.
     """
-    if known is not None and not detail:
-        head = _read_head(incarnation)
-        if head is not None and (head.epoch, _node_urls(head)) == (known.epoch, known.node_urls):
-            return _state(incarnation, head, known.segments, None)
-    with watch_metadata.consistent_snapshot():
-        head = _read_head(incarnation)
-        if head is None:
-            return None
-        segments = _segments(incarnation, head, known)
-        return _state(incarnation, head, segments, _detail(incarnation, head) if detail else None)
+    # One statement reads the layout. Only the details take several, which must agree with it.
+    with watch_metadata.consistent_snapshot() if detail else nullcontext():
+        state = _read_changes(known) if known else None
+        state = state or _read_whole(incarnation)
+        if state is None or not detail:
+            return state
+        return replace(state, detail=_detail(incarnation, TopicName.parse(state.topic)))
 
 
 def place_active_segments(*, incarnation: int) -> dict[int, str]:
     """Return the node URLs that `topology` gives the active segments, without reading the sealed ones."""
     with suppress(TopicNotFound):
-        if head := _read_head(incarnation):
+        if head := _read_head(incarnation, since_epoch=AFTER_ALL_EPOCHS):
             layout = subscriptions.read_layout(incarnation, (), with_active=True)
             return place_segments(layout.active, _node_urls(head), seed=incarnation)
     return {}
@@ -232,13 +237,35 @@ def segment_frame(segment: Segment, *, node_url: str) -> SegmentFrame:
     )
 
 
-def _read_head(incarnation: int) -> TopicHead | None:
-    return watch_metadata.read_head(incarnation, node_timeout_seconds=settings.SCALABLE_NODE_TIMEOUT_SECONDS)
+def _read_head(incarnation: int, *, since_epoch: int) -> TopicHead | None:
+    return watch_metadata.read_head(
+        incarnation, since_epoch=since_epoch, node_timeout_seconds=settings.SCALABLE_NODE_TIMEOUT_SECONDS
+    )
 
 
-def _state(
-    incarnation: int, head: TopicHead, segments: Mapping[int, SegmentFrame], detail: TopicDetail | None
-) -> Topology:
+def _read_whole(incarnation: int) -> Topology | None:
+    head = _read_head(incarnation, since_epoch=BEFORE_ALL_EPOCHS)
+    if head is None:
+        return None
+    return _state(incarnation, head, _frames(incarnation, head.segments, _node_urls(head)))
+
+
+def _read_changes(known: Topology) -> Topology | None:
+    """Return the current state, or None if the new and newly sealed segments are not enough to build it."""
+    head = _read_head(known.incarnation, since_epoch=known.epoch)
+    if head is None or _node_urls(head) != known.node_urls:
+        return None
+    if head.epoch == known.epoch:
+        return _state(known.incarnation, head, known.segments)
+    if len(known.node_urls) > 1:  # A new segment can move the others to another node.
+        return None
+
+    segments = {**known.segments, **_frames(known.incarnation, head.segments, known.node_urls)}
+    was_pruned = len(segments) != head.segment_count
+    return None if was_pruned else _state(known.incarnation, head, segments)
+
+
+def _state(incarnation: int, head: TopicHead, segments: Mapping[int, SegmentFrame]) -> Topology:
     return Topology(
         topic=str(head.name),
         incarnation=incarnation,
@@ -248,7 +275,6 @@ def _state(
         next_segment_id=head.next_segment_id,
         controller_url=head.controller_url,
         segments=segments,
-        detail=detail,
         node_urls=_node_urls(head),
     )
 
@@ -257,26 +283,13 @@ def _node_urls(head: TopicHead) -> frozenset[str]:
     return frozenset([*head.node_urls, settings.SCALABLE_NODE_URL])
 
 
-def _segments(incarnation: int, head: TopicHead, known: Topology | None) -> Mapping[int, SegmentFrame]:
-    node_urls = _node_urls(head)
-    if known is not None and known.node_urls == node_urls:
-        if known.epoch == head.epoch:
-            return known.segments
-        if len(node_urls) == 1:  # With more nodes, a new segment can move the others.
-            changed = watch_metadata.read_segments(incarnation, since_epoch=known.epoch)
-            segments = {**known.segments, **_frames(incarnation, changed, node_urls)}
-            if len(segments) == head.segment_count:  # Pruning changes the count and needs a full read.
-                return segments
-    return _frames(incarnation, watch_metadata.read_segments(incarnation), node_urls)
-
-
 def _frames(incarnation: int, segments: list[Segment], node_urls: frozenset[str]) -> dict[int, SegmentFrame]:
     """Name the node that serves each segment's stream reads, so that producers can write there."""
     urls = place_segments([each for each in segments if each.is_active], node_urls, seed=incarnation)
     return {each.segment_id: segment_frame(each, node_url=urls.get(each.segment_id, "")) for each in segments}
 
 
-def _detail(incarnation: int, head: TopicHead) -> TopicDetail:
+def _detail(incarnation: int, name: TopicName) -> TopicDetail:
     topic_policy, namespace_policy = watch_metadata.read_policies(incarnation)
     policy = resolve_auto_scale_policy(topic=topic_policy, namespace=namespace_policy)
     rates = load.loads_for_decision(
@@ -284,15 +297,15 @@ def _detail(incarnation: int, head: TopicHead) -> TopicDetail:
         rate_window_seconds=policy.policy.rate_window_seconds,
         now_ms=milliseconds(timezone.now()),
     ).to_json()
-    newest_operations = operations.newest(head.name, limit=RECENT_OPERATIONS, unfinished_only=False)
-    newest_decisions = autoscale.newest_decisions(head.name, limit=1)
+    newest_operations = operations.newest(name, limit=RECENT_OPERATIONS, unfinished_only=False)
+    newest_decisions = autoscale.newest_decisions(name, limit=1)
     return TopicDetail(
         operations=[_summarize(operation) for operation in newest_operations],
         decision=dict(newest_decisions[0].to_json()) if newest_decisions else None,
         loads=rates["segments"],
         loadKnown=rates["known"],
         policy=policy.to_json(),
-        attachment=attached.read_mirror(incarnation).summary() if is_attached(head.name.tenant) else None,
+        attachment=attached.read_mirror(incarnation).summary() if is_attached(name.tenant) else None,
     )
 
 

@@ -1,5 +1,6 @@
 """The base classes of control frames, and the frames that every socket uses."""
 
+from collections.abc import Mapping
 from typing import Annotated, Literal
 
 import msgspec
@@ -7,7 +8,9 @@ import msgspec
 from scalable.domain.errors import FrameInvalid, FrameUnknownType
 from scalable.domain.producers import DeduplicationExpiry
 from scalable.domain.subscriptions import pending
+from scalable.domain.subscriptions.checkpoint import MAX_POSITIONS
 from scalable.domain.subscriptions.key_ranges import ALL_HASHES, Hashes
+from scalable.wire.load import TimeMs
 
 # Base classes and encoding
 #
@@ -19,6 +22,7 @@ MAX_BIGINT = 2**63 - 1
 Number = pending.Number
 BucketHash = pending.BucketHash
 HashBounds = tuple[BucketHash, BucketHash]
+SegmentIdText = Annotated[str, msgspec.Meta(pattern=r"^(0|[1-9][0-9]{0,18})\Z")]
 
 
 class Frame(msgspec.Struct, forbid_unknown_fields=True, tag_field="type", frozen=True, kw_only=True):
@@ -70,6 +74,24 @@ class Observed(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_only=
     counters: Annotated[dict[str, Number], msgspec.Meta(max_length=MAX_OBSERVED_COUNTERS)]
 
 
+class CheckpointBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_only=True):
+    """The JSON form of `scalable.domain.subscriptions.checkpoint.Checkpoint`."""
+
+    incarnation: Number
+    positions: Annotated[Mapping[SegmentIdText, Number], msgspec.Meta(max_length=MAX_POSITIONS)]
+    restored: Number = 0
+    timeline: Number = 0
+
+
+class Subscribe(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_only=True):
+    """How to create a QUEUE subscription if it is missing. The fields are those of `Register`."""
+
+    initial_position: Literal["earliest", "latest"] = "earliest"
+    start_time_ms: TimeMs | None = None
+    checkpoint: CheckpointBody | None = None
+    replicated: bool = False
+
+
 class Hello(Frame, frozen=True, tag="hello"):
     """The client's first frame, which opens the session.
 
@@ -93,6 +115,8 @@ class Hello(Frame, frozen=True, tag="hello"):
     """A consumer's first delivery limit; see `Window`. There is no limit by default."""
     recreate_topic: bool = False
     """Set by a new client's first lookup. Automatic creation then also applies to a deleted topic."""
+    subscribe: Subscribe | msgspec.UnsetType = msgspec.UNSET
+    """Set by a new queue consumer. It has no effect with a `subscription_id`. A 0.4 node rejects it."""
 
     @property
     def joined_subscription_id(self) -> int | None:

@@ -1,26 +1,14 @@
 """Frames exchanged between a consumer and the topic controller (PIP-468, Consumer Registration)."""
 
-from collections.abc import Iterator, Mapping
-from typing import Annotated, Literal
+from collections.abc import Iterator
+from typing import Literal
 
 import msgspec
 
-from scalable.domain.subscriptions.checkpoint import MAX_POSITIONS
 from scalable.domain.subscriptions.key_ranges import ALL_HASHES, Hashes
 from scalable.domain.subscriptions.pending import SyncRequest, SyncResponse
-from scalable.wire.frames.base import Frame, HashBounds, Number, ServerSent
+from scalable.wire.frames.base import CheckpointBody, Frame, HashBounds, Number, ServerSent
 from scalable.wire.load import TimeMs
-
-SegmentIdText = Annotated[str, msgspec.Meta(pattern=r"^(0|[1-9][0-9]{0,18})\Z")]
-
-
-class CheckpointBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_only=True):
-    """The JSON form of `scalable.domain.subscriptions.checkpoint.Checkpoint`."""
-
-    incarnation: Number
-    positions: Annotated[Mapping[SegmentIdText, Number], msgspec.Meta(max_length=MAX_POSITIONS)]
-    restored: Number = 0
-    timeline: Number = 0
 
 
 class HeldCheckpoint(CheckpointBody, forbid_unknown_fields=False, frozen=True, kw_only=True):

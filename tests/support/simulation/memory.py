@@ -24,6 +24,7 @@ from scalable.metadata.subscriptions import (
     AssignedUnit,
     AssignmentSnapshot,
     AssignmentVersion,
+    CursorOffsets,
     Ownerships,
     SubscriptionRecord,
     Window,
@@ -372,6 +373,12 @@ class Subscriptions:
 
     find = find_by_name = get = lock
 
+    def defer_lock(self, _: int) -> Callable[[], SubscriptionRecord]:
+        return self.lock
+
+    def find_with_session(self, _: object, __: str, consumer: str) -> tuple[SubscriptionRecord, str | None]:
+        return self._record, self._sessions.get(consumer)
+
     def lock_many(self, _: object) -> list[SubscriptionRecord]:
         return [self._record]
 
@@ -509,6 +516,10 @@ class Subscriptions:
             type=SubscriptionType.STREAM,
             restored_generation=0,
             units=tuple(units),
+            cursors={
+                cursor.key_range: CursorOffsets(cursor.position, cursor.passed, cursor.missed_from)
+                for cursor in get_storage().backlogs(incarnation=ID)
+            },
             consumers={name: each.epoch for name, each in self._pending.members.items()},
             exclusive=False,
             has_pending=bool(self._pending.keys),

@@ -61,7 +61,7 @@ class MemoryStore:
             (transaction.Atomic, "__enter__", None),
             (transaction.Atomic, "__exit__", None),
             (sessions, "acquire_leadership", sessions.Leadership(ID, ID, URLS[0], is_local=True)),
-            (controller, "require_lease", None),
+            (controller, "lock_lease", lambda: None),
             (sessions, "lost_leaderships", {}),
             (sessions, "orphaned_topics", []),
             (limits, "check_client", None),

@@ -15,12 +15,14 @@ from django.conf import settings
 from scalable.api.sessions.ack_batch import AckBatch
 from scalable.api.sessions.base import QueueSink, SubscriptionSession
 from scalable.api.sessions.lifetime import known_error, run_limited
+from scalable.api.sessions.positions import parse_start
 from scalable.api.sessions.queue.dispatcher import QueueDispatcher, queue_dispatchers
 from scalable.api.sessions.queue.reader import Attachment, QueueReader
 from scalable.domain.access import Subject
 from scalable.domain.errors import (
     FrameInvalid,
     PermitsExceeded,
+    ScalableError,
     SegmentNotFound,
     TopicDeleted,
 )
@@ -29,6 +31,7 @@ from scalable.domain.ranges import Range, Ranges, clip_ranges, count_offsets, ex
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.metadata.subscriptions import SubscriptionRecord, confirm_type
 from scalable.node.runtime import node
+from scalable.services import audit
 from scalable.services.messages import queues
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.storage.types import ClaimAck, ClaimUpdate
@@ -51,6 +54,7 @@ from scalable.wire.frames import (
     Renewed,
     SegmentDone,
     SegmentReopened,
+    Subscribe,
     WatchDrained,
     Window,
 )
@@ -99,15 +103,19 @@ class QueueSession(SubscriptionSession):
 
     async def open(self, hello: Hello) -> None:
         consumer = validate_part(hello.consumer or "", "consumer")
-        self.subscription = await node.coalesced.call(
-            subscriptions.find_subscription,
-            name=self.topic,
-            subscription=self.subscription_name,
-            kind=SubscriptionType.QUEUE,
-            incarnation=hello.incarnation,
-            subscription_id=hello.joined_subscription_id,
-            subject=self.subject,
-        )
+        if hello.subscribe and hello.joined_subscription_id is None:
+            self.subscription = await node.call(self._subscribe, hello.subscribe, hello.incarnation)
+        else:
+            self.subscription = await node.coalesced.call(
+                subscriptions.find_subscription,
+                name=self.topic,
+                subscription=self.subscription_name,
+                kind=SubscriptionType.QUEUE,
+                incarnation=hello.incarnation,
+                subscription_id=hello.joined_subscription_id,
+                subject=self.subject,
+            )
+
         self._dispatcher, self._reader = queue_dispatchers.join(self, consumer)
         self._reader.window.set_limit(hello.window_bytes)
         self._writer = self.spawn_detached(self._flush_loop())
@@ -126,6 +134,24 @@ class QueueSession(SubscriptionSession):
         if only := self.segment_connection:
             self.drained_at_start = clip_ranges(self.drained_at_start, only.segment_id, only.segment_id + 1)
         self.max_attached = max(self.max_attached, 2 * count_offsets(retained))
+
+    def _subscribe(self, request: Subscribe, incarnation: int | None) -> SubscriptionRecord:
+        """Find or create the subscription, with the same roles and audit events as the REST API."""
+        try:
+            return subscriptions.create_subscription(
+                name=self.topic,
+                subscription=self.subscription_name,
+                kind=SubscriptionType.QUEUE,
+                start=parse_start(request),
+                replicated=request.replicated,
+                incarnation=incarnation,
+                subject=self.subject,
+            )
+        except ScalableError as error:
+            if error.http_status not in audit.UNAUDITED_STATUSES:
+                target = f"{self.topic}/subscriptions/{self.subscription_name}"
+                audit.record_denied(action="subscription.create", target=target, outcome=error.code)
+            raise
 
     async def confirm_type(self) -> None:
         """Call this once the consumer's presence is recorded. Until then, the type can change."""

@@ -23,7 +23,6 @@ from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.node.notifier import notifier, subscription_key
 from scalable.node.runtime import node
 from scalable.services.subscriptions import lifecycle as subscriptions
-from scalable.utils.lookups import replayable
 from scalable.wire.frames import (
     Ack,
     Attach,
@@ -53,7 +52,15 @@ class StreamSession(SubscriptionSession):
     async def open(self, hello: Hello) -> None:
         consumer = validate_part(hello.consumer or "", "consumer")
         self.subscription = await node.coalesced.grouped.call(
-            hello.incarnation, self._find_subscription, consumer, hello
+            hello.incarnation,
+            subscriptions.find_assigned,
+            name=self.topic,
+            subscription=self.subscription_name,
+            incarnation=hello.incarnation,
+            subscription_id=hello.joined_subscription_id,
+            subject=self.subject,
+            consumer=consumer,
+            session_id=hello.session_id,
         )
         self._ownership = OwnershipVerifier(self.subscription, consumer, hello.session_id)
         self._acks = Acknowledgements(self._ownership, push=self.sink.push, send_error=self._reject_ack)
@@ -68,18 +75,6 @@ class StreamSession(SubscriptionSession):
         self.spawn(self.dispatcher.start_readers())
         self.spawn(self.dispatcher.deliver())
         self.spawn(self.dispatcher.report_skipped())
-
-    @replayable
-    def _find_subscription(self, consumer: str, hello: Hello) -> SubscriptionRecord:
-        found = subscriptions.find_assigned(
-            name=self.topic,
-            subscription=self.subscription_name,
-            incarnation=hello.incarnation,
-            subscription_id=hello.joined_subscription_id,
-            subject=self.subject,
-        )
-        subscriptions.verify_session(found.subscription_id, consumer, hello.session_id)
-        return found
 
     @property
     def readers(self) -> Mapping[KeyRange, SegmentReader]:

@@ -4,17 +4,16 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
-from datetime import datetime
 from time import monotonic
 from typing import NamedTuple, Unpack
 
 from scalable.client._utils import time_limit
-from scalable.client.admin.client import Admin
-from scalable.client.connection import ConnectionLost, ServiceAddress, Urls, logger, run_with_retries
-from scalable.client.consumer.base import DEFAULT_TIMEOUT_SECONDS, SingleTopicConsumer, State, to_unix_ms
+from scalable.client.connection import ConnectionLost, ServiceAddress, Urls, logger
+from scalable.client.consumer.base import DEFAULT_TIMEOUT_SECONDS, SingleTopicConsumer, State
 from scalable.client.consumer.dead_letter import DeadLetterPublisher, validate_max_deliveries
 from scalable.client.consumer.demand import Demand
 from scalable.client.consumer.options import QueueOptions
+from scalable.client.consumer.queue.connector import QueueConnector
 from scalable.client.consumer.queue.fetcher import TICK_FRACTION, QueueFetcher
 from scalable.client.consumer.queue.isolation import mark_batches
 from scalable.client.consumer.queue.receive_queue import QueueReceiveQueue
@@ -91,7 +90,6 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
     ) -> None:
         super().__init__(ServiceAddress(url, token), topic, subscription, serializer, options)
         self._max_poll_interval_seconds = options.get("max_poll_interval_seconds")
-        self._replicated = options.get("replicated", False)
         self._ack_timeout_seconds = options.get("ack_timeout_seconds")
         self._max_deliveries = max_deliveries = options.get("max_deliveries")
         _validate_options(self._ack_timeout_seconds, max_deliveries)
@@ -122,6 +120,12 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
             client=self.name,
             on_change=self._follow_topology,
             recreate_topic=self._recreates_topic,
+        )
+        self._connector = QueueConnector(
+            self._address,
+            self._membership,
+            initial_position=self._initial_position,
+            replicated=options.get("replicated", False),
         )
         self._fetchers: list[QueueFetcher] = []
         """One per socket. A socket can attach only a limited number of segments."""
@@ -162,10 +166,12 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
         """
         self._mark_started()
         try:
-            async with self._backoff.within(timeout_seconds, self._watch.backoff):
+            async with (
+                self._connector.socket_ready(),
+                self._backoff.within(timeout_seconds, self._watch.backoff),
+            ):
+                # The watch may create the topic, so the queue socket's `hello` waits for it.
                 await self._watch.start(timeout_seconds)
-                label = f"consumer {self.name}"
-                await run_with_retries(self._create_subscription, backoff=self._backoff, label=label)
                 self._run()
                 async with self._fetchers[0].backoff.within(timeout_seconds):
                     await self._wait_until_connected()
@@ -173,21 +179,6 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
         except BaseException:
             await self._stop()
             raise
-
-    async def _create_subscription(self) -> None:
-        if self._membership.inherited_ids is None:
-            await asyncio.to_thread(self._create_by_rest)
-
-    def _create_by_rest(self) -> None:
-        position = self._initial_position
-        with Admin(self._address.urls, self._address.token) as admin:
-            admin.create_subscription(
-                self.topic,
-                self.subscription,
-                kind="QUEUE",
-                initial_position=to_unix_ms(position) if isinstance(position, datetime) else position,
-                replicated=self._replicated,
-            )
 
     def _run(self) -> None:
         self._reservation_sender.start()
@@ -205,7 +196,7 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
 
     def _make_fetcher(self, socket: int) -> QueueFetcher:
         return QueueFetcher(
-            self._address,
+            self._connector,
             self._membership,
             receive_queue=self._receive_queue,
             prefetch=self._prefetch,

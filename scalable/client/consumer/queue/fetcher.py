@@ -10,15 +10,14 @@ from time import monotonic
 from scalable.client.connection import (
     Backoff,
     Connection,
-    ServiceAddress,
     error_from_frame,
     logger,
-    open_connection,
     race,
     run_with_retries,
 )
 from scalable.client.consumer.base import FRAME_RANGES, Membership, Prefetch, ReceiveWindow
 from scalable.client.consumer.demand import MessageWindow
+from scalable.client.consumer.queue.connector import QueueConnector
 from scalable.client.consumer.queue.receive_queue import PROCESSING_FRACTION, QueueReceiveQueue
 from scalable.client.consumer.queue.segment import QueueSegment
 from scalable.domain.errors import CursorReset, PositionInvalid, SegmentNotFound, StoredBatchLost
@@ -61,7 +60,7 @@ class QueueFetcher:
 
     def __init__(
         self,
-        address: ServiceAddress,
+        connector: QueueConnector,
         membership: Membership,
         *,
         receive_queue: QueueReceiveQueue,
@@ -72,7 +71,7 @@ class QueueFetcher:
         on_new_segments: Callable[[], None] = lambda: None,
         on_lost_batch: Callable[[StoredBatchLost], None] = lambda _: None,
     ) -> None:
-        self._address, self._membership = address, membership
+        self._connector, self._membership = connector, membership
         self._consumer, self._receive_queue, self._prefetch = membership.consumer, receive_queue, prefetch
         self._ack_timeout_seconds, self._socket = ack_timeout_seconds, socket
         self._on_change, self._on_lost_batch = on_change, on_lost_batch
@@ -130,16 +129,8 @@ class QueueFetcher:
                 )
 
     async def _session(self) -> None:
-        member = self._membership
         window = ReceiveWindow(self._prefetch, self._receive_queue.buffered_bytes)
-        connection = await open_connection(
-            self._address,
-            "queue",
-            member.topic,
-            member.subscription,
-            history=member.history,
-            hello=member.hello(window_bytes=window.limit_bytes),
-        )
+        connection = await self._connector.connect(window_bytes=window.limit_bytes)
         if self._receive_queue.demand is not None:
             self._message_window = MessageWindow(self._receive_queue.demand, self.wake)
         try:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import suppress
 from functools import partial
 from time import monotonic
 
@@ -18,7 +17,6 @@ from scalable.client.connection import (
     SpareSocket,
     error_from_frame,
     logger,
-    open_connection,
     race,
     run_with_retries,
 )
@@ -27,7 +25,6 @@ from scalable.client.consumer.stream.owned_range import OwnedRange, RangeState
 from scalable.client.consumer.stream.receive_queue import StreamReceiveQueue
 from scalable.domain.errors import (
     GenerationSuperseded,
-    HelloMissing,
     SegmentNotOwned,
     SessionSuperseded,
     StoredBatchLost,
@@ -197,13 +194,9 @@ class StreamFetcher:
         """Connect, if possible over the socket that was opened while the consumer registered."""
         member = self._membership
         hello = member.hello(window_bytes=window_bytes)
-        path = "consume", member.topic, member.subscription
-        if socket := await self._spare.take(address):
-            with suppress(HelloMissing):  # The node has stopped waiting.
-                return await open_connection(
-                    address, *path, hello=hello, history=member.history, socket=socket
-                )
-        return await open_connection(address, *path, hello=hello, history=member.history)
+        return await self._spare.connect(
+            address, "consume", member.topic, member.subscription, hello=hello, history=member.history
+        )
 
     async def _session(self) -> None:
         self._window = ReceiveWindow(

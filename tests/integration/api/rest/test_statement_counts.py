@@ -46,7 +46,7 @@ def test_statements_per_request(segments: int, monkeypatch: pytest.MonkeyPatch) 
         "delete": count("DELETE", "?force=true"),
     } == {
         "create": 15 + (segments > 1),
-        "subscribe": 13,
+        "subscribe": 9,
         "get": 1,
         "stats": 1,
         "split": 30,

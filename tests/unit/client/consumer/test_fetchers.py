@@ -14,6 +14,7 @@ import pytest
 from scalable.api.sessions.base import error_frame
 from scalable.client.connection import ServiceAddress
 from scalable.client.consumer.base import Membership, Prefetch
+from scalable.client.consumer.queue.connector import QueueConnector
 from scalable.client.consumer.queue.fetcher import QueueFetcher
 from scalable.client.consumer.queue.receive_queue import QueueReceiveQueue
 from scalable.client.consumer.stream.consumer import AsyncStreamConsumer
@@ -159,9 +160,10 @@ async def queueing() -> AsyncIterator[tuple[ScriptedNode, QueueFetcher, QueueRec
     node, changed = ScriptedNode(decoder(QueueClientFrame)), asyncio.Event()
     receive_queue = queue_frames.make_queue(0)
     async with serving(node) as url:
+        membership = Membership("c", TOPIC, "queue")
         fetcher = QueueFetcher(
-            ServiceAddress(url, "token"),
-            Membership("c", TOPIC, "queue"),
+            QueueConnector(ServiceAddress(url, "token"), membership),
+            membership,
             receive_queue=receive_queue,
             prefetch=Prefetch(1),
             ack_timeout_seconds=None,

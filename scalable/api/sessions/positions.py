@@ -1,0 +1,17 @@
+"""Convert the positions in a consumer's frames to those of the services."""
+
+from scalable.domain.subscriptions.checkpoint import Checkpoint
+from scalable.services.subscriptions.cursors import AtPositions, AtTime, Start
+from scalable.wire.frames import CheckpointBody, Register, Subscribe
+
+
+def parse_checkpoint(body: CheckpointBody) -> Checkpoint:
+    positions = {int(key): position for key, position in body.positions.items()}
+    return Checkpoint(body.incarnation, positions, body.restored, body.timeline)
+
+
+def parse_start(request: Register | Subscribe) -> Start:
+    if request.checkpoint is not None:
+        checkpoint = parse_checkpoint(request.checkpoint)
+        return AtPositions(checkpoint.positions, checkpoint.incarnation, checkpoint.timeline)
+    return request.initial_position if request.start_time_ms is None else AtTime(request.start_time_ms)

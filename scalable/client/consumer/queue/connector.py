@@ -1,0 +1,75 @@
+"""Open a queue consumer's sockets, and create its subscription with the first one."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import AbstractAsyncContextManager
+from datetime import datetime
+
+from msgspec.structs import replace
+
+from scalable.client.admin.client import Admin
+from scalable.client.connection import Connection, ServiceAddress, SpareSocket
+from scalable.client.consumer.base import Membership, registration, to_unix_ms
+from scalable.client.consumer.options import InitialPosition
+from scalable.domain.errors import FrameInvalid
+from scalable.wire.frames import Hello, Subscribe
+
+
+class QueueConnector:
+    """Only a consumer that has never joined creates the subscription, so a deleted one stays deleted."""
+
+    def __init__(
+        self,
+        address: ServiceAddress,
+        membership: Membership,
+        *,
+        initial_position: InitialPosition = "earliest",
+        replicated: bool = False,
+    ) -> None:
+        self._address, self._membership = address, membership
+        self._initial_position, self._replicated = initial_position, replicated
+        self._spare = SpareSocket()
+
+    def socket_ready(self) -> AbstractAsyncContextManager[None]:
+        """Open a socket in the background, for the first `connect` within the block."""
+        member = self._membership
+        return self._spare.kept_ready(self._address, "queue", member.topic, member.subscription)
+
+    async def connect(self, *, window_bytes: int) -> Connection:
+        hello = self._membership.hello(window_bytes=window_bytes)
+        if hello.subscription_id is not None:
+            return await self._open(hello)
+
+        try:
+            return await self._open(replace(hello, subscribe=self._describe_subscription()))
+        except FrameInvalid:
+            # A 0.4 node does not know the field, and no node takes a very large checkpoint in a `hello`.
+            await asyncio.to_thread(self._create_by_rest)
+            return await self._open(hello)
+
+    async def _open(self, hello: Hello) -> Connection:
+        member = self._membership
+        return await self._spare.connect(
+            self._address, "queue", member.topic, member.subscription, hello=hello, history=member.history
+        )
+
+    def _describe_subscription(self) -> Subscribe:
+        start = registration(self._initial_position)
+        return Subscribe(
+            initial_position=start.initial_position,
+            start_time_ms=start.start_time_ms,
+            checkpoint=start.checkpoint,
+            replicated=self._replicated,
+        )
+
+    def _create_by_rest(self) -> None:
+        position = self._initial_position
+        with Admin(self._address.urls, self._address.token) as admin:
+            admin.create_subscription(
+                self._membership.topic,
+                self._membership.subscription,
+                kind="QUEUE",
+                initial_position=to_unix_ms(position) if isinstance(position, datetime) else position,
+                replicated=self._replicated,
+            )
