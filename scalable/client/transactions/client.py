@@ -65,6 +65,7 @@ class _Multiplexer:
         self._connection = connection
         self._request_ids = count(1)
         self._responses: dict[int | None, asyncio.Future[TransactionStatus | Exception]] = {}
+        self._answered_at = -inf
         self._reader = asyncio.create_task(self._read(), name="transaction responses")
 
     async def request(self, make_frame: Callable[[int], Frame]) -> TransactionStatus:
@@ -73,18 +74,34 @@ class _Multiplexer:
         try:
             async with time_limit(RESPONSE_TIMEOUT_SECONDS):
                 await self._connection.send(make_frame(request_id))
-                result: TransactionStatus | Exception = await response
+            await self._wait_unless_silent(response)
         finally:
             del self._responses[request_id]
+
+        result: TransactionStatus | Exception = response.result()
         if isinstance(result, Exception):
             raise result
         return result
+
+    async def _wait_unless_silent(self, response: asyncio.Future[TransactionStatus | Exception]) -> None:
+        """Raise TimeoutError if the node answers no request for too long.
+
+        A node that works through a long queue is not silent. Repeating the queue would only make it longer.
+        """
+        now = asyncio.get_running_loop().time
+        sent_at = now()
+        while not response.done():
+            remaining_seconds = max(sent_at, self._answered_at) + RESPONSE_TIMEOUT_SECONDS - now()
+            if remaining_seconds <= 0:
+                raise TimeoutError
+            await asyncio.wait([response], timeout=remaining_seconds)
 
     async def _read(self) -> None:
         failure: Exception = ConnectionLost(1000, "the connection was closed")
         try:
             while True:
                 frame = await self._connection.receive()
+                self._answered_at = asyncio.get_running_loop().time()
                 if isinstance(frame, TransactionStatus):
                     self._respond(frame.request_id, frame)
                 elif isinstance(frame, ErrorFrame):
