@@ -6,7 +6,7 @@ an entry completely or not at all.
 
 import asyncio
 from collections import deque
-from collections.abc import Coroutine, Sequence
+from collections.abc import Coroutine, Iterable, Sequence
 from contextlib import AsyncExitStack
 from itertools import islice
 from typing import Any, NamedTuple
@@ -59,6 +59,7 @@ ENTRY_ERRORS = (
     errors.TooLarge,
     errors.TransactionAborted,
     errors.TransactionCommitted,
+    errors.TransactionConflict,
     errors.TransactionExpired,
     errors.TransactionSequenceUsed,
     errors.TransactionTooLarge,
@@ -86,6 +87,24 @@ class Waiting(NamedTuple):
     @property
     def size_bytes(self) -> int:
         return len(self.entry) + BATCH_MEMORY_BYTES
+
+
+def _select_leading(queue: Iterable[Waiting], limit: int) -> list[Waiting]:
+    """Return the entries that can share a request, whatever their transactions.
+
+    An entry that may repeat one of another transaction must wait. Only the stored original shows whether a
+    receipt for the duplicate would lose its messages.
+    """
+    selected: list[Waiting] = []
+    transaction_ids: set[UUID | None] = set()
+    highest_sequence_id = -1
+    for waiting in islice(queue, limit):
+        transaction_ids.add(waiting.transaction_id)
+        if len(transaction_ids) > 1 and waiting.sequence_id <= highest_sequence_id:
+            break
+        selected.append(waiting)
+        highest_sequence_id = max(highest_sequence_id, waiting.sequence_id)
+    return selected
 
 
 class Producer:
@@ -309,18 +328,18 @@ class Producer:
 
     async def _convert(self) -> list[Bundle]:
         """Convert as many leading entries as one request can take, and count them in `_attempted`."""
-        transaction, self._attempted = self._waiting[0].transaction_id, 0
+        self._attempted = 0
         free_messages, free_bytes = await self._session.wait_for_room()
         free_batches, bundles = MAX_REQUEST_BATCHES, list[Bundle]()
-        for waiting in list(islice(self._waiting, 1 if self._retry_singly else MAX_REQUEST_BATCHES)):
-            if waiting.transaction_id != transaction or min(free_batches, free_messages, free_bytes) <= 0:
+        for waiting in _select_leading(self._waiting, 1 if self._retry_singly else MAX_REQUEST_BATCHES):
+            if min(free_batches, free_messages, free_bytes) <= 0:
                 break
             self._attempted += 1
-            entry = split_entry(waiting.entry)
+            entry, transaction = split_entry(waiting.entry), waiting.transaction_id
             if entry.metadata.encryption_keys and entry.metadata.num_messages_in_batch > 1:
                 await self._check_encrypted_batch()
             mark = await self._deduplicator.mark(waiting.sequence_id, entry, transaction)
-            if not (bundles and bundles[-1].add(entry, mark)):
+            if transaction or not (bundles and bundles[-1].add(entry, mark)):
                 await fairness.current().wait_for_time_slice()
                 bundles.append(Bundle(entry, mark, transaction))
             if bundles[-1].is_open:

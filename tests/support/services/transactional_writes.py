@@ -7,6 +7,7 @@ from scalable.services.messages import appends
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.postgres.appends import validate_batches
 from scalable.storage.types import AppendRequest, AppendResult
+from scalable.utils import prepared
 from tests.support.services.transactions import OWNER, begin
 from tests.support.storage import batch
 from tests.support.topology import read_layout
@@ -31,6 +32,14 @@ def send_open(topic: TopicRecord, numbers: range) -> UUID:
     transaction_id = begin()
     send(topic, numbers, transaction_id)
     return transaction_id
+
+
+def list_writers(topic: TopicRecord) -> list[tuple[UUID | None, str]]:
+    """Return the transaction of each batch in segment 0, and the database transaction that has stored it."""
+    statement = """
+        SELECT b.transaction_id, b.xmin::text FROM segment_batch b JOIN segment_log l USING (log_id)
+        WHERE l.incarnation = %s AND l.segment_id = 0 ORDER BY b.base_offset"""
+    return [(row[0], row[1]) for row in prepared.execute(statement, [topic.incarnation])]
 
 
 def commit(transaction_id: UUID) -> None:

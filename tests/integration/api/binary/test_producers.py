@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
+from django.db.transaction import atomic
 
 from scalable.api.binary.deduplication import apply_mark
 from scalable.api.binary.errors import ServerError
@@ -21,6 +22,7 @@ from scalable.services import transactions
 from scalable.services.messages import appends
 from scalable.services.subscriptions.lifecycle import list_subscriptions
 from scalable.storage.types import AppendRequest
+from scalable.utils import prepared
 from tests.support import plain_http
 from tests.support.binary import RawClient
 from tests.support.binary_producer import (
@@ -32,6 +34,7 @@ from tests.support.binary_producer import (
     single_entry,
 )
 from tests.support.processes import LiveNode
+from tests.support.services.transactional_writes import list_writers
 from tests.support.topology import drive, make_topic, read_all, request
 from tests.support.waiting import TIMEOUT_SECONDS, wait_until
 
@@ -182,6 +185,36 @@ def test_aborted_sequence_id_is_not_confirmed(client: RawClient, admin: Admin, t
 
     assert repeated.error == ServerError.NOT_ALLOWED
     assert read_all(topic) == ["c"]
+
+
+def test_concurrent_transactions_share_commits_but_no_sequence_id(
+    client: RawClient, admin: Admin, topic: TopicRecord
+) -> None:
+    admin.set_deduplication(NAMESPACE, True)
+    open_producer(client, SEGMENT, producer_name="p")
+    *ids, rival_id = [
+        transactions.begin(subject=Subject("admin", superuser=True)).transaction_id for _ in range(9)
+    ]
+
+    def submit(sequence_id: int, transaction_id: uuid.UUID | None) -> None:
+        halves = (transaction_id or uuid.UUID(int=0)).bytes
+        most, least = (int.from_bytes(half, signed=True) for half in (halves[:8], halves[8:]))
+        command = send_command(sequence_id, txnid_most_bits=most, txnid_least_bits=least)
+        client.send(command, single_entry(b"a", sequence_id))
+
+    senders = [None, ids[0], None, *ids[1:]]
+    with atomic():  # The first append waits, and the others queue up behind it.
+        prepared.execute("SELECT FROM segment_log WHERE incarnation = %s FOR UPDATE", [topic.incarnation])
+        for sequence_id, transaction_id in enumerate(senders):
+            submit(sequence_id, transaction_id)
+        submit(len(senders) - 1, rival_id)
+        client.request(commands.Ping(), commands.Pong)
+
+    assert [client.expect(commands.SendReceipt).sequence_id for _ in senders] == list(range(len(senders)))
+    assert client.expect(commands.SendError).error == ServerError.NOT_ALLOWED
+    rows = list_writers(topic)
+    assert [transaction_id for transaction_id, _ in rows] == senders
+    assert len({database_transaction for _, database_transaction in rows}) <= 2
 
 
 def test_unsupported_producers_are_refused_with_a_reason(client: RawClient, topic: TopicRecord) -> None:

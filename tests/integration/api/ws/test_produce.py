@@ -10,7 +10,6 @@ from scalable.domain.operations import Outcome
 from scalable.services.operations import requests as operation_requests
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics.lifecycle import TopicRecord
-from scalable.utils import prepared
 from scalable.wire.frames import (
     ErrorFrame,
     Publish,
@@ -27,7 +26,7 @@ from scalable.wire.frames import (
 from scalable.wire.records.batch import Codec, Record, decode_batch, encode_batch
 from tests.support.services.corrupt_batches import corrupt_batch
 from tests.support.services.pages import read_page
-from tests.support.services.transactional_writes import abort, commit
+from tests.support.services.transactional_writes import abort, commit, list_writers
 from tests.support.services.transactions import begin
 from tests.support.topology import ACTOR, drive, make_topic
 from tests.support.values import non_null
@@ -264,8 +263,7 @@ async def test_batches_of_different_transactions_share_a_commit(
         await peer.connection.send(encode_publish(*batches))
         assert [(await peer.expect(Receipt)).base_offset for _ in ids] == list(range(len(ids)))
 
-    statement = "SELECT transaction_id, xmin::text FROM segment_batch ORDER BY base_offset"
-    rows = await run_sync(prepared.execute, statement)
+    rows = await run_sync(list_writers, topic)
     assert [transaction_id for transaction_id, _ in rows] == ids
     assert len({database_transaction for _, database_transaction in rows}) == 1
 

@@ -266,8 +266,9 @@ async def test_individual_acknowledgements_end_independently(
         assert numbers(await take(consumer, 2)) == [0, 2]
 
 
-def count_reservations() -> int:
-    ((count,),) = prepared.execute("SELECT count(*) FROM transaction_hold")
+def count_reservations(transaction_ids: list[str]) -> int:
+    statement = "SELECT count(*) FROM transaction_hold WHERE transaction_id::text = ANY (%s)"
+    ((count,),) = prepared.execute(statement, [transaction_ids])
     return int(count)
 
 
@@ -284,10 +285,11 @@ async def test_concurrent_transactions_do_not_wait_for_each_others_responses(
             acknowledge(first, transaction=transaction)
 
         opened = [await transactions.begin() for _ in messages]
+        ids = [transaction.transaction_id for transaction in opened]
         proxy.pause_responses()
         for message, transaction in zip(messages, opened, strict=True):
             acknowledge(message, transaction=transaction)
-        await eventually(lambda: run_sync(lambda: count_reservations() == concurrency), "all reservations")
+        await eventually(lambda: run_sync(lambda: count_reservations(ids) == concurrency), "all reservations")
 
         proxy.cut()  # All the responses are lost, so the consumer repeats its requests.
         proxy.resume_responses()
