@@ -5,7 +5,6 @@ from typing import Any
 from uuid import UUID
 
 import pytest
-from msgspec.structs import replace
 
 from scalable.api.sessions.stream.dispatcher import SegmentReader
 from scalable.domain.errors import (
@@ -24,15 +23,16 @@ from scalable.services.subscriptions.cursors import AtPositions, AtTime
 from scalable.services.subscriptions.lifecycle import ReadPosition, create_subscription
 from scalable.services.subscriptions.peek import peek
 from scalable.services.topics.lifecycle import TopicRecord
+from scalable.services.transactions import build_reference
 from scalable.storage.postgres.appends import validate_batches
 from scalable.storage.registry import get_storage
-from scalable.storage.types import MAX_BATCHES_AHEAD, SegmentKey
+from scalable.storage.types import MAX_BATCHES_AHEAD, AppendRequest, SegmentKey
 from scalable.utils import prepared
 from scalable.wire.frames import Attach
 from tests.support.rest.client import NAMESPACE, Rest
 from tests.support.services.aged_topics import set_retention, split, subscribe
-from tests.support.services.transactional_writes import abort, build_request, commit, send, send_open
-from tests.support.services.transactions import begin
+from tests.support.services.transactional_writes import abort, commit, send, send_open
+from tests.support.services.transactions import OWNER, begin
 from tests.support.storage import delayed
 from tests.support.topology import make_topic, read_all, read_layout
 
@@ -153,10 +153,9 @@ def test_acknowledgements_neither_pass_a_pin_nor_expose_aborted_messages(topic: 
 def test_queue_passes_a_long_run_of_aborted_delayed_batches(topic: TopicRecord) -> None:
     key, running = SegmentKey(topic.incarnation, 0), begin()
     create_subscription(name=topic.name, subscription="queue", kind=SubscriptionType.QUEUE)
-    batches = validate_batches(0, [delayed(0, 1)]) * (MAX_BATCHES_AHEAD + 1)
-    appends.append(
-        topic.name, replace(build_request(topic, range(1), running), batches=batches, producer=None)
-    )
+    reference = build_reference(OWNER, running)
+    batches = validate_batches(0, [delayed(0, 1)], reference) * (MAX_BATCHES_AHEAD + 1)
+    appends.append(topic.name, AppendRequest(topic.incarnation, batches))
     send(topic, range(1))
     assert claim_offsets(key) == []
     abort(running)
