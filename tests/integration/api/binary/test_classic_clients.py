@@ -3,6 +3,7 @@
 import re
 import time
 from contextlib import suppress
+from datetime import datetime
 from functools import partial
 from typing import Any
 from unittest.mock import patch
@@ -20,8 +21,19 @@ from scalable.services.subscriptions.backlog import Backlog, read_backlog
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey
+from scalable.utils import prepared
 from scalable.wire.records.batch import Record, encode_batch
-from tests.support.classic import EARLIEST, KEYS, by_key, connect, name_of, numbers, receive, send
+from tests.support.classic import (
+    EARLIEST,
+    KEYS,
+    by_key,
+    connect,
+    name_of,
+    numbers,
+    receive,
+    send,
+    wait_for_backlog,
+)
 from tests.support.processes import QUICK_FAILOVER, LiveNode, ProcessFactory
 from tests.support.services import transactional_writes
 from tests.support.services.aged_topics import split
@@ -331,6 +343,24 @@ def test_pattern_consumer_reads_matching_topics_and_unsubscribes(client: Any, ad
     assert sorted(numbers(receive(consumer, 2))) == [0, 1]
     consumer.unsubscribe()
     assert [admin.list_subscriptions(topic.name) for topic in topics] == [[], [], []]
+
+
+def test_node_renews_every_claim_of_a_shared_consumer(processes: ProcessFactory) -> None:
+    def read_deadlines() -> dict[tuple[int, int], datetime]:
+        rows = prepared.execute("SELECT cursor_id, first_offset, due_at FROM segment_pending")
+        return {(cursor_id, offset): due_at for cursor_id, offset, due_at in rows}
+
+    node, topic = processes.node(SCALABLE_QUEUE_ACK_TIMEOUT_SECONDS="6"), make_topic(segments=3)
+    with connect(node) as client, Admin(node.url, node.admin_token) as admin:
+        consumer = subscribe(client, topic, Type.Shared)
+        send(client, topic, range(30), batch_messages=1)
+        for message in receive(consumer, 30)[::2]:
+            consumer.acknowledge(message)
+        wait_for_backlog(admin, topic, 15)
+
+        before = read_deadlines()
+        wait_until(lambda: all(due_at > before[key] for key, due_at in read_deadlines().items()))
+        assert prepared.execute("SELECT DISTINCT deliveries FROM segment_pending") == [(1,)]
 
 
 def test_consumers_continue_on_the_next_leader(processes: ProcessFactory) -> None:
