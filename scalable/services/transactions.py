@@ -313,7 +313,7 @@ def add_reservations(
 
     parts = _locate_pending(subscription, parts)
     while parts:
-        errors |= {part.request_index: error for part in parts if (error := _check_part(part))}
+        errors |= {part.request_index: refusal for part in parts if (refusal := _check_part(part))}
         parts = [part for part in parts if part.request_index not in errors]
         group, parts = parts[:MAX_GROUP_RESERVATIONS], parts[MAX_GROUP_RESERVATIONS:]
 

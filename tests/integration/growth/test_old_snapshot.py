@@ -65,7 +65,7 @@ DELETE FROM transaction_participant;
 """
 
 
-def execute(statement: str, values: dict[str, object] | None = None) -> None:
+def execute(statement: str, values: dict[str, Any] | None = None) -> None:
     with connection.cursor() as cursor:
         cursor.execute(statement, values)
 
@@ -128,9 +128,7 @@ class OrderedWorker(Application):
 
     key_ids = count()
 
-    def __init__(
-        self,
-    ) -> None:
+    def __init__(self) -> None:
         super().__init__()
         self.group = Group(self.topic, exclusive=False)
         self.group.join("a")
@@ -211,9 +209,7 @@ def test_ordered_worker_ignores_finished_keys() -> None:
 class QueueWorker(Application):
     """The first job is delayed, so the cursor's position stays at 0."""
 
-    def __init__(
-        self,
-    ) -> None:
+    def __init__(self) -> None:
         super().__init__()
         self.subscription = create_subscription(
             name=self.topic.name, subscription="s", kind=SubscriptionType.QUEUE
@@ -269,9 +265,7 @@ def test_queue_ignores_finished_jobs() -> None:
 class Pipeline(Application):
     """Writes to its topic and acknowledges there, as a classic consumer does."""
 
-    def __init__(
-        self,
-    ) -> None:
+    def __init__(self) -> None:
         super().__init__()
         self.subscription = Group(self.topic).subscription
 

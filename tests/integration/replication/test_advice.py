@@ -530,9 +530,9 @@ def test_limit_that_rejects_a_split_is_raised(operator: Operator) -> None:
 def test_failed_split_is_retried(operator: Operator) -> None:
     overload(operator)
     operation_id = find_unfinished_operation()
-    lease = operations.take_lease(operation_id, runner="test", seconds=60)
-    assert lease is not None
-    operations.fail(lease, {"code": "internal"})
+    leased = operations.take_lease(operation_id, runner="test", seconds=60)
+    assert leased is not None
+    operations.fail(leased.lease, {"code": "internal"})
     overload(operator)
     operator.expect("overload", "OPERATION_FAILED", "retry it")
 

@@ -36,13 +36,14 @@ class Client:
 async def client(
     transactional_db: None, redis_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[Client]:
-    async def start_turn(caller: Caller) -> None:
-        client.turns.append(0)
+    counting = Client()
 
-    client = Client()
+    async def start_turn(caller: Caller) -> None:
+        counting.turns.append(0)
+
     monkeypatch.setattr(Caller, "wait_for_time_slice", start_turn)
     await node.start()
-    yield client
+    yield counting
     await node.stop()
 
 
