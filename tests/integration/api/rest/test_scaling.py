@@ -2,6 +2,7 @@
 
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from unittest.mock import Mock
 
 import pytest
 from django.db import transaction
@@ -50,7 +51,8 @@ def test_simulation_shows_what_actually_happened(rest: Rest, monkeypatch: pytest
     assert before["actual"] == before["current"]
     rest.call("POST", f"{NAMESPACE}/orders/autoScalePolicy", {"enabled": False})
     for after_ms, operation in ((65_000, "split/0"), (125_000, "merge/1/2"), (300_000, "split/3")):
-        monkeypatch.setattr(executor, "database_now", partial(to_datetime, before["fromMs"] + after_ms))
+        fetch_now = partial(to_datetime, before["fromMs"] + after_ms)
+        monkeypatch.setattr(executor, "NOW", Mock(defer=Mock(return_value=fetch_now)))
         complete_operation(rest, f"{NAMESPACE}/orders/{operation}")
     result = rest.call("POST", SIMULATE, {}).json()
     actual = result["actual"]
