@@ -28,7 +28,7 @@ from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.pending import PendingKey
 from scalable.domain.timelines import LostRange
 from scalable.metadata import losses, retention, stats, stats_schedule
-from scalable.metadata.pending import write_keys
+from scalable.metadata.pending import raise_floor, write_keys
 from scalable.metadata.replication import progress, sources
 from scalable.metadata.replication.links import record_gap
 from scalable.models import Namespace, Topic
@@ -123,7 +123,8 @@ def populate(topic: TopicRecord, node_id: Any) -> None:
     controller.register_consumer(  # The takeover leaves suspects.
         leader=leader, subscription_id=found.subscription_id, consumer="consumer", session_id="next"
     )
-    write_keys(found.subscription_id, [PendingKey(1, 1, due_at_ms=0)])
+    write_keys(found.subscription_id, [PendingKey(1, 1, due_at_ms=1)])
+    raise_floor(found.subscription_id, now_ms=1)
     produce(topic, segment_id=1)
     consume_as_queue(topic, segment_id=1)
     change_layout(topic)
