@@ -153,7 +153,8 @@ def test_defaults_of_the_database_do_not_reach_the_sessions(database: DatabaseWr
     query = "SELECT name, setting FROM pg_settings WHERE name = ANY(%s) ORDER BY name"
     names = [list(UNSUITABLE_DEFAULTS)]
     timeline = current_timeline()
-    expected = connections["default"].connection.execute(query, names).fetchall()
+    with _connect(timeline) as with_suitable_defaults:
+        expected = with_suitable_defaults.execute(query, names).fetchall()
 
     with database_defaults(UNSUITABLE_DEFAULTS), _connect(timeline) as of_event_loop:
         assert of_event_loop.execute(query, names).fetchall() == expected

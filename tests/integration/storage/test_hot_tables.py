@@ -60,8 +60,9 @@ def old_snapshot(storage: SegmentStorage) -> Iterator[None]:
     """Block vacuum by holding a snapshot open for the duration of the test."""
     connection = connections.create_connection("default")
     with connection.cursor() as cursor:
-        cursor.execute("SET idle_in_transaction_session_timeout = 0")
         cursor.execute("BEGIN ISOLATION LEVEL REPEATABLE READ")
+        # The connection returns to the pool, so the setting must end with the transaction.
+        cursor.execute("SET LOCAL idle_in_transaction_session_timeout = 0")
         cursor.execute("SELECT count(*) FROM segment_log")
         yield
         cursor.execute("ROLLBACK")
