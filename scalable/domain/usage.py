@@ -47,7 +47,13 @@ def _subtract(later: int | None, earlier: int | None) -> int | None:
 
 @dataclass(frozen=True, slots=True)
 class NodeUsage:
-    """What a node measured in its last window. `cpu_ratio` is a fraction of one core."""
+    """What a node measured in its last window.
+
+    Attributes:
+        cpu_ratio: The CPU use as a fraction of one core.
+        cpu_limit_cores: What the node can use: one core, or its control group's quota if that is lower.
+            Version 0.4 does not report it.
+    """
 
     cpu_ratio: float
     loop_delay_ms: float
@@ -56,6 +62,12 @@ class NodeUsage:
     is_saturated: bool
     database: DatabaseRates | None
     is_disk_full: bool = False
+    cpu_limit_cores: float | None = None
+
+    @property
+    def limit_ratio(self) -> float:
+        """The CPU use as a fraction of the node's limit, or of one core if the limit is unknown."""
+        return self.cpu_ratio / (self.cpu_limit_cores or 1)
 
 
 class Saturation:
@@ -65,16 +77,16 @@ class Saturation:
         self._busy: deque[bool] = deque(maxlen=RECENT_WINDOWS)
         self._is_saturated = False
 
-    def update(self, *, cpu_ratio: float, loop_delay_ms: float) -> bool:
+    def update(self, *, limit_ratio: float, loop_delay_ms: float) -> bool:
         """Add a window, and return whether the node is saturated."""
-        self._busy.append(cpu_ratio >= BUSY_CPU_RATIO or loop_delay_ms >= BUSY_LOOP_DELAY_MS)
+        self._busy.append(limit_ratio >= BUSY_CPU_RATIO or loop_delay_ms >= BUSY_LOOP_DELAY_MS)
         busy = sum(self._busy)
         self._is_saturated = busy > RECOVERED_WINDOWS if self._is_saturated else busy >= SATURATED_WINDOWS
         return self._is_saturated
 
 
 def describe_saturation(usage: NodeUsage) -> str:
-    if usage.cpu_ratio < BUSY_CPU_RATIO and usage.loop_delay_ms >= BUSY_LOOP_DELAY_MS:
+    if usage.limit_ratio < BUSY_CPU_RATIO and usage.loop_delay_ms >= BUSY_LOOP_DELAY_MS:
         return (
             "Its clients wait although it uses less than a core."
             " Check its CPU limit and the other processes on its host."

@@ -15,6 +15,7 @@ from scalable.node.connections import connection_registry
 from scalable.node.executor import Call
 from scalable.node.sampling import sampler
 from scalable.storage.postgres import disk
+from scalable.utils.cpu_limit import read_cpu_limit_cores
 
 PROBE_SECONDS = 0.25
 
@@ -45,14 +46,20 @@ class UsageMeter:
             delays.append(await _measure_delay_seconds())
         cpu_ratio = round((time.process_time() - cpu_seconds) / elapsed_seconds, 3)
         loop_delay_ms = round(fmean(delays) * 1000, 1)
+        limit_cores = read_cpu_limit_cores()
+        is_saturated = self._saturation.update(
+            limit_ratio=cpu_ratio / limit_cores, loop_delay_ms=loop_delay_ms
+        )
+
         self.latest = NodeUsage(
             cpu_ratio=cpu_ratio,
             loop_delay_ms=loop_delay_ms,
             connections=len(connection_registry),
             rates=Traffic(*map(sub, astuple(sampler.totals), totals)).rates(round(elapsed_seconds * 1000)),
-            is_saturated=self._saturation.update(cpu_ratio=cpu_ratio, loop_delay_ms=loop_delay_ms),
+            is_saturated=is_saturated,
             database=self._database_rates,
             is_disk_full=self.is_disk_full,
+            cpu_limit_cores=limit_cores,
         )
 
     async def measure_database(self, call: Call) -> None:

@@ -9,7 +9,7 @@ IDLE, BUSY, STARVED = (0.1, 1), (0.95, 5), (0.3, 200)
 
 def observe(windows: list[tuple[float, int]]) -> list[bool]:
     saturation = Saturation()
-    return [saturation.update(cpu_ratio=cpu, loop_delay_ms=delay_ms) for cpu, delay_ms in windows]
+    return [saturation.update(limit_ratio=cpu, loop_delay_ms=delay_ms) for cpu, delay_ms in windows]
 
 
 def test_bursts_and_a_long_pause_do_not_saturate() -> None:
