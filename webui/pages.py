@@ -26,7 +26,7 @@ SIDEBAR = {
     ),
     "Scaling": (
         Page("autoscaler", "Autoscaler", "gauge", has_time_range=True),
-        Page("reports", "Load reports", "chart-column"),
+        Page("reports", "Capacity and usage", "chart-column"),
         Page("operations", "Operations", "split"),
         Page("schedules", "Schedules and jobs", "calendar-clock", needs_topics=False),
     ),

@@ -191,6 +191,11 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.resource }} uses over 80% of its {{ $labels.quota }} quota"
+      - alert: ScalableCapacityRunningOut
+        expr: max by (resource, subject) (scalable_problem_start_timestamp_seconds{subject=~"outlook/.+", kind="quota"})
+        labels: {severity: warning}
+        annotations:
+          summary: 'A resource runs out within two weeks: {{ $labels.subject }}{{ with $labels.resource }} of {{ . }}{{ end }}'
       - alert: ScalableLimitNearlyReached
         expr: max by (resource, limit) (scalable_limit_usage_ratio) > 0.8
         for: 5m

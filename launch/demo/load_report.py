@@ -1,4 +1,4 @@
-"""Fill the console's page "Load reports" after the demo, instead of waiting for the nightly job."""
+"""Fill the console's page "Capacity and usage" after the demo, instead of waiting for the nightly job."""
 
 import os
 import time
@@ -25,7 +25,7 @@ def request_load_report(services: RunningServices, report: Report) -> None:
     except (ScalableError, ConnectionLost, OSError) as error:
         report(f"could not create today's load report: {error}")
     else:
-        report("creating today's report for the console's page Load reports")
+        report("creating today's report for the console's page Capacity and usage")
 
 
 def _wait_for_new_file(location: str) -> None:

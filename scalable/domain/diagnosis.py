@@ -72,6 +72,8 @@ def reaches(value: float, threshold: int) -> bool:
 
 SUBSCRIPTION_SUBJECT = "subscriptions/"
 """Tells a subscription from a peer in the subject of a replication problem."""
+OUTLOOK_SUBJECT = "outlook/"
+"""Starts the subject of a quota problem that the capacity report predicts."""
 
 
 class Resource(NamedTuple):

@@ -10,9 +10,10 @@ from django.db.models import Case, Count, Exists, F, OuterRef, Q, QuerySet, Sum,
 from django.db.models.functions import Coalesce
 
 from scalable.domain import replication
-from scalable.domain.access import SYSTEM_TENANT
+from scalable.domain.access import SYSTEM_TENANT, Scope
 from scalable.domain.diagnosis import (
     KINDS,
+    OUTLOOK_SUBJECT,
     SUBSCRIPTION_SUBJECT,
     LinkFacts,
     Problem,
@@ -35,7 +36,6 @@ from scalable.utils import prepared
 
 # Stored problems
 
-Topics = QuerySet[Topic]
 ROWS_PER_STATEMENT = 1_000
 _COLUMNS = tuple(each.name for each in fields(Problem) if each.name != "problem_id")
 _ORDER = (
@@ -45,6 +45,21 @@ _ORDER = (
     "pk",
 )
 """The same order as `Problem.rank`."""
+
+
+IS_OUTLOOK = Q(kind="quota", subject__startswith=OUTLOOK_SUBJECT)
+
+
+class Audience(NamedTuple):
+    """Whose problems to read.
+
+    The outlook of a tenant or namespace rests on all of its topics, so it must also lie in one of `scopes`,
+    unless that is None. `with_cluster` adds the outlooks of the cluster's resources.
+    """
+
+    topics: QuerySet[Topic]
+    scopes: Collection[Scope] | None
+    with_cluster: bool
 
 
 class Stored(NamedTuple):
@@ -94,11 +109,9 @@ def delete(problems: Iterable[Problem]) -> None:
     ProblemRow.objects.filter(pk__in=[problem.problem_id for problem in problems]).delete()
 
 
-def list_problems(
-    topics: QuerySet[Topic], *, kind: ProblemKind | None, limit: int, offset: int
-) -> list[Problem]:
-    """Return a page of the problems that affect these topics, most urgent first."""
-    rows = _affecting(topics).filter(kind__in=[kind] if kind else KINDS)
+def list_problems(audience: Audience, *, kind: ProblemKind | None, limit: int, offset: int) -> list[Problem]:
+    """Return a page of the problems that affect the audience, most urgent first."""
+    rows = _affecting(audience).filter(kind__in=[kind] if kind else KINDS)
     return _to_problems(rows.order_by(*_ORDER)[offset : offset + limit])
 
 
@@ -107,16 +120,16 @@ def list_matching(condition: Q, *, limit: int) -> list[Problem]:
     return _to_problems(_current().filter(condition).order_by(*_ORDER)[:limit])
 
 
-def count_problems(topics: QuerySet[Topic]) -> dict[tuple[Any, Severity], int]:
-    """Count the problems that affect these topics, by kind and severity."""
-    rows: Any = _affecting(topics).values_list("kind", "severity").annotate(count=Count("pk"))
+def count_problems(audience: Audience) -> dict[tuple[Any, Severity], int]:
+    """Count the problems that affect the audience, by kind and severity."""
+    rows: Any = _affecting(audience).values_list("kind", "severity").annotate(count=Count("pk"))
     return {(kind, severity): count for kind, severity, count in rows}
 
 
 def read_worst(names: Collection[str]) -> list[Problem]:
     """Return the most urgent problem of each topic with such a name, and of each namespace and tenant."""
     scope = ("tenant", "namespace", "topic")
-    rows = _current().filter(topic__in=[*names, ""]).exclude(tenant="")
+    rows = _current().filter(topic__in=[*names, ""]).exclude(tenant="").exclude(IS_OUTLOOK, topic="")
     return _to_problems(rows.order_by(*scope, *_ORDER).distinct(*scope))
 
 
@@ -132,14 +145,24 @@ def _current() -> QuerySet[ProblemRow]:
     return ProblemRow.objects.filter(Q(incarnation=None) | exists, is_open=True)
 
 
-def _affecting(topics: QuerySet[Topic]) -> QuerySet[ProblemRow]:
-    in_tenant = topics.filter(namespace__tenant=OuterRef("tenant"))
-    return ProblemRow.objects.filter(
-        Q(Exists(topics.filter(pk=OuterRef("incarnation"))))
-        | Q(Exists(in_tenant.filter(namespace__name=OuterRef("namespace"))), topic="")
-        | Q(Exists(in_tenant), namespace=""),
-        is_open=True,
-    )
+def _affecting(audience: Audience) -> QuerySet[ProblemRow]:
+    in_tenant = audience.topics.filter(namespace__tenant=OuterRef("tenant"))
+    in_namespace = in_tenant.filter(namespace__name=OuterRef("namespace"))
+    around_topics = Q(Exists(in_namespace), topic="") | Q(Exists(in_tenant), namespace="")
+
+    if audience.scopes is not None:
+        may_see = ~IS_OUTLOOK
+        for scope in audience.scopes:
+            if not scope.namespace:
+                may_see |= Q(tenant=scope.tenant)
+            elif not scope.topic:
+                may_see |= Q(tenant=scope.tenant, namespace=scope.namespace)
+        around_topics &= may_see
+
+    condition = Q(Exists(audience.topics.filter(pk=OuterRef("incarnation")))) | around_topics
+    if audience.with_cluster:
+        condition |= IS_OUTLOOK & Q(tenant="")
+    return ProblemRow.objects.filter(condition, is_open=True)
 
 
 def _to_problems(rows: QuerySet[ProblemRow]) -> list[Problem]:

@@ -144,6 +144,9 @@ def enqueue_starts(webhook: WebhookRecord, *, limit: int) -> None:
         # A full tenant or namespace also rejects the producers of the scopes inside it.
         inside = zip(("namespace__in", "topic__in"), ([part, ""] for part in parts), strict=False)
         condition &= Q(*inside, tenant=tenant)
+        # But the outlook of a larger scope rests on topics that the receiver may not know.
+        exactly_inside = Q(*zip(("namespace", "topic"), parts, strict=False), tenant=tenant)
+        condition &= ~diagnosis.IS_OUTLOOK | exactly_inside
     _announce(webhook, "problem.started", diagnosis.list_matching(condition, limit=limit))
 
 

@@ -8,6 +8,7 @@ from scalable.models.access import AccessStamp, Grant, LoginLink, ServiceToken, 
 from scalable.models.attached import AttachedCluster, AttachedTopic
 from scalable.models.audit import AuditEvent, IdempotentRequest
 from scalable.models.autoscale import Decision, Evaluation, RetiredCount
+from scalable.models.capacity import CapacityOutlook, CapacityReport, CapacityUsage
 from scalable.models.cluster import Clock, Heartbeat, Process, Release, Schedule
 from scalable.models.controller import ClientConnection, ControllerLease, Node
 from scalable.models.diagnosis import Problem
@@ -63,6 +64,9 @@ __all__ = [
     "AttachedCluster",
     "AttachedTopic",
     "AuditEvent",
+    "CapacityOutlook",
+    "CapacityReport",
+    "CapacityUsage",
     "ClientConnection",
     "Clock",
     "ConsumerRegistration",

@@ -5,16 +5,19 @@ from typing import get_args
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
+from scalable.domain.capacity import HORIZON_DAYS
+from scalable.domain.capacity_views import owner_path
 from scalable.domain.diagnosis import KINDS, Severity
 from scalable.domain.payload_tables import PayloadTable, State
 from scalable.domain.replication import LinkState
 from scalable.domain.transactions import AbortReason
+from scalable.metadata import capacity as capacity_metadata
 from scalable.metadata.attached import ClusterRecord
 from scalable.metadata.replication import links as link_metadata
 from scalable.metadata.replication import peers
 from scalable.metadata.replication.progress import list_stalest
 from scalable.node.limits import throttled
-from scalable.services import audit, cluster, limits, quotas, transactions
+from scalable.services import audit, capacity, cluster, limits, quotas, transactions
 from scalable.services.attached.clusters import list_clusters
 from scalable.services.diagnosis.reports import get_cluster_diagnosis
 from scalable.services.migration.requests import list_unfinished
@@ -256,6 +259,34 @@ def _loss_metrics(stats: StorageMetrics) -> Iterator[Metric]:
         missed.add_metric([topic, subscription], missed_count)
         skipped.add_metric([topic, subscription], skipped_count)
     yield from (missed, skipped)
+
+
+# The capacity report
+
+MAX_OUTLOOK_SERIES = 200
+
+
+def capacity_metrics() -> Iterator[Metric]:
+    created = GaugeMetricFamily(
+        "scalable_capacity_report_timestamp_seconds", "Creation of the latest capacity report."
+    )
+    days_left = GaugeMetricFamily(
+        "scalable_capacity_days_left", "Days until a resource runs out.", labels=["kind", "resource"]
+    )
+
+    report = capacity_metadata.read_latest()
+    if report:
+        created.add_metric([], report.created_at_ms / 1000)
+    if report and not capacity.is_stale(report):
+        dated = capacity.list_dated_outlooks(
+            report, fewer_days_than=HORIZON_DAYS + 1, limit=MAX_OUTLOOK_SERIES
+        )
+        for outlook in dated:
+            days_left.add_metric(
+                [outlook.resource.kind, owner_path(outlook.resource)], outlook.days_left or 0
+            )
+
+    yield from (created, days_left)
 
 
 # Transactions

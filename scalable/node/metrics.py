@@ -157,6 +157,7 @@ class ClusterCollector(Collector):
             return [
                 *_metrics(read_metrics()),
                 *cluster_metrics.storage_metrics(),
+                *cluster_metrics.capacity_metrics(),
                 *cluster_metrics.limit_metrics(),
                 *cluster_metrics.transaction_metrics(),
                 *cluster_metrics.migration_metrics(),

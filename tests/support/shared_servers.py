@@ -24,7 +24,7 @@ INSTALLATION_MODELS = (
     *("scalable.TokenCutoff", "scalable.TopicTombstone", "scalable.Peer", "scalable.Webhook"),
     *("scalable.Problem", "scalable.SparkJob", "scalable.Schedule", "scalable.IdempotentRequest"),
     *("scalable.LoadProgress", "scalable.LoadWatermark", "scalable.ReporterLease", "scalable.DailyReport"),
-    *("scalable.KnownConsumer", "scalable.LoadGap", "scalable.Clock"),
+    *("scalable.KnownConsumer", "scalable.LoadGap", "scalable.Clock", "scalable.CapacityReport"),
 )
 """What a test can create outside of namespaces."""
 MAX_DELETED_TOPICS = 30

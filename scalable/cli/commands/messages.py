@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import csv
 import json
-import re
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -45,6 +44,7 @@ from scalable.wire.rest import (
     SegmentLoss,
     TracedDelivery,
 )
+from scalable.wire.spreadsheets import defuse
 
 # Page through a topic's messages without a subscription
 
@@ -105,7 +105,6 @@ def format_message(message: Mapping[str, Any]) -> str:
 EXPORTED_FIELDS = frozenset(JsonMessage.__struct_encode_fields__)
 CSV_COLUMNS = ("segmentId", "offset", "storedAt", "key", "value", "encoding", "properties")
 DECODED_PAGE_SIZE = 100
-_FORMULA = re.compile(r"\s*[=+\-@\uff1d\uff0b\uff0d\uff20]|[\t\r\n]")
 
 truncation_option = click.option(
     "--max-value-bytes",
@@ -472,14 +471,9 @@ def _write_csv(file: IO[str], found: Iterable[BrowsedMessage]) -> int:
             encoding,
             properties,
         )
-        writer.writerow(_defuse("" if cell is None else str(cell)) for cell in cells)
+        writer.writerow(defuse("" if cell is None else str(cell)) for cell in cells)
         count += 1
     return count
-
-
-def _defuse(cell: str) -> str:
-    """Keep a spreadsheet from running a producer's text as a formula."""
-    return f"'{cell}" if _FORMULA.match(cell) else cell
 
 
 @messages.command("import")

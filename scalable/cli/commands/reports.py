@@ -7,6 +7,7 @@ from typing import Any, get_args
 
 import click
 
+from scalable.cli.commands import capacity
 from scalable.cli.invocation import Invocation, fetch_all, with_admin
 from scalable.cli.params import DAY, TARGET, Target, limit_option
 from scalable.client import Admin
@@ -22,7 +23,11 @@ day_option = click.option("--day", type=DAY, help="Date of the report. Defaults 
 
 @click.group()
 def reports() -> None:
-    """Read the daily load reports of a topic, a namespace or all topics."""
+    """Read the nightly reports on capacity, usage and load."""
+
+
+reports.add_command(capacity.outlook)
+reports.add_command(capacity.usage)
 
 
 @reports.command("list")

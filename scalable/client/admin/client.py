@@ -13,6 +13,7 @@ import msgspec
 from scalable.client.admin.access import AccessAdmin, UserAdmin
 from scalable.client.admin.attached import AttachmentAdmin
 from scalable.client.admin.autoscale import AutoscaleAdmin
+from scalable.client.admin.capacity import CapacityAdmin
 from scalable.client.admin.cluster import ClusterAdmin
 from scalable.client.admin.diagnosis import DiagnosisAdmin
 from scalable.client.admin.http import (
@@ -98,6 +99,7 @@ class Admin(
     MigrationAdmin,
     JobAdmin,
     ReportAdmin,
+    CapacityAdmin,
     TransactionAdmin,
     ClusterAdmin,
 ):

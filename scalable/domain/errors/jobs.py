@@ -49,6 +49,12 @@ class ReportNotFound(NotFound):
     day: str
 
 
+class CapacityReportNotFound(NotFound):
+    code = "capacity_report_not_found"
+    message_template = "There is no capacity report yet."
+    hint_template = "Wait for the nightly Spark job. A superuser can create one with a daily_report job."
+
+
 class ScheduleNotFound(NotFound):
     code = "schedule_not_found"
     message_template = "Periodic task {schedule} does not exist."

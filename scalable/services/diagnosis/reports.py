@@ -12,6 +12,7 @@ from scalable.domain.diagnosis import Problem, ProblemKind, Severity
 from scalable.domain.subscriptions.lag import PREDICTABLE_CAUSES
 from scalable.metadata import diagnosis as problem_metadata
 from scalable.metadata.access import TopicSelector
+from scalable.metadata.diagnosis import Audience
 from scalable.services import cluster
 from scalable.services.access import authorization
 from scalable.services.cluster import Health
@@ -48,19 +49,22 @@ def get_diagnosis(
     services = _read_services(health)
     if not authorization.has_permission(subject=subject, permission=Permission.METRICS):
         services = [_conceal(problem) for problem in services[:1]]
-    topics = selector.select(authorization.visible_scopes(subject=subject))
-    return _build(health, services, topics, kind=kind, limit=limit, offset=offset)
+
+    scopes = authorization.visible_scopes(subject=subject)
+    audience = Audience(selector.select(scopes), scopes, subject.superuser and selector.topic is None)
+    return _build(health, services, audience, kind=kind, limit=limit, offset=offset)
 
 
 def get_cluster_diagnosis(health: Health, *, limit: int) -> Diagnosis:
     """Return the most urgent problems of the whole cluster."""
-    return _build(health, _read_services(health), ALL_TOPICS.select(None), kind=None, limit=limit, offset=0)
+    audience = Audience(ALL_TOPICS.select(None), scopes=None, with_cluster=True)
+    return _build(health, _read_services(health), audience, kind=None, limit=limit, offset=0)
 
 
 def _build(
     health: Health,
     services: list[Problem],
-    topics: problem_metadata.Topics,
+    audience: Audience,
     *,
     kind: ProblemKind | None,
     limit: int,
@@ -69,10 +73,10 @@ def _build(
     counts = Counter((problem.kind, problem.severity) for problem in services)
     listed = services if kind in {None, "service"} else []
     page = listed[offset : offset + limit]
-    if settings.SCALABLE_TOPICS_ENABLED and (stored := problem_metadata.count_problems(topics)):
+    if settings.SCALABLE_TOPICS_ENABLED and (stored := problem_metadata.count_problems(audience)):
         counts.update(stored)
         page += problem_metadata.list_problems(
-            topics, kind=kind, limit=limit - len(page), offset=max(0, offset - len(listed))
+            audience, kind=kind, limit=limit - len(page), offset=max(0, offset - len(listed))
         )
     runs = next((each for each in health.components if each.kind == "diagnosis"), None)
     return Diagnosis(

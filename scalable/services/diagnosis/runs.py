@@ -10,6 +10,7 @@ from scalable.metadata import diagnosis as problem_metadata
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.diagnosis import Stored
 from scalable.services import cluster
+from scalable.services.diagnosis.capacity import find_capacity_problems
 from scalable.services.diagnosis.findings import find_service_problems, find_topic_problems
 from scalable.services.diagnosis.lag import find_lag_problems
 from scalable.services.webhooks import delivery as webhooks
@@ -23,6 +24,7 @@ def diagnose() -> None:
     findings = [
         *find_lag_problems(now_ms=now_ms, stored=lagging),
         *find_topic_problems(now_ms=now_ms, overloaded=overloaded),
+        *find_capacity_problems(),
         *find_service_problems(cluster.check_health()),
     ]
     _store(findings, KINDS, now_ms)

@@ -7,6 +7,7 @@ Keys that end in `AtMs` hold Unix time in milliseconds, and null is None. A newe
 
 from scalable.wire.rest.access import *
 from scalable.wire.rest.autoscaling import *
+from scalable.wire.rest.capacity import *
 from scalable.wire.rest.cluster import *
 from scalable.wire.rest.common import *
 from scalable.wire.rest.diagnosis import *

@@ -1,15 +1,18 @@
 """The `reports` commands."""
 
 from datetime import UTC, date, datetime
+from pathlib import Path
 from uuid import uuid4
 
 import pytest
 from django.db import transaction
 
+from scalable.domain.capacity import Usage
 from scalable.domain.jobs import JobKind, JobState
 from scalable.models import Node
 from scalable.services import jobs
 from scalable.services.controller import sessions
+from tests.support.capacity import list_days, running_out, store_capacity, topic_usage
 from tests.support.cli import Command
 from tests.support.reports import AT_LIMIT, create_topic, store_report, topic_day
 
@@ -25,6 +28,24 @@ def test_commands_read_the_latest_report_unless_given_a_day(command: Command) ->
     assert command("-o", "json", "reports", "topics", ORDERS, "--day", "2025-03-04").body[0]["messages"] == 7
     assert "Allow up to 4 segments" in command("reports", "recommendations", "public/default").text
     assert not command("reports", "topics").err
+
+
+def test_capacity_commands_show_and_export_the_report(command: Command, tmp_path: Path) -> None:
+    assert "no capacity report" in command("reports", "outlook").err
+    days = list_days(3, age_days=5)
+    orders = topic_usage(ORDERS, create_topic(ORDERS), days, lambda _: Usage(messages_in=4_000))
+    store_capacity(days, [orders], [running_out("disk")])
+
+    outlook = command("reports", "outlook")
+    assert "Enlarge the disk" in outlook.text
+    assert "Check the nightly Spark job" in outlook.err
+    assert "12000" in command("reports", "usage", "public", "--by", "namespace").text
+    assert command("-o", "json", "reports", "usage", ORDERS).body[0]["topic"] == ORDERS
+    assert "needs 7 complete days, and has 3" in command("reports", "usage", "--only", "unused").err
+
+    for name, cell in (("outlook", "disk"), ("usage", ORDERS)):
+        command("reports", name, "--csv", str(tmp_path / "report.csv"))
+        assert f'"{cell}"' in (tmp_path / "report.csv").read_text()
 
 
 def test_report_with_a_skipped_file_is_incomplete_everywhere(command: Command) -> None:

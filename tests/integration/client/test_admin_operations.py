@@ -25,7 +25,7 @@ BODY = (
     b'{"operations": [], "decisions": [], "rollups": [], "subscriptions": [], "messages": [], "tokens": [], '
     b'"users": [], "clusters": [], "peers": [], "grants": [], "mappings": [], "transactions": [], '
     b'"getSchemaResponses": [], "version": {"version": 0}, "webhooks": [], "deliveries": [], '
-    b'"done": true, "versions": [], '
+    b'"done": true, "versions": [], "outlooks": [], "usage": [], '
     b'"redriven": 0, "skipped": 0, "remaining": 0, "windows": [], "schedules": [], "migrations": [], '
     b'"events": [], "segments": [], "nodes": [], "producers": [], "topics": [], "jobs": [], "namespaces": []}'
 )
@@ -304,6 +304,11 @@ CALLS: dict[str, Call] = {
     "getJob": lambda admin: admin.get_job(NODE),
     "cancelJob": lambda admin: admin.cancel_job(NODE),
     "getJobFile": lambda admin: admin.get_job_file(NODE, "results.csv"),
+    "getCapacityReport": lambda admin: admin.get_capacity_report(TOPIC),
+    "listOutlooks": lambda admin: admin.list_outlooks("public"),
+    "exportOutlooks": lambda admin: admin.export_outlooks(),
+    "listUsage": lambda admin: admin.list_usage("public/default", activity="unused"),
+    "exportUsage": lambda admin: admin.export_usage(group_by="tenant"),
     "listDailyReports": lambda admin: admin.list_daily_reports(topic=TOPIC),
     "getDailyReport": lambda admin: admin.get_daily_report(TODAY),
     "listTopicReports": lambda admin: admin.list_topic_reports(TODAY, sort="peakLoad"),

@@ -52,9 +52,9 @@ async def test_create_report_and_apply_its_recommendation(console: Console) -> N
     await run_sync(record_day, date.fromisoformat(job["options"]["day"]))
     await run_sync(lambda: jobs.end_job(**owned, state=JobState.SUCCEEDED))
 
-    await expect(page.locator("#totals strong")).to_have_text(["10k", "40 min", "2", "0"])
+    await expect(page.locator("#totals strong")).to_have_text(["10k", "150%", "40 min"])
     await expect(page.get_by_role("img", name="Messages in: 34.5k/s. Capacity: 23k/s")).to_be_visible()
-    await expect(page.locator("#headline")).to_contain_text("This result is incomplete")
+    await expect(page.locator("#unreadable")).to_contain_text("This result is incomplete")
     await page.locator("#topics").get_by_role("link", name=CLICKS).click()
     await expect(page.locator("#topic-facts li")).to_have_text(f"{KEY}70% to 80%")
     await console.check_accessibility()
@@ -76,7 +76,7 @@ async def test_create_report_and_apply_its_recommendation(console: Console) -> N
     await page.get_by_role("button", name="Save policy").click()
     await expect(page.get_by_text("1 unsaved change")).to_be_hidden()
     assert console.topic("orders")["autoScalePolicy"] == {"maxSegments": 4, "splitCooldownSeconds": 30}
-    await page.get_by_role("link", name="Load reports").click()
+    await page.get_by_role("link", name="Capacity and usage").click()
     await expect(page.locator(".recommendation h3")).to_have_text(
         ["Spread the busiest key over several keys"]
     )
@@ -88,7 +88,7 @@ async def test_tenant_sees_its_own_topic_without_keys(console: Console) -> None:
     console.call("POST", f"scalable/{CLICKS}/permissions/user:ada", ["lookup"])
     await console.log_in("ada")
     await console.open_topic("clicks")  # Waits until the node knows the grant.
-    await page.get_by_role("link", name="Load reports").click()
+    await page.get_by_role("link", name="Capacity and usage").click()
     await expect(page.locator("#topics tbody a")).to_have_text([CLICKS])
     await expect(page.locator("#topic-facts")).to_contain_text("Keys require the read permission")
     await page.get_by_role("button", name="Previous day").click()

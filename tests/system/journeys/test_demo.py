@@ -122,3 +122,5 @@ def test_load_report_appears_without_a_request(launched: Launched) -> None:
     assert services is not None
     with Admin(services.url, services.admin_token) as admin:
         wait_until(lambda: admin.list_daily_reports(namespace="public/demo")["reports"], timeout_seconds=200)
+        week = admin.get_capacity_report("public/demo")["week"]
+        assert min(week["messagesIn"], week["bytesOut"], week["storageBytes"], week["segmentHours"]) > 0

@@ -22,7 +22,7 @@ export const KINDS = {
   transaction: "Blocking transactions",
   dead_letters: "Dead letters",
   loss: "Lost messages",
-  quota: "Quotas",
+  quota: "Quotas and capacity",
   replication: "Replication",
   migration: "Migrations",
   service: "Services",

@@ -50,6 +50,11 @@ function replicationFix({ topic, subscription, details }) {
 }
 
 function quotaFix({ resource, details }) {
+  if (details.cause === "runs_out") {
+    const chosen = [details.resourceKind, resource].filter(Boolean).join(":");
+    const trend = link("View the trend", pageUrl("reports", { resource: chosen }));
+    return [trend, resource && primaryLink("Change quota", scopeUrl(resource))];
+  }
   if (INLINE_CAUSES.includes(details.cause)) return link("View storage policy", scopeUrl(resource));
   if (["segments", "cursors"].includes(details.cause)) return primaryLink("View limits", scopeUrl(resource));
   const keeper = keeperLink(resource, details);

@@ -17,13 +17,17 @@ const LABELS = {
   lag: "Lagging",
   dead_letters: "Dead letters",
 };
+const CAUSE_LABELS = {
+  runs_out: "Running out",
+  ...Object.fromEntries(INLINE_CAUSES.map((cause) => [cause, "Not in Pulsar"])),
+};
 
 export const severityTone = (severity) => (severity === "critical" ? "danger" : "warning");
 
 /** Return the pill for a row of a list, or null if the row is known to have no problem. */
 export function statusPill({ status, problem }) {
   if (status === "healthy") return null;
-  const label = INLINE_CAUSES.includes(problem?.details.cause) ? "Not in Pulsar" : LABELS[status];
+  const label = CAUSE_LABELS[problem?.details.cause] ?? LABELS[status];
   const element = problem ? pill(label, severityTone(problem.severity)) : pill("Unknown");
   element.title = problem?.summary ?? "Topics have not been diagnosed recently.";
   return element;

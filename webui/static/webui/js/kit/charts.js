@@ -1,4 +1,4 @@
-/** Time series charts, sparklines and KPI tiles. */
+/** Charts over time and by day, sparklines and KPI tiles. */
 
 import { annotations, MARK_STRIP_PX } from "./annotations.js";
 import { h, svg } from "./dom.js";
@@ -129,6 +129,108 @@ export function timeChart(element, { label, formatValue = format.compact, height
       document.removeEventListener("themechange", draw);
       annotations.removeEventListener("change", repaint);
       chart?.destroy();
+    },
+  };
+}
+
+/**
+ * @typedef {object} DayData
+ * @property {string[]} labels The names of the days.
+ * @property {boolean[]} isPartial Marks the days that were not fully observed.
+ * @property {{label: string, values: (?number)[], color: string, dashed?: boolean}[]} series
+ * @property {(value: number) => string} formatValue
+ */
+
+/** Mount a chart with one value per day: lines, or stacked bars. Unlike a time, a day has no time zone. */
+export function dayChart(element, { label, heightPx = 200, isStacked = false }) {
+  const canvas = h("canvas", { role: "img", "aria-label": label });
+  const empty = h("p", { class: "muted", hidden: true }, "No data");
+  element.replaceChildren(h("div", { class: "chart", style: { height: `${heightPx}px` } }, canvas, empty));
+  let chart, latest;
+
+  async function draw() {
+    if (!latest) return;
+    const Chart = await loadLibrary();
+    const { labels, series, isPartial, formatValue } = latest;
+
+    const summaries = series.flatMap((line) => {
+      const last = line.values.findLast(Number.isFinite);
+      return last === undefined ? [] : `${line.label}: ${formatValue(last)}`;
+    });
+    empty.hidden = summaries.length > 0;
+    canvas.ariaLabel = [label, ...summaries].join(". ");
+
+    const options = dayChartOptions(latest, isStacked);
+    chart ??= new Chart(canvas, { type: isStacked ? "bar" : "line", options });
+    chart.options = options;
+    chart.data.labels = labels;
+    chart.data.datasets = series.map((line) => (isStacked ? toBars : toDayLine)(line, isPartial));
+    chart.update();
+  }
+
+  document.addEventListener("themechange", draw);
+  return {
+    /** @param {DayData} data */
+    update(data) {
+      latest = data;
+      return draw();
+    },
+  };
+}
+
+function toBars({ label, values, color: token }, isPartial) {
+  const [full, pale] = [color(token), color(token, 0.4)];
+  const backgroundColor = isPartial.map((partial) => (partial ? pale : full));
+  return { label, data: values, backgroundColor, categoryPercentage: 0.85 };
+}
+
+function toDayLine({ label, values, color: token, dashed = false }, isPartial) {
+  const [full, hollow] = [color(token), color("surface")];
+  return {
+    label,
+    data: values,
+    borderColor: full,
+    backgroundColor: color(token, 0.1),
+    borderWidth: dashed ? 1.5 : 2,
+    borderDash: dashed ? [4, 4] : [],
+    fill: !dashed,
+    pointRadius: dashed ? 0 : isPartial.map((partial) => (partial ? 3 : 1.5)),
+    pointBackgroundColor: isPartial.map((partial) => (partial ? hollow : full)),
+  };
+}
+
+/** @param {DayData} data @param {boolean} stacked */
+function dayChartOptions({ series, isPartial, formatValue }, stacked) {
+  const text = color("muted");
+  const axis = { stacked, border: { display: false } };
+  const ticks = { color: text, padding: 8, maxRotation: 0 };
+  return {
+    animation: false,
+    maintainAspectRatio: false,
+    interaction: { mode: "index", intersect: false },
+    scales: {
+      x: { ...axis, grid: { display: false, drawTicks: false }, ticks: { ...ticks, autoSkipPadding: 24 } },
+      y: {
+        ...axis,
+        beginAtZero: true,
+        grid: { color: color("border", 0.7), drawTicks: false },
+        ticks: { ...ticks, maxTicksLimit: MAX_VALUE_TICKS, callback: (value) => formatValue(value) },
+      },
+    },
+    plugins: {
+      // The table below stacked bars names their colours.
+      legend: {
+        display: !stacked && series.length > 0,
+        position: "bottom",
+        labels: { color: text, boxWidth: 14, boxHeight: 0 },
+      },
+      tooltip: {
+        filter: (item) => item.raw !== null,
+        callbacks: {
+          title: ([item]) => item && item.label + (isPartial[item.dataIndex] ? " (incomplete)" : ""),
+          label: (item) => `${item.dataset.label}: ${formatValue(item.raw)}`,
+        },
+      },
     },
   };
 }

@@ -35,11 +35,17 @@ const collator = new Intl.Collator("en", { numeric: true });
 /**
  * Show rows that the server pages and sorts, and keep them up to date. Returns the `poll` handle.
  * `load({limit, offset, sort, descending})` returns `{rows, nextOffset?, total?, totalExact?}`.
- * @param {Element} element @param {TableOptions & {load: Function, intervalMs?: number}} options
+ * `onShow` receives that result just before the table shows it.
+ * @param {Element} element
+ * @param {TableOptions & {load: Function, onShow?: Function, intervalMs?: number}} options
  */
-export function remoteTable(element, { load, intervalMs = 10_000, ...options }) {
+export function remoteTable(element, { load, onShow, intervalMs = 10_000, ...options }) {
   const table = createTable(element, options, () => polling.refresh());
-  const polling = poll({ element, intervalMs, load: () => load(table.query()), show: table.show });
+  function show(page) {
+    onShow?.(page);
+    table.show(page);
+  }
+  const polling = poll({ element, intervalMs, load: () => load(table.query()), show });
   return polling;
 }
 

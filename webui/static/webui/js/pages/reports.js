@@ -1,4 +1,4 @@
-/** The daily load reports of a namespace, or of all topics that the user can see. */
+/** The capacity report and each day's load, for a namespace or for all topics that the user can see. */
 
 import {
   api,
@@ -14,23 +14,35 @@ import {
   remoteTable,
   render,
 } from "../kit/index.js";
+import { capacityHeadline, findCapacityReport } from "../reports/capacity.js";
 import { addDays, isDay, longDay } from "../reports/days.js";
 import { downloadMenu } from "../reports/download.js";
 import { mountJob } from "../reports/job.js";
+import { mountOutlooks } from "../reports/outlooks.js";
 import { recommendationCards } from "../reports/recommendations.js";
 import { mountTopic, TOPIC_COLUMNS } from "../reports/topics.js";
-import { totalTiles, trendCharts } from "../reports/trend.js";
+import { totalTiles } from "../reports/totals.js";
 import { unreadableBanner } from "../reports/unreadable.js";
+import { mountUnused } from "../reports/unused.js";
+import { mountUsage } from "../reports/usage.js";
 
 const INTERVAL_MS = 60_000;
+const SCHEDULE = can("superuser")
+  ? "It runs every night, or now if you ask."
+  : "It runs every night, and a superuser can start it sooner.";
 const get = (path, query) =>
   api.get(api.path("scalable-reports", ...path), { namespace: config.namespace, ...query });
 const selectDay = (day) => params.set({ day, range: null, offset: null });
 const createButton = mountJob(byId("job"));
 const showTopic = mountTopic();
-let shown, table;
+let shown, table, capacityTables;
 
 async function load() {
+  const [capacity, daily] = await Promise.all([findCapacityReport(), loadDay()]);
+  return { capacity, ...daily };
+}
+
+async function loadDay() {
   const { today, reports } = await get([]);
   const wanted = params.get("day", "");
   const day = isDay(wanted) && wanted <= today ? wanted : (reports.at(-1)?.day ?? today);
@@ -54,52 +66,78 @@ function missing({ day, today, report }) {
       unreadableBanner(report.unreadableFiles),
       emptyState({ title: `These topics have no recorded load on ${longDay(day)}` }),
     ];
-  const when = can("superuser")
-    ? "It runs every night, or now if you ask."
-    : "It runs every night, and a superuser can start it sooner.";
   return emptyState({
     icon: "chart-column",
     title: day === today ? "No report for today yet" : `No report for ${longDay(day)}`,
-    text: `A Spark job compares each topic's load with its capacity, finds the busiest keys and recommends policy changes. ${when}`,
-    actions: createButton("Create report", day, { icon: "play", variant: "primary" }),
+    text: `A Spark job compares each topic's load with its capacity, finds the busiest keys and recommends policy changes. ${SCHEDULE}`,
+    actions: createButton("Report on this day", day, { icon: "play" }),
   });
 }
 
-function headline({ day, complete, fromMs, toMs, createdAtMs, unreadableFiles }, today) {
+function dayHeadline({ day, today, report }) {
+  const heading = h("h2", {}, `Load on ${longDay(day)}`);
+  if (!report) return heading;
+
+  const { complete, fromMs, toMs, createdAtMs } = report;
   return [
+    heading,
+    !complete && pill(day === today ? "Today so far" : "Part of the day", "accent"),
     h(
-      "div",
-      { class: "row" },
-      h("h2", {}, longDay(day)),
-      !complete && pill(day === today ? "Today so far" : "Part of the day", "accent"),
-      h(
-        "span",
-        { class: "muted" },
-        `${format.period(fromMs, toMs)} (${format.timeZone()}) · Created ${format.relative(createdAtMs)}`,
-      ),
+      "span",
+      { class: "muted" },
+      `${format.period(fromMs, toMs)} (${format.timeZone()}) · Created ${format.relative(createdAtMs)}`,
     ),
-    unreadableBanner(unreadableFiles),
   ];
 }
 
 function show(latest) {
-  const { today, reports, day, report, topic } = latest;
+  const isNewReport = latest.capacity?.createdAtMs !== shown?.capacity?.createdAtMs;
+  shown = latest;
+  showCapacity(latest, isNewReport);
+  showDay(latest);
+}
+
+function showCapacity({ capacity, today }, isNewReport) {
+  byId("capacity").hidden = byId("sections").hidden = !capacity;
+  byId("no-capacity").hidden = Boolean(capacity);
+  render(byId("capacity-actions"), capacity && createButton("Update", today, { icon: "refresh-cw" }));
+
+  if (!capacity) {
+    const empty = emptyState({
+      icon: "chart-column",
+      title: "No capacity report yet",
+      text: `A Spark job finds what runs out first, who uses what, and which topics are unused. ${SCHEDULE}`,
+      actions: createButton("Create report", today, { icon: "play", variant: "primary" }),
+    });
+    return render(byId("no-capacity"), empty);
+  }
+
+  render(byId("capacity-headline"), capacityHeadline(capacity, today));
+  if (!capacityTables) capacityTables = [mountOutlooks(), mountUsage(), mountUnused(() => shown.capacity)];
+  else if (isNewReport) for (const capacityTable of capacityTables) capacityTable.refresh();
+}
+
+function showDay(latest) {
+  const { today, reports, day, report, topic, capacity } = latest;
+  // Before the first job, one invitation to start it is enough.
+  const hasRun = Boolean(capacity) || reports.length > 0;
+  byId("daily").hidden = !hasRun;
+  byId("report").hidden = !topic;
+  byId("no-report").hidden = Boolean(topic) || !hasRun;
+
   // Setting the value would interrupt a user who is typing a date.
   if (document.activeElement !== byId("day")) Object.assign(byId("day"), { value: day, max: today });
-  shown = latest;
   byId("previous-day").toggleAttribute("disabled", false);
   byId("next-day").toggleAttribute("disabled", day >= today);
-  byId("report").hidden = !topic;
-  byId("no-report").hidden = Boolean(topic);
-  byId("trend-card").hidden = reports.length === 0;
-  render(byId("trend"), trendCharts(latest, selectDay));
+  render(byId("headline"), dayHeadline(latest));
   render(
     byId("report-actions"),
     topic && downloadMenu(day),
-    report && createButton("Update", day, { icon: "refresh-cw" }),
+    report && day !== today && createButton("Update this day", day, { icon: "refresh-cw" }),
   );
   if (!topic) return render(byId("no-report"), missing(latest));
-  render(byId("headline"), headline(report, today));
+
+  render(byId("unreadable"), unreadableBanner(report.unreadableFiles));
   render(byId("totals"), totalTiles(report, reports));
   render(byId("recommendations"), recommendationCards(report));
   showTopic(topic, report);

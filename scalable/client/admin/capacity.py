@@ -1,0 +1,111 @@
+"""Admin operations for the capacity report."""
+
+from __future__ import annotations
+
+from scalable.client.admin.http import Json, RestClient, page_items
+from scalable.domain.capacity import Activity
+from scalable.domain.capacity_views import MAX_PAGE_SIZE, Grouping, Measure, Ranking
+from scalable.domain.names import TopicName
+from scalable.wire import rest
+
+CAPACITY_ROOT = "/admin/v2/scalable-capacity"
+
+
+class CapacityAdmin(RestClient):
+    """Capacity report methods of `Admin`. They cover the topics that the caller can look up."""
+
+    def get_capacity_report(self, scope: TopicName | str | None = None) -> rest.CapacityReport:
+        """Return the latest report's days and total usage. `start_job("daily_report")` creates a report.
+
+        Args:
+            scope: Include only this `tenant`, `tenant/namespace` or `tenant/namespace/topic`.
+
+        Raises:
+            CapacityReportNotFound: There is no report yet.
+        """
+        return self._result(rest.CapacityReport, "GET", CAPACITY_ROOT, params=_select(scope))
+
+    def list_outlooks(
+        self, scope: TopicName | str | None = None, *, limit: int = MAX_PAGE_SIZE, offset: int = 0
+    ) -> list[rest.ResourceOutlook]:
+        """Return when each resource runs out, most urgent first. Those of the cluster need a superuser.
+
+        Args:
+            scope: Include only the quotas in and around this tenant, namespace or topic.
+            limit: The page size, at most 100.
+            offset: The number of resources to skip.
+
+        Raises:
+            CapacityReportNotFound: There is no report yet.
+        """
+        params = {**_select(scope), "limit": limit, "offset": offset}
+        return page_items(self._json("GET", f"{CAPACITY_ROOT}/outlooks", params=params), "outlooks")
+
+    def export_outlooks(self, scope: TopicName | str | None = None) -> bytes:
+        """Return all of `list_outlooks` as a CSV file.
+
+        Raises:
+            CapacityReportNotFound: There is no report yet.
+        """
+        return self._call("GET", f"{CAPACITY_ROOT}/outlooks.csv", params=_select(scope)).content
+
+    def list_usage(
+        self,
+        scope: TopicName | str | None = None,
+        *,
+        group_by: Grouping = "topic",
+        activity: Activity | None = None,
+        sort: Measure = "storageBytes",
+        rank_by: Ranking = "size",
+        limit: int = MAX_PAGE_SIZE,
+        offset: int = 0,
+    ) -> list[rest.OwnerUsage]:
+        """Return the last week's usage, its weekly change and its days.
+
+        Args:
+            scope: Include only this `tenant`, `tenant/namespace` or `tenant/namespace/topic`.
+            group_by: Whether a row is a tenant, a namespace or a topic.
+            activity: Include only the topics that were `unused` for a week, or written but `unread`.
+            sort: The measure whose highest values come first.
+            rank_by: With `growth`, sort by the measure's increase over the week before.
+            limit: The page size, at most 100.
+            offset: The number of rows to skip.
+
+        Raises:
+            CapacityReportNotFound: There is no report yet.
+        """
+        params = {**_select_usage(scope, group_by, activity, sort, rank_by), "limit": limit, "offset": offset}
+        return page_items(self._json("GET", f"{CAPACITY_ROOT}/usage", params=params), "usage")
+
+    def export_usage(
+        self,
+        scope: TopicName | str | None = None,
+        *,
+        group_by: Grouping = "topic",
+        activity: Activity | None = None,
+        sort: Measure = "storageBytes",
+        rank_by: Ranking = "size",
+    ) -> bytes:
+        """Return all of `list_usage`, without the days, as a CSV file.
+
+        Raises:
+            CapacityReportNotFound: There is no report yet.
+        """
+        params = _select_usage(scope, group_by, activity, sort, rank_by)
+        return self._call("GET", f"{CAPACITY_ROOT}/usage.csv", params=params).content
+
+
+def _select(scope: TopicName | str | None) -> Json:
+    path = str(scope or "")
+    return {{0: "tenant", 1: "namespace"}.get(path.count("/"), "topic"): path}
+
+
+def _select_usage(
+    scope: TopicName | str | None,
+    group_by: Grouping,
+    activity: Activity | None,
+    sort: Measure,
+    rank_by: Ranking,
+) -> Json:
+    params = {**_select(scope), "groupBy": group_by, "sort": sort, "rankBy": rank_by}
+    return {**params, "activity": activity} if activity else params

@@ -1,0 +1,131 @@
+"""The capacity report."""
+
+from typing import TypedDict
+
+from scalable.domain.capacity import Activity, ResourceKind, Verdict
+from scalable.wire.rest.common import Page
+
+
+class UsageAmounts(TypedDict):
+    """The usage in a period, including its idle time. `storageBytes` is the size at the period's end."""
+
+    messagesIn: int
+    bytesIn: int
+    messagesOut: int
+    bytesOut: int
+    storageBytes: int
+    segmentHours: float
+
+
+class UsageDay(UsageAmounts):
+    """The usage on one day."""
+
+    day: str
+
+
+class UsageHistory(TypedDict):
+    """The usage of some topics. `week` covers the seven days that end with the report's day.
+
+    `weeklyChange` has the fields of `week`, with 0.25 for a quarter more than in the week before. It compares
+    only the weekdays that are complete in both weeks, and is null if there are none or the earlier use was 0.
+    `topicCount` leaves out deleted topics.
+    """
+
+    topicCount: int
+    week: UsageAmounts
+    weeklyChange: dict[str, float | None]
+    days: list[UsageDay]
+
+
+class CapacityDay(TypedDict):
+    """A day with recorded usage. It is `complete` if it was over, and at least 90% of it was observed."""
+
+    day: str
+    complete: bool
+
+
+class CapacityReport(UsageHistory):
+    """The latest capacity report, with the total of the caller's topics. It covers up to 28 days.
+
+    Nothing is known about a day that is not in `recordedDays`. `comparedDays` counts the weekdays that the
+    weekly change rests on. A report is `stale` if a nightly job has since been missed.
+    """
+
+    day: str
+    createdAtMs: int
+    stale: bool
+    recordedDays: list[CapacityDay]
+    comparedDays: int
+    tenantCount: int
+    namespaceCount: int
+    unusedTopicCount: int
+    unreadTopicCount: int
+
+
+class OwnerUsage(UsageHistory):
+    """The usage of a tenant, a namespace or a topic. The names below the listed level are null.
+
+    In a list of topics, a row without a `topic` adds up the deleted topics of its namespace.
+    `idleDays` counts a topic's complete days since its last message in or out, and `unreadDays` those since
+    its last message out. From seven days, its `activity` is `unused` or `unread`.
+    """
+
+    tenant: str
+    namespace: str | None
+    topic: str | None
+    activity: Activity | None
+    idleDays: int | None
+    unreadDays: int | None
+
+
+class UsagePage(Page):
+    """A page of the usage in the report of `day`."""
+
+    day: str
+    usage: list[OwnerUsage]
+
+
+class ResourcePeak(CapacityDay):
+    """A day's busiest five minutes, or its largest size."""
+
+    value: float
+
+
+class ResourceOutlook(TypedDict):
+    """When a resource runs out. `owner` is a quota's tenant, namespace or topic, and null for the cluster.
+
+    `used`, `limit` and `weeklyGrowth` are in cores for `node_cpu`, bytes per second for `wal`, commits per
+    second for `commits`, and otherwise in bytes. An unknown figure is null.
+
+    `daysLeft` counts from the report's day, and probably lies between `earliestDays` and `latestDays`. It is
+    `provisional` if it rests on only three days. A trend needs 14 `completeDays`.
+    `growingNamespaces` added most to the use. The last three fields belong to `node_cpu`.
+    """
+
+    kind: ResourceKind
+    owner: str | None
+    verdict: Verdict
+    summary: str
+    fix: str | None
+    used: float | None
+    limit: float | None
+    weeklyGrowth: float | None
+    daysLeft: int | None
+    runsOutOn: str | None
+    earliestDays: int | None
+    latestDays: int | None
+    urgent: bool
+    provisional: bool
+    completeDays: int
+    growingNamespaces: list[str]
+    peaks: list[ResourcePeak]
+    nodes: int | None
+    busiestNode: str | None
+    busiestNodeRatio: float | None
+
+
+class OutlookPage(Page):
+    """A page of the resources in the report of `day`, most urgent first."""
+
+    day: str
+    outlooks: list[ResourceOutlook]

@@ -1,0 +1,221 @@
+"""Each caller reads its own part of the capacity report, and hears of what runs out soon."""
+
+import csv
+from datetime import timedelta
+from typing import Any
+
+import pytest
+from django.db.models import F
+
+from scalable.domain.capacity import Usage
+from scalable.models import CapacityReport, Heartbeat, Namespace, Topic
+from scalable.node.cluster_metrics import capacity_metrics
+from scalable.services import cluster
+from scalable.services.diagnosis import runs
+from scalable.services.stats.collector import collect_stats
+from tests.support.capacity import list_days, running_out, store_capacity, topic_usage
+from tests.support.reports import create_topic
+from tests.support.rest.client import ROOT, Rest
+
+CAPACITY = "/admin/v2/scalable-capacity"
+SHOP = "/admin/v2/namespaces/acme/shop"
+ORDERS, CLICKS, MAILS, LOGS = "acme/shop/orders", "acme/shop/clicks", "acme/crm/mails", "public/default/logs"
+GRANTS = {"topic": f"{ROOT}/{ORDERS}", "namespace": SHOP}
+
+
+def call(rest: Rest, method: str, path: str, body: object = None) -> None:
+    response = rest.call(method, path, body)
+    assert response.status_code < 300, response.content
+
+
+def grant(rest: Rest, level: str) -> Rest:
+    """Return the client of a role that may only look up orders, its namespace or its tenant."""
+    if level in GRANTS:
+        call(rest, "POST", f"{GRANTS[level]}/permissions/{level}", ["lookup"])
+    return Rest(level)
+
+
+def store(*, age_days: int = 1) -> None:
+    """Orders doubles its storage in a week. The other topics stay as they are."""
+    days = list_days(14, age_days=age_days)
+    ids = dict(Topic.objects.values_list("name", "pk"))
+    topics = [
+        topic_usage(
+            ORDERS, ids["orders"], days, lambda day: Usage(messages_in=1, storage_bytes=1 + day // 7)
+        ),
+        topic_usage(CLICKS, ids["clicks"], days, lambda _: Usage(storage_bytes=10), idle_days=14),
+        topic_usage(MAILS, ids["mails"], days, lambda _: Usage(storage_bytes=100), unread_days=8),
+        topic_usage(LOGS, ids["logs"], days, lambda _: Usage(storage_bytes=1_000, segment_hours=24)),
+        topic_usage("acme/shop", None, days, lambda _: Usage(messages_in=100), idle_days=14),
+    ]
+    outlooks = [
+        running_out("disk", days_left=3),
+        running_out("tenant_storage", "acme"),
+        running_out("total_storage", "acme/shop"),
+        running_out("storage", ORDERS, incarnation=ids["orders"], days_left=13),
+        running_out("node_cpu", days_left=14),
+    ]
+    store_capacity(days, topics, outlooks)
+
+
+@pytest.fixture(autouse=True)
+def company(rest: Rest) -> None:
+    call(rest, "PUT", "/admin/v2/tenants/acme", {"adminRoles": ["tenant"]})
+    for namespace in ("shop", "crm"):
+        call(rest, "PUT", f"/admin/v2/namespaces/acme/{namespace}")
+    Namespace.objects.update(created_at=F("created_at") - timedelta(days=30))
+
+    for path in (ORDERS, CLICKS, MAILS, LOGS):
+        create_topic(path)
+    store()
+
+
+def list_usage(rest: Rest, query: str = "", measure: str = "storageBytes") -> list[tuple[str, int]]:
+    rows = rest.json(f"{CAPACITY}/usage?{query}")["usage"]
+    return [(row["topic"] or row["namespace"] or row["tenant"], row["week"][measure]) for row in rows]
+
+
+def list_outlooks(rest: Rest, query: str = "") -> list[str]:
+    return [outlook["kind"] for outlook in rest.json(f"{CAPACITY}/outlooks?{query}")["outlooks"]]
+
+
+def read_csv(rest: Rest, path: str) -> list[dict[str, str]]:
+    return list(
+        csv.DictReader(rest.call("GET", f"{CAPACITY}/{path}").content.decode("utf-8-sig").splitlines())
+    )
+
+
+def test_usage_is_added_up_ranked_and_paged(rest: Rest) -> None:
+    assert list_usage(rest, "groupBy=tenant") == [("public", 1_000), ("acme", 112)]
+    assert list_usage(rest, "groupBy=namespace&tenant=acme") == [("acme/crm", 100), ("acme/shop", 12)]
+    assert list_usage(rest, "namespace=acme/shop") == [(CLICKS, 10), (ORDERS, 2), ("acme/shop", 0)]
+    assert list_usage(rest, "rankBy=growth&limit=1") == list_usage(rest, "search=SHOP/ord") == [(ORDERS, 2)]
+    assert list_usage(rest, "sort=segmentHours&limit=1", "segmentHours") == [(LOGS, 168)]
+    assert list_usage(rest, "activity=unused") == [(CLICKS, 10)]
+    assert list_usage(rest, "activity=unread") == list_usage(rest, "offset=1&limit=1") == [(MAILS, 100)]
+    assert rest.json(f"{CAPACITY}/usage?limit=4")["nextOffset"] == 4
+
+    total = rest.json(f"{CAPACITY}?namespace=acme/shop")
+    assert (total["topicCount"], total["unusedTopicCount"], total["unreadTopicCount"]) == (2, 1, 0)
+    assert [day["storageBytes"] for day in total["days"]] == [11] * 7 + [12] * 7
+    changes = total["weeklyChange"]
+    assert (changes["storageBytes"], changes["messagesIn"], changes["bytesIn"]) == (0.0909, 0, None)
+
+
+@pytest.mark.parametrize(
+    ("level", "storage_bytes", "messages", "outlooks"),
+    [
+        ("nobody", 0, 0, []),
+        ("topic", 2, 7, ["storage"]),
+        ("namespace", 12, 707, ["total_storage", "storage"]),
+        ("tenant", 112, 707, ["tenant_storage", "total_storage", "storage"]),
+        ("admin", 1_112, 707, ["disk", "tenant_storage", "total_storage", "storage", "node_cpu"]),
+    ],
+)
+def test_role_sees_only_what_it_may_look_up(
+    rest: Rest, level: str, storage_bytes: int, messages: int, outlooks: list[str]
+) -> None:
+    role = grant(rest, level)
+
+    total = role.json(CAPACITY)
+    assert (total["week"]["storageBytes"], total["week"]["messagesIn"]) == (storage_bytes, messages)
+    assert total["days"][-1]["storageBytes"] == storage_bytes
+    assert total["unusedTopicCount"] == len(list_usage(role, "activity=unused")) == (storage_bytes >= 12)
+
+    tenants = role.json(f"{CAPACITY}/usage?groupBy=tenant")["usage"]
+    assert sum(tenant["days"][-1]["storageBytes"] for tenant in tenants) == storage_bytes
+    assert sum(int(row["storageBytes"]) for row in read_csv(role, "usage.csv")) == storage_bytes
+    assert bool(list_usage(role, f"topic={LOGS}")) == (level == "admin")
+
+    assert list_outlooks(role) == [row["kind"] for row in read_csv(role, "outlooks.csv")] == outlooks
+
+
+def test_new_topic_and_new_namespace_inherit_nothing(rest: Rest) -> None:
+    old_orders = Topic.objects.get(name="orders").pk
+    call(rest, "DELETE", f"{ROOT}/{ORDERS}")
+    new_orders = create_topic(ORDERS)
+    owner, team = grant(rest, "topic"), grant(rest, "namespace")
+
+    assert (list_usage(owner), list_outlooks(owner), list_usage(team, "search=orders")) == ([], [], [])
+    assert list_usage(team, "sort=messagesIn", "messagesIn") == [("acme/shop", 707), (CLICKS, 0)]
+
+    # A restore from a backup can give the incarnation of another tenant's topic to a new one.
+    days = list_days(14)
+    history = [
+        topic_usage(path, incarnation, days, lambda _: Usage(storage_bytes=5))
+        for path, incarnation in ((ORDERS, old_orders), (LOGS, new_orders))
+    ]
+    store_capacity(days, history, [running_out("storage", LOGS, incarnation=new_orders)])
+    assert (list_usage(owner), list_outlooks(owner), list_usage(team)) == ([], [], [("acme/shop", 5)])
+
+    for path in (f"{ROOT}/{ORDERS}", f"{ROOT}/{CLICKS}", SHOP):
+        call(rest, "DELETE", path)
+    call(rest, "PUT", SHOP)
+    team = grant(rest, "namespace")
+    assert list_usage(team) == []
+    store_capacity(days, history)
+    assert (list_usage(team), list_usage(rest, "tenant=acme")) == ([], [("acme/shop", 5)])
+
+
+def test_report_is_replaced_unless_it_is_about_a_later_day(rest: Rest) -> None:
+    for age_days in (1, 1, 5):
+        store(age_days=age_days)
+
+    report = rest.json(CAPACITY)
+    assert (report["day"], report["stale"]) == (str(list_days(1)[0]), False)
+    assert (report["week"]["storageBytes"], CapacityReport.objects.count()) == (1_112, 2)
+
+    CapacityReport.objects.all().delete()
+    assert rest.error("GET", f"{CAPACITY}/usage") == (404, "capacity_report_not_found")
+
+
+def test_spreadsheet_runs_no_name_as_a_formula(rest: Rest) -> None:
+    days = list_days(14)
+    store_capacity(days, [topic_usage("=cmd/-x", None, days, lambda day: Usage(storage_bytes=2 - day // 7))])
+
+    (row,) = read_csv(rest, "usage.csv?groupBy=namespace")
+    assert (row["tenant"], row["namespace"], row["storageBytesChange"]) == ("'=cmd", "'=cmd/-x", "-0.5")
+
+
+def diagnose(rest: Rest, query: str = "") -> list[str]:
+    runs.diagnose()
+    found: list[Any] = rest.json(f"/admin/v2/scalable-problems?kind=quota&{query}")["problems"]
+    return sorted(problem["details"]["resourceKind"] for problem in found)
+
+
+def test_resource_that_runs_out_in_under_two_weeks_is_a_problem(rest: Rest) -> None:
+    call(rest, "POST", "/admin/v2/tenants/acme/limits", {"storageBytes": 1_000_000})
+    call(rest, "POST", f"{SHOP}/quota", {"totalStorageBytes": 1_000_000})
+    call(rest, "POST", f"{ROOT}/{ORDERS}/quota", {"storageBytes": 1_000_000})
+    call(rest, "POST", f"{ROOT}/{ORDERS}/messages", [{"value": "v"}])
+    call(rest, "PUT", "/admin/v2/webhooks/team", {"url": "http://127.0.0.1:1", "scope": "acme/shop"})
+    collect_stats()
+
+    assert diagnose(rest) == ["disk", "storage", "tenant_storage", "total_storage"]
+    assert diagnose(grant(rest, "tenant")) == ["storage", "tenant_storage", "total_storage"]
+    assert diagnose(grant(rest, "namespace")) == ["storage", "total_storage"]
+    assert diagnose(grant(rest, "topic")) == ["storage"]
+
+    deliveries = rest.json("/admin/v2/webhooks/team/deliveries")["deliveries"]
+    assert {delivery["problem"]["resource"] for delivery in deliveries} == {"acme/shop", ORDERS}
+    topics = rest.json("/admin/v2/scalable-topics")["topics"]
+    assert [topic["name"] for topic in topics if topic["problem"]] == ["orders"]
+    _, days_left = capacity_metrics()
+    assert [sample.value for sample in days_left.samples] == [3, 9, 9, 13, 14]
+
+    # The remedy ends the problem before the next report.
+    call(rest, "POST", f"{SHOP}/quota", {"totalStorageBytes": 2_000_000})
+    call(rest, "POST", f"{ROOT}/{ORDERS}/thresholds", {"quotaPercent": -1})
+    assert diagnose(rest) == ["disk", "tenant_storage"]
+
+    CapacityReport.objects.update(day=list_days(1, age_days=3)[0])
+    _, days_left = capacity_metrics()
+    assert (diagnose(rest), rest.json(CAPACITY)["stale"], days_left.samples) == ([], True, [])
+
+
+def test_no_problem_is_stored_while_an_older_process_runs(rest: Rest) -> None:
+    cluster.record_heartbeat("worker", "worker-1")
+    assert diagnose(rest) == ["disk"]
+
+    Heartbeat.objects.update(version="0.4.1")
+    assert diagnose(rest) == []

@@ -1,0 +1,85 @@
+"""Builders for stored capacity reports. tests/system/spark checks the figures that Spark computes."""
+
+from collections.abc import Callable, Sequence
+from datetime import date, timedelta
+from time import time_ns
+from typing import Any
+
+from msgspec import structs
+
+from scalable.domain.capacity import (
+    WEEK_DAYS,
+    CapacityReport,
+    Day,
+    DayUsage,
+    Outlook,
+    Peak,
+    Resource,
+    ResourceKind,
+    TopicUsage,
+    Usage,
+)
+from scalable.services import capacity, reports
+
+
+def list_days(count: int, *, age_days: int = 1) -> list[date]:
+    """Return the days of a report that is `age_days` old, oldest first."""
+    last = reports.today() - timedelta(days=age_days)
+    return [last - timedelta(days=back) for back in reversed(range(count))]
+
+
+def topic_usage(
+    path: str, incarnation: int | None, days: Sequence[date], daily: Callable[[int], Usage], **fields: Any
+) -> TopicUsage:
+    """Add up `daily(index of the day)`. A path without a topic stands for a namespace's deleted topics."""
+    tenant, namespace, *name = path.split("/")
+    history = tuple(DayUsage(day=day, **structs.asdict(daily(index))) for index, day in enumerate(days))
+    has_two_weeks = len(days) >= 2 * WEEK_DAYS
+
+    return TopicUsage(
+        tenant=tenant,
+        namespace=namespace,
+        name=name[0] if name else None,
+        incarnation=incarnation,
+        week=_add_up(history[-WEEK_DAYS:]),
+        compared_week=_add_up(history[-WEEK_DAYS:]) if has_two_weeks else Usage(),
+        previous_week=_add_up(history[-2 * WEEK_DAYS : -WEEK_DAYS]) if has_two_weeks else Usage(),
+        days=history,
+        **fields,
+    )
+
+
+def _add_up(days: Sequence[Usage]) -> Usage:
+    sums: dict[str, Any] = {name: sum(getattr(day, name) for day in days) for name in Usage.__struct_fields__}
+    return structs.replace(Usage(**sums), storage_bytes=days[-1].storage_bytes)
+
+
+def resource(kind: ResourceKind, path: str = "", **fields: Any) -> Resource:
+    """Build a resource of the cluster, or a quota of the tenant, namespace or topic at `path`."""
+    names: dict[str, Any] = dict(
+        zip(("tenant", "namespace", "name"), filter(None, path.split("/")), strict=False)
+    )
+    return Resource(kind=kind, **names, **fields)
+
+
+def running_out(kind: ResourceKind, path: str = "", *, days_left: int = 9, **fields: Any) -> Outlook:
+    """Build the outlook of a resource with a limit of 1,000,000."""
+    peaks = (Peak(list_days(1)[0], 900_000, is_complete=True),)
+    limited = resource(kind, path, limit=1_000_000, peaks=peaks, **fields)
+    return Outlook(resource=limited, verdict="runs_out", used=900_000, days_left=days_left)
+
+
+def store_capacity(
+    days: Sequence[date], topics: Sequence[TopicUsage] = (), outlooks: Sequence[Outlook] = ()
+) -> None:
+    """Store a report in which every day before today is complete."""
+    today = reports.today()
+    report = CapacityReport(
+        day=days[-1],
+        created_at_ms=time_ns() // 1_000_000,
+        days=tuple(Day(day, is_complete=day < today) for day in days),
+        compared_days=WEEK_DAYS if len(days) >= 2 * WEEK_DAYS else 0,
+        outlooks=tuple(outlooks),
+        topics=tuple(topics),
+    )
+    capacity.store_report(report=report)

@@ -1,0 +1,84 @@
+"""A platform's owner finds what runs out, who uses what, and which topics are unused."""
+
+import csv
+
+import pytest
+from msgspec import structs
+from playwright.async_api import Locator, Page, expect
+
+from scalable.domain.capacity import Outlook, Usage
+from scalable.services.diagnosis import runs
+from tests.support.capacity import list_days, resource, running_out, store_capacity, topic_usage
+from tests.support.console import Console
+from tests.support.reports import create_topic
+from tests.support.ws.peers import run_sync
+
+pytestmark = pytest.mark.slow
+
+ORDERS, CLICKS, OLD = "public/default/orders", "acme/shop/clicks", "acme/shop/old"
+
+
+def record_month() -> None:
+    days = list_days(28)
+    topics = [
+        topic_usage(
+            ORDERS, create_topic(ORDERS), days, lambda _: Usage(messages_in=900, storage_bytes=1_000)
+        ),
+        topic_usage(CLICKS, create_topic(CLICKS), days, lambda day: Usage(storage_bytes=1_000 * (day // 7))),
+        topic_usage(OLD, create_topic(OLD), days, lambda _: Usage(storage_bytes=2_000), idle_days=28),
+    ]
+    outlooks = [
+        structs.replace(running_out("disk"), growing_namespaces=("acme/shop",)),
+        Outlook(resource=resource("node_cpu", limit=2), verdict="not_enough_data", used=0.5, complete_days=9),
+        Outlook(resource=resource("wal"), verdict="not_measured"),
+    ]
+    store_capacity(days, topics, outlooks)
+    runs.diagnose()
+
+
+async def save_csv(page: Page, link: Locator) -> list[dict[str, str]]:
+    async with page.expect_download() as download:
+        await link.click()
+    path = await (await download.value).path()
+    return list(csv.DictReader(path.read_text("utf-8-sig").splitlines()))
+
+
+async def test_owner_and_tenant_find_their_answers(console: Console) -> None:
+    page = console.page
+    console.call("PUT", "tenants/acme", {})
+    console.call("PUT", "namespaces/acme/shop")
+    await run_sync(record_month)
+
+    await console.open("/")
+    await page.get_by_role("link", name="View the trend").click()
+    resources, owners = page.locator("#outlooks tbody tr"), page.locator("#usage tbody a")
+    await expect(resources).to_contain_text(["In about 9 days", "9 of 14 days", "Unknown"])
+    await expect(page.locator("#outlook")).to_contain_text("Enlarge the disk")
+    await expect(page.get_by_role("img", name="Use and limit by day")).to_have_accessible_name(
+        "Use and limit by day. Each day's largest size: 900 kB. At this growth: 1.03 MB. Limit: 1 MB"
+    )
+    await expect(owners).to_have_text(["acme", "public"])
+    await expect(page.locator("#usage tbody tr").first).to_contain_text("5 kB+25%")
+    await expect(page.locator("#unused tbody tr")).to_contain_text([f"{OLD}2 kBAt least 28 days"])
+    await console.check_accessibility()
+    await console.screenshot("capacity")
+
+    rows = await save_csv(page, page.get_by_role("link", name="Download these topics"))
+    assert [(row["topic"], row["activity"]) for row in rows] == [(OLD, "unused")]
+
+    await page.locator("#measures").get_by_role("button", name="Messages in").click()
+    await expect(owners).to_have_text(["public", "acme"])
+    await page.locator("#outlook").get_by_role("link", name="acme/shop").click()
+    await expect(owners).to_have_text([CLICKS, OLD])
+    rows = await save_csv(page, page.get_by_role("link", name="Download the usage"))
+    assert [row["topic"] for row in rows] == [CLICKS, OLD]
+
+    console.call("POST", f"scalable/{ORDERS}/permissions/user:ada", ["lookup"])
+    await console.log_in("ada")
+    await console.open_topic("orders")  # Waits until the node knows the grant.
+    await page.get_by_role("link", name="Capacity and usage").click()
+    await expect(owners).to_have_text([ORDERS])
+    await expect(page.locator("#measures strong").first).to_have_text("1 kB")
+    await expect(page.locator("#outlooks")).to_contain_text("need a superuser")
+    await expect(page.locator("#unused")).to_contain_text("Every topic had traffic")
+    await console.screenshot("capacity-tenant")

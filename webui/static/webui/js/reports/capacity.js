@@ -1,0 +1,64 @@
+/** The capacity report's headline, and what its three cards share. */
+
+import { api, banner, button, can, config, format, h, pageUrl, pill } from "../kit/index.js";
+import { addDays, longDay } from "./days.js";
+
+export const INTERVAL_MS = 300_000;
+export const WEEK_DAYS = 7;
+const MIN_CHART_DAYS = 14;
+
+/** Read a part of the report for the page's namespace. */
+export const getCapacity = (path, query) =>
+  api.get(api.path("scalable-capacity", ...path), { namespace: config.namespace, ...query });
+
+/** Return the report with its totals, or null if there is none yet. */
+export async function findCapacityReport() {
+  try {
+    return await getCapacity([]);
+  } catch (error) {
+    if (error.code === "capacity_report_not_found") return null;
+    throw error;
+  }
+}
+
+/** A link that saves all rows of a list. */
+export function csvButton(label, file, query) {
+  const href = api.url(api.path("scalable-capacity", file), { namespace: config.namespace, ...query });
+  return button("CSV", { icon: "download", href, download: "", "aria-label": `Download ${label} as CSV` });
+}
+
+export const countCompleteDays = ({ recordedDays }) => recordedDays.filter((day) => day.complete).length;
+
+/** Return every day from `first` to `last`. A short history starts earlier, so that its bars stay narrow. */
+export function chartDays(first, last) {
+  const days = [];
+  for (let day = last; day >= first || days.length < MIN_CHART_DAYS; day = addDays(day, -1))
+    days.unshift(day);
+  return days;
+}
+
+export function capacityHeadline(report, today) {
+  const { day, createdAtMs, recordedDays, stale } = report;
+  const jobsLink = can("superuser") && button("View jobs", { href: pageUrl("schedules", { view: "jobs" }) });
+
+  return [
+    h(
+      "div",
+      { class: "row" },
+      h("h2", {}, `Up to ${longDay(day)}`),
+      day === today && pill("Today so far", "accent"),
+      h(
+        "span",
+        { class: "muted" },
+        `${format.count(recordedDays.length, "day")} recorded · Created ${format.relative(createdAtMs)}`,
+      ),
+    ),
+    stale &&
+      banner({
+        tone: "warning",
+        title: "This report is out of date",
+        text: "The nightly job has not replaced it. The days that are left count from its date, and raise no problems.",
+        actions: jobsLink,
+      }),
+  ];
+}

@@ -1,0 +1,111 @@
+/** The topics that nobody has used for a week, and those that are written but not read. */
+
+import {
+  byId,
+  emptyState,
+  format,
+  h,
+  params,
+  remoteTable,
+  render,
+  segmented,
+  topicUrl,
+} from "../kit/index.js";
+import { countCompleteDays, csvButton, getCapacity, INTERVAL_MS, WEEK_DAYS } from "./capacity.js";
+
+const ACTIVITIES = {
+  unused: {
+    label: "Unused",
+    count: "unusedTopicCount",
+    days: "idleDays",
+    note: "No message in or out for a week",
+    none: "Every topic had traffic in the last week",
+  },
+  unread: {
+    label: "Written, never read",
+    count: "unreadTopicCount",
+    days: "unreadDays",
+    note: "Messages came in, but none went out for a week",
+    none: "Every topic with new messages was read",
+  },
+};
+
+const measure = (label, sort, formatValue) => ({
+  label,
+  sort,
+  numeric: true,
+  cell: (row) => formatValue(row.week[sort]),
+});
+
+const COLUMNS = [
+  {
+    label: "Topic",
+    fullText: (row) => row.topic,
+    cell: (row) => h("a", { href: topicUrl(row.topic) }, row.topic),
+  },
+  measure("Storage", "storageBytes", format.bytes),
+  { label: "For", numeric: true, cell: (row) => row.duration },
+  measure("Messages in", "messagesIn", format.compact),
+  measure("Segment-hours", "segmentHours", format.compact),
+];
+
+/** @param {() => any} getReport Returns the capacity report that the page shows. */
+export function mountUnused(getReport) {
+  async function load(page) {
+    const report = getReport();
+    const fallback = report.unusedTopicCount === 0 && report.unreadTopicCount > 0 ? "unread" : "unused";
+    const activity = Object.hasOwn(ACTIVITIES, params.get("activity")) ? params.get("activity") : fallback;
+    const { usage, nextOffset } = await getCapacity(["usage"], { ...page, activity });
+
+    const rows = usage.map((row) => {
+      const days = row[ACTIVITIES[activity].days];
+      // The topic may have been like this before the report's first day.
+      const prefix = days >= countCompleteDays(report) ? "At least " : "";
+      return { ...row, duration: prefix + format.count(days, "day") };
+    });
+    return { rows, nextOffset, total: report[ACTIVITIES[activity].count], activity };
+  }
+
+  let shownActivity;
+  function onShow({ activity, rows }) {
+    shownActivity = activity;
+    const report = getReport();
+    const isKnown = countCompleteDays(report) >= WEEK_DAYS;
+    const options = Object.fromEntries(
+      Object.entries(ACTIVITIES).map(([name, { label, count }]) => [name, `${label} (${report[count]})`]),
+    );
+    const onchange = (value) => params.set({ activity: value });
+
+    render(byId("unused-note"), ACTIVITIES[activity].note);
+    render(
+      byId("unused-tools"),
+      isKnown && segmented({ label: "Activity", options, value: activity, onchange }),
+      rows.length > 0 && csvButton("these topics", "usage.csv", { activity }),
+    );
+  }
+
+  function empty() {
+    const completeDays = countCompleteDays(getReport());
+    if (completeDays >= WEEK_DAYS)
+      return emptyState({ icon: "check", tone: "success", title: ACTIVITIES[shownActivity].none });
+    return emptyState({
+      icon: "hourglass",
+      title: "Too early to tell",
+      text: `This list needs ${WEEK_DAYS} complete days, and has ${completeDays} so far.`,
+    });
+  }
+
+  return remoteTable(byId("unused"), {
+    label: "Unused topics",
+    prefix: "unused-",
+    key: (row) => row.topic,
+    columns: COLUMNS,
+    sort: "-storageBytes",
+    pageSize: 5,
+    dependsOn: ["activity"],
+    intervalMs: INTERVAL_MS,
+    load,
+    onShow,
+    empty,
+  });
+}
