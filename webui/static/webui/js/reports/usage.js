@@ -143,7 +143,7 @@ function measureTiles(report, sorted) {
       h(
         "span",
         { class: "muted small" },
-        change === null ? "Weekly change unknown" : `${formatChange(change)} on the week before`,
+        change === null ? "No comparison" : `${formatChange(change)} in a week`,
       ),
     );
   });

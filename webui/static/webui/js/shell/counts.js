@@ -9,15 +9,22 @@ const BADGES = {
   Subscriptions: { kinds: ["lag"], word: "lagging", size: "subscriptionCount" },
   Transactions: { kinds: ["transaction"], word: "blocking" },
   Autoscaler: { kinds: ["overload", "autoscaling"], word: "blocked" },
+  "Capacity and usage": { kinds: ["outlook"], word: "" },
   Replication: { kinds: ["replication"], word: "to check" },
   Cluster: { kinds: ["service"], word: "unhealthy" },
 };
+
+/** Count the predictions of the capacity report apart from the other quota problems. */
+function countByPage({ counts, problems }) {
+  const outlook = problems.filter(({ details }) => details?.cause === "runs_out").length;
+  return { ...counts, quota: (counts.quota ?? 0) - outlook, outlook };
+}
 
 export function watchCounts() {
   const elements = Object.keys(BADGES).map((page) => [
     page,
     document
-      .querySelector(`#sidebar [data-page=${page}]`)
+      .querySelector(`#sidebar [data-page="${page}"]`)
       ?.appendChild(h("span", { class: "sidebar-count" })),
   ]);
   let sizes, counts;
@@ -41,7 +48,7 @@ export function watchCounts() {
   }
 
   watchDiagnosis((diagnosis) => {
-    counts = diagnosis?.counts;
+    counts = diagnosis && countByPage(diagnosis);
     show();
   });
   if (!document.querySelector("#sidebar [data-page=Topics]")) return;
