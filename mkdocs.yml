@@ -116,6 +116,7 @@ nav:
           - reference/rest.md
           - reference/transactions.md
           - reference/spark.md
+          - reference/capacity-report.md
       - Run a server:
           - reference/settings.md
           - reference/database.md
@@ -158,6 +159,7 @@ nav:
           - design/autoscaling.md
           - design/load-pipeline.md
           - design/stats.md
+          - design/capacity-report.md
       - Replication:
           - design/replication.md
           - design/replicated-subscriptions.md

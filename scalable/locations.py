@@ -25,6 +25,7 @@ HISTORY = "load-report/history"
 STAGING = "staging"
 """The folder in each generation of the checkpoint where new files wait to be moved to the history."""
 RESULTS = "results"
+USAGE = "usage"
 CONNECT_TIMEOUT_SECONDS = 3
 SILENCE_TIMEOUT_SECONDS = 15
 _S3_STORAGE = re.compile(r"s3a?://([a-z0-9][a-z0-9.-]+(?:/[\w=-][\w.=-]*)*)/?")

@@ -55,6 +55,7 @@ _NON_NEGATIVE = validate.Range(0, _MAX_SECONDS)
 _POSITIVE = validate.Range(0.01, _MAX_SECONDS)
 _NON_NEGATIVE_INT = validate.Range(0, 2**31 - 1)
 _POSITIVE_INT = validate.Range(1, 2**31 - 1)
+_BYTES = validate.Range(0, 2**63 - 1)
 
 # With the default TCP settings, detecting a dead database host takes about 15 minutes.
 TCP_KEEPALIVE_OPTIONS = {
@@ -379,6 +380,13 @@ SCALABLE_RETENTION_SECONDS = env.int(
 SCALABLE_DATABASE_VOLUME = env.str("SCALABLE_DATABASE_VOLUME", "")
 """The PostgreSQL data directory, for [disk protection](docs/how-to/quotas.md#when-the-disk-is-nearly-full).
 `./run` sets it for the embedded server."""
+SCALABLE_DATABASE_BUDGET_BYTES = env.int("SCALABLE_DATABASE_BUDGET_BYTES", 0, validate=_BYTES)
+"""The size that the database may reach, for the
+[capacity report](docs/reference/capacity-report.md#resources). It applies without `SCALABLE_DATABASE_VOLUME`,
+and rejects no writes. 0 means no budget."""
+SCALABLE_WAL_BUDGET_BYTES_PER_SECOND = env.int("SCALABLE_WAL_BUDGET_BYTES_PER_SECOND", 0, validate=_BYTES)
+"""The rate of write-ahead log that PostgreSQL can sustain, for the
+[capacity report](docs/reference/capacity-report.md#resources). It rejects no writes. 0 means no budget."""
 SCALABLE_MAX_OPEN_TRANSACTIONS = env.int("SCALABLE_MAX_OPEN_TRANSACTIONS", 1_000, validate=_POSITIVE_INT)
 """Open [transactions](docs/reference/transactions.md) per role."""
 SCALABLE_TRANSACTION_MAX_TIMEOUT_SECONDS = env.int(

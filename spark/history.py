@@ -10,7 +10,8 @@ import logging
 import os
 import re
 import shutil
-from collections.abc import Callable, Iterator, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
@@ -82,6 +83,10 @@ REQUIRED_COLUMNS = frozenset(
     {"topic", "incarnation", "segment_id", "minute_ms", "observed_ms", *RATE_COLUMNS}
 )
 """A file that lacks one of these columns is skipped."""
+ARRAY_COLUMNS = {"mean": "mean", "max": "max", "hot_keys": "hot_keys.count"}
+"""The columns that take most of the time to read, each with the path to its numbers."""
+_COMPACTED = re.compile(r"compacted-part-\d+-(?P<run>[0-9a-f-]{36})")
+"""Spark gives all files of one write the same UUID."""
 CHECK_THREADS = 8
 COPY_CHUNK_BYTES = 8 * 1024 * 1024
 T = TypeVar("T")
@@ -226,7 +231,7 @@ def skip_corrupt_files(location: str, recorded: RecordedFiles, work: Callable[[R
         return work(recorded)
     except (PySparkException, Py4JJavaError):
         files, directory = resolve_location(location)
-        found = check_files(files, [f"{directory}/{name}" for name in recorded.readable], _decodes)
+        found = check_files(files, [f"{directory}/{name}" for name in recorded.readable], decodes)
         if not found.unreadable:
             raise
         return work(RecordedFiles(found.readable, (*recorded.unreadable, *found.unreadable)))
@@ -287,23 +292,59 @@ def _has_valid_schema(file: pq.ParquetFile) -> bool:
     )
 
 
-def _decodes(file: pq.ParquetFile) -> bool:
+def decodes(file: pq.ParquetFile) -> bool:
     """Decode the entire file. Raises ArrowException or OSError if it is corrupt."""
     for batch in file.iter_batches():
         batch.validate(full=True)
     return True
 
 
-def read_recorded(session: SparkSession, location: str, recorded: RecordedFiles) -> DataFrame:
-    """Load the readable files, dropping invalid and duplicate rows."""
+def read_recorded(
+    session: SparkSession, location: str, recorded: RecordedFiles, *, columns: Collection[str] = ARRAY_COLUMNS
+) -> DataFrame:
+    """Load the readable files, dropping invalid and duplicate rows.
+
+    Those of the ARRAY_COLUMNS that are not in `columns` are neither read nor checked.
+    """
+    unused = [name for name in ARRAY_COLUMNS if name not in columns]
     if not recorded.readable:
-        return session.createDataFrame([], READ_SCHEMA)
+        return session.createDataFrame([], READ_SCHEMA).drop(*unused)
+
     # A cluster's defaults could otherwise make Spark skip a file silently, even after a failed request.
     reader = session.read.schema(READ_SCHEMA).options(
         basePath=location, ignoreCorruptFiles=False, ignoreMissingFiles=False
     )
-    rows = reader.parquet(*(escape_glob(f"{location}/{name}") for name in recorded.readable))
-    return deduplicate(rows.where(_is_valid_row()))
+    is_valid = _is_valid_row([path for name, path in ARRAY_COLUMNS.items() if name in columns])
+
+    def read(names: Sequence[str]) -> DataFrame:
+        rows = reader.parquet(*(escape_glob(f"{location}/{name}") for name in names))
+        return rows.drop(*unused).where(is_valid)
+
+    compacted, others = _separate_compacted(recorded.readable)
+    if not others:
+        return read(compacted)
+    unique = deduplicate(read(others))
+    return unique.unionByName(read(compacted)) if compacted else unique
+
+
+def _separate_compacted(names: Sequence[str]) -> tuple[list[str], list[str]]:
+    """Return the files of the days that are compacted, and those of the other days."""
+    by_day = defaultdict(list)
+    for name in names:
+        by_day[name.partition("/")[0]].append(name)
+
+    compacted: list[str] = []
+    others: list[str] = []
+    for day_names in by_day.values():
+        (compacted if is_one_compaction(day_names) else others).extend(day_names)
+    return compacted, others
+
+
+def is_one_compaction(paths: Sequence[str]) -> bool:
+    """Return whether one compaction wrote all these files, so that they have no duplicate rows."""
+    matches = [_COMPACTED.match(path.rpartition("/")[2]) for path in paths]
+    runs = {match["run"] if match else None for match in matches}
+    return len(runs) == 1 and None not in runs
 
 
 def escape_glob(path: str) -> str:
@@ -311,7 +352,7 @@ def escape_glob(path: str) -> str:
     return re.sub(r"([\\*?{}\[\]])", r"\\\1", path)
 
 
-def _is_valid_row() -> Column:
+def _is_valid_row(arrays: Sequence[str]) -> Column:
     """Match rows that have plausible values and a timestamp within their day in some time zone.
 
     A single stray timestamp would otherwise stretch a replay over the entire gap. The current zone does not
@@ -325,7 +366,7 @@ def _is_valid_row() -> Column:
     ranged = start.isNull() | end.isNull() | ((start >= 0) & (start <= end) & (end < KEYSPACE_SIZE))
     measured = [_in_range(sf.col(name)) for name in ("observed_ms", *RATE_COLUMNS)]
     counted = [_null_or(sf.col(name), _in_range) for name in ("active_segments", "keys_seen", "keys_error")]
-    parts = [_null_or(sf.col(name), _all_in_range) for name in ("mean", "max", "hot_keys.count")]
+    parts = [_null_or(sf.col(name), _all_in_range) for name in arrays]
     return reduce(and_, [*known, in_day, ranged, *measured, *counted, *parts])
 
 

@@ -19,6 +19,7 @@ from scalable.services import (
     retention,
     storage,
     transactions,
+    usage_history,
 )
 from scalable.services.attached import poller
 from scalable.services.autoscale import evaluate as autoscaler
@@ -226,9 +227,10 @@ def advance_migrations() -> None:
 @skip_if_running
 @periodic
 def collect_stats() -> None:
-    """Measure the topics that are due, diagnose problems and expire old stats history."""
+    """Measure the topics that are due, diagnose problems, record usage and expire old stats history."""
     collector.collect_stats()
     diagnosis.diagnose()
+    usage_history.record_usage()
 
 
 @shared_task

@@ -26,7 +26,7 @@ from django.db import Error, InterfaceError, InternalError, OperationalError
 
 from scalable.domain.errors import JobBusy, JobNotFound, LeaseLost
 from scalable.domain.jobs import Counts, JobKind, JobState
-from scalable.locations import STORAGE_SETTING, list_names
+from scalable.locations import STORAGE_SETTING, check_storage, list_names
 from scalable.metadata.jobs import JobRecord
 from scalable.services import jobs, reports
 from scalable.services.jobs import JobAction
@@ -90,6 +90,13 @@ def run_job(job_id: str) -> None:
             logger.warning("Could not delete the output of old jobs: %s", error)
 
 
+class _Interrupted(Exception):
+    """The job must stop before its subprocess has started."""
+
+    def __init__(self, action: JobAction) -> None:
+        self.action = action
+
+
 class _Attempt:
     """One attempt to run a job."""
 
@@ -105,27 +112,44 @@ class _Attempt:
     def drive(self) -> None:
         """Start the subprocess, monitor it and save the outcome."""
         try:
+            if self._job.kind is JobKind.DAILY_REPORT:
+                self._export_usage()
             process = start(self._job.kind.value, *build_arguments(self._job))
+        except _Interrupted as interruption:
+            self._give_up(interruption.action)
+            return
         except OSError as error:
             self._end(JobState.FAILED, error=str(error))
             return
+
         action = JobAction.CONTINUE
         try:
             while process.poll() is None and action is JobAction.CONTINUE:
-                action = self._report_counts(process.pid)
+                action = self._report_counts(parse_counts(read_status(self._job.kind.value, process.pid)))
                 with contextlib.suppress(subprocess.TimeoutExpired):
                     process.wait(POLL_SECONDS)
         finally:
             _stop(process)
         self._conclude(process, action)
 
-    def _report_counts(self, pid: int) -> JobAction:
+    def _export_usage(self) -> None:
+        """Raises OSError or _Interrupted. After a database error, the lease expires and the job restarts."""
+        check_storage(settings.SCALABLE_SPARK_STORAGE)
+        from tasks.usage_export import export_usage  # It needs PyArrow, which is optional.
+
+        def renew_lease() -> None:
+            action = self._report_counts(Counts())
+            if action is not JobAction.CONTINUE:
+                raise _Interrupted(action)
+
+        export_usage(jobs.usage_location(), on_progress=renew_lease)
+
+    def _report_counts(self, counts: Counts) -> JobAction:
         """Save the counts and return whether to continue. Database errors do not stop the job."""
         if _shutting_down.is_set():
             return JobAction.ABANDON
         if self._timed_out():
             return JobAction.CANCEL
-        counts = parse_counts(read_status(self._job.kind.value, pid))
         try:
             return jobs.report_job(job_id=self._job.job_id, runner=self._runner, counts=counts)
         except (JobNotFound, LeaseLost):
@@ -139,12 +163,16 @@ class _Attempt:
         if process.returncode == 0:
             self._save_counts(status)
             self._end(JobState.SUCCEEDED, result=status.get("result") or {})
-        elif action is JobAction.ABANDON or _shutting_down.is_set():
-            jobs.release_job(job_id=self._job.job_id, runner=self._runner)
-        elif action is JobAction.CANCEL:
-            self._end(JobState.CANCELLED, error=TIME_LIMIT_ERROR if self._timed_out() else "")
+        elif action is not JobAction.CONTINUE or _shutting_down.is_set():
+            self._give_up(action)
         else:
             self._end(JobState.FAILED, error=status.get("error") or process.failure_message())
+
+    def _give_up(self, action: JobAction) -> None:
+        if action is JobAction.CANCEL and not _shutting_down.is_set():
+            self._end(JobState.CANCELLED, error=TIME_LIMIT_ERROR if self._timed_out() else "")
+        else:
+            jobs.release_job(job_id=self._job.job_id, runner=self._runner)
 
     def _timed_out(self) -> bool:
         return time.monotonic() > self._deadline
@@ -168,6 +196,10 @@ class _Attempt:
             if result and "report" in result:
                 result = {**result, "recordedUntilMs": self._recorded_until_ms}
                 jobs.import_report(job_id=self._job.job_id, runner=self._runner, result=result)
+            if result and "capacity" in result:
+                jobs.import_capacity_report(
+                    job_id=self._job.job_id, runner=self._runner, location=result["capacity"]
+                )
             jobs.end_job(
                 job_id=self._job.job_id, runner=self._runner, state=state, result=result, error=error
             )

@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
-from datetime import date
-from typing import Literal
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from datetime import date, timedelta
+from itertools import pairwise
+from math import inf
+from statistics import median_low, quantiles
+from typing import Literal, NamedTuple
 
 import msgspec
 
@@ -14,6 +19,13 @@ DAYS_FOR_TREND = 2 * WEEK_DAYS
 HORIZON_DAYS = 90
 WARNING_DAYS = 14
 """A resource that runs out in fewer days is a problem."""
+COMPLETE_SHARE = 0.9
+WEEK = timedelta(days=WEEK_DAYS)
+
+PERIOD_FILE = "period.json"
+RESOURCES_FILE = "resources.json"
+USAGE_FILE = "usage.json"
+"""The job's output: a `Period`, one `Resource` per line, and one `TopicUsage` per line."""
 
 
 class Day(msgspec.Struct, frozen=True):
@@ -21,6 +33,31 @@ class Day(msgspec.Struct, frozen=True):
 
     day: date
     is_complete: bool
+
+
+class Period(msgspec.Struct, frozen=True, kw_only=True):
+    """The days that a report covers, oldest first. The last is the report's own."""
+
+    created_at_ms: int
+    days: tuple[Day, ...]
+
+    @property
+    def last_day(self) -> date:
+        return self.days[-1].day
+
+    @property
+    def week(self) -> list[date]:
+        return [recorded.day for recorded in self.days if recorded.day > self.last_day - WEEK]
+
+    @property
+    def complete_days(self) -> list[date]:
+        return [recorded.day for recorded in self.days if recorded.is_complete]
+
+    @property
+    def compared_days(self) -> list[date]:
+        """The days of the last week that are complete, and were complete a week earlier too."""
+        complete = self.complete_days
+        return [day for day in self.week if day in complete and day - WEEK in complete]
 
 
 # Who uses what
@@ -67,7 +104,7 @@ class TopicUsage(msgspec.Struct, frozen=True, kw_only=True):
     idle_days: int = 0
     """The complete days since the last message in or out. There may have been more before the first day."""
     unread_days: int = 0
-    """The complete days since the last message out."""
+    """The complete days since the last message out. A replicated topic counts as read when written."""
 
     @property
     def activity(self) -> Activity | None:
@@ -167,3 +204,195 @@ class CapacityReport(msgspec.Struct, frozen=True, kw_only=True):
     outlooks: tuple[Outlook, ...]
     """The most urgent first. Each of the `CLUSTER_KINDS` is there exactly once."""
     topics: tuple[TopicUsage, ...]
+
+
+# The rules
+
+SIZE_KINDS: tuple[ResourceKind, ...] = ("disk", "tenant_storage", "total_storage", "storage")
+SPIKE_FACTOR = 1.5
+BUSY_WEEKDAY_SHARE = 0.5
+MIN_BUSY_PAIRS = 3
+PROVISIONAL_DAYS = 3
+SURGE_FACTOR = 2
+MAX_GROWING_NAMESPACES = 3
+
+
+class _Growth(NamedTuple):
+    """The quartiles of the growth per day."""
+
+    lower: float
+    median: float
+    upper: float
+
+
+def assess(resource: Resource, *, day: date) -> Outlook:
+    """Estimate when a resource runs out, as seen on `day`."""
+    last_week = [peak for peak in resource.peaks if peak.day > day - WEEK]
+    if not last_week:
+        return Outlook(resource=resource, verdict="not_measured")
+
+    is_size = resource.kind in SIZE_KINDS
+    complete = {peak.day: peak.value for peak in resource.peaks if peak.is_complete}
+    differences = _list_weekly_differences(complete)
+    # Deleted messages no longer take space, but last week's busy hour is likely to return.
+    present = last_week[-1] if is_size else _find_usual_peak(last_week, complete)
+
+    growth = _estimate_growth(differences, complete) if len(differences) >= WEEK_DAYS else None
+    is_provisional = False
+    if is_size:
+        growth, is_provisional = _follow_recent_size(growth, differences, complete, day)
+
+    outlook = Outlook(
+        resource=resource,
+        verdict="not_enough_data",
+        used=present.value,
+        weekly_growth=None if growth is None else growth.median * WEEK_DAYS,
+        is_provisional=is_provisional,
+        complete_days=min(len(complete), WEEK_DAYS + len(differences), DAYS_FOR_TREND),
+    )
+    if resource.limit is None:
+        return msgspec.structs.replace(outlook, verdict="no_limit")
+
+    # With a single day, nothing tells a rate's usual peak from a spike.
+    room = resource.limit - present.value
+    if room <= 0 and (is_size or len(last_week) > 1):
+        return msgspec.structs.replace(outlook, verdict="reached", days_left=0)
+
+    if growth is None:
+        return outlook
+    return _extrapolate(outlook, growth, room=room, elapsed_days=(day - present.day).days)
+
+
+def _extrapolate(outlook: Outlook, growth: _Growth, *, room: float, elapsed_days: int) -> Outlook:
+    if growth.lower <= 0:
+        return msgspec.structs.replace(outlook, verdict="no_clear_growth")
+
+    latest, likely, earliest = (max(0, round(room / per_day) - elapsed_days) for per_day in growth)
+    if likely > HORIZON_DAYS:
+        return msgspec.structs.replace(outlook, verdict="beyond_horizon")
+
+    dated = msgspec.structs.replace(outlook, verdict="runs_out", days_left=likely)
+    if outlook.is_provisional:
+        return dated
+    return msgspec.structs.replace(dated, earliest_days=earliest, latest_days=latest)
+
+
+def _list_weekly_differences(values: Mapping[date, float]) -> dict[date, float]:
+    """Compare each day with the same weekday a week earlier, which cancels weekends."""
+    return {day: value - values[day - WEEK] for day, value in values.items() if day - WEEK in values}
+
+
+def _find_usual_peak(last_week: Sequence[Peak], complete: Mapping[date, float]) -> Peak:
+    """Return the week's highest peak, unless it is far above both the others and its own weekday before."""
+    highest, *others = sorted(last_week, key=lambda peak: (peak.value, peak.day), reverse=True)
+    if not others:
+        return highest
+
+    precedent = max(others[0].value, complete.get(highest.day - WEEK, 0))
+    return others[0] if highest.value > SPIKE_FACTOR * precedent else highest
+
+
+def _estimate_growth(differences: Mapping[date, float], values: Mapping[date, float]) -> _Growth:
+    by_weekday = defaultdict(list)
+    for day, value in values.items():
+        by_weekday[day.weekday()].append(value)
+    usual = {weekday: median_low(weekday_values) for weekday, weekday_values in by_weekday.items()}
+
+    # Two idle days in seven would put the lower quartile at zero, however fast the busy days grow.
+    threshold = BUSY_WEEKDAY_SHARE * max(usual.values())
+    busy = [difference for day, difference in differences.items() if usual[day.weekday()] >= threshold]
+    counted = busy if len(busy) >= MIN_BUSY_PAIRS else differences.values()
+
+    lower, median, upper = quantiles(counted, n=4, method="inclusive")
+    return _Growth(lower / WEEK_DAYS, median / WEEK_DAYS, upper / WEEK_DAYS)
+
+
+def _follow_recent_size(
+    growth: _Growth | None, differences: Mapping[date, float], sizes: Mapping[date, float], day: date
+) -> tuple[_Growth | None, bool]:
+    """Correct a size's long-term growth by its last days. Also return whether the result is provisional."""
+    if growth is not None and differences[max(differences)] <= 0:
+        # Retention has caught up with the writes, or messages were deleted.
+        growth = _Growth(0, 0, 0)
+
+    per_day = _find_steady_growth(sizes, day)
+    expected_per_day = growth.median if growth is not None and growth.lower > 0 else 0
+    if per_day > SURGE_FACTOR * expected_per_day:
+        return _Growth(per_day, per_day, per_day), True
+    return growth, False
+
+
+def _find_steady_growth(sizes: Mapping[date, float], day: date) -> float:
+    """Return the least growth on the last few days, if they led to the largest size in a week, or else 0."""
+    last = day if day in sizes else day - timedelta(days=1)
+    days = [last - timedelta(days=back) for back in range(PROVISIONAL_DAYS, -1, -1)]
+    if not sizes.keys() >= set(days):
+        return 0
+
+    # Under a short retention, the size follows the traffic, and so rises after every weekend.
+    if any(size >= sizes[last] for earlier, size in sizes.items() if last - WEEK <= earlier < last):
+        return 0
+    return max(0, min(sizes[later] - sizes[earlier] for earlier, later in pairwise(days)))
+
+
+# Assembling the report
+
+_Measure = Callable[[Usage], float]
+
+
+def _count_messages(usage: Usage) -> float:
+    return usage.messages_in + usage.messages_out
+
+
+_CAUSES: Mapping[ResourceKind, _Measure] = {
+    "node_cpu": _count_messages,
+    "commits": _count_messages,
+    "wal": lambda usage: usage.bytes_in,
+    "disk": lambda usage: usage.storage_bytes,
+    "tenant_storage": lambda usage: usage.storage_bytes,
+}
+"""What a namespace's share of a resource mostly depends on."""
+
+
+def build_report(
+    period: Period, resources: Iterable[Resource], topics: Sequence[TopicUsage]
+) -> CapacityReport:
+    """Apply the rules to the job's output."""
+    by_tenant = defaultdict(list)
+    for topic in topics:
+        by_tenant[topic.tenant].append(topic)
+
+    outlooks = []
+    for resource in resources:
+        outlook = assess(resource, day=period.last_day)
+        if resource.kind in _CAUSES and (outlook.weekly_growth or 0) > 0:
+            users = topics if resource.tenant is None else by_tenant[resource.tenant]
+            growing = _find_growing_namespaces(users, _CAUSES[resource.kind])
+            outlook = msgspec.structs.replace(outlook, growing_namespaces=growing)
+        outlooks.append(outlook)
+
+    return CapacityReport(
+        day=period.last_day,
+        created_at_ms=period.created_at_ms,
+        days=period.days,
+        compared_days=len(period.compared_days),
+        outlooks=tuple(sorted(outlooks, key=_urgency)),
+        topics=tuple(topics),
+    )
+
+
+def _find_growing_namespaces(topics: Iterable[TopicUsage], measure: _Measure) -> tuple[str, ...]:
+    added: defaultdict[str, float] = defaultdict(float)
+    for topic in topics:
+        added[f"{topic.tenant}/{topic.namespace}"] += measure(topic.compared_week) - measure(
+            topic.previous_week
+        )
+
+    growing = sorted((name for name in added if added[name] > 0), key=lambda name: (-added[name], name))
+    return tuple(growing[:MAX_GROWING_NAMESPACES])
+
+
+def _urgency(outlook: Outlook) -> tuple[float, float, str]:
+    limit = outlook.resource.limit
+    used_share = (outlook.used or 0) / limit if limit else 0
+    return inf if outlook.days_left is None else outlook.days_left, -used_share, outlook.resource.kind

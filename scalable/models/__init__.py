@@ -55,6 +55,7 @@ from scalable.models.topics import (
     Topic,
     TopicTombstone,
 )
+from scalable.models.usage_history import DeletedTopicStats, UsageStep
 from scalable.models.webhooks import AnnouncedProblem, Webhook, WebhookDelivery
 
 __all__ = [
@@ -73,6 +74,7 @@ __all__ = [
     "ControllerLease",
     "DailyReport",
     "Decision",
+    "DeletedTopicStats",
     "Evaluation",
     "ExternalProfile",
     "Grant",
@@ -128,6 +130,7 @@ __all__ = [
     "TopicSchema",
     "TopicStats",
     "TopicTombstone",
+    "UsageStep",
     "Webhook",
     "WebhookDelivery",
 ]

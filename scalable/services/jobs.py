@@ -32,7 +32,7 @@ from scalable.domain.jobs import Counts, JobKind, JobState, check_options
 from scalable.events import JobRequested
 from scalable.metadata import jobs as job_metadata
 from scalable.metadata.jobs import JobRecord
-from scalable.services import audit, reports
+from scalable.services import audit, capacity, reports, usage_history
 from scalable.services.access import authorization
 
 logger = logging.getLogger(__name__)
@@ -136,6 +136,14 @@ def import_report(*, job_id: str, runner: str, result: Mapping[str, Any]) -> Non
         reports.store_report(result=result, topics=topics)
 
 
+def import_capacity_report(*, job_id: str, runner: str, location: str) -> None:
+    """Like `import_report`, for the capacity report in the folder at `location`."""
+    report = usage_history.read_capacity_report(location)
+    with suppress(JobNotFound, LeaseLost), transaction.atomic():
+        job_metadata.heartbeat(job_id, runner=runner, counts=job_metadata.read(job_id).counts)
+        capacity.store_report(report=report)
+
+
 @transaction.atomic
 def end_job(
     *, job_id: str, runner: str, state: JobState, result: Mapping[str, Any] | None = None, error: str = ""
@@ -172,6 +180,10 @@ def sweep_jobs() -> None:
 
 def history_location() -> str:
     return f"{settings.SCALABLE_SPARK_STORAGE}/{locations.HISTORY}"
+
+
+def usage_location() -> str:
+    return f"{settings.SCALABLE_SPARK_STORAGE}/{locations.USAGE}"
 
 
 def result_location(job_id: str) -> str:

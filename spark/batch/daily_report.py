@@ -22,6 +22,8 @@ from pyspark.sql import functions as sf
 from scalable.domain.autoscale.policy import resolve
 from scalable.domain.load import MINUTE_MS
 from scalable.domain.reports import DECIMALS, TOPICS_FILE
+from scalable.locations import USAGE
+from spark.batch import capacity
 from spark.batch.runner import Result, add_into_option, day_argument, days_ago, job_parser, run_job
 from spark.history import (
     MAX_MEASUREMENT,
@@ -178,15 +180,21 @@ def _explode_keys(rows: DataFrame) -> DataFrame:
 
 
 def report(session: SparkSession, options: argparse.Namespace) -> Result:
-    """Write the report for one day, replacing any existing report. A day without load gets none."""
+    """Write the reports for one day, replacing any existing ones. A day without load gets no load report."""
     created_at_ms = time.time_ns() // 1_000_000
     recorded = recorded_files(options.history, first=options.day, last=options.day)
     result = skip_corrupt_files(options.history, recorded, partial(_report, session, options))
+
+    output = f"{options.into or f'{options.output}/day={options.day}'}/capacity"
+    if capacity.write_report(
+        session, options.usage, day=options.day, created_at_ms=created_at_ms, output=output
+    ):
+        result["capacity"] = output
     return {"day": str(options.day), "createdAtMs": created_at_ms, **result}
 
 
 def _report(session: SparkSession, options: argparse.Namespace, recorded: RecordedFiles) -> Result:
-    history = read_recorded(session, options.history, recorded).drop("mean", "max")
+    history = read_recorded(session, options.history, recorded, columns=["hot_keys"])
     rows = with_load(history, options.thresholds).cache()
     minutes = topic_minutes(rows).cache()
     ((topics, minute_count, messages, from_ms, to_ms),) = minutes.agg(
@@ -236,6 +244,11 @@ def parse_options(arguments: Sequence[str], environment: Mapping[str, str]) -> a
         metavar="FILE",
         help="JSON object with each incarnation's split thresholds for messages in, bytes in, messages out "
         "and bytes out (default: those of the default profile)",
+    )
+    add(
+        "--usage",
+        default=f"{parser.get_default('storage')}/{USAGE}",
+        help="the usage history, which the workers export (default: in SCALABLE_SPARK_STORAGE)",
     )
     add_into_option(parser)
     return parser.parse_args(arguments)

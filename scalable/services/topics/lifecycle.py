@@ -21,7 +21,7 @@ from scalable.domain.names import SAMPLES_TOPIC, NamespaceName, TopicName
 from scalable.domain.partitions import PARTITIONS_PROPERTY, count_partitions
 from scalable.domain.subscriptions import dead_letters
 from scalable.domain.topics import Layout, Segment
-from scalable.metadata import operations, subscriptions, topics
+from scalable.metadata import operations, subscriptions, topics, usage_history
 from scalable.metadata.access import list_role_topics
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.topics import Page, TopicFilter, TopicRecord, TopicSummaryRecord
@@ -217,6 +217,7 @@ def delete_topic(
                 segment_id=running[0].plan.parent_ids[0], operation_id=running[0].operation_id
             )
         links.prepare_deletion(topic, force=force)
+        usage_history.keep_deleted_topic(topic.incarnation)
         topics.delete(topic.incarnation)
         topics.insert_tombstone(name)
         grants.delete_within(scope=Scope(name.tenant, name.namespace, name.name))

@@ -71,6 +71,20 @@ def measure() -> DiskSpace:
     )
 
 
+def measure_use() -> tuple[int, int | None]:
+    """Return the bytes of the volume that producers cannot use, and the volume's size.
+
+    If the volume is not monitored, return the size of the database and None.
+    """
+    if is_monitored():
+        total_bytes = shutil.disk_usage(settings.SCALABLE_DATABASE_VOLUME).total
+        return max(0, total_bytes - measure().available_bytes()), total_bytes
+
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT pg_database_size(current_database())")
+        return cursor.fetchone()[0], None
+
+
 def measure_reusable(payload_table: int | None) -> int:
     """Return the space for large payloads in the files of a payload table, or else of `segment_batch`."""
     with connection.cursor() as cursor:

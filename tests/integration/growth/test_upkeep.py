@@ -10,12 +10,13 @@ from django.db import connection
 from scalable.domain.autoscale.evaluate import Snapshot, decide
 from scalable.domain.autoscale.policy import resolve
 from scalable.domain.load import LoadRecord, SegmentRates
-from scalable.domain.stats import STEP_MS
+from scalable.domain.stats import HOUR_MS, STEP_MS, step_start
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.topics import Layout
 from scalable.metadata import stats_schedule, topics
+from scalable.metadata.clock import database_now, milliseconds
 from scalable.models import Topic, TopicStats
-from scalable.services import quotas, retention
+from scalable.services import quotas, retention, usage_history
 from scalable.services.messages.publish import NewMessage, publish
 from scalable.services.stats import collector, metrics
 from scalable.services.stats.subscriptions import read_progress, subscription_stats
@@ -27,6 +28,7 @@ from scalable.wire.records.batch import Record
 from tests.support.growth import ACTIVE_SEGMENTS, assert_flat, count_work, make_old_topic
 from tests.support.rest.client import Rest
 from tests.support.services.aged_topics import set_retention
+from tests.support.topology import make_topic
 from tools.old_topic import OldTopic, grow_layout
 
 pytestmark = [pytest.mark.django_db, pytest.mark.slow]
@@ -75,6 +77,24 @@ def test_stats_of_a_subscription_that_is_far_behind_are_linear(rest: Rest, pair:
 
     read(pair[0])
     assert_linear(pair, read)
+
+
+def test_usage_takes_no_statement_per_topic_or_segment() -> None:
+    def record_and_read() -> None:
+        usage_history.record_usage()
+        now_ms = milliseconds(database_now())
+        usage_history.list_resources(usage_history.list_topics(), now_ms=now_ms)
+        assert list(usage_history.read_topic_pages(start_ms=step_start(now_ms, HOUR_MS), now_ms=now_ms))
+
+    def count_statements() -> int:
+        collector.collect_stats()
+        return min(count_work(record_and_read)["statements"] for _ in range(3))
+
+    make_behind("old", 99)
+    few = count_statements()
+    for number in range(20):
+        make_topic(f"topic-{number}")
+    assert count_statements() <= few + 2
 
 
 def test_stats_and_metrics_cover_thousands_of_segments() -> None:

@@ -68,6 +68,8 @@ KEPT = {
     "scalable_dailyreport",
     "scalable_quotastamp",
     "scalable_statsgap",
+    "scalable_usagestep",
+    "scalable_deletedtopicstats",
     "scalable_problem",  # The next diagnosis ends a deleted topic's problems.
     "scalable_timelineend",
     "scalable_auditevent",

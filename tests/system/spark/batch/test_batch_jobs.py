@@ -161,6 +161,9 @@ def test_compaction_preserves_rows(session: SparkSession, tmp_path: Path) -> Non
         "unreadable": [],
     }
 
+    record(tmp_path, rows[:2])  # A late file repeats rows of the compacted one.
+    assert read().equals(before)
+
 
 @pytest.mark.slow
 def test_spark_replay_matches_local_replay(session: SparkSession, tmp_path: Path) -> None:

@@ -23,6 +23,7 @@ from tests.support.processes import LiveNode, ProcessFactory
 from tests.support.reports import create_topic
 from tests.system.spark.recorded import DAY, Row, minute, record, slow_replay_rows
 from tests.system.spark.waiting import wait_until
+from tools.usage_history import write_month
 
 JOB_TIMEOUT_SECONDS = 600
 """Generous for slow machines."""
@@ -86,6 +87,7 @@ def test_worker_runs_every_job_kind(
         minute("public/default/a", 0, number, 400.0 * number, incarnation=incarnation) for number in range(60)
     ]
     write_history(tmp_path, rows[:30], rows[30:])
+    write_month(str(tmp_path / "spark"), last_day=DAY)
     report = admin.start_job("daily_report", {"day": str(DAY)})
     compaction = admin.start_job("compact")
     with pytest.raises(JobBusy):
@@ -108,6 +110,10 @@ def test_worker_runs_every_job_kind(
         9,
     )
     assert admin.get_daily_report(DAY)["messages"] == 400 * 60 * sum(range(60))
+    # The worker's export has replaced the generated topics and limits with those of this server.
+    (deleted,) = admin.list_usage("acme/billing")
+    assert (deleted["topic"], deleted["week"]["segmentHours"]) == (None, 2 * 24 * 7)
+    assert {outlook["verdict"] for outlook in admin.list_outlooks()} == {"no_limit"}
     policy = tmp_path / "early.json"
     policy.write_text(json.dumps({"profile": "pip-483", "splitMsgRateInThreshold": 5_000}))
     monkeypatch.setenv("SCALABLE_URL", node.url)

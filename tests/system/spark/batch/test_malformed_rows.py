@@ -8,7 +8,7 @@ import pytest
 from pyspark.sql import SparkSession
 
 from spark.batch import compact, daily_report, policy_replay
-from spark.history import DAY_MS, escape_glob, read_history
+from spark.history import DAY_MS, escape_glob, read_history, read_recorded, recorded_files
 from tests.system.spark.recorded import DAY, START_MS, Row, minute, record
 
 pytestmark = pytest.mark.spark
@@ -55,6 +55,11 @@ def test_invalid_rows_are_dropped(session: SparkSession, tmp_path: Path) -> None
     found = read_history(session, str(history), first=DAY, last=DAY).collect()
     assert {row["topic"] for row in found} == {"topic://public/default/sound"}
     assert len(found) == len(valid_rows())
+
+    # A job that does not need the parts neither reads nor checks them.
+    files = recorded_files(str(history), first=DAY, last=DAY)
+    found = read_recorded(session, str(history), files, columns=["hot_keys"]).collect()
+    assert len(found) == len(valid_rows()) + sum(case.endswith(" part") for case in INVALID)
 
 
 def test_compaction_keeps_valid_rows(session: SparkSession, tmp_path: Path) -> None:

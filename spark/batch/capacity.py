@@ -1,0 +1,214 @@
+"""Compute the capacity report's figures from the usage history. This is a part of the daily report.
+
+Spark adds up each topic's weeks and finds each resource's daily peaks. The worker that stores the result
+applies the rules in `scalable.domain.capacity` to them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from datetime import date, timedelta
+
+import msgspec
+import pyarrow as pa
+from pyspark.sql import Column, DataFrame, SparkSession
+from pyspark.sql import functions as sf
+
+from scalable.domain.capacity import (
+    CLUSTER_KINDS,
+    COMPLETE_SHARE,
+    HISTORY_DAYS,
+    PERIOD_FILE,
+    RESOURCES_FILE,
+    USAGE_FILE,
+    WEEK,
+    Day,
+    Period,
+)
+from scalable.domain.usage_history import DAY_MS, USAGE_STEP_MS
+from scalable.locations import resolve_location, write_bytes
+from spark import usage
+from spark.history import check_files, decodes, escape_glob
+
+_TOPIC = ("tenant", "namespace", "name", "incarnation")
+_TOTALS = ("messages_in", "bytes_in", "messages_out", "bytes_out", "segment_hours")
+_MEASURES = (*_TOTALS, "storage_bytes")
+_DAY_FILES = (usage.TOPICS_FILE, usage.STEPS_FILE)
+_SQL_TYPES = {
+    pa.bool_(): "boolean",
+    pa.int32(): "int",
+    pa.int64(): "bigint",
+    pa.float64(): "double",
+    pa.string(): "string",
+    pa.list_(pa.int64()): "array<bigint>",
+}
+
+
+def write_report(session: SparkSession, location: str, *, day: date, created_at_ms: int, output: str) -> bool:
+    """Report on the weeks up to `day`. Return False, and write nothing, if that day was not exported."""
+    exported = _find_days(location, day)
+    if day not in exported:
+        return False
+
+    days = tuple(
+        Day(recorded, is_complete=coverage.is_over and coverage.observed_ms >= COMPLETE_SHARE * DAY_MS)
+        for recorded, coverage in exported.items()
+    )
+    period = Period(created_at_ms=created_at_ms, days=days)
+
+    folders = [usage.day_location(location, recorded) for recorded in exported]
+    topic_days = _read(session, location, folders, usage.TOPICS_FILE, usage.TOPIC_DAY_SCHEMA)
+    steps = _read(session, location, folders, usage.STEPS_FILE, usage.STEP_SCHEMA)
+    existing = _read(session, location, [location], usage.TOPICS_FILE, usage.TOPIC_SCHEMA)
+    limits = _read(session, location, [location], usage.LIMITS_FILE, usage.LIMIT_SCHEMA)
+
+    topics = summarize_usage(topic_days, existing, period, watched=_list_watched_days(exported, period))
+    topics.write.json(f"{output}/{USAGE_FILE}", mode="overwrite")
+    resources = collect_peaks(limits, topic_days, steps, period)
+    resources.write.json(f"{output}/{RESOURCES_FILE}", mode="overwrite")
+    write_bytes(f"{output}/{PERIOD_FILE}", msgspec.json.encode(period))
+    return True
+
+
+def _find_days(location: str, last: date) -> dict[date, usage.Coverage]:
+    """Return the exported days of the report, oldest first. A day with a corrupt file counts as missing."""
+    first = last - timedelta(days=HISTORY_DAYS - 1)
+    listed = [day for day in usage.list_days(location) if first <= day <= last]
+    exported = {day: coverage for day in listed if (coverage := usage.read_coverage(location, day))}
+
+    # These files are small enough to decode them all, instead of repeating the job after a failure.
+    files, directory = resolve_location(location)
+    paths = [f"{usage.day_location(directory, day)}/{name}" for day in exported for name in _DAY_FILES]
+    corrupt = {name.partition("/")[0] for name in check_files(files, paths, decodes).unreadable}
+    return {day: coverage for day, coverage in exported.items() if f"day={day}" not in corrupt}
+
+
+def _read(
+    session: SparkSession, base: str, folders: Sequence[str], name: str, schema: pa.Schema
+) -> DataFrame:
+    """Read the file of this name in each folder. A day's folder adds the column `day`."""
+    columns = ", ".join(f"`{field.name}` {_SQL_TYPES[field.type]}" for field in schema)
+    reader = session.read.schema(columns).options(
+        basePath=base, ignoreCorruptFiles=False, ignoreMissingFiles=False
+    )
+    return reader.parquet(*(escape_glob(f"{folder}/{name}") for folder in folders))
+
+
+def _list_watched_days(exported: Mapping[date, usage.Coverage], period: Period) -> list[date]:
+    """Return the complete days since the last day of which some traffic may be missing from the history."""
+    first = period.last_day
+    while (before := exported.get(first - timedelta(days=1))) and before.is_over:
+        first -= timedelta(days=1)
+    return [day for day in period.complete_days if day >= first]
+
+
+# Who uses what
+
+
+def summarize_usage(
+    topic_days: DataFrame, existing: DataFrame, period: Period, *, watched: Sequence[date]
+) -> DataFrame:
+    """Return a `TopicUsage` for each existing topic, and one for the deleted topics of each namespace."""
+    exists = sf.col("exists")
+    marked = topic_days.join(existing.withColumn("exists", sf.lit(True)), list(_TOPIC), "left")
+    owned = marked.withColumns(
+        {
+            "name": sf.when(exists, sf.col("name")),
+            "incarnation": sf.when(exists, sf.col("incarnation")),
+            "storage_bytes": sf.element_at("hourly_storage_bytes", -1),
+        }
+    )
+    # Both aggregations can use this one shuffle.
+    days = (
+        owned.repartition(*_TOPIC)
+        .groupBy(*_TOPIC, "day")
+        .agg(
+            *(sf.sum(name).alias(name) for name in _MEASURES),
+            *(sf.max(name).alias(name) for name in ("is_new", "is_replicated")),
+        )
+    )
+
+    was_written = sf.col("messages_in") > 0
+    # The consumers of a replicated topic may run on a peer.
+    was_read = (sf.col("messages_out") > 0) | (was_written & sf.col("is_replicated"))
+    compared = period.compared_days
+    return days.groupBy(*_TOPIC).agg(
+        _add_up(period.week).alias("week"),
+        _add_up(compared).alias("compared_week"),
+        _add_up([day - WEEK for day in compared]).alias("previous_week"),
+        sf.sort_array(sf.collect_list(sf.struct("day", *_MEASURES))).alias("days"),
+        _count_days_since(was_written | was_read, watched).alias("idle_days"),
+        _count_days_since(was_read, watched).alias("unread_days"),
+    )
+
+
+def _add_up(days: Sequence[date]) -> Column:
+    """Aggregate a topic's days into a `Usage`. A sum of no days is null, and so is left out of the JSON."""
+    day = sf.col("day")
+    totals = [sf.sum(sf.when(day.isin(days), sf.col(name))).alias(name) for name in _TOTALS]
+    last_size = sf.sum(sf.when(day.isin(days[-1:]), sf.col("storage_bytes")))
+    return sf.struct(*totals, last_size.alias("storage_bytes"))
+
+
+def _count_days_since(happened: Column, watched: Sequence[date]) -> Column:
+    """Count the watched days since the topic was created, and since something last happened to it."""
+    day = sf.col("day")
+    last_day = sf.max(sf.when(happened | sf.col("is_new"), day))
+    watched_days = sf.collect_list(sf.when(day.isin(watched) & sf.col("incarnation").isNotNull(), day))
+    return sf.size(sf.filter(watched_days, lambda watched_day: last_day.isNull() | (watched_day > last_day)))
+
+
+# What runs out first
+
+
+def collect_peaks(limits: DataFrame, topic_days: DataFrame, steps: DataFrame, period: Period) -> DataFrame:
+    """Return a `Resource` for each limit."""
+    keyed = limits.withColumn("key", _key("kind", "tenant", "namespace", "incarnation"))
+    peaks = _find_cluster_peaks(steps).unionByName(
+        _find_quota_peaks(topic_days, keyed.select("key")), allowMissingColumns=True
+    )
+
+    day = sf.col("day")
+    is_complete = day.isin(period.complete_days) & sf.col("is_measured")
+    peak = sf.struct("day", "value", is_complete.alias("is_complete"))
+    series = peaks.groupBy("key").agg(
+        sf.sort_array(sf.collect_list(peak)).alias("peaks"),
+        sf.max(sf.when(day.isin(period.week), sf.col("busiest"))).alias("busiest"),
+    )
+    return keyed.join(series, "key", "left").select(*limits.columns, "peaks", "busiest.*")
+
+
+def _key(*parts: str | Column) -> Column:
+    """Identify a resource by its kind and its owner. Null parts are left out."""
+    return sf.concat_ws("/", *parts)
+
+
+def _find_cluster_peaks(steps: DataFrame) -> DataFrame:
+    values = steps.unpivot(["day", "busiest_node", "busiest_node_ratio"], list(CLUSTER_KINDS), "key", "value")
+    busiest = sf.when(sf.col("key") == "node_cpu", sf.struct("busiest_node_ratio", "busiest_node"))
+    return (
+        values.where(sf.col("value").isNotNull())
+        .groupBy("key", "day")
+        .agg(
+            sf.max("value").alias("value"),
+            # The topics' history can be complete although the nodes' is not, as on the day of an upgrade.
+            (sf.count("*") * USAGE_STEP_MS >= COMPLETE_SHARE * DAY_MS).alias("is_measured"),
+            sf.max(busiest).alias("busiest"),
+        )
+    )
+
+
+def _find_quota_peaks(topic_days: DataFrame, keys: DataFrame) -> DataFrame:
+    """Add up the sizes under each quota by the hour, because its topics can peak at different times."""
+    quotas = sf.array(
+        _key(sf.lit("tenant_storage"), "tenant"),
+        _key(sf.lit("total_storage"), "tenant", "namespace"),
+        _key(sf.lit("storage"), "tenant", "namespace", "incarnation"),
+    )
+    limited = topic_days.withColumn("key", sf.explode(quotas)).join(keys, "key", "semi")
+
+    hours = limited.select("key", "day", sf.posexplode("hourly_storage_bytes").alias("hour", "size_bytes"))
+    sizes = hours.groupBy("key", "day", "hour").agg(sf.sum("size_bytes").alias("size_bytes"))
+    return sizes.groupBy("key", "day").agg(
+        sf.max("size_bytes").cast("double").alias("value"), sf.lit(True).alias("is_measured")
+    )
