@@ -14,7 +14,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from scalable.domain.load import DEFAULT_CHANGE_THRESHOLD, METRICS, exceeds_change
+from scalable.domain.load import DEFAULT_CHANGE_THRESHOLD, exceeds_change
 
 Floats = NDArray[np.float64]
 Integers = NDArray[np.int64]
@@ -29,6 +29,8 @@ TREND_POINTS = 6
 TREND_CHANGE_THRESHOLD = 0.04
 TREND_CHANGE_SECONDS = 30
 """Two trends are compared now and this far ahead, so that a changed slope counts too."""
+NODE_SHARE_CHANGE = 0.02
+"""The fraction of a node by which a segment's share must move before it is reported again."""
 
 
 class Samples(NamedTuple):
@@ -80,11 +82,24 @@ def estimate_loads(samples: Samples, *, born_ms: Integers, end_ms: Integers, win
     return estimates
 
 
+def estimate_node_shares(
+    samples: Samples, node_us: Floats, *, born_ms: Integers, end_ms: Integers, window_ms: Integers
+) -> Floats:
+    """Return the fraction of a node that each segment uses, or NaN if one of its samples has NaN.
+
+    `node_us` has one entry per sample. See `estimate_loads` for the other arguments. A share has no trend, so
+    it covers only the newer half of the window.
+    """
+    start_ms = np.maximum(end_ms - window_ms // 2, born_ms)
+    node_seconds = samples._replace(counts=node_us[:, None] / 1e6)
+    return _mean_rates(node_seconds, start_ms, np.maximum(end_ms - start_ms, 1), parts=1)[0, :, 0]
+
+
 def _mean_rates(samples: Samples, start_ms: Integers, span_ms: Integers, *, parts: int) -> Floats:
-    """Return the rates in equal parts of each segment's span, with the shape (parts, segments, 4)."""
+    """Return the rates in equal parts of each segment's span, with the shape (parts, segments, counts)."""
     origin_ms, width_ms = start_ms[samples.segment], span_ms[samples.segment] / parts
     since_ms, until_ms = samples.start_ms - origin_ms, samples.end_ms - origin_ms
-    totals = np.empty((parts, len(start_ms), len(METRICS)))
+    totals = np.empty((parts, len(start_ms), samples.counts.shape[1]))
     for part in range(parts):
         overlap_ms = np.minimum(until_ms, (part + 1) * width_ms) - np.maximum(since_ms, part * width_ms)
         inside = np.flatnonzero(overlap_ms > 0)
@@ -139,6 +154,12 @@ def trend_changed(reported: Floats, current: Floats) -> Mask:
         for seconds in (0, TREND_CHANGE_SECONDS)
     )
     return _new_or_moved(reported, current, now | ahead)
+
+
+def node_share_changed(reported: Floats, current: Floats) -> Mask:
+    """Return whether each segment's share of a node has moved, or has become known."""
+    changed: Mask = ~np.isnan(current) & ~(np.abs(current - reported) <= NODE_SHARE_CHANGE)
+    return changed
 
 
 def forecast(estimates: Floats, seconds: float) -> Floats:

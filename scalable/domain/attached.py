@@ -289,6 +289,7 @@ def restrict_policy(policy: AutoScalePolicy) -> AutoScalePolicy:
         share_quiet_segments=False,  # Pulsar shares a segment only as far as it has entry buckets.
         load_balanced_split=False,
         isolate_dominant_key=False,
+        split_node_share_threshold=0,
     )
 
 

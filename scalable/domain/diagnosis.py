@@ -202,6 +202,31 @@ OBSTACLES = {
     ),
 }
 """Why a segment cannot be split, and the fix."""
+NODE_OBSTACLES = {
+    **OBSTACLES,
+    "HOT_KEY": (
+        "one key has nearly all of its load",
+        "If the busiest key's messages need no order, spread them over several keys."
+        " Otherwise, send them in larger batches.",
+    ),
+    "SINGLE_NODE": (
+        "there is no other node",
+        "Add a node, and the topic splits by itself. Or send larger batches.",
+    ),
+    "NODES_BUSY": (
+        "no other node has room",
+        "Add a node, and the topic spreads by itself. Or send larger batches.",
+    ),
+    "NODE_BYPASSED": (
+        "clients do not use the other nodes of the topic",
+        "Make sure that producers and consumers can reach every node at its SCALABLE_NODE_URL.",
+    ),
+    "ALREADY_SPREAD": (
+        "no split would spread the topic more evenly",
+        "Send larger batches, or reduce the node's other load. The node's problem says what that is.",
+    ),
+}
+"""Why a split does not relieve a saturated node, and the fix."""
 MAKE_ROOM = (
     "let consumers and replication catch up. That frees the space of topics whose retention is not forever."
 )
@@ -491,6 +516,27 @@ def describe_overload(
         f" It {verb} {rate:,.0f} {unit} per second, and the split threshold is {limit:,.0f}.",
         fix,
         {"cause": obstacle, "segmentId": segment_id, "metric": metric, "rate": rate, "threshold": limit},
+        wait_ms=wait_ms,
+    )
+
+
+def describe_node_overload(
+    resource: Resource, obstacle: str, *, segment_id: int, share: float, limit: float, wait_ms: int
+) -> Finding:
+    reason, fix = NODE_OBSTACLES[obstacle]
+    return Finding(
+        "overload",
+        "warning",
+        resource,
+        f"Segment #{segment_id} uses {share:.0%} of a saturated node, and does not split because {reason}.",
+        fix,
+        {
+            "cause": obstacle,
+            "segmentId": segment_id,
+            "metric": "nodeShare",
+            "rate": share,
+            "threshold": limit,
+        },
         wait_ms=wait_ms,
     )
 

@@ -69,11 +69,13 @@ class LoadRecord:
     """A segment's last stored rates, which have not changed materially since `modified_at_ms`.
 
     The trend is more recent, because it has its own, finer filter. It is None if the reporter sent none.
+    The same applies to `node_share`, the fraction of a node's capacity that would move with the segment.
     """
 
     rates: SegmentRates
     modified_at_ms: int
     trend: Trend | None = None
+    node_share: float | None = None
 
 
 @dataclass(frozen=True, slots=True)

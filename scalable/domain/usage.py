@@ -1,8 +1,9 @@
 """How busy the nodes and the database are. See docs/design/health.md."""
 
-from collections import deque
+from collections import defaultdict, deque
+from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from scalable.domain.stats import Rates
 
@@ -12,6 +13,15 @@ BUSY_LOOP_DELAY_MS = 100
 RECENT_WINDOWS = 24
 SATURATED_WINDOWS = 20
 RECOVERED_WINDOWS = 12
+LOAD_WINDOWS = 8
+MAIN_SOURCE_SHARE = 0.4
+
+LoadSource = Literal["segments", "groups", "queues", "classic", "rest"]
+"""The causes of a node's work. Only the work of `segments` moves to the node that a segment is placed on.
+
+`groups` is the fixed cost of each append statement and each delivery to a stream consumer. The others are
+the work for queue consumers, classic Pulsar clients, and messages over REST.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +62,9 @@ class NodeUsage:
     Attributes:
         cpu_ratio: The CPU use as a fraction of one core.
         cpu_limit_cores: What the node can use: one core, or its control group's quota if that is lower.
-            Version 0.4 does not report it.
+            Version 0.4 reports neither this nor the following attributes.
+        load_ratio: How much of its capacity the node has used recently. See `RecentWork`.
+        main_source: The `LoadSource` of most of that work, if one stands out.
     """
 
     cpu_ratio: float
@@ -63,6 +75,8 @@ class NodeUsage:
     database: DatabaseRates | None
     is_disk_full: bool = False
     cpu_limit_cores: float | None = None
+    load_ratio: float | None = None
+    main_source: str | None = None
 
     @property
     def limit_ratio(self) -> float:
@@ -79,19 +93,90 @@ class Saturation:
 
     def update(self, *, limit_ratio: float, loop_delay_ms: float) -> bool:
         """Add a window, and return whether the node is saturated."""
-        self._busy.append(limit_ratio >= BUSY_CPU_RATIO or loop_delay_ms >= BUSY_LOOP_DELAY_MS)
+        self._busy.append(_is_busy(limit_ratio, loop_delay_ms))
         busy = sum(self._busy)
         self._is_saturated = busy > RECOVERED_WINDOWS if self._is_saturated else busy >= SATURATED_WINDOWS
         return self._is_saturated
 
 
+def _is_busy(limit_ratio: float, loop_delay_ms: float) -> bool:
+    return limit_ratio >= BUSY_CPU_RATIO or loop_delay_ms >= BUSY_LOOP_DELAY_MS
+
+
+class RecentWork:
+    """Tells a node that limits its clients from one that is only busy.
+
+    A few producers can keep a node busy with small groups. Groups grow with the load, so that node can still
+    take more, and a split would only halve its groups. The load therefore excludes the fixed cost of groups.
+    """
+
+    def __init__(self) -> None:
+        self._loads: deque[float] = deque(maxlen=LOAD_WINDOWS)
+        self._shares: deque[Mapping[LoadSource, float]] = deque(maxlen=LOAD_WINDOWS)
+
+    def add(self, shares: Mapping[LoadSource, float], *, limit_ratio: float, loop_delay_ms: float) -> None:
+        """Add a window. `shares` has each source's fraction of the window's CPU time."""
+        used_ratio = 1.0 if _is_busy(limit_ratio, loop_delay_ms) else limit_ratio
+        self._loads.append(used_ratio * (1 - shares.get("groups", 0)))
+        self._shares.append(shares)
+
+    @property
+    def load_ratio(self) -> float | None:
+        """The mean load, from 0 to 1. It is None while the node is too new to tell."""
+        return round(sum(self._loads) / LOAD_WINDOWS, 3) if len(self._loads) == LOAD_WINDOWS else None
+
+    @property
+    def main_source(self) -> LoadSource | None:
+        totals: defaultdict[LoadSource, float] = defaultdict(float)
+        for shares in self._shares:
+            for source, share in shares.items():
+                totals[source] += share / len(self._shares)
+
+        largest = max(totals, key=totals.__getitem__, default=None)
+        return largest if largest and totals[largest] >= MAIN_SOURCE_SHARE else None
+
+
+REMEDIES: Mapping[str | None, str] = {
+    "segments": (
+        "Most of its work is for producers and stream consumers. Send larger batches, or add a node."
+        " Autoscaling spreads a busy topic over the nodes that have room."
+    ),
+    "groups": (
+        "Most of its work is for many small commits and deliveries, which a split would not reduce."
+        " Send, receive and acknowledge in batches. A new node helps if the work is for many topics."
+    ),
+    "queues": (
+        "Most of its work is for queue consumers, which a split does not move. Connect some of them to other"
+        " nodes, or receive and acknowledge in batches."
+    ),
+    "classic": (
+        "Most of its work is for classic Pulsar clients, and one node serves all those of a topic even after"
+        " a split. Send larger batches, divide the traffic among several topics, or use the SDK or Pulsar's"
+        " V5 client."
+    ),
+    "rest": (
+        "Most of its work is for messages over REST, which a split does not move. Put more messages in each"
+        " request, spread the requests over several nodes, or use the SDK's producers and consumers."
+    ),
+}
+GENERAL_REMEDY = (
+    "Send larger batches. Add a node if the load has several segments. One node serves each segment, and all"
+    " classic Pulsar clients of a topic."
+)
+
+
 def describe_saturation(usage: NodeUsage) -> str:
+    """Return the effect of a node's saturation, and what will help."""
     if usage.limit_ratio < BUSY_CPU_RATIO and usage.loop_delay_ms >= BUSY_LOOP_DELAY_MS:
         return (
-            "Its clients wait although it uses less than a core."
+            "Its clients wait although it uses less CPU time than it may."
             " Check its CPU limit and the other processes on its host."
         )
-    return (
-        "A node can use only about one core, so its clients wait. Send larger batches. Add a node if the load"
-        " has several segments. One node serves each segment, and all classic Pulsar clients of a topic."
-    )
+
+    remedy = REMEDIES.get(usage.main_source, GENERAL_REMEDY)
+    if usage.cpu_limit_cores and usage.cpu_limit_cores < 1:
+        return (
+            f"It has reached its CPU limit of {usage.cpu_limit_cores:.2g} cores, so its clients wait."
+            f" Raise the limit to one core. {remedy}"
+        )
+    return f"A node can use only about one core, so its clients wait. {remedy}"

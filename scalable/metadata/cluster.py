@@ -19,6 +19,9 @@ from scalable.wire.rest import ProcessKind
 
 logger = logging.getLogger(__name__)
 
+HEARTBEAT_TIMEOUT_MS = 20_000
+"""A worker or beat counts as running for this long after its last heartbeat."""
+
 # PostgreSQL's settings
 
 

@@ -192,6 +192,13 @@ JOIN scalable_topic t ON t.id = l.topic_id
 WHERE l.msg_rate_in > split.msg_rate_in OR l.bytes_rate_in > split.bytes_rate_in
    OR l.msg_rate_out > split.msg_rate_out OR l.bytes_rate_out > split.bytes_rate_out
 """
+_HEAVY_TOPICS = """
+SELECT DISTINCT l.topic_id
+FROM unnest(%s::bigint[], %s::float8[]) AS split (topic_id, node_share)
+JOIN scalable_segmentload l USING (topic_id)
+JOIN scalable_segment s ON s.topic_id = l.topic_id AND s.segment_id = l.segment_id AND s.state = 'ACTIVE'
+WHERE split.node_share > 0 AND l.node_share > split.node_share
+"""
 
 
 class Watched(NamedTuple):
@@ -250,6 +257,13 @@ def read_lagging() -> Iterator[tuple[Resource, stats.SubscriptionSummary]]:
     ):
         tenant, namespace, name = each.topic.split("/", 2)
         yield Resource(tenant, namespace, name, each.incarnation), each
+
+
+def list_heavy_topics(thresholds: Mapping[int, float]) -> list[int]:
+    """Return the topics with an active segment whose share of a node exceeds the topic's threshold."""
+    with connection.cursor() as cursor:
+        cursor.execute(_HEAVY_TOPICS, [list(thresholds), list(thresholds.values())])
+        return [incarnation for (incarnation,) in cursor.fetchall()]
 
 
 def group_by_policy() -> list[tuple[str | None, str | None, list[int]]]:

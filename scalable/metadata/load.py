@@ -112,6 +112,9 @@ _LOCK_TOPICS = (
 
 # `is_material` applies `scalable.domain.load.exceeds_change` to each rate. The lower bound avoids an
 # underflow, which is an error in PostgreSQL.
+#
+# A report without a node share comes from version 0.4 or has samples of it. The last share then follows the
+# message rates, so that it neither counts as zero nor outlives the traffic.
 _COMPARE = """
 WITH compared AS (
     SELECT r.*, l.id AS load_id, l.as_of_ms,
@@ -121,10 +124,16 @@ WITH compared AS (
            OR abs(r."msgRateOut" - l.msg_rate_out) > %(threshold)s * greatest(l.msg_rate_out, 1e-100)
            OR abs(r."bytesRateOut" - l.bytes_rate_out) > %(threshold)s * greatest(l.bytes_rate_out, 1e-100)
            AS is_material,
-           (r."trendRates", r."trendSlopes") IS DISTINCT FROM (l.trend_rates, l.trend_slopes) AS has_new_trend
+           (r."trendRates", r."trendSlopes") IS DISTINCT FROM (l.trend_rates, l.trend_slopes)
+           AS has_new_trend,
+           coalesce(abs(r."nodeShare" - l.node_share) >= 0.01, r."nodeShare" IS NOT NULL) AS has_new_share,
+           round(1000 * r."nodeShare") / 1000 AS measured_share,
+           round(1000 * l.node_share * round(r."msgRateIn" + r."msgRateOut")
+                 / greatest(round(l.msg_rate_in + l.msg_rate_out), 1)) / 1000 AS scaled_share
       FROM json_to_recordset(%(loads)s::json) AS r (
                incarnation bigint, "segmentId" bigint, "msgRateIn" float8, "bytesRateIn" float8,
-               "msgRateOut" float8, "bytesRateOut" float8, "trendRates" float8[], "trendSlopes" float8[])
+               "msgRateOut" float8, "bytesRateOut" float8, "trendRates" float8[], "trendSlopes" float8[],
+               "nodeShare" float8)
       LEFT JOIN scalable_segmentload l ON l.topic_id = r.incarnation AND l.segment_id = r."segmentId"
      WHERE (SELECT state FROM scalable_segment
              WHERE topic_id = r.incarnation AND segment_id = r."segmentId") = 'ACTIVE'
@@ -132,25 +141,28 @@ WITH compared AS (
     SELECT * FROM compared
      WHERE coalesce(as_of_ms, 0) <= %(as_of_ms)s
        AND (is_material
-            OR has_new_trend AND (SELECT uses_rollups FROM scalable_evaluation WHERE topic_id = incarnation))
+            OR (has_new_trend OR has_new_share)
+               AND (SELECT uses_rollups FROM scalable_evaluation WHERE topic_id = incarnation))
 )
 """
 _FIND_CHANGES = f"{_COMPARE} SELECT count(*), ARRAY(SELECT DISTINCT incarnation FROM changed) FROM compared"
 _WRITE_LOADS = f"""
 {_COMPARE}, rates AS (
     INSERT INTO scalable_segmentload (topic_id, segment_id, msg_rate_in, bytes_rate_in, msg_rate_out,
-                                      bytes_rate_out, trend_rates, trend_slopes, as_of_ms, modified_at)
+                                      bytes_rate_out, trend_rates, trend_slopes, node_share, as_of_ms,
+                                      modified_at)
     SELECT incarnation, "segmentId", "msgRateIn", "bytesRateIn", "msgRateOut", "bytesRateOut",
-           "trendRates", "trendSlopes", %(as_of_ms)s, %(now)s
+           "trendRates", "trendSlopes", coalesce(measured_share, scaled_share), %(as_of_ms)s, %(now)s
       FROM changed WHERE is_material
     ON CONFLICT (topic_id, segment_id) DO UPDATE
        SET msg_rate_in = excluded.msg_rate_in, bytes_rate_in = excluded.bytes_rate_in,
            msg_rate_out = excluded.msg_rate_out, bytes_rate_out = excluded.bytes_rate_out,
            trend_rates = excluded.trend_rates, trend_slopes = excluded.trend_slopes,
-           as_of_ms = excluded.as_of_ms, modified_at = excluded.modified_at
+           node_share = excluded.node_share, as_of_ms = excluded.as_of_ms, modified_at = excluded.modified_at
 ), trends AS (
     UPDATE scalable_segmentload
-       SET trend_rates = "trendRates", trend_slopes = "trendSlopes", as_of_ms = %(as_of_ms)s
+       SET trend_rates = "trendRates", trend_slopes = "trendSlopes",
+           node_share = coalesce(measured_share, node_share), as_of_ms = %(as_of_ms)s
       FROM changed WHERE id = load_id AND NOT is_material
 )
 SELECT incarnation, count(*) FROM changed WHERE is_material GROUP BY incarnation
@@ -228,7 +240,7 @@ def write_loads(
 ) -> dict[int, int]:
     """Store material changes and return their number by topic. The caller must hold the topic locks.
 
-    A new trend alone is stored only if the topic's policy uses load history.
+    A new trend or node share alone is stored only if the topic's policy uses load history.
     """
     return dict(_fetch(_WRITE_LOADS, loads=_encode(loads), as_of_ms=as_of_ms, threshold=threshold, now=now))
 
@@ -405,7 +417,9 @@ def _load_record(row: SegmentLoad) -> LoadRecord:
     if row.trend_rates and row.trend_slopes:
         msg_in, bytes_in, msg_out, bytes_out = row.trend_slopes
         trend = Trend(SegmentRates(*row.trend_rates), (msg_in, bytes_in, msg_out, bytes_out))
-    return LoadRecord(rates=rates, modified_at_ms=milliseconds(row.modified_at), trend=trend)
+    return LoadRecord(
+        rates=rates, modified_at_ms=milliseconds(row.modified_at), trend=trend, node_share=row.node_share
+    )
 
 
 # Rollup tiers

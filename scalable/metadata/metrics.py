@@ -190,14 +190,14 @@ def most_lagging(*, limit: int) -> list[SubscriptionLag]:
 
 def segment_rates(
     incarnations: Collection[int], *, limit: int
-) -> Iterator[tuple[int, int, tuple[float, ...]]]:
-    """Yield (incarnation, segment id, rates) for the `limit` busiest active segments."""
+) -> Iterator[tuple[int, int, tuple[float | None, ...]]]:
+    """Yield (incarnation, segment id, rates and node share) for the `limit` busiest active segments."""
     active = Segment.objects.filter(topic_id__in=incarnations, state=SegmentState.ACTIVE)
     keys = set(active.values_list("topic_id", "segment_id"))
     rows = SegmentLoad.objects.filter(topic_id__in=incarnations).order_by(F("msg_rate_in").desc(), "pk")
     fields = ("topic_id", "segment_id", "msg_rate_in", "bytes_rate_in", "msg_rate_out", "bytes_rate_out")
     count = 0
-    for topic_id, segment_id, *rates in rows.values_list(*fields):
+    for topic_id, segment_id, *rates in rows.values_list(*fields, "node_share"):
         if (topic_id, segment_id) in keys and count < limit:
             count += 1
             yield topic_id, segment_id, tuple(rates)

@@ -10,8 +10,8 @@ from scalable.models.topics import Topic
 class SegmentLoad(models.Model):
     """A segment's rates, updated only when they change significantly (PIP-483).
 
-    The autoscaler measures how long a load has lasted from `modified_at`. The trend changes independently of
-    it. `as_of_ms` is the watermark of the report that last wrote the row.
+    The autoscaler measures how long a load has lasted from `modified_at`. The trend and `node_share`
+    change independently of it. `as_of_ms` is the watermark of the report that last wrote the row.
     """
 
     topic = models.ForeignKey(Topic, on_delete=models.CASCADE)
@@ -23,6 +23,7 @@ class SegmentLoad(models.Model):
     modified_at = models.DateTimeField()
     trend_rates = ArrayField(models.FloatField(), null=True)
     trend_slopes = ArrayField(models.FloatField(), null=True)
+    node_share = models.FloatField(null=True)
     as_of_ms = models.BigIntegerField(db_default=0)
 
     class Meta:

@@ -25,7 +25,9 @@ from scalable.node.database import Connector, LoopConnection
 from scalable.node.executor import Call
 from scalable.node.fairness import Caller, TenantAllocation
 from scalable.node.notifier import notifier, segment_key
+from scalable.node.sampling import sampler
 from scalable.node.tail_cache import tail_cache
+from scalable.node.work import APPEND_GROUP_US
 from scalable.services import quotas
 from scalable.services.messages import appends
 from scalable.storage.postgres import disk
@@ -248,6 +250,7 @@ class Appender:
             if key.wait is None:
                 return await self._call(appends.explain, [each.rejection for each in group if each.rejection])
             GROUP_BATCHES.observe(sum([len(request.batches) for request in requests]))
+            sampler.work.add("groups", APPEND_GROUP_US)
             with GROUP_SECONDS.time():
                 if key == MAIN_LANE and self._direct and self._direct[0].check():
                     return await self._direct[1].append_group(requests)

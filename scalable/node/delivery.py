@@ -12,11 +12,13 @@ from scalable.domain.errors import ScalableError
 from scalable.domain.names import TopicName
 from scalable.domain.ranges import Ranges, subtract_ranges
 from scalable.domain.subscriptions.key_ranges import KeyRange
+from scalable.domain.usage import LoadSource
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.node.fairness import Reservation
 from scalable.node.limits import Throttle
 from scalable.node.runtime import node
 from scalable.node.sampling import sampler
+from scalable.node.work import DELIVERY_COSTS
 from scalable.services.messages import streams
 from scalable.services.replication.progress import DeliveryFilter, cut_batch
 from scalable.storage.pulsar import payloads
@@ -64,8 +66,15 @@ class DeliveryStages:
     A session calls `wait_for_room`, `read` and `record` in a loop. A REST request calls `serve_request`.
     """
 
-    def __init__(self, topic: TopicName, incarnation: int, subscription: SubscriptionRecord | None) -> None:
+    def __init__(
+        self,
+        topic: TopicName,
+        incarnation: int,
+        subscription: SubscriptionRecord | None,
+        source: LoadSource = "segments",
+    ) -> None:
         self._topic, self._incarnation, self._subscription = topic, incarnation, subscription
+        self._source = source
         self._replicated = subscription if subscription and subscription.replicated else None
         self.is_filtered = self._replicated is not None
         """Whether the batches of a shared read or of the tail cache must pass `filter_pages`."""
@@ -185,8 +194,16 @@ class DeliveryStages:
         self._throttle.spend(sum(messages), sum(sizes))
 
     def _count(self, sent: Sequence[Sent]) -> None:
+        sampler.work.add(*DELIVERY_COSTS[self._source])
         for segment_id, messages, size_bytes in sent:
-            sampler.count_out(self._topic, self._incarnation, segment_id, messages=messages, size=size_bytes)
+            sampler.count_out(
+                self._topic,
+                self._incarnation,
+                segment_id,
+                messages=messages,
+                size=size_bytes,
+                source=self._source,
+            )
 
 
 def _locations(fetched: Iterable[tuple[int, StoredBatch | ClaimedBatch]]) -> list[EntryLocation]:

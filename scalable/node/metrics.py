@@ -62,6 +62,7 @@ RATES = {
     "bytes_rate_in": "Bytes per second written to",
     "msg_rate_out": "Messages per second delivered from",
     "bytes_rate_out": "Bytes per second delivered from",
+    "node_share": "The fraction of a node that is used by",
 }
 GAUGES = {
     "topics": ("scalable_topics", "Topics."),
@@ -239,7 +240,8 @@ def _segment_metrics(stats: ClusterMetrics) -> Iterator[Metric]:
     for topic in stats.topics:
         for segment_id, rates in topic.rates.items():
             for family, rate in zip(families, rates, strict=True):
-                family.add_metric([topic.name, str(segment_id)], rate)
+                if rate is not None:
+                    family.add_metric([topic.name, str(segment_id)], rate)
     yield from families
 
 
@@ -304,6 +306,16 @@ def _usage_metrics() -> Iterator[Metric]:
         "scalable_node_saturated",
         "1 while the node is saturated.",
         value=bool(latest and latest.is_saturated),
+    )
+    yield GaugeMetricFamily(
+        "scalable_node_cpu_limit_cores",
+        "The cores that the node can use.",
+        value=latest.cpu_limit_cores if latest else None,
+    )
+    yield GaugeMetricFamily(
+        "scalable_node_load_ratio",
+        "The fraction of the node's capacity that is in use.",
+        value=latest.load_ratio if latest else None,
     )
     yield GaugeMetricFamily(
         "scalable_node_connections",

@@ -15,12 +15,15 @@ from scalable.domain.keyspace import HashRange
 from scalable.domain.load import IDLE_INTERVAL_SECONDS, HotKeys, abbreviate_key
 from scalable.domain.names import TopicName
 from scalable.domain.stats import STEP_MS, Traffic
+from scalable.domain.usage import LoadSource
 from scalable.node.executor import Call
 from scalable.node.notifier import Watch, notifier, policy_key, topic_key
+from scalable.node.work import DELIVERED_BATCH_US, STORED_BATCH_US, Reading, WorkLedger
 from scalable.services.messages import load_samples
 from scalable.services.messages.load_samples import NewSegment, TopicSampling
 from scalable.services.reports import record_gap
 from scalable.services.stats.collector import record_traffic
+from scalable.utils.cpu_limit import read_cpu_limit_cores
 from scalable.wire.frames import PARTS, Publish
 from scalable.wire.load import MAX_SAMPLES, KeyCounts, Sample, SampleMessage, encode_sample_message
 from scalable.wire.records.batch import decode_keys
@@ -232,6 +235,8 @@ class SegmentCounts:
     bytes_in: int = 0
     messages_out: int = 0
     bytes_out: int = 0
+    work_us: float = 0.0
+    """The estimated CPU time of the work that would move with the segment."""
     parts: list[int] = field(default_factory=lambda: [0] * PARTS)
     spans: dict[Span, int] = field(default_factory=dict)
     keys: HotKeys | None = None
@@ -287,12 +292,16 @@ NO_COUNTS = SegmentCounts()
 
 @dataclass(slots=True)
 class SampledTopic:
-    """A topic's sampling schedule. `busy` holds the segments with traffic in the sample at `taken_ms`."""
+    """A topic's sampling schedule.
+
+    `busy` holds the segments with traffic in the sample at `taken_ms`, and `work` the node's work until then.
+    """
 
     sampling: TopicSampling
     due_ms: int
     used_ms: int
     taken_ms: int
+    work: Reading
     busy: set[int] = field(default_factory=set)
 
     def covered_ms(self, segment_id: int, counts: SegmentCounts, now_ms: int) -> int:
@@ -308,9 +317,16 @@ class SampledTopic:
 class Sampler:
     """Collects the traffic counts of this process. Not thread-safe."""
 
-    def __init__(self, *, clock_ms: Callable[[], int] = lambda: time.time_ns() // 1_000_000) -> None:
+    def __init__(
+        self,
+        *,
+        clock_ms: Callable[[], int] = lambda: time.time_ns() // 1_000_000,
+        cpu_clock: Callable[[], float] = time.process_time,
+    ) -> None:
         self.totals = Traffic()
         """Traffic since the process started."""
+        self.work = WorkLedger(cpu_clock)
+        self._last_work = self.work.read()
         self._clock_ms = clock_ms
         self.traffic = TrafficReporter(clock_ms)
         self._key_sampler = HotKeySampler()
@@ -321,7 +337,7 @@ class Sampler:
         """Discard everything known about topics and segments."""
         self.traffic.counts.clear()
         self._counts: dict[int, dict[int, SegmentCounts]] = {}
-        self._waiting: list[tuple[SegmentCounts, Publish, BatchHeader]] = []
+        self._waiting: list[tuple[SegmentCounts, Publish, BatchHeader, LoadSource]] = []
         self._waiting_bytes = 0
         self._topics: dict[int, SampledTopic] = {}
         self._topics_by_policy: dict[str, set[int]] = {}
@@ -343,28 +359,43 @@ class Sampler:
             await call(record_gap, from_ms=self._lost_since_ms, to_ms=self._clock_ms())
             self._lost_since_ms = None
 
-    def count_in(self, topic: TopicName, incarnation: int, publish: Publish, header: BatchHeader) -> None:
+    def count_in(
+        self,
+        topic: TopicName,
+        incarnation: int,
+        publish: Publish,
+        header: BatchHeader,
+        source: LoadSource = "segments",
+    ) -> None:
         """Count a batch that was stored."""
         for traffic in (self.totals, self.traffic.counts[incarnation]):
             traffic.messages_in += header.count
             traffic.bytes_in += len(publish.batch)
         if topic.tenant != SYSTEM_TENANT:
             counts = self._get_counts(incarnation, publish.segment_id)
-            self._waiting.append((counts, publish, header))
+            self._waiting.append((counts, publish, header, source))
             self._waiting_bytes += len(publish.batch)
             if len(self._waiting) >= MAX_WAITING_BATCHES or self._waiting_bytes >= MAX_WAITING_BYTES:
                 self._count_waiting()
 
     def _count_waiting(self) -> None:
         waiting, self._waiting, self._waiting_bytes = self._waiting, [], 0
-        for counts, publish, header in waiting:
+        for counts, publish, header, source in waiting:
             span = (header.hash_min, header.hash_max)
             counts.add_in(header.count, len(publish.batch), parts=publish.parts, span=span)
+            counts.work_us += self.work.add_batch(source, STORED_BATCH_US, header.count, len(publish.batch))
             if publish.transaction_id is None:  # Hot keys are shown to users, and these may be aborted.
                 counts.add_keys(self._key_sampler.keys(publish.batch, header))
 
     def count_out(
-        self, topic: TopicName, incarnation: int, segment_id: int, *, messages: int, size: int
+        self,
+        topic: TopicName,
+        incarnation: int,
+        segment_id: int,
+        *,
+        messages: int,
+        size: int,
+        source: LoadSource = "segments",
     ) -> None:
         """Count a batch that was delivered, unless it has load samples. An idle cluster reads those too."""
         if topic.tenant == SYSTEM_TENANT:
@@ -372,7 +403,10 @@ class Sampler:
         for traffic in (self.totals, self.traffic.counts[incarnation]):
             traffic.messages_out += messages
             traffic.bytes_out += size
-        self._get_counts(incarnation, segment_id).add_out(messages, size)
+
+        counts = self._get_counts(incarnation, segment_id)
+        counts.add_out(messages, size)
+        counts.work_us += self.work.add_batch(source, DELIVERED_BATCH_US, messages, size)
 
     async def run(self, publisher: SamplePublisher, call: Call) -> None:
         """Sample until cancelled. Restarting after an error loses no counts."""
@@ -412,7 +446,9 @@ class Sampler:
         due = [tracked for tracked in self._topics.values() if tracked.due_ms <= now_ms]
         if not due and not self._new and now_ms < self._idle_due_ms:
             return False
-        samples = [sample for tracked in due for sample in self._take_topic(tracked, now_ms)]
+
+        self._last_work, limit_cores = self.work.read(), read_cpu_limit_cores()
+        samples = [sample for tracked in due for sample in self._take_topic(tracked, now_ms, limit_cores)]
         every_ms = self._idle_interval_ms
         publisher.add([*samples, *self._first_samples()], at_ms=now_ms, every_ms=every_ms)
         self._idle_due_ms = _next_multiple(now_ms, every_ms)
@@ -439,21 +475,24 @@ class Sampler:
             found = segments[segment_id] = SegmentCounts(since_ms=self._clock_ms())
         return found
 
-    def _take_topic(self, tracked: SampledTopic, now_ms: int) -> Iterator[Sample]:
+    def _take_topic(self, tracked: SampledTopic, now_ms: int, limit_cores: float) -> Iterator[Sample]:
         counts = self._counts.pop(tracked.sampling.incarnation, {})
         tracked.due_ms = _next_multiple(now_ms, tracked.sampling.interval_ms)
         if counts:
             tracked.used_ms = now_ms
+
+        scale = self._last_work.scale_since(tracked.work) / limit_cores
         for segment_id in sorted(counts.keys() | tracked.busy):
             counted = counts.get(segment_id, NO_COUNTS)
             covered_ms = tracked.covered_ms(segment_id, counted, now_ms)
-            yield _sample(tracked.sampling, segment_id, counted, covered_ms=covered_ms)
-        tracked.busy, tracked.taken_ms = set(counts), now_ms
+            yield _sample(tracked.sampling, segment_id, counted, covered_ms=covered_ms, work_scale=scale)
+
+        tracked.busy, tracked.taken_ms, tracked.work = set(counts), now_ms, self._last_work
 
     def _first_samples(self) -> Iterator[Sample]:
         new, self._new = self._new, {}
         for (_, segment_id), topic in new.items():
-            yield _sample(topic, segment_id, NO_COUNTS, covered_ms=MIN_SAMPLE_MS)
+            yield _sample(topic, segment_id, NO_COUNTS, covered_ms=MIN_SAMPLE_MS, work_scale=0)
 
     async def _sync_topics(self, call: Call, watch: Watch) -> None:
         untracked = [key for key in self._counts if key not in self._topics]
@@ -508,7 +547,9 @@ class Sampler:
             waiting = self._counts.get(topic.incarnation, {}).values()
             since_ms = min((counts.since_ms for counts in waiting), default=now_ms)
             due_ms = _next_multiple(since_ms, topic.interval_ms)
-            self._topics[topic.incarnation] = SampledTopic(topic, due_ms, used_ms=now_ms, taken_ms=now_ms)
+            self._topics[topic.incarnation] = SampledTopic(
+                topic, due_ms, used_ms=now_ms, taken_ms=now_ms, work=self._last_work
+            )
         else:
             due_ms = _next_multiple(now_ms, topic.interval_ms)
             tracked.sampling, tracked.due_ms = topic, min(tracked.due_ms, due_ms)
@@ -568,7 +609,9 @@ class Sampler:
         return min(POLL_INTERVAL_SECONDS, max(0.0, (due_ms - self._clock_ms()) / 1000))
 
 
-def _sample(topic: TopicSampling, segment_id: int, counts: SegmentCounts, *, covered_ms: int) -> Sample:
+def _sample(
+    topic: TopicSampling, segment_id: int, counts: SegmentCounts, *, covered_ms: int, work_scale: float
+) -> Sample:
     hash_range = topic.ranges.get(segment_id)
     return Sample(
         topic=str(topic.name),
@@ -581,6 +624,7 @@ def _sample(topic: TopicSampling, segment_id: int, counts: SegmentCounts, *, cov
         bytes_in=counts.bytes_in,
         msg_out=counts.messages_out,
         bytes_out=counts.bytes_out,
+        node_us=round(counts.work_us * work_scale),
         parts=counts.parts if hash_range is None else counts.placed(hash_range),
         hash_start=None if hash_range is None else hash_range.start,
         hash_end=None if hash_range is None else hash_range.end,

@@ -9,7 +9,14 @@ from statistics import fmean
 from prometheus_client import Histogram
 
 from scalable.domain.stats import Traffic
-from scalable.domain.usage import WINDOW_SECONDS, DatabaseCounters, DatabaseRates, NodeUsage, Saturation
+from scalable.domain.usage import (
+    WINDOW_SECONDS,
+    DatabaseCounters,
+    DatabaseRates,
+    NodeUsage,
+    RecentWork,
+    Saturation,
+)
 from scalable.metadata.cluster import DatabaseStatistics
 from scalable.node.connections import connection_registry
 from scalable.node.executor import Call
@@ -36,19 +43,22 @@ class UsageMeter:
         self._database_rates: DatabaseRates | None = None
         self._statistics = DatabaseStatistics()
         self._saturation = Saturation()
+        self._recent_work = RecentWork()
         self.is_disk_full = False
 
     async def measure_node(self, window_seconds: float = WINDOW_SECONDS) -> None:
         """Watch the node for one window."""
-        started_at, cpu_seconds, totals = time.monotonic(), time.process_time(), astuple(sampler.totals)
+        started_at, earlier_work, totals = time.monotonic(), sampler.work.read(), astuple(sampler.totals)
         delays = [await _measure_delay_seconds()]
         while (elapsed_seconds := time.monotonic() - started_at) < window_seconds:
             delays.append(await _measure_delay_seconds())
-        cpu_ratio = round((time.process_time() - cpu_seconds) / elapsed_seconds, 3)
-        loop_delay_ms = round(fmean(delays) * 1000, 1)
-        limit_cores = read_cpu_limit_cores()
-        is_saturated = self._saturation.update(
-            limit_ratio=cpu_ratio / limit_cores, loop_delay_ms=loop_delay_ms
+
+        work, limit_cores = sampler.work.read(), read_cpu_limit_cores()
+        cpu_ratio = round((work.cpu_seconds - earlier_work.cpu_seconds) / elapsed_seconds, 3)
+        limit_ratio, loop_delay_ms = cpu_ratio / limit_cores, round(fmean(delays) * 1000, 1)
+        is_saturated = self._saturation.update(limit_ratio=limit_ratio, loop_delay_ms=loop_delay_ms)
+        self._recent_work.add(
+            work.shares_since(earlier_work), limit_ratio=limit_ratio, loop_delay_ms=loop_delay_ms
         )
 
         self.latest = NodeUsage(
@@ -60,6 +70,8 @@ class UsageMeter:
             database=self._database_rates,
             is_disk_full=self.is_disk_full,
             cpu_limit_cores=limit_cores,
+            load_ratio=self._recent_work.load_ratio,
+            main_source=self._recent_work.main_source,
         )
 
     async def measure_database(self, call: Call) -> None:

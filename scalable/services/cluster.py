@@ -18,7 +18,13 @@ from scalable.domain.usage import DatabaseRates, describe_saturation
 from scalable.metadata import clock_steps
 from scalable.metadata import cluster as cluster_metadata
 from scalable.metadata.clock import database_now, milliseconds
-from scalable.metadata.cluster import HeartbeatKind, Restarts, ScheduleEntry, ScheduleRecord
+from scalable.metadata.cluster import (
+    HEARTBEAT_TIMEOUT_MS,
+    HeartbeatKind,
+    Restarts,
+    ScheduleEntry,
+    ScheduleRecord,
+)
 from scalable.metadata.load import QueryStatus, read_queries
 from scalable.services import audit, storage
 from scalable.services.controller import sessions
@@ -29,7 +35,6 @@ from scalable.wire.rest import ComponentKind, ComponentStatus, ProcessKind
 # Heartbeats of workers and beat
 
 HEARTBEAT_INTERVAL_SECONDS = 5.0
-HEARTBEAT_TIMEOUT_MS = 20_000
 HEARTBEAT_RETENTION_SECONDS = 900
 """How long a dead worker stays listed. Its replacement may have another name."""
 

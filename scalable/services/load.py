@@ -74,10 +74,14 @@ class TopicLoads:
             "watermarkMs": self.watermark_ms,
             "known": self.known,
             "segments": {
-                str(segment_id): {**record.rates.by_metric(), "modifiedAtMs": record.modified_at_ms}
-                for segment_id, record in sorted(self.loads.items())
+                str(segment_id): _serialize_load(record) for segment_id, record in sorted(self.loads.items())
             },
         }
+
+
+def _serialize_load(record: LoadRecord) -> dict[str, float]:
+    share = {} if record.node_share is None else {"nodeShare": record.node_share}
+    return {**record.rates.by_metric(), **share, "modifiedAtMs": record.modified_at_ms}
 
 
 def load_known(*, watermark_ms: int | None, now_ms: int, rate_window_seconds: float) -> bool:

@@ -18,6 +18,7 @@ from scalable.domain.retention import INFINITE_RETENTION_SECONDS, Resolved, Sett
 from scalable.metadata import autoscale, namespaces, overrides, retention, topics
 from scalable.metadata.overrides import Overrides, Switch
 from scalable.services import audit, limits
+from scalable.services.versions import require_upgraded
 
 # Resolve autoscale policies against the server's defaults
 
@@ -67,10 +68,13 @@ def set_auto_scale_policy(
     A topic whose own override conflicts with its namespace's new one stops scaling until that is resolved.
     Only a topic has an epoch. A `limited` caller cannot raise `maxSegments` past the namespace's limit.
 
-    Raises TopicNotFound, NamespaceNotFound, EpochMismatch, UnknownField, MalformedPolicy, PolicyInvalid or
-    LimitExceeded.
+    Raises TopicNotFound, NamespaceNotFound, EpochMismatch, UnknownField, MalformedPolicy, PolicyInvalid,
+    LimitExceeded or UpgradeIncomplete.
     """
-    _write_policy(scope, parse_override(override), expected_epoch, limited=limited)
+    parsed = parse_override(override)
+    if "splitNodeShareThreshold" in parsed:
+        require_upgraded("0.5.0", feature="The policy field splitNodeShareThreshold")
+    _write_policy(scope, parsed, expected_epoch, limited=limited)
 
 
 def remove_auto_scale_policy(*, scope: SettingScope, expected_epoch: int | None = None) -> None:

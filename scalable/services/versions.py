@@ -8,7 +8,7 @@ from django.db import connection
 from scalable.domain.errors import UpgradeIncomplete
 from scalable.domain.versions import VERSION, can_migrate_beside, is_older
 from scalable.metadata import schema, versions
-from scalable.services.cluster import HEARTBEAT_TIMEOUT_MS
+from scalable.metadata.cluster import HEARTBEAT_TIMEOUT_MS
 from scalable.utils.servers import await_servers, retry_during_outage
 
 logger = logging.getLogger(__name__)

@@ -32,6 +32,9 @@ class Sample(msgspec.Struct, frozen=True, kw_only=True, rename="camel", omit_def
 
     `every_ms` is the topic's sampling interval. `parts` counts the incoming messages for each 1/32 of the
     segment's hash range. The range is inclusive, and absent if the segment has been pruned.
+
+    `node_us` is the CPU time of the work that would move with the segment, divided by the node's CPU limit in
+    cores. Version 0.4 and the pollers of attached clusters do not measure it.
     """
 
     topic: str
@@ -50,6 +53,7 @@ class Sample(msgspec.Struct, frozen=True, kw_only=True, rename="camel", omit_def
     created_at_ms: int | None = None
     active_segments: int | None = None
     hot_keys: KeyCounts | None = None
+    node_us: int | None = None
 
 
 class SampleMessage(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
@@ -99,7 +103,8 @@ _Schema = TypeVar("_Schema", bound=msgspec.Struct)
 class ReportedLoad(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_only=True, rename="camel"):
     """A segment's inbound and outbound rates, in messages and bytes per second.
 
-    The trend has a recent value and a change per second for each of the four rates.
+    The trend has a recent value and a change per second for each of the four rates. `node_share` is the
+    fraction of a node that the segment uses, if every node has measured it.
     """
 
     topic: str
@@ -111,6 +116,7 @@ class ReportedLoad(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_o
     bytes_rate_out: Rate
     trend_rates: tuple[Rate, Rate, Rate, Rate] | None = None
     trend_slopes: tuple[Slope, Slope, Slope, Slope] | None = None
+    node_share: Rate | None = None
 
     def __post_init__(self) -> None:
         if (self.trend_rates is None) != (self.trend_slopes is None):

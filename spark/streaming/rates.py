@@ -17,7 +17,7 @@ from pyspark.sql.streaming.state import GroupState, GroupStateTimeout
 
 from spark.streaming.samples import COUNTS, is_valid_sample
 from spark.streaming.server import Server
-from spark.streaming.shard import RowKind, Shard
+from spark.streaming.shard import UNKNOWN_NODE_US, RowKind, Shard
 
 logger = logging.getLogger(__name__)
 
@@ -56,6 +56,7 @@ def shard_rows(messages: DataFrame, shards: int) -> DataFrame:
         sf.col("complete").eqNullSafe(True).alias("complete"),
         *("message", "sequence", "atMs"),
         *(sample[name].alias(name) for name in ("topic", *SAMPLE_NUMBERS)),
+        sf.coalesce(sample["nodeUs"], sf.lit(UNKNOWN_NODE_US)).alias("nodeUs"),
     ).fillna(0)  # Pandas would turn integers with nulls into floats.
 
 

@@ -18,7 +18,7 @@ _SCHEMA = (
     "node string, sequence bigint, atMs bigint, everyMs bigint, complete boolean,"
     " samples array<struct<topic string, incarnation bigint, segmentId bigint, intervalMs bigint,"
     " everyMs bigint, windowMs bigint, msgIn bigint, bytesIn bigint, msgOut bigint, bytesOut bigint,"
-    " hashStart int, hashEnd int, activeSegments int, createdAtMs bigint,"
+    " hashStart int, hashEnd int, activeSegments int, createdAtMs bigint, nodeUs bigint,"
     " parts array<bigint>, hotKeys struct<seen bigint, error bigint, counts map<string, bigint>>>>"
 )
 _NAME = rf"[^/\p{{Cntrl}}]{{1,{MAX_NAME_LENGTH}}}"
@@ -48,6 +48,7 @@ def is_valid_sample(sample: Column, *, at_ms: Column) -> Column:
     valid &= sample["everyMs"].between(1, MAX_INTERVAL_MS) & sample["windowMs"].between(1, MAX_WINDOW_MS)
     valid &= _are_counts(sf.array(*(sample[name] for name in COUNTS)))
     valid &= (sf.size(sample["parts"]) == ROLLUP_PARTS) & _are_counts(sample["parts"])
+    valid &= sample["nodeUs"].isNull() | sample["nodeUs"].between(0, MAX_COUNT)
     start, end, keys = sample["hashStart"], sample["hashEnd"], sample["hotKeys"]
     valid &= (start.isNull() & end.isNull()) | (start.between(0, end) & (end < KEYSPACE_SIZE))
     key_counts = sf.concat(sf.array(keys["seen"], keys["error"]), sf.map_values(keys["counts"]))

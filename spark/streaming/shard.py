@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from dataclasses import dataclass, field
 from enum import IntEnum
@@ -22,12 +23,14 @@ from scalable.wire.load import POLLER_PREFIX
 from spark.streaming.completeness import CLOCK_TOLERANCE_MS, RETENTION_MS, Completeness, Header
 from spark.streaming.samples import COUNTS
 
-STATE_VERSION = 4
+STATE_VERSION = 5
 """Increase this when the state of either query changes. The job then starts a new checkpoint."""
 REFRESH_MS = 30_000
 """How often unchanged loads are sent again, in case the server ignored or lost them."""
 REFRESH_IDLE_MS = 300_000
 """Segments without a sample for this long, such as sealed ones, are no longer refreshed."""
+UNKNOWN_NODE_US = -1
+"""Stands for null in the rows' integer column."""
 
 _TIMES = ("born_ms", "seen_ms", "complete_ms", "every_ms", "window_ms")
 _SEGMENT = np.dtype(
@@ -35,12 +38,19 @@ _SEGMENT = np.dtype(
         *((name, "<i8") for name in ("incarnation", "segment_id", *_TIMES)),
         ("polled", "<i8"),
         ("reported", "<f8", estimation.ESTIMATE_WIDTH),
+        ("reported_share", "<f8"),
     ]
 )
 _SAMPLE = np.dtype(
-    [("segment", "<i8"), ("start_ms", "<i8"), ("end_ms", "<i8"), ("counts", "<f8", len(COUNTS))]
+    [
+        ("segment", "<i8"),
+        ("start_ms", "<i8"),
+        ("end_ms", "<i8"),
+        ("counts", "<f8", len(COUNTS)),
+        ("node_us", "<f8"),
+    ]
 )
-_LOAD_FIELDS = ("topic", "incarnation", "segmentId", *METRICS, "trendRates", "trendSlopes")
+_LOAD_FIELDS = ("topic", "incarnation", "segmentId", *METRICS, "trendRates", "trendSlopes", "nodeShare")
 
 
 class RowKind(IntEnum):
@@ -171,6 +181,8 @@ class Shard:
         new["end_ms"] = rows["atMs"]
         new["start_ms"] = new["end_ms"] - rows["intervalMs"].to_numpy()
         new["counts"] = np.column_stack([rows[name] for name in COUNTS])
+        is_unknown = (rows["nodeUs"].to_numpy() == UNKNOWN_NODE_US) & new["counts"].any(axis=1)
+        new["node_us"] = np.where(is_unknown, np.nan, np.maximum(rows["nodeUs"], 0))
         self.samples = np.concatenate([self.samples, new])
         np.minimum.at(self.segments["born_ms"], index, new["start_ms"])
         np.maximum.at(self.segments["seen_ms"], index, new["end_ms"])
@@ -203,6 +215,7 @@ class Shard:
         index, distinct = pd.factorize(pd.factorize(incarnations)[0] * len(ids) + pd.factorize(ids)[0])
         added = np.zeros(len(distinct) - known, _SEGMENT)
         added["born_ms"], added["reported"] = np.iinfo(np.int64).max, np.nan
+        added["reported_share"] = np.nan
         self.segments = np.concatenate([self.segments, added])
         self.segments["incarnation"][index], self.segments["segment_id"][index] = incarnations, ids
         return np.asarray(index[known:], np.int64)
@@ -213,19 +226,28 @@ class Shard:
         sampled_ms = watermark_ms - watermark_ms % segments["every_ms"]
         sampled_ms = np.where(segments["polled"], segments["seen_ms"], sampled_ms)
         segments["complete_ms"] = np.maximum(segments["complete_ms"], sampled_ms)
-        current = estimation.estimate_loads(
-            estimation.Samples(*(self.samples[name] for name in estimation.Samples._fields)),
-            born_ms=segments["born_ms"],
-            end_ms=segments["complete_ms"],
-            window_ms=segments["window_ms"],
-        )
+
+        samples = estimation.Samples(*(self.samples[name] for name in estimation.Samples._fields))
+        windows = {
+            "born_ms": segments["born_ms"],
+            "end_ms": segments["complete_ms"],
+            "window_ms": segments["window_ms"],
+        }
+        current = estimation.estimate_loads(samples, **windows)
+        shares = estimation.estimate_node_shares(samples, self.samples["node_us"], **windows)
+
         due, outgoing, segments["reported"] = estimation.select_changes(
             segments["reported"], current, change_threshold
+        )
+        due |= estimation.is_known(current) & estimation.node_share_changed(
+            segments["reported_share"], shares
         )
         if refresh:
             idle_ms = np.where(segments["polled"], 0, REFRESH_IDLE_MS)
             recent = watermark_ms - segments["seen_ms"] <= idle_ms + segments["every_ms"]
             due |= estimation.is_known(current) & recent
+        segments["reported_share"][due] = shares[due]
+
         incarnations = segments["incarnation"][due].tolist()
         columns = (
             map(self.topics.get, incarnations),
@@ -234,6 +256,7 @@ class Shard:
             *outgoing[due, estimation.RATES].T.tolist(),
             outgoing[due, estimation.TREND_RATES].tolist(),
             outgoing[due, estimation.TREND_SLOPES].tolist(),
+            [None if math.isnan(share) else share for share in shares[due].tolist()],
         )
         return [dict(zip(_LOAD_FIELDS, load, strict=True)) for load in zip(*columns, strict=True)]
 

@@ -117,6 +117,8 @@ class Producer:
         self._connection, self._id = connection, command.producer_id
         self._target = parse_topic(command.topic)
         self._session = AtomicProducerSession(self.end_producer, connection.subject, self._target.topic)
+        if self._target.segment_id is None:
+            self._session.load_source = "classic"
         self._waiting: deque[Waiting] = deque()
         self._attempted = self._retry_singly = 0
         self._single_segment_epoch: int | None = None

@@ -27,6 +27,7 @@ from scalable.domain.errors import (
     PolicyInvalid,
     SegmentsProtected,
     TopicNotFound,
+    UpgradeIncomplete,
 )
 from scalable.domain.names import NamespaceName, TopicName
 from scalable.metadata.autoscale import DecisionRecord
@@ -165,7 +166,7 @@ def get_policy(topic: TopicName) -> dict[str, Any] | None:
 @api.post(
     f"{TOPIC}/autoScalePolicy",
     Permission.ADMIN,
-    errors=[TopicNotFound, MalformedPolicy, PolicyInvalid, EpochMismatch, LimitExceeded],
+    errors=[TopicNotFound, MalformedPolicy, PolicyInvalid, EpochMismatch, LimitExceeded, UpgradeIncomplete],
     audit="topic.policy",
     attached=True,
 )
@@ -203,7 +204,7 @@ def get_namespace_policy(namespace: NamespaceName) -> dict[str, Any] | None:
 @api.post(
     NAMESPACE_POLICY,
     Permission.ADMIN,
-    errors=[NamespaceNotFound, MalformedPolicy, PolicyInvalid, LimitExceeded],
+    errors=[NamespaceNotFound, MalformedPolicy, PolicyInvalid, LimitExceeded, UpgradeIncomplete],
     audit="namespace.policy",
     attached=True,
 )

@@ -195,6 +195,7 @@ def _serialize_node(node: NodeRecord, *, alive: bool) -> rest.Node:
 def _serialize_usage(usage: NodeUsage) -> rest.NodeUsage:
     return {
         "cpuRatio": usage.cpu_ratio,
+        "cpuLimitCores": usage.cpu_limit_cores,
         "loopDelayMs": usage.loop_delay_ms,
         "connections": usage.connections,
         "msgRateIn": usage.rates.msg_rate_in,

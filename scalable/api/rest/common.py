@@ -14,6 +14,7 @@ from scalable.metadata.clock import MAX_TIME_MS
 from scalable.node.limits import Throttle
 from scalable.node.runtime import node
 from scalable.node.sampling import sampler
+from scalable.node.work import REST_REQUEST_US
 from scalable.wire import rest
 from scalable.wire.frames import Publish
 from scalable.wire.records.batch import Record
@@ -113,8 +114,9 @@ def count_stored(topic: TopicName, incarnation: int, batches: Sequence[Publish])
     """Add the batches that a request has stored to the statistics."""
 
     def count() -> None:
+        sampler.work.add("rest", REST_REQUEST_US)
         for batch in batches:
-            sampler.count_in(topic, incarnation, batch, decode_header(batch.batch))
+            sampler.count_in(topic, incarnation, batch, decode_header(batch.batch), "rest")
 
     node.call_on_loop(count)  # The sampler is not thread-safe.
 

@@ -277,7 +277,7 @@ def read_batches(topic: TopicName, segment_id: int, query: BatchesQuery) -> Bina
     incarnation = get_incarnation(topic)
     if query.incarnation not in (None, incarnation):
         raise TopicDeleted(topic=str(topic))
-    page = DeliveryStages(topic, incarnation, subscription=None).serve_request(
+    page = DeliveryStages(topic, incarnation, subscription=None, source="rest").serve_request(
         segment_id, query.offset, max_bytes=query.max_bytes, max_batches=MAX_BATCHES
     )
     headers = {

@@ -116,7 +116,7 @@ class CommitOrderReader:
     ) -> None:
         self._topic, self.incarnation = topic, incarnation
         self.segment_id, self._subscription = segment_id, subscription
-        self._stages = DeliveryStages(topic, incarnation, subscription)
+        self._stages = DeliveryStages(topic, incarnation, subscription, source="classic")
         self._pacer = fairness.BatchPacer()
         self.cursor_incarnations: dict[int, int] = {}
         """The incarnation of each segment's cursor, also of finished segments. A seek changes it."""

@@ -37,6 +37,7 @@ from scalable.domain.errors import (
 )
 from scalable.domain.names import TopicName, validate_part
 from scalable.domain.producers import DeduplicationExpiry
+from scalable.domain.usage import LoadSource
 from scalable.node import decoding, fairness, memory
 from scalable.node.appender import BATCH_MEMORY_BYTES, Outcome, PendingAppend, refuse_upload
 from scalable.node.connections import Credentials
@@ -137,6 +138,8 @@ class Responder(Protocol):
 
 class BaseProducerSession(Lifetime):
     """A producer's permission, name and presence. After `on_end`, the adapter must call `release`."""
+
+    load_source: LoadSource = "segments"
 
     def __init__(self, on_end: Callable[[ScalableError], None], subject: Subject, topic: TopicName) -> None:
         super().__init__()
@@ -272,7 +275,9 @@ class AtomicProducerSession(BaseProducerSession):
             raise known_error(outcome)
         for accepted, result in zip(batches, outcome, strict=True):
             if not result.duplicate:
-                sampler.count_in(self.topic, self.incarnation, accepted.publish, accepted.batch.header)
+                sampler.count_in(
+                    self.topic, self.incarnation, accepted.publish, accepted.batch.header, self.load_source
+                )
         return outcome
 
 
@@ -419,7 +424,9 @@ class ProducerSession(BaseProducerSession):
     def _count_stored(self) -> None:
         stored, self._uncounted = self._uncounted, []
         for accepted in stored:
-            sampler.count_in(self.topic, self.incarnation, accepted.publish, accepted.batch.header)
+            sampler.count_in(
+                self.topic, self.incarnation, accepted.publish, accepted.batch.header, self.load_source
+            )
 
     def _break(self, stream: SegmentStream, publish: Publish, error: ScalableError) -> None:
         stream.broken_by = error.code

@@ -59,7 +59,16 @@ def health(invocation: Invocation, admin: Admin) -> int:
 # The `nodes` commands
 
 NODE_COLUMNS = ("nodeId", "url", "version", "alive", "heartbeatAgeMs", "topicsLed")
-USAGE_COLUMNS = ("url", "cpuRatio", "loopDelayMs", "connections", "msgRateIn", "msgRateOut", "saturated")
+USAGE_COLUMNS = (
+    "url",
+    "cpuRatio",
+    "cpuLimitCores",
+    "loopDelayMs",
+    "connections",
+    "msgRateIn",
+    "msgRateOut",
+    "saturated",
+)
 LED_COLUMNS = ("topic", "term")
 
 

@@ -34,7 +34,7 @@ SEGMENT_COLUMNS = ("segment", "state", "range", "parents", "children", "created 
 SUMMARY_COLUMNS = ("name", "status", "epoch", "activeSegments", "sealedSegments", "state", "msgRateIn")
 LINEAGE_COLUMNS = ("segment", "state", "range", "parents", "created epoch", "sealed", "pruned", "end offset")
 POSITION_COLUMNS = ("subscription", "segmentId", "position", "endOffset", "msgBacklog", "owner")
-LOAD_COLUMNS = ("segment", "msgRateIn", "bytesRateIn", "msgRateOut", "bytesRateOut")
+LOAD_COLUMNS = ("segment", "msgRateIn", "bytesRateIn", "msgRateOut", "bytesRateOut", "nodeShare")
 
 
 @click.group()

@@ -35,6 +35,14 @@ class GuardCode(StrEnum):
     """The segment covers a single hash."""
     HOT_KEY = "HOT_KEY"
     """One key has nearly all the load of an overloaded segment (`isolateDominantKey`)."""
+    SINGLE_NODE = "SINGLE_NODE"
+    """A segment uses up its node (`splitNodeShareThreshold`), and there is no other node."""
+    NODES_BUSY = "NODES_BUSY"
+    """A segment uses up its node, and no other node has room."""
+    NODE_BYPASSED = "NODE_BYPASSED"
+    """A segment uses up its node, and clients do not use the nodes that their segments are placed on."""
+    ALREADY_SPREAD = "ALREADY_SPREAD"
+    """A segment's node is full, but no split would spread the topic more evenly over the nodes."""
     CONSUMERS_SETTLING = "CONSUMERS_SETTLING"
     """A consumer joined within `consumerSettleSeconds`."""
     MIN_SEGMENTS = "MIN_SEGMENTS"
@@ -57,6 +65,8 @@ class GuardCode(StrEnum):
     """The merge would leave a consumer without a segment (`mergeKeepsConsumers`)."""
     RECENT_PEAK = "RECENT_PEAK"
     """The peak load within `mergePeakSeconds` is too high for a merge."""
+    NODE_SHARE = "NODE_SHARE"
+    """The merged segment would use too much of a node (`splitNodeShareThreshold`)."""
     RUN_TOO_SHORT = "RUN_TOO_SHORT"
     """Fewer than `minMergeSegments` adjacent segments can merge."""
     SEGMENT_TOO_YOUNG = "SEGMENT_TOO_YOUNG"
@@ -89,6 +99,10 @@ BLOCKING_GUARDS = (
     GuardCode.SPLIT_COOLDOWN,
     GuardCode.SEGMENT_TOO_NARROW,
     GuardCode.HOT_KEY,
+    GuardCode.SINGLE_NODE,
+    GuardCode.NODES_BUSY,
+    GuardCode.NODE_BYPASSED,
+    GuardCode.ALREADY_SPREAD,
     GuardCode.REBUCKET_COOLDOWN,
     GuardCode.MAX_DAG_DEPTH,
     GuardCode.LOAD_UNKNOWN,
@@ -103,6 +117,8 @@ BLOCKED_KEY_PATTERN = rf"^(?!{GuardCode.DISABLED})\w+\|\|.*\|({'|'.join(BLOCKING
 SCHEDULE_RULE = "schedule"
 MINIMUM_RULE = "min-segments"
 CONSUMER_RULE = "consumer-count"
+NODE_RULE = "node-share"
+NODE_METRIC = "nodeShare"
 COLD_RULE = "cold"
 LOAD_RULES = "load"
 ALL_RULES = "all"

@@ -3,8 +3,8 @@
 Growing to a minimum segment count takes precedence over both passes of PIP-483.
 
 The split pass runs first. It fires if there are more stream consumers than segments, or otherwise if a
-segment exceeds a split threshold. The merge pass runs if no split fires, even if one was only blocked.
-Ties go to the lowest segment ID, or for merges to the lowest range start.
+segment exceeds a split threshold or uses up its node. The merge pass runs if no split fires, even if one was
+only blocked. Ties go to the lowest segment ID, or for merges to the lowest range start.
 
 PIP-483 takes one action per evaluation. `maxActionsPerTick` allows several, on disjoint segments.
 """
@@ -37,6 +37,7 @@ from scalable.domain.autoscale.merge import (
     propose_capacity_merges,
     propose_cold_merges,
 )
+from scalable.domain.autoscale.nodes import node_margin, propose_node_splits
 from scalable.domain.autoscale.policy import AutoScalePolicy, violations
 from scalable.domain.autoscale.snapshot import EvaluationContext, Snapshot, get_ids
 from scalable.domain.autoscale.split import (
@@ -95,6 +96,7 @@ def _passes(context: EvaluationContext) -> Iterator[list[Proposal]]:
         yield for_load
         if context.policy.merge_at_max_segments and _blocked_only_by_max_segments(for_load):
             yield _wait_for_lag(context, propose_capacity_merges(context, for_load))
+    yield propose_node_splits(context)
     yield _wait_for_lag(context, propose_cold_merges(context))
 
 
@@ -234,6 +236,8 @@ def _margins(context: EvaluationContext) -> Iterator[Margin]:
             context.known, key=lambda segment: (-context.scores[segment.segment_id], segment.segment_id)
         )
         yield load_margin(context, hottest)
+    if heaviest := node_margin(context):
+        yield heaviest
     coldest = coldest_pair(context)
     if coldest:
         yield cold_margin(context, coldest)

@@ -37,6 +37,8 @@ SMALL_TOPIC_DIVISOR = 4
 KIND_ORDER = {code: number for number, code in enumerate(GuardCode)}
 CAPACITY_RULE = "free-capacity"
 CAPACITY_MERGE_SHARE = 0.75
+NODE_MERGE_SHARE = 0.8
+"""The fraction of `splitNodeShareThreshold` that a merged segment may use."""
 
 
 def adjacent(pair: Sequence[Segment]) -> bool:
@@ -172,6 +174,8 @@ def _mergeable_runs(context: EvaluationContext, ready: Sequence[Segment]) -> Ite
             wider = tuple(ready[first : end + 1])
             if not adjacent(wider[-2:]) or not _fits(context, wider) or lost_buckets(context, wider) > spare:
                 break
+            if not _fits_node(context, wider, context.now_ms):
+                break
             end += 1
         run = _until_isolated(context, tuple(ready[first:end]))
         if len(run) >= shortest:
@@ -241,6 +245,22 @@ def _fits(context: EvaluationContext, run: Run, get_rates: Callable[[int], Rates
     if not share:
         return all(_is_below(context, item) for item in rates)
     return ratio(sum_rates(rates), context.split_limits) <= share
+
+
+def _fits_node(context: EvaluationContext, run: Run, at_ms: int) -> bool:
+    """Return whether the merged segment would leave its node enough room.
+
+    The number of nodes does not matter. Otherwise, topics would merge whenever a node restarts.
+    """
+    return not context.node_shares or _combined_node_share(context, run, at_ms) <= _node_limit(context)
+
+
+def _combined_node_share(context: EvaluationContext, run: Run, at_ms: int) -> float:
+    return sum(context.peak_node_share(segment.segment_id, at_ms) for segment in run)
+
+
+def _node_limit(context: EvaluationContext) -> float:
+    return NODE_MERGE_SHARE * context.policy.split_node_share_threshold
 
 
 def _combined_rate(context: EvaluationContext, run: Run) -> float:
@@ -363,6 +383,10 @@ def _run_guards(
         )
         code = GuardCode.RECENT_PEAK
         yield Guard(code, COLD_RULE, get_ids(run), margin.current, margin.threshold, passed_ms)
+    if not _fits_node(context, run, context.now_ms):
+        share = _combined_node_share(context, run, context.now_ms)
+        passed_ms = unblocked_at_ms(context, run, partial(_fits_node, context, run))
+        yield Guard(GuardCode.NODE_SHARE, COLD_RULE, get_ids(run), share, _node_limit(context), passed_ms)
     yield from isolation_guards(context, run, COLD_RULE)
     yield from _bucket_guards(context, run)
     min_length = _min_run_length(context)

@@ -167,6 +167,7 @@ PULSAR_5: Mapping[str, Any] = {"entryBucketLane": True}
 RECOMMENDED: Mapping[str, Any] = {
     "autoScaleIntervalSeconds": 10,
     "splitMsgRateInThreshold": 11_500,
+    "splitNodeShareThreshold": 0.25,
     "splitCooldownSeconds": 120,
     "mergeCooldownSeconds": 120,
     "mergeWindowSeconds": 0,
@@ -284,6 +285,10 @@ class AutoScalePolicy:
     """The target load of each child, as a fraction of the split threshold."""
     split_to_min_segments: bool = False
     """Split a topic that has fewer than `minSegments`."""
+    split_node_share_threshold: float = 0.0
+    """If above 0, split a segment that uses more than this fraction of a
+    [full node](docs/concepts/autoscaling.md#a-full-node), if that moves load to a node with room. Merges
+    stay below 80% of it."""
     consumer_settle_seconds: float = 0.0
     """If above 0, split for consumers only when they have stayed this long, and then evenly to one segment
     each. This wait replaces the split cooldown."""
@@ -334,6 +339,7 @@ class AutoScalePolicy:
             or self.isolate_dominant_key
             or self.look_ahead_seconds
             or self.merge_peak_seconds
+            or self.split_node_share_threshold
         )
 
     @property
@@ -593,7 +599,7 @@ def _option_violations(policy: AutoScalePolicy) -> Iterator[str]:
         share = getattr(policy, ATTRIBUTES[name])
         if not 0 < share <= 1:
             yield f"{name} ({_plain(share)}) must be above 0 and at most 1"
-    for name in ("mergeTargetShare", "mergeIdleShare"):
+    for name in ("mergeTargetShare", "mergeIdleShare", "splitNodeShareThreshold"):
         share = getattr(policy, ATTRIBUTES[name])
         if not 0 <= share <= 1:
             yield f"{name} ({_plain(share)}) must be between 0 and 1"

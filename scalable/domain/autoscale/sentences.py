@@ -11,6 +11,7 @@ from scalable.domain.autoscale.decision import (
     COLD_RULE,
     CONSUMER_RULE,
     MINIMUM_RULE,
+    NODE_RULE,
     SCHEDULE_RULE,
     GuardCode,
 )
@@ -34,6 +35,10 @@ GUARDS: Mapping[str, str] = {
     GuardCode.REBUCKET_COOLDOWN: "The cooldown after the last rebucket has not ended.",
     GuardCode.SEGMENT_TOO_NARROW: "Its hash range is too narrow to divide.",
     GuardCode.HOT_KEY: "One key has nearly all the load of {segments}, so a split would not help.",
+    GuardCode.SINGLE_NODE: "The node is full, and a split would not help without a second node.",
+    GuardCode.NODES_BUSY: "The node is full, and no other node has room.",
+    GuardCode.NODE_BYPASSED: "The node is full, and clients do not use the other nodes of the topic.",
+    GuardCode.ALREADY_SPREAD: "The node is full, but no split would spread the topic more evenly.",
     GuardCode.CONSUMERS_SETTLING: "The topic splits when the new consumers have stayed for {duration}.",
     GuardCode.OPERATION_FAILED: "The last attempt failed.",
     GuardCode.OPERATION_ABORTED: "The last attempt was aborted.",
@@ -44,6 +49,7 @@ GUARDS: Mapping[str, str] = {
     GuardCode.SEGMENT_TOO_YOUNG: "A segment is less than {duration} old.",
     GuardCode.RUN_TOO_SHORT: "A merge needs {segment_count} that are adjacent and cold.",
     GuardCode.RECENT_PEAK: "The load is low now, but a recent peak was too high for one segment.",
+    GuardCode.NODE_SHARE: "Together, they use up to {current:.0%} of a node (limit: {threshold:.0%}).",
     GuardCode.PEAK_UNKNOWN: "The recent peak load is unknown.",
     GuardCode.RECENT_MERGE_REVERTED: "A split recently reverted a merge of this range.",
     GuardCode.SCHEDULED_MINIMUM: "The schedule “{detail}” keeps at least {segment_count}.",
@@ -77,9 +83,11 @@ MARGINS = {
     AT_MAX_SEGMENTS: "{consumer_count} share {bucket_count}.",
     BELOW_SPLIT_RATE_FLOOR: "{consumer_count} share {bucket_count}.",
     DOMINANT_KEY_RULE: "A dominant key in {segments} carries {current:.0%} of the load.",
+    NODE_RULE: "The traffic of {segments} uses {current:.0%} of a node (split threshold: {threshold:.0%}).",
     CAPACITY_RULE: "The merge lets an overloaded segment split within the segment limit.",
 }
 """For the rules that compare no rates."""
+NODE_RELIEF = "The node is full, and the split moves load to a node with room."
 
 
 def add_summary(decision: Json) -> dict[str, Any]:
@@ -114,7 +122,8 @@ def _is_routine(guard: Json) -> bool:
 def _describe_actions(decision: Json) -> tuple[str, list[str]]:
     title = f"{decision['action'].lower()} {_name(decision['segmentIds'])}"
     rejections = [f"The request was rejected: {error['reason']}" for error in decision.get("rejected", ())]
-    reasons = [_describe_margin(decision["fired"]), *rejections[:1]]
+    relief = [NODE_RELIEF] if decision["fired"]["rule"] == NODE_RULE else []
+    reasons = [_describe_margin(decision["fired"]), *relief, *rejections[:1]]
     return f"Would {title}" if decision.get("advisory") else title.capitalize(), reasons
 
 

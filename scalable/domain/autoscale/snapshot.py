@@ -6,15 +6,23 @@ import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
+from typing import NamedTuple
 
 from scalable.domain import segments
 from scalable.domain.autoscale.decision import FailureBackoffs, Guard, GuardCode
 from scalable.domain.autoscale.policy import AutoScalePolicy, open_window
-from scalable.domain.load import METRICS, LoadRecord, Peak, Trend
+from scalable.domain.load import MAX_OUTBOUND_FACTOR, METRICS, LoadRecord, Peak, Trend
 from scalable.domain.topics import Layout, Segment
 
 Rates = tuple[float, ...]
 """One value per metric, in the order of METRICS."""
+
+
+class NodeLoad(NamedTuple):
+    """A live node, as in `scalable.domain.usage.NodeUsage`. `load_ratio` is None if it is unknown."""
+
+    load_ratio: float | None
+    is_saturated: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -36,6 +44,8 @@ class Snapshot:
         suspended_by: The reason why no rule may run for an attached topic.
         halves_only: Whether segments can be split only at their midpoint.
         settled: The sealed segments that remain only for delayed or unfinished jobs. They add no merge depth.
+        nodes: The live nodes by URL. Without them, no segment splits for its share of a node.
+        incarnation: The seed of the topic's placement on those nodes.
     """
 
     layout: Layout
@@ -60,6 +70,8 @@ class Snapshot:
     suspended_by: GuardCode | None = None
     halves_only: bool = False
     settled: frozenset[int] = frozenset()
+    nodes: Mapping[str, NodeLoad] = field(default_factory=dict)
+    incarnation: int = 0
 
 
 class EvaluationContext:
@@ -172,6 +184,27 @@ class EvaluationContext:
             rate / limit for rate, limit in zip(self.demand[segment_id], self.split_limits, strict=True)
         ]
         return ratios.index(max(ratios))
+
+    @cached_property
+    def node_shares(self) -> Mapping[int, float]:
+        """The fraction of a node that each segment with traffic uses, if measured and used by the policy."""
+        if not self.policy.split_node_share_threshold:
+            return {}
+        records = ((key, self.records[key]) for key in get_ids(self.known))
+        # A node of version 0.4 stores new rates without the share.
+        return {
+            key: record.node_share for key, record in records if record.node_share and record.rates.combined
+        }
+
+    def peak_node_share(self, segment_id: int, at_ms: int) -> float:
+        """Return a segment's share of a node, scaled up to the peaks that still count at `at_ms`."""
+        share, rate = self.node_shares.get(segment_id, 0.0), self.records[segment_id].rates.msg_rate_in
+        if not (share and rate and self.policy.merge_peak_seconds):
+            return share
+
+        peaks = self.snapshot.peaks.get(segment_id, ())
+        peak_rate = max((peak.rates.msg_rate_in for peak in peaks if peak.until_ms > at_ms), default=rate)
+        return share * min(max(peak_rate / rate, 1), MAX_OUTBOUND_FACTOR)
 
     # Guards.
 

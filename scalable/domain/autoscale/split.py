@@ -272,7 +272,7 @@ def propose_consumer_splits(context: EvaluationContext) -> list[Proposal]:
         children = min(missing + 1, context.policy.max_split_children, segment.hash_range.size)
         desired.append((segment, children, margin))
         missing -= children - 1
-    return _with_split_guards(
+    return with_split_guards(
         context, CONSUMER_RULE, _build_proposals(context, desired) or [_too_narrow(margin, context.active)]
     )
 
@@ -316,11 +316,11 @@ def propose_load_splits(context: EvaluationContext) -> list[Proposal]:
     splittable = list(_splittable(hot))
     margin = load_margin(context, (splittable or hot)[0])
     if not splittable:
-        return _with_split_guards(context, margin.rule, [_too_narrow(margin, hot)])
+        return with_split_guards(context, margin.rule, [_too_narrow(margin, hot)])
     isolating = [dominated[item.segment_id] for item in splittable if item.segment_id in dominated]
     shared = _allocate_children(context, [item for item in splittable if item.segment_id not in dominated])
     others = [(item, children, load_margin(context, item)) for item, children in shared]
-    return _with_split_guards(context, margin.rule, [*isolating, *_build_proposals(context, others)])
+    return with_split_guards(context, margin.rule, [*isolating, *_build_proposals(context, others)])
 
 
 def _will_be_hot(context: EvaluationContext, segment: Segment) -> bool:
@@ -378,13 +378,13 @@ def _build_proposals(
     for segment, children, margin in desired:
         children = min(max(children, 2), max(headroom, 1) + 1)
         headroom -= children - 1
-        cuts, detail = _cuts(context, segment, children)
+        cuts, detail = choose_cuts(context, segment, children)
         fitted = replace(margin, segment_ids=(segment.segment_id,), detail=margin.detail or detail)
         proposals.append(Proposal(margin.rule, Split(segment.segment_id, cuts), fitted))
     return proposals
 
 
-def _cuts(context: EvaluationContext, segment: Segment, children: int) -> tuple[tuple[int, ...], str]:
+def choose_cuts(context: EvaluationContext, segment: Segment, children: int) -> tuple[tuple[int, ...], str]:
     """Return the split points, and an explanation if a load-balanced split falls back to an even one."""
     if not context.policy.load_balanced_split:
         return even_cuts(segment.hash_range, children), ""
@@ -399,9 +399,7 @@ def _too_narrow(margin: Margin, candidates: Sequence[Segment]) -> Proposal:
     return Proposal(margin.rule, None, margin, (narrow,))
 
 
-def _with_split_guards(
-    context: EvaluationContext, rule: str, proposals: Iterable[Proposal]
-) -> list[Proposal]:
+def with_split_guards(context: EvaluationContext, rule: str, proposals: Iterable[Proposal]) -> list[Proposal]:
     """Add the topic-wide split guards to each proposal."""
     guards = tuple(_split_guards(context, rule))
     return [replace(proposal, guards=(*guards, *proposal.guards)) for proposal in proposals]

@@ -13,7 +13,14 @@ from django.db import transaction
 
 from scalable import events
 from scalable.domain.access import SYSTEM_TENANT, Subject
-from scalable.domain.autoscale.decision import Action, DecisionKind, GuardCode, recent_flaps, undoes
+from scalable.domain.autoscale.decision import (
+    NODE_RULE,
+    Action,
+    DecisionKind,
+    GuardCode,
+    recent_flaps,
+    undoes,
+)
 from scalable.domain.autoscale.evaluate import Decision, Merge, Rebucket, Split, decide
 from scalable.domain.autoscale.policy import (
     AutoScalePolicy,
@@ -52,6 +59,7 @@ BATCHES_PER_TICK = 20
 MAX_MARKED_PER_TICK = 1_000
 MIN_INTERVAL_SECONDS = 0.1
 LAG_POLL_MS = 30_000
+NODE_POLL_MS = 10_000
 FLAP_WINDOW_MS = 3_600_000
 """A change that is reversed within this time counts as flapping."""
 MAX_IDLE_MS = 3_600_000
@@ -301,6 +309,9 @@ def _next_due_at(decision: Decision, policy: AutoScalePolicy) -> datetime:
     instants = [decision.next_expiry_ms, next_change_ms(policy.schedules, decision.at_ms)]
     if any(guard.code is GuardCode.SUBSCRIPTION_LAGGING for guard in decision.held_by):
         instants.append(decision.at_ms + LAG_POLL_MS)
+    # A node can become full or get room without any change to this topic.
+    if policy.enabled and any(margin.rule == NODE_RULE for margin in decision.margins):
+        instants.append(decision.at_ms + NODE_POLL_MS)
     later = (at_ms for at_ms in instants if at_ms is not None and at_ms > decision.at_ms)
     return to_datetime(min([*later, decision.at_ms + MAX_IDLE_MS]))
 

@@ -10,15 +10,19 @@ from scalable.domain.attached import Attachment, is_attached, restrict_policy
 from scalable.domain.autoscale.decision import FailureBackoffs, GuardCode, merged_for_ms
 from scalable.domain.autoscale.evaluate import Snapshot
 from scalable.domain.autoscale.policy import AutoScalePolicy, bounded_seconds
-from scalable.domain.load import RecentLoad, stale_after_seconds
+from scalable.domain.autoscale.snapshot import NodeLoad
+from scalable.domain.load import LoadRecord, RecentLoad, stale_after_seconds
 from scalable.domain.segments import Segment
 from scalable.metadata import attached, autoscale, load, operations, segments, stats
 from scalable.metadata.autoscale import ConsumerCounts
 from scalable.metadata.clock import to_datetime
 from scalable.metadata.topics import TopicRecord
+from scalable.services.cluster import MAX_NODES
+from scalable.services.controller.sessions import list_nodes
 from scalable.services.load import load_known, recent_loads
 from scalable.services.policies import MALFORMED_POLICY_ERRORS, resolve_auto_scale_policy
 from scalable.services.retention import find_settled
+from scalable.services.versions import list_older_processes
 
 ErrorHandler = Callable[[TopicRecord, Exception], None]
 
@@ -62,6 +66,7 @@ class _BatchData:
     merged_for_ms: Mapping[int, Mapping[int, int]]
     attachments: Mapping[int, Attachment]
     settled: Mapping[int, frozenset[int]]
+    nodes: Mapping[str, NodeLoad]
 
 
 def _policies(topics: Collection[TopicRecord], on_error: ErrorHandler) -> dict[int, AutoScalePolicy]:
@@ -84,6 +89,11 @@ def _read_batch(
     by_topic: dict[int, dict[int, Any]] = {key: {} for key in keys}
     for (incarnation, segment_id), record in load.load_records(keys).items():
         by_topic[incarnation][segment_id] = record
+
+    needs_nodes = any(
+        _has_heavy_segment(topic, by_topic[topic.incarnation], policies[topic.incarnation])
+        for topic in topics
+    )
     return _BatchData(
         watermark_ms=load.newest_watermark_ms(),
         loads=by_topic,
@@ -101,7 +111,28 @@ def _read_batch(
             for each in topics
             if _is_deep(each, policies[each.incarnation])
         },
+        nodes=_read_nodes() if needs_nodes else {},
     )
+
+
+def _has_heavy_segment(topic: TopicRecord, loads: Mapping[int, LoadRecord], policy: AutoScalePolicy) -> bool:
+    """Return whether the nodes' load could cause a split. Only such topics cost extra queries."""
+    records = (loads.get(segment.segment_id) for segment in topic.layout.active)
+    return any(
+        0 < policy.split_node_share_threshold < (record.node_share or 0) for record in records if record
+    )
+
+
+def _read_nodes() -> dict[str, NodeLoad]:
+    if list_older_processes("0.5.0"):
+        return {}  # An older worker would merge the children again.
+
+    page = list_nodes(limit=MAX_NODES, offset=0)
+    return {
+        node.url: NodeLoad(node.usage.load_ratio, node.usage.is_saturated) if node.usage else NodeLoad(None)
+        for node in page.nodes
+        if page.is_alive(node)
+    }
 
 
 def _is_deep(topic: TopicRecord, policy: AutoScalePolicy) -> bool:
@@ -139,6 +170,8 @@ def _inputs(topic: TopicRecord, policy: AutoScalePolicy, data: _BatchData, now_m
         lagging=data.lagging.get(key, {}),
         merged_for_ms=data.merged_for_ms.get(key, {}),
         settled=data.settled.get(key, frozenset()),
+        nodes=data.nodes,
+        incarnation=key,
     )
     inputs = Inputs(topic, snapshot, stale_after, policy.uses_history)
     return _for_attached(inputs, data.attachments[key]) if key in data.attachments else inputs

@@ -4,28 +4,33 @@ import json
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
+from dataclasses import replace
 from time import monotonic
 from typing import Any
 
 from django.conf import settings
 
 from scalable.domain import diagnosis
-from scalable.domain.autoscale.decision import GuardCode
+from scalable.domain.autoscale.decision import GuardCode, Proposal
+from scalable.domain.autoscale.nodes import propose_node_splits
 from scalable.domain.autoscale.policy import AutoScalePolicy, violations
-from scalable.domain.autoscale.snapshot import ratio
+from scalable.domain.autoscale.snapshot import EvaluationContext, ratio
 from scalable.domain.diagnosis import OFF, Finding, Resource, Thresholds, reaches
 from scalable.domain.errors import SegmentStoreMissing, TopicNotFound
 from scalable.domain.load import METRICS
 from scalable.domain.quotas import RECLAIM_TO_FRACTION, Quota, QuotaKeeper, QuotaUsage
 from scalable.domain.ranges import count_offsets
 from scalable.domain.replication import is_reserved
+from scalable.domain.segments import place_segments
 from scalable.domain.subscriptions.dead_letters import select_handlers
 from scalable.domain.subscriptions.standby import Sharing
 from scalable.metadata import autoscale, load, losses, migration, subscriptions
 from scalable.metadata import diagnosis as facts
 from scalable.metadata import limits as limit_metadata
+from scalable.metadata import topics as topic_metadata
 from scalable.metadata.diagnosis import HotSegment
 from scalable.services import quotas, retention
+from scalable.services.autoscale.snapshot import read_inputs
 from scalable.services.cluster import Component, Health
 from scalable.services.diagnosis.replicated import find_standby_dead_letters, find_subscription_problems
 from scalable.services.diagnosis.storage import find_storage_problems
@@ -139,7 +144,51 @@ def _find_scaling_problems(now_ms: int, overloaded: Collection[int | None]) -> I
         limits |= dict.fromkeys(watched, tuple(policy.split_thresholds.values()))
     for key, topic in facts.read_topics(invalid).items():
         yield diagnosis.describe_invalid_policy(topic.resource, invalid[key])
+    # A topic has one overload problem, and the later finding wins.
+    yield from _find_node_overloads(policies, now_ms)
     yield from _find_overloads(policies, limits)
+
+
+def _find_node_overloads(policies: Mapping[int, AutoScalePolicy], now_ms: int) -> Iterator[Finding]:
+    """Ask the autoscaler's rule why it does not split the segments that saturate a node."""
+    heavy = facts.list_heavy_topics(
+        {key: policy.split_node_share_threshold for key, policy in policies.items()}
+    )
+    if not heavy:
+        return
+
+    watched, decisions = facts.read_topics(heavy), autoscale.latest_decision_by_topic(heavy)
+    for inputs in read_inputs(topic_metadata.read_many(watched), now_ms=now_ms, on_error=lambda *_: None):
+        key, snapshot = inputs.topic.incarnation, inputs.snapshot
+        resource, thresholds = watched[key]
+        # Stale loads get here only for a topic that already has the problem.
+        proposals = propose_node_splits(EvaluationContext(replace(snapshot, load_known=True), now_ms))
+        if not proposals or thresholds.overload_seconds == OFF:
+            continue
+
+        margin = proposals[0].margin
+        node_url = place_segments(snapshot.layout.active, snapshot.nodes, seed=key)[margin.segment_ids[0]]
+        obstacle = _find_node_obstacle(
+            proposals[0], snapshot.policy, decisions[key].explanation if key in decisions else {}
+        )
+        if obstacle and snapshot.nodes[node_url].is_saturated:
+            yield diagnosis.describe_node_overload(
+                resource,
+                obstacle,
+                segment_id=margin.segment_ids[0],
+                share=margin.current,
+                limit=margin.threshold,
+                wait_ms=thresholds.overload_seconds * 1000,
+            )
+
+
+def _find_node_obstacle(
+    proposal: Proposal, policy: AutoScalePolicy, explanation: Mapping[str, Any]
+) -> str | None:
+    if proposal.action is None:
+        code = proposal.guards[0].code.value
+        return code if code in diagnosis.NODE_OBSTACLES else None
+    return _find_recent_obstacle(explanation) if policy.enabled else GuardCode.DISABLED.value
 
 
 def _find_overloads(

@@ -56,7 +56,7 @@ class TopicMetrics:
     counted: Mapping[str, int]
     is_split_capped: bool
     is_merge_capped: bool
-    rates: Mapping[int, tuple[float, ...]]
+    rates: Mapping[int, tuple[float | None, ...]]
     subscriptions: Sequence[SubscriptionMetrics]
 
 
@@ -71,7 +71,7 @@ class ClusterMetrics:
 def read_metrics() -> ClusterMetrics:
     """Read the cluster totals and the metrics of the busiest SCALABLE_METRICS_TOPICS topics."""
     selected = metric_metadata.topics(limit=settings.SCALABLE_METRICS_TOPICS)
-    rates: dict[int, dict[int, tuple[float, ...]]] = {record.incarnation: {} for record in selected}
+    rates: dict[int, dict[int, tuple[float | None, ...]]] = {record.incarnation: {} for record in selected}
     for incarnation, segment_id, values in metric_metadata.segment_rates(
         list(rates), limit=settings.SCALABLE_METRICS_SEGMENTS
     ):

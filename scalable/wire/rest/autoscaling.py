@@ -129,7 +129,10 @@ class Simulation(TypedDict):
 
 
 class Loads(TypedDict):
-    """Rates by segment id, as of the pipeline's watermark. `known` is false if the watermark is stale."""
+    """Rates by segment id, as of the pipeline's watermark. `known` is false if the watermark is stale.
+
+    A segment has a `nodeShare`, the fraction of a node that it uses, once the nodes have measured it.
+    """
 
     watermarkMs: int | None
     known: bool

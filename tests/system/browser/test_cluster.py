@@ -101,12 +101,20 @@ async def test_see_autoscale_schedule_and_stalled_components(
 @pytest.mark.fresh_servers
 async def test_see_a_saturated_node(console: Console, repeat: Repeat) -> None:
     node_id, rates = uuid.uuid4(), Rates(13_400, 14_700_000, 26_800, 29_400_000)
-    usage = NodeUsage(0.97, 140, 2_400, rates, is_saturated=True, database=DatabaseRates(900, 16_000_000))
+    usage = NodeUsage(
+        0.485,
+        140,
+        2_400,
+        rates,
+        is_saturated=True,
+        database=DatabaseRates(900, 16_000_000),
+        cpu_limit_cores=0.5,
+    )
     await repeat(lambda: heartbeat_node(node_id=node_id, url="https://node-2.example:8443", usage=usage))
     await console.open("/cluster")
     cells = console.page.locator(f'#nodes tr[data-key="{node_id}"] td')
     await expect(cells).to_contain_text(["Saturated", "97%", "140 ms", "2,400", "13.4k/s", "29.4 MB/s"])
-    for text in ("Add a node", "B/s"):
+    for text in ("limit of 0.5 cores", "Add a node", "B/s"):
         await expect(console.page.locator("#summary")).to_contain_text(text)
     await console.check_accessibility()
     await console.screenshot("saturated")

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from scalable.domain.keyspace import HashRange
 from scalable.domain.names import TopicName
+from scalable.domain.usage import LoadSource
 from scalable.node.executor import Call
 from scalable.node.notifier import notifier
 from scalable.node.sampling import SamplePublisher, Sampler
@@ -48,16 +49,19 @@ class Node:
     """A simulated node with its own clock."""
 
     def __init__(self, name: str, rows: FakeDatabase, clock_ms: Callable[[], int]) -> None:
-        self._sampler = Sampler(clock_ms=clock_ms)
+        self.cpu_seconds = 0.0
+        self._sampler = Sampler(clock_ms=clock_ms, cpu_clock=lambda: self.cpu_seconds)
         self._feed = SamplePublisher(node_id=name)
         self._rows = rows
         self._stored: list[Message] = []
 
-    def count(self, incarnation: int, segment_id: int, messages: int) -> None:
+    def count(
+        self, incarnation: int, segment_id: int, messages: int, source: LoadSource = "segments"
+    ) -> None:
         """Count incoming messages spread over the full hash range."""
         publish = Publish(request_id=1, segment_id=segment_id, restart=False, batch=_BATCH)
         header = replace(_HEADER, count=messages, hash_min=0, hash_max=0xFFFF)
-        self._sampler.count_in(self._rows.topics[incarnation].name, incarnation, publish, header)
+        self._sampler.count_in(self._rows.topics[incarnation].name, incarnation, publish, header, source)
 
     async def work(self) -> list[Message]:
         """Run one iteration of the sampler loop and return the published messages."""

@@ -2,7 +2,17 @@
 
 import pytest
 
-from scalable.domain.usage import DatabaseCounters, DatabaseRates, Saturation
+from scalable.domain.stats import Rates
+from scalable.domain.usage import (
+    LOAD_WINDOWS,
+    DatabaseCounters,
+    DatabaseRates,
+    LoadSource,
+    NodeUsage,
+    RecentWork,
+    Saturation,
+    describe_saturation,
+)
 
 IDLE, BUSY, STARVED = (0.1, 1), (0.95, 5), (0.3, 200)
 
@@ -26,3 +36,28 @@ def test_reset_counters_give_no_rates() -> None:
     earlier = DatabaseCounters(10, 100, 1_000)
     assert DatabaseCounters(15, 150, 2_000).rates_since(earlier) == DatabaseRates(10, 200)
     assert DatabaseCounters(15, 3, 2_000).rates_since(earlier) is None
+
+
+@pytest.mark.parametrize(
+    ("shares", "load_ratio", "remedy"),
+    [
+        ({"segments": 0.9, "groups": 0.1}, 0.9, "Autoscaling spreads a busy topic"),
+        ({"segments": 0.3, "groups": 0.7}, 0.3, "a split would not reduce"),
+        ({"queues": 0.6, "segments": 0.4}, 1, "queue consumers, which a split does not move"),
+        ({"classic": 0.8, "groups": 0.2}, 0.8, "one node serves all those of a topic"),
+        ({"rest": 1}, 1, "messages over REST"),
+        ({"segments": 0.1}, 1, "Add a node if the load has several segments"),
+    ],
+)
+def test_load_and_remedy_follow_the_work(
+    shares: dict[LoadSource, float], load_ratio: float, remedy: str
+) -> None:
+    work = RecentWork()
+    for _ in range(LOAD_WINDOWS):
+        assert work.load_ratio is None
+        work.add(shares, limit_ratio=0.98, loop_delay_ms=30)
+    assert work.load_ratio == load_ratio
+
+    usage = NodeUsage(0.245, 30, 1, Rates(), True, None, cpu_limit_cores=0.25, main_source=work.main_source)
+    assert "its CPU limit of 0.25 cores" in describe_saturation(usage)
+    assert remedy in describe_saturation(usage)

@@ -117,6 +117,7 @@ class KeySharedConsumer(StreamConsumer):
 
     def __init__(self, connection: Connection, command: commands.Subscribe, target: Target) -> None:
         super().__init__(connection, command, target)
+        self.session.load_source = "classic"
         self._member: Member | None = None
         self._set_aside_ends: dict[Cursor, int] = {}
         """The offset after the last entry that each range has set aside since `report_ranges`."""

@@ -248,7 +248,9 @@ class QueueReader:
         self.attachments: dict[int, Attachment] = {}
         self.drained: set[int] = set()
         """The segments that the consumer must attach again if a seek reopens them."""
-        self.stages = DeliveryStages(owner.topic, owner.subscription.incarnation, owner.subscription)
+        self.stages = DeliveryStages(
+            owner.topic, owner.subscription.incarnation, owner.subscription, source="queues"
+        )
         self.shared_permits: int | None = None
         """A limit for all attachments together."""
         self.consumer = consumer

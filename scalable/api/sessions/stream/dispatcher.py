@@ -44,6 +44,7 @@ from scalable.domain.keyspace import KEYSPACE_SIZE
 from scalable.domain.names import TopicName
 from scalable.domain.ranges import Ranges, clip_ranges
 from scalable.domain.subscriptions.key_ranges import KeyRange
+from scalable.domain.usage import LoadSource
 from scalable.node import decoding, memory, shared_reads
 from scalable.node.delivery import DeliveryStages, PageRead, Pages, Sent
 from scalable.node.runtime import node
@@ -317,12 +318,13 @@ class Dispatcher:
         *,
         sink: StreamSink,
         on_error: Callable[[SegmentReader, ScalableError], None],
+        source: LoadSource = "segments",
     ) -> None:
         self.readers: dict[KeyRange, SegmentReader] = {}
         self.window = SendWindow()
         self._topic, self._incarnation = topic, ownership.subscription.incarnation
         self._ownership, self._sink, self._on_error = ownership, sink, on_error
-        self.stages = DeliveryStages(topic, self._incarnation, ownership.subscription)
+        self.stages = DeliveryStages(topic, self._incarnation, ownership.subscription, source)
         self._starting: OrderedDict[SegmentReader, None] = OrderedDict()
         self._ready: OrderedDict[SegmentReader, None] = OrderedDict()
         self._skipping: set[SegmentReader] = set()

@@ -19,6 +19,7 @@ from scalable.domain.errors import (
 from scalable.domain.names import validate_part
 from scalable.domain.subscriptions.assignment import Owned
 from scalable.domain.subscriptions.key_ranges import KeyRange
+from scalable.domain.usage import LoadSource
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.node.notifier import notifier, subscription_key
 from scalable.node.runtime import node
@@ -44,6 +45,7 @@ class StreamSession(SubscriptionSession):
     subscription: SubscriptionRecord
     ack_error: ScalableError | None = None
     """Why the last rejected acknowledgement failed."""
+    load_source: LoadSource = "segments"
     _ownership: OwnershipVerifier
     _acks: Acknowledgements
     dispatcher: Dispatcher
@@ -65,7 +67,11 @@ class StreamSession(SubscriptionSession):
         self._ownership = OwnershipVerifier(self.subscription, consumer, hello.session_id)
         self._acks = Acknowledgements(self._ownership, push=self.sink.push, send_error=self._reject_ack)
         self.dispatcher = Dispatcher(
-            self.topic, self._ownership, sink=self.sink, on_error=self._detach_with_error
+            self.topic,
+            self._ownership,
+            sink=self.sink,
+            on_error=self._detach_with_error,
+            source=self.load_source,
         )
         self.dispatcher.window.set_limit(hello.window_bytes)
         self._is_open = True

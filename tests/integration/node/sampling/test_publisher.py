@@ -26,6 +26,7 @@ def sample(segment_id: int) -> Sample:
         bytes_in=COUNT,
         msg_out=COUNT,
         bytes_out=COUNT,
+        node_us=COUNT,
         parts=[COUNT] * 32,
         hot_keys=KeyCounts(seen=COUNT, error=COUNT, counts=counts.keys.counts),
     )

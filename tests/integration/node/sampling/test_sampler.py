@@ -114,3 +114,27 @@ async def test_next_message_arrives_within_every_ms(clock: Clock, interval_ms: i
         messages += await advance_clock(node, clock, 1_000)
     for earlier, later in pairwise(messages):
         assert later["atMs"] - earlier["atMs"] <= earlier["everyMs"] <= IDLE_INTERVAL_MS
+
+
+async def test_cpu_time_is_divided_among_the_work_that_moves_with_a_segment(
+    clock: Clock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def sample_node_us(cpu_seconds: float) -> list[int]:
+        for _ in range(1_000):
+            for segment_id in (0, 0, 1):
+                node.count(TOPIC, segment_id, 1)
+            node.count(TOPIC, 1, 1, "classic")
+        node.cpu_seconds += cpu_seconds
+
+        messages = await advance_clock(node, clock, 10_000)
+        return [sample["nodeUs"] for message in messages for sample in message["samples"]]
+
+    node, _ = make_node(clock, 10_000)
+    monkeypatch.setattr("scalable.node.sampling.read_cpu_limit_cores", lambda: 1)
+    assert await sample_node_us(cpu_seconds=1) == [500_000, 250_000]
+
+    monkeypatch.setattr("scalable.node.sampling.read_cpu_limit_cores", lambda: 0.25)
+    assert await sample_node_us(cpu_seconds=1) == [2_000_000, 1_000_000]
+
+    # So few messages cannot explain this much CPU time.
+    assert await sample_node_us(cpu_seconds=9) == await sample_node_us(cpu_seconds=3)

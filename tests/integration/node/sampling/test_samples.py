@@ -98,6 +98,7 @@ async def test_node_publishes_numbered_busy_and_idle_samples(
     assert len(hot_keys["counts"]) <= 8
     assert hot_keys["counts"].keys() <= set(keys)
     assert "hotKeys" not in idle
+    assert busy["nodeUs"] > idle["nodeUs"] == 0
     assert (idle["segmentId"], idle["msgIn"], sum(idle["parts"])) == (0, 0, 0)
     by_node: dict[str, list[dict[str, Any]]] = {}
     for message in await sample_messages():  # May include nodes from earlier tests.

@@ -103,6 +103,28 @@ class TestMaterialChange:
         (after,) = load_records([topic.incarnation]).values()
         assert after == replace(before, trend=Trend(SegmentRates(9), (slope, 0, 0, 0)))
 
+    @pytest.mark.parametrize(("profile", "share"), [("recommended", 0.8), ("pip-483", 0.2)])
+    def test_node_share_changes_without_the_rates_if_the_policy_uses_it(
+        self, profile: str, share: float
+    ) -> None:
+        topic = make_topic()
+        policies.set_auto_scale_policy(scope=topic.name, override={"profile": profile})
+        evaluate_topic(incarnation=topic.incarnation)
+        report(load(topic, nodeShare=0.2))
+        (before,) = load_records([topic.incarnation]).values()
+
+        report(load(topic, nodeShare=0.8))
+        assert list(load_records([topic.incarnation]).values()) == [replace(before, node_share=share)]
+
+    def test_last_node_share_follows_the_rates_of_an_older_reporter(self) -> None:
+        def report_share(rate: float, **fields: Any) -> float | None:
+            report(load(topic, rate=rate, **fields))
+            return load_service.topic_loads(name=topic.name).to_json()["segments"]["0"].get("nodeShare")
+
+        topic = make_topic()
+        assert [report_share(10), report_share(100, nodeShare=0.8)] == [None, 0.8]
+        assert [report_share(rate) for rate in (101, 50, 100, 0)] == [0.8, 0.4, 0.8, 0]
+
     def test_only_changes_above_25_percent_are_written(self) -> None:
         topic = make_topic()
         rates = [100.0, 125.0, 80.0, 126.0, 126.0 * 1.25, 200.0, 149.0, 0.0, 0.0, 0.001]

@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 from scalable.domain.load import SegmentRates
 from spark.streaming.rates import SAMPLE_NUMBERS
 from spark.streaming.rollups import summarize, to_reports
-from spark.streaming.shard import RowKind
+from spark.streaming.shard import UNKNOWN_NODE_US, RowKind
 
 SLOT_MS = 100
 EVERY_MS = 1_000
@@ -107,6 +107,7 @@ def shard_rows(messages: Iterable[Message]) -> pd.DataFrame:
             "topic": sample.get("topic"),
             **{name: message[name] for name in ("node", "sequence", "atMs", "complete")},
             **{name: sample.get(name, 0) for name in SAMPLE_NUMBERS},
+            "nodeUs": sample.get("nodeUs", UNKNOWN_NODE_US),
         }
         for offset, message in enumerate(messages)
         for sample in [{}, *message["samples"]]

@@ -8,7 +8,7 @@ from pyspark.sql import SparkSession
 
 from spark.streaming.rates import shard_rows
 from spark.streaming.samples import parse_messages
-from spark.streaming.shard import RowKind
+from spark.streaming.shard import UNKNOWN_NODE_US, RowKind
 
 pytestmark = pytest.mark.spark
 
@@ -30,6 +30,7 @@ BROKEN_SAMPLES: list[dict[str, Any]] = [
     {"intervalMs": 3_600_001},
     {"windowMs": -1},
     {"msgIn": -1},
+    {"nodeUs": -1},
     {"bytesOut": 1.5},
     {"segmentId": None},
     {"topic": None},
@@ -85,7 +86,10 @@ def test_invalid_input_affects_nothing_else(session: SparkSession) -> None:
     keys = {"seen": 9, "error": 1, "counts": {"a": 5, "ß": 2}}
     cases = [
         (message(), headers),
-        (message({**GOOD, "hotKeys": keys, "hashStart": 0, "hashEnd": 65_535}), [*headers, RowKind.SAMPLE]),
+        (
+            message({**GOOD, "hotKeys": keys, "hashStart": 0, "hashEnd": 65_535, "nodeUs": 7}),
+            [*headers, RowKind.SAMPLE],
+        ),
         *(
             (message(GOOD | broken, GOOD), [*headers, RowKind.SAMPLE, RowKind.MALFORMED])
             for broken in BROKEN_SAMPLES
@@ -100,3 +104,5 @@ def test_invalid_input_affects_nothing_else(session: SparkSession) -> None:
     for offset, (value, kinds) in enumerate(cases):
         assert sorted(row["kind"] for row in rows if row["message"] == offset) == kinds, value
     assert {row["shard"] for row in rows if row["message"] == 0} == {0, 1}
+    samples = [row for row in rows if row["kind"] == RowKind.SAMPLE]
+    assert {(row["message"] == 1, row["nodeUs"]) for row in samples} == {(True, 7), (False, UNKNOWN_NODE_US)}

@@ -96,6 +96,23 @@ class TestRates:
         assert rates[-1] == 0
         assert rates.count(0) == 1
 
+    def test_node_share_is_unknown_only_while_an_older_node_has_traffic(self) -> None:
+        state, shares = Shard(), dict[int, float | None]()
+        for second in range(20):
+            older = {"msgIn": 0, "bytesIn": 0, "parts": [0] * 32} if second >= 6 else {}
+            messages = [
+                make_message(START_MS + second * 1000, second, older, node="older"),
+                make_message(
+                    START_MS + second * 1000, second, {"nodeUs": 800_000 if second < 14 else 300_000}
+                ),
+            ]
+            loads = state.advance(shard_rows(messages), now_ms=LONG_AFTER_MS).loads
+            shares.update((second, load.node_share) for load in parse_loads(loads))
+
+        assert {share for second, share in shares.items() if second < 8} == {None}
+        assert shares[8] == pytest.approx(0.8)
+        assert (max(shares), shares[16]) == (16, pytest.approx(0.3))
+
     def test_late_sample_counts_in_window(self) -> None:
         state = Shard()
         for second in range(10):

@@ -63,6 +63,7 @@ DOCUMENTED_DEFAULTS = {
     "mergeKeepsConsumers": False,
     "mergeAtMaxSegments": False,
     "mergeWaitsForLag": False,
+    "splitNodeShareThreshold": 0,
     "schedules": [],
 }
 MERGE_THRESHOLDS = [name for name in DOCUMENTED_DEFAULTS if name.startswith("merge") and "Threshold" in name]

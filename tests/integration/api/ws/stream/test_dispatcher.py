@@ -11,6 +11,7 @@ from scalable.api.sessions.stream import dispatcher as module
 from scalable.api.ws.sessions import ConsumeSocket
 from scalable.node import delivery
 from scalable.node.notifier import notifier, segment_key
+from scalable.node.sampling import Sampler
 from scalable.node.tail_cache import tail_cache
 from scalable.services.subscriptions.lifecycle import OwnershipClaim, ReadPosition
 from scalable.storage.registry import get_storage
@@ -60,7 +61,7 @@ class Socket:
 async def socket(transactional_db: None, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Socket]:
     socket = await run_sync(Socket)
     monkeypatch.setattr(delivery, "node", socket)
-    monkeypatch.setattr(delivery, "sampler", SimpleNamespace(count_out=lambda *_, **__: None))
+    monkeypatch.setattr(delivery, "sampler", Sampler())
     dispatcher = socket.dispatcher
     for segment_id in SEGMENTS:
         dispatcher.attach(Attach(segment_id=segment_id, generation=1, permits=0)).grant(100)

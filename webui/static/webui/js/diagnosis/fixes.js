@@ -21,7 +21,9 @@ const FIXES = {
       ? change("Skip lost batches…", topic, () => openSkipLost(topic))
       : change("Acknowledge…", topic, () => openAcknowledgeLoss(topic)),
   overload: (problem) => [
-    link("Simulate a policy", topicUrl(problem.topic, "autoscaling", { action: "simulate" })),
+    // A simulation has no nodes.
+    problem.details.metric !== "nodeShare" &&
+      link("Simulate a policy", topicUrl(problem.topic, "autoscaling", { action: "simulate" })),
     overloadFix(problem),
   ],
   autoscaling: ({ topic }) => primaryLink("Edit policy", topicUrl(topic, "autoscaling")),
@@ -83,6 +85,11 @@ function overloadFix({ topic, details: { cause, segmentId } }) {
       return tab("Browse messages", "messages");
     case "SPLIT_COOLDOWN":
       return tab("Split manually", "topology");
+    case "SINGLE_NODE":
+    case "NODES_BUSY":
+    case "NODE_BYPASSED":
+    case "ALREADY_SPREAD":
+      return can("superuser") && primaryLink("View nodes", pageUrl("cluster"));
     case "REJECTED":
       return tab("View decisions", "autoscaling");
     default:

@@ -241,8 +241,14 @@ function nodeButton({ nodeId, url }) {
 const withNote = (value, note) =>
   h("div", { class: "nowrap" }, value, h("p", { class: "muted small" }, note));
 const traffic = (messages, bytes) => withNote(format.rate(messages), format.byteRate(bytes));
-const cpu = ({ cpuRatio, saturated }) =>
-  h("div", {}, format.percent(cpuRatio), meter(cpuRatio, saturated ? "warning" : ""));
+
+function cpu({ cpuRatio, cpuLimitCores, saturated }) {
+  const limit = cpuLimitCores ?? 1;
+  const ratio = cpuRatio / limit;
+  const note = limit < 1 && h("p", { class: "muted small nowrap" }, `of ${Number(limit.toFixed(2))} cores`);
+  return h("div", {}, format.percent(ratio), meter(ratio, saturated ? "warning" : ""), note);
+}
+
 const usageColumn = (label, cell) => ({
   label,
   numeric: true,

@@ -42,7 +42,13 @@ export const GROUPS = {
     ),
     maxSegments: number("Maximum segments", "Splitting stops at this count."),
   },
-  "Split thresholds": thresholds("split", "Split", "above which a segment splits"),
+  "Split thresholds": {
+    ...thresholds("split", "Split", "above which a segment splits"),
+    splitNodeShareThreshold: number(
+      "Split at share of a node",
+      "The fraction of a full node above which a segment splits, if another node has room. 0 turns it off.",
+    ),
+  },
   "Merge thresholds": thresholds(
     "merge",
     "Merge",
@@ -188,6 +194,7 @@ export const cliPairs = (override) =>
 
 /** The fields that have no effect on an attached Pulsar topic. */
 export const LOCAL_FIELDS = [
+  "splitNodeShareThreshold",
   "maxActionsPerTick",
   "maxSplitChildren",
   "splitTargetShare",

@@ -22,6 +22,7 @@ const FIELDS = {
   SEGMENT_TOO_YOUNG: "mergeMinAgeSeconds",
   RUN_TOO_SHORT: "minMergeSegments",
   RECENT_PEAK: "mergePeakSeconds",
+  NODE_SHARE: "splitNodeShareThreshold",
   RECENT_MERGE_REVERTED: "mergeRepeatSeconds",
   SCHEDULED_MINIMUM: "schedules",
   SUBSCRIPTION_LAGGING: "mergeWaitsForLag",
