@@ -43,6 +43,8 @@ class GuardCode(StrEnum):
     """A segment uses up its node, and clients do not use the nodes that their segments are placed on."""
     ALREADY_SPREAD = "ALREADY_SPREAD"
     """A segment's node is full, but no split would spread the topic more evenly over the nodes."""
+    KEYS_UNKNOWN = "KEYS_UNKNOWN"
+    """A segment uses up its node, but has no rollup yet that shows whether its load is that of one key."""
     CONSUMERS_SETTLING = "CONSUMERS_SETTLING"
     """A consumer joined within `consumerSettleSeconds`."""
     MIN_SEGMENTS = "MIN_SEGMENTS"

@@ -125,7 +125,7 @@ def _find_obstacle(
 
     # Without a histogram, the load could be that of one key.
     if not all(context.heat[segment.segment_id] for segment in divisible):
-        return GuardCode.SEGMENT_LOAD_UNKNOWN
+        return GuardCode.KEYS_UNKNOWN
     return None
 
 

@@ -39,6 +39,7 @@ GUARDS: Mapping[str, str] = {
     GuardCode.NODES_BUSY: "The node is full, and no other node has room.",
     GuardCode.NODE_BYPASSED: "The node is full, and clients do not use the other nodes of the topic.",
     GuardCode.ALREADY_SPREAD: "The node is full, but no split would spread the topic more evenly.",
+    GuardCode.KEYS_UNKNOWN: "The load pipeline has not yet reported how the load is spread over the keys.",
     GuardCode.CONSUMERS_SETTLING: "The topic splits when the new consumers have stayed for {duration}.",
     GuardCode.OPERATION_FAILED: "The last attempt failed.",
     GuardCode.OPERATION_ABORTED: "The last attempt was aborted.",

@@ -19,7 +19,7 @@ from scalable.domain.load import LoadRecord, MinuteLoad, SegmentRates, history_s
 from scalable.domain.segments import place_segments
 from scalable.domain.topics import Layout
 from scalable.domain.usage import RecentWork
-from tests.unit.domain.autoscale.cases import MINUTE_MS, NOW_MS, OLD_MS
+from tests.unit.domain.autoscale.cases import MINUTE_MS, NOW_MS, OLD_MS, snapshot
 
 STEP_MS = 10_000
 UNKNOWN_MS = 40_000
@@ -109,7 +109,8 @@ class Cluster:
         return used
 
     def _evaluate(self, topic: Topic, used: Mapping[int, float]) -> None:
-        policy, loads = resolve(topic.policy).policy, {}
+        policy = resolve(topic.policy).policy
+        loads: dict[int, LoadRecord] = {}
         for segment in topic.layout.active:
             key, hashes, rate = (
                 segment.segment_id,
@@ -136,7 +137,7 @@ class Cluster:
             peak_seconds=policy.merge_peak_seconds,
             idle_share=policy.merge_idle_share,
         )
-        snapshot = Snapshot(
+        case = Snapshot(
             layout=topic.layout,
             policy=policy,
             loads=loads,
@@ -146,7 +147,7 @@ class Cluster:
             nodes={url: NodeLoad(work.load_ratio) for url, work in self.nodes.items()},
             incarnation=topic.incarnation,
         )
-        topic.decisions.append(decide(snapshot, self.now_ms))
+        topic.decisions.append(decide(case, self.now_ms))
 
         for action in topic.decisions[-1].actions:
             if isinstance(action, Split):
@@ -302,3 +303,13 @@ def test_evenly_spread_topic_does_not_split_for_another_load() -> None:
     cluster.other_load["https://node-0"] = 0.6
     cluster.run(minutes=3)
     assert (topic.changes, topic.decisions[-1].rule) == ([], GuardCode.ALREADY_SPREAD)
+
+
+def test_split_waits_until_the_load_is_known_not_to_be_one_key() -> None:
+    loads = {0: LoadRecord(SegmentRates(500), NOW_MS, node_share=0.9)}
+    (full,) = place_segments(Layout.initial(1, 0).active, "ab", seed=0).values()
+    nodes = {url: NodeLoad(0.9 if url == full else 0.1) for url in "ab"}
+    case = snapshot(1, loads, {"profile": "recommended"}, nodes=nodes)
+
+    assert decide(case, NOW_MS).rule == GuardCode.KEYS_UNKNOWN
+    assert decide(replace(case, heat={0: [1.0] * 32}), NOW_MS).kind == "SPLIT"
