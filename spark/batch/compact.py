@@ -1,6 +1,6 @@
-"""Compact the load history into one Parquet file per finished day.
+"""Compact each finished day of the load history into one Parquet file, or into a few if the day is large.
 
-The job is safe to kill or rerun. It writes the new file before it deletes the old ones, and readers ignore
+The job is safe to kill or rerun. It writes the new files before it deletes the old ones, and readers ignore
 duplicate rows.
 """
 
@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import argparse
 import logging
+import math
 import os
+import re
 import sys
 from collections.abc import Mapping, Sequence
 from datetime import date
@@ -33,7 +35,11 @@ from spark.history import (
 
 logger = logging.getLogger("spark.batch.compact")
 
+BYTES_PER_FILE = 512 * 1024 * 1024
+"""One task sorts and writes this much of the input, which is a few million rows."""
 _SCRATCH = "_compacting"
+_COMPACTED = re.compile(r"compacted-part-\d+-(?P<run>[0-9a-f-]{36})")
+"""Spark gives all files of one write the same UUID."""
 
 
 def compact(session: SparkSession, location: str, *, before: date) -> Result:
@@ -56,14 +62,21 @@ def compact(session: SparkSession, location: str, *, before: date) -> Result:
     if failures:
         days, reason = ", ".join(map(str, failures)), next(iter(failures.values()))
         raise OSError(f"Could not compact {days}. First error: {reason}")
-    merged = [len(recorded.readable) for recorded in done if len(recorded.readable) > 1]
+    merged = [len(recorded.readable) for recorded in done if not _is_compact(recorded.readable)]
     unreadable = [name for recorded in done for name in recorded.unreadable]
     return {"days": len(merged), "files": sum(merged), "unreadable": unreadable}
 
 
+def _is_compact(paths: Sequence[str]) -> bool:
+    """Return whether a day has at most one file, or only the files of one compaction."""
+    matches = [_COMPACTED.match(path.rpartition("/")[2]) for path in paths]
+    runs = {match["run"] if match else None for match in matches}
+    return len(paths) < 2 or (len(runs) == 1 and None not in runs)
+
+
 def _compact_day(session: SparkSession, files: fs.FileSystem, location: str, path: str) -> RecordedFiles:
     paths = parquet_files(files, path)
-    if len(paths) < 2:
+    if _is_compact(paths):
         return RecordedFiles((), ())
     return skip_corrupt_files(
         location, check_files(files, paths), partial(_merge, session, files, location, path)
@@ -73,16 +86,23 @@ def _compact_day(session: SparkSession, files: fs.FileSystem, location: str, pat
 def _merge(
     session: SparkSession, files: fs.FileSystem, location: str, path: str, recorded: RecordedFiles
 ) -> RecordedFiles:
-    if len(recorded.readable) < 2:
+    if _is_compact(recorded.readable):
         return recorded
+
+    sources = [f"{path}/{name.rpartition('/')[2]}" for name in recorded.readable]
+    size_bytes = sum(info.size for info in files.get_file_info(sources))
+    count = math.ceil(size_bytes / BYTES_PER_FILE)
+
     rows = read_recorded(session, location, recorded).drop("day")
-    ordered = rows.coalesce(1).sortWithinPartitions("topic", "minute_ms", "segment_id")
+    divided = rows.repartition(count, "incarnation", "segment_id") if count > 1 else rows.coalesce(1)
+    ordered = divided.sortWithinPartitions("topic", "minute_ms", "segment_id")
     scratch = f"{path.rpartition('/')[2]}/{_SCRATCH}"
     ordered.write.mode("overwrite").option("compression", "zstd").parquet(f"{location}/{scratch}")
-    (compacted,) = parquet_files(files, f"{path}/{_SCRATCH}")
-    files.move(compacted, f"{path}/compacted-{compacted.rpartition('/')[2]}")
-    for name in recorded.readable:
-        files.delete_file(f"{path}/{name.rpartition('/')[2]}")
+
+    for compacted in parquet_files(files, f"{path}/{_SCRATCH}"):
+        files.move(compacted, f"{path}/compacted-{compacted.rpartition('/')[2]}")
+    for source in sources:
+        files.delete_file(source)
     files.delete_dir(f"{path}/{_SCRATCH}")
     return recorded
 

@@ -135,10 +135,15 @@ def test_jobs_say_that_the_day_has_no_history(session: SparkSession, tmp_path: P
     assert (result["policies"], result["notice"].endswith(f"recorded load {reason}")) == ([], True)
 
 
-def test_compaction_preserves_rows(session: SparkSession, tmp_path: Path) -> None:
-    rows = [minute("public/default/a", 0, number, float(number)) for number in range(20)]
+@pytest.mark.parametrize("file_count", [1, 2])
+def test_compaction_preserves_rows(
+    session: SparkSession, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, file_count: int
+) -> None:
+    rows = [minute("public/default/a", number, number, float(number)) for number in range(20)]
     cut_short = {**rows[3], "observed_ms": 1_000, "msg_rate_in": 99.0}
     history = record(tmp_path, rows[:7], rows[5:], [cut_short])
+    size_bytes = sum(path.stat().st_size for path in history.glob("*/*.parquet"))
+    monkeypatch.setattr(compact, "BYTES_PER_FILE", size_bytes // file_count + 1)
 
     def read() -> pa.Table:
         found = read_history(session, str(history), first=DAY, last=DAY).drop("day")
@@ -154,7 +159,7 @@ def test_compaction_preserves_rows(session: SparkSession, tmp_path: Path) -> Non
         "unreadable": [],
     }
     assert read().equals(before)
-    assert len(list((history / f"day={DAY}").iterdir())) <= 2  # The data file and Spark's checksum.
+    assert len(list((history / f"day={DAY}").iterdir())) == file_count
     assert compact.compact(session, str(history), before=tomorrow) == {
         "days": 0,
         "files": 0,
