@@ -6,7 +6,6 @@ import shutil
 import subprocess
 import sys
 import tempfile
-from collections.abc import Mapping
 from pathlib import Path
 
 import pyspark
@@ -25,13 +24,13 @@ _CREDENTIAL_PROVIDERS = (
 )
 
 
-def add_s3_settings(chosen: Mapping[str, str]) -> dict[str, str]:
-    """Add the Spark settings for `s3a://` locations. Raises OSError if the libraries are unavailable.
+def s3_settings() -> dict[str, str]:
+    """Return the Spark settings for `s3a://` locations.
 
     Settings appear on the JVM's command line, so they hold no credentials. Spark reads those and the
     endpoint from the driver's environment, and sends them to the executors with the tasks.
     """
-    settings = {
+    return {
         "spark.hadoop.fs.s3a.aws.credentials.provider": ",".join(_CREDENTIAL_PROVIDERS),
         "spark.hadoop.fs.s3a.endpoint.region": s3_region(),
         "spark.hadoop.fs.s3a.path.style.access": "true" if s3_endpoint() else "false",
@@ -41,11 +40,7 @@ def add_s3_settings(chosen: Mapping[str, str]) -> dict[str, str]:
         "spark.hadoop.fs.s3a.multipart.size": "8M",
         # On SeaweedFS, a write cannot start where a killed job left an unfinished upload.
         "spark.hadoop.fs.s3a.directory.operations.purge.uploads": "true",
-        **chosen,
     }
-    if jars := [library.as_uri() for library in find_libraries()]:
-        settings["spark.jars"] = ",".join(filter(None, [*jars, chosen.get("spark.jars")]))
-    return settings
 
 
 def find_libraries() -> list[Path]:

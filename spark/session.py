@@ -2,6 +2,7 @@
 
 import logging
 import os
+import re
 import shutil
 import signal
 import sys
@@ -19,7 +20,9 @@ from scalable.locations import is_s3
 from scalable.spark.source import ScalableTopicSource
 from spark.errors import summarize_error
 from spark.master import UnusableMaster, check_master, is_local
-from spark.s3 import add_s3_settings
+from spark.s3 import find_libraries, s3_settings
+
+logger = logging.getLogger("spark.session")
 
 ROOT = Path(__file__).resolve().parent.parent
 LOOPBACK = "127.0.0.1"
@@ -30,16 +33,18 @@ _SMALL_JVM = "-XX:TieredStopAtLevel=1 -XX:ReservedCodeCacheSize=240m -XX:+UseSer
 _EXECUTOR_LOGGING = f"-Dlog4j2.configurationFile={(ROOT / 'spark' / 'executor-log4j2.properties').as_uri()}"
 _DEFAULTS = {
     "spark.driver.extraJavaOptions": _SMALL_JVM,
-    "spark.executor.extraJavaOptions": f"{_SMALL_JVM} {_EXECUTOR_LOGGING}",
+    "spark.executor.extraJavaOptions": _SMALL_JVM,
+    "spark.executor.defaultJavaOptions": _EXECUTOR_LOGGING,
     "spark.executorEnv.PYTHONPATH": str(ROOT),
     # The jobs add no artifacts. With isolation, each query compiles its code and starts its workers again.
     "spark.sql.artifact.isolation.enabled": "false",
-    # The history and the reports use UTC days.
-    "spark.sql.session.timeZone": "UTC",
     # Spark's web UI has no authentication, and its progress bar would garble the log.
     "spark.ui.enabled": "false",
     "spark.ui.showConsoleProgress": "false",
 }
+# The history and the reports use UTC days, whatever zone a cluster's other applications prefer.
+_FIXED = {"spark.sql.session.timeZone": "UTC"}
+_PROPERTY = re.compile(r"([^\s=:]+)\s*[=:]?\s*(.*)")
 
 
 def make_session(
@@ -48,9 +53,12 @@ def make_session(
     master: str,
     directory: Path,
     storage: str = "",
+    defaults: Mapping[str, str] | None = None,
     configuration: Mapping[str, str] | None = None,
 ) -> SparkSession:
-    """Start a Spark session and register the topic data source. `configuration` overrides the defaults.
+    """Start a Spark session and register the topic data source.
+
+    The operator's spark-defaults.conf overrides `defaults`, and `configuration` overrides both.
 
     Executors must have this interpreter and source tree at the same paths as the driver. See
     docs/how-to/spark-jobs.md for clusters where they do not.
@@ -60,15 +68,16 @@ def make_session(
     check_master(master)
     _prepare_environment(master)
     temporary = _reset_directory(directory / "temporary" / name)
-    settings = {
+    all_defaults = {
         **_DEFAULTS,
         # Shuffle files and working copies of the state go here too, so a killed JVM leaves nothing for long.
         "spark.driver.defaultJavaOptions": f"-Djava.io.tmpdir={_quoted(temporary)}",
-        **(configuration or {}),
+        **(defaults or {}),
     }
-    if is_s3(storage):
-        settings = add_s3_settings(settings)
-    builder = SparkSession.builder.appName(name).master(master)
+    chosen = {**_FIXED, "spark.master": master, **(configuration or {})}
+    settings = choose_settings(all_defaults, chosen, storage=storage)
+
+    builder = SparkSession.builder.appName(name)
     for setting, value in settings.items():
         builder = builder.config(setting, value)
     try:
@@ -82,6 +91,42 @@ def make_session(
         raise UnusableMaster(master, f"the application could not start ({reason})") from error
     logging.getLogger("py4j").setLevel(logging.WARNING)
     return session
+
+
+def choose_settings(
+    defaults: Mapping[str, str], chosen: Mapping[str, str], *, storage: str
+) -> dict[str, str]:
+    """Return the settings to start Spark with.
+
+    Any setting that is passed to Spark hides the same one in spark-defaults.conf. The result therefore lacks
+    the defaults that the file replaces. Its values, which can be secrets, stay off the JVM's command line.
+    """
+    from_file = _read_defaults_file()
+    for name, value in chosen.items():
+        if from_file.get(name, value) != value:
+            logger.warning("This job sets %s itself, and ignores the value in spark-defaults.conf", name)
+
+    if is_s3(storage):
+        defaults = {**s3_settings(), **defaults}
+        if jars := [library.as_uri() for library in find_libraries()]:
+            own_jars = chosen.get("spark.jars", from_file.get("spark.jars"))
+            chosen = {**chosen, "spark.jars": ",".join(filter(None, [*jars, own_jars]))}
+
+    applied = {name: value for name, value in defaults.items() if name not in from_file}
+    return {**applied, **chosen}
+
+
+def _read_defaults_file() -> dict[str, str]:
+    """Read spark-defaults.conf, a Java properties file, from where Spark will look for it."""
+    home = os.environ.get("SPARK_HOME")
+    directory = os.environ.get("SPARK_CONF_DIR") or (home and f"{home}/conf")
+    if not directory or not (path := Path(directory, "spark-defaults.conf")).is_file():
+        return {}
+
+    lines = [line.strip() for line in path.read_text(errors="replace").splitlines()]
+    uncommented = "\n".join(line for line in lines if not line.startswith(("#", "!")))
+    properties = map(_PROPERTY.fullmatch, uncommented.replace("\\\n", "").splitlines())
+    return {match[1]: re.sub(r"\\(.)", r"\1", match[2]) for match in properties if match}
 
 
 @contextmanager

@@ -32,7 +32,7 @@ from scalable.domain.jobs import FIRST_DAY, history_zone, parse_day
 from scalable.domain.names import TopicName
 from scalable.locations import HISTORY, STORAGE_SETTING, list_names, storage_location
 from spark.errors import summarize_error
-from spark.master import DEFAULT_MASTER, check_master_and_storage
+from spark.master import check_master_and_storage
 from spark.session import make_session
 
 logger = logging.getLogger("spark.batch.runner")
@@ -46,6 +46,9 @@ STOP_TIMEOUT_SECONDS = 5.0
 EXIT_TIMEOUT_SECONDS = 3 * STOP_TIMEOUT_SECONDS
 """Deadline for exiting after a signal, in case a library callback swallows `Cancelled`."""
 TASKS_PER_CORE = 4
+MAX_CORES = 2
+"""Without a limit, a job takes all free cores of a standalone cluster, and a reporter cannot start."""
+_SHUFFLE_PARTITIONS = "spark.sql.shuffle.partitions"
 Result = dict[str, Any]
 
 
@@ -82,10 +85,16 @@ def job_parser(name: str, summary: str | None, environment: Mapping[str, str]) -
         default=data / "spark" / "jobs",
         help="directory for status and scratch files",
     )
-    add("--master", default=environment.get("SPARK_MASTER") or DEFAULT_MASTER, help="(SPARK_MASTER)")
+    add("--master", default=environment.get("SPARK_MASTER") or _local_master(), help="(SPARK_MASTER)")
     add("--conf", action="append", default=[], metavar="NAME=VALUE", help="Spark setting (repeatable)")
     add("--with-parent", action="store_true", help="cancel the job when standard input closes")
     return parser
+
+
+def _local_master() -> str:
+    """Return a master that leaves a core of this machine to the load reporter, if it has more than one."""
+    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    return f"local[{max(1, min(MAX_CORES, cores - 1))}]"
 
 
 def add_into_option(parser: argparse.ArgumentParser) -> None:
@@ -173,6 +182,7 @@ def _run(
                 master=options.master,
                 directory=directory,
                 storage=options.storage,
+                defaults={"spark.cores.max": str(MAX_CORES)},
                 configuration=dict(setting.split("=", 1) for setting in options.conf),
             )
         )
@@ -212,8 +222,10 @@ def _start_session(make: Callable[[], SparkSession]) -> SparkSession:
 
 def _work(session: SparkSession, status_file: StatusFile, work: Callable[[SparkSession], Result]) -> Result:
     try:
-        cores = session.sparkContext.defaultParallelism
-        session.conf.set("spark.sql.shuffle.partitions", str(cores * TASKS_PER_CORE))
+        context = session.sparkContext
+        if not context.getConf().contains(_SHUFFLE_PARTITIONS):
+            session.conf.set(_SHUFFLE_PARTITIONS, str(context.defaultParallelism * TASKS_PER_CORE))
+
         with status_file.tracking(session):
             return work(session)
     except Cancelled:

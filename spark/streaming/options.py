@@ -82,20 +82,23 @@ class ReportOptions:
         return f"{self.storage}/{HISTORY}"
 
     @property
-    def query_settings(self) -> dict[str, str]:
-        """The SQL settings that the queries need."""
-        folder_settings = _LOCAL_DISK_SETTINGS if is_local(self.master) else {}
+    def fixed_settings(self) -> dict[str, str]:
+        """The settings that have an option, which wins over spark-defaults.conf."""
         return {
-            **_QUERY_SETTINGS,
-            **(_S3_SETTINGS if is_s3(self.storage) else folder_settings),
             "spark.sql.shuffle.partitions": str(self.partitions),
             "spark.sql.streaming.pollingDelay": f"{self.trigger_ms}ms",
         }
 
     @property
-    def session_settings(self) -> dict[str, str]:
-        """All Spark settings, including the operator's."""
-        return {**_APPLICATION_SETTINGS, **self.query_settings, **self.conf}
+    def query_settings(self) -> dict[str, str]:
+        """The SQL settings that the queries need."""
+        folder_settings = _LOCAL_DISK_SETTINGS if is_local(self.master) else {}
+        storage_settings = _S3_SETTINGS if is_s3(self.storage) else folder_settings
+        return {**_QUERY_SETTINGS, **storage_settings, **self.fixed_settings}
+
+    @property
+    def default_settings(self) -> dict[str, str]:
+        return {**_APPLICATION_SETTINGS, **self.query_settings}
 
 
 def parse_options(arguments: Sequence[str], environment: Mapping[str, str]) -> ReportOptions:
@@ -126,7 +129,12 @@ def parse_options(arguments: Sequence[str], environment: Mapping[str, str]) -> R
     add("--reporter", default="spark", help="name under which the server stores the watermark")
     add("--trigger-ms", type=_positive, default=500, help="interval at which an idle query looks for samples")
     add("--rollup-trigger-ms", type=_positive, default=30_000, help="minimum interval between rollup updates")
-    add("--max-messages", type=_positive, default=1_000, help="messages per micro-batch and segment")
+    add(
+        "--max-messages",
+        type=_positive,
+        default=1_000,
+        help="messages per micro-batch of minutes and segment",
+    )
     add("--history-days", type=int, default=KEPT_DAYS, help="days to keep; 0 disables the history")
     add(
         "--change-threshold",

@@ -1,5 +1,6 @@
 """The files, ports and limits of a Spark session."""
 
+import json
 import os
 import subprocess
 import sys
@@ -11,16 +12,32 @@ import pyspark
 import pytest
 from pyspark.sql import SparkSession
 
+from spark.batch.runner import job_parser
+from spark.session import choose_settings
+from spark.streaming.options import parse_options
 from tests.system.spark.waiting import WAIT_SECONDS
 
 pytestmark = [pytest.mark.spark]
 
 JOB = """
 import os, pathlib, sys
-from spark.session import make_session
-own_options = {"spark.driver.extraJavaOptions": "-XX:TieredStopAtLevel=1"}
-make_session(name="one", master="local[1]", directory=pathlib.Path(sys.argv[1]), configuration=own_options)
-print(*(path.parent for path in pathlib.Path(sys.argv[1]).rglob("blockmgr-*")))
+from spark.batch.runner import job_parser, run_job
+
+def describe(session):
+    names = ("driver.extraJavaOptions", "sql.shuffle.partitions", "cores.max", "sql.session.timeZone")
+    scratch = [str(path.parent) for path in pathlib.Path(sys.argv[1]).rglob("blockmgr-*")]
+    return {"scratch": scratch, "settings": [session.conf.get(f"spark.{name}") for name in names]}
+
+arguments = ["--directory", sys.argv[1], "--history", sys.argv[1]]
+sys.exit(run_job("one", job_parser("one", None, os.environ).parse_args(arguments), describe))
+"""
+DEFAULTS_FILE = """
+# spark.cores.max 16
+spark.driver.extraJavaOptions  -XX:TieredStopAtLevel=1 \\
+    -XX:+UseParallelGC
+spark.sql.shuffle.partitions=64
+  spark.sql.session.timeZone : Asia/Tokyo
+spark.sql.ui.retainedExecutions 7
 """
 
 
@@ -35,13 +52,46 @@ def test_local_session_listens_only_on_loopback(session: SparkSession) -> None:
     assert {ip_address(host.removeprefix("::ffff:")).is_loopback for host in hosts} == {True}
 
 
-def test_session_replaces_the_scratch_files_of_its_predecessor(java: dict[str, str], tmp_path: Path) -> None:
+def test_job_obeys_the_defaults_file_and_replaces_old_scratch_files(
+    java: dict[str, str], tmp_path: Path
+) -> None:
     directory = tmp_path / 'a "quoted" one'
-    for name in ("one", "another"):
-        (directory / "temporary" / name).mkdir(parents=True)
-        (directory / "temporary" / name / "left.so").touch()
+    own, other = (directory / "temporary" / f"scalable-topics {name}" for name in ("one", "another"))
+    for scratch in (own, other):
+        scratch.mkdir(parents=True)
+        (scratch / "left.so").touch()
+    (tmp_path / "spark-defaults.conf").write_text(DEFAULTS_FILE)
+    environment = os.environ | java | {"SPARK_CONF_DIR": str(tmp_path), "SCALABLE_DATA_DIR": str(tmp_path)}
+
     output = subprocess.check_output(
-        [sys.executable, "-c", JOB, directory], env=os.environ | java, text=True, timeout=WAIT_SECONDS
+        [sys.executable, "-c", JOB, directory], env=environment, timeout=WAIT_SECONDS
     )
-    assert output.strip() == str(directory / "temporary" / "one")
-    assert [each.parent.name for each in directory.rglob("left.so")] == ["another"]
+
+    result = json.loads(output)
+    java_options, *settings = result["settings"]
+    assert java_options.endswith("-XX:TieredStopAtLevel=1 -XX:+UseParallelGC")
+    assert settings == ["64", "2", "UTC"]
+    assert result["scratch"] == [str(own)]
+    assert [path.parent for path in directory.rglob("left.so")] == [other]
+
+
+def test_defaults_file_replaces_the_reporters_defaults_but_not_its_options(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    (tmp_path / "spark-defaults.conf").write_text(DEFAULTS_FILE)
+    monkeypatch.setenv("SPARK_CONF_DIR", str(tmp_path))
+    options = parse_options([], {})
+
+    passed = choose_settings(options.default_settings, options.fixed_settings, storage="")
+
+    assert options.default_settings.keys() - passed.keys() == {"spark.sql.ui.retainedExecutions"}
+    assert passed["spark.sql.shuffle.partitions"] == "1"
+    assert "sets spark.sql.shuffle.partitions itself" in caplog.text
+
+
+@pytest.mark.parametrize(("cores", "master"), [(1, "local[1]"), (2, "local[1]"), (16, "local[2]")])
+def test_local_job_leaves_a_core_to_the_reporter(
+    monkeypatch: pytest.MonkeyPatch, cores: int, master: str
+) -> None:
+    monkeypatch.setattr(os, "sched_getaffinity", lambda _: set(range(cores)), raising=False)
+    assert job_parser("job", None, {}).parse_args([]).master == master
