@@ -7,7 +7,7 @@ import sys
 from bisect import bisect_left
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
 from scalable.domain.errors import MalformedLoadReport
@@ -97,6 +97,32 @@ class Peak:
 
     rates: SegmentRates
     until_ms: int
+
+
+@dataclass(frozen=True, slots=True)
+class LoadCoverage:
+    """How far the load pipeline has reported. A time is None if there is none yet.
+
+    Attributes:
+        watermark_ms: The time up to which the rates are complete.
+        resumed_at_ms: The end of the last outage. The rates say nothing about the load during the outage.
+        rollups_until_ms: The time up to which the rollups are complete. They catch up after the rates.
+    """
+
+    watermark_ms: int | None
+    resumed_at_ms: int | None
+    rollups_until_ms: int | None
+
+    @property
+    def lacks_rollups(self) -> bool:
+        """Whether a peak during the last outage may still be unknown."""
+        return (self.rollups_until_ms or 0) < (self.resumed_at_ms or 0)
+
+    def since_outage(self, record: LoadRecord) -> LoadRecord:
+        """Count a load as steady only since the last outage, in which it may have risen and fallen again."""
+        if self.resumed_at_ms is None or record.modified_at_ms >= self.resumed_at_ms:
+            return record
+        return replace(record, modified_at_ms=self.resumed_at_ms)
 
 
 def stale_after_seconds(rate_window_seconds: float) -> float:

@@ -16,7 +16,16 @@ from django.db.models.functions import Greatest
 from scalable.domain.access import SYSTEM_TENANT
 from scalable.domain.attached import TENANT_PREFIX
 from scalable.domain.keyspace import HashRange
-from scalable.domain.load import TEN_MINUTES, TIERS, Layer, LoadRecord, RollupTier, SegmentRates, Trend
+from scalable.domain.load import (
+    TEN_MINUTES,
+    TIERS,
+    Layer,
+    LoadCoverage,
+    LoadRecord,
+    RollupTier,
+    SegmentRates,
+    Trend,
+)
 from scalable.domain.names import TOPIC_SCHEME, TopicName
 from scalable.domain.segments import SegmentState
 from scalable.metadata import leases
@@ -598,6 +607,11 @@ INSERT INTO scalable_loadwatermark AS stored (reporter, watermark, updated_at) V
 ON CONFLICT (reporter) DO UPDATE
    SET watermark = greatest(stored.watermark, excluded.watermark), updated_at = excluded.updated_at
 """
+_COVERAGE = """
+SELECT max(watermark), max(resumed_at),
+       (SELECT watermark_ms FROM scalable_loadprogress WHERE query = 'minutes')
+  FROM scalable_loadwatermark
+"""
 _RECORD_BATCH = """
 INSERT INTO scalable_loadprogress AS stored
        (query, query_id, batch_id, duration_ms, watermark_ms, reported_at_ms,
@@ -631,6 +645,16 @@ class QueryStatus:
 def advance_watermark(reporter: str, *, watermark: datetime, at: datetime) -> None:
     with connection.cursor() as cursor:
         cursor.execute(_ADVANCE_WATERMARK, [reporter, watermark, at])
+
+
+def mark_resumed(reporter: str, *, at: datetime, if_before: datetime) -> None:
+    """Record that reports resume at a time, if the reporter's watermark is still before `if_before`."""
+    LoadWatermark.objects.filter(reporter=reporter, watermark__lt=if_before).update(resumed_at=at)
+
+
+def read_coverage() -> LoadCoverage:
+    [(watermark, resumed_at, rollups_until_ms)] = _fetch(_COVERAGE)
+    return LoadCoverage(optional_milliseconds(watermark), optional_milliseconds(resumed_at), rollups_until_ms)
 
 
 def read_watermark_ms(reporter: str) -> int:

@@ -34,11 +34,15 @@ class SegmentLoad(models.Model):
 
 
 class LoadWatermark(models.Model):
-    """A load reporter's watermark. Its reports are complete up to `watermark`."""
+    """A load reporter's watermark. Its reports are complete up to `watermark`.
+
+    `resumed_at` is where the watermark last landed after it had skipped a period, as it does after an outage.
+    """
 
     reporter = models.CharField(max_length=255, primary_key=True)
     watermark = models.DateTimeField()
     updated_at = models.DateTimeField()
+    resumed_at = models.DateTimeField(null=True)
 
     def __str__(self) -> str:
         return self.reporter

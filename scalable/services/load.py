@@ -18,6 +18,7 @@ from scalable.domain.keyspace import HashRange
 from scalable.domain.load import (
     COARSER,
     HEAT_MINUTES,
+    MIN_STALE_SECONDS,
     MINUTE_MS,
     MINUTES,
     REPORTER_LEASE_SECONDS,
@@ -358,6 +359,9 @@ def report_pipeline_status(*, batch: ReportedStatus) -> None:
     else:
         load_metadata.record_batch(batch, now_ms=now_ms)
     if batch.query == "rates" and batch.watermark_ms is not None:
+        reached = to_datetime(min(batch.watermark_ms, now_ms))
+        outage = timedelta(seconds=MIN_STALE_SECONDS)
+        load_metadata.mark_resumed(batch.reporter, at=reached, if_before=reached - outage)
         advance_watermark(reporter=batch.reporter, watermark_ms=batch.watermark_ms)
 
 

@@ -76,7 +76,7 @@ class GuardCode(StrEnum):
     DOMINANT_KEY = "DOMINANT_KEY"
     """The merge would undo the isolation of a dominant key."""
     PEAK_UNKNOWN = "PEAK_UNKNOWN"
-    """`mergePeakSeconds` is set, but a segment with traffic has no recent load history."""
+    """`mergePeakSeconds` is set, but a segment's recent load history is missing or still catching up."""
     TREND_UNKNOWN = "TREND_UNKNOWN"
     """The load reports of these segments had no trend, so the rules use the stored rates."""
     OPERATION_FAILED = "OPERATION_FAILED"

@@ -60,6 +60,8 @@ MAX_MARKED_PER_TICK = 1_000
 MIN_INTERVAL_SECONDS = 0.1
 LAG_POLL_MS = 30_000
 NODE_POLL_MS = 10_000
+POLLED_GUARDS = frozenset({GuardCode.SUBSCRIPTION_LAGGING, GuardCode.PEAK_UNKNOWN})
+"""These guards end when a subscription or the load history catches up, which marks no idle topic as due."""
 FLAP_WINDOW_MS = 3_600_000
 """A change that is reversed within this time counts as flapping."""
 MAX_IDLE_MS = 3_600_000
@@ -307,7 +309,7 @@ def _interval(policy: AutoScalePolicy) -> timedelta:
 def _next_due_at(decision: Decision, policy: AutoScalePolicy) -> datetime:
     """Return when a guard expires or a window opens or closes. Other changes mark the topic as due."""
     instants = [decision.next_expiry_ms, next_change_ms(policy.schedules, decision.at_ms)]
-    if any(guard.code is GuardCode.SUBSCRIPTION_LAGGING for guard in decision.held_by):
+    if any(guard.code in POLLED_GUARDS for guard in decision.held_by):
         instants.append(decision.at_ms + LAG_POLL_MS)
     # A node can become full or get room without any change to this topic.
     if policy.enabled and any(margin.rule == NODE_RULE for margin in decision.margins):

@@ -11,7 +11,7 @@ from scalable.domain.autoscale.decision import FailureBackoffs, GuardCode, merge
 from scalable.domain.autoscale.evaluate import Snapshot
 from scalable.domain.autoscale.policy import AutoScalePolicy, bounded_seconds
 from scalable.domain.autoscale.snapshot import NodeLoad
-from scalable.domain.load import LoadRecord, RecentLoad, stale_after_seconds
+from scalable.domain.load import LoadCoverage, LoadRecord, RecentLoad, stale_after_seconds
 from scalable.domain.segments import Segment
 from scalable.metadata import attached, autoscale, load, operations, segments, stats
 from scalable.metadata.autoscale import ConsumerCounts
@@ -56,7 +56,7 @@ def read_inputs_with_policy(topic: TopicRecord, policy: AutoScalePolicy, *, now_
 
 @dataclass(frozen=True, slots=True)
 class _BatchData:
-    watermark_ms: int | None
+    coverage: LoadCoverage
     loads: Mapping[int, Mapping[int, Any]]
     consumers: Mapping[int, ConsumerCounts]
     in_flight: Mapping[int, int]
@@ -95,7 +95,7 @@ def _read_batch(
         for topic in topics
     )
     return _BatchData(
-        watermark_ms=load.newest_watermark_ms(),
+        coverage=load.read_coverage(),
         loads=by_topic,
         consumers=autoscale.count_consumers(keys),
         in_flight=autoscale.operations_in_flight(keys),
@@ -146,15 +146,18 @@ def _inputs(topic: TopicRecord, policy: AutoScalePolicy, data: _BatchData, now_m
     stale_after = stale_after_seconds(bounded_seconds(policy.rate_window_seconds))
     recent = data.recent.get(key, RecentLoad())
     active = {segment.segment_id for segment in topic.layout.active}
+    coverage = data.coverage
     known = load_known(
-        watermark_ms=data.watermark_ms, now_ms=now_ms, rate_window_seconds=policy.rate_window_seconds
+        watermark_ms=coverage.watermark_ms, now_ms=now_ms, rate_window_seconds=policy.rate_window_seconds
     )
     snapshot = Snapshot(
         layout=topic.layout,
         policy=policy,
-        loads={key: record for key, record in data.loads[key].items() if key in active},
+        loads={
+            key: coverage.since_outage(record) for key, record in data.loads[key].items() if key in active
+        },
         load_known=known,
-        load_unknown_since_ms=_unknown_since(data.watermark_ms, stale_after, known),
+        load_unknown_since_ms=_unknown_since(coverage.watermark_ms, stale_after, known),
         stream_consumers=data.consumers.get(key, ConsumerCounts()).assigned,
         bucket_consumers=data.consumers.get(key, ConsumerCounts()).sharing,
         joined_at_ms=data.consumers.get(key, ConsumerCounts()).joined_at_ms,
@@ -164,7 +167,7 @@ def _inputs(topic: TopicRecord, policy: AutoScalePolicy, data: _BatchData, now_m
         operations_in_flight=data.in_flight.get(key, 0),
         heat=recent.heat,
         trends=recent.trends,
-        peaks=recent.peaks,
+        peaks={} if coverage.lacks_rollups else recent.peaks,
         max_buckets=settings.SCALABLE_ENTRY_BUCKET_MAX_PER_SEGMENT,
         backoffs=data.backoffs.get(key, {}),
         lagging=data.lagging.get(key, {}),

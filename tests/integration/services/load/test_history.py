@@ -1,7 +1,8 @@
 """The recent load history that the autoscaler reads."""
 
 from collections.abc import Mapping
-from typing import Any
+from datetime import timedelta
+from typing import Any, Literal
 
 import pytest
 from django.db import connection
@@ -11,12 +12,14 @@ from django.utils import timezone
 from scalable.domain.autoscale.evaluate import Snapshot
 from scalable.domain.autoscale.policy import MAX_PEAK_SECONDS
 from scalable.metadata.clock import milliseconds, to_datetime
-from scalable.models import LoadRollup
+from scalable.models import LoadRollup, SegmentLoad
 from scalable.services import load, retention
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics.lifecycle import TopicRecord
+from scalable.wire.load import ReportedStatus
+from tests.support.scaling import evaluate_topic
 from tests.support.services.aged_topics import split
-from tests.support.services.autoscale import COLD, report, topic_with_policy
+from tests.support.services.autoscale import COLD, due_in_seconds, report, topic_with_policy
 from tests.support.services.load_history import preview, read, read_many, read_snapshots
 from tests.support.topology import read_layout
 
@@ -131,6 +134,41 @@ def test_missing_history_blocks_merges_and_is_reported(newest_ms: int) -> None:
     for back in range(3):
         report_minute(topic, {0: 100.0, 1: 5_000.0}, newest_ms - back * MINUTE_MS)
     assert "PEAK_UNKNOWN" not in preview(topic)[1]
+
+
+def report_progress(query: Literal["rates", "minutes"], *, seconds_ago: int) -> None:
+    watermark_ms = milliseconds(timezone.now()) - seconds_ago * 1000
+    status = ReportedStatus(reporter="spark", query=query, batch_id=watermark_ms, watermark_ms=watermark_ms)
+    load.report_pipeline_status(batch=status)
+
+
+def test_idle_topic_waits_for_the_peaks_of_an_outage(newest_ms: int) -> None:
+    quiet, busy = (topic_with_policy(name, segments=2, **MERGES) for name in ("quiet", "busy"))
+    for topic in (quiet, busy):
+        report(topic, {0: COLD, 1: COLD})
+    report_progress("rates", seconds_ago=3 * 3600)
+    report_progress("rates", seconds_ago=0)
+
+    report_progress("minutes", seconds_ago=240)
+    evaluate_topic(incarnation=quiet.incarnation)
+    assert preview(quiet)[1].keys() == preview(busy)[1].keys() == {"PEAK_UNKNOWN"}
+    assert due_in_seconds(quiet) <= 30
+
+    report_minute(busy, {0: 9_000.0, 1: 9_000.0}, newest_ms - 3 * MINUTE_MS)
+    report_progress("minutes", seconds_ago=0)
+    assert preview(quiet)[0].kind == "MERGE"
+    assert preview(busy)[1].keys() == {"RECENT_PEAK"}
+
+
+@pytest.mark.parametrize(("pause_seconds", "guards"), [(30, set()), (3 * 3600, {"MERGE_WINDOW"})])
+def test_outage_restarts_the_merge_window(pause_seconds: int, guards: set[str]) -> None:
+    topic = topic_with_policy(segments=2, mergeWindowSeconds=300)
+    report(topic, {0: COLD, 1: COLD})
+    SegmentLoad.objects.update(modified_at=timezone.now() - timedelta(hours=4))
+
+    report_progress("rates", seconds_ago=pause_seconds)
+    report_progress("rates", seconds_ago=0)
+    assert preview(topic)[1].keys() == guards
 
 
 def test_idle_topic_needs_no_history() -> None:
