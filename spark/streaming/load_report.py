@@ -45,6 +45,11 @@ SHARDS_PER_PARTITION = 4
 """More shards spread more evenly over the partitions, but each adds a Python call to every micro-batch."""
 HEAD_START_SECONDS = 60.0
 """How long the minutes query waits for the first rates, so that its start-up does not delay them."""
+RATES_BATCH_FACTOR = 25
+"""The rates query skips most samples of a backlog, so it takes this many times `--max-messages` at once."""
+CATCH_UP_TRIGGERS = 20
+MIN_CATCH_UP_STEP_MS = 600_000
+"""A micro-batch of minutes takes the samples of CATCH_UP_TRIGGERS intervals at most, or of this time."""
 POLL_SECONDS = 0.5
 STOP_TIMEOUT_SECONDS = 3.0
 MAX_ERROR_CHARACTERS = 1_000
@@ -126,8 +131,13 @@ class Pipeline:
         return True
 
     def start_rates(self) -> None:
+        messages = self._read(
+            "rates",
+            maxMessagesPerSegment=self._options.max_messages * RATES_BATCH_FACTOR,
+            statusFile=str(self._rates_sink.status_file),
+        )
         summaries = report_rates(
-            self._read("rates", statusFile=str(self._rates_sink.status_file)),
+            messages,
             self._server,
             shards=self._options.partitions * SHARDS_PER_PARTITION,
             change_threshold=self._options.change_threshold,
@@ -144,20 +154,26 @@ class Pipeline:
         )
         if history:
             history.publish()  # This also trims the history, which may have filled the disk.
+
+        messages = self._read(
+            "minutes",
+            maxMessagesPerSegment=options.max_messages,
+            catchUpStepMs=max(MIN_CATCH_UP_STEP_MS, CATCH_UP_TRIGGERS * options.rollup_trigger_ms),
+            catchUpTasks=options.partitions,
+        )
         sink = MinutesSink(self._session, self._server, self._query_id, history)
-        self._start("minutes", minute_windows(self._read("minutes")), sink, options.rollup_trigger_ms)
+        self._start("minutes", minute_windows(messages), sink, options.rollup_trigger_ms)
 
     def stop(self) -> None:
         for query in self.queries.values():
             query.stop()
 
-    def _read(self, name: str, **options: str) -> DataFrame:
+    def _read(self, name: str, **options: str | int) -> DataFrame:
         records = self._session.readStream.format(FORMAT).options(
             url=self._options.url,
             topic=self._options.topic,
             tokenFile=str(self._options.token_file),
             subscription=f"load-{name}",
-            maxMessagesPerSegment=self._options.max_messages,
             query=name,
             reporter=self._options.reporter,
             leaseToken=self._server.lease_token,
@@ -226,7 +242,8 @@ def _run_active(options: ReportOptions, lease: ReporterLease, stop: threading.Ev
         master=options.master,
         directory=options.directory,
         storage=options.storage,
-        configuration=options.session_settings,
+        defaults=options.default_settings,
+        configuration={**options.fixed_settings, **options.conf},
     )
     try:
         try:

@@ -51,9 +51,10 @@ class Server:
         """Report a finished micro-batch. For the rates query, this moves the autoscaler's watermark."""
         self.admin.report_load_progress({**self._identity, "query": query, "queryId": query_id, **progress})
 
-    def post_watermark(self, query: str, watermark_ms: int) -> None:
-        """Report that a query is complete up to a later time, without another micro-batch."""
-        self.admin.report_load_progress({**self._identity, "query": query, "watermarkMs": watermark_ms})
+    def post_watermark(self, query: str, watermark_ms: int, *, missing: int = 0) -> None:
+        """Report that a query has reached a later time without a micro-batch, and what it lost on the way."""
+        progress = {"query": query, "watermarkMs": watermark_ms, "missing": missing}
+        self.admin.report_load_progress({**self._identity, **progress})
 
 
 @lru_cache(maxsize=8)

@@ -17,10 +17,12 @@ from launch.services import web_spec
 from scalable.domain.autoscale.decision import GuardCode
 from scalable.domain.autoscale.policy import CHANGE_THRESHOLD_SETTING
 from scalable.domain.load import MIN_STALE_SECONDS
-from scalable.models import LoadProgress
+from scalable.models import LoadGap, LoadProgress
 from scalable.services.autoscale import evaluate as autoscaler
 from scalable.services.topics.lifecycle import TopicRecord
+from scalable.storage.registry import get_storage
 from spark.history import read_history
+from spark.streaming import load_report
 from spark.streaming.load_report import Pipeline
 from tests.support.processes import ProcessFactory
 from tests.support.topology import make_topic
@@ -156,13 +158,18 @@ def unknown_load(topic: TopicRecord, *, window_seconds: float) -> str | None:
 
 
 def test_backlog_is_reported_although_status_and_history_are_unwritable(
-    session: SparkSession, reporter: Reporter, topic: TopicRecord
+    session: SparkSession, reporter: Reporter, topic: TopicRecord, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """One segment of the samples topic has twice the messages of the other, and must not fall behind."""
+    monkeypatch.setattr(load_report, "RATES_BATCH_FACTOR", 1)
     (reporter.directory / "status.partial").mkdir(parents=True)
     (reporter.directory / "history").touch()
     messages = recent_messages(topic, seed=3)
     reporter.publish(messages)
+    # The minutes query takes the oldest messages in a step of their own.
+    for key in get_storage().keys(incarnation=reporter.samples.incarnation):
+        old_offsets = range(get_storage().stats(key).end_offset // 2)
+        get_storage().backdate(key, dict.fromkeys(old_offsets, (int(time.time()) - 3 * 3600) * 10**6))
     assert unknown_load(topic, window_seconds=10) == "no load pipeline has reported yet"
     with reporter.configured(session, "--max-messages=100") as (options, lease):
         pipeline = Pipeline(session, options, lease)
@@ -175,6 +182,7 @@ def test_backlog_is_reported_although_status_and_history_are_unwritable(
         pipeline.start_minutes()
     check(reporter, topic, messages)
     assert not any(reporter.faults().values())
+    assert not LoadGap.objects.exists()
     since = datetime.fromtimestamp(expected_watermark(messages) / 1000 + MIN_STALE_SECONDS, UTC)
     assert unknown_load(topic, window_seconds=10) == f"since {since.isoformat(timespec='seconds')}"
     assert unknown_load(topic, window_seconds=3_600) is None
