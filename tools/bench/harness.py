@@ -145,7 +145,7 @@ class CostMeter:
 
     def __init__(self, **pids: int) -> None:
         self._processes = {name: psutil.Process(pid) for name, pid in pids.items()}
-        self._processes["postgres"] = _find_postmaster()
+        self._processes["postgres"] = find_postmaster()
 
     @contextmanager
     def measure(self, units: float) -> Iterator[dict[str, float]]:
@@ -179,7 +179,7 @@ def cpu_seconds(parent: psutil.Process) -> float:
     return total
 
 
-def _find_postmaster() -> psutil.Process:
+def find_postmaster() -> psutil.Process:
     with suppress(psutil.Error):
         backend = psutil.Process(select("pg_backend_pid()"))
         if backend.name().startswith("postgres"):

@@ -31,20 +31,24 @@ class Versions:
     def __init__(self, bench: Bench, release: Connection) -> None:
         self._bench, self._release, self._node = bench, release, _start_node(bench)
 
-    def interleave(self, label: str, measure: Callable[[Bench, LiveNode], T]) -> list[list[T]]:
+    def interleave(
+        self, label: str, measure: Callable[[Bench, LiveNode], T], *, warm_up_rounds: int = 1
+    ) -> list[list[T]]:
         """Return the rounds of the release and those of this code. `measure` must be picklable."""
 
         def measure_release() -> T:
             self._release.send(measure)
             return cast(T, self._release.recv())
 
-        return self._bench.interleave(label, measure_release, lambda: measure(self._bench, self._node))
+        return self._bench.interleave(
+            label, measure_release, lambda: measure(self._bench, self._node), warm_up_rounds=warm_up_rounds
+        )
 
 
 @contextmanager
-def start_versions(bench: Bench) -> Iterator[Versions]:
-    directory = bench.directory / COMMIT
-    _check_out(directory)
+def start_versions(bench: Bench, commit: str = COMMIT) -> Iterator[Versions]:
+    directory = bench.directory / commit
+    _check_out(commit, directory)
     environment = {name: value for name, value in os.environ.items() if name not in bench.environment}
     environment["PYTHONPATH"] = str(directory)
     ours, theirs = multiprocessing.Pipe()
@@ -55,10 +59,10 @@ def start_versions(bench: Bench) -> Iterator[Versions]:
         yield Versions(bench, ours)
 
 
-def _check_out(directory: Path) -> None:
+def _check_out(commit: str, directory: Path) -> None:
     archive = directory.with_suffix(".zip")
-    if subprocess.run(["git", "archive", "--output", archive, COMMIT], cwd=ROOT, check=False).returncode:
-        raise LaunchError(f"this scenario needs commit {COMMIT}", "run it in a clone with the full history")
+    if subprocess.run(["git", "archive", "--output", archive, commit], cwd=ROOT, check=False).returncode:
+        raise LaunchError(f"this scenario needs commit {commit}", "run it in a clone with the full history")
     shutil.unpack_archive(archive, directory)
     shutil.copytree(ROOT / "tools/bench", directory / "tools/bench", dirs_exist_ok=True)
 

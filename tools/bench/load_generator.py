@@ -15,10 +15,12 @@ from django.db import connection, transaction
 from launch.java import java_environment
 from launch.processes.process import ManagedProcess, ProcessSpec
 from scalable.domain.names import TopicName
+from scalable.locations import CHECKPOINT
 from scalable.services.topics import lifecycle as topics
 from scalable.storage.types import SegmentKey
 from scalable.wire.load import MAX_SAMPLES
-from scalable.wire.records.batch import Record, encode_batch
+from scalable.wire.records.batch import Codec, Record, encode_batch
+from tools.bench.cpu_time import CpuMeter
 from tools.bench.storage import append_batch
 from tools.sandbox import ProcessFactory
 
@@ -57,13 +59,20 @@ class LoadGenerator:
     """Runs a node and the load reporter, with its default options, on a private samples topic."""
 
     def __init__(
-        self, processes: ProcessFactory, directory: Path, *, max_segments: int, report: Callable[[str], None]
+        self,
+        processes: ProcessFactory,
+        directory: Path,
+        *,
+        max_segments: int,
+        report: Callable[[str], None],
+        start_ms: int | None = None,
     ) -> None:
         self._report = report
+        self._checkpoint = directory / CHECKPOINT
         self._status_file = directory / "reporter" / "status.json"
         name = TopicName("system", "load", "benchmark")
         self._topic = topics.create_topic(name=name, initial_segments=NODES, actor="bench")
-        node = processes.node()
+        self._node = node = processes.node()
         (directory / "token").write_text(node.system_token)
         argv = (
             *(sys.executable, "-m", "spark.streaming.load_report", "--url", node.url, "--topic", str(name)),
@@ -76,7 +85,7 @@ class LoadGenerator:
         self._sequences = [0] * NODES
         self._driver_bytes = 0
         # Sample time starts in the past, so that the warm-up can run faster than real time.
-        self._at_ms = (int(time.time()) // 60 - 10) * 60_000
+        self._at_ms = start_ms or (int(time.time()) // 60 - 10) * 60_000
 
     def warm_up(self, segments: int, *, intervals: int) -> float:
         """Publish intervals as fast as the job reports them. Return the driver's peak memory in MB."""
@@ -102,6 +111,23 @@ class LoadGenerator:
         speed = min(1.0, intervals * INTERVAL_MS / 1000 / max(loads_seconds, rollups_seconds))
         return segments * speed
 
+    def measure_restart(self, segments: int, *, missed_intervals: int) -> float:
+        """Stop the job, publish intervals, and start it. Return the CPU seconds until it reports them."""
+        self._wait(self._has_committed_rates)  # Otherwise the job would repeat its last micro-batch.
+        self._job.stop()
+        for _ in range(missed_intervals):
+            self._append(segments, codec=Codec.ZSTD)
+
+        meter = CpuMeter(self._node.process.pid)
+        self._job.start()
+        meter.include(self._job.pid)
+        meter.wait(lambda: _watermark_ms(self._status_file) >= self._at_ms, timeout_seconds=TIMEOUT_SECONDS)
+        return meter.seconds
+
+    def _has_committed_rates(self) -> bool:
+        batch_id = json.loads(self._status_file.read_text())["batchId"]
+        return any(self._checkpoint.glob(f"*/rates/commits/{batch_id}"))
+
     def verify(self, segments: int) -> None:
         """Raise RuntimeError unless PostgreSQL has a load and a rollup for this many segments."""
         for table in ("scalable_segmentload", "scalable_loadrollup"):
@@ -112,12 +138,7 @@ class LoadGenerator:
     def _publish(self, segments: int) -> None:
         """Publish one interval and wait until its loads are stored."""
         started = time.monotonic()
-        self._at_ms += INTERVAL_MS
-        samples = self._variants[self._at_ms // INTERVAL_MS % VARIANTS]
-        with transaction.atomic():
-            for node in range(NODES):
-                for batch in self._batches(node, samples[node:segments:NODES]):
-                    append_batch(SegmentKey(self._topic.incarnation, node), batch)
+        self._append(segments, codec=Codec.NONE)
         self._wait(lambda: _watermark_ms(self._status_file) >= self._at_ms)
         behind = (
             f"{(self._at_ms - self._rollups_ms()) // 1000} s behind" if self._rollups_ms() else "starting"
@@ -126,7 +147,16 @@ class LoadGenerator:
             f"  {segments:,} segments: loads after {time.monotonic() - started:.1f} s, rollups {behind}"
         )
 
-    def _batches(self, node: int, samples: Sequence[msgspec.Raw]) -> Iterator[bytes]:
+    def _append(self, segments: int, *, codec: Codec) -> None:
+        """Store the next interval. Nodes compress, which would take CPU time from a running job."""
+        self._at_ms += INTERVAL_MS
+        samples = self._variants[self._at_ms // INTERVAL_MS % VARIANTS]
+        with transaction.atomic():
+            for node in range(NODES):
+                for batch in self._batches(node, samples[node:segments:NODES], codec):
+                    append_batch(SegmentKey(self._topic.incarnation, node), batch)
+
+    def _batches(self, node: int, samples: Sequence[msgspec.Raw], codec: Codec) -> Iterator[bytes]:
         at_ms = self._at_ms + 5  # Real nodes sample slightly late, so their samples cross minute boundaries.
         for start in range(0, len(samples), MAX_SAMPLES):
             self._sequences[node] += 1
@@ -138,7 +168,9 @@ class LoadGenerator:
                 "complete": start + MAX_SAMPLES >= len(samples),
                 "samples": samples[start : start + MAX_SAMPLES],
             }
-            yield encode_batch([Record(None, msgspec.json.encode(message))], published_at_ms=at_ms)
+            yield encode_batch(
+                [Record(None, msgspec.json.encode(message))], published_at_ms=at_ms, codec=codec
+            )
 
     def _rollups_ms(self) -> int:
         return _scalar("SELECT max(watermark_ms) FROM scalable_loadprogress WHERE query = 'minutes'")

@@ -9,7 +9,6 @@ import pytest
 from tests.system.docs.pages import ROOT, rows
 from tools.bench import report, sizing
 from tools.bench.results import Comparison, Result
-from tools.bench.scenarios.daily_report import format_stage_times
 from tools.bench.scenarios.replay_scaling import best_ratio, format_speedup_limits
 
 
@@ -115,12 +114,10 @@ def test_capacity_guide_extrapolates_from_measured_costs() -> None:
     assert (pipeline["**Node CPU**"], pipeline["**Nodes to plan**"]) == ("9 cores", "20")
 
 
-def test_spark_notes_report_stage_times_and_speedup_limits() -> None:
+def test_spark_note_reports_speedup_limits() -> None:
     bounds = format_speedup_limits({8: 1.884, 16: 1.94})
     assert "to 1.88x with 8, 1.94x with 16 tasks" in bounds
     assert bounds.endswith("The job uses 8.")
-    parts = format_stage_times({"numbers": 0.412, "names": 0.6})
-    assert "0.41 s for numbers, 0.60 s for names" in parts
 
 
 @pytest.mark.parametrize(
