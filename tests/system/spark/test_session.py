@@ -34,7 +34,7 @@ sys.exit(run_job("one", job_parser("one", None, os.environ).parse_args(arguments
 DEFAULTS_FILE = """
 # spark.cores.max 16
 spark.driver.extraJavaOptions  -XX:TieredStopAtLevel=1 \\
-    -XX:+UseParallelGC
+    -Doperator=1
 spark.sql.shuffle.partitions=64
   spark.sql.session.timeZone : Asia/Tokyo
 spark.sql.ui.retainedExecutions 7
@@ -69,7 +69,7 @@ def test_job_obeys_the_defaults_file_and_replaces_old_scratch_files(
 
     result = json.loads(output)
     java_options, *settings = result["settings"]
-    assert java_options.endswith("-XX:TieredStopAtLevel=1 -XX:+UseParallelGC")
+    assert java_options.endswith("-XX:TieredStopAtLevel=1 -Doperator=1")
     assert settings == ["64", "2", "UTC"]
     assert result["scratch"] == [str(own)]
     assert [path.parent for path in directory.rglob("left.so")] == [other]
