@@ -4,6 +4,6 @@ from django.db import migrations, models
 
 
 class Migration(migrations.Migration):
-    dependencies = [("scalable", "0094_pending_key_indexes")]
+    dependencies = [("scalable", "0095_capacity_report")]
 
     operations = [migrations.AddField("loadwatermark", "resumed_at", models.DateTimeField(null=True))]
