@@ -4,6 +4,6 @@ from django.db import migrations, models
 
 
 class Migration(migrations.Migration):
-    dependencies = [("scalable", "0095_capacity_report")]
+    dependencies = [("scalable", "0097_node_share")]
 
     operations = [migrations.AddField("loadwatermark", "resumed_at", models.DateTimeField(null=True))]
