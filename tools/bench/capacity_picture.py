@@ -9,6 +9,7 @@ import sys
 from datetime import timedelta
 
 from scalable.client import Admin
+from scalable.locations import HISTORY
 from tools.bench.browser import open_console
 from tools.bench.harness import Bench
 from tools.bench.runner import open_bench
@@ -37,6 +38,7 @@ def store_month(bench: Bench, incarnations: dict[str, int]) -> None:
     day = reports.today() - timedelta(days=1)
     storage = bench.directory / "spark"
     write_month(str(storage), last_day=day, incarnations=incarnations)
+    (storage / HISTORY / f"day={day}").mkdir(parents=True)  # No job starts without a load history.
 
     output = storage / "picture"
     job = [sys.executable, "-m", "spark.batch.daily_report", f"--day={day}", f"--into={output}"]

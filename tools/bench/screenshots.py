@@ -10,13 +10,14 @@ import json
 import re
 from pathlib import Path
 
-from playwright.sync_api import Page
+from playwright.sync_api import FloatRect, Page
 
 from tools.bench.browser import open_console
 
 IMAGES = Path(__file__).resolve().parents[2] / "docs" / "images"
 TOPIC = "public/demo/orders"
 TIMEOUT_MS = 900_000
+MARGIN_PX = 16
 READY = """() => document.querySelectorAll('.dag-node:is(.leaf, .group) .fill:not([width="0"])').length >= 4
   && document.querySelector('.dag-edge')
   && document.querySelector('.sparkline')
@@ -46,14 +47,25 @@ def capture_report(page: Page, url: str, directory: Path) -> None:
     """Bring the latest load report up to date, or create the first, and capture it."""
     page.emulate_media(color_scheme="light")
     page.goto(url)
-    page.get_by_role("button", name=re.compile("Create report|Update")).click()
+    page.get_by_role("button", name=re.compile("Create report|Update$")).click()
     page.wait_for_selector("#job progress")
     page.wait_for_selector("#job progress", state="detached", timeout=TIMEOUT_MS)
     page.reload()
     page.wait_for_selector(".heat-strip")
-    page.set_viewport_size({"width": 1440, "height": page.evaluate(BELOW, ".card:has(#topics)")})
+    capture_day(page, directory)
+
+
+def capture_day(page: Page, directory: Path) -> None:
+    """Capture the part of the page that is about one day's load."""
+    bottom = page.evaluate(BELOW, ".card:has(#topics)")
+    page.set_viewport_size({"width": 1440, "height": bottom})
     page.evaluate(DRAWN)
-    page.screenshot(path=directory / "load-report.png")
+
+    heading = page.locator("#daily").bounding_box()
+    assert heading is not None
+    left, top = heading["x"] - MARGIN_PX, heading["y"] - MARGIN_PX
+    clip = FloatRect(x=left, y=top, width=heading["width"] + 2 * MARGIN_PX, height=bottom - top)
+    page.screenshot(path=directory / "load-report.png", clip=clip)
 
 
 def main() -> None:
