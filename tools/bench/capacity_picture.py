@@ -13,7 +13,7 @@ from scalable.locations import HISTORY
 from tools.bench.browser import open_console
 from tools.bench.harness import Bench
 from tools.bench.runner import open_bench
-from tools.bench.screenshots import BELOW, DRAWN, IMAGES
+from tools.bench.screenshots import IMAGES, capture_part
 from tools.sandbox import LiveNode
 from tools.usage_history import TOPICS, write_month
 
@@ -57,10 +57,8 @@ def capture(node: LiveNode) -> None:
         page.goto(f"{node.url}/reports?by=namespace")
         page.wait_for_selector("#unused tbody")
         page.wait_for_selector("#usage-chart [aria-label*=':']")
-        page.set_viewport_size({"width": 1440, "height": page.evaluate(BELOW, "#unused-card")})
         page.wait_for_load_state("networkidle")
-        page.evaluate(DRAWN)
-        page.screenshot(path=IMAGES / "capacity-report.png")
+        capture_part(page, ".page-header", "#unused-card", IMAGES / "capacity-report.png")
 
 
 def main() -> None:

@@ -52,20 +52,22 @@ def capture_report(page: Page, url: str, directory: Path) -> None:
     page.wait_for_selector("#job progress", state="detached", timeout=TIMEOUT_MS)
     page.reload()
     page.wait_for_selector(".heat-strip")
-    capture_day(page, directory)
+    capture_part(page, "#daily", ".card:has(#topics)", directory / "load-report.png")
 
 
-def capture_day(page: Page, directory: Path) -> None:
-    """Capture the part of the page that is about one day's load."""
-    bottom = page.evaluate(BELOW, ".card:has(#topics)")
+def capture_part(page: Page, first: str, last: str, path: Path) -> None:
+    """Capture the page from one element to another, without the sidebar."""
+    bottom = page.evaluate(BELOW, last)
     page.set_viewport_size({"width": 1440, "height": bottom})
     page.evaluate(DRAWN)
 
-    heading = page.locator("#daily").bounding_box()
-    assert heading is not None
-    left, top = heading["x"] - MARGIN_PX, heading["y"] - MARGIN_PX
-    clip = FloatRect(x=left, y=top, width=heading["width"] + 2 * MARGIN_PX, height=bottom - top)
-    page.screenshot(path=directory / "load-report.png", clip=clip)
+    content, start = page.locator("main").bounding_box(), page.locator(first).bounding_box()
+    assert content is not None
+    assert start is not None
+    top = max(0, start["y"] - MARGIN_PX)
+    page.screenshot(
+        path=path, clip=FloatRect(x=content["x"], y=top, width=content["width"], height=bottom - top)
+    )
 
 
 def main() -> None:

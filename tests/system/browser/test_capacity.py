@@ -60,7 +60,7 @@ async def test_owner_and_tenant_find_their_answers(console: Console) -> None:
     await expect(page.locator("#sidebar [aria-current] .warning")).to_have_text("1")
     await expect(owners).to_have_text(["acme", "public"])
     await expect(page.locator("#usage tbody tr").first).to_contain_text("5 kB+25%")
-    await expect(page.locator("#unused tbody tr")).to_contain_text([f"{OLD}2 kBAt least 28 days"])
+    await expect(page.locator("#unused tbody tr")).to_contain_text(["old · acme/shop2 kB28 days"])
     await console.check_accessibility()
     await console.screenshot("capacity")
 
@@ -70,7 +70,7 @@ async def test_owner_and_tenant_find_their_answers(console: Console) -> None:
     await page.locator("#measures").get_by_role("button", name="Messages in").click()
     await expect(owners).to_have_text(["public", "acme"])
     await page.locator("#outlook").get_by_role("link", name="acme/shop").click()
-    await expect(owners).to_have_text([CLICKS, OLD])
+    await expect(owners).to_have_text(["clicks", "old"])
     rows = await save_csv(page, page.get_by_role("link", name="Download the usage"))
     assert [row["topic"] for row in rows] == [CLICKS, OLD]
 
@@ -78,7 +78,7 @@ async def test_owner_and_tenant_find_their_answers(console: Console) -> None:
     await console.log_in("ada")
     await console.open_topic("orders")  # Waits until the node knows the grant.
     await page.get_by_role("link", name="Capacity and usage").click()
-    await expect(owners).to_have_text([ORDERS])
+    await expect(owners).to_have_text(["orders"])
     await expect(page.locator("#measures strong").first).to_have_text("1 kB")
     await expect(page.locator("#outlooks")).to_contain_text("need a superuser")
     await expect(page.locator("#unused")).to_contain_text("Every topic had traffic")

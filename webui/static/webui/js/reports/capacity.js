@@ -1,6 +1,6 @@
 /** The capacity report's headline, and what its three cards share. */
 
-import { api, banner, button, can, config, format, h, pageUrl, pill } from "../kit/index.js";
+import { api, banner, button, can, config, format, h, pageUrl, pill, topicUrl } from "../kit/index.js";
 import { addDays, longDay } from "./days.js";
 
 export const INTERVAL_MS = 300_000;
@@ -25,6 +25,12 @@ export async function findCapacityReport() {
 export function csvButton(label, file, query) {
   const href = api.url(api.path("scalable-capacity", file), { namespace: config.namespace, ...query });
   return button("CSV", { icon: "download", href, download: "", "aria-label": `Download ${label} as CSV` });
+}
+
+/** Put the topic's own name first, so that a narrow cell cuts off its namespace instead. */
+export function topicCell({ topic, namespace }) {
+  const name = topic.slice(namespace.length + 1);
+  return [h("a", { href: topicUrl(topic) }, name), h("span", { class: "muted small" }, ` · ${namespace}`)];
 }
 
 export const countCompleteDays = ({ recordedDays }) => recordedDays.filter((day) => day.complete).length;

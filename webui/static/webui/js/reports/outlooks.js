@@ -15,7 +15,7 @@ import {
   remoteTable,
   render,
 } from "../kit/index.js";
-import { chartDays, csvButton, getCapacity, INTERVAL_MS } from "./capacity.js";
+import { chartDays, csvButton, getCapacity, INTERVAL_MS, WEEK_DAYS } from "./capacity.js";
 import { addDays, shortDay } from "./days.js";
 import { usageLink } from "./usage.js";
 
@@ -25,7 +25,7 @@ const WARNING_RATIO = 0.8;
 const MAX_HEADROOM = 5;
 const DAYS_AFTER_THE_END = 3;
 
-const formatCores = (cores) => `${Number(cores.toPrecision(Math.abs(cores) < 0.1 ? 1 : 2))} cores`;
+const formatCores = (cores) => `${Number(cores.toFixed(2))} ${cores === 1 ? "core" : "cores"}`;
 const BUSIEST = "Each day's busiest five minutes";
 const LARGEST = "Each day's largest size";
 const KINDS = {
@@ -113,7 +113,7 @@ const COLUMNS = [
 
 /** Return the use in `days` days, on a straight line that meets the limit on the predicted day. */
 function project({ used, limit, daysLeft, weeklyGrowth }, days) {
-  return used + days * (daysLeft ? (limit - used) / daysLeft : weeklyGrowth / 7);
+  return used + days * (daysLeft ? (limit - used) / daysLeft : weeklyGrowth / WEEK_DAYS);
 }
 
 function drawChart(chart, outlook, reportDay) {
@@ -166,10 +166,14 @@ function heading(outlook, reportDay) {
   ];
 }
 
-function explanation({ fix, urgent, growingNamespaces, nodes, busiestNode, busiestNodeRatio }) {
+function explanation(outlook, reportDay) {
+  const { kind, used, peaks, fix, urgent, growingNamespaces, nodes, busiestNode, busiestNodeRatio } = outlook;
+  const lastWeek = peaks.filter(({ day }) => day > addDays(reportDay, -WEEK_DAYS));
+  const spike = KINDS[kind].peak === BUSIEST && lastWeek.find(({ value }) => value > used);
   const growing = growingNamespaces.map((name, index) => [index > 0 && ", ", usageLink(name)]);
   return [
     growing.length > 0 && h("p", {}, h("span", { class: "muted" }, "Growing most: "), growing),
+    spike && h("p", { class: "muted" }, `The single spike on ${shortDay(spike.day)} does not count as use.`),
     nodes > 1 && h("p", { class: "muted" }, `The limit allows for the loss of one of the ${nodes} nodes.`),
     busiestNode &&
       h(
@@ -197,7 +201,7 @@ export function mountOutlooks() {
     if (!charted) return;
 
     render(byId("outlook-heading"), heading(charted, day));
-    render(byId("outlook-notes"), explanation(charted));
+    render(byId("outlook-notes"), explanation(charted, day));
     drawChart(chart, charted, day);
   }
 
@@ -215,7 +219,7 @@ export function mountOutlooks() {
     prefix: "resource-",
     key: outlookKey,
     columns: COLUMNS,
-    pageSize: 7,
+    pageSize: 8,
     intervalMs: INTERVAL_MS,
     load,
     onShow,

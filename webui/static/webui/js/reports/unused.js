@@ -1,17 +1,7 @@
 /** The topics that nobody has used for a week, and those that are written but not read. */
 
-import {
-  byId,
-  emptyState,
-  format,
-  h,
-  params,
-  remoteTable,
-  render,
-  segmented,
-  topicUrl,
-} from "../kit/index.js";
-import { countCompleteDays, csvButton, getCapacity, INTERVAL_MS, WEEK_DAYS } from "./capacity.js";
+import { byId, emptyState, format, params, remoteTable, render, segmented } from "../kit/index.js";
+import { countCompleteDays, csvButton, getCapacity, INTERVAL_MS, topicCell, WEEK_DAYS } from "./capacity.js";
 
 const ACTIVITIES = {
   unused: {
@@ -41,10 +31,11 @@ const COLUMNS = [
   {
     label: "Topic",
     fullText: (row) => row.topic,
-    cell: (row) => h("a", { href: topicUrl(row.topic) }, row.topic),
+    cell: topicCell,
   },
   measure("Storage", "storageBytes", format.bytes),
-  { label: "For", numeric: true, cell: (row) => row.duration },
+  // The count starts at the report's first day, or after a missing one.
+  { label: "For at least", numeric: true, cell: (row) => format.count(row.quietDays, "day") },
   measure("Messages in", "messagesIn", format.compact),
   measure("Segment-hours", "segmentHours", format.compact),
 ];
@@ -57,12 +48,7 @@ export function mountUnused(getReport) {
     const activity = Object.hasOwn(ACTIVITIES, params.get("activity")) ? params.get("activity") : fallback;
     const { usage, nextOffset } = await getCapacity(["usage"], { ...page, activity });
 
-    const rows = usage.map((row) => {
-      const days = row[ACTIVITIES[activity].days];
-      // The topic may have been like this before the report's first day.
-      const prefix = days >= countCompleteDays(report) ? "At least " : "";
-      return { ...row, duration: prefix + format.count(days, "day") };
-    });
+    const rows = usage.map((row) => ({ ...row, quietDays: row[ACTIVITIES[activity].days] }));
     return { rows, nextOffset, total: report[ACTIVITIES[activity].count], activity };
   }
 

@@ -14,9 +14,8 @@ import {
   render,
   segmented,
   sparkline,
-  topicUrl,
 } from "../kit/index.js";
-import { chartDays, csvButton, getCapacity, INTERVAL_MS, WEEK_DAYS } from "./capacity.js";
+import { chartDays, csvButton, getCapacity, INTERVAL_MS, topicCell, WEEK_DAYS } from "./capacity.js";
 import { addDays, shortDay } from "./days.js";
 
 const CHARTED_ROWS = 5;
@@ -66,7 +65,7 @@ function dailyValues(usage, measure, days) {
 function ownerCell(row) {
   const swatch = h("span", { class: "swatch", style: { color: `var(--${row.color})` } });
   if (row.isDeleted) return [swatch, row.label];
-  if (row.topic) return [swatch, h("a", { href: topicUrl(row.topic) }, row.topic)];
+  if (row.topic) return [swatch, topicCell(row)];
   return [
     swatch,
     config.namespace ? row.label : usageLink(row.label),
@@ -124,7 +123,8 @@ async function load({ limit, offset, sort: measure, descending }) {
       hasChanges: report.comparedDays > 0,
     };
   });
-  return { rows, nextOffset, report, query };
+  const total = { tenant: report.tenantCount, namespace: report.namespaceCount }[groupBy];
+  return { rows, nextOffset, total, report, query };
 }
 
 function measureTiles(report, sorted) {
@@ -176,7 +176,8 @@ function drawChart(chart, { rows, report, query: { sort: measure } }) {
     const charted = series.reduce((sum, { values }) => sum + values[index], 0);
     return Math.max(0, Math.round(total - charted));
   });
-  if (others.some(Boolean)) series.push({ label: "Others", color: "border-strong", values: others });
+  const hasOthers = others.some(Boolean);
+  if (hasOthers) series.push({ label: "Others", color: "border-strong", values: others });
 
   const partialDays = new Set(report.recordedDays.filter((day) => !day.complete).map(({ day }) => day));
   chart.update({
@@ -187,8 +188,9 @@ function drawChart(chart, { rows, report, query: { sort: measure } }) {
   });
   render(
     byId("usage-chart-heading"),
-    `${MEASURES[measure].label} by day `,
-    partialDays.size > 0 && h("span", { class: "muted" }, "Pale days are incomplete"),
+    `${MEASURES[measure].label} by day`,
+    hasOthers && h("span", { class: "muted" }, " · Grey stands for all others"),
+    partialDays.size > 0 && h("span", { class: "muted" }, " · Pale days are incomplete"),
   );
 }
 
