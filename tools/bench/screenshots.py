@@ -61,7 +61,7 @@ def capture_part(page: Page, first: str, last: str, path: Path) -> None:
     page.set_viewport_size({"width": 1440, "height": bottom})
     page.evaluate(DRAWN)
 
-    content, start = page.locator("main").bounding_box(), page.locator(first).bounding_box()
+    content, start = page.locator("#content").bounding_box(), page.locator(first).bounding_box()
     assert content is not None
     assert start is not None
     top = max(0, start["y"] - MARGIN_PX)
