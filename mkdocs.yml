@@ -158,6 +158,7 @@ nav:
       - Autoscaling:
           - design/autoscaling.md
           - design/load-pipeline.md
+          - design/advice.md
           - design/stats.md
           - design/capacity-report.md
       - Replication:

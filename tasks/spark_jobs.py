@@ -28,7 +28,7 @@ from scalable.domain.errors import JobBusy, JobNotFound, LeaseLost
 from scalable.domain.jobs import Counts, JobKind, JobState
 from scalable.locations import STORAGE_SETTING, check_storage, list_names
 from scalable.metadata.jobs import JobRecord
-from scalable.services import jobs, reports
+from scalable.services import advice, jobs, reports
 from scalable.services.jobs import JobAction
 from spark.master import WITHHELD
 from tasks.monitoring import runner_name
@@ -222,9 +222,9 @@ def build_arguments(job: JobRecord) -> list[str]:
     shutil.rmtree(directory, ignore_errors=True)
     directory.mkdir(parents=True, exist_ok=True)
     if job.kind is JobKind.DAILY_REPORT:
-        path = directory / "thresholds.json"
-        path.write_bytes(msgspec.json.encode(reports.list_thresholds()))
-        arguments.append(f"--thresholds={path}")
+        path = directory / "policies.json"
+        path.write_bytes(msgspec.json.encode(advice.export_policies()))
+        arguments.append(f"--policies={path}")
     arguments += [f"--profile={name}" for name in job.options.get("profiles", ())]
     for name, fields in job.options.get("policies", {}).items():
         path = directory / f"{name}.json"

@@ -6,20 +6,22 @@ from itertools import islice
 from typing import Any, NamedTuple
 
 import msgspec
-from django.db.models import Count, F, Max, Q, QuerySet, Sum
+from django.db.models import Count, Max, Q, QuerySet, Sum
+from msgspec import structs
 
 from scalable.domain.reports import Order, TopicDay
 from scalable.models import DailyReport, LoadGap, Topic, TopicReport
 
 ROWS_PER_STATEMENT = 200
 KEPT_GAP_DAYS = 1_000
-_SUMMED = ("messages", "overloaded_minutes", "segment_hours", "needed_hours", "saved_hours")
+_SUMMED = ("messages", "overloaded_minutes")
+_RETIRED_COLUMNS = dict.fromkeys(("segment_hours", "needed_hours", "saved_hours"), 0)
+_RETIRED_FIELDS = {**_RETIRED_COLUMNS, "peak_demand": 0, "late_minutes": 0}
+"""Processes of version 0.4 require these."""
 _ORDERS: Mapping[Order, str] = {
     "messages": "messages",
     "peakLoad": "peak_load",
     "overloadedMinutes": "overloaded_minutes",
-    "segmentHours": "segment_hours",
-    "savedHours": "saved_hours",
 }
 _decode = msgspec.json.Decoder(TopicDay).decode
 
@@ -34,6 +36,7 @@ class ReportRecord(NamedTuple):
     step_ms: int
     unreadable_files: int
     lacks_samples: bool
+    replayed_from_ms: int | None
 
 
 class Totals(NamedTuple):
@@ -44,23 +47,19 @@ class Totals(NamedTuple):
     peak_load: float = 0
     messages: float = 0
     overloaded_minutes: float = 0
-    segment_hours: float = 0
-    needed_hours: float = 0
-    saved_hours: float = 0
 
 
 def replace(report: ReportRecord, lines: Iterable[bytes]) -> None:
     """Store a day's report, without the topics that no longer exist. Raises msgspec.DecodeError."""
     DailyReport.objects.filter(day=report.day).delete()
     stored = DailyReport.objects.create(**report._asdict())
-    # After a restore from a backup, another topic can have an incarnation that is in the history.
-    names = Topic.objects.values_list("pk", "namespace__tenant", "namespace__name", "name")
-    existing = {key: f"topic://{tenant}/{namespace}/{name}" for key, tenant, namespace, name in names}
+    existing = read_topic_names()
     rows = (
         TopicReport(
             report=stored,
             topic_id=day.incarnation,
-            content=msgspec.json.encode(day).decode(),
+            content=msgspec.json.encode({**structs.asdict(day), **_RETIRED_FIELDS}).decode(),
+            **_RETIRED_COLUMNS,
             **{name: getattr(day, name) for name in ("peak_load", *_SUMMED)},
         )
         for day in map(_decode, lines)
@@ -68,6 +67,15 @@ def replace(report: ReportRecord, lines: Iterable[bytes]) -> None:
     )
     while batch := list(islice(rows, ROWS_PER_STATEMENT)):
         TopicReport.objects.bulk_create(batch)
+
+
+def read_topic_names() -> dict[int, str]:
+    """Return each topic's name by incarnation.
+
+    After a restore from a backup, another topic can have an incarnation that is in the history.
+    """
+    names = Topic.objects.values_list("pk", "namespace__tenant", "namespace__name", "name")
+    return {key: f"topic://{tenant}/{namespace}/{name}" for key, tenant, namespace, name in names}
 
 
 def delete_old(*, keep: int) -> None:
@@ -86,6 +94,10 @@ def add_gap(*, first: date, last: date) -> None:
 
 def has_gap(day: date) -> bool:
     return LoadGap.objects.filter(day=day).exists()
+
+
+def list_gaps() -> list[date]:
+    return list(LoadGap.objects.order_by("day").values_list("day", flat=True))
 
 
 def list_reports() -> list[ReportRecord]:
@@ -112,25 +124,6 @@ def page(
 ) -> list[TopicDay]:
     rows = _rows(topics, day).order_by(f"{'-' if descending else ''}{_ORDERS[sort]}", "topic_id")
     return [_decode(content) for content in rows.values_list("content", flat=True)[offset : offset + limit]]
-
-
-def list_worst(topics: QuerySet[Topic], day: date, *, limit: int) -> list[tuple[TopicDay, Any, Any]]:
-    """Return up to `limit` of the most overloaded topics, and then as many of the most oversized.
-
-    Each comes with its policy override and its namespace's.
-    """
-    rows = _rows(topics, day).values_list(
-        "content", "topic__auto_scale_policy", "topic__namespace__auto_scale_policy"
-    )
-    overloaded = rows.filter(overloaded_minutes__gt=0).order_by("-overloaded_minutes", "topic_id")
-    oversized = rows.filter(overloaded_minutes=0).order_by(F("needed_hours") - F("segment_hours"), "topic_id")
-    found = (*overloaded[:limit], *oversized[:limit])
-    return [(_decode(content), own, inherited) for content, own, inherited in found]
-
-
-def list_policies() -> list[tuple[int, Any, Any]]:
-    """Return each topic's incarnation, its policy override and its namespace's."""
-    return list(Topic.objects.values_list("pk", "auto_scale_policy", "namespace__auto_scale_policy"))
 
 
 def _rows(topics: QuerySet[Topic], day: date) -> QuerySet[TopicReport]:

@@ -36,7 +36,7 @@ from scalable.models.replication import (
     ReplicationSource,
     SubscriptionReplication,
 )
-from scalable.models.reports import DailyReport, LoadGap, TopicReport
+from scalable.models.reports import DailyReport, LoadGap, TopicReport, TopicVerdict
 from scalable.models.schemas import TopicSchema
 from scalable.models.stats import StatsGap, SubscriptionDelta, SubscriptionStats, TopicDelta, TopicStats
 from scalable.models.subscriptions import (
@@ -130,6 +130,7 @@ __all__ = [
     "TopicSchema",
     "TopicStats",
     "TopicTombstone",
+    "TopicVerdict",
     "UsageStep",
     "Webhook",
     "WebhookDelivery",

@@ -6,7 +6,10 @@ from scalable.models.topics import Topic
 
 
 class DailyReport(models.Model):
-    """The latest report of a day. Its points lie `step_ms` apart, between `from_ms` and `to_ms`."""
+    """The latest report of a day. Its points lie `step_ms` apart, between `from_ms` and `to_ms`.
+
+    Its advice rests on the load since `replayed_from_ms`. A report of version 0.4 has neither.
+    """
 
     day = models.DateField(primary_key=True)
     created_at_ms = models.BigIntegerField()
@@ -15,6 +18,7 @@ class DailyReport(models.Model):
     step_ms = models.IntegerField()
     unreadable_files = models.IntegerField()
     lacks_samples = models.BooleanField(db_default=False)
+    replayed_from_ms = models.BigIntegerField(null=True)
 
     def __str__(self) -> str:
         return str(self.day)
@@ -41,6 +45,7 @@ class TopicReport(models.Model):
     messages = models.FloatField()
     peak_load = models.FloatField()
     overloaded_minutes = models.FloatField()
+    # Only version 0.4 reads these three.
     segment_hours = models.FloatField()
     needed_hours = models.FloatField()
     saved_hours = models.FloatField()
@@ -48,3 +53,19 @@ class TopicReport(models.Model):
 
     def __str__(self) -> str:
         return f"{self.topic_id} on {self.report_id}"
+
+
+class TopicVerdict(models.Model):
+    """A report's advice for a topic, or the reason why it has none. `content` and `topic` are as above.
+
+    `day` is no foreign key, because version 0.4 deletes reports without knowing this table.
+    """
+
+    day = models.DateField(db_index=True)
+    topic = models.ForeignKey(Topic, on_delete=models.CASCADE, related_name="verdicts", db_constraint=False)
+    rank = models.IntegerField()
+    has_advice = models.BooleanField()
+    content = models.TextField()
+
+    def __str__(self) -> str:
+        return f"{self.topic_id} on {self.day}"

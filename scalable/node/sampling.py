@@ -7,6 +7,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
+from math import ceil
 from operator import add
 
 from scalable.domain.access import SYSTEM_TENANT
@@ -52,6 +53,10 @@ MAX_WAITING_BYTES = 64 * 1024
 """Small batches are sampled together and later, so that this does not delay the delivery of each one."""
 
 
+def has_readable_keys(header: BatchHeader) -> bool:
+    return header.mode is Mode.KEYED and header.uncompressed_bytes <= MAX_KEY_BATCH_BYTES
+
+
 class HotKeySampler:
     """Decodes batch keys at a rate limited by a token bucket."""
 
@@ -63,11 +68,7 @@ class HotKeySampler:
 
     def keys(self, batch: bytes, header: BatchHeader) -> list[str]:
         """Return the sampled keys of a batch, or an empty list if it is skipped."""
-        if (
-            header.mode is not Mode.KEYED
-            or header.uncompressed_bytes > MAX_KEY_BATCH_BYTES
-            or not self._has_budget()
-        ):
+        if not has_readable_keys(header) or not self._has_budget():
             return []
         keys: list[str] = []
         try:
@@ -240,7 +241,10 @@ class SegmentCounts:
     parts: list[int] = field(default_factory=lambda: [0] * PARTS)
     spans: dict[Span, int] = field(default_factory=dict)
     keys: HotKeys | None = None
-    """Keys sampled from incoming messages."""
+    """Keys sampled from the incoming messages that are neither `keyless` nor `unread`."""
+    keyless: int = 0
+    unread: int = 0
+    """Messages whose keys are never sampled."""
 
     def add_in(self, messages: int, size: int, *, parts: Sequence[int] | None, span: Span) -> None:
         """Count a stored batch."""
@@ -384,8 +388,14 @@ class Sampler:
             span = (header.hash_min, header.hash_max)
             counts.add_in(header.count, len(publish.batch), parts=publish.parts, span=span)
             counts.work_us += self.work.add_batch(source, STORED_BATCH_US, header.count, len(publish.batch))
-            if publish.transaction_id is None:  # Hot keys are shown to users, and these may be aborted.
+
+            if header.mode is Mode.KEYLESS:
+                counts.keyless += header.count
+            # Hot keys are shown to users, and a transaction may be aborted.
+            elif publish.transaction_id is None and has_readable_keys(header):
                 counts.add_keys(self._key_sampler.keys(publish.batch, header))
+            else:
+                counts.unread += header.count
 
     def count_out(
         self,
@@ -635,10 +645,18 @@ def _sample(
 
 
 def _key_counts(counts: SegmentCounts) -> KeyCounts | None:
-    if counts.keys is None:
+    """Return the hot keys, with counts that are shares of all incoming messages, with or without a key."""
+    readable = counts.messages_in - counts.keyless - counts.unread
+    if not counts.messages_in or (readable and counts.keys is None):
         return None
-    top = counts.keys.top(MAX_HOT_KEYS)
-    return KeyCounts(seen=top.seen, error=top.error, counts=top.counts)
+
+    top = (counts.keys or HotKeys()).top(MAX_HOT_KEYS)
+    sampled_share = top.seen / readable if readable else 1
+    return KeyCounts(
+        seen=round(counts.messages_in * sampled_share),
+        error=top.error + ceil(counts.unread * sampled_share),  # The unread messages can have any key.
+        counts=top.counts,
+    )
 
 
 def _earliest(*times_ms: int | None) -> int | None:

@@ -123,18 +123,25 @@ def resample(periods: Sequence[Period]) -> Series:
     return rates
 
 
-def replay_policy(recording: Recording, policy: AutoScalePolicy, *, on_step: Callable[[], None]) -> PolicyRun:
-    """Simulate a policy with at most MAX_SEGMENTS segments. `on_step` can raise to stop the simulation."""
-    policy = replace(
+def limit_segments(policy: AutoScalePolicy) -> AutoScalePolicy:
+    """Return the policy with no segment count above MAX_SEGMENTS."""
+    return replace(
         policy,
-        split_msg_rate_in_threshold=recording.as_message_rate(policy.split_thresholds),
-        merge_msg_rate_in_threshold=recording.as_message_rate(policy.merge_thresholds),
         min_segments=min(policy.min_segments, MAX_SEGMENTS),
         max_segments=min(policy.max_segments, MAX_SEGMENTS),
         schedules=tuple(
             msgspec.structs.replace(schedule, min_segments=min(schedule.min_segments, MAX_SEGMENTS))
             for schedule in policy.schedules
         ),
+    )
+
+
+def replay_policy(recording: Recording, policy: AutoScalePolicy, *, on_step: Callable[[], None]) -> PolicyRun:
+    """Simulate a policy with at most MAX_SEGMENTS segments. `on_step` can raise to stop the simulation."""
+    policy = replace(
+        limit_segments(policy),
+        split_msg_rate_in_threshold=recording.as_message_rate(policy.split_thresholds),
+        merge_msg_rate_in_threshold=recording.as_message_rate(policy.merge_thresholds),
     )
     config = ReplayConfig(
         step_seconds=STEP_MS / 1000,

@@ -224,6 +224,23 @@ def from_histograms(histograms: Iterable[tuple[HashRange, Series]]) -> KeyDistri
     return KeyDistribution("recorded", np.concatenate([[0.0], np.cumsum(loads / loads.sum())]))
 
 
+def with_dominant_key(keys: KeyDistribution) -> KeyDistribution:
+    """If one of 32 equal bins has most of the load, put its excess on a single hash.
+
+    Hashing spreads keys evenly, so that load is one key's. A histogram alone would let splits divide it.
+    """
+    loads = np.diff(keys.below).reshape(32, -1)
+    by_bin = loads.sum(axis=1)
+    hottest = int(by_bin.argmax())
+    if by_bin[hottest] <= 0.5:
+        return keys
+
+    others, peak = float(np.median(by_bin)), int(loads[hottest].argmax())
+    loads[hottest] = others / loads.shape[1]
+    loads[hottest, peak] += by_bin[hottest] - others
+    return KeyDistribution(keys.name, np.concatenate([[0.0], np.cumsum(loads)]))
+
+
 def _from_weights(name: str, keys: list[str], weights: Series) -> KeyDistribution:
     loads = np.zeros(KEYSPACE_SIZE)
     np.add.at(loads, [segment_hash(key_hash(key)) for key in keys], weights / weights.sum())

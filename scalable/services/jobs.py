@@ -130,10 +130,11 @@ def _cancel_if_revoked(job: JobRecord) -> bool:
 def import_report(*, job_id: str, runner: str, result: Mapping[str, Any]) -> None:
     """Store a daily report if the worker still owns its job. Raises OSError or msgspec.DecodeError."""
     topics = locations.read_bytes(result["report"])
+    verdicts = locations.read_bytes(result["advice"]) if "advice" in result else b""
     with suppress(JobNotFound, LeaseLost), transaction.atomic():
         # This locks the job, so its lease cannot expire during a long import.
         job_metadata.heartbeat(job_id, runner=runner, counts=job_metadata.read(job_id).counts)
-        reports.store_report(result=result, topics=topics)
+        reports.store_report(result=result, topics=topics, verdicts=verdicts)
 
 
 def import_capacity_report(*, job_id: str, runner: str, location: str) -> None:

@@ -3,7 +3,6 @@
 from collections.abc import Mapping
 from datetime import date, datetime
 from io import BytesIO
-from math import isfinite
 from typing import Any, NamedTuple
 
 from django.conf import settings
@@ -11,20 +10,16 @@ from django.db import transaction
 from msgspec import structs
 
 from scalable.domain.access import Permission, Scope, Subject
-from scalable.domain.autoscale.policy import AutoScalePolicy
 from scalable.domain.errors import ReportNotFound
 from scalable.domain.names import TopicName
-from scalable.domain.reports import Order, Recommendation, TopicDay, recommend
-from scalable.metadata import load, reports
+from scalable.domain.reports import Order, TopicDay
+from scalable.metadata import advice, load, reports
 from scalable.metadata.access import TopicSelector
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.reports import ReportRecord, Totals
 from scalable.services.access import authorization
-from scalable.services.policies import MALFORMED_POLICY_ERRORS, resolve_auto_scale_policy
 
 KEPT_REPORTS = 31
-MAX_CANDIDATES = 100
-MAX_RECOMMENDATIONS = 12
 
 
 class Summary(NamedTuple):
@@ -60,18 +55,9 @@ def today() -> date:
     return database_now().astimezone(settings.SCALABLE_HISTORY_ZONE).date()
 
 
-def list_thresholds() -> dict[int, list[float]]:
-    """Return the split thresholds by incarnation. Spark needs them, and has no access to the database."""
-    return {
-        incarnation: list(policy.split_thresholds.values())
-        for incarnation, own, inherited in reports.list_policies()
-        if (policy := _resolve(own, inherited)) and all(map(isfinite, policy.split_thresholds.values()))
-    }
-
-
 @transaction.atomic
-def store_report(*, result: Mapping[str, Any], topics: bytes) -> None:
-    """Replace a day's report with a job's result and its `TOPICS_FILE`. Raises msgspec.DecodeError."""
+def store_report(*, result: Mapping[str, Any], topics: bytes, verdicts: bytes = b"") -> None:
+    """Replace a day's report with a job's result and its two files. Raises msgspec.DecodeError."""
     day, until_ms = date.fromisoformat(result["day"]), result.get("recordedUntilMs")
     report = ReportRecord(
         day=day,
@@ -81,9 +67,13 @@ def store_report(*, result: Mapping[str, Any], topics: bytes) -> None:
         step_ms=result["stepMs"],
         unreadable_files=len(result["unreadable"]),
         lacks_samples=reports.has_gap(day) or (until_ms is not None and _to_day(until_ms) <= day),
+        replayed_from_ms=result.get("replayedFromMs"),
     )
     reports.replace(report, BytesIO(topics))
+    advice.replace(day, BytesIO(verdicts))
+
     reports.delete_old(keep=KEPT_REPORTS)
+    advice.delete_without_report()
 
 
 def list_reports(*, subject: Subject, selector: TopicSelector) -> list[Summary]:
@@ -94,19 +84,6 @@ def list_reports(*, subject: Subject, selector: TopicSelector) -> list[Summary]:
 def get_report(*, subject: Subject, selector: TopicSelector, day: date) -> Summary:
     """Raises ReportNotFound."""
     return _summarize([_find(day)], subject, selector)[0]
-
-
-def list_recommendations(
-    *, subject: Subject, selector: TopicSelector, day: date
-) -> list[tuple[TopicDay, Recommendation]]:
-    """Compare a day with the present policies, so that advice disappears once it has been followed."""
-    topics = selector.select(authorization.visible_scopes(subject=subject))
-    found = [
-        (_hide_keys(topic, subject), recommendation)
-        for topic, own, inherited in reports.list_worst(topics, day, limit=MAX_CANDIDATES)
-        if (policy := _resolve(own, inherited)) and (recommendation := recommend(topic, policy))
-    ]
-    return found[:MAX_RECOMMENDATIONS]
 
 
 def list_topics(
@@ -140,15 +117,10 @@ def _summarize(found: list[ReportRecord], subject: Subject, selector: TopicSelec
 
 
 def _hide_keys(topic: TopicDay, subject: Subject) -> TopicDay:
-    name = TopicName.parse(topic.topic)
+    return topic if may_see_keys(subject, topic.topic) else structs.replace(topic, keys=())
+
+
+def may_see_keys(subject: Subject, topic: str) -> bool:
+    name = TopicName.parse(topic)
     scope = Scope(name.tenant, name.namespace, name.name)
-    if authorization.has_permission(subject=subject, permission=Permission.READ, scope=scope):
-        return topic
-    return structs.replace(topic, keys=(), hot_key=None)
-
-
-def _resolve(own: Any, inherited: Any) -> AutoScalePolicy | None:
-    try:
-        return resolve_auto_scale_policy(own, inherited).policy
-    except MALFORMED_POLICY_ERRORS:  # The autoscaler reports it. The other topics still get their report.
-        return None
+    return authorization.has_permission(subject=subject, permission=Permission.READ, scope=scope)

@@ -10,13 +10,14 @@ from scalable.api.core.parsing import Query
 from scalable.api.rest.common import NamespaceText, TopicSelectorQuery
 from scalable.api.rest.router import Router
 from scalable.domain.access import Permission, Subject
+from scalable.domain.advice import Advice, Replayed
 from scalable.domain.autoscale.policy import AXES
 from scalable.domain.errors import InvalidParameter, ReportNotFound
 from scalable.domain.jobs import parse_day
 from scalable.domain.reports import DECIMALS, MAX_PAGE_SIZE, Order, TopicDay
 from scalable.metadata.access import TopicSelector
 from scalable.metadata.reports import Totals
-from scalable.services import reports
+from scalable.services import advice, reports
 from scalable.services.reports import Summary
 from scalable.wire import rest
 
@@ -48,20 +49,12 @@ def get_daily_report(day: str, query: ReportQuery, subject: Subject) -> rest.Dai
     """Get a day's totals and recommendations for the caller's topics."""
     selector = query.to_selector()
     summary = reports.get_report(subject=subject, selector=selector, day=_parse_day(day))
-    advised = reports.list_recommendations(subject=subject, selector=selector, day=summary.report.day)
+    verdicts = advice.list_verdicts(subject=subject, selector=selector, report=summary.report)
     return {
         **_serialize_summary(summary),
-        "recommendations": [
-            {
-                "topic": topic.topic,
-                "cause": each.cause,
-                "advice": each.advice,
-                "finding": each.finding,
-                "changes": dict(each.changes),
-                "key": topic.hot_key if each.cause == "hot_key" else None,
-            }
-            for topic, each in advised
-        ],
+        "replayedFromMs": summary.report.replayed_from_ms,
+        "recommendations": [_serialize_advice(topic, found) for topic, found in verdicts.advice],
+        "withoutAdvice": [{"topic": topic, "reason": reason} for topic, reason in verdicts.reasons],
     }
 
 
@@ -110,14 +103,32 @@ def _serialize_summary(summary: Summary) -> rest.ReportSummary:
     }
 
 
+def _serialize_advice(topic: str, found: Advice) -> rest.Recommendation:
+    return {
+        "topic": topic,
+        "cause": found.cause,
+        "advice": found.advice,
+        "finding": found.finding,
+        "changes": found.changes,
+        "key": found.key,
+        "replayedMinutes": found.replayed_minutes,
+        "before": _serialize_replayed(found.before) if found.before else None,
+        "after": _serialize_replayed(found.after) if found.after else None,
+    }
+
+
+def _serialize_replayed(replayed: Replayed) -> rest.ReplayedPolicy:
+    return {
+        "overloadedMinutes": round(replayed.overloaded_minutes, DECIMALS),
+        "segmentHours": round(replayed.segment_hours, DECIMALS),
+    }
+
+
 def _serialize_measures(measured: Totals | TopicDay) -> rest.ReportMeasures:
     return {
         "messages": round(measured.messages),
         "peakLoad": round(measured.peak_load, DECIMALS),
         "overloadedMinutes": round(measured.overloaded_minutes, DECIMALS),
-        "segmentHours": round(measured.segment_hours, DECIMALS),
-        "neededHours": round(measured.needed_hours, DECIMALS),
-        "savedHours": round(measured.saved_hours, DECIMALS),
     }
 
 

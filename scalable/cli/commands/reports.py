@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from datetime import date
-from typing import Any, get_args
+from typing import Any, Literal, get_args
 
 import click
 
@@ -16,6 +16,15 @@ from scalable.domain.reports import MAX_PAGE_SIZE, Order
 from scalable.wire import rest
 
 MEASURES = get_args(Order)
+REPLAYED_MEASURES: tuple[Literal["overloadedMinutes", "segmentHours"], ...] = (
+    "overloadedMinutes",
+    "segmentHours",
+)
+REASONS = {
+    "no_improvement": "no change to its policy helped in the replay",
+    "not_reproduced": "the replay does not reproduce what was recorded",
+    "time_limit": "the job had no time left to replay it",
+}
 
 optional_target = click.argument("target", type=TARGET, required=False)
 day_option = click.option("--day", type=DAY, help="Date of the report. Defaults to the latest.")
@@ -77,11 +86,28 @@ def topics(
 @day_option
 @with_admin
 def recommendations(invocation: Invocation, admin: Admin, target: Target | None, day: date | None) -> None:
-    """List what to change, judging by a day's load."""
+    """List the policy changes that helped in a replay of the last week's load."""
     report = admin.get_daily_report(day or _latest_day(admin), **_select(target))
-    columns = ("topic", "advice", "finding", "changes", "key")
-    invocation.output.rows(report["recommendations"], columns, empty="No recommendations.")
+    found = report["recommendations"]
+    rows = found if invocation.output.as_json else [{**row, **_describe_replay(row)} for row in found]
+    columns = ("topic", "advice", "finding", "changes", "key", "replayed", *REPLAYED_MEASURES)
+    invocation.output.rows(rows, columns, empty="No recommendations.")
+
+    if report.get("replayedFromMs") is None:
+        invocation.output.warn("This report comes from version 0.4, which does not check advice.")
+    for skipped in report.get("withoutAdvice", ()):
+        reason = REASONS.get(skipped["reason"], skipped["reason"])
+        invocation.output.warn(f"{skipped['topic']} has no advice, because {reason}.")
     _warn_if_incomplete(invocation, report)
+
+
+def _describe_replay(recommendation: rest.Recommendation) -> dict[str, str]:
+    before, after = recommendation.get("before"), recommendation.get("after")
+    if not (before and after):
+        return {}
+
+    changes = {name: f"{round(before[name], 1):g} -> {round(after[name], 1):g}" for name in REPLAYED_MEASURES}
+    return {"replayed": f"{recommendation['replayedMinutes'] / 60:.3g} h", **changes}
 
 
 def _warn_if_incomplete(invocation: Invocation, report: rest.ReportSummary) -> None:

@@ -1,8 +1,8 @@
 """Daily load reports."""
 
-from typing import NotRequired, TypedDict
+from typing import Any, NotRequired, TypedDict
 
-from scalable.domain.reports import Cause
+from scalable.domain.advice import Cause, Reason
 from scalable.wire.rest.common import Page
 
 
@@ -10,16 +10,12 @@ class ReportMeasures(TypedDict):
     """A day's numbers for one topic, or added up over several. Minutes without traffic are left out.
 
     `peakLoad` is the highest ratio of a segment's rate to its split threshold, and `overloadedMinutes` is the
-    time with a segment above 1. `neededHours` are the segment-hours of a perfect fit. `savedHours` compares
-    `segmentHours` with keeping the day's highest segment count throughout.
+    time with a segment above 1.
     """
 
     messages: int
     peakLoad: float
     overloadedMinutes: float
-    segmentHours: float
-    neededHours: float
-    savedHours: float
 
 
 class ReportSummary(ReportMeasures):
@@ -46,9 +42,18 @@ class DailyReports(TypedDict):
     reports: list[ReportSummary]
 
 
+class ReplayedPolicy(TypedDict):
+    """The result of running a policy on a topic's recorded load, idle time included."""
+
+    overloadedMinutes: float
+    segmentHours: float
+
+
 class Recommendation(TypedDict):
     """Advice for a topic. `changes` has the fields to add to its policy, if that can help.
 
+    `before` and `after` are the replays of the last `replayedMinutes` without and with the advice. They are
+    null for a hot key, which no policy can help. Nodes of version 0.4 omit these three.
     `key` names a hot key to a caller that may read the topic.
     """
 
@@ -56,14 +61,35 @@ class Recommendation(TypedDict):
     cause: Cause
     advice: str
     finding: str
-    changes: dict[str, int | bool]
+    changes: dict[str, Any]
     key: str | None
+    replayedMinutes: NotRequired[int]
+    before: NotRequired[ReplayedPolicy | None]
+    after: NotRequired[ReplayedPolicy | None]
+
+
+class TopicWithoutAdvice(TypedDict):
+    """A topic that looks overloaded or oversized, but gets no advice.
+
+    With `no_improvement`, no change helped in the replay. With `not_reproduced`, the replay of the present
+    policy differs from what was recorded. With `time_limit`, the job had no time left for the topic.
+    """
+
+    topic: str
+    reason: Reason
 
 
 class DailyReport(ReportSummary):
-    """A day's totals, and the most urgent recommendations for the topics' present policies."""
+    """A day's totals, and the advice for the topics whose policy has not changed since, most urgent first.
+
+    The advice rests on the load from `replayedFromMs` to `toMs`. Each list has at most 100 topics.
+    A report that version 0.4 created has no advice, and its `replayedFromMs` is null.
+    Nodes of version 0.4 omit that field and `withoutAdvice`.
+    """
 
     recommendations: list[Recommendation]
+    replayedFromMs: NotRequired[int | None]
+    withoutAdvice: NotRequired[list[TopicWithoutAdvice]]
 
 
 class ReportPoint(TypedDict):

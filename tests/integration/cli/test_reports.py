@@ -14,19 +14,24 @@ from scalable.services import jobs
 from scalable.services.controller import sessions
 from tests.support.capacity import list_days, running_out, store_capacity, topic_usage
 from tests.support.cli import Command
-from tests.support.reports import AT_LIMIT, create_topic, store_report, topic_day
+from tests.support.reports import AT_LIMIT, RAISE_LIMIT, create_topic, store_report, topic_day, verdict
 
-ORDERS = "public/default/orders"
+ORDERS, CLICKS = "public/default/orders", "public/default/clicks"
 
 
 def test_commands_read_the_latest_report_unless_given_a_day(command: Command) -> None:
     assert "no daily report" in command("reports", "topics").err
     incarnation = create_topic(ORDERS, maxSegments=2)
-    store_report(date(2025, 3, 5), topic_day(ORDERS, incarnation, **AT_LIMIT))
+    create_topic(CLICKS)
+    verdicts = [verdict(ORDERS, RAISE_LIMIT), verdict(CLICKS, reason="time_limit")]
+    store_report(date(2025, 3, 5), topic_day(ORDERS, incarnation, **AT_LIMIT), verdicts=verdicts)
     store_report(date(2025, 3, 4), topic_day(ORDERS, incarnation, messages=7))
     assert [day["messages"] for day in command("-o", "json", "reports", "list").body] == [7, 1_000]
     assert command("-o", "json", "reports", "topics", ORDERS, "--day", "2025-03-04").body[0]["messages"] == 7
-    assert "Allow up to 4 segments" in command("reports", "recommendations", "public/default").text
+    recommendations = command("reports", "recommendations", "public/default")
+    assert "Allow up to 4 segments" in recommendations.text
+    assert "20 -> 0.5" in recommendations.text
+    assert f"{CLICKS} has no advice, because the job had no time left" in recommendations.err
     assert not command("reports", "topics").err
 
 

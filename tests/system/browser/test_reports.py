@@ -5,19 +5,30 @@ import time
 from datetime import date
 
 import pytest
+from msgspec import structs
 from playwright.async_api import expect
 
 from scalable.domain.jobs import Counts, JobState
 from scalable.domain.reports import KeyShare, Point
 from scalable.services import jobs
 from tests.support.console import Console
-from tests.support.reports import AT_LIMIT, create_topic, store_report, topic_day
+from tests.support.reports import (
+    AT_LIMIT,
+    RAISE_LIMIT,
+    blame_key,
+    create_topic,
+    store_report,
+    topic_day,
+    verdict,
+)
 from tests.support.scaling import record_history
 from tests.support.ws.peers import run_sync
 
 pytestmark = pytest.mark.slow
 
 ORDERS, CLICKS = "public/default/orders", "public/default/clicks"
+UNCHECKED = "public/default/views"
+WINDOW = {"name": "Peak, at :10 & =", "cron": "8,38 * * * *", "durationSeconds": 300, "minSegments": 4}
 RATES = [34_500.0] * 20
 KEY = "<b>big-customer</b>"
 
@@ -32,11 +43,17 @@ def record_day(day: date) -> None:
     orders = topic_day(
         ORDERS, create_topic(ORDERS, maxSegments=2, splitCooldownSeconds=30), messages=9_000, **load
     )
-    clicks = topic_day(
-        CLICKS, create_topic(CLICKS), hot_key=KEY, hot_key_minutes=20, keys=(KeyShare(KEY, 0.7, 0.8),), **load
-    )
+    clicks = topic_day(CLICKS, create_topic(CLICKS), keys=(KeyShare(KEY, 0.7, 0.8),), **load)
     record_history("orders", RATES)
-    store_report(day, orders, clicks, fromMs=from_ms, toMs=to_ms, createdAtMs=to_ms, unreadable=["a"])
+    create_topic(UNCHECKED)
+    advice = structs.replace(RAISE_LIMIT, changes={"maxSegments": 4, "schedules": [WINDOW]})
+    verdicts = [
+        verdict(ORDERS, advice),
+        verdict(CLICKS, blame_key(KEY)),
+        verdict(UNCHECKED, reason="time_limit"),
+    ]
+    times = {"fromMs": from_ms, "toMs": to_ms, "createdAtMs": to_ms}
+    store_report(day, orders, clicks, verdicts=verdicts, unreadable=["a"], **times)
 
 
 async def test_create_report_and_apply_its_recommendation(console: Console) -> None:
@@ -57,6 +74,9 @@ async def test_create_report_and_apply_its_recommendation(console: Console) -> N
     await expect(page.locator("#unreadable")).to_contain_text("This result is incomplete")
     await page.locator("#topics").get_by_role("link", name=CLICKS).click()
     await expect(page.locator("#topic-facts li")).to_have_text(f"{KEY}70% to 80%")
+    await expect(page.locator(".recommendation td.numeric")).to_have_text(["20 min", "30 s", "2", "3.9"])
+    await expect(page.locator("#recommendations")).to_contain_text("Based on 20 min of recorded load")
+    await expect(page.locator(".without-advice")).to_contain_text("time for replays ran out (1 topic)")
     await console.check_accessibility()
     await console.screenshot("reports")
 
@@ -74,12 +94,14 @@ async def test_create_report_and_apply_its_recommendation(console: Console) -> N
     assert console.topic("orders")["autoScalePolicy"]["maxSegments"] == 2
     await page.get_by_role("button", name="Review and save").click()
     await page.get_by_role("button", name="Save policy").click()
-    await expect(page.get_by_text("1 unsaved change")).to_be_hidden()
-    assert console.topic("orders")["autoScalePolicy"] == {"maxSegments": 4, "splitCooldownSeconds": 30}
+    await expect(page.get_by_text("2 unsaved changes")).to_be_hidden()
+    assert console.topic("orders")["autoScalePolicy"] == {
+        "maxSegments": 4,
+        "splitCooldownSeconds": 30,
+        "schedules": [WINDOW],
+    }
     await page.get_by_role("link", name="Capacity and usage").click()
-    await expect(page.locator(".recommendation h3")).to_have_text(
-        ["Spread the busiest key over several keys"]
-    )
+    await expect(page.locator(".recommendation h3")).to_have_text(["Spread the busiest key"])
 
 
 async def test_tenant_sees_its_own_topic_without_keys(console: Console) -> None:

@@ -1,7 +1,7 @@
 """Builders for synthetic load history."""
 
 from collections.abc import Sequence
-from datetime import UTC, datetime, time, timedelta
+from datetime import UTC, date, datetime, time, timedelta
 from pathlib import Path
 from typing import Any
 
@@ -38,12 +38,12 @@ def minute(topic: str, segment_id: int, number: int, rate: float, **fields: Any)
     return {**row, **fields}
 
 
-def record(directory: Path, *files: Sequence[Row]) -> Path:
+def record(directory: Path, *files: Sequence[Row], day: date = DAY) -> Path:
     """Write each sequence of rows as one history file."""
-    (directory / f"day={DAY}").mkdir(parents=True, exist_ok=True)
+    (directory / f"day={day}").mkdir(parents=True, exist_ok=True)
     for number, rows in enumerate(files):
         table = pa.Table.from_pylist(list(rows), schema=SCHEMA)
-        pq.write_table(table, directory / f"day={DAY}" / f"{number}.parquet", compression="zstd")
+        pq.write_table(table, directory / f"day={day}" / f"{number}.parquet", compression="zstd")
     return directory
 
 

@@ -1,5 +1,6 @@
 """Each caller reads its own part of the daily reports."""
 
+import json
 from datetime import date, timedelta
 from pathlib import Path
 from typing import Any
@@ -9,16 +10,27 @@ import pytest
 
 from scalable.domain.jobs import JobKind
 from scalable.domain.reports import KeyShare
-from scalable.services import jobs, load, reports
+from scalable.models import DailyReport, TopicReport, TopicVerdict
+from scalable.services import advice, jobs, load, reports
 from scalable.wire.load import ReportedStatus
 from tasks import spark_jobs
-from tests.support.reports import AT_LIMIT, create_topic, job_result, store_report, topic_day
+from tests.support.reports import (
+    AT_LIMIT,
+    RAISE_LIMIT,
+    blame_key,
+    create_topic,
+    job_result,
+    store_report,
+    topic_day,
+    verdict,
+)
 from tests.support.rest.client import ROOT, Rest
 
 DAY = date(2025, 3, 5)
 REPORTS = "/admin/v2/scalable-reports"
 REPORT = f"{REPORTS}/{DAY}"
 ORDERS, CLICKS = "public/default/orders", "public/default/clicks"
+NAMESPACE_POLICY = "/admin/v2/namespaces/public/default/scalableTopicAutoScalePolicy"
 KEY = "secret\0key"
 
 
@@ -27,10 +39,9 @@ def report(rest: Rest) -> None:
     keys = (KeyShare(KEY, 0.8, 0.9),)
     store_report(
         DAY,
-        topic_day(
-            ORDERS, create_topic(ORDERS), overloaded_minutes=30, hot_key_minutes=30, hot_key=KEY, keys=keys
-        ),
+        topic_day(ORDERS, create_topic(ORDERS), overloaded_minutes=30, keys=keys),
         topic_day(CLICKS, create_topic(CLICKS, maxSegments=2), messages=5_000, **AT_LIMIT),
+        verdicts=[verdict(ORDERS, blame_key(KEY)), verdict(CLICKS, RAISE_LIMIT)],
     )
 
 
@@ -60,9 +71,9 @@ def test_role_sees_only_its_topics_and_needs_read_for_keys(
     assert rest.call("POST", f"{ROOT}/{ORDERS}/permissions/shop", [permission]).status_code == 204
     assert shop.json(REPORTS)["reports"][0]["messages"] == shop.json(REPORT)["messages"] == 1_000
     assert names(shop, f"topic={CLICKS}") == []
-    (topic,), (advice,) = shop.json(f"{REPORT}/topics")["topics"], shop.json(REPORT)["recommendations"]
-    assert (advice["cause"], advice["key"]) == ("hot_key", key)
-    assert ("secret" in str(topic)) == ("secret" in str(advice)) == bool(key)
+    (topic,), (found,) = shop.json(f"{REPORT}/topics")["topics"], shop.json(REPORT)["recommendations"]
+    assert (found["cause"], found["key"]) == ("hot_key", key)
+    assert ("secret" in str(topic)) == ("secret" in str(found)) == bool(key)
 
 
 def test_new_topic_inherits_no_report(rest: Rest) -> None:
@@ -73,20 +84,54 @@ def test_new_topic_inherits_no_report(rest: Rest) -> None:
     assert names(rest) == []
 
 
-def test_thresholds_include_the_namespace_policy(rest: Rest) -> None:
-    rest.call(
-        "POST",
-        "/admin/v2/namespaces/public/default/scalableTopicAutoScalePolicy",
-        {"splitMsgRateOutThreshold": 9_000},
-    )
+def test_export_has_the_resolved_policies(rest: Rest) -> None:
+    rest.call("POST", NAMESPACE_POLICY, {"splitMsgRateOutThreshold": 9_000})
     incarnation = create_topic("public/default/own", splitMsgRateInThreshold=2_000)
-    assert reports.list_thresholds()[incarnation] == [2_000, 50e6, 9_000, 250e6]
+
+    groups = advice.export_policies().groups
+    (policy,) = (group.policy for group in groups if group.topics[0].incarnation == incarnation)
+    assert (policy["splitMsgRateInThreshold"], policy["splitMsgRateOutThreshold"]) == (2_000, 9_000)
+
+
+def advised(rest: Rest) -> list[str]:
+    return [found["topic"].removeprefix("topic://") for found in rest.json(REPORT)["recommendations"]]
+
+
+def test_advice_is_hidden_once_the_policy_has_changed(rest: Rest) -> None:
+    found = rest.json(REPORT)["recommendations"][1]
+    assert (found["before"], found["after"]) == (
+        {"overloadedMinutes": 20, "segmentHours": 2},
+        {"overloadedMinutes": 0.5, "segmentHours": 3.9},
+    )
+
+    assert rest.call("POST", f"{ROOT}/{CLICKS}/autoScalePolicy", found["changes"]).status_code == 204
+    assert advised(rest) == [ORDERS]
+
+    assert rest.call("POST", NAMESPACE_POLICY, {"splitCooldownSeconds": 5}).status_code == 204
+    assert advised(rest) == []
+
+
+def test_topics_without_advice_are_named_only_to_roles_that_may_look_them_up(rest: Rest) -> None:
+    store_report(DAY, verdicts=[verdict(CLICKS, reason="time_limit")])
+
+    assert rest.json(REPORT)["withoutAdvice"] == [{"topic": f"topic://{CLICKS}", "reason": "time_limit"}]
+    assert Rest("shop").json(REPORT)["withoutAdvice"] == []
+
+
+def test_reports_are_shared_with_version_0_4(rest: Rest) -> None:
+    required = {"peak_demand", "segment_hours", "needed_hours", "saved_hours", "late_minutes"}
+    assert json.loads(TopicReport.objects.earliest("pk").content).keys() >= required
+
+    DailyReport.objects.update(replayed_from_ms=None)  # An old worker has replaced the report.
+    assert (advised(rest), rest.json(REPORT)["replayedFromMs"]) == ([], None)
+    assert names(rest) == [CLICKS, ORDERS]
 
 
 def test_oldest_reports_are_deleted(rest: Rest, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reports, "KEPT_REPORTS", 1)
     store_report(DAY + timedelta(days=1), createdAtMs=2**42)
     assert [each["day"] for each in rest.json(REPORTS)["reports"]] == ["2025-03-06"]
+    assert not TopicVerdict.objects.exists()
 
 
 def report_progress(query: Any, *, hour: int, missing: int = 0, query_id: str = "q") -> None:

@@ -120,7 +120,24 @@ async def test_transactional_messages_count_as_load_but_not_as_hot_keys(
     async def busy_samples() -> list[dict[str, Any]]:
         return [each for message in await sample_messages() for each in message["samples"] if each["msgIn"]]
 
-    assert key not in json.dumps(await eventually(busy_samples))
+    (sample,) = await eventually(busy_samples)
+    assert sample["hotKeys"] == {"seen": 100, "error": 100, "counts": {}}
+
+
+async def test_share_of_a_key_includes_the_messages_without_one(
+    live_node: LiveNode, topic: topics.TopicRecord
+) -> None:
+    async def read_keys() -> list[dict[str, Any]]:
+        samples = await wait_for_samples(topic.incarnation, until=1)
+        busy = [sample for sample in samples if sample["msgIn"]]
+        return [sample["hotKeys"] for sample in busy] if sum(item["msgIn"] for item in busy) == 100 else []
+
+    async with AsyncProducer(live_node.url, NAME, live_node.admin_token) as producer:
+        await producer.send_batch([("heartbeat", "x"), *[(None, "x")] * 99])
+
+    sampled = await eventually(read_keys)
+    assert sum(keys["seen"] for keys in sampled) == 100
+    assert [keys["counts"] for keys in sampled if keys["counts"]] == [{"heartbeat": 1}]
 
 
 @pytest.mark.slow

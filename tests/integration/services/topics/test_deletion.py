@@ -51,7 +51,7 @@ from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey
 from scalable.wire.records.batch import Record, encode_batch
-from tests.support.reports import store_report, topic_day
+from tests.support.reports import store_report, topic_day, verdict
 from tests.support.scaling import evaluate_topic
 from tests.support.services.aged_topics import acknowledge, subscribe
 from tests.support.services.consumer_group import Group, elect_leader, new_node
@@ -135,7 +135,9 @@ def populate(topic: TopicRecord, node_id: Any) -> None:
     report(topic)
     # A day has one report, so each topic gets its own day.
     store_report(
-        date.fromordinal(730_000 + topic.incarnation % 1_000), topic_day(name.path, topic.incarnation)
+        date.fromordinal(730_000 + topic.incarnation % 1_000),
+        topic_day(name.path, topic.incarnation),
+        verdicts=[verdict(name.path, reason="time_limit")],
     )
     stats.store_measurements(
         measure(stats_schedule.schedule_measurement([topic.incarnation]), now_ms=1), at_ms=1

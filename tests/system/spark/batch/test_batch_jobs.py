@@ -1,7 +1,6 @@
 """The daily report, compaction and policy replay on synthetic history."""
 
-import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from datetime import timedelta
 from pathlib import Path
 
@@ -13,11 +12,13 @@ import pyarrow.parquet as pq
 import pytest
 from pyspark.sql import SparkSession
 
+from scalable.domain.advice import ExportedTopic, PolicyExport, PolicyGroup, Verdict
 from scalable.domain.reports import KeyShare, Point, TopicDay
 from scalable.locations import read_bytes
 from scalable.replay.studies import replay
 from scalable.replay.traces import ReplayConfig, uniform
 from spark.batch import compact, daily_report, policy_replay
+from spark.batch.runner import Result
 from spark.history import SCHEMA, read_history
 from tests.system.spark.recorded import DAY, START_MS, Row, minute, record
 
@@ -48,6 +49,7 @@ def sampled(seen: int, error: int, counts: Mapping[str, int]) -> Row:
 def report_rows() -> dict[str, list[Row]]:
     """Build the history of one topic for each case, still without its name."""
     half: Row = {"observed_ms": 30_000, "active_segments": 2}
+    hot = sampled(100, 5, {"DL": 60, "AA": 10})
     return {
         "growing": [
             *(minute("", 0, number, 150.0) for number in range(30)),
@@ -57,8 +59,9 @@ def report_rows() -> dict[str, list[Row]]:
         "default": [minute("", 0, 0, 150.0)],
         "extreme": [minute("", 0, 0, 150.0)],
         "fanned-out": [minute("", 0, 0, 10.0, msg_rate_out=1_000.0)],
-        "hot-key": two_segments("", 0, (200.0, 0.0), **sampled(100, 5, {"DL": 60, "AA": 10})),
-        "warm-key": [minute("", 0, 0, 110.0, **sampled(100, 5, {"DL": 60}))],
+        "hot-key": [row for number in range(3) for row in two_segments("", number, (200.0, 0.0), **hot)],
+        "warm-key": [minute("", 0, number, 110.0, **hot) for number in range(10)],
+        "reread": [minute("", 0, number, 10.0, msg_rate_out=2_000.0, **hot) for number in range(10)],
         "many-keys": [minute("", 0, 0, 1.0, **sampled(100, 9, {f"k{number}": 1 for number in range(12)}))],
         # Nodes sample every message at night, a tenth by day, and none in some minutes.
         "sampled": [
@@ -75,6 +78,33 @@ def report_rows() -> dict[str, list[Row]]:
     }
 
 
+def export_policies(ids: Mapping[str, int]) -> PolicyExport:
+    """Give most topics low thresholds and no autoscaling. One more topic is large, but has no traffic."""
+
+    def group(names: Iterable[str], thresholds: Sequence[float], **fields: object) -> PolicyGroup:
+        policy = {"enabled": False, "mergeMsgRateInThreshold": 1, "mergeMsgRateOutThreshold": 1, **fields}
+        for axis, threshold in zip(
+            ("MsgRateIn", "BytesRateIn", "MsgRateOut", "BytesRateOut"), thresholds, strict=True
+        ):
+            policy[f"split{axis}Threshold"] = threshold
+        topics = [
+            ExportedTopic(
+                topic=name, incarnation=ids.get(name, 99), segments=1 if name in ids else 8, created_at_ms=0
+            )
+            for name in names
+        ]
+        return PolicyGroup(policy, topics)
+
+    usual = [name for name in ids if name not in ("default", "extreme")]
+    return PolicyExport(
+        groups=(
+            group(usual, [100, 1e9, 500, 1e9]),
+            group(["extreme"], [5e-324, 1e308, 0, -1]),
+            group(["silent"], [100, 1e9, 500, 1e9], enabled=True, minSegments=8),
+        )
+    )
+
+
 @pytest.mark.slow
 def test_daily_report_measures_each_topic_against_its_own_thresholds(
     session: SparkSession, tmp_path: Path
@@ -84,10 +114,8 @@ def test_daily_report_measures_each_topic_against_its_own_thresholds(
     rows = [{**row, "topic": name, "incarnation": ids[name]} for name in cases for row in cases[name]]
     history = record(tmp_path / "history", rows)
     (history / f"day={DAY}" / "cut.parquet").write_bytes(b"PAR1")
-    thresholds = {number: [100, 1e9, 500, 1e9] for name, number in ids.items() if name != "default"}
-    thresholds[ids["extreme"]] = [5e-324, 1e308, 0, -1]
-    (path := tmp_path / "thresholds.json").write_text(json.dumps(thresholds))
-    arguments = [f"--day={DAY}", f"--history={history}", f"--into={tmp_path}", f"--thresholds={path}"]
+    (path := tmp_path / "policies.json").write_bytes(msgspec.json.encode(export_policies(ids)))
+    arguments = [f"--day={DAY}", f"--history={history}", f"--into={tmp_path}", f"--policies={path}"]
     result = daily_report.report(session, daily_report.parse_options(arguments, {}))
     days = {
         day.topic: day for day in msgspec.json.Decoder(TopicDay).decode_lines(read_bytes(result["report"]))
@@ -98,30 +126,38 @@ def test_daily_report_measures_each_topic_against_its_own_thresholds(
     assert (result["stepMs"], result["unreadable"]) == (120_000, [f"day={DAY}/cut.parquet"])
     check_load(days)
     check_keys(days)
+    check_advice(result)
 
 
 def check_load(days: Mapping[str, TopicDay]) -> None:
     growing = days["growing"]
-    assert (growing.minutes, growing.messages, growing.peak_demand) == (70, 684_000, 2.4)
-    assert (growing.overloaded_minutes, growing.late_minutes, growing.peak_load) == (40, 30, 1.5)
-    hours = growing.segment_hours, growing.needed_hours, growing.saved_hours
-    assert hours == pytest.approx((110 / 60, 2.5, 0.5))
+    assert (growing.minutes, growing.messages) == (70, 684_000)
+    assert (growing.overloaded_minutes, growing.peak_load) == (40, 1.5)
     assert (len(growing.points), growing.fewest_segments, growing.most_segments) == (35, 1, 2)
     assert growing.points[15] == Point(START_MS + 30 * 60_000, 150, 150, 200, 2, 0.75)
     assert (days["default"].overloaded_minutes, days["default"].points[0].capacity) == (0, 11_500)
     assert (days["fanned-out"].peak_load, days["fanned-out"].points[0].capacity) == (2, 5)
     splitting = days["splitting"]
-    assert (splitting.skew, splitting.overloaded_minutes, splitting.late_minutes) == (1, 1, 0.5)
+    assert (splitting.skew, splitting.overloaded_minutes) == (1, 1)
 
 
 def check_keys(days: Mapping[str, TopicDay]) -> None:
     hot = days["hot-key"]
-    assert (hot.hot_key, hot.hot_key_minutes, hot.skew) == ("DL", 1, 2)
+    assert hot.skew == 2
     assert hot.keys == (KeyShare("DL", 0.6, 0.65), KeyShare("AA", 0.1, 0.15))
-    assert days["warm-key"].hot_key is None
     assert len(days["many-keys"].keys) == daily_report.KEYS_PER_TOPIC
     assert days["sampled"].keys == (KeyShare("Y", 500 / 606, 530 / 606), KeyShare("X", 46 / 606, 76 / 606))
     assert [each.key for each in days[SPECIAL_NAME].keys] == sorted(SPECIAL_KEYS)
+
+
+def check_advice(result: Result) -> None:
+    verdicts = msgspec.json.Decoder(Verdict).decode_lines(read_bytes(result["advice"]))
+    advice = {verdict.topic: verdict.advice for verdict in verdicts if verdict.advice}
+
+    assert result["replayedFromMs"] == START_MS
+    assert (advice["hot-key"].cause, advice["hot-key"].key) == ("hot_key", "DL")
+    assert advice["warm-key"].changes == advice["reread"].changes == {"enabled": True}
+    assert "silent" not in advice, "shrinking needs a whole week"
 
 
 def test_jobs_say_that_the_day_has_no_history(session: SparkSession, tmp_path: Path) -> None:

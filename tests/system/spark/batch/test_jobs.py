@@ -23,8 +23,11 @@ from tests.support.processes import LiveNode, ProcessFactory
 from tests.support.reports import create_topic
 from tests.system.spark.recorded import DAY, Row, minute, record, slow_replay_rows
 from tests.system.spark.waiting import wait_until
+from tools.bench.advice import THRESHOLD, WEEK_MINUTES, batches, overloaded_minutes, record_minutes, run_topic
 from tools.usage_history import write_month
 
+BATCHES, OVERSIZED = "public/advised/batches", "public/advised/oversized"
+BATCH_LOAD = batches(minutes=360, every_minutes=60)
 JOB_TIMEOUT_SECONDS = 600
 """Generous for slow machines."""
 pytestmark = [
@@ -73,6 +76,45 @@ def wait_for_job(admin: Admin, job: rest.Job) -> rest.Job:
     return admin.get_job(job["jobId"])
 
 
+def record_batches() -> list[Row]:
+    """Create a topic with an hourly batch, and return the history of its first hours."""
+    incarnation = create_topic(BATCHES)
+    recorded = record_minutes(run_topic(BATCH_LOAD, {}))
+
+    rows = []
+    for number, (demand, segments) in enumerate(zip(recorded.demand, recorded.segments, strict=True)):
+        # In an overloaded minute, the first segment had all the load.
+        sharing = 1 if recorded.overload[number] else int(segments)
+        fields = {"incarnation": incarnation, "active_segments": int(segments)}
+        rows += [
+            minute(BATCHES, key, number, demand * THRESHOLD / sharing, **fields) for key in range(sharing)
+        ]
+    return rows
+
+
+def record_oversized_topic(data: Path) -> None:
+    """Create a topic with a high minimum, whose last message is a week old."""
+    last = minute(OVERSIZED, 0, -7 * 1_440, 1.0, incarnation=create_topic(OVERSIZED, minSegments=4))
+    record(data / "spark" / "load-report" / "history", [last], day=DAY - timedelta(days=7))
+
+
+def follow_advice(admin: Admin) -> None:
+    window, shrinking = admin.get_daily_report(DAY, namespace="public/advised")["recommendations"]
+    assert (window["cause"], window["replayedMinutes"]) == ("recurring_peak", 360)
+    assert (shrinking["changes"], shrinking["replayedMinutes"]) == ({"minSegments": 1}, WEEK_MINUTES)
+
+    for recommendation in (window, shrinking):
+        admin.set_policy(recommendation["topic"], recommendation["changes"])
+    assert admin.get_daily_report(DAY, namespace="public/advised")["recommendations"] == []
+
+    following_week = batches(minutes=WEEK_MINUTES, every_minutes=60, late_seconds=60)
+    for load in (BATCH_LOAD, following_week):
+        before, after = (
+            overloaded_minutes(run_topic(load, policy)) for policy in ({}, admin.get_policy(BATCHES) or {})
+        )
+        assert after < before / 10
+
+
 def test_worker_runs_every_job_kind(
     node: LiveNode,
     admin: Admin,
@@ -82,11 +124,13 @@ def test_worker_runs_every_job_kind(
     monkeypatch: pytest.MonkeyPatch,
     tmp_path: Path,
 ) -> None:
+    admin.create_namespace("public/advised")
     incarnation = create_topic("public/default/a", splitMsgRateInThreshold=20_000)
     rows = [
         minute("public/default/a", 0, number, 400.0 * number, incarnation=incarnation) for number in range(60)
     ]
-    write_history(tmp_path, rows[:30], rows[30:])
+    write_history(tmp_path, rows[:30], rows[30:] + record_batches())
+    record_oversized_topic(tmp_path)
     write_month(str(tmp_path / "spark"), last_day=DAY)
     report = admin.start_job("daily_report", {"day": str(DAY)})
     compaction = admin.start_job("compact")
@@ -103,13 +147,14 @@ def test_worker_runs_every_job_kind(
     assert compaction["startedAtMs"] is not None
     assert report["startedAtMs"] <= report["endedAtMs"] <= compaction["startedAtMs"]
     assert compaction["result"] == {"days": 1, "files": 2, "unreadable": []}
-    (topic,) = admin.list_topic_reports(DAY)
+    (topic,) = admin.list_topic_reports(DAY, namespace="public/default")
     assert (topic["topic"], topic["minutes"], topic["overloadedMinutes"]) == (
         "topic://public/default/a",
         60,
         9,
     )
-    assert admin.get_daily_report(DAY)["messages"] == 400 * 60 * sum(range(60))
+    assert admin.get_daily_report(DAY, namespace="public/default")["messages"] == 400 * 60 * sum(range(60))
+    follow_advice(admin)
     # The worker's export has replaced the generated topics and limits with those of this server.
     (deleted,) = admin.list_usage("acme/billing")
     assert (deleted["topic"], deleted["week"]["segmentHours"]) == (None, 2 * 24 * 7)
@@ -120,7 +165,7 @@ def test_worker_runs_every_job_kind(
     monkeypatch.setenv("SCALABLE_TOKEN", node.admin_token)
     replay = offline_command(
         *("-o", "json", "jobs", "policy-replay", "--day", str(DAY), "--profile", "pip-483"),
-        *("--policy", str(policy)),
+        *("--policy", str(policy), "--namespace", "public/default"),
     )
     assert replay.status == 0, replay.err
     policies = {each["policy"]: each for each in replay.body["result"]["policies"]}

@@ -11,9 +11,6 @@ const COLUMNS = [
   "overloadedMinutes",
   "fewestSegments",
   "mostSegments",
-  "segmentHours",
-  "neededHours",
-  "savedHours",
   "complete",
 ];
 const FORMATS = {

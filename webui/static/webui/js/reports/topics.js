@@ -78,8 +78,6 @@ export const TOPIC_COLUMNS = [
   measure("Messages", "messages", format.compact),
   measure("Peak load", "peakLoad", (load) => pill(format.percent(load), loadTone(load))),
   measure("Overloaded", "overloadedMinutes", formatMinutes),
-  measure("Segment-hours", "segmentHours", format.number),
-  measure("Saved", "savedHours", format.number),
 ];
 
 const between = (low, high) => (low === high ? low : `${low} to ${high}`);
@@ -128,7 +126,6 @@ function topicFacts(topic) {
       Imbalance: topic.skew ? `${format.number(topic.skew)}× the mean` : "Not measured",
       "Time with traffic": formatMinutes(topic.minutes),
       "Time overloaded": formatMinutes(topic.overloadedMinutes),
-      "Segment-hours": `${format.number(topic.segmentHours)} of ${format.number(topic.segmentHours + topic.savedHours)} at peak size`,
     }),
     h("h2", {}, "Busiest keys"),
     keyList(topic),

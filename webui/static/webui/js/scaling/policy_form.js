@@ -176,8 +176,8 @@ export function mountPolicyForm(element, target, onPreview = () => {}) {
   /** Fill in pairs of a name and a value, as unsaved changes. */
   async function propose(changes) {
     await loaded.promise;
-    for (const [name, text = ""] of changes) {
-      if (!fields.has(name) || name === "schedules") continue;
+    for (const [name, text] of changes) {
+      if (!fields.has(name) || (name === "schedules" && !isListOfObjects(text))) continue;
       fields.get(name).control.value = text;
       focus(name);
     }
@@ -185,6 +185,14 @@ export function mountPolicyForm(element, target, onPreview = () => {}) {
   }
 
   return { focus, propose };
+}
+
+function isListOfObjects(text) {
+  try {
+    return JSON.parse(text).every((item) => item && typeof item === "object");
+  } catch {
+    return false;
+  }
 }
 
 function policyField(name) {

@@ -52,7 +52,7 @@ function mount() {
   });
   form.focus(params.get("field"));
   const proposal = params.get("propose");
-  if (proposal) form.propose(proposal.split(",").map((pair) => pair.split("=")));
+  if (proposal) form.propose([...new URLSearchParams(proposal)]);
   params.set({ propose: null }); // A reload must not bring back a discarded change.
   onAction("simulate", () => form.focus("maxSegments"));
 }
