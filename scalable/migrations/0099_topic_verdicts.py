@@ -5,7 +5,7 @@ from django.db import migrations, models
 
 
 class Migration(migrations.Migration):
-    dependencies = [("scalable", "0096_usage_history")]
+    dependencies = [("scalable", "0098_load_resumed_at")]
 
     operations = [
         migrations.AddField(
