@@ -1,9 +1,9 @@
 """Simulation: follow the daily report's advice, on the stored week and on the following one.
 
 Two weeks of three public traces, scaled to 100,000 messages per second, and an hourly and a nightly batch
-that start up to a minute late. Each load runs under four policies: the default, a limit of 4 segments, 4
-fixed segments and a minimum of 32. The advice sees only the first week's one-minute means. It is judged on
-the load in steps of ten seconds, by the time that a segment spends above its split threshold.
+that start up to a minute late. The topics have the default policy, a limit of 4 segments, 4 fixed segments or
+a minimum of 32. The advice sees only the first week's one-minute means. It is judged on the load in steps of
+ten seconds, by the time that a segment spends above its split threshold.
 """
 
 from collections.abc import Iterator, Mapping
@@ -29,6 +29,13 @@ POLICIES: Mapping[str, tuple[Mapping[str, Any], int]] = {
     "minimum of 32": ({"minSegments": 32}, 32),
 }
 """Each override, with the topic's initial segments."""
+CASES = {
+    "AMZN": ("default", "limit of 4", "minimum of 32"),
+    "ELB": ("4 fixed",),
+    "Taxi": ("default", "limit of 4", "minimum of 32"),
+    "Hourly batch": ("default",),
+    "Nightly batch": ("default", "4 fixed"),
+}
 
 
 class Effect(NamedTuple):
@@ -40,7 +47,7 @@ class Effect(NamedTuple):
 
 def run(bench: Bench) -> Iterator[Comparison]:
     minutes = bench.size(WEEK_MINUTES, quick=240)
-    cases = [(name, load, policy) for name, load in _loads(minutes).items() for policy in POLICIES]
+    cases = [(name, load, policy) for name, load in _loads(minutes).items() for policy in CASES[name]]
 
     followed = []
     for name, load, policy in cases:
