@@ -13,7 +13,7 @@ from scalable.locations import HISTORY
 from tools.bench.browser import open_console
 from tools.bench.harness import Bench
 from tools.bench.runner import open_bench
-from tools.bench.screenshots import IMAGES, capture_part
+from tools.bench.screenshots import BELOW, DRAWN, IMAGES
 from tools.sandbox import LiveNode
 from tools.usage_history import TOPICS, write_month
 
@@ -58,7 +58,15 @@ def capture(node: LiveNode) -> None:
         page.wait_for_selector("#unused tbody")
         page.wait_for_selector("#usage-chart [aria-label*=':']")
         page.wait_for_load_state("networkidle")
-        capture_part(page, ".page-header", "#unused-card", IMAGES / "capacity-report.png")
+
+        bottom = page.evaluate(BELOW, "#unused-card")
+        page.set_viewport_size({"width": 1440, "height": bottom})
+        page.evaluate(DRAWN)
+
+        # The sidebar would report that these servers have no worker.
+        content = page.locator("#content").bounding_box()
+        assert content is not None
+        page.screenshot(path=IMAGES / "capacity-report.png", clip={**content, "y": 0, "height": bottom})
 
 
 def main() -> None:

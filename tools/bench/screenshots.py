@@ -1,4 +1,4 @@
-"""Take screenshots of a sample topic in the light and dark themes, and one of its load report.
+"""Take screenshots of a sample topic in the light and dark themes.
 
 Start `./run` and wait for the sample traffic that follows the demo. Then run:
 
@@ -7,17 +7,13 @@ Start `./run` and wait for the sample traffic that follows the demo. Then run:
 
 import argparse
 import json
-import re
 from pathlib import Path
-
-from playwright.sync_api import FloatRect, Page
 
 from tools.bench.browser import open_console
 
 IMAGES = Path(__file__).resolve().parents[2] / "docs" / "images"
 TOPIC = "public/demo/orders"
 TIMEOUT_MS = 900_000
-MARGIN_PX = 16
 READY = """() => document.querySelectorAll('.dag-node:is(.leaf, .group) .fill:not([width="0"])').length >= 4
   && document.querySelector('.dag-edge')
   && document.querySelector('.sparkline')
@@ -40,34 +36,6 @@ def capture(data_directory: Path, topic: str, directory: Path) -> None:
             page.set_viewport_size({"width": 1440, "height": page.evaluate(BELOW, "#map-card")})
             page.evaluate(DRAWN)
             page.screenshot(path=directory / f"console-{scheme}.png")
-        capture_report(page, f"{url}/reports?topic={topic}", directory)
-
-
-def capture_report(page: Page, url: str, directory: Path) -> None:
-    """Bring the latest load report up to date, or create the first, and capture it."""
-    page.emulate_media(color_scheme="light")
-    page.goto(url)
-    page.get_by_role("button", name=re.compile("Create report|Update$")).click()
-    page.wait_for_selector("#job progress")
-    page.wait_for_selector("#job progress", state="detached", timeout=TIMEOUT_MS)
-    page.reload()
-    page.wait_for_selector(".heat-strip")
-    capture_part(page, "#daily", ".card:has(#topics)", directory / "load-report.png")
-
-
-def capture_part(page: Page, first: str, last: str, path: Path) -> None:
-    """Capture the page from one element to another, without the sidebar."""
-    bottom = page.evaluate(BELOW, last)
-    page.set_viewport_size({"width": 1440, "height": bottom})
-    page.evaluate(DRAWN)
-
-    content, start = page.locator("#content").bounding_box(), page.locator(first).bounding_box()
-    assert content is not None
-    assert start is not None
-    top = max(0, start["y"] - MARGIN_PX)
-    page.screenshot(
-        path=path, clip=FloatRect(x=content["x"], y=top, width=content["width"], height=bottom - top)
-    )
 
 
 def main() -> None:
