@@ -5,7 +5,7 @@ load reporter and the clients. Two hundred producers each send one message of 20
 subscriptions read them. The rate stays far below the policy's thresholds.
 
 The load continues for 15 minutes after the first split. The resulting layout is then compared with topics
-that were created with 1, 2, 3 and 6 segments, in three rounds under the same load.
+that were created with 2, 3 and 6 segments, in three rounds under the same load.
 """
 
 import asyncio
@@ -29,7 +29,7 @@ from tools.sandbox import LiveNode
 NODES, NODE_CORES = 3, 0.2
 PRODUCERS, KEYS_PER_PRODUCER, VALUE = 200, 200, b"x" * 200
 SUBSCRIPTIONS = ("billing", "shipping")
-MANUAL_SEGMENTS = (1, 2, 3, 6)
+MANUAL_SEGMENTS = (2, 3, 6)
 ROUNDS = 3
 START_LIMIT_SECONDS, SPLIT_LIMIT_SECONDS, HOLD_SECONDS = 300, 240, 900
 SETTLE_SECONDS, MEASURE_SECONDS, POLL_SECONDS = 3.0, 10.0, 1.0
@@ -105,11 +105,12 @@ def start_reporter(bench: Bench, node: LiveNode, admin: Admin) -> None:
         time.sleep(POLL_SECONDS)
 
 
-async def watch_autoscaler(bench: Bench, target: Target) -> tuple[float, int]:
-    """Return the seconds until the first split, and the number of layout changes after it."""
+async def watch_autoscaler(bench: Bench, target: Target) -> tuple[float, float, int]:
+    """Return the rate of one segment, the seconds until it splits, and the later layout changes."""
     load = Load(target)
     async with AsyncAdmin(target.url, target.token) as admin, load.running():
         started, epoch = time.monotonic(), 0
+        first_rate = await load.measure_rate()
         while not epoch and time.monotonic() < started + SPLIT_LIMIT_SECONDS:
             await load.wait(POLL_SECONDS)
             epoch = (await admin.get_topic(target.topic))["epoch"]
@@ -124,7 +125,7 @@ async def watch_autoscaler(bench: Bench, target: Target) -> tuple[float, int]:
 
         changes = (await admin.get_topic(target.topic))["epoch"] - epoch
         await admin.set_policy(target.topic, {"enabled": False})  # It would merge between the rounds.
-    return split_seconds, changes
+    return first_rate, split_seconds, changes
 
 
 def measure_rate(target: Target) -> float:
@@ -163,7 +164,7 @@ def run(bench: Bench) -> Iterator[Comparison]:
 
         automatic = Target(node.url, "orders", node.admin_token)
         admin.create_topic(automatic.topic)
-        split_seconds, changes = asyncio.run(watch_autoscaler(bench, automatic))
+        first_rate, split_seconds, changes = asyncio.run(watch_autoscaler(bench, automatic))
         segments = len(admin.get_loads(automatic.topic)["segments"])
 
         manual = [
@@ -180,6 +181,7 @@ def run(bench: Bench) -> Iterator[Comparison]:
         required=f"<= {SPLIT_LIMIT_SECONDS}",
         correctness=True,
         goal="<= 30",
+        note=f"Before the split, the rate was {first_rate:,.0f} msg/s.",
     )
     yield compare_rates(automatic_rates, manual_rates, segments=segments)
     yield Comparison(
