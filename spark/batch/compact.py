@@ -10,7 +10,6 @@ import argparse
 import logging
 import math
 import os
-import re
 import sys
 from collections.abc import Mapping, Sequence
 from datetime import date
@@ -27,6 +26,7 @@ from spark.errors import summarize_error
 from spark.history import (
     RecordedFiles,
     check_files,
+    is_one_compaction,
     list_days,
     parquet_files,
     read_recorded,
@@ -38,8 +38,6 @@ logger = logging.getLogger("spark.batch.compact")
 BYTES_PER_FILE = 512 * 1024 * 1024
 """One task sorts and writes this much of the input, which is a few million rows."""
 _SCRATCH = "_compacting"
-_COMPACTED = re.compile(r"compacted-part-\d+-(?P<run>[0-9a-f-]{36})")
-"""Spark gives all files of one write the same UUID."""
 
 
 def compact(session: SparkSession, location: str, *, before: date) -> Result:
@@ -69,9 +67,7 @@ def compact(session: SparkSession, location: str, *, before: date) -> Result:
 
 def _is_compact(paths: Sequence[str]) -> bool:
     """Return whether a day has at most one file, or only the files of one compaction."""
-    matches = [_COMPACTED.match(path.rpartition("/")[2]) for path in paths]
-    runs = {match["run"] if match else None for match in matches}
-    return len(paths) < 2 or (len(runs) == 1 and None not in runs)
+    return len(paths) < 2 or is_one_compaction(paths)
 
 
 def _compact_day(session: SparkSession, files: fs.FileSystem, location: str, path: str) -> RecordedFiles:

@@ -2,7 +2,8 @@
 
 The history has 1.44 million rows with all columns, in one file per minute, as the load reporter writes it.
 Its 125 topics have eight segments and no autoscaling. One in five is overloaded at its daily peak, so the
-report replays its policies. The jobs are queued as at night, and a worker runs them with the defaults.
+report replays its policies. The capacity report has five weeks of usage of 1,000 topics.
+The jobs are queued as at night, and a worker runs them with the defaults.
 
 The time is that of the worker, Spark and PostgreSQL, and includes the start of Spark and storing the results.
 Each version has its own servers. Each value comes from one run.
@@ -16,6 +17,7 @@ from pathlib import Path
 import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
+from django.conf import settings
 
 from launch.java import java_environment
 from scalable.client import Admin
@@ -41,10 +43,18 @@ TIMEOUT_SECONDS = 3_600
 
 
 def run(bench: Bench) -> Iterator[Comparison]:
+    # Version 0.4.1 also imports this module, and lacks these.
+    from scalable.services import capacity
+    from tools.usage_history import write_month
+
     os.environ.update(java_environment())
     bench.rounds = 1
+    yesterday = datetime.now(UTC).date() - timedelta(days=1)
+    write_month(settings.SCALABLE_SPARK_STORAGE, last_day=yesterday, extra_topics=1_000)
+
     with start_versions(bench, COMMIT) as versions:
         (before,), (now,) = versions.interleave("nightly jobs", measure_night, warm_up_rounds=0)
+    capacity.get_report()  # This fails if the job has skipped that part.
 
     for label, kinds, required, goal in (
         ("CPU time of both nightly jobs", ("compact", "daily_report"), "<= 1.5", "<= 0.5"),
