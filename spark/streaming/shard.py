@@ -23,8 +23,8 @@ from scalable.wire.load import POLLER_PREFIX
 from spark.streaming.completeness import CLOCK_TOLERANCE_MS, RETENTION_MS, Completeness, Header
 from spark.streaming.samples import COUNTS
 
-STATE_VERSION = 5
-"""Increase this when the state of either query changes. The job then starts a new checkpoint."""
+STATE_VERSION = 4
+"""Increase this when the state of either query changes incompatibly. The job then starts a new checkpoint."""
 REFRESH_MS = 30_000
 """How often unchanged loads are sent again, in case the server ignored or lost them."""
 REFRESH_IDLE_MS = 300_000
@@ -50,6 +50,8 @@ _SAMPLE = np.dtype(
         ("node_us", "<f8"),
     ]
 )
+_OPTIONAL_COLUMNS = frozenset({"reported_share", "node_us"})
+"""These are stored apart from their records, so that version 0.4 and this one read each other's state."""
 _LOAD_FIELDS = ("topic", "incarnation", "segmentId", *METRICS, "trendRates", "trendSlopes", "nodeShare")
 
 
@@ -81,16 +83,41 @@ class _Stored(msgspec.Struct):
     topics: dict[int, str]
     segments: tuple[int, bytes]
     samples: tuple[int, bytes]
+    optional_columns: dict[str, tuple[int, bytes]] = {}
 
 
-def _pack(records: NDArray[Any]) -> tuple[int, bytes]:
+def _pack(array: NDArray[Any]) -> tuple[int, bytes]:
     # Spark is slow to pass large state values between the JVM and Python.
-    return records.nbytes, pa.compress(records.tobytes(), "zstd", asbytes=True)
+    return array.nbytes, pa.compress(array.tobytes(), "zstd", asbytes=True)
 
 
 def _unpack(packed: tuple[int, bytes], dtype: np.dtype[Any]) -> NDArray[Any]:
     size, data = packed
-    return np.frombuffer(pa.decompress(data, size, "zstd"), dtype).copy()
+    return np.frombuffer(pa.decompress(data, size, "zstd"), dtype)
+
+
+def _without_optional(dtype: np.dtype[Any]) -> np.dtype[Any]:
+    return np.dtype([(name, dtype[name]) for name in dtype.names or () if name not in _OPTIONAL_COLUMNS])
+
+
+def _pack_records(records: NDArray[Any]) -> tuple[int, bytes]:
+    dtype = _without_optional(records.dtype)
+    return _pack(records[list(dtype.names or ())].astype(dtype))
+
+
+def _unpack_records(
+    packed: tuple[int, bytes], dtype: np.dtype[Any], optional_columns: dict[str, tuple[int, bytes]]
+) -> NDArray[Any]:
+    """Restore the records. An optional column that was not stored is NaN."""
+    required = _unpack(packed, _without_optional(dtype))
+    records = np.zeros(len(required), dtype)
+
+    for name in dtype.names or ():
+        if name in optional_columns:
+            records[name] = _unpack(optional_columns[name], dtype[name])
+        else:
+            records[name] = np.nan if name in _OPTIONAL_COLUMNS else required[name]
+    return records
 
 
 @dataclass(slots=True)
@@ -111,18 +138,28 @@ class Shard:
 
     def encode(self) -> bytes:
         """Serialize the state as MessagePack, with the arrays as compressed little-endian records."""
-        arrays = _pack(self.segments), _pack(self.samples)
-        return msgspec.msgpack.encode(_Stored(STATE_VERSION, self.completeness, self.topics, *arrays))
+        arrays = _pack_records(self.segments), _pack_records(self.samples)
+        optional_columns = {
+            "reported_share": _pack(self.segments["reported_share"]),
+            "node_us": _pack(self.samples["node_us"]),
+        }
+        stored = _Stored(STATE_VERSION, self.completeness, self.topics, *arrays, optional_columns)
+        return msgspec.msgpack.encode(stored)
 
     @classmethod
     def decode(cls, data: bytes) -> Shard | None:
         """Return the encoded state, or None if it is corrupt or has another version."""
         try:
             stored = msgspec.msgpack.decode(data, type=_Stored)
-            arrays = _unpack(stored.segments, _SEGMENT), _unpack(stored.samples, _SAMPLE)
+            segments = _unpack_records(stored.segments, _SEGMENT, stored.optional_columns)
+            samples = _unpack_records(stored.samples, _SAMPLE, stored.optional_columns)
         except (msgspec.DecodeError, ValueError, OSError):
             return None
-        return cls(stored.completeness, stored.topics, *arrays) if stored.version == STATE_VERSION else None
+        return (
+            cls(stored.completeness, stored.topics, segments, samples)
+            if stored.version == STATE_VERSION
+            else None
+        )
 
     def advance(
         self, rows: pd.DataFrame, *, now_ms: int, change_threshold: float = DEFAULT_CHANGE_THRESHOLD

@@ -218,6 +218,20 @@ def test_state_of_other_version_is_discarded() -> None:
     assert Shard.decode(msgspec.msgpack.encode({**stored, "version": STATE_VERSION + 1})) is None
 
 
+def test_state_without_node_shares_is_resumed() -> None:
+    """Version 0.4 stores no optional columns."""
+    state = Shard()
+    for second in range(5):
+        feed_sample(state, START_MS + second * 1000, second, nodeUs=1_000)
+    stored = msgspec.msgpack.decode(state.encode())
+    del stored["optional_columns"]
+
+    resumed = Shard.decode(msgspec.msgpack.encode(stored))
+    assert resumed is not None
+    (load,) = feed_sample(resumed, START_MS + 5_000, 5, msgIn=60, nodeUs=1_000).loads
+    assert (load["msgRateIn"], load["nodeShare"]) == (20, None)
+
+
 def test_each_topic_has_its_own_window() -> None:
     messages = [
         make_message(
