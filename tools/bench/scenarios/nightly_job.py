@@ -90,7 +90,7 @@ def measure_night(bench: Bench, node: LiveNode) -> dict[str, float]:
             seconds[job["kind"]] = meter.seconds - sum(seconds.values())
             bench.report(f"  {job['kind']}: {seconds[job['kind']]:.0f} s of CPU")
 
-        if (reported := admin.get_daily_report(yesterday)["topics"]) != topic_count:
+        if (reported := admin.get_daily_report(yesterday)["topicCount"]) != topic_count:
             raise RuntimeError(f"The report covers {reported} of {topic_count} topics.")
     return seconds
 
