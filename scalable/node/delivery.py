@@ -196,6 +196,8 @@ class DeliveryStages:
     def _count(self, sent: Sequence[Sent]) -> None:
         sampler.work.add(*DELIVERY_COSTS[self._source])
         for segment_id, messages, size_bytes in sent:
+            if self._source == "queues":
+                sampler.work.add_claim(messages)
             sampler.count_out(
                 self._topic,
                 self._incarnation,

@@ -17,6 +17,7 @@ DELIVERED_BATCH_US = 15
 MESSAGE_US = 0.2
 BYTE_US = 0.003
 REST_REQUEST_US = 3_000
+CLAIM_US, CLAIMED_MESSAGE_US = 200, 10
 DELIVERY_COSTS: Mapping[LoadSource, tuple[LoadSource, int]] = {
     "segments": ("groups", 400),
     "queues": ("queues", 500),
@@ -65,6 +66,10 @@ class WorkLedger:
         estimate_us = fixed_us + messages * MESSAGE_US + size_bytes * BYTE_US
         self._estimates_us[source] += estimate_us
         return estimate_us if source == "segments" else 0.0
+
+    def add_claim(self, messages: int) -> None:
+        """Add what a batch costs a queue beyond its delivery. Its messages are acknowledged one by one."""
+        self._estimates_us["queues"] += CLAIM_US + messages * CLAIMED_MESSAGE_US
 
     def read(self) -> Reading:
         return Reading(self._cpu_clock(), dict(self._estimates_us))
