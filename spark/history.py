@@ -300,11 +300,18 @@ def decodes(file: pq.ParquetFile) -> bool:
 
 
 def read_recorded(
-    session: SparkSession, location: str, recorded: RecordedFiles, *, columns: Collection[str] = ARRAY_COLUMNS
+    session: SparkSession,
+    location: str,
+    recorded: RecordedFiles,
+    *,
+    columns: Collection[str] = ARRAY_COLUMNS,
+    topics: Sequence[str] | None = None,
+    keep_duplicates: bool = False,
 ) -> DataFrame:
     """Load the readable files, dropping invalid and duplicate rows.
 
-    Those of the ARRAY_COLUMNS that are not in `columns` are neither read nor checked.
+    Those of the ARRAY_COLUMNS that are not in `columns` are neither read nor checked. `topics` selects rows
+    before the costly search for duplicates. A compacted day is sorted by topic, so Spark can also skip pages.
     """
     unused = [name for name in ARRAY_COLUMNS if name not in columns]
     if not recorded.readable:
@@ -318,11 +325,13 @@ def read_recorded(
 
     def read(names: Sequence[str]) -> DataFrame:
         rows = reader.parquet(*(escape_glob(f"{location}/{name}") for name in names))
+        if topics is not None:
+            rows = rows.where(sf.col("topic").isin(list(topics)))
         return rows.drop(*unused).where(is_valid)
 
     compacted, others = _separate_compacted(recorded.readable)
-    if not others:
-        return read(compacted)
+    if keep_duplicates or not others:
+        return read(recorded.readable)
     unique = deduplicate(read(others))
     return unique.unionByName(read(compacted)) if compacted else unique
 

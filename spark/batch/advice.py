@@ -112,7 +112,8 @@ def _write_advice(
     export: PolicyExport = options.policies
     read = partial(read_recorded, session, options.history, files)
 
-    summaries = _summarize(with_load(read(columns=()), export), week).cache()
+    # Duplicates can only change a topic's rank.
+    summaries = _summarize(with_load(read(columns=(), keep_duplicates=True), export), week).cache()
     ((recorded_from_ms,),) = summaries.agg(sf.min("first_ms")).collect()
     result: Result = {"replayedFromMs": max(week.from_ms, recorded_from_ms)}
 
@@ -125,8 +126,7 @@ def _write_advice(
     tasks = ranked.where("is_read").select(*TOPIC, (sf.col("rank") % TASKS).alias("task"))
 
     def read_suspects(column: str) -> DataFrame:
-        # A compacted day is sorted by topic, so this filter lets Spark skip most of its pages.
-        rows = read(columns=[column]).where(sf.col("topic").isin([suspect.topic for suspect in suspects]))
+        rows = read(columns=[column], topics=[suspect.topic for suspect in suspects])
         return rows.where(_is_in(week)).join(sf.broadcast(tasks), list(TOPIC), "semi")
 
     with_keys = with_load(read_suspects("hot_keys"), export).withColumn("hot_key", _hot_key())
