@@ -71,7 +71,7 @@ HEADLINES = {
 """The labels of the rows in the README, and their titles there."""
 LEVEL_RATIO = 1.15
 """A smaller difference from a peer has changed its direction between machines."""
-GROWTH = (*catalog.GROUPS["growth"], "segments", "producers", "batch-control")
+GROWTH = (*catalog.GROUPS["growth"], "segments", "producers", "release-control")
 """The scenarios of the section "How costs grow"."""
 COUNT_BASELINES = ("Ideal", "Allowed")
 """A baseline with such a name is an expected count, not a measurement."""

@@ -68,7 +68,7 @@ def test_publishing_shows_losses_and_their_causes(tmp_path: Path) -> None:
                 ],
             ),
             Result(
-                scenario="batch-control",
+                scenario="release-control",
                 date="2026-01-02",
                 machine="test",
                 comparisons=[row(label="Batches", unit="msg/s", sides=("Old", "New"))],

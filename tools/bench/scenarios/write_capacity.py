@@ -13,7 +13,7 @@ import asyncio
 import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from statistics import median
 from threading import Event
@@ -91,6 +91,30 @@ class Load:
         return Phase(written, read, [100 * each / NODE_CORES for each in cores], machine_percent)
 
 
+@contextmanager
+def run_load(target: Target, *, classic_consumer_on: LiveNode | None) -> Iterator[Load]:
+    """Run the clients during the `with` block, and then check that every message was stored."""
+    load = Load(target)
+    clients: list[Callable[[], None]] = [lambda: asyncio.run(load.produce())]
+
+    with ExitStack() as stack:
+        if classic_consumer_on:
+            connection = stack.enter_context(ListenerSide(classic_consumer_on).connect())
+            clients.append(partial(load.consume, connection.subscribe(target.topic, SUBSCRIPTION)))
+
+        with ThreadPoolExecutor() as threads:
+            futures = [threads.submit(client) for client in clients]
+            try:
+                yield load
+            finally:
+                load.stopping.set()
+
+    for future in futures:
+        future.result()
+    if (stored := load.count_stored()) != (sent := sum(source.count for source in load.sources)):
+        raise DeliveryError(f"{sent} messages were sent, but {stored} were stored.")
+
+
 def split_under_load(nodes: Sequence[LiveNode], seconds: float, *, classic: bool) -> tuple[Phase, Phase]:
     def find_nodes(*segment_ids: int) -> list[LiveNode]:
         urls = {admin.get_segment_stats(target.topic, each)["nodeUrl"] for each in segment_ids}
@@ -98,25 +122,13 @@ def split_under_load(nodes: Sequence[LiveNode], seconds: float, *, classic: bool
             raise RuntimeError(f"{len(segment_ids)} segments are on only {len(urls)} nodes.")
         return [node for node in nodes if node.url in urls]
 
-    with temporary_topic(nodes[0], subscriptions=()) as target, ExitStack() as stack:
-        admin, load = stack.enter_context(Admin(target.url, target.token)), Load(target)
+    with temporary_topic(nodes[0], subscriptions=()) as target, Admin(target.url, target.token) as admin:
         (first,) = find_nodes(0)
-        clients: list[Callable[[], None]] = [lambda: asyncio.run(load.produce())]
-        if classic:
-            client = stack.enter_context(ListenerSide(first).connect())
-            clients.append(partial(load.consume, client.subscribe(target.topic, SUBSCRIPTION)))
-        with ThreadPoolExecutor() as threads:
-            running = [threads.submit(each) for each in clients]
-            try:
-                before = load.measure([first], seconds)
-                admin.split(target.topic, 0, boundaries=[KEYSPACE_SIZE * n // NODES for n in range(1, NODES)])
-                after = load.measure(find_nodes(*range(1, NODES + 1)), seconds)
-            finally:
-                load.stopping.set()
-        for each in running:
-            each.result()
-        if (stored := load.count_stored()) != (sent := sum(source.count for source in load.sources)):
-            raise DeliveryError(f"{sent} messages were sent, but {stored} were stored.")
+        with run_load(target, classic_consumer_on=first if classic else None) as load:
+            before = load.measure([first], seconds)
+            admin.split(target.topic, 0, boundaries=[KEYSPACE_SIZE * n // NODES for n in range(1, NODES)])
+            after = load.measure(find_nodes(*range(1, NODES + 1)), seconds)
+
     return before, after
 
 
