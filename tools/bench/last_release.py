@@ -22,8 +22,8 @@ from tools.sandbox import LiveNode
 
 T = TypeVar("T")
 
-COMMIT = "d0def5d7"
-SIDES = (f"0.3 ({COMMIT})", "Now")
+COMMIT = "ebc741ff"
+SIDES = (f"0.4.1 ({COMMIT})", "Now")
 ROOT = Path(__file__).resolve().parents[2]
 
 

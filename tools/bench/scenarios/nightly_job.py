@@ -28,13 +28,11 @@ from spark.history import SCHEMA
 from tasks import spark_jobs
 from tools.bench.cpu_time import CpuMeter
 from tools.bench.harness import Bench
-from tools.bench.last_release import start_versions
+from tools.bench.last_release import SIDES, start_versions
 from tools.bench.results import Comparison
 from tools.bench.spark_history import MINUTE_MS, MINUTES, SEGMENTS
 from tools.sandbox import LiveNode
 
-COMMIT = "ebc741ff"
-SIDES = (f"0.4.1 ({COMMIT})", "Now")
 OVERLOADED_EVERY = 5
 CALM_RATE, OVERLOADED_RATE = 3_000.0, 7_000.0
 """A segment's mean rate. Its peak is twice as high."""
@@ -52,7 +50,7 @@ def run(bench: Bench) -> Iterator[Comparison]:
     yesterday = datetime.now(UTC).date() - timedelta(days=1)
     write_month(settings.SCALABLE_SPARK_STORAGE, last_day=yesterday, extra_topics=1_000)
 
-    with start_versions(bench, COMMIT) as versions:
+    with start_versions(bench) as versions:
         (before,), (now,) = versions.interleave("nightly jobs", measure_night, warm_up_rounds=0)
     capacity.get_report()  # This fails if the job has skipped that part.
 

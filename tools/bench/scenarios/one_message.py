@@ -1,4 +1,4 @@
-"""The latency and cost of one message beside the last release, and the time to import the SDK.
+"""The latency and cost of one message beside version 0.3, and the time to import the SDK.
 
 Each version has its own SDK, node, periodic tasks and PostgreSQL server. They take turns.
 
@@ -19,7 +19,7 @@ from time import process_time
 from scalable.client import AsyncQueueConsumer, Producer
 from tools.bench.fleet import Fleet, run_jobs
 from tools.bench.harness import Bench, CostMeter
-from tools.bench.last_release import ROOT, SIDES, start_versions
+from tools.bench.last_release import ROOT, start_versions
 from tools.bench.messages import MessageSource
 from tools.bench.results import Comparison
 from tools.bench.side_by_side.rounds import Samples, latencies_ms, medians
@@ -27,12 +27,14 @@ from tools.bench.side_by_side.sdk import BlockingSide
 from tools.bench.traffic import SUBSCRIPTION, temporary_topic
 from tools.sandbox import LiveNode
 
+COMMIT = "d0def5d7"
+SIDES = (f"0.3 ({COMMIT})", "Now")
 QUEUE_CONSUMERS = 5
 
 
 def run(bench: Bench) -> Iterator[Comparison]:
     row = partial(Comparison, unit="ms", sides=SIDES, required="<= 0.85")
-    with start_versions(bench) as versions:
+    with start_versions(bench, COMMIT) as versions:
         before, now = versions.interleave("latency", measure_latencies)
         for kind in now[0]:
             label = f"{kind} latency of one message, median"
