@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from functools import partial
 from statistics import median
 
+from scalable.client import install_sigterm_handler
 from tools.bench.cpu_limits import limited_node
 from tools.bench.harness import Bench
 from tools.bench.last_release import SIDES, Versions, start_versions
@@ -81,6 +82,7 @@ def measure_batches(size_bytes: int, bench: Bench, node: LiveNode) -> dict[str, 
 
 
 def measure_saturated_node(bench: Bench, unlimited_node: LiveNode) -> Phase:
+    install_sigterm_handler()
     unlimited_node.process.stop()  # Otherwise it could get the topic.
 
     with (
