@@ -106,8 +106,10 @@ def _describe_replay(recommendation: rest.Recommendation) -> dict[str, str]:
     if not (before and after):
         return {}
 
-    changes = {name: f"{round(before[name], 1):g} -> {round(after[name], 1):g}" for name in REPLAYED_MEASURES}
-    return {"replayed": f"{recommendation['replayedMinutes'] / 60:.3g} h", **changes}
+    description = {"replayed": f"{recommendation['replayedMinutes'] / 60:.3g} h"}
+    for name in REPLAYED_MEASURES:
+        description[name] = f"{round(before[name], 1):g} -> {round(after[name], 1):g}"
+    return description
 
 
 def _warn_if_incomplete(invocation: Invocation, report: rest.ReportSummary) -> None:

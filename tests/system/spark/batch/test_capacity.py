@@ -57,7 +57,8 @@ def test_resources_are_ordered_by_when_they_run_out(report: CapacityReport) -> N
     ]
 
     disk, orders, cpu, _, billing, *_ = report.outlooks
-    assert (disk.used, disk.weekly_growth, disk.is_urgent) == (440 * GB, pytest.approx(42 * GB), True)
+    assert (disk.used, disk.is_urgent) == (440 * GB, True)
+    assert disk.weekly_growth == pytest.approx(42 * GB)
     assert disk.growing_namespaces == ("acme/shop", "globex/iot")
     assert (orders.resource.name, orders.resource.incarnation, orders.is_urgent) == ("orders", 1, False)
     assert billing.used == 45 * GB

@@ -111,7 +111,8 @@ class TestRates:
 
         assert {share for second, share in shares.items() if second < 8} == {None}
         assert shares[8] == pytest.approx(0.8)
-        assert (max(shares), shares[16]) == (16, pytest.approx(0.3))
+        assert max(shares) == 16
+        assert shares[16] == pytest.approx(0.3)
 
     def test_late_sample_counts_in_window(self) -> None:
         state = Shard()
