@@ -49,7 +49,13 @@ STEP_SCHEMA = pa.schema(
     ]
 )
 LIMIT_SCHEMA = pa.schema(
-    [("kind", pa.string()), *_TOPIC_FIELDS, ("limit", pa.float64()), ("nodes", pa.int32())]
+    [
+        ("kind", pa.string()),
+        *_TOPIC_FIELDS,
+        ("created_on", pa.date32()),
+        ("limit", pa.float64()),
+        ("nodes", pa.int32()),
+    ]
 )
 
 

@@ -1,5 +1,7 @@
 """Queries for the usage that the capacity report is computed from."""
 
+from datetime import date, tzinfo
+
 import msgspec
 from django.db.models import Min
 
@@ -8,7 +10,16 @@ from scalable.domain.quotas import Quota
 from scalable.domain.stats import HOUR_MS, MIN_GAP_MS
 from scalable.domain.usage_history import ExistingTopic, Step, TopicHistory, UsageSums
 from scalable.metadata.clock import optional_milliseconds
-from scalable.models import DeletedTopicStats, ReplicationLink, ReplicationSource, StatsGap, Topic, UsageStep
+from scalable.models import (
+    DeletedTopicStats,
+    Namespace,
+    ReplicationLink,
+    ReplicationSource,
+    StatsGap,
+    Tenant,
+    Topic,
+    UsageStep,
+)
 from scalable.utils import prepared
 
 MAX_EXPIRED_TOPICS = 10_000
@@ -96,6 +107,14 @@ def list_histories(*, since_ms: int, after: int, limit: int) -> list[TopicHistor
         _LIST_HISTORIES, {"since_ms": since_ms, "after": after, "limit": limit}, prepare=False
     )
     return [TopicHistory._make((*row[:-1], list(map(Step._make, row[-1])))) for row in rows]
+
+
+def read_creation_days(zone: tzinfo) -> dict[str, date]:
+    """Return the day on which each tenant and each `tenant/namespace` was created."""
+    times = dict(Tenant.objects.values_list("name", "created_at"))
+    for tenant, name, created_at in Namespace.objects.values_list("tenant", "name", "created_at"):
+        times[f"{tenant}/{name}"] = created_at
+    return {path: created_at.astimezone(zone).date() for path, created_at in times.items()}
 
 
 def list_topics() -> list[ExistingTopic]:

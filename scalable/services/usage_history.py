@@ -103,14 +103,25 @@ def list_topics() -> list[ExistingTopic]:
 def list_resources(topics: Sequence[ExistingTopic], *, now_ms: int) -> list[Resource]:
     """Return everything that can run out, with its present limit but without its history."""
     resources = _list_cluster_resources(now_ms)
+    creation_days = usage_history.read_creation_days(settings.SCALABLE_HISTORY_ZONE)
 
     for tenant, limit_bytes in list_storage_limits(limit_metadata.cache.refresh()).items():
-        resources.append(Resource(kind="tenant_storage", tenant=tenant, limit=limit_bytes))
+        resources.append(
+            Resource(
+                kind="tenant_storage", tenant=tenant, created_on=creation_days.get(tenant), limit=limit_bytes
+            )
+        )
 
     for _, path, limit_bytes in quotas.limited_namespaces():
         tenant, _, namespace = path.partition("/")
         resources.append(
-            Resource(kind="total_storage", tenant=tenant, namespace=namespace, limit=limit_bytes)
+            Resource(
+                kind="total_storage",
+                tenant=tenant,
+                namespace=namespace,
+                created_on=creation_days.get(path),
+                limit=limit_bytes,
+            )
         )
 
     for topic in topics:

@@ -36,6 +36,7 @@ _MEASURES = (*_TOTALS, "storage_bytes")
 _DAY_FILES = (usage.TOPICS_FILE, usage.STEPS_FILE)
 _SQL_TYPES = {
     pa.bool_(): "boolean",
+    pa.date32(): "date",
     pa.int32(): "int",
     pa.int64(): "bigint",
     pa.float64(): "double",

@@ -14,7 +14,7 @@ from scalable.domain.stats import HOUR_MS, STEP_MS, Rates, Traffic
 from scalable.domain.usage import DatabaseRates, NodeUsage
 from scalable.metadata import stats, stats_schedule
 from scalable.metadata.clock import database_now, milliseconds
-from scalable.models import DeletedTopicStats, StatsGap, Topic, UsageStep
+from scalable.models import DeletedTopicStats, Namespace, StatsGap, Tenant, Topic, UsageStep
 from scalable.services import usage_history
 from scalable.services.controller.sessions import heartbeat_node
 from scalable.services.stats.collector import measure, record_traffic
@@ -190,6 +190,8 @@ def test_quotas_that_reject_writes_are_exported(exports: Exports, rest: Rest) ->
     )
     rest.call("POST", f"{NAMESPACE}/dropping/quota", {"action": "drop_oldest"})
     rest.call("POST", "/admin/v2/tenants/public/limits", {"storageBytes": 10**8})
+    Tenant.objects.update(created_at=exports.noon(9))
+    Namespace.objects.update(created_at=exports.noon(2))
 
     export_usage(exports.location)
 
@@ -199,5 +201,7 @@ def test_quotas_that_reject_writes_are_exported(exports: Exports, rest: Rest) ->
         ("total_storage", "default", None, 10**7),
         ("storage", "default", "rejecting", 10**6),
     ]
+    assert [row["created_on"] for row in limits] == [exports.day(9), exports.day(2), None]
+
     replicated = {row["name"]: row["is_replicated"] for row in exports.read(usage.TOPICS_FILE)}
     assert replicated == {"rejecting": True, "dropping": False}
