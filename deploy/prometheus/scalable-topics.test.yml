@@ -157,3 +157,19 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, topic: orders, subscription: billing}
             exp_annotations: {summary: billing of orders shares no progress with a peer}
+
+  - name: the disk and a quota run out within two weeks
+    interval: 1m
+    input_series:
+      - {series: 'scalable_problem_start_timestamp_seconds{kind="quota",resource="",subject="outlook/disk"}', values: _ 1}
+      - {series: 'scalable_problem_start_timestamp_seconds{kind="quota",resource="acme/shop",subject="outlook/total_storage"}', values: _ 1}
+      - {series: 'scalable_problem_start_timestamp_seconds{kind="quota",resource="acme/mail",subject=""}', values: 1 1}
+    alert_rule_test:
+      - {eval_time: 0m, alertname: ScalableCapacityRunningOut, exp_alerts: []}
+      - eval_time: 1m
+        alertname: ScalableCapacityRunningOut
+        exp_alerts:
+          - exp_labels: {severity: warning, subject: outlook/disk}
+            exp_annotations: {summary: "A resource runs out within two weeks: outlook/disk"}
+          - exp_labels: {severity: warning, resource: acme/shop, subject: outlook/total_storage}
+            exp_annotations: {summary: "A resource runs out within two weeks: outlook/total_storage of acme/shop"}
