@@ -32,7 +32,8 @@ LABELS: Mapping[ResourceKind, str] = {
 }
 _LESS_STORAGE = "To store less, let lagging consumers catch up, or shorten a retention that nobody needs."
 REMEDIES: Mapping[ResourceKind, str] = {
-    "node_cpu": "Add a node, or make the busiest producers send larger batches.",
+    "node_cpu": "Add nodes, or make the busiest producers send larger batches. The limit of several nodes"
+    " allows for the loss of one, so it starts to rise with the third.",
     "disk": f"Enlarge the disk. {_LESS_STORAGE}",
     "wal": "Give the database faster storage and raise SCALABLE_WAL_BUDGET_BYTES_PER_SECOND. To write less,"
     " compress the batches, or store the busiest topics' payloads in Pulsar.",

@@ -211,11 +211,11 @@ NODE_OBSTACLES = {
     ),
     "SINGLE_NODE": (
         "there is no other node",
-        "Add a node, and the topic splits by itself. Or send larger batches.",
+        "Add a node, and the topic splits by itself if its policy allows that. Or send larger batches.",
     ),
     "NODES_BUSY": (
         "no other node has room",
-        "Add a node, and the topic spreads by itself. Or send larger batches.",
+        "Add a node, and the topic spreads by itself if its policy allows that. Or send larger batches.",
     ),
     "NODE_BYPASSED": (
         "clients do not use the other nodes of the topic",
