@@ -81,5 +81,5 @@ async def test_owner_and_tenant_find_their_answers(console: Console) -> None:
     await expect(owners).to_have_text(["orders"])
     await expect(page.locator("#measures strong").first).to_have_text("1 kB")
     await expect(page.locator("#outlooks")).to_contain_text("need a superuser")
-    await expect(page.locator("#unused")).to_contain_text("Every topic had traffic")
+    await expect(page.locator("#unused")).to_contain_text("No topic is known to be unused")
     await console.screenshot("capacity-tenant")

@@ -9,14 +9,14 @@ const ACTIVITIES = {
     count: "unusedTopicCount",
     days: "idleDays",
     note: "No message in or out for a week",
-    none: "Every topic had traffic in the last week",
+    none: "No topic is known to be unused for a week",
   },
   unread: {
     label: "Written, never read",
     count: "unreadTopicCount",
     days: "unreadDays",
     note: "Messages came in, but none went out for a week",
-    none: "Every topic with new messages was read",
+    none: "No topic is known to be unread for a week",
   },
 };
 
