@@ -1,8 +1,9 @@
 """The CPU time of the nightly Spark jobs for a day of 1,000 busy segments, beside version 0.4.1.
 
-The history has 1.44 million rows with all columns, in one file per minute, as the load reporter writes it.
-Its 125 topics have eight segments and no autoscaling. One in five is overloaded at its daily peak, so the
-report replays its policies. The capacity report has five weeks of usage of 1,000 topics.
+The day has 1.44 million rows with all columns, in one file per minute, as the load reporter writes it.
+The six days before it have as many, and are compacted. The 125 topics have eight segments and no autoscaling.
+One in five is overloaded at its daily peak, so the report replays its week.
+The capacity report has five weeks of usage of 1,000 topics.
 The jobs are queued as at night, and a worker runs them with the defaults.
 
 The time is that of the worker, Spark and PostgreSQL, and includes the start of Spark and storing the results.
@@ -13,9 +14,11 @@ import os
 from collections.abc import Iterator
 from datetime import UTC, date, datetime, time, timedelta
 from pathlib import Path
+from uuid import uuid4
 
 import numpy as np
 import pyarrow as pa
+import pyarrow.compute as pc
 import pyarrow.parquet as pq
 from django.conf import settings
 
@@ -24,7 +27,7 @@ from scalable.client import Admin
 from scalable.domain.keyspace import KEYSPACE_SIZE
 from scalable.services import jobs
 from scalable.wire.load import ROLLUP_PARTS
-from spark.history import SCHEMA
+from spark.history import DAY_MS, SCHEMA
 from tasks import spark_jobs
 from tools.bench.cpu_time import CpuMeter
 from tools.bench.harness import Bench
@@ -37,6 +40,7 @@ OVERLOADED_EVERY = 5
 CALM_RATE, OVERLOADED_RATE = 3_000.0, 7_000.0
 """A segment's mean rate. Its peak is twice as high."""
 HOT_KEYS = 8
+EARLIER_DAYS = 6
 TIMEOUT_SECONDS = 3_600
 
 
@@ -109,9 +113,29 @@ def wait_for_job(admin: Admin, job_id: str, meter: CpuMeter) -> None:
 
 
 def write_history(history: Path, day: date, topics: dict[str, int], *, minutes: int) -> None:
-    """Write a file for each minute. Each topic follows a wave with a period of `minutes`, and has noise."""
+    """Write a file for each minute of `day`, and the same load in one file for each earlier day."""
     directory = history / f"day={day}"
     directory.mkdir(parents=True)
+    tables = list(generate_minutes(day, topics, minutes=minutes))
+    for minute, table in enumerate(tables):
+        pq.write_table(table, directory / f"{minute}.parquet", compression="zstd")
+
+    order = [(column, "ascending") for column in ("topic", "minute_ms", "segment_id")]
+    compacted = pa.concat_tables(tables).sort_by(order)
+    time_index = compacted.schema.get_field_index("minute_ms")
+
+    for age_days in range(1, EARLIER_DAYS + 1):
+        directory = history / f"day={day - timedelta(days=age_days)}"
+        directory.mkdir()
+        minutes_ms = pc.subtract(compacted["minute_ms"], age_days * DAY_MS)
+        earlier = compacted.set_column(time_index, compacted.schema.field(time_index), minutes_ms)
+        pq.write_table(
+            earlier, directory / f"compacted-part-00000-{uuid4()}-c000.parquet", compression="zstd"
+        )
+
+
+def generate_minutes(day: date, topics: dict[str, int], *, minutes: int) -> Iterator[pa.Table]:
+    """Yield the rows of each minute. Each topic follows a wave with a period of `minutes`, and has noise."""
     start_ms = int(datetime.combine(day, time(), UTC).timestamp()) * 1000
     random = np.random.default_rng(0)
 
@@ -147,4 +171,4 @@ def write_history(history: Path, day: date, topics: dict[str, int], *, minutes: 
             "hot_keys": pa.ListArray.from_arrays(np.arange(size + 1) * HOT_KEYS, counts),
         }
         schema = pa.schema([SCHEMA.field(name) for name in columns])
-        pq.write_table(pa.table(columns).cast(schema), directory / f"{minute}.parquet", compression="zstd")
+        yield pa.table(columns).cast(schema)
