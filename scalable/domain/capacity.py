@@ -183,7 +183,7 @@ class Outlook(msgspec.Struct, frozen=True, kw_only=True):
     """With `latest_days`, the likely range of `days_left`. A provisional estimate has none."""
     latest_days: int | None = None
     is_provisional: bool = False
-    """Whether the estimate rests on the growth of the last three days. Only sizes get such an estimate."""
+    """Whether the estimate rests on the growth of the last few days. Only sizes get such an estimate."""
     complete_days: int = 0
     """How many of the `DAYS_FOR_TREND` days that a trend needs are there."""
     growing_namespaces: tuple[str, ...] = ()
@@ -215,6 +215,7 @@ SPIKE_FACTOR = 1.5
 BUSY_WEEKDAY_SHARE = 0.5
 MIN_BUSY_PAIRS = 3
 PROVISIONAL_DAYS = 3
+WORKING_DAYS = 5
 SURGE_FACTOR = 2
 MAX_GROWING_NAMESPACES = 3
 
@@ -331,16 +332,16 @@ def _follow_recent_size(
         # Retention has caught up with the writes, or messages were deleted.
         growth = _Growth(0, 0, 0)
 
-    per_day = _find_steady_growth(sizes, day)
+    last = day if day in sizes else day - timedelta(days=1)
+    per_day = max(_find_steady_growth(sizes, last), _find_working_week_growth(sizes, last))
     expected_per_day = growth.median if growth is not None and growth.lower > 0 else 0
     if per_day > SURGE_FACTOR * expected_per_day:
         return _Growth(per_day, per_day, per_day), True
     return growth, False
 
 
-def _find_steady_growth(sizes: Mapping[date, float], day: date) -> float:
+def _find_steady_growth(sizes: Mapping[date, float], last: date) -> float:
     """Return the least growth on the last few days, if they led to the largest size in a week, or else 0."""
-    last = day if day in sizes else day - timedelta(days=1)
     days = [last - timedelta(days=back) for back in range(PROVISIONAL_DAYS, -1, -1)]
     if not sizes.keys() >= set(days):
         return 0
@@ -349,6 +350,22 @@ def _find_steady_growth(sizes: Mapping[date, float], day: date) -> float:
     if any(size >= sizes[last] for earlier, size in sizes.items() if last - WEEK <= earlier < last):
         return 0
     return max(0, min(sizes[later] - sizes[earlier] for earlier, later in pairwise(days)))
+
+
+def _find_working_week_growth(sizes: Mapping[date, float], last: date) -> float:
+    """Return the growth per day of a size that grew on five of the last seven days, or else 0."""
+    days = [last - timedelta(days=back) for back in range(WEEK_DAYS, -1, -1)]
+    if not sizes.keys() >= set(days):
+        return 0
+
+    steps = sorted((sizes[later] - sizes[earlier] for earlier, later in pairwise(days)), reverse=True)
+    gained = WORKING_DAYS * steps[WORKING_DAYS - 1]
+    kept = sum(steps)
+
+    # Under a short retention, the weekend takes back what the working days have added.
+    if gained <= 0 or kept < gained / 2:
+        return 0
+    return min(gained, kept) / WEEK_DAYS
 
 
 # Assembling the report

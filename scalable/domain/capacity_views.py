@@ -70,7 +70,7 @@ def summarize(outlook: Outlook, report_day: date) -> str:
         case "reached":
             return f"{label} has run out, according to the report of {report_day}."
         case "runs_out":
-            basis = "the growth of the last three days" if outlook.is_provisional else "the present growth"
+            basis = "the growth of the last few days" if outlook.is_provisional else "the present growth"
             return f"{label} will run out around {add_days(report_day, outlook.days_left)}, at {basis}."
         case "beyond_horizon":
             return f"{label} will last more than {HORIZON_DAYS} days at the present growth."

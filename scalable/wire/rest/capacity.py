@@ -98,7 +98,7 @@ class ResourceOutlook(TypedDict):
     second for `commits`, and otherwise in bytes. An unknown figure is null.
 
     `daysLeft` counts from the report's day, and probably lies between `earliestDays` and `latestDays`. It is
-    `provisional` if it rests on only three days. A trend needs 14 `completeDays`.
+    `provisional` if it rests on only a few days. A trend needs 14 `completeDays`.
     `growingNamespaces` added most to the use. The last three fields belong to `node_cpu`.
     """
 

@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 from datetime import date, timedelta
+from itertools import accumulate
 from random import Random
 
 import pytest
@@ -151,8 +152,20 @@ def test_sudden_growth_of_a_size_overrides_its_long_history(per_day: float) -> N
     assert (outlook.days_left, outlook.is_provisional) == (5, True)
 
 
-def test_size_that_follows_the_week_is_not_growing() -> None:
-    outlook = assess_days([190, 190, 190, 100, 130, 160, 190] * 4, kind="storage")
+@pytest.mark.parametrize("days", range(5, 15))
+def test_new_growth_of_a_size_keeps_its_date_over_the_weekend(days: int) -> None:
+    steps = ([14] * 5 + [0] * 2) * 2
+    sizes = [*[0] * 14, *accumulate(steps[:days])]
+    outlook = assess_days(sizes, kind="disk")
+
+    assert outlook.verdict == "runs_out"
+    assert outlook.weekly_growth is not None
+    assert 70 <= outlook.weekly_growth <= 98
+
+
+@pytest.mark.parametrize("week", [[190, 190, 190, 100, 130, 160, 190], [100, 90, 110, 130, 150, 170, 190]])
+def test_size_that_follows_the_week_is_not_growing(week: list[float]) -> None:
+    outlook = assess_days(week * 4, kind="storage")
     assert outlook.verdict == "no_clear_growth"
 
 
