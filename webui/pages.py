@@ -17,6 +17,16 @@ class Page:
     """True for a tab that the topics of an attached Pulsar cluster do not have."""
 
 
+@dataclass(frozen=True, slots=True)
+class Move:
+    """A page of an earlier release that is now part of another. Bookmarks and old notifications lead here."""
+
+    old_slug: str
+    new_slug: str
+    view: str | None = None
+    """The `view` parameter that selects that part of the new page."""
+
+
 SIDEBAR = {
     "": (
         Page("overview", "Overview", "layout-dashboard", has_time_range=True),
@@ -58,3 +68,6 @@ TOPIC_TABS = (
     Page("connect", "Connect", needs_storage=True),
     Page("settings", "Settings"),
 )
+MOVED_PAGES: tuple[Move, ...] = ()
+
+MOVED_TABS: tuple[Move, ...] = ()

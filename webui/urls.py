@@ -29,4 +29,16 @@ urlpatterns = [
         )
         for tab in pages.TOPIC_TABS
     ),
+    *(
+        path(move.old_slug, views.moved_view(f"webui:{move.new_slug}", view=move.view), name="moved")
+        for move in pages.MOVED_PAGES
+    ),
+    *(
+        path(
+            f"{TOPIC}/{move.old_slug}",
+            views.moved_view(f"webui:topic-{move.new_slug}", view=move.view),
+            name="moved",
+        )
+        for move in pages.MOVED_TABS
+    ),
 ]

@@ -73,6 +73,18 @@ def home(request: HttpRequest) -> HttpResponse:
     return redirect(reverse("webui:overview", query={"namespace": namespace} if namespace else None))
 
 
+def moved_view(route: str, *, view: str | None) -> View:
+    """Return a view that redirects to `route` and keeps the query. The new page checks the permission."""
+
+    def redirect_to_route(request: HttpRequest, **path: str) -> HttpResponse:
+        query = request.GET.copy()
+        if view is not None:
+            query.setdefault("view", view)
+        return redirect(reverse(route, kwargs=path, query=query))
+
+    return redirect_to_route
+
+
 def favicon(request: HttpRequest) -> HttpResponse:
     return redirect(static("webui/icon.svg"))
 
