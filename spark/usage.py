@@ -34,7 +34,8 @@ TOPIC_SCHEMA = pa.schema([*_TOPIC_FIELDS, ("is_replicated", pa.bool_())])
 TOPIC_DAY_SCHEMA = pa.schema(
     [
         *_TOPIC_FIELDS,
-        ("is_new", pa.bool_()),
+        ("created_at_ms", pa.int64()),
+        ("is_watched", pa.bool_()),
         *((name, pa.int64()) for name in ("messages_in", "bytes_in", "messages_out", "bytes_out")),
         ("segment_hours", pa.float64()),
         ("hourly_storage_bytes", pa.list_(pa.int64())),
@@ -52,7 +53,7 @@ LIMIT_SCHEMA = pa.schema(
     [
         ("kind", pa.string()),
         *_TOPIC_FIELDS,
-        ("created_on", pa.date32()),
+        ("created_at_ms", pa.int64()),
         ("limit", pa.float64()),
         ("nodes", pa.int32()),
     ]

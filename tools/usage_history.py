@@ -6,6 +6,7 @@ A day's `age` is its distance from the last day. The history contains:
 * A disk that is full in 10 days, a topic's quota that is reached in 30, and a steady write-ahead log.
 * A day that was never exported, and one of which only half was observed.
 * An unused topic, an unread one, one that is read only on a peer, and one that was deleted and created again.
+* On the oldest day of a report, a large topic of an earlier tenant with the same name.
 """
 
 from collections.abc import Iterator, Mapping
@@ -31,6 +32,7 @@ HALF_OBSERVED_AGE = 4
 SPIKE_AGE = 2
 DELETED_AGE = 3
 RECREATED_AGE = 1
+PREDECESSOR_AGE = 27
 GB = 10**9
 MESSAGE_BYTES = 500
 WEEKEND_SHARE = 0.3
@@ -44,6 +46,8 @@ TOPICS = (
     "globex/iot/legacy",
     "globex/iot/trial",
 )
+CREATED_AT_MS = 1_700_000_000_000
+"""When all tenants, namespaces and topics were created."""
 _DELETED_INCARNATION = 10**9
 
 
@@ -97,9 +101,21 @@ def _list_limits(orders: ExistingTopic) -> list[Resource]:
         Resource(kind="disk", limit=500 * GB),
         Resource(kind="wal", limit=40_000_000),
         Resource(kind="commits"),
-        Resource(kind="tenant_storage", tenant="acme", limit=2_000 * GB),
-        Resource(kind="total_storage", tenant="acme", namespace="billing", limit=100 * GB),
-        Resource(kind="total_storage", tenant="globex", namespace="iot", limit=200 * GB),
+        Resource(kind="tenant_storage", tenant="acme", limit=2_000 * GB, created_at_ms=CREATED_AT_MS),
+        Resource(
+            kind="total_storage",
+            tenant="acme",
+            namespace="billing",
+            limit=100 * GB,
+            created_at_ms=CREATED_AT_MS,
+        ),
+        Resource(
+            kind="total_storage",
+            tenant="globex",
+            namespace="iot",
+            limit=200 * GB,
+            created_at_ms=CREATED_AT_MS,
+        ),
         Resource(
             kind="storage",
             tenant=orders.tenant,
@@ -147,13 +163,16 @@ def _use_topics(topics: Mapping[str, ExistingTopic], day: date, age: int) -> Ite
     yield _use(topics["telemetry"], 15_000_000, readers=0, segments=2, sizes=[(70 - age) * GB] * 24)
     yield _use(topics["legacy"], 0, readers=0, segments=16, sizes=[30 * GB] * 24)
 
+    if age == PREDECESSOR_AGE:
+        earlier = topics["invoices"]._replace(incarnation=_DELETED_INCARNATION - 1)
+        yield _use(earlier, 0, readers=0, segments=1, sizes=[500 * GB] * 24)._replace(created_at_ms=0)
     if age >= DELETED_AGE:
         deleted = topics["trial"]._replace(incarnation=_DELETED_INCARNATION)
         sizes = [GB] * 23 + [0 if age == DELETED_AGE else GB]
         yield _use(deleted, 3_000_000, readers=1, segments=2, sizes=sizes)
     if age <= RECREATED_AGE:
         recreated = _use(topics["trial"], 0, readers=0, segments=1, sizes=[0] * 24)
-        yield recreated._replace(is_new=age == RECREATED_AGE)
+        yield recreated._replace(is_watched=age != RECREATED_AGE)
 
 
 def _use(
@@ -164,7 +183,8 @@ def _use(
         tenant=topic.tenant,
         namespace=topic.namespace,
         name=topic.name,
-        is_new=False,
+        created_at_ms=CREATED_AT_MS,
+        is_watched=True,
         messages_in=messages,
         bytes_in=messages * MESSAGE_BYTES,
         messages_out=readers * messages,

@@ -95,6 +95,8 @@ class TopicUsage(msgspec.Struct, frozen=True, kw_only=True):
     namespace: str
     name: str | None = None
     incarnation: int | None = None
+    created_at_ms: int
+    """When the topic was created, or the first of the deleted ones."""
     week: Usage
     """The seven days that end with the report's day."""
     compared_week: Usage
@@ -156,8 +158,8 @@ class Resource(msgspec.Struct, frozen=True, kw_only=True):
     namespace: str | None = None
     name: str | None = None
     incarnation: int | None = None
-    created_on: date | None = None
-    """For the quota of a tenant or a namespace, the day of that owner's creation."""
+    created_at_ms: int | None = None
+    """For the quota of a tenant or a namespace, when that owner was created."""
     limit: float | None = None
     peaks: tuple[Peak, ...] = ()
     """Oldest first. A day without a measurement is left out."""
@@ -230,7 +232,6 @@ class _Growth(NamedTuple):
 
 def assess(resource: Resource, *, day: date) -> Outlook:
     """Estimate when a resource runs out, as seen on `day`."""
-    resource = _without_predecessor(resource)
     last_week = [peak for peak in resource.peaks if peak.day > day - WEEK]
     if not last_week:
         return Outlook(resource=resource, verdict="not_measured")
@@ -265,19 +266,6 @@ def assess(resource: Resource, *, day: date) -> Outlook:
     if growth is None:
         return outlook
     return _extrapolate(outlook, growth, room=room, elapsed_days=(day - present.day).days)
-
-
-def _without_predecessor(resource: Resource) -> Resource:
-    """Drop the peaks of a deleted tenant or namespace, because the history knows their owners only by name.
-
-    The day of the creation may have had both owners, so it counts only while there is no other day.
-    """
-    created_on = resource.created_on
-    if created_on is None or all(peak.day == created_on for peak in resource.peaks):
-        return resource
-
-    own_peaks = tuple(peak for peak in resource.peaks if peak.day > created_on)
-    return msgspec.structs.replace(resource, peaks=own_peaks)
 
 
 def _extrapolate(outlook: Outlook, growth: _Growth, *, room: float, elapsed_days: int) -> Outlook:

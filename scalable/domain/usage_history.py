@@ -145,13 +145,15 @@ class TopicHistory(NamedTuple):
 
 
 class TopicDayUsage(NamedTuple):
-    """A topic's usage on one day. It `is_new` on the day of its creation."""
+    """A topic's usage on one day."""
 
     incarnation: int
     tenant: str
     namespace: str
     name: str
-    is_new: bool
+    created_at_ms: int
+    is_watched: bool
+    """Whether a day without traffic says anything. Not so for a new topic, or one that was out of reach."""
     messages_in: int
     bytes_in: int
     messages_out: int
@@ -161,8 +163,13 @@ class TopicDayUsage(NamedTuple):
     """The size at the end of each of the 24 hours. Hours that have not ended have the present size."""
 
 
-def summarize_day(topic: TopicHistory, *, start_ms: int, now_ms: int) -> TopicDayUsage | None:
-    """Return None if the topic did not exist on the day. Its steps must reach from the day until now."""
+def summarize_day(
+    topic: TopicHistory, *, start_ms: int, now_ms: int, polled_at_ms: int | None = None
+) -> TopicDayUsage | None:
+    """Return None if the topic did not exist on the day. Its steps must reach from the day until now.
+
+    `polled_at_ms` is the last successful poll of a topic in an attached cluster.
+    """
     end_ms = min(start_ms + DAY_MS, now_ms, topic.deleted_at_ms or now_ms)
     if end_ms <= start_ms or topic.created_at_ms > end_ms:
         return None
@@ -182,12 +189,14 @@ def summarize_day(topic: TopicHistory, *, start_ms: int, now_ms: int) -> TopicDa
     for at_ms, change in _date_segment_changes(topic):
         segment_ms -= change * max(0, min(at_ms, end_ms) - start_ms)
 
+    is_out_of_reach = polled_at_ms is not None and polled_at_ms < end_ms - HOUR_MS
     return TopicDayUsage(
         incarnation=topic.incarnation,
         tenant=topic.tenant,
         namespace=topic.namespace,
         name=topic.name,
-        is_new=topic.created_at_ms >= start_ms,
+        created_at_ms=topic.created_at_ms,
+        is_watched=topic.created_at_ms < start_ms and not is_out_of_reach,
         messages_in=sum(step.messages_in for step in of_day),
         bytes_in=sum(step.bytes_in for step in of_day),
         messages_out=sum(step.messages_out for step in of_day),

@@ -2,8 +2,9 @@
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from datetime import date, tzinfo
+from datetime import date
 from itertools import islice
+from math import inf
 from typing import Any, NamedTuple
 
 import msgspec
@@ -25,6 +26,7 @@ from scalable.domain.capacity import (
 )
 from scalable.domain.capacity_views import MEASURES, Grouping, Measure, Ranking
 from scalable.metadata.access import visible_namespaces, visible_topics
+from scalable.metadata.clock import milliseconds
 from scalable.models import CapacityOutlook, CapacityUsage, Namespace, Tenant, Topic
 
 ROWS_PER_STATEMENT = 200
@@ -84,15 +86,15 @@ class Counts(NamedTuple):
 # Store a report
 
 
-def add(report: CapacityReport, *, zone: tzinfo) -> None:
-    """Store a report as the latest, and delete old ones. `zone` is that of the report's days."""
+def add(report: CapacityReport) -> None:
+    """Store a report as the latest, and delete old ones."""
     stored = models.CapacityReport.objects.create(
         day=report.day,
         created_at_ms=report.created_at_ms,
         days=msgspec.to_builtins(report.days),
         compared_days=report.compared_days,
     )
-    owners = _Owners(zone)
+    owners = _Owners()
 
     outlooks = _build_outlooks(stored, report.outlooks, owners)
     CapacityOutlook.objects.bulk_create(outlooks, batch_size=ROWS_PER_STATEMENT)
@@ -108,9 +110,9 @@ def add(report: CapacityReport, *, zone: tzinfo) -> None:
 class _Owners:
     """The tenants, namespaces and topics that exist now."""
 
-    def __init__(self, zone: tzinfo) -> None:
+    def __init__(self) -> None:
         self.ids: dict[tuple[str, ...], int] = {}
-        self.namespace_creation_days: dict[tuple[str, ...], date] = {}
+        self.namespace_creation_ms: dict[tuple[str, ...], int] = {}
 
         for key, tenant in Tenant.objects.values_list("pk", "name"):
             self.ids[tenant,] = key
@@ -118,7 +120,7 @@ class _Owners:
             "pk", "tenant", "name", "created_at"
         ):
             self.ids[tenant, name] = key
-            self.namespace_creation_days[tenant, name] = created_at.astimezone(zone).date()
+            self.namespace_creation_ms[tenant, name] = milliseconds(created_at)
         for key, *path in Topic.objects.values_list("pk", "namespace__tenant", "namespace__name", "name"):
             self.ids[tuple(map(str, path))] = key
 
@@ -149,9 +151,8 @@ def _build_usage(
     # After a restore from a backup, another topic can have an incarnation that is in the history.
     exists = topic.name is not None and owners.ids.get((*namespace, topic.name)) == topic.incarnation
 
-    # Usage from before a namespace's creation is that of an earlier namespace of the same name.
-    first_day = topic.days[0].day if topic.days else date.max
-    is_same_namespace = exists or owners.namespace_creation_days.get(namespace, date.max) <= first_day
+    # A deleted topic that is older than its namespace belonged to an earlier namespace of the same name.
+    is_same_namespace = exists or owners.namespace_creation_ms.get(namespace, inf) <= topic.created_at_ms
 
     by_day: Mapping[date, Usage] = {usage.day: usage for usage in topic.days}
     return CapacityUsage(

@@ -1,7 +1,5 @@
 """Queries for the usage that the capacity report is computed from."""
 
-from datetime import date, tzinfo
-
 import msgspec
 from django.db.models import Min
 
@@ -9,8 +7,9 @@ from scalable.domain.access import SYSTEM_TENANT
 from scalable.domain.quotas import Quota
 from scalable.domain.stats import HOUR_MS, MIN_GAP_MS
 from scalable.domain.usage_history import ExistingTopic, Step, TopicHistory, UsageSums
-from scalable.metadata.clock import optional_milliseconds
+from scalable.metadata.clock import milliseconds, optional_milliseconds
 from scalable.models import (
+    AttachedTopic,
     DeletedTopicStats,
     Namespace,
     ReplicationLink,
@@ -109,12 +108,18 @@ def list_histories(*, since_ms: int, after: int, limit: int) -> list[TopicHistor
     return [TopicHistory._make((*row[:-1], list(map(Step._make, row[-1])))) for row in rows]
 
 
-def read_creation_days(zone: tzinfo) -> dict[str, date]:
-    """Return the day on which each tenant and each `tenant/namespace` was created."""
+def read_last_polls() -> dict[int, int]:
+    """Return, by incarnation, when each topic of an attached cluster was last read. 0 means never."""
+    polls = AttachedTopic.objects.values_list("topic_id", "polled_at")
+    return {incarnation: optional_milliseconds(polled_at) or 0 for incarnation, polled_at in polls}
+
+
+def read_creation_times() -> dict[str, int]:
+    """Return when each tenant and each `tenant/namespace` was created, in Unix milliseconds."""
     times = dict(Tenant.objects.values_list("name", "created_at"))
     for tenant, name, created_at in Namespace.objects.values_list("tenant", "name", "created_at"):
         times[f"{tenant}/{name}"] = created_at
-    return {path: created_at.astimezone(zone).date() for path, created_at in times.items()}
+    return {path: milliseconds(created_at) for path, created_at in times.items()}
 
 
 def list_topics() -> list[ExistingTopic]:

@@ -2,7 +2,6 @@
 
 from typing import NamedTuple
 
-from django.conf import settings
 from django.db import transaction
 
 from scalable.domain import capacity_views
@@ -36,7 +35,7 @@ def store_report(*, report: CapacityReport) -> None:
     if stored and report.day < stored.day <= today():
         return
 
-    capacity.add(report, zone=settings.SCALABLE_HISTORY_ZONE)
+    capacity.add(report)
 
 
 def get_report() -> ReportRecord:

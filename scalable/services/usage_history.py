@@ -89,9 +89,14 @@ def list_cluster_steps(*, start_ms: int) -> list[ClusterStep]:
 
 def read_topic_pages(*, start_ms: int, now_ms: int) -> Iterator[list[TopicDayUsage]]:
     """Yield the usage of the topics that existed on a day, including those that were deleted since."""
+    polls = usage_history.read_last_polls()
+
     after = 0
     while topics := usage_history.list_histories(since_ms=start_ms, after=after, limit=TOPICS_PER_PAGE):
-        days = (summarize_day(topic, start_ms=start_ms, now_ms=now_ms) for topic in topics)
+        days = (
+            summarize_day(topic, start_ms=start_ms, now_ms=now_ms, polled_at_ms=polls.get(topic.incarnation))
+            for topic in topics
+        )
         yield [day for day in days if day is not None]
         after = topics[-1].incarnation
 
@@ -103,12 +108,15 @@ def list_topics() -> list[ExistingTopic]:
 def list_resources(topics: Sequence[ExistingTopic], *, now_ms: int) -> list[Resource]:
     """Return everything that can run out, with its present limit but without its history."""
     resources = _list_cluster_resources(now_ms)
-    creation_days = usage_history.read_creation_days(settings.SCALABLE_HISTORY_ZONE)
+    creation_times = usage_history.read_creation_times()
 
     for tenant, limit_bytes in list_storage_limits(limit_metadata.cache.refresh()).items():
         resources.append(
             Resource(
-                kind="tenant_storage", tenant=tenant, created_on=creation_days.get(tenant), limit=limit_bytes
+                kind="tenant_storage",
+                tenant=tenant,
+                created_at_ms=creation_times.get(tenant),
+                limit=limit_bytes,
             )
         )
 
@@ -119,7 +127,7 @@ def list_resources(topics: Sequence[ExistingTopic], *, now_ms: int) -> list[Reso
                 kind="total_storage",
                 tenant=tenant,
                 namespace=namespace,
-                created_on=creation_days.get(path),
+                created_at_ms=creation_times.get(path),
                 limit=limit_bytes,
             )
         )

@@ -36,7 +36,6 @@ _MEASURES = (*_TOTALS, "storage_bytes")
 _DAY_FILES = (usage.TOPICS_FILE, usage.STEPS_FILE)
 _SQL_TYPES = {
     pa.bool_(): "boolean",
-    pa.date32(): "date",
     pa.int32(): "int",
     pa.int64(): "bigint",
     pa.float64(): "double",
@@ -58,12 +57,14 @@ def write_report(session: SparkSession, location: str, *, day: date, created_at_
     period = Period(created_at_ms=created_at_ms, days=days)
 
     folders = [usage.day_location(location, recorded) for recorded in exported]
-    topic_days = _read(session, location, folders, usage.TOPICS_FILE, usage.TOPIC_DAY_SCHEMA)
+    recorded_days = _read(session, location, folders, usage.TOPICS_FILE, usage.TOPIC_DAY_SCHEMA)
     steps = _read(session, location, folders, usage.STEPS_FILE, usage.STEP_SCHEMA)
     existing = _read(session, location, [location], usage.TOPICS_FILE, usage.TOPIC_SCHEMA)
     limits = _read(session, location, [location], usage.LIMITS_FILE, usage.LIMIT_SCHEMA)
 
-    topics = summarize_usage(topic_days, existing, period, watched=_list_watched_days(exported, period))
+    topic_days = recorded_days.join(existing.withColumn("exists", sf.lit(True)), list(_TOPIC), "left")
+
+    topics = summarize_usage(topic_days, period, watched=_list_watched_days(exported, period))
     topics.write.json(f"{output}/{USAGE_FILE}", mode="overwrite")
     resources = collect_peaks(limits, topic_days, steps, period)
     resources.write.json(f"{output}/{RESOURCES_FILE}", mode="overwrite")
@@ -106,13 +107,10 @@ def _list_watched_days(exported: Mapping[date, usage.Coverage], period: Period) 
 # Who uses what
 
 
-def summarize_usage(
-    topic_days: DataFrame, existing: DataFrame, period: Period, *, watched: Sequence[date]
-) -> DataFrame:
+def summarize_usage(topic_days: DataFrame, period: Period, *, watched: Sequence[date]) -> DataFrame:
     """Return a `TopicUsage` for each existing topic, and one for the deleted topics of each namespace."""
     exists = sf.col("exists")
-    marked = topic_days.join(existing.withColumn("exists", sf.lit(True)), list(_TOPIC), "left")
-    owned = marked.withColumns(
+    owned = topic_days.withColumns(
         {
             "name": sf.when(exists, sf.col("name")),
             "incarnation": sf.when(exists, sf.col("incarnation")),
@@ -125,7 +123,7 @@ def summarize_usage(
         .groupBy(*_TOPIC, "day")
         .agg(
             *(sf.sum(name).alias(name) for name in _MEASURES),
-            *(sf.max(name).alias(name) for name in ("is_new", "is_replicated")),
+            *(sf.min(name).alias(name) for name in ("created_at_ms", "is_watched", "is_replicated")),
         )
     )
 
@@ -134,6 +132,7 @@ def summarize_usage(
     was_read = (sf.col("messages_out") > 0) | (was_written & sf.col("is_replicated"))
     compared = period.compared_days
     return days.groupBy(*_TOPIC).agg(
+        sf.min("created_at_ms").alias("created_at_ms"),
         _add_up(period.week).alias("week"),
         _add_up(compared).alias("compared_week"),
         _add_up([day - WEEK for day in compared]).alias("previous_week"),
@@ -152,9 +151,9 @@ def _add_up(days: Sequence[date]) -> Column:
 
 
 def _count_days_since(happened: Column, watched: Sequence[date]) -> Column:
-    """Count the watched days since the topic was created, and since something last happened to it."""
+    """Count the watched days since something last happened to the topic, or may have happened."""
     day = sf.col("day")
-    last_day = sf.max(sf.when(happened | sf.col("is_new"), day))
+    last_day = sf.max(sf.when(happened | ~sf.col("is_watched"), day))
     watched_days = sf.collect_list(sf.when(day.isin(watched) & sf.col("incarnation").isNotNull(), day))
     return sf.size(sf.filter(watched_days, lambda watched_day: last_day.isNull() | (watched_day > last_day)))
 
@@ -165,8 +164,9 @@ def _count_days_since(happened: Column, watched: Sequence[date]) -> Column:
 def collect_peaks(limits: DataFrame, topic_days: DataFrame, steps: DataFrame, period: Period) -> DataFrame:
     """Return a `Resource` for each limit."""
     keyed = limits.withColumn("key", _key("kind", "tenant", "namespace", "incarnation"))
+    owners = keyed.select("key", sf.col("created_at_ms").alias("owner_created_at_ms"))
     peaks = _find_cluster_peaks(steps).unionByName(
-        _find_quota_peaks(topic_days, keyed.select("key")), allowMissingColumns=True
+        _find_quota_peaks(topic_days, owners), allowMissingColumns=True
     )
 
     day = sf.col("day")
@@ -199,14 +199,17 @@ def _find_cluster_peaks(steps: DataFrame) -> DataFrame:
     )
 
 
-def _find_quota_peaks(topic_days: DataFrame, keys: DataFrame) -> DataFrame:
+def _find_quota_peaks(topic_days: DataFrame, owners: DataFrame) -> DataFrame:
     """Add up the sizes under each quota by the hour, because its topics can peak at different times."""
     quotas = sf.array(
         _key(sf.lit("tenant_storage"), "tenant"),
         _key(sf.lit("total_storage"), "tenant", "namespace"),
         _key(sf.lit("storage"), "tenant", "namespace", "incarnation"),
     )
-    limited = topic_days.withColumn("key", sf.explode(quotas)).join(keys, "key", "semi")
+    named = topic_days.withColumn("key", sf.explode(quotas)).join(owners, "key")
+
+    # A deleted topic that is older than its tenant or namespace belonged to an earlier one of the same name.
+    limited = named.where(sf.col("exists") | (sf.col("created_at_ms") >= sf.col("owner_created_at_ms")))
 
     hours = limited.select("key", "day", sf.posexplode("hourly_storage_bytes").alias("hour", "size_bytes"))
     sizes = hours.groupBy("key", "day", "hour").agg(sf.sum("size_bytes").alias("size_bytes"))

@@ -1,7 +1,7 @@
 """Builders for stored capacity reports. tests/system/spark checks the figures that Spark computes."""
 
 from collections.abc import Callable, Sequence
-from datetime import date, timedelta
+from datetime import UTC, date, timedelta
 from time import time_ns
 from typing import Any
 
@@ -19,6 +19,7 @@ from scalable.domain.capacity import (
     TopicUsage,
     Usage,
 )
+from scalable.domain.usage_history import day_start_ms
 from scalable.services import capacity, reports
 
 
@@ -41,6 +42,7 @@ def topic_usage(
         namespace=namespace,
         name=name[0] if name else None,
         incarnation=incarnation,
+        created_at_ms=fields.pop("created_at_ms", day_start_ms(days[0], UTC)),
         week=_add_up(history[-WEEK_DAYS:]),
         compared_week=_add_up(history[-WEEK_DAYS:]) if has_two_weeks else Usage(),
         previous_week=_add_up(history[-2 * WEEK_DAYS : -WEEK_DAYS]) if has_two_weeks else Usage(),

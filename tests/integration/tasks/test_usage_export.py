@@ -14,7 +14,16 @@ from scalable.domain.stats import HOUR_MS, STEP_MS, Rates, Traffic
 from scalable.domain.usage import DatabaseRates, NodeUsage
 from scalable.metadata import stats, stats_schedule
 from scalable.metadata.clock import database_now, milliseconds
-from scalable.models import DeletedTopicStats, Namespace, StatsGap, Tenant, Topic, UsageStep
+from scalable.models import (
+    AttachedCluster,
+    AttachedTopic,
+    DeletedTopicStats,
+    Namespace,
+    StatsGap,
+    Tenant,
+    Topic,
+    UsageStep,
+)
 from scalable.services import usage_history
 from scalable.services.controller.sessions import heartbeat_node
 from scalable.services.stats.collector import measure, record_traffic
@@ -85,11 +94,11 @@ def test_export_catches_up_on_missed_nights_and_counts_idle_time(exports: Export
     assert [day["segment_hours"] for day in days] == pytest.approx(
         [24, 48, 48, 24], abs=STEP_MS / HOUR_MS * 2
     )
-    assert [(day["is_new"], day["bytes_out"]) for day in days] == [
+    assert [(day["is_watched"], day["bytes_out"]) for day in days] == [
+        (False, 0),
+        (True, 4),
         (True, 0),
-        (False, 4),
-        (False, 0),
-        (False, 0),
+        (True, 0),
     ]
     size_bytes = days[-1]["hourly_storage_bytes"][-1]
     assert size_bytes > 0
@@ -180,6 +189,19 @@ def test_periodic_task_records_the_cluster_against_its_limits(
     assert 0 < step["disk"] <= disk_bytes
 
 
+def test_days_on_which_an_attached_cluster_was_out_of_reach_are_not_watched(exports: Exports) -> None:
+    topic = make_old("mirror", exports.noon(3))
+    cluster = AttachedCluster.objects.create(name="east", admin_url="http://127.0.0.1:1", mode="observe")
+    AttachedTopic.objects.create(
+        topic_id=topic.incarnation, cluster=cluster, epoch_offset=0, polled_at=exports.noon(1)
+    )
+
+    export_usage(exports.location)
+
+    watched = [row["is_watched"] for age in (2, 1, 0) for row in exports.read(usage.TOPICS_FILE, age)]
+    assert watched == [True, False, False]
+
+
 def test_quotas_that_reject_writes_are_exported(exports: Exports, rest: Rest) -> None:
     rejecting, _ = make_topic("rejecting"), make_topic("dropping")
     add_link(rejecting)
@@ -201,7 +223,8 @@ def test_quotas_that_reject_writes_are_exported(exports: Exports, rest: Rest) ->
         ("total_storage", "default", None, 10**7),
         ("storage", "default", "rejecting", 10**6),
     ]
-    assert [row["created_on"] for row in limits] == [exports.day(9), exports.day(2), None]
+    creation_times = [milliseconds(exports.noon(9)), milliseconds(exports.noon(2)), None]
+    assert [row["created_at_ms"] for row in limits] == creation_times
 
     replicated = {row["name"]: row["is_replicated"] for row in exports.read(usage.TOPICS_FILE)}
     assert replicated == {"rejecting": True, "dropping": False}

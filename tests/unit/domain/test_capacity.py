@@ -51,30 +51,6 @@ def test_rate_gets_no_date_from_less_than_two_weeks(days: int) -> None:
     assert (outlook.days_left, outlook.weekly_growth) == (None, None)
 
 
-@pytest.mark.parametrize(
-    ("sizes", "age_days", "own_sizes", "verdict"),
-    [
-        ([500, 500, 500, 1, 2], 2, [1, 2], "not_enough_data"),
-        ([500, 500], 0, [], "not_measured"),
-        ([3], 0, [3], "not_enough_data"),
-    ],
-)
-def test_recreated_namespace_inherits_no_peaks(
-    sizes: list[float], age_days: int, own_sizes: list[float], verdict: str
-) -> None:
-    peaks = tuple(
-        Peak(FRIDAY - timedelta(days=age), size, is_complete=True)
-        for age, size in reversed(list(enumerate(reversed(sizes))))
-    )
-    created_on = FRIDAY - timedelta(days=age_days)
-
-    outlook = assess(
-        Resource(kind="total_storage", created_on=created_on, limit=200, peaks=peaks), day=FRIDAY
-    )
-
-    assert ([peak.value for peak in outlook.resource.peaks], outlook.verdict) == (own_sizes, verdict)
-
-
 def test_gaps_and_an_unfinished_day_are_not_counted() -> None:
     values: list[float | None] = [*growing(16)]
     values[7:9] = None, None

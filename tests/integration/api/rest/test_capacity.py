@@ -8,6 +8,7 @@ import pytest
 from django.db.models import F
 
 from scalable.domain.capacity import Usage
+from scalable.metadata.clock import milliseconds
 from scalable.models import CapacityReport, Heartbeat, Namespace, Topic
 from scalable.node.cluster_metrics import capacity_metrics
 from scalable.services import cluster
@@ -83,6 +84,20 @@ def read_csv(rest: Rest, path: str) -> list[dict[str, str]]:
     return list(
         csv.DictReader(rest.call("GET", f"{CAPACITY}/{path}").content.decode("utf-8-sig").splitlines())
     )
+
+
+def test_namespace_created_again_on_the_same_day_inherits_no_usage(rest: Rest) -> None:
+    days = list_days(1, age_days=0)
+    created_at_ms = milliseconds(Namespace.objects.get(name="shop").created_at)
+    owner = grant(rest, "namespace")
+
+    for topic_created_at_ms, expected in ((created_at_ms - 1, []), (created_at_ms, [("shop", 7)])):
+        deleted = topic_usage(
+            "acme/shop", None, days, lambda _: Usage(storage_bytes=7), created_at_ms=topic_created_at_ms
+        )
+        store_capacity(days, [deleted])
+
+        assert list_usage(owner, "groupBy=namespace") == expected
 
 
 def test_usage_is_added_up_ranked_and_paged(rest: Rest) -> None:

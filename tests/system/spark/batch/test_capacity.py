@@ -9,7 +9,15 @@ from pyspark.sql import SparkSession
 from scalable.domain.capacity import CapacityReport, Usage, weekly_change
 from scalable.services.usage_history import read_capacity_report
 from spark.batch import daily_report
-from tools.usage_history import GB, HALF_OBSERVED_AGE, MESSAGE_BYTES, MISSING_AGE, NODES, write_month
+from tools.usage_history import (
+    CREATED_AT_MS,
+    GB,
+    HALF_OBSERVED_AGE,
+    MESSAGE_BYTES,
+    MISSING_AGE,
+    NODES,
+    write_month,
+)
 
 pytestmark = [pytest.mark.spark, pytest.mark.slow]
 
@@ -62,6 +70,7 @@ def test_resources_are_ordered_by_when_they_run_out(report: CapacityReport) -> N
     assert disk.growing_namespaces == ("acme/shop", "globex/iot")
     assert (orders.resource.name, orders.resource.incarnation, orders.is_urgent) == ("orders", 1, False)
     assert billing.used == 45 * GB
+    assert {peak.value for peak in billing.resource.peaks} == {45 * GB}, "The predecessor does not count."
 
     # The spike is in the chart, but does not count as the present use.
     assert max(peak.value for peak in cpu.resource.peaks) == 2.7
@@ -91,10 +100,11 @@ def test_usage_counts_idle_time_and_compares_equal_days(report: CapacityReport) 
 
 
 def test_deleted_topic_counts_for_its_namespace_and_not_for_its_successor(report: CapacityReport) -> None:
-    topics = {topic.name: topic for topic in report.topics}
+    topics = {topic.name: topic for topic in report.topics if topic.tenant == "globex"}
     deleted, successor = topics[None], topics["trial"]
 
     assert (deleted.tenant, deleted.namespace, deleted.incarnation) == ("globex", "iot", None)
+    assert deleted.created_at_ms == CREATED_AT_MS
     assert (deleted.week.messages_in, deleted.week.storage_bytes) == (4 * 3_000_000, 0)
     assert (successor.week, successor.previous_week) == (Usage(segment_hours=48), Usage())
 
