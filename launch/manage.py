@@ -25,7 +25,7 @@ def main() -> None:
     directory = DataDirectory(Path(os.environ.get("SCALABLE_DATA_DIR") or ROOT / ".data"))
     if not os.environ.get("DATABASE_URL"):
         if directory.is_locked() and "postgres" in directory.ports():
-            os.environ.update(_find_environment(directory))
+            os.environ.update(find_environment(directory))
         elif STARTS_SERVERS & set(sys.argv[1:2]) and not {"-h", "--help"} & set(sys.argv):
             try:
                 sys.exit(_run_with_servers(directory))
@@ -34,7 +34,7 @@ def main() -> None:
     run_command()
 
 
-def _find_environment(directory: DataDirectory) -> dict[str, str]:
+def find_environment(directory: DataDirectory) -> dict[str, str]:
     """Return the servers' URLs and the signing keys, except those that are configured."""
     ports = directory.ports()
     found = {name: directory.secret(file) for name, file in SECRETS.items()}
@@ -56,7 +56,7 @@ def _run_with_servers(directory: DataDirectory) -> int:
             supervisor.start(service.spec, label=name)
             environment |= service.settings
         directory.write_json("ports.json", ports)
-        environment |= _find_environment(directory)
+        environment |= find_environment(directory)
         with subprocess.Popen([sys.executable, *sys.argv], env=environment) as command:
             signal.signal(signal.SIGINT, lambda *_: None)  # The terminal also sends it to the command.
             signal.signal(signal.SIGTERM, lambda *_: command.terminate())

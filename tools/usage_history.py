@@ -9,11 +9,14 @@ A day's `age` is its distance from the last day. The history contains:
 * On the oldest day of a report, a large topic of an earlier tenant with the same name.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import UTC, date, timedelta
 from math import cos, pi
+from typing import Any
 
-from scalable.domain.capacity import Resource
+from msgspec import structs
+
+from scalable.domain.capacity import WEEK_DAYS, DayUsage, Resource, TopicUsage, Usage
 from scalable.domain.usage_history import (
     DAY_MS,
     USAGE_STEP_MS,
@@ -192,3 +195,33 @@ def _use(
         segment_hours=24 * segments,
         hourly_storage_bytes=sizes,
     )
+
+
+def build_topic_usage(
+    path: str, incarnation: int | None, days: Sequence[date], daily: Callable[[int], Usage], **fields: Any
+) -> TopicUsage:
+    """Add up `daily(index of the day)` without Spark.
+
+    A path without a topic stands for a namespace's deleted topics.
+    """
+    tenant, namespace, *name = path.split("/")
+    history = tuple(DayUsage(day=day, **structs.asdict(daily(index))) for index, day in enumerate(days))
+    has_two_weeks = len(days) >= 2 * WEEK_DAYS
+
+    return TopicUsage(
+        tenant=tenant,
+        namespace=namespace,
+        name=name[0] if name else None,
+        incarnation=incarnation,
+        created_at_ms=fields.pop("created_at_ms", day_start_ms(days[0], UTC)),
+        week=_add_up(history[-WEEK_DAYS:]),
+        compared_week=_add_up(history[-WEEK_DAYS:]) if has_two_weeks else Usage(),
+        previous_week=_add_up(history[-2 * WEEK_DAYS : -WEEK_DAYS]) if has_two_weeks else Usage(),
+        days=history,
+        **fields,
+    )
+
+
+def _add_up(days: Sequence[Usage]) -> Usage:
+    sums: dict[str, Any] = {name: sum(getattr(day, name) for day in days) for name in Usage.__struct_fields__}
+    return structs.replace(Usage(**sums), storage_bytes=days[-1].storage_bytes)

@@ -1,25 +1,20 @@
 """Builders for stored capacity reports. tests/system/spark checks the figures that Spark computes."""
 
-from collections.abc import Callable, Sequence
-from datetime import UTC, date, timedelta
+from collections.abc import Sequence
+from datetime import date, timedelta
 from time import time_ns
 from typing import Any
-
-from msgspec import structs
 
 from scalable.domain.capacity import (
     WEEK_DAYS,
     CapacityReport,
     Day,
-    DayUsage,
     Outlook,
     Peak,
     Resource,
     ResourceKind,
     TopicUsage,
-    Usage,
 )
-from scalable.domain.usage_history import day_start_ms
 from scalable.services import capacity, reports
 
 
@@ -27,33 +22,6 @@ def list_days(count: int, *, age_days: int = 1) -> list[date]:
     """Return the days of a report that is `age_days` old, oldest first."""
     last = reports.today() - timedelta(days=age_days)
     return [last - timedelta(days=back) for back in reversed(range(count))]
-
-
-def topic_usage(
-    path: str, incarnation: int | None, days: Sequence[date], daily: Callable[[int], Usage], **fields: Any
-) -> TopicUsage:
-    """Add up `daily(index of the day)`. A path without a topic stands for a namespace's deleted topics."""
-    tenant, namespace, *name = path.split("/")
-    history = tuple(DayUsage(day=day, **structs.asdict(daily(index))) for index, day in enumerate(days))
-    has_two_weeks = len(days) >= 2 * WEEK_DAYS
-
-    return TopicUsage(
-        tenant=tenant,
-        namespace=namespace,
-        name=name[0] if name else None,
-        incarnation=incarnation,
-        created_at_ms=fields.pop("created_at_ms", day_start_ms(days[0], UTC)),
-        week=_add_up(history[-WEEK_DAYS:]),
-        compared_week=_add_up(history[-WEEK_DAYS:]) if has_two_weeks else Usage(),
-        previous_week=_add_up(history[-2 * WEEK_DAYS : -WEEK_DAYS]) if has_two_weeks else Usage(),
-        days=history,
-        **fields,
-    )
-
-
-def _add_up(days: Sequence[Usage]) -> Usage:
-    sums: dict[str, Any] = {name: sum(getattr(day, name) for day in days) for name in Usage.__struct_fields__}
-    return structs.replace(Usage(**sums), storage_bytes=days[-1].storage_bytes)
 
 
 def resource(kind: ResourceKind, path: str = "", **fields: Any) -> Resource:

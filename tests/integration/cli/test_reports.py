@@ -12,9 +12,10 @@ from scalable.domain.jobs import JobKind, JobState
 from scalable.models import Node
 from scalable.services import jobs
 from scalable.services.controller import sessions
-from tests.support.capacity import list_days, running_out, store_capacity, topic_usage
+from tests.support.capacity import list_days, running_out, store_capacity
 from tests.support.cli import Command
 from tests.support.reports import AT_LIMIT, RAISE_LIMIT, create_topic, store_report, topic_day, verdict
+from tools.usage_history import build_topic_usage
 
 ORDERS, CLICKS = "public/default/orders", "public/default/clicks"
 
@@ -38,7 +39,7 @@ def test_commands_read_the_latest_report_unless_given_a_day(command: Command) ->
 def test_capacity_commands_show_and_export_the_report(command: Command, tmp_path: Path) -> None:
     assert "no capacity report" in command("reports", "outlook").err
     days = list_days(3, age_days=5)
-    orders = topic_usage(ORDERS, create_topic(ORDERS), days, lambda _: Usage(messages_in=4_000))
+    orders = build_topic_usage(ORDERS, create_topic(ORDERS), days, lambda _: Usage(messages_in=4_000))
     store_capacity(days, [orders], [running_out("disk")])
 
     outlook = command("reports", "outlook")

@@ -8,10 +8,11 @@ from playwright.async_api import Locator, Page, expect
 
 from scalable.domain.capacity import Outlook, Usage
 from scalable.services.diagnosis import runs
-from tests.support.capacity import list_days, resource, running_out, store_capacity, topic_usage
+from tests.support.capacity import list_days, resource, running_out, store_capacity
 from tests.support.console import Console
 from tests.support.reports import create_topic
 from tests.support.ws.peers import run_sync
+from tools.usage_history import build_topic_usage
 
 pytestmark = pytest.mark.slow
 
@@ -21,11 +22,13 @@ ORDERS, CLICKS, OLD = "public/default/orders", "acme/shop/clicks", "acme/shop/ol
 def record_month() -> None:
     days = list_days(28)
     topics = [
-        topic_usage(
+        build_topic_usage(
             ORDERS, create_topic(ORDERS), days, lambda _: Usage(messages_in=900, storage_bytes=1_000)
         ),
-        topic_usage(CLICKS, create_topic(CLICKS), days, lambda day: Usage(storage_bytes=1_000 * (day // 7))),
-        topic_usage(OLD, create_topic(OLD), days, lambda _: Usage(storage_bytes=2_000), idle_days=28),
+        build_topic_usage(
+            CLICKS, create_topic(CLICKS), days, lambda day: Usage(storage_bytes=1_000 * (day // 7))
+        ),
+        build_topic_usage(OLD, create_topic(OLD), days, lambda _: Usage(storage_bytes=2_000), idle_days=28),
     ]
     outlooks = [
         structs.replace(running_out("disk"), growing_namespaces=("acme/shop",)),

@@ -14,9 +14,10 @@ from scalable.node.cluster_metrics import capacity_metrics
 from scalable.services import cluster
 from scalable.services.diagnosis import runs
 from scalable.services.stats.collector import collect_stats
-from tests.support.capacity import list_days, running_out, store_capacity, topic_usage
+from tests.support.capacity import list_days, running_out, store_capacity
 from tests.support.reports import create_topic
 from tests.support.rest.client import ROOT, Rest
+from tools.usage_history import build_topic_usage
 
 CAPACITY = "/admin/v2/scalable-capacity"
 SHOP = "/admin/v2/namespaces/acme/shop"
@@ -41,13 +42,13 @@ def store(*, age_days: int = 1) -> None:
     days = list_days(14, age_days=age_days)
     ids = dict(Topic.objects.values_list("name", "pk"))
     topics = [
-        topic_usage(
+        build_topic_usage(
             ORDERS, ids["orders"], days, lambda day: Usage(messages_in=1, storage_bytes=1 + day // 7)
         ),
-        topic_usage(CLICKS, ids["clicks"], days, lambda _: Usage(storage_bytes=10), idle_days=14),
-        topic_usage(MAILS, ids["mails"], days, lambda _: Usage(storage_bytes=100), unread_days=8),
-        topic_usage(LOGS, ids["logs"], days, lambda _: Usage(storage_bytes=1_000, segment_hours=24)),
-        topic_usage("acme/shop", None, days, lambda _: Usage(messages_in=100), idle_days=14),
+        build_topic_usage(CLICKS, ids["clicks"], days, lambda _: Usage(storage_bytes=10), idle_days=14),
+        build_topic_usage(MAILS, ids["mails"], days, lambda _: Usage(storage_bytes=100), unread_days=8),
+        build_topic_usage(LOGS, ids["logs"], days, lambda _: Usage(storage_bytes=1_000, segment_hours=24)),
+        build_topic_usage("acme/shop", None, days, lambda _: Usage(messages_in=100), idle_days=14),
     ]
     outlooks = [
         running_out("disk", days_left=3),
@@ -92,7 +93,7 @@ def test_namespace_created_again_on_the_same_day_inherits_no_usage(rest: Rest) -
     owner = grant(rest, "namespace")
 
     for topic_created_at_ms, expected in ((created_at_ms - 1, []), (created_at_ms, [("shop", 7)])):
-        deleted = topic_usage(
+        deleted = build_topic_usage(
             "acme/shop", None, days, lambda _: Usage(storage_bytes=7), created_at_ms=topic_created_at_ms
         )
         store_capacity(days, [deleted])
@@ -157,7 +158,7 @@ def test_new_topic_and_new_namespace_inherit_nothing(rest: Rest) -> None:
     # A restore from a backup can give the incarnation of another tenant's topic to a new one.
     days = list_days(14)
     history = [
-        topic_usage(path, incarnation, days, lambda _: Usage(storage_bytes=5))
+        build_topic_usage(path, incarnation, days, lambda _: Usage(storage_bytes=5))
         for path, incarnation in ((ORDERS, old_orders), (LOGS, new_orders))
     ]
     store_capacity(days, history, [running_out("storage", LOGS, incarnation=new_orders)])
@@ -186,7 +187,9 @@ def test_report_is_replaced_unless_it_is_about_a_later_day(rest: Rest) -> None:
 
 def test_spreadsheet_runs_no_name_as_a_formula(rest: Rest) -> None:
     days = list_days(14)
-    store_capacity(days, [topic_usage("=cmd/-x", None, days, lambda day: Usage(storage_bytes=2 - day // 7))])
+    store_capacity(
+        days, [build_topic_usage("=cmd/-x", None, days, lambda day: Usage(storage_bytes=2 - day // 7))]
+    )
 
     (row,) = read_csv(rest, "usage.csv?groupBy=namespace")
     assert (row["tenant"], row["namespace"], row["storageBytesChange"]) == ("'=cmd", "'=cmd/-x", "-0.5")

@@ -1,0 +1,140 @@
+"""Give the company a past. The API cannot do that, so this module writes to the database."""
+
+import json
+import random
+from datetime import date, datetime, timedelta
+
+from scalable.client import Admin
+from scalable.domain.capacity import (
+    CLUSTER_KINDS,
+    HISTORY_DAYS,
+    WEEK_DAYS,
+    Day,
+    Period,
+    Resource,
+    Usage,
+    build_report,
+)
+from scalable.domain.names import TopicName
+from scalable.metadata.clock import database_now, milliseconds
+from scalable.models import Namespace, Operation, Segment, Tenant, Topic
+from scalable.services import capacity, reports
+from scalable.wire.load import MAX_REPORTED_ROLLUPS, ROLLUP_PARTS
+from tools.company import plan
+from tools.old_topic import add_history
+from tools.usage_history import MESSAGE_BYTES, build_topic_usage
+
+AGE = timedelta(days=30)
+OLD_TOPIC_RETAINED_SEGMENTS = 168
+MANUAL_SPLITS = 2
+LOAD_HISTORY_MINUTES = 120
+MINUTE_MS = 60_000
+
+
+def age_everything() -> None:
+    """Move the creation of the company's tenants, namespaces and topics a month back."""
+    created_at = database_now() - AGE
+    Tenant.objects.filter(name__in=plan.TENANTS).update(created_at=created_at)
+    Namespace.objects.filter(tenant__in=plan.TENANTS).update(created_at=created_at)
+    Topic.objects.filter(namespace__tenant__in=plan.TENANTS).update(created_at=created_at)
+    Segment.objects.filter(topic__namespace__tenant__in=plan.TENANTS).update(created_at=created_at)
+
+
+def age_old_topic(admin: Admin) -> None:
+    """Add generated layout changes and a few real ones, and spread them over the month."""
+    old = add_history(
+        TopicName.resolve(plan.OLD_TOPIC),
+        segments=OLD_TOPIC_RETAINED_SEGMENTS,
+        make_value=lambda _key, _number: json.dumps(plan.make_event(plan.OLD_TOPIC)[1]).encode(),
+    )
+    segments = Segment.objects.filter(topic_id=old.topic.incarnation)
+
+    for _ in range(MANUAL_SPLITS):
+        first, second, *others = segments.filter(state="ACTIVE").order_by("hash_start")
+        widest = max(others, key=lambda segment: segment.hash_end - segment.hash_start)
+        admin.split(plan.OLD_TOPIC, widest.segment_id)
+        admin.merge(plan.OLD_TOPIC, [first.segment_id, second.segment_id])
+
+    now = database_now()
+    last_epoch = admin.get_topic(plan.OLD_TOPIC)["epoch"]
+    for epoch in range(1, last_epoch + 1):
+        at = _date_change(epoch, last_epoch, now)
+        segments.filter(created_epoch=epoch).update(created_at=at)
+        segments.filter(sealed_epoch=epoch).update(sealed_at=at)
+        Operation.objects.filter(topic_id=old.topic.incarnation, epoch=epoch).update(
+            created_at=at, finished_at=at
+        )
+
+
+def _date_change(epoch: int, last_epoch: int, now: datetime) -> datetime:
+    """Place the later changes closer together, so that each time range of the console has a few."""
+    remaining_share = 1 - epoch / (last_epoch + 1)
+    return now - AGE * remaining_share**3 - timedelta(minutes=5 * (last_epoch + 1 - epoch))
+
+
+def report_load_history(system: Admin) -> None:
+    """Report the old topic's load of the last hours. `system` has the system role."""
+    name = TopicName.resolve(plan.OLD_TOPIC)
+    segments = Segment.objects.filter(topic__name=name.name, topic__namespace__name=name.namespace)
+    now_ms = milliseconds(database_now()) // MINUTE_MS * MINUTE_MS
+    first_ms = now_ms - LOAD_HISTORY_MINUTES * MINUTE_MS
+
+    rollups = []
+    for segment in segments.filter(topic__namespace__tenant=name.tenant):
+        created_ms = milliseconds(segment.created_at)
+        sealed_ms = milliseconds(segment.sealed_at) if segment.sealed_at else now_ms
+        usual_rate = random.uniform(20, 250)
+        for minute_ms in range(first_ms, sealed_ms, MINUTE_MS):
+            if minute_ms < created_ms:
+                continue
+            rates = [round(usual_rate * random.uniform(0.8, 1.2), 1)] * ROLLUP_PARTS
+            owner = {"topic": str(name), "incarnation": segment.topic_id, "segmentId": segment.segment_id}
+            rollups.append({**owner, "minuteMs": minute_ms, "mean": rates, "max": rates})
+
+    for start in range(0, len(rollups), MAX_REPORTED_ROLLUPS):
+        system.report_load_history(rollups[start : start + MAX_REPORTED_ROLLUPS])
+
+
+def store_capacity_report() -> None:
+    """Store a report of four weeks. The next nightly job replaces it with the real usage."""
+    yesterday = reports.today() - timedelta(days=1)
+    days = [yesterday - timedelta(days=back) for back in reversed(range(HISTORY_DAYS))]
+    rows = Topic.objects.values_list("namespace__tenant", "namespace__name", "name", "pk")
+    incarnations = {f"{tenant}/{namespace}/{name}": key for tenant, namespace, name, key in rows}
+
+    topics = []
+    for topic in plan.TOPICS:
+        usage = _generate_usage(topic, days)
+        idle_days = HISTORY_DAYS if topic.is_unused else 0
+        topics.append(
+            build_topic_usage(
+                topic.path, incarnations[topic.path], days, usage.__getitem__, idle_days=idle_days
+            )
+        )
+
+    period = Period(
+        created_at_ms=milliseconds(database_now()), days=tuple(Day(day, is_complete=True) for day in days)
+    )
+    resources = [Resource(kind=kind) for kind in CLUSTER_KINDS]
+    capacity.store_report(report=build_report(period, resources, topics))
+
+
+def _generate_usage(topic: plan.Topic, days: list[date]) -> list[Usage]:
+    """Return the usage on each day. It grows slowly, and a week of it is stored."""
+    first_messages = 0 if topic.is_unused else random.lognormvariate(12 if topic.stage == "prod" else 8, 1)
+
+    usage = []
+    for index, day in enumerate(days):
+        weekday_messages = first_messages * 1.01**index
+        messages = round(weekday_messages * (0.5 if day.isoweekday() > 5 else 1))
+        usage.append(
+            Usage(
+                messages_in=messages,
+                bytes_in=messages * MESSAGE_BYTES,
+                messages_out=2 * messages,
+                bytes_out=2 * messages * MESSAGE_BYTES,
+                storage_bytes=round(WEEK_DAYS * weekday_messages * MESSAGE_BYTES),
+                segment_hours=24,
+            )
+        )
+    return usage
