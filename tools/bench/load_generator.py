@@ -128,9 +128,10 @@ class LoadGenerator:
         batch_id = json.loads(self._status_file.read_text())["batchId"]
         return any(self._checkpoint.glob(f"*/rates/commits/{batch_id}"))
 
-    def verify(self, segments: int) -> None:
-        """Raise RuntimeError unless PostgreSQL has a load and a rollup for this many segments."""
-        for table in ("scalable_segmentload", "scalable_loadrollup"):
+    def verify(self, segments: int, *, with_rollups: bool = True) -> None:
+        """Raise RuntimeError unless PostgreSQL has a load, and a rollup if asked, for this many segments."""
+        tables = ["scalable_segmentload", "scalable_loadrollup"] if with_rollups else ["scalable_segmentload"]
+        for table in tables:
             found = _scalar(f"SELECT count(DISTINCT (topic_id, segment_id)) FROM {table}")
             if found != segments:
                 raise RuntimeError(f"{table} covers {found} of {segments} segments.")

@@ -41,4 +41,6 @@ def run(bench: Bench) -> Iterator[Comparison]:
         sides=("Plain restart", "After the outage"),
         warm_up_rounds=0,
     )
-    generator.verify(segments)
+
+    # The server ignores the warm-up's rollups, which are older than the two hours that it keeps.
+    generator.verify(segments, with_rollups=False)
