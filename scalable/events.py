@@ -113,6 +113,11 @@ class QueueChanged(Event):
 
 
 @dataclass(frozen=True, slots=True)
+class PausesChanged(Event):
+    """A subscription was paused or resumed."""
+
+
+@dataclass(frozen=True, slots=True)
 class ConsumersChanged(Event):
     """A consumer joined or left, so the autoscaler should evaluate the topic."""
 

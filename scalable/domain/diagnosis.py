@@ -304,6 +304,13 @@ def describe_lag(resource: Resource, subscription: str, lag: Lag, explanation: E
     return Finding("lag", "warning", resource, summary.strip(), fix, details, subscription, wait_ms=wait_ms)
 
 
+def describe_forgotten_pause(resource: Resource, subscription: str, *, paused_ms: int) -> Finding:
+    days = paused_ms // FORGOTTEN_PAUSE_MS
+    summary = f"Subscription {subscription} has been paused for {_count(days, 'day')}, without an end."
+    fix = "Resume it, or give the pause an end. If nobody needs its messages, delete the subscription."
+    return Finding("lag", "warning", resource, summary, fix, {"cause": "paused"}, subscription)
+
+
 def _describe_job(job: StreamJob) -> tuple[str, str]:
     subject = f"Its {job.engine.title()} job"
     if job.state != "running":

@@ -163,8 +163,9 @@ RiskCause = Literal[
     "checkpoint_group",
     "properties",
     "replay_deleted",
+    "paused",
 ]
-NOTES: frozenset[RiskCause] = frozenset({"checkpoint_group", "properties", "replay_deleted"})
+NOTES: frozenset[RiskCause] = frozenset({"checkpoint_group", "properties", "replay_deleted", "paused"})
 """These can be present in a correct set-up, so they do not change a topic's readiness."""
 
 
@@ -188,12 +189,16 @@ class Replica(NamedTuple):
     description: TopicDescription | None
     settings: TopicSettings
     subscriptions: Mapping[str, SubscriptionDescription]
+    paused_subscriptions: Sequence[str] = ()
 
 
 def find_risks(replica: Replica, *, now_ms: int) -> list[Risk]:
     """Return what stands against moving a topic's applications here from its source."""
     source, description = replica.source, replica.description
     risks = list(_check_completeness(replica, now_ms))
+    for name in replica.paused_subscriptions:
+        summary = f"Subscription {name} is paused here, so its consumers would receive nothing."
+        risks.append(Risk("paused", summary, "Resume it when its consumers have moved here."))
     if description is None:
         return risks
 

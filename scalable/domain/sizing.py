@@ -43,6 +43,7 @@ class Consumption:
         is_divisible: Whether others could take over some of their work. A single key's is not divisible.
         shares_segments: False if new consumers get work only after a split.
         is_outage: Whether failing keys limit the consumers, so that their rate says nothing.
+        is_paused: Whether the consumers get no messages.
         limit: The most consumers to suggest.
     """
 
@@ -55,6 +56,7 @@ class Consumption:
     msg_rate_in: float
     shares_segments: bool = True
     is_outage: bool = False
+    is_paused: bool = False
     limit: float = inf
 
     @property
@@ -66,6 +68,9 @@ class Consumption:
 
 def update_sizing(previous: Sizing, measured: Consumption, *, elapsed_ms: int) -> Sizing:
     """Add a measurement of the last `elapsed_ms`."""
+    if measured.is_paused:
+        return previous._replace(consumers=measured.consumers, steady_ms=0)
+
     steady_ms = (
         min(previous.steady_ms + elapsed_ms, SETTLE_MS) if measured.consumers == previous.consumers else 0
     )

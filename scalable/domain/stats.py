@@ -77,6 +77,7 @@ class SubscriptionLevels(NamedTuple):
     counts: PendingCounts = PendingCounts()
     due_messages: int = 0
     """The pending messages that wait only for their consumers' time."""
+    is_paused: bool = False
 
     def acknowledged_since(self, earlier: Mapping[str, int]) -> int:
         """Return the number of messages acknowledged since the `earlier` counts.
@@ -95,7 +96,9 @@ class Measurement(NamedTuple):
 
     @property
     def lag_ms(self) -> int:
-        return max((levels.lag_ms for levels in self.subscriptions.values()), default=0)
+        """The highest lag of the subscriptions that are not paused."""
+        lags_ms = [levels.lag_ms for levels in self.subscriptions.values() if not levels.is_paused]
+        return max(lags_ms, default=0)
 
 
 def step_start(time_ms: int, step_ms: int = STEP_MS) -> int:

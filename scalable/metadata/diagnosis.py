@@ -27,6 +27,7 @@ from scalable.domain.replication import LinkState
 from scalable.domain.subscriptions import dead_letters
 from scalable.domain.subscriptions.standby import Sharing
 from scalable.metadata import stats
+from scalable.metadata.clock import milliseconds, to_datetime
 from scalable.metadata.replication import standby
 from scalable.metadata.replication.links import LINK_STATE
 from scalable.metadata.rows import update_rows
@@ -86,7 +87,7 @@ def read_stored(kinds: Collection[ProblemKind]) -> list[Stored]:
     for row in rows:
         values: dict[str, Any] = dict(row)
         found_at_ms, is_open = values.pop("found_at_ms"), values.pop("is_open")
-        found.append(Stored(Problem(**values), found_at_ms, is_open))
+        found.append(Stored(_load(values), found_at_ms, is_open))
     return found
 
 
@@ -97,7 +98,7 @@ def write(changed: Sequence[Stored]) -> None:
             pk=problem.problem_id,
             found_at_ms=found_at_ms,
             is_open=is_open,
-            **{name: getattr(problem, name) for name in _COLUMNS},
+            **_dump(problem),
         )
         for problem, found_at_ms, is_open in changed
     ]
@@ -167,7 +168,23 @@ def _affecting(audience: Audience) -> QuerySet[ProblemRow]:
 
 def _to_problems(rows: QuerySet[ProblemRow]) -> list[Problem]:
     values: Any = rows.values(*_COLUMNS, problem_id=F("pk"))
-    return [Problem(**row) for row in values]
+    return [_load(row) for row in values]
+
+
+# The diagnosis of version 0.4 fails on a lag problem whose cause it does not know, but ignores other keys.
+_PAUSED_DETAILS = {"cause": "paused"}
+_STORED_PAUSED_DETAILS = {"cause": "no_consumers", "isPaused": True}
+
+
+def _dump(problem: Problem) -> dict[str, Any]:
+    values = {name: getattr(problem, name) for name in _COLUMNS}
+    is_paused = problem.kind == "lag" and problem.details == _PAUSED_DETAILS
+    return values | {"details": _STORED_PAUSED_DETAILS} if is_paused else values
+
+
+def _load(values: dict[str, Any]) -> Problem:
+    is_paused = values["details"] == _STORED_PAUSED_DETAILS
+    return Problem(**(values | {"details": _PAUSED_DETAILS} if is_paused else values))
 
 
 # Facts
@@ -257,6 +274,16 @@ def read_lagging() -> Iterator[tuple[Resource, stats.SubscriptionSummary]]:
     ):
         tenant, namespace, name = each.topic.split("/", 2)
         yield Resource(tenant, namespace, name, each.incarnation), each
+
+
+def read_endless_pauses(*, before_ms: int) -> list[tuple[Resource, str, int]]:
+    """Return the topic, subscription and start of each pause that began before a time and has no end."""
+    rows: Any = Subscription.objects.filter(paused_at__lte=to_datetime(before_ms), paused_until=None)
+    topic = (f"topic__{column}" for column in _TOPIC_COLUMNS[:4])
+    return [
+        (Resource(*resource), name, milliseconds(paused_at))
+        for name, paused_at, *resource in rows.values_list("name", "paused_at", *topic)
+    ]
 
 
 def list_heavy_topics(thresholds: Mapping[int, float]) -> list[int]:

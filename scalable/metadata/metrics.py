@@ -6,7 +6,7 @@ from itertools import product
 from typing import Any, NamedTuple
 
 from django.db import connection
-from django.db.models import Count, F
+from django.db.models import Count, F, Q
 
 from scalable.domain.access import SYSTEM_TENANT
 from scalable.domain.attached import is_attached
@@ -103,6 +103,7 @@ class SubscriptionLag(NamedTuple):
     pending_messages: int
     blocked_keys: int
     failing_keys: int
+    is_paused: bool
 
 
 def read_totals() -> Totals:
@@ -174,6 +175,7 @@ def most_lagging(*, limit: int) -> list[SubscriptionLag]:
         "stats__pending_messages",
         "stats__blocked_keys",
         "stats__failing_keys",
+        Q(paused_at__isnull=False),
         "pk",
         "replicated",
     )

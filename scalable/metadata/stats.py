@@ -49,6 +49,7 @@ from scalable.domain.subscriptions.jobs import (
     StreamJob,
 )
 from scalable.domain.subscriptions.key_ranges import KeyRange
+from scalable.domain.subscriptions.pauses import Pause
 from scalable.domain.subscriptions.standby import Sharing
 from scalable.metadata import presence, subscriptions
 from scalable.metadata.clock import milliseconds, seconds_from_now
@@ -251,6 +252,8 @@ class SubscriptionSummary:
     is_stalled: bool
     failing_keys: int
     sharing: Sharing | None = None
+    pause: Pause | None = None
+    consumers_seen_at_ms: int | None = None
 
     @property
     def lag_seconds(self) -> float | None:
@@ -272,7 +275,7 @@ class SubscriptionSummary:
 
     @property
     def is_lagging(self) -> bool:
-        if self.sharing and self.sharing.is_covered:
+        if self.pause or (self.sharing and self.sharing.is_covered):
             return False
         excess_ms = (self.lag_ms or 0) - (self.job.expected_lag_ms if self.job else 0)
         return self.thresholds.is_lagging(excess_ms) and not self.name.startswith(_INTERNAL_PREFIXES)
@@ -312,7 +315,8 @@ def list_subscriptions(
 def lagging_with_consumers(incarnations: list[int]) -> dict[int, dict[str, float]]:
     """Return the lag in seconds of the lagging subscriptions that have consumers, by topic and name.
 
-    This is an input of the autoscaler, so it ignores the thresholds of problems.
+    This is an input of the autoscaler, so it ignores the thresholds of problems. It includes paused
+    subscriptions, whose consumers will need the segments to catch up.
     """
     lagging = Subscription.objects.filter(topic__in=incarnations, stats__lag_ms__gte=LAGGING_MS)
     rows = list(lagging.values_list("pk", "topic_id", "name", "stats__lag_ms"))
@@ -354,8 +358,9 @@ def _matching(topics: Topics, criteria: SubscriptionFilter) -> QuerySet[Subscrip
 def filter_lagging(rows: QuerySet[Subscription]) -> QuerySet[Subscription]:
     """Keep the subscriptions whose last measured lag has reached their topic's threshold.
 
-    The lag of a standby is that of its active peer, and counts only there.
+    The lag of a standby is that of its active peer, and counts only there. That of a pause is intended.
     """
+    rows = rows.filter(paused_at=None)
     for prefix in _INTERNAL_PREFIXES:
         rows = rows.exclude(name__startswith=prefix)
     rows = rows.alias(threshold=_LAG_THRESHOLD_SECONDS)
@@ -426,6 +431,8 @@ def _to_summary(
         is_stalled=bool(local and local.stalled_since_ms),
         failing_keys=local.failing_keys if local else 0,
         sharing=sharing,
+        pause=subscriptions.to_pause(row.paused_at, row.paused_until, row.paused_by),
+        consumers_seen_at_ms=local.consumers_seen_at_ms if local and not consumers else None,
     )
 
 
@@ -439,6 +446,7 @@ _STORED_COLUMNS = (
     *_COUNTED_COLUMNS,
     "ack_rate",
     "stalled_since_ms",
+    "consumers_seen_at_ms",
 )
 _PROTECT = "SELECT id FROM {table} WHERE id = ANY(%s::bigint[]) FOR KEY SHARE SKIP LOCKED"
 
@@ -500,6 +508,8 @@ def _store_subscriptions(
         sizing = update_sizing(Sizing(*attrgetter(*Sizing._fields)(old)), consumption, elapsed_ms=elapsed_ms)
         values = {column: getattr(new, column) for column in _MEASURED_COLUMNS} | sizing._asdict()
         values |= {column: getattr(new.counts, column) for column in _COUNTED_COLUMNS}
+        have_left = old.pk is not None and old.consumers and not sizing.consumers
+        values["consumers_seen_at_ms"] = at_ms - elapsed_ms if have_left else old.consumers_seen_at_ms
         is_stalled = old.lag_ms > 0 and new.lag_ms == old.lag_ms + elapsed_ms
         since_ms = at_ms - new.lag_ms if is_stalled else 0
         stats = SubscriptionStats(pk=row.pk, ack_rate=ack_rate, stalled_since_ms=since_ms, **values)
@@ -533,6 +543,7 @@ def _to_consumption(
         msg_rate_in=topic.rates.msg_rate_in,
         shares_segments=not row.exclusive,
         is_outage=levels.counts.is_outage(ack_rate),
+        is_paused=levels.is_paused,
     )
     if row.type == SubscriptionType.QUEUE:  # Any consumer can take any message.
         behind = min(consumers, levels.backlog) if levels.lag_ms >= BEHIND_MS else 0

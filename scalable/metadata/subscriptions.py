@@ -5,7 +5,7 @@ import uuid
 from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import Any, NamedTuple
 
 from django.db import connection
@@ -23,9 +23,10 @@ from scalable.domain.subscriptions.assignment import Ownership, SubscriptionType
 from scalable.domain.subscriptions.checkpoint import PrunedExtent
 from scalable.domain.subscriptions.jobs import Engine
 from scalable.domain.subscriptions.key_ranges import KeyRange
+from scalable.domain.subscriptions.pauses import Pause
 from scalable.domain.topics import Layout
 from scalable.metadata import autoscale
-from scalable.metadata.clock import ClockTimestamp, Milliseconds, milliseconds
+from scalable.metadata.clock import ClockTimestamp, Milliseconds, milliseconds, optional_milliseconds
 from scalable.metadata.segments import LAYOUT_SEGMENTS, SEGMENTS_AS_JSON, parse_segments, read_segments
 from scalable.metadata.stats_schedule import schedule_measurement_on_commit
 from scalable.models import Assignment, ConsumerRegistration, PrunedSegment, Segment, Subscription, Topic
@@ -54,7 +55,8 @@ ON CONFLICT (subscription_id, segment_id, hash_start) DO UPDATE SET
 
 _COLUMNS = """
 id, topic_id, name, type, assignment_generation, created_at, exclusive, holds_pruning, restored_generation,
-multi_topic, replicated, missed_messages, skipped_messages, has_deferred, roles
+multi_topic, replicated, missed_messages, skipped_messages, has_deferred, roles,
+paused_at, paused_until, paused_by
 """
 _SUBSCRIPTIONS = f"SELECT {_COLUMNS} FROM scalable_subscription"
 _INSERT = f"""
@@ -160,6 +162,7 @@ class SubscriptionRecord:
     skipped_messages: int = 0
     has_deferred: bool = False
     roles: tuple[str, ...] = ()
+    pause: Pause | None = None
 
     @property
     def shares_segments(self) -> bool:
@@ -701,10 +704,16 @@ def _to_records(rows: list[prepared.Row]) -> list[SubscriptionRecord]:
             SubscriptionType(kind),
             generation,
             milliseconds(at),
-            *(*rest, tuple(roles)),
+            *(*rest, tuple(roles), to_pause(since, until, actor)),
         )
-        for key, incarnation, name, kind, generation, at, *rest, roles in rows
+        for key, incarnation, name, kind, generation, at, *rest, roles, since, until, actor in rows
     ]
+
+
+def to_pause(paused_at: datetime | None, paused_until: datetime | None, paused_by: str) -> Pause | None:
+    if paused_at is None:
+        return None
+    return Pause(milliseconds(paused_at), optional_milliseconds(paused_until), paused_by)
 
 
 OF_TOPIC = prepared.Query(f"{_SUBSCRIPTIONS} WHERE topic_id = %(incarnation)s ORDER BY name", _to_records)
@@ -845,6 +854,12 @@ def record_hold(subscription_id: int, engine: Engine | None, interval_ms: int, *
         job_interval_ms=interval_ms,
         job_finished=finished and engine is not None,
     )
+
+
+def find_job_engine(subscription_id: int) -> str | None:
+    """Return the engine of the job that last held a subscription, unless consumers have taken it over."""
+    rows = Subscription.objects.filter(pk=subscription_id, consumers=None)
+    return rows.values_list("job_engine", flat=True).first()
 
 
 def mark_idle(subscription_id: int) -> None:

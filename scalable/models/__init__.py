@@ -42,6 +42,7 @@ from scalable.models.stats import StatsGap, SubscriptionDelta, SubscriptionStats
 from scalable.models.subscriptions import (
     Assignment,
     ConsumerRegistration,
+    PauseVersion,
     PendingKey,
     SegmentSuspects,
     Subscription,
@@ -95,6 +96,7 @@ __all__ = [
     "Operation",
     "OperationClaim",
     "OriginProgress",
+    "PauseVersion",
     "Peer",
     "PendingKey",
     "PendingRollup",

@@ -12,7 +12,7 @@ class Node(models.Model):
     """A running web process. It gets a new id on every start.
 
     `limit_use` has its rates and connections, by tenant or namespace and by the name of their limit.
-    `usage` is its latest `NodeUsage`.
+    `usage` is its latest `NodeUsage`. It has applied all pauses up to `pause_version`.
     """
 
     id = models.UUIDField(primary_key=True)
@@ -24,6 +24,7 @@ class Node(models.Model):
     limit_use = models.JSONField(null=True)
     usage = models.JSONField(null=True)
     version = models.TextField(db_default="", blank=True)
+    pause_version = models.BigIntegerField(db_default=0)
 
     def __str__(self) -> str:
         return self.url

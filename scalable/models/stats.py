@@ -30,6 +30,7 @@ class SubscriptionStats(models.Model):
     """A subscription's last measurement and its `Sizing`. `acknowledged` counts messages by segment id.
 
     `stalled_since_ms` is the start of the lag if the last two measurements agree on it, and otherwise 0.
+    `consumers_seen_at_ms` is the last measurement that found consumers, and is written when they are gone.
     """
 
     subscription = models.OneToOneField(
@@ -43,6 +44,7 @@ class SubscriptionStats(models.Model):
     consumer_capacity = models.FloatField(default=0, db_default=0)
     suggested_consumers = models.PositiveIntegerField(default=1, db_default=1)
     consumers = models.PositiveIntegerField(default=0, db_default=0)
+    consumers_seen_at_ms = models.BigIntegerField(null=True)
     steady_ms = models.PositiveIntegerField(default=0, db_default=0)
     pending_messages = models.PositiveIntegerField(default=0, db_default=0)
     blocked_keys = models.PositiveIntegerField(default=0, db_default=0)

@@ -24,6 +24,7 @@ class Subscription(models.Model):
     a Key_Shared consumer and a change of type, which can all leave many batches partly acknowledged.
     `has_deferred` is set once such a consumer has set a delayed message aside.
     `seek_id` is PostgreSQL's id of the last transaction that reset a cursor.
+    The `paused_` columns describe its `Pause`, if `paused_at` is set.
     """
 
     topic = models.ForeignKey(Topic, on_delete=models.CASCADE, related_name="subscriptions")
@@ -51,11 +52,15 @@ class Subscription(models.Model):
     job_interval_ms = models.BigIntegerField(db_default=0)
     job_finished = models.BooleanField(db_default=False)
     idle_since = models.DateTimeField(null=True)
+    paused_at = models.DateTimeField(null=True)
+    paused_until = models.DateTimeField(null=True)
+    paused_by = models.TextField(db_default="", blank=True)
     created_at = models.DateTimeField()
 
     class Meta:
         indexes = [
-            models.Index(fields=["id"], condition=Q(multi_topic=True), name="subscription_multi_topic")
+            models.Index(fields=["id"], condition=Q(multi_topic=True), name="subscription_multi_topic"),
+            models.Index(fields=["id"], condition=Q(paused_at__isnull=False), name="subscription_paused"),
         ]
         constraints = [
             models.UniqueConstraint(fields=["topic", "name"], name="subscription_unique"),
@@ -69,6 +74,16 @@ class Subscription(models.Model):
 
     def __str__(self) -> str:
         return self.name
+
+
+class PauseVersion(models.Model):
+    """The number of pause requests so far, by which nodes confirm them. The table has one row."""
+
+    id = models.SmallIntegerField(primary_key=True)
+    version = models.BigIntegerField()
+
+    def __str__(self) -> str:
+        return str(self.version)
 
 
 class ConsumerRegistration(models.Model):

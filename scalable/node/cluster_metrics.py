@@ -154,6 +154,9 @@ def lag_metrics() -> Iterator[Metric]:
     suggested = GaugeMetricFamily(
         "scalable_subscription_suggested_consumers", "Consumers to keep up and catch up.", labels=LAG_LABELS
     )
+    paused = GaugeMetricFamily(
+        "scalable_subscription_paused", "1 if the subscription is paused, otherwise 0.", labels=LAG_LABELS
+    )
     pending = {
         name: GaugeMetricFamily(f"scalable_subscription_{name}", text, labels=LAG_LABELS)
         for name, text in PENDING_GAUGES.items()
@@ -162,9 +165,10 @@ def lag_metrics() -> Iterator[Metric]:
         labels = [each.topic, each.name, each.type]
         lag.add_metric(labels, each.lag_ms / 1000)
         suggested.add_metric(labels, each.suggested_consumers)
+        paused.add_metric(labels, int(each.is_paused))
         for name, gauge in pending.items() if each.type == "STREAM" else ():
             gauge.add_metric(labels, getattr(each, name))
-    yield from (lag, suggested, *pending.values())
+    yield from (lag, suggested, paused, *pending.values())
 
 
 # Storage and quotas

@@ -61,9 +61,10 @@ class Read(Protocol[B, T_co]):
 
 
 class DeliveryStages:
-    """One consumer's rate limits, payloads, filters and statistics.
+    """One consumer's pause, rate limits, payloads, filters and statistics.
 
-    A session calls `wait_for_room`, `read` and `record` in a loop. A REST request calls `serve_request`.
+    A session calls `wait_for_room`, `read` and `record` in a loop. A pause can begin during any wait, so the
+    session checks `is_paused` again just before it sends. A REST request calls `serve_request`.
     """
 
     def __init__(
@@ -80,8 +81,14 @@ class DeliveryStages:
         """Whether the batches of a shared read or of the tail cache must pass `filter_pages`."""
         self._throttle = Throttle.for_delivery(topic)
 
+    @property
+    def is_paused(self) -> bool:
+        return self._subscription is not None and self._subscription.subscription_id in node.paused
+
     async def wait_for_room(self) -> None:
-        """Wait until the rate limits allow a delivery."""
+        """Wait for the end of a pause, and then until the rate limits allow a delivery."""
+        if self._subscription is not None and self.is_paused:
+            await node.paused.wait_until_resumed(self._subscription.subscription_id)
         if not self._throttle.is_open:
             await self._throttle.wait()
 

@@ -44,6 +44,16 @@ def subscription_key(subscription_id: int) -> str:
     return f"subscription:{subscription_id}"
 
 
+def pauses_key() -> str:
+    """Fires when a subscription is paused or resumed. Its only waiter has a poll of its own."""
+    return "pauses"
+
+
+def resume_key(subscription_id: int) -> str:
+    """Fires when this node learns that a subscription's pause has ended."""
+    return f"resume:{subscription_id}"
+
+
 def creation_key(incarnation: int, subscription: str) -> str:
     """Fires when a Pulsar consumer on this node may have created a subscription."""
     return f"creation:{incarnation}:{subscription}"

@@ -28,6 +28,7 @@ from scalable.node.notifier import (
     nodes_key,
     notifier,
     operation_key,
+    pauses_key,
     policy_key,
     producers_key,
     queue_key,
@@ -57,6 +58,7 @@ def channel() -> str:
 _FIXED_KEYS: dict[type[events.Event], tuple[str, ...]] = {
     events.AccessChanged: (access_key(),),
     events.NodeStopped: (nodes_key(),),
+    events.PausesChanged: (pauses_key(),),
 }
 
 

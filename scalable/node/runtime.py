@@ -13,6 +13,7 @@ from django.conf import settings
 from scalable.domain.errors import Unavailable
 from scalable.domain.usage import WINDOW_SECONDS
 from scalable.metadata import limits as limit_metadata
+from scalable.metadata import pauses as pause_metadata
 from scalable.metadata.controller import BinaryUrls
 from scalable.metadata.timelines import current_timeline
 from scalable.node import fairness, limits, poll, pubsub
@@ -28,6 +29,7 @@ from scalable.node.cursor_writer import CursorWriter
 from scalable.node.executor import ServiceExecutor
 from scalable.node.fairness import TenantAllocation
 from scalable.node.leader import SessionTracker
+from scalable.node.pauses import PausedSubscriptions
 from scalable.node.sampling import FINISH_SECONDS, SamplePublisher, sampler
 from scalable.node.tail_cache import tail_cache
 from scalable.node.usage import UsageMeter
@@ -67,6 +69,7 @@ class Node:
         self.poller = poll.Poller(self.call)
         self.appender = Appender(self.call)
         self.cursors = CursorWriter(self.call)
+        self.paused = PausedSubscriptions(self.call)
         self.usage = UsageMeter()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._executor: ServiceExecutor | None = None
@@ -125,6 +128,8 @@ class Node:
             for allocation in VITAL_ALLOCATIONS
         }
         self.timeline = await self._executor.call(retry_during_outage, self._register)
+        pauses = await self._executor.call(retry_during_outage, partial(pause_metadata.read_state, self.id))
+        self.paused.apply(pauses.subscription_ids)  # This must precede the first consumer.
         self._heartbeat_at, self._not_ready_reason = time.monotonic(), None
         if settings.SCALABLE_TOPICS_ENABLED:
             self._sample_publisher = SamplePublisher(node_id=str(self.id))
@@ -160,6 +165,7 @@ class Node:
         self._start_task(
             "clock", partial(self.call, clock_steps.check_clock), every_seconds=clock_steps.CHECK_SECONDS
         )
+        self._start_task("pauses", partial(self.paused.run, self.id))
         self._start_task("node_usage", self.usage.measure_node, every_seconds=0)
         self._start_task(
             "database_usage", partial(self.usage.measure_database, self.call), every_seconds=WINDOW_SECONDS

@@ -132,6 +132,7 @@ ALWAYS_ALLOWED = frozenset(
         "operation.merge",
         "subscription.delete",
         "subscription.expire",
+        "subscription.resume",
         "topic.delete",
         "topic.loss",
     }

@@ -99,6 +99,7 @@ def _list_timeouts() -> list[Wait]:
         Wait.since("scalable_segmentload", "modified_at"),
         Wait.since("scalable_loadwatermark", "resumed_at"),
         Wait.since("scalable_subscription", "idle_since"),
+        Wait.since("scalable_subscription", "paused_at"),
         Wait.until("scalable_consumerregistration", "reset_at", MAX_RESET_SECONDS),
         Wait.since("scalable_topictombstone", "deleted_at"),
         Wait.since("scalable_topictombstone", "requested_at"),

@@ -744,7 +744,8 @@ def _plan_subscription_expiry(quotas: Mapping[int, Quota]) -> Iterator[Step]:
             continue
         if subscription.name.startswith(REDRIVE_PREFIX) and not subscription.holds_pruning:
             continue  # This subscription keeps the next redrive from publishing duplicates.
-        if subscription.replicated or key in consumers:  # The consumers may be on a peer.
+        # The consumers of a replicated subscription may be on a peer.
+        if subscription.replicated or subscription.pause or key in consumers:
             if key in idle_ms:
                 yield partial(subscriptions.mark_active, key)
         elif key not in idle_ms:

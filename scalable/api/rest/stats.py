@@ -12,6 +12,7 @@ from scalable.api.core.parsing import Query
 from scalable.api.rest.autoscale import serialize_policy
 from scalable.api.rest.common import TOPIC, Identifier, NamespaceText, PageQuery, TimeRangeQuery
 from scalable.api.rest.diagnosis import serialize_status
+from scalable.api.rest.pauses import serialize_pause
 from scalable.api.rest.router import Router
 from scalable.api.rest.subscriptions import serialize_readers, serialize_subscription_stats, session_lookup
 from scalable.api.rest.topics import serialize_range
@@ -232,7 +233,9 @@ def serialize_subscription_summary(summary: SubscriptionSummary, status: Status)
         **serialize_status(status),
         "type": SubscriptionType(summary.type).value,
         "exclusive": summary.exclusive,
+        "pause": serialize_pause(summary.pause),
         "consumerCount": summary.consumers,
+        "consumersLastSeenAtMs": summary.consumers_seen_at_ms,
         "job": _serialize_job(summary.job) if summary.job else None,
         "msgBacklog": summary.backlog,
         "backlogExact": summary.backlog_exact,

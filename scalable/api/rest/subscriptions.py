@@ -24,6 +24,7 @@ from scalable.api.rest.common import (
     serialize_key_range,
     spend_on_records,
 )
+from scalable.api.rest.pauses import serialize_pause
 from scalable.api.rest.router import Router
 from scalable.api.rest.segments import ReaderCheckpointBody, serialize_checkpoint
 from scalable.api.rest.waiting import retry_while_in_use
@@ -53,6 +54,7 @@ from scalable.domain.errors import (
     SubscriptionForbidden,
     SubscriptionInUse,
     SubscriptionNotFound,
+    SubscriptionPaused,
     SubscriptionTypeMismatch,
     TooManyProperties,
     TopicDeleted,
@@ -125,6 +127,7 @@ def _serialize_settings(record: SubscriptionRecord) -> rest.SubscriptionSettings
         "exclusive": record.exclusive,
         "holdsPruning": record.holds_pruning,
         "replicated": record.replicated,
+        "pause": serialize_pause(record.pause),
         "createdAtMs": record.created_at_ms,
     }
 
@@ -344,6 +347,7 @@ def _serialize_reader_group(readers: Sequence[ConnectedClient]) -> rest.Subscrip
         "exclusive": False,
         "holdsPruning": False,
         "replicated": False,
+        "pause": None,
         "createdAtMs": min(reader.connected_at_ms for reader in readers),
         "durable": False,
         "msgBacklog": 0,
@@ -734,7 +738,14 @@ class HoldBody(ReaderCheckpointBody):
 @api.put(
     f"{SUBSCRIPTION}/checkpoint",
     Permission.CONSUME,
-    errors=[TopicNotFound, TopicDeleted, SubscriptionForbidden, SubscriptionTypeMismatch, DatabaseRolledBack],
+    errors=[
+        TopicNotFound,
+        TopicDeleted,
+        SubscriptionForbidden,
+        SubscriptionTypeMismatch,
+        SubscriptionPaused,
+        DatabaseRolledBack,
+    ],
     audit="subscription.create",
     body_limit=BULK,
 )

@@ -1,4 +1,4 @@
-"""Let a request wait for an operation, with a timeout and without holding a database connection."""
+"""Let a request wait for an operation or a pause, with a timeout and without a database connection."""
 
 import time
 from collections.abc import Callable
@@ -26,10 +26,13 @@ from scalable.node import fairness
 from scalable.node.notifier import notifier, operation_key
 from scalable.services.operations import requests as operation_requests
 from scalable.services.operations.requests import OperationRecord
+from scalable.services.subscriptions import pauses
 from scalable.utils.threads import ConcurrencyLimit, release_before_waiting
 from scalable.wire import rest
 
 IN_USE_DELAYS_SECONDS = (0.05, 0.2, 0.5, 1.0)
+FIRST_CONFIRMATION_POLL_SECONDS = 0.01
+MAX_CONFIRMATION_POLL_SECONDS = 0.25
 PREFERENCE_HEADER = "Preference-Applied"
 RESPOND_ASYNC = "respond-async"
 
@@ -97,6 +100,26 @@ def retry_while_claimed(request: Request, name: TopicName, action: Callable[[], 
                     predicate=partial(_is_finished_or_deleted, name, claimed.operation_id),
                 )
             authorize_again(request)
+
+
+def pause_and_confirm(pause: Callable[[], int]) -> bool:
+    """Store a pause, and return whether every live node has applied it in time.
+
+    The wait outlasts the heartbeat of a node that has just failed. Raises TooManyRequests if too many
+    requests are already waiting.
+    """
+    with _wait_slot():
+        version = pause()
+        timeout_seconds = settings.SCALABLE_NODE_TIMEOUT_SECONDS + settings.SCALABLE_NODE_HEARTBEAT_SECONDS
+        deadline, delay_seconds = time.monotonic() + timeout_seconds, FIRST_CONFIRMATION_POLL_SECONDS
+
+        while not pauses.is_confirmed(version):
+            if time.monotonic() >= deadline:
+                return False
+            release_before_waiting()
+            time.sleep(delay_seconds)
+            delay_seconds = min(2 * delay_seconds, MAX_CONFIRMATION_POLL_SECONDS)
+    return True
 
 
 def _is_finished_or_deleted(name: TopicName, operation_id: str) -> bool | None:

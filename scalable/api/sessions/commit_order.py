@@ -244,6 +244,8 @@ class CommitOrderReader:
 
             for key, stored, unread in batches:
                 await self._pacer.admit(max(peek_uncompressed_bytes(stored.payload), MIN_BATCH_BYTES))
+                if self._stages.is_paused:
+                    break
                 taken, next_offset = unread, stored.base_offset + stored.count
                 messages, size_bytes = sum(end - first for first, end in unread), len(stored.payload)
                 if peek_is_unbatched(stored.payload):

@@ -66,7 +66,8 @@ class PendingSession:
         A claimed message without a delivery was deleted or acknowledged on a peer. The consumer
         acknowledges it.
         """
-        room, _ = self._stages.measure_room()
+        # A paused subscription claims nothing, but must go on storing acknowledgements and failures.
+        room = 0 if self._stages.is_paused else self._stages.measure_room()[0]
         async with self._lock:
             response, batches = await node.call(
                 pending.sync,
@@ -77,8 +78,11 @@ class PendingSession:
         if not batches:
             return response, []
         read = _Read(response.claims, batches)
-        await self._stages.wait_for_room()
-        await self._read(read)
+        if not self._stages.is_paused:
+            await self._stages.wait_for_room()
+            await self._read(read)
+        if self._stages.is_paused:  # The claims lapse, because the consumer never confirms them.
+            return msgspec.structs.replace(response, claims=[], wait_ms=None), []
         if read.error:
             logger.warning("Cannot read pending messages of %s: %s", self._topic, read.error.reason)
         if sent := [

@@ -7,6 +7,7 @@ from typing import Any, get_args
 
 import click
 
+from scalable.cli.commands.subscriptions import describe_pause
 from scalable.cli.invocation import Invocation, fetch_all, with_admin
 from scalable.cli.output import format_timestamp
 from scalable.cli.params import (
@@ -131,6 +132,8 @@ def subscriptions(
     rows = fetch_all(fetch_page, limit)
     invocation.output.rows(rows, SUBSCRIPTION_COLUMNS, empty="No subscriptions.")
     for row in rows:
+        if paused := row.get("pause"):
+            invocation.output.note(describe_pause(f"{row['topic']}/{row['name']}", paused))
         if job := row["job"]:
             state = "finished" if job.get("finished") else "running" if job["running"] else "stopped"
             holder = f"{state} {job['engine'].title()} job"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import time
 from typing import IO, Any
 
 import click
@@ -11,6 +12,7 @@ from scalable.cli.commands.messages import edit_options, read_edited
 from scalable.cli.invocation import Invocation, with_admin
 from scalable.cli.output import format_hashes, format_timestamp
 from scalable.cli.params import (
+    DURATION,
     MESSAGE_ID,
     START,
     TIMESTAMP,
@@ -68,6 +70,14 @@ def list_subscriptions(invocation: Invocation, admin: Admin, topic: TopicName) -
     invocation.output.rows(
         rows, ("name", "type", "exclusive", "holdsPruning", "replicated", "roles"), empty="No subscriptions."
     )
+    for row in rows:
+        if paused := row.get("pause"):
+            invocation.output.note(describe_pause(row["name"], paused))
+
+
+def describe_pause(subscription: str, paused: rest.Pause) -> str:
+    end = "without an end" if paused["untilMs"] is None else f"until {format_timestamp(paused['untilMs'])}"
+    return f"{subscription} was paused by {paused['by']} at {format_timestamp(paused['sinceMs'])}, {end}."
 
 
 @subscriptions.command()
@@ -202,6 +212,56 @@ def create(
     invocation.output.done(
         f"Subscription {subscription} is ready", topic=str(topic), subscription=subscription
     )
+
+
+@subscriptions.command()
+@topic_argument
+@subscription_option
+@click.option("--for", "duration_seconds", type=DURATION, help="Resume after this long, such as 30m.")
+@click.option("--until", "until_ms", type=TIMESTAMP, help="Resume at this ISO 8601 time.")
+@preview_option
+@with_admin
+def pause(
+    invocation: Invocation,
+    admin: Admin,
+    topic: TopicName,
+    subscription: str,
+    duration_seconds: float | None,
+    until_ms: int | None,
+    preview: bool,
+) -> None:
+    """Stop the delivery to a subscription's consumers.
+
+    They stay connected, and can finish the messages that they have. Repeat the command to change the end.
+    """
+    if duration_seconds is not None:
+        if until_ms is not None:
+            raise click.UsageError("Pass either --for or --until.")
+        until_ms = round((time.time() + duration_seconds) * 1000)
+
+    predicted = admin.pause_subscription(topic, subscription, until_ms=until_ms, preview=True)
+    warnings = predicted["warnings"] if predicted else []
+    if preview:
+        invocation.output.rows(warnings, ("code", "message"), empty="No warnings.")
+        return
+
+    admin.pause_subscription(topic, subscription, until_ms=until_ms)
+    end = "" if until_ms is None else f" until {format_timestamp(until_ms)}"
+    invocation.output.done(
+        f"Paused {subscription}{end}", topic=str(topic), subscription=subscription, untilMs=until_ms
+    )
+    for warning in warnings:
+        invocation.output.warn(warning["message"])
+
+
+@subscriptions.command()
+@topic_argument
+@subscription_option
+@with_admin
+def resume(invocation: Invocation, admin: Admin, topic: TopicName, subscription: str) -> None:
+    """Resume the delivery to a paused subscription."""
+    admin.resume_subscription(topic, subscription)
+    invocation.output.done(f"Resumed {subscription}", topic=str(topic), subscription=subscription)
 
 
 @subscriptions.command("set-exclusive")

@@ -180,6 +180,8 @@ class AsyncAdmin:
     create_subscription = _to_async(Admin.create_subscription)
     list_subscriptions = _to_async(Admin.list_subscriptions)
     get_subscription = _to_async(Admin.get_subscription)
+    pause_subscription = _to_async(Admin.pause_subscription)
+    resume_subscription = _to_async(Admin.resume_subscription)
     set_subscription_exclusive = _to_async(Admin.set_subscription_exclusive)
     set_subscription_roles = _to_async(Admin.set_subscription_roles)
     delete_subscription = _to_async(Admin.delete_subscription)

@@ -231,6 +231,43 @@ class SubscriptionAdmin(RestClient):
             request["start"] = body["checkpoint"]
         return checkpoint_from_json(body["checkpoint"])
 
+    def pause_subscription(
+        self, topic: TopicName | str, subscription: str, *, until_ms: int | None = None, preview: bool = False
+    ) -> rest.PausePreview | None:
+        """Stop the delivery to all consumers of a subscription, and wait until every node has done so.
+
+        The consumers stay connected, and can finish and acknowledge the messages that they have prefetched.
+        If the subscription is paused already, this replaces the end of the pause.
+
+        Args:
+            topic: The topic name.
+            subscription: The subscription name.
+            until_ms: The Unix time in milliseconds at which the delivery resumes by itself. The default is
+                to wait for `resume_subscription`.
+            preview: Return the warnings about the topic's TTL and quotas without pausing.
+
+        Returns:
+            The warnings if `preview` is set, otherwise `None`.
+
+        Raises:
+            SubscriptionNotFound: The subscription does not exist.
+            SubscriptionNotPausable: A Spark, Flink or Beam job holds the subscription, or it is reserved.
+            PauseUnconfirmed: The pause is stored, but a node has not applied it yet. Repeat the call.
+        """
+        params: Json = {} if until_ms is None else {"untilMs": until_ms}
+        if preview:
+            params["preview"] = "true"
+        response = self._call("POST", _path(topic, subscription, "pause"), params=params)
+        return cast("rest.PausePreview", decode_body(response)) if preview else None
+
+    def resume_subscription(self, topic: TopicName | str, subscription: str) -> None:
+        """Resume the delivery, if the subscription is paused.
+
+        Raises:
+            SubscriptionNotFound: The subscription does not exist.
+        """
+        self._call("POST", _path(topic, subscription, "resume"))
+
     def seek(
         self, topic: TopicName | str, subscription: str, start: int | Checkpoint, *, preview: bool = False
     ) -> rest.SeekPreview | None:

@@ -23,6 +23,31 @@ class SubscriptionInUse(Conflict):
     clients: str
 
 
+class SubscriptionNotPausable(Conflict):
+    code = "subscription_not_pausable"
+    message_template = "Subscription {subscription} cannot be paused, because {problem}."
+    hint_template = "{remedy}"
+    subscription: str
+    problem: str
+    remedy: str
+
+
+class SubscriptionPaused(Conflict):
+    """Only a Spark, Flink or Beam job gets this error. Consumers just receive nothing."""
+
+    code = "subscription_paused"
+    message_template = "Subscription {subscription} is paused, so a job cannot use it."
+    hint_template = "Resume the subscription, and start the job again."
+    subscription: str
+
+
+class PauseUnconfirmed(Conflict):
+    code = "pause_unconfirmed"
+    message_template = "Subscription {subscription} is paused, but a node may still be delivering messages."
+    hint_template = "Check the cluster's health, and repeat the request until it succeeds."
+    subscription: str
+
+
 class ConsumerBusy(Conflict):
     code = "consumer_busy"
     message_template = "Subscription {subscription} already has an exclusive consumer."

@@ -29,6 +29,7 @@ HOT_SHARE = 0.5
 Obstacle = Literal["sole_consumer", "exclusive", "encrypted_batches", "checkpoint_group", "range_limit"]
 """What keeps consumers from sharing a segment."""
 Cause = Literal[
+    "paused",
     "no_consumers",
     "stopped_job",
     "slow_job",

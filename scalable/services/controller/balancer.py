@@ -226,6 +226,7 @@ class _Subscription:
         """Add a reading to each range's pace, and keep the state on which `act` will decide.
 
         A new generation starts a new pace, because the speed of an earlier owner says nothing about this one.
+        A paused subscription keeps none, so no backlog moves its keys.
         """
         self.log_ends, self._due = {}, due
         if self.idle_at > self._now:  # Readings were left out, because nothing had changed.
@@ -237,7 +238,8 @@ class _Subscription:
             # Retries alone are no backlog, because they may fail again. Beside recovered keys, they count.
             has_due_keys = any(each.attempt is None for each in due.get(key, ()))
             reading = Reading(now_seconds, cursor.ordered_backlog, cursor.stable_offset, has_due_keys)
-            if key in self._paces and self._stored.owned[key].generation == stored.owned[key].generation:
+            has_pace = key in self._paces and not record.pause
+            if has_pace and self._stored.owned[key].generation == stored.owned[key].generation:
                 paces[key] = self._paces[key]
                 paces[key].add(reading)
                 if self._stored.owned[key].in_hand_over or not self._connected.issuperset(connected):

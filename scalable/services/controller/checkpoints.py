@@ -18,6 +18,7 @@ from scalable.domain.errors import (
     InvalidParameter,
     PositionInvalid,
     SegmentNotOwned,
+    SubscriptionPaused,
     SubscriptionTypeMismatch,
 )
 from scalable.domain.names import TopicName
@@ -206,7 +207,7 @@ def hold(
     existing group stays where it is.
 
     Raises TopicNotFound, TopicDeleted, InvalidName, SubscriptionTypeMismatch, DatabaseRolledBack,
-    SubscriptionForbidden or InvalidParameter.
+    SubscriptionForbidden, SubscriptionPaused or InvalidParameter.
     """
     incarnation = topics.lock_name(name)
     timelines.verify_positions(
@@ -224,6 +225,8 @@ def hold(
         subject=subject,
     )
     locked = subscriptions.lock(group.subscription_id)
+    if engine and locked.pause:  # A job reads without its subscription, so only this can stop it.
+        raise SubscriptionPaused(subscription=subscription)
     if subscriptions.consumers(locked.subscription_id):
         problem = "it has consumers, so close them or choose another name"
         raise InvalidParameter(parameter="subscription", value=subscription, problem=problem)

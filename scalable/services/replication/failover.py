@@ -27,6 +27,7 @@ from scalable.domain.failover import (
     judge,
 )
 from scalable.domain.names import NamespaceName, SettingScope, TopicName
+from scalable.metadata import pauses
 from scalable.metadata.access import TopicSelector
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.replication import failover as facts
@@ -113,6 +114,7 @@ def _check_topics(statuses: Sequence[SourceStatus], now_ms: int) -> Iterator[Top
     incarnations = {status.incarnation for status in statuses}
     settings = facts.read_settings(incarnations)
     subscriptions = facts.describe_subscriptions(incarnations)
+    paused = pauses.list_names(incarnations)
 
     for status in statuses:
         if status.incarnation not in settings:  # The topic has just been deleted.
@@ -123,6 +125,7 @@ def _check_topics(statuses: Sequence[SourceStatus], now_ms: int) -> Iterator[Top
             description=status.description,
             settings=settings[status.incarnation],
             subscriptions={local.name: local for local in subscriptions[status.incarnation]},
+            paused_subscriptions=paused[status.incarnation],
         )
         yield TopicCheck(status, find_risks(replica, now_ms=now_ms))
 

@@ -193,6 +193,7 @@ def _subscription_levels(
         [*behind, *due],
         counts,
         sum(due.values()),
+        is_paused=record.pause is not None,
     )
 
 

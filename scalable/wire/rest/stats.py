@@ -6,7 +6,7 @@ from scalable.domain.subscriptions.jobs import Engine
 from scalable.wire.rest.autoscaling import EffectivePolicy
 from scalable.wire.rest.common import HashRange, Page, SegmentState, SubscriptionKind
 from scalable.wire.rest.diagnosis import Diagnosed
-from scalable.wire.rest.subscriptions import SubscriptionStats
+from scalable.wire.rest.subscriptions import Pause, SubscriptionStats
 
 
 class LayoutSegmentLoad(TypedDict):
@@ -263,13 +263,17 @@ class SubscriptionSummary(Diagnosed):
     A replicated subscription's acknowledgements also reach its `peers`. It is a `standby` if its consumers
     run or last ran on one of them, and null if that is unknown. A standby suggests no consumers, and is not
     `lagging` while that peer is in contact.
+    During a `pause`, it is not `lagging`, and `suggestedConsumers` does not change.
+    `consumersLastSeenAtMs` is the last measurement that found consumers. It is null while there are some.
     """
 
     name: str
     topic: str
     type: SubscriptionKind
     exclusive: bool
+    pause: NotRequired[Pause | None]
     consumerCount: int
+    consumersLastSeenAtMs: NotRequired[int | None]
     job: StreamJob | None
     msgBacklog: int | None
     backlogExact: bool

@@ -1,8 +1,9 @@
 """Subscriptions, their consumers and their blocked keys."""
 
-from typing import Literal, TypedDict
+from typing import Literal, NotRequired, TypedDict
 
 from scalable.domain.subscriptions.blocked_keys import KeyState, WaitReason
+from scalable.domain.subscriptions.pauses import WarningCode
 from scalable.domain.subscriptions.pending import Bound
 from scalable.wire.rest.common import (
     KeyRange,
@@ -17,6 +18,30 @@ from scalable.wire.rest.common import (
 SessionName = Literal["CONNECTED", "GRACE", "UNKNOWN"]
 
 
+class Pause(TypedDict):
+    """While it lasts, no consumer gets messages. Without `untilMs`, it lasts until someone resumes it.
+
+    `by` is the role that last requested it.
+    """
+
+    sinceMs: int
+    untilMs: int | None
+    by: str
+
+
+class PauseWarning(TypedDict):
+    """A consequence of a pause, with a sentence that describes it."""
+
+    code: WarningCode
+    message: str
+
+
+class PausePreview(TypedDict):
+    """What a pause would cost at the current rates. A pause without an end reaches every limit."""
+
+    warnings: list[PauseWarning]
+
+
 class SubscriptionSettings(TypedDict):
     """The settings of a subscription.
 
@@ -29,6 +54,7 @@ class SubscriptionSettings(TypedDict):
     exclusive: bool
     holdsPruning: bool
     replicated: bool
+    pause: NotRequired[Pause | None]
     createdAtMs: int
 
 

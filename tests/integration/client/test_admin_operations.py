@@ -204,6 +204,8 @@ CALLS: dict[str, Call] = {
     "setSubscriptionExclusive": lambda admin: admin.set_subscription_exclusive(
         TOPIC, SUBSCRIPTION, exclusive=True
     ),
+    "pauseSubscription": lambda admin: admin.pause_subscription(TOPIC, SUBSCRIPTION, until_ms=1),
+    "resumeSubscription": lambda admin: admin.resume_subscription(TOPIC, SUBSCRIPTION),
     "listBlockedKeys": lambda admin: admin.list_blocked_keys(TOPIC, SUBSCRIPTION),
     "retryBlockedKeys": lambda admin: admin.retry_blocked_keys(TOPIC, SUBSCRIPTION),
     "releaseBlockedKey": lambda admin: admin.release_blocked_key(TOPIC, SUBSCRIPTION, "0"),

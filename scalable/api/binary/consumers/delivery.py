@@ -22,6 +22,7 @@ from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.domain.transactions import conflict_error, partial_entry_error
 from scalable.node import memory
 from scalable.node.fairness import TIME_SLICE_SECONDS
+from scalable.node.notifier import notifier, resume_key
 from scalable.node.runtime import node
 from scalable.pulsar.protocol import commands
 from scalable.services.subscriptions import lifecycle as subscriptions
@@ -165,6 +166,13 @@ class SessionConsumer(Consumer, Generic[S]):
         """Return whether the client can take another entry. Call `granted` when that changes."""
         return self.permits > 0
 
+    @property
+    def is_paused(self) -> bool:
+        return self.session.subscription.subscription_id in node.paused
+
+    async def wait_until_resumed(self) -> None:
+        await node.paused.wait_until_resumed(self.session.subscription.subscription_id)
+
     def prepare(self, entry: DeliveredEntry) -> bool:
         """Return whether to send an entry now. If not, the subclass must put it back in the outbox later."""
         return True
@@ -190,6 +198,7 @@ class SessionConsumer(Consumer, Generic[S]):
         await self.session.open(self._hello)
         await self.announce(incarnation, subscription_id)
         self.spawn(self._send_entries())
+        self.spawn(self._follow_resumes())
         self.spawn(self._pass_requests())
 
     def enqueue(self, step: Callable[[], Awaitable[None]], *, size_bytes: int = 0) -> None:
@@ -355,7 +364,8 @@ class SessionConsumer(Consumer, Generic[S]):
         """Send the outbox, then convert the inbox's next item, and ask for more when both are empty."""
         slice_ends_at = 0.0
         while not self.is_closing:
-            if self.outbox and self.may_send():
+            # A pause also holds back the entries that the session has delivered, and those to be repeated.
+            if self.outbox and not self.is_paused and self.may_send():
                 if self.connection.has_capacity:
                     self._send(self.outbox.popleft())
                 else:
@@ -378,6 +388,12 @@ class SessionConsumer(Consumer, Generic[S]):
             if time.monotonic() >= slice_ends_at:
                 await asyncio.sleep(0)
                 slice_ends_at = time.monotonic() + TIME_SLICE_SECONDS
+
+    async def _follow_resumes(self) -> None:
+        with notifier.watch(resume_key(self.session.subscription.subscription_id)) as watch:
+            while True:
+                self._changed.set()
+                await watch.wait()
 
     def _send(self, entry: DeliveredEntry) -> None:
         if not entry.unacknowledged or not self.prepare(entry):

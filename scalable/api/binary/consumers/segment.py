@@ -227,7 +227,13 @@ class SegmentConsumer(StreamConsumer):
             self._reopened.add(cursor)
 
     async def _end_reopening(self) -> None:
-        await asyncio.sleep(REOPENING_SECONDS)
+        """A paused subscription sends nothing again, so the reopening starts anew when it is resumed."""
+        while True:
+            await self.wait_until_resumed()
+            self._opened_at = time.monotonic()
+            await asyncio.sleep(REOPENING_SECONDS)
+            if not self.is_paused:
+                break
         self._reopened.clear()
         self.follow_ownership()
 
@@ -314,7 +320,7 @@ class SegmentConsumer(StreamConsumer):
             was_draining = cursor.is_draining
             await asyncio.sleep(LOST_ACK_SECONDS)
             is_stalled = was_draining and cursor.is_draining and cursor.is_awaited and not self.outbox
-            if is_stalled and self._last_cumulative is None and self.permits > 0:
+            if is_stalled and self._last_cumulative is None and self.permits > 0 and not self.is_paused:
                 await self._repeat_last_entry(cursor)
 
     async def _repeat_last_entry(self, cursor: Cursor) -> None:

@@ -21,7 +21,7 @@ from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.node import memory
 from scalable.node.coalescing import WriteBatcher
 from scalable.node.fairness import Metered, shared_context
-from scalable.node.notifier import notifier, queue_key, segment_key, subscription_key
+from scalable.node.notifier import notifier, queue_key, resume_key, segment_key, subscription_key
 from scalable.node.runtime import node
 from scalable.services.messages import queues
 from scalable.storage.types import ClaimAck, ClaimResult
@@ -82,7 +82,7 @@ class QueueDispatcher:
         self._generation: int | None = subscription.generation
         """While the subscription has this generation, no drained segment has reopened."""
         self._seek_key = subscription_key(subscription.subscription_id)
-        self._watch = notifier.watch(self._seek_key)
+        self._watch = notifier.watch(self._seek_key, resume_key(subscription.subscription_id))
         self._segments_by_key: dict[str, int] = {}
         self._ready: dict[int, None] = {}
         """The segments that may have messages, longest waiting first."""
@@ -195,8 +195,11 @@ class QueueDispatcher:
             self._claim_sizes.clear()
             self._max_turns = 1
             return False
-        # Wait before claiming, so that no lease runs meanwhile. All readers have the same limits.
-        await next(iter(self.readers)).stages.wait_for_room()
+
+        stages = next(iter(self.readers)).stages  # All readers have the same limits.
+        if stages.is_paused:  # Do not wait here, because `run` must go on following seeks and readers.
+            return False
+        await stages.wait_for_room()  # Wait before claiming, so that no lease runs meanwhile.
         if turns := self._choose_turns():
             await self._serve(turns)
             if self.has_priorities:

@@ -315,7 +315,8 @@ class QueueReader:
         for claim in claims:
             attachment, delivery, messages, _ = claim
             attachment.may_have_claims = True
-            if not (self.window.is_open and self.is_attached(attachment)) or owner.sink.is_ended:
+            has_room = self.window.is_open and not self.stages.is_paused
+            if not (has_room and self.is_attached(attachment)) or owner.sink.is_ended:
                 unsent.append(claim)
                 continue
             sent.append(claim)

@@ -286,6 +286,7 @@ class _Round:
         self.budget = Budget(size_bytes=maxsize, records=maxsize, cpu_seconds=ROUND_CPU_SECONDS)
         self.messages = self.size_bytes = 0
         self._window = window
+        self._is_paused = stages.is_paused
         self._max_messages, room_bytes = stages.measure_room()
         self._max_bytes = min(room_bytes, ROUND_BYTES)
 
@@ -296,6 +297,7 @@ class _Round:
             or self.messages >= self._max_messages
             or self.scanned_batches >= ROUND_BATCHES
             or not self._window.is_open
+            or self._is_paused
             or self.oversized is not None
             or self.budget.is_spent
         )
@@ -623,7 +625,7 @@ class Dispatcher:
         except KeysHidden:
             self._postpone_until_whole(reader)
             return
-        if reader.active:
+        if reader.active and not self.stages.is_paused:
             current = _Round(self.window, self.stages)
             self._add_batch(reader, batch, selection, current)
             self._send_round(current, [reader])

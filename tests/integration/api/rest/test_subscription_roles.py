@@ -21,6 +21,8 @@ CHANGES: dict[str, tuple[str, str, Any]] = {
     "setSubscriptionExclusive": ("PUT", "/exclusive", {"exclusive": True}),
     "deleteSubscription": ("DELETE", "?force=true", None),
     "seek": ("POST", "/seek?timestamp=0", None),
+    "pauseSubscription": ("POST", "/pause", None),
+    "resumeSubscription": ("POST", "/resume", None),
     "skip": ("POST", "/skip", None),
     "retryBlockedKeys": ("POST", "/blockedKeys/retry", None),
     "releaseBlockedKey": ("POST", "/blockedKeys/release?keyId=0", None),

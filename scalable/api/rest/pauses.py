@@ -1,0 +1,69 @@
+"""Pause and resume subscriptions."""
+
+from functools import partial
+
+from scalable.api.core.parsing import Query
+from scalable.api.rest.common import SUBSCRIPTION, TimeMs
+from scalable.api.rest.router import Router
+from scalable.api.rest.waiting import pause_and_confirm
+from scalable.domain.access import Permission, Subject
+from scalable.domain.errors import (
+    PauseUnconfirmed,
+    SubscriptionForbidden,
+    SubscriptionNotFound,
+    SubscriptionNotPausable,
+    TopicNotFound,
+    UpgradeIncomplete,
+)
+from scalable.domain.names import TopicName
+from scalable.domain.subscriptions.pauses import Pause
+from scalable.services.pause_warnings import preview_pause
+from scalable.services.subscriptions import pauses
+from scalable.wire import rest
+
+api = Router("Subscriptions")
+
+ERRORS = (TopicNotFound, SubscriptionNotFound, SubscriptionForbidden)
+
+
+class PauseQuery(Query):
+    """Without `untilMs`, the pause lasts until the subscription is resumed."""
+
+    until_ms: TimeMs | None = None
+    preview: bool = False
+
+
+@api.post(
+    f"{SUBSCRIPTION}/pause",
+    Permission.CONSUME,
+    errors=[*ERRORS, SubscriptionNotPausable, UpgradeIncomplete, PauseUnconfirmed],
+    audit="subscription.pause",
+)
+def pause_subscription(
+    topic: TopicName, subscription: str, query: PauseQuery, subject: Subject
+) -> rest.PausePreview | None:
+    """Stop the delivery to all consumers of a subscription, or replace the end of its pause."""
+    if query.preview:
+        warnings = preview_pause(
+            name=topic, subscription=subscription, until_ms=query.until_ms, subject=subject
+        )
+        return {"warnings": [{"code": code, "message": message} for code, message in warnings]}
+
+    pause = partial(
+        pauses.pause, name=topic, subscription=subscription, until_ms=query.until_ms, subject=subject
+    )
+    if not pause_and_confirm(pause):
+        raise PauseUnconfirmed(subscription=subscription)
+    return None
+
+
+@api.post(f"{SUBSCRIPTION}/resume", Permission.CONSUME, errors=ERRORS, audit="subscription.resume")
+def resume_subscription(topic: TopicName, subscription: str, subject: Subject) -> None:
+    """Resume the delivery, if the subscription is paused."""
+    pauses.resume(name=topic, subscription=subscription, subject=subject)
+
+
+def serialize_pause(pause: Pause | None) -> rest.Pause | None:
+    if pause is None:
+        return None
+    return {"sinceMs": pause.since_ms, "untilMs": pause.until_ms, "by": pause.actor}

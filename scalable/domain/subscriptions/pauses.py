@@ -1,0 +1,101 @@
+"""Paused subscriptions, and what a pause can cost. See docs/design/pauses.md."""
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from math import inf
+from typing import Literal, NamedTuple
+
+from scalable.domain.quotas import Quota
+
+WarningCode = Literal["messages_expire", "messages_dropped", "producers_rejected", "not_retained", "local"]
+
+
+class Pause(NamedTuple):
+    """A pause without `until_ms` lasts until someone resumes the subscription. `actor` is a role."""
+
+    since_ms: int
+    until_ms: int | None
+    actor: str
+
+
+class PauseWarning(NamedTuple):
+    code: WarningCode
+    message: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PausePlan:
+    """A pause that has not begun, and the state of its subscription.
+
+    Attributes:
+        duration_seconds: None if the pause has no end.
+        lag_seconds: The age of the oldest unacknowledged message.
+        shared_room_bytes: The space that is left in the namespace and the tenant, if either has a limit.
+    """
+
+    duration_seconds: float | None
+    quota: Quota
+    lag_seconds: float
+    backlog_bytes: int
+    byte_rate_in: float
+    shared_room_bytes: int | None
+    holds_pruning: bool
+    is_replicated: bool
+
+
+def find_warnings(plan: PausePlan) -> Iterator[PauseWarning]:
+    """Yield the limits that a pause would reach at the current rates. Without an end, it reaches all."""
+    ttl_seconds = plan.quota.message_ttl_seconds
+    if ttl_seconds is not None and _outlasts(plan, seconds := ttl_seconds - plan.lag_seconds):
+        yield PauseWarning(
+            "messages_expire", f"The topic's message TTL deletes unread messages{_describe_start(seconds)}."
+        )
+
+    if plan.holds_pruning:
+        yield from _check_quotas(plan)
+    else:
+        yield PauseWarning(
+            "not_retained", "The subscription retains no messages, so retention can delete unread ones."
+        )
+
+    if plan.is_replicated:
+        yield PauseWarning("local", "The pause applies only here. Consumers on the topic's peers continue.")
+
+
+def _check_quotas(plan: PausePlan) -> Iterator[PauseWarning]:
+    # A full topic deletes its acknowledged messages first, so only the backlog counts for its storage quota.
+    if plan.quota.limits_topic_size:
+        seconds = _seconds_to_fill(plan, plan.quota.smallest_limit_bytes - plan.backlog_bytes)
+        if _outlasts(plan, seconds):
+            cause = f"The backlog fills the topic's quota{_describe_start(seconds)}."
+            if plan.quota.action == "reject":
+                yield PauseWarning("producers_rejected", f"{cause} Producers are then rejected.")
+            else:
+                yield PauseWarning("messages_dropped", f"{cause} The oldest messages are then dropped.")
+
+    # This gives no time, from which a role with one topic could work out the size of its tenant.
+    if plan.shared_room_bytes is not None and _outlasts(plan, _seconds_to_fill(plan, plan.shared_room_bytes)):
+        yield PauseWarning(
+            "producers_rejected",
+            "The backlog can fill the storage quota of the namespace or tenant."
+            " The producers of all its topics are then rejected.",
+        )
+
+
+def _seconds_to_fill(plan: PausePlan, room_bytes: int) -> float:
+    if room_bytes <= 0:
+        return 0
+    return room_bytes / plan.byte_rate_in if plan.byte_rate_in else inf
+
+
+def _outlasts(plan: PausePlan, seconds: float) -> bool:
+    return plan.duration_seconds is None or plan.duration_seconds >= seconds
+
+
+def _describe_start(seconds: float) -> str:
+    if seconds == inf:
+        return " if enough messages arrive"
+    for unit, unit_seconds in (("days", 86_400), ("hours", 3_600), ("minutes", 60)):
+        if seconds >= 2 * unit_seconds:
+            return f" in about {round(seconds / unit_seconds):,} {unit}"
+    return " within two minutes"

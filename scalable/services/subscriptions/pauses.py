@@ -1,0 +1,126 @@
+"""Pause and resume the delivery to a subscription's consumers. See docs/design/pauses.md."""
+
+from django.conf import settings
+from django.db import transaction
+
+from scalable import events
+from scalable.domain.access import SYSTEM_TENANT, Subject
+from scalable.domain.errors import InvalidParameter, SubscriptionNotFound, SubscriptionNotPausable
+from scalable.domain.names import TopicName, validate_part
+from scalable.domain.replication import is_reserved
+from scalable.domain.subscriptions.dead_letters import REDRIVE_PREFIX
+from scalable.metadata import pauses, subscriptions
+from scalable.metadata.clock import database_now, milliseconds
+from scalable.metadata.stats_schedule import schedule_measurement_on_commit
+from scalable.metadata.subscriptions import SubscriptionRecord
+from scalable.services import audit
+from scalable.services.subscriptions import roles
+from scalable.services.versions import require_upgraded
+
+END_ACTOR = "pause-end"
+ENDED_PER_TRANSACTION = 100
+
+
+@transaction.atomic
+def pause(*, name: TopicName, subscription: str, until_ms: int | None, subject: Subject) -> int:
+    """Pause a subscription, or replace the end of its pause. Return the version for `is_confirmed`.
+
+    Raises the errors of `check_pause`.
+    """
+    locked = subscriptions.lock(_find(name, subscription).subscription_id)
+    _check(name, locked, until_ms, subject)
+
+    pauses.write(locked.subscription_id, until_ms=until_ms, actor=subject.role)
+    audit.record(
+        "subscription.pause",
+        f"{name}/subscriptions/{subscription}",
+        before={"untilMs": locked.pause.until_ms} if locked.pause else None,
+        after={"untilMs": until_ms},
+    )
+    _announce(locked)
+    return pauses.increment_version()
+
+
+def check_pause(
+    *, name: TopicName, subscription: str, until_ms: int | None, subject: Subject
+) -> SubscriptionRecord:
+    """Return the subscription if `pause` would accept the request.
+
+    Raises TopicNotFound, InvalidName, SubscriptionNotFound, SubscriptionForbidden, SubscriptionNotPausable,
+    InvalidParameter or UpgradeIncomplete.
+    """
+    found = _find(name, subscription)
+    _check(name, found, until_ms, subject)
+    return found
+
+
+def is_confirmed(version: int) -> bool:
+    """Return whether every live node has stopped the deliveries of the pause with this version."""
+    return pauses.is_confirmed(version, node_timeout_seconds=settings.SCALABLE_NODE_TIMEOUT_SECONDS)
+
+
+@transaction.atomic
+def resume(*, name: TopicName, subscription: str, subject: Subject) -> None:
+    """End a subscription's pause, if it has one.
+
+    Raises TopicNotFound, InvalidName, SubscriptionNotFound or SubscriptionForbidden.
+    """
+    locked = subscriptions.lock(_find(name, subscription).subscription_id)
+    roles.require(subject, name, locked)
+    _end(name, locked)
+
+
+@transaction.atomic
+def remove_ended() -> None:
+    """Remove and audit a page of the pauses that have reached their end. Every node may call this at once."""
+    for subscription_id, topic in pauses.lock_ended(limit=ENDED_PER_TRANSACTION):
+        _end(topic, subscriptions.get(subscription_id), actor=END_ACTOR)
+
+
+def _find(name: TopicName, subscription: str) -> SubscriptionRecord:
+    validate_part(subscription, "subscription")
+    found = subscriptions.find(subscriptions.get_incarnation(name), subscription)
+    if found is None:
+        raise SubscriptionNotFound(subscription=subscription)
+    return found
+
+
+def _check(name: TopicName, subscription: SubscriptionRecord, until_ms: int | None, subject: Subject) -> None:
+    roles.require(subject, name, subscription)
+    _require_pausable(name, subscription)
+    if until_ms is not None and until_ms <= milliseconds(database_now()):
+        raise InvalidParameter(parameter="untilMs", value=until_ms, problem="the end must be in the future")
+    require_upgraded("0.5.0", feature="Pausing a subscription")
+
+
+def _require_pausable(name: TopicName, subscription: SubscriptionRecord) -> None:
+    """Refuse the subscriptions whose messages are not read by consumers, and so would go on flowing."""
+    if is_reserved(subscription.name):
+        problem, remedy = "it is reserved for replication", "Pause the replication link instead."
+    elif subscription.name.startswith(REDRIVE_PREFIX) or name.tenant == SYSTEM_TENANT:
+        problem, remedy = "it is reserved for the server", "Pause the subscription of an application."
+    elif engine := subscriptions.find_job_engine(subscription.subscription_id):
+        problem = f"a {engine.title()} job holds it, and reads the topic by itself"
+        remedy = "Stop the job instead. The subscription keeps its messages meanwhile."
+    else:
+        return
+    raise SubscriptionNotPausable(subscription=subscription.name, problem=problem, remedy=remedy)
+
+
+def _end(name: TopicName, locked: SubscriptionRecord, *, actor: str = "") -> None:
+    if locked.pause is None:
+        return
+
+    pauses.clear(locked.subscription_id)
+    audit.record(
+        "subscription.resume",
+        f"{name}/subscriptions/{locked.name}",
+        actor=actor,
+        before={"sinceMs": locked.pause.since_ms, "untilMs": locked.pause.until_ms},
+    )
+    _announce(locked)
+
+
+def _announce(subscription: SubscriptionRecord) -> None:
+    events.publish(events.PausesChanged())
+    schedule_measurement_on_commit(subscription.incarnation)
