@@ -69,6 +69,7 @@ nav:
           - how-to/manage-topics.md
           - how-to/messages.md
           - how-to/search.md
+          - how-to/pause.md
           - how-to/quotas.md
           - how-to/limits.md
       - Scale with load:
@@ -152,6 +153,7 @@ nav:
           - design/stream-reads.md
           - design/commit-timestamps.md
           - design/queues.md
+          - design/pauses.md
           - design/pulsar-consumers.md
           - design/flink.md
           - design/watermarks.md

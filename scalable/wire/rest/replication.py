@@ -131,7 +131,8 @@ class FailoverRisk(TypedDict):
     """Something that a failover would lose, repeat or refuse.
 
     `cause` is `behind`, `missing_topic`, `gap`, `setting`, `missing_subscription`, `conflict` or `unknown`.
-    A `note` has the cause `checkpoint_group`, `properties` or `replay_deleted` and changes no status.
+    A `note` has the cause `checkpoint_group`, `properties`, `replay_deleted` or `paused`.
+    It changes no status.
     """
 
     cause: str

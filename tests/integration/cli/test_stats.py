@@ -17,6 +17,21 @@ def test_stats_cover_topic_namespace_and_cluster(transactional_db: None, command
     assert command("-o", "json", "stats", "subscriptions", "public/default", "--lagging").body == []
 
 
+def test_pause_warns_and_is_listed_until_it_is_resumed(transactional_db: None, command: Command) -> None:
+    billing = TOPIC, "-s", "billing"
+    command("topics", "create", TOPIC)
+    command("subscriptions", "create", *billing)
+    command("quotas", "set", TOPIC, "--message-ttl", "1h")
+
+    assert "messages_expire" in command("subscriptions", "pause", *billing, "--preview").out
+    assert "TTL" not in command("subscriptions", "pause", *billing, "--for", "30m").err
+    assert "TTL deletes unread messages" in command("subscriptions", "pause", *billing).err
+    assert "without an end" in command("stats", "subscriptions").err
+
+    command("subscriptions", "resume", *billing)
+    assert "paused" not in command("subscriptions", "list", TOPIC).err
+
+
 def test_thresholds_are_inherited_and_removed_one_by_one(transactional_db: None, command: Command) -> None:
     command("topics", "create", TOPIC)
     command("thresholds", "set", "public/default", "--lag", "5m", "--dead-letters", "10")

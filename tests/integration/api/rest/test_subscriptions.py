@@ -59,6 +59,7 @@ def test_create_get_and_delete(api: Rest) -> None:
         "holdsPruning": False,
         "roles": [],
         "replicated": False,
+        "pause": None,
         "createdAtMs": 0,
     }
     result = api.json(SUBSCRIPTION)

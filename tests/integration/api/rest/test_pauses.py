@@ -1,0 +1,195 @@
+"""Pausing a subscription over REST: its state, refusals, warnings, statistics and expiry."""
+
+import uuid
+from datetime import timedelta
+from typing import Any
+
+import pytest
+from django.db import connection
+from django.db.models import F
+from pytest_django.fixtures import Settings
+
+from scalable.domain.replication import SUBSCRIPTION_PREFIX
+from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.metadata import pauses as pause_metadata
+from scalable.metadata import subscriptions
+from scalable.metadata.clock import database_now, milliseconds
+from scalable.models import AuditEvent, Node, Problem, Subscription, SubscriptionStats, Topic, TopicStats
+from scalable.node.cluster_metrics import lag_metrics
+from scalable.services import quotas
+from scalable.services.controller.sessions import register_node
+from scalable.services.diagnosis import runs
+from scalable.services.stats.collector import collect_stats
+from scalable.services.subscriptions import pauses
+from tests.support.rest.client import NAMESPACE, Rest
+
+pytestmark = pytest.mark.core
+
+ORDERS = f"{NAMESPACE}/orders"
+BILLING = f"{ORDERS}/subscriptions/billing"
+HOUR_MS = 3_600_000
+
+
+@pytest.fixture(autouse=True)
+def billing(rest: Rest) -> None:
+    """A subscription that is ten minutes behind."""
+    rest.call("PUT", ORDERS)
+    rest.call("PUT", BILLING)
+    rest.call("POST", f"{ORDERS}/messages", [{"key": "key", "value": "order"}] * 5)
+    with connection.cursor() as cursor:
+        cursor.execute("UPDATE segment_batch SET appended_at = appended_at - interval '10 minutes'")
+
+
+def post(rest: Rest, path: str, body: object = None) -> None:
+    response = rest.call("POST", path, body)
+    assert response.status_code == 204, response.content
+
+
+def in_an_hour() -> int:
+    return milliseconds(database_now()) + HOUR_MS
+
+
+def measure(rest: Rest) -> dict[str, Any]:
+    """Measure and diagnose, and return the subscription's summary."""
+    TopicStats.objects.update(due_at_ms=0)
+    collect_stats()
+    runs.diagnose()
+    summary: dict[str, Any] = rest.json("/admin/v2/scalable-subscriptions")["subscriptions"][0]
+    return summary
+
+
+def list_audited() -> list[tuple[str, str]]:
+    events = AuditEvent.objects.filter(action__in=["subscription.pause", "subscription.resume"])
+    return list(events.order_by("pk").values_list("action", "actor"))
+
+
+def test_pausing_again_changes_only_the_end_and_resuming_is_idempotent(rest: Rest) -> None:
+    post(rest, f"{BILLING}/pause")
+    first = rest.json(BILLING)["pause"]
+    assert (first["untilMs"], first["by"]) == (None, "admin")
+
+    until_ms = in_an_hour()
+    post(rest, f"{BILLING}/pause?untilMs={until_ms}")
+    assert rest.json(f"{ORDERS}/subscriptions")["subscriptions"][0]["pause"] == {**first, "untilMs": until_ms}
+    assert rest.error("POST", f"{BILLING}/pause?untilMs=1000") == (400, "invalid_parameter")
+
+    post(rest, f"{BILLING}/resume")
+    post(rest, f"{BILLING}/resume")
+    assert rest.json(BILLING)["pause"] is None
+    assert [action for action, _ in list_audited()] == [*["subscription.pause"] * 2, "subscription.resume"]
+
+
+def test_pause_that_has_reached_its_end_is_removed_and_audited(rest: Rest) -> None:
+    post(rest, f"{BILLING}/pause?untilMs={in_an_hour()}")
+    pauses.remove_ended()
+    assert rest.json(BILLING)["pause"]
+
+    Subscription.objects.update(paused_until=database_now())
+    pauses.remove_ended()
+    assert rest.json(BILLING)["pause"] is None
+    assert list_audited()[-1] == ("subscription.resume", "pause-end")
+
+
+def test_request_succeeds_only_once_every_live_node_has_confirmed(rest: Rest, settings: Settings) -> None:
+    node_id = uuid.uuid4()
+    register_node(node_id=node_id, url="http://127.0.0.1:1")
+    Node.objects.update(heartbeat_at=F("heartbeat_at") + timedelta(hours=1))
+    settings.SCALABLE_NODE_TIMEOUT_SECONDS = settings.SCALABLE_NODE_HEARTBEAT_SECONDS = 0.01
+
+    assert rest.error("POST", f"{BILLING}/pause") == (409, "pause_unconfirmed")
+    state = pause_metadata.read_state(node_id)
+    assert state.subscription_ids == {Subscription.objects.get().pk}
+
+    pause_metadata.confirm(node_id, state.version)
+    assert pauses.is_confirmed(state.version)
+
+    Node.objects.update(heartbeat_at=database_now() - timedelta(hours=1))
+    post(rest, f"{BILLING}/pause")
+
+
+def test_pause_waits_for_the_upgrade(rest: Rest) -> None:
+    register_node(node_id=uuid.uuid4(), url="http://127.0.0.1:1")
+    Node.objects.update(version="0.4.1")
+    assert rest.error("POST", f"{BILLING}/pause") == (409, "upgrade_incomplete")
+
+
+def test_jobs_and_reserved_subscriptions_cannot_be_paused(rest: Rest) -> None:
+    incarnation = Topic.objects.get().pk
+    hold = {"incarnation": incarnation, "positions": {}, "engine": "flink"}
+    assert rest.call("PUT", f"{ORDERS}/subscriptions/job/checkpoint", hold).status_code == 200
+    reserved = [f"{SUBSCRIPTION_PREFIX}west", "dlq-redrive-all"]
+    for name in reserved:
+        subscriptions.insert(incarnation, name, SubscriptionType.STREAM)
+
+    for name in ("job", *reserved):
+        for query in ("", "?preview=true"):
+            path = f"{ORDERS}/subscriptions/{name}/pause{query}"
+            assert rest.error("POST", path) == (409, "subscription_not_pausable")
+
+    group = f"{ORDERS}/subscriptions/group"
+    rest.call("PUT", f"{group}?type=CHECKPOINT")
+    post(rest, f"{group}/pause")
+    assert rest.error("PUT", f"{group}/checkpoint", hold) == (409, "subscription_paused")
+
+
+def test_preview_warns_of_the_limits_that_the_pause_would_reach(rest: Rest) -> None:
+    def preview(until_ms: int | None = None) -> list[str]:
+        query = "" if until_ms is None else f"&untilMs={until_ms}"
+        warnings = rest.call("POST", f"{BILLING}/pause?preview=true{query}").json()["warnings"]
+        return [warning["code"] for warning in warnings]
+
+    assert preview() == []
+
+    post(rest, f"{ORDERS}/quota", {"messageTtlSeconds": 2 * 3_600, "backlogBytes": 10**6})
+    assert preview() == ["messages_expire", "producers_rejected"]
+    assert preview(in_an_hour()) == []
+
+    # The oldest message has waited for ten minutes already.
+    changes = {"messageTtlSeconds": 65 * 60, "backlogBytes": 1, "action": "drop_oldest"}
+    post(rest, f"{ORDERS}/quota", changes)
+    assert preview(in_an_hour()) == ["messages_expire", "messages_dropped"]
+    assert rest.json(BILLING)["pause"] is None
+
+
+def test_paused_subscription_does_not_lag_until_it_is_forgotten(rest: Rest) -> None:
+    assert measure(rest)["problem"]["details"]["cause"] == "no_consumers"
+
+    post(rest, f"{BILLING}/pause")
+    summary = measure(rest)
+    assert (summary["lagging"], summary["problem"], summary["pause"]["by"]) == (False, None, "admin")
+    assert summary["lagSeconds"] >= 600
+    assert rest.json("/admin/v2/scalable-stats")["laggingCount"] == 0
+    assert TopicStats.objects.get().lag_ms == 0
+    gauges = {metric.name: metric.samples for metric in lag_metrics()}
+    assert [sample.value for sample in gauges["scalable_subscription_paused"]] == [1]
+
+    Subscription.objects.update(paused_at=F("paused_at") - timedelta(days=1))
+    problem = measure(rest)["problem"]
+    assert (problem["details"], problem["subscription"]) == ({"cause": "paused"}, "billing")
+    assert measure(rest)["problem"]["id"] == problem["id"]
+    assert Problem.objects.get(kind="lag").details["cause"] == "no_consumers", "Version 0.4 must know it."
+
+    post(rest, f"{BILLING}/pause?untilMs={in_an_hour()}")
+    assert measure(rest)["problem"] is None
+
+
+def test_paused_subscription_never_expires(rest: Rest) -> None:
+    post(rest, f"{ORDERS}/quota", {"subscriptionExpirySeconds": 60})
+    post(rest, f"{BILLING}/pause")
+
+    def sweep_after_an_idle_day() -> bool:
+        Subscription.objects.update(idle_since=database_now() - timedelta(days=1))
+        quotas.sweep_quotas(seconds=60)
+        return Subscription.objects.exists()
+
+    assert sweep_after_an_idle_day()
+    post(rest, f"{BILLING}/resume")
+    assert not sweep_after_an_idle_day()
+
+
+def test_summary_says_when_consumers_were_last_seen(rest: Rest) -> None:
+    assert measure(rest)["consumersLastSeenAtMs"] is None
+
+    SubscriptionStats.objects.update(consumers=2)
+    seen_at_ms = TopicStats.objects.get().measured_at_ms
+    assert [measure(rest)["consumersLastSeenAtMs"] for _ in range(2)] == [seen_at_ms] * 2
