@@ -155,6 +155,10 @@ def test_lost_source_stays_in_the_check_until_it_is_forgotten(west: Site, link: 
     link.drain()
     assert standby.check_failover()["status"] == "ready"
 
+    standby.create_subscription(TOPIC, "billing")
+    standby.pause_subscription(TOPIC, "billing")
+    assert (check(standby)["status"], list_risks(standby)) == ("ready", ["paused"])
+
 
 def test_topic_that_never_arrives_keeps_its_namespace_from_being_ready(
     east: Site, west: Site, link: Link, primary: Admin, standby: Admin

@@ -104,6 +104,22 @@ def test_consumers_that_acknowledge_nothing_stay_as_they_are(deployment: Deploym
     assert deployment.run(200, capacity=0) == [count]
 
 
+@pytest.mark.parametrize("consumers", [0, 2, 8])
+def test_pause_changes_neither_the_suggestion_nor_the_capacity(consumers: int) -> None:
+    measured = Consumption(
+        consumers=consumers,
+        behind=consumers,
+        is_divisible=True,
+        backlog=50_000,
+        lag_ms=60_000,
+        ack_rate=1,
+        msg_rate_in=500,
+        is_paused=True,
+    )
+    sizing = update_sizing(Sizing(3, 50, consumers, 60_000), measured, elapsed_ms=10_000)
+    assert (sizing.suggested_consumers, sizing.consumer_capacity) == (3, 50)
+
+
 @pytest.mark.parametrize(("failing_keys", "grows"), [(9, True), (20, True), (500, False)])
 def test_only_an_outage_keeps_saturated_consumers_from_growing(failing_keys: int, grows: bool) -> None:
     is_outage = PendingCounts(1_000, failing_keys, failing_keys).is_outage(100)

@@ -14,7 +14,7 @@ from scalable.domain.operations import OperationKind
 from scalable.domain.ranges import clip_ranges
 from scalable.domain.subscriptions import key_ranges as domain
 from scalable.domain.subscriptions.key_ranges import KeyRange, message_hash
-from scalable.metadata import subscriptions
+from scalable.metadata import pauses, subscriptions
 from scalable.services.controller import balancer, sessions
 from scalable.services.controller.balancer import Balancer
 from scalable.services.messages import streams
@@ -216,6 +216,25 @@ def test_saturated_worker_gives_away_half_and_keeps_the_running_key() -> None:
     group.release_all("a")
     owners = group.locate()
     assert [owners[key] for key, _ in group.logs[0]] == ["a"] * 10 + ["b"] * 10
+
+
+def test_backlog_moves_keys_only_after_a_pause() -> None:
+    group = Application("a", "b")
+    group.run(1)
+    before = group.locate()
+    group.publish([key for key, name in before.items() if name == "a"] * 10)
+    group.work(group.units("b"))
+    pauses.write(group.subscription_id, until_ms=None, actor=ACTOR)
+
+    for _ in range(8):
+        group.seconds += 1
+        group.work(group.units("a") if group.seconds < 6 else [])  # It finishes what it has prefetched.
+        group.balancer.run({group.subscription_id: "ab"}, now_seconds=group.seconds)
+    assert (group.locate(), group.releasing("a")) == (before, [])
+
+    pauses.clear(group.subscription_id)
+    group.run(6)
+    assert group.locate() != before
 
 
 def test_slight_overload_is_settled_for_good() -> None:
