@@ -10,6 +10,13 @@ class Migration(migrations.Migration):
         migrations.AddField("subscription", "paused_at", models.DateTimeField(null=True)),
         migrations.AddField("subscription", "paused_until", models.DateTimeField(null=True)),
         migrations.AddField("subscription", "paused_by", models.TextField(db_default="", blank=True)),
+        migrations.AddConstraint(
+            "subscription",
+            models.CheckConstraint(
+                condition=models.Q(paused_at__isnull=False) | models.Q(paused_until=None),
+                name="subscription_pause",
+            ),
+        ),
         migrations.AddIndex(
             "subscription",
             models.Index(

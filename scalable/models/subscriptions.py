@@ -70,6 +70,9 @@ class Subscription(models.Model):
             models.CheckConstraint(
                 condition=Q(replicated=False) | ~Q(type="CHECKPOINT"), name="subscription_replicated"
             ),
+            models.CheckConstraint(
+                condition=Q(paused_at__isnull=False) | Q(paused_until=None), name="subscription_pause"
+            ),
         ]
 
     def __str__(self) -> str:
