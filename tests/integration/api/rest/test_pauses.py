@@ -21,6 +21,7 @@ from scalable.services.controller.sessions import register_node
 from scalable.services.diagnosis import runs
 from scalable.services.stats.collector import collect_stats
 from scalable.services.subscriptions import pauses
+from scalable.utils import log_context
 from tests.support.rest.client import NAMESPACE, Rest
 
 pytestmark = pytest.mark.core
@@ -84,6 +85,7 @@ def test_pause_that_has_reached_its_end_is_removed_and_audited(rest: Rest) -> No
     pauses.remove_ended()
     assert rest.json(BILLING)["pause"]
 
+    log_context.clear()  # A node does this outside any request.
     Subscription.objects.update(paused_until=database_now())
     pauses.remove_ended()
     assert rest.json(BILLING)["pause"] is None
@@ -114,7 +116,7 @@ def test_pause_waits_for_the_upgrade(rest: Rest) -> None:
 
 
 def test_jobs_and_reserved_subscriptions_cannot_be_paused(rest: Rest) -> None:
-    incarnation = Topic.objects.get().pk
+    incarnation = Topic.objects.get(name="orders").pk
     hold = {"incarnation": incarnation, "positions": {}, "engine": "flink"}
     assert rest.call("PUT", f"{ORDERS}/subscriptions/job/checkpoint", hold).status_code == 200
     reserved = [f"{SUBSCRIPTION_PREFIX}west", "dlq-redrive-all"]
@@ -159,7 +161,7 @@ def test_paused_subscription_does_not_lag_until_it_is_forgotten(rest: Rest) -> N
     assert (summary["lagging"], summary["problem"], summary["pause"]["by"]) == (False, None, "admin")
     assert summary["lagSeconds"] >= 600
     assert rest.json("/admin/v2/scalable-stats")["laggingCount"] == 0
-    assert TopicStats.objects.get().lag_ms == 0
+    assert TopicStats.objects.get(topic__name="orders").lag_ms == 0
     gauges = {metric.name: metric.samples for metric in lag_metrics()}
     assert [sample.value for sample in gauges["scalable_subscription_paused"]] == [1]
 
@@ -191,5 +193,5 @@ def test_summary_says_when_consumers_were_last_seen(rest: Rest) -> None:
     assert measure(rest)["consumersLastSeenAtMs"] is None
 
     SubscriptionStats.objects.update(consumers=2)
-    seen_at_ms = TopicStats.objects.get().measured_at_ms
+    seen_at_ms = TopicStats.objects.get(topic__name="orders").measured_at_ms
     assert [measure(rest)["consumersLastSeenAtMs"] for _ in range(2)] == [seen_at_ms] * 2
