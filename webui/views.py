@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from functools import wraps
 from typing import Any, Protocol
+from urllib.parse import urlencode
 
 from csp.decorators import csp_update
 from django.conf import settings
@@ -30,8 +31,6 @@ class Viewer(Protocol):
 
     def is_attached(self, name: str) -> bool: ...
 
-    def default_namespace(self) -> str | None: ...
-
     def to_json(self) -> dict[str, Any]: ...
 
 
@@ -57,7 +56,7 @@ def page_view(page: Page, *, directory: str = "pages") -> View:
         if page.needs_topics and not settings.SCALABLE_TOPICS_ENABLED:
             return render(request, "webui/errors/topics_disabled.html", status=404)
         if page.needs_storage and _viewer(request).is_attached(path["tenant"]):
-            return redirect(reverse("webui:topic-overview", kwargs=path))
+            return redirect(reverse("webui:topic-overview", kwargs=path, query=request.GET))
         context = _shell_context(request, page, path) | {"module": f"webui/js/{directory}/{page.slug}.js"}
         return render(request, f"webui/{directory}/{page.slug}.html", context)
 
@@ -66,11 +65,10 @@ def page_view(page: Page, *, directory: str = "pages") -> View:
 
 @login_required
 def home(request: HttpRequest) -> HttpResponse:
-    """Redirect to the overview of a namespace that the user can see, or of all namespaces."""
+    """Redirect to the overview of all namespaces, unless the link has a scope."""
     if not settings.SCALABLE_TOPICS_ENABLED:
         return render(request, "webui/errors/topics_disabled.html")
-    namespace = _viewer(request).default_namespace()
-    return redirect(reverse("webui:overview", query={"namespace": namespace} if namespace else None))
+    return redirect(reverse("webui:overview", query=request.GET))
 
 
 def moved_view(route: str, *, view: str | None) -> View:
@@ -110,10 +108,13 @@ def _viewer(request: HttpRequest) -> Viewer:
 
 
 def _shell_context(request: HttpRequest, page: Page, path: dict[str, str]) -> dict[str, Any]:
+    """The scope is the namespace that the user chose in the switcher. A page's path does not change it."""
     viewer, topic = _viewer(request), path.get("topic")
-    namespace = f"{path['tenant']}/{path['namespace']}" if path else request.GET.get("namespace", "")
-    query = {"namespace": namespace} if namespace else None
-    attached = viewer.is_attached(namespace)
+    scope = request.GET.get("namespace", "")
+    query = {"namespace": scope} if scope else {}
+    namespace = f"{path['tenant']}/{path['namespace']}" if path else ""
+    attached = viewer.is_attached(namespace or scope)
+
     tabs = [tab for tab in TOPIC_TABS if topic and not (attached and tab.needs_storage)]
     links = {
         entry: reverse(f"webui:{entry.slug}", query=query)
@@ -128,20 +129,24 @@ def _shell_context(request: HttpRequest, page: Page, path: dict[str, str]) -> di
         "page": page,
         "attached": attached,
         "topic": topic,
+        "tenant": path.get("tenant"),
         "namespace": namespace,
+        "scope": scope,
+        "scope_query": f"?{urlencode(query)}" if query else "",
         "section": "topics" if topic else "tenants" if path else page.slug,
         "sidebar": {
             heading: [(entry, links[entry]) for entry in entries if entry in links]
             for heading, entries in SIDEBAR.items()
         },
         "unused": unused.items(),
-        "tabs": [(tab, reverse(f"webui:topic-{tab.slug}", kwargs=path)) for tab in tabs],
+        "tabs": [(tab, reverse(f"webui:topic-{tab.slug}", kwargs=path, query=query)) for tab in tabs],
         "config": viewer.to_json()
         | {
             "root": reverse("webui:home"),
             "csrfCookie": settings.CSRF_COOKIE_NAME,
             "chartLibrary": static("webui/vendor/chart.js/dist/chart.umd.min.js"),
-            "namespace": namespace or None,
+            "namespace": scope or None,
+            "pageNamespace": namespace or None,
             "attached": attached,
             "topic": topic and f"{namespace}/{topic}",
         },

@@ -114,11 +114,6 @@ class Viewer:
         """Return whether a tenant or namespace mirrors one of an attached Pulsar cluster."""
         return is_attached(name)
 
-    def default_namespace(self) -> str | None:
-        """Return the user's only namespace, or None if they can see several or none."""
-        names = access_grants.search_namespaces(subject=self.subject, limit=2)
-        return names[0] if len(names) == 1 else None
-
     def to_json(self) -> dict[str, Any]:
         """Return the data that a page embeds to set up its controls without a request."""
         grants = access_grants.own_grants(subject=self.subject)

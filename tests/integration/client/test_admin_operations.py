@@ -196,6 +196,7 @@ CALLS: dict[str, Call] = {
     "getStatsHistory": lambda admin: admin.get_stats_history(TOPIC),
     "getClusterStats": lambda admin: admin.get_cluster_stats(NAMESPACE),
     "getClusterStatsHistory": lambda admin: admin.get_cluster_stats_history(NAMESPACE),
+    "listApplications": lambda admin: admin.list_applications(NAMESPACE),
     "searchSubscriptions": lambda admin: admin.search_subscriptions(NAMESPACE),
     "getStats": lambda admin: admin.get_stats(TOPIC),
     "listSubscriptions": lambda admin: admin.list_subscriptions(TOPIC),

@@ -23,6 +23,19 @@ async def test_search_finds_a_topic_in_another_namespace(console: Console) -> No
     await page.keyboard.press("Enter")
     await expect(page.locator("#segments-count")).to_have_text("3")
     await expect(page.locator("#topic-properties")).to_have_text("team=sales")
+    await expect(page.locator("#switch-namespace")).to_have_text("public/default")
+    await page.select_option("#time-range", "24h")
+    await page.select_option("#time-range", "7d")
+    await page.go_back()
+    await expect(page.locator("#time-range")).to_have_value("24h")
+
+    await page.get_by_role("button", name="Choose dates and time zone").click()
+    await page.get_by_label("Time zone").fill("Asia/Kolkata")
+    await page.keyboard.press("Enter")
+    for query, zone in (("&tz=Europe/Berlin", "Europe/Berlin"), ("", "Asia/Kolkata")):
+        await console.open(f"/topics/public/shop/orders?namespace=public/default{query}")
+        await expect(page.locator("#time-zone")).to_have_text(zone)
+
     await page.select_option("#time-range", "6h")
     await expect(page.locator(".tabs a", has_text="Topology")).to_have_attribute(
         "href", re.compile("range=6h")
@@ -32,7 +45,7 @@ async def test_search_finds_a_topic_in_another_namespace(console: Console) -> No
     await expect(page.get_by_text("No topics yet")).to_be_visible()
 
 
-async def test_user_logs_in_and_lands_in_their_namespace(console: Console) -> None:
+async def test_user_logs_in_and_switches_to_their_namespace(console: Console) -> None:
     page = console.page
     console.call("PUT", "namespaces/public/shop")
     console.call("POST", "namespaces/public/shop/permissions/user:vera", ["lookup"])
@@ -46,6 +59,10 @@ async def test_user_logs_in_and_lands_in_their_namespace(console: Console) -> No
     await console.screenshot("login")
     await page.get_by_label("Password").fill(PASSWORD)
     await page.keyboard.press("Enter")
+    await expect(page.locator("#switch-namespace")).to_have_text("All namespaces")
+    await page.wait_for_load_state()
+    await page.click("#switch-namespace")
+    await page.get_by_role("option", name="public/shop").click()
     await expect(page.locator("#switch-namespace")).to_have_text("public/shop")
     await expect(page.get_by_role("link", name="Audit log")).to_have_count(0)
     await page.click("[data-page=Topics]")

@@ -1,6 +1,8 @@
 """Authorization of console pages."""
 
 import re
+from html import unescape
+from urllib.parse import parse_qs, urlsplit
 
 import pytest
 from django.contrib.auth.models import User
@@ -93,6 +95,18 @@ def test_sidebar_hides_features_that_are_not_set_up(admin_client: Client) -> Non
     assert list_links(admin_client, "/migrations")[0] == {"Migrations"}
     AttachedCluster.objects.create(name="east", admin_url="http://east", mode="observe")
     assert list_links(admin_client) == [{"Pulsar clusters"}, {"Replication", "Migrations"}]
+
+
+@pytest.mark.parametrize("scope", [[], ["acme/shop"]])
+def test_links_of_a_page_keep_the_scope(admin_client: Client, scope: list[str]) -> None:
+    for name in PAGE_PERMISSIONS:
+        response = admin_client.get(PATHS[name], {"namespace": scope}, follow=True)
+        assert response.context["config"]["namespace"] == next(iter(scope), None), name
+
+        links = re.findall(r'<a [^>]*href="([^"]+)"[^>]* data-page=', response.text)
+        scopes = [parse_qs(urlsplit(unescape(link)).query).get("namespace", []) for link in links]
+        assert links
+        assert scopes == [scope] * len(links), name
 
 
 def test_static_files_are_cached_only_under_their_own_fingerprint(admin_client: Client) -> None:

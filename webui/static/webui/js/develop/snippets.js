@@ -1,6 +1,6 @@
 /** Runnable examples for a topic. The browser tests execute them. */
 
-import { api, codeSample, encodeName, h, pageUrl } from "../kit/index.js";
+import { api, codeSample, encodeName, h, rootUrl } from "../kit/index.js";
 import { binaryUrl, PULSAR_LANGUAGES, pulsarSnippets } from "./pulsar_snippets.js";
 
 export const LANGUAGES = {
@@ -10,7 +10,7 @@ export const LANGUAGES = {
   javascript: "JavaScript",
   ...(binaryUrl && PULSAR_LANGUAGES),
 };
-export const serverUrl = pageUrl("").replace(/\/$/, "");
+export const serverUrl = rootUrl("").replace(/\/$/, "");
 
 const SETUP = `export SCALABLE_URL=${serverUrl}\nexport SCALABLE_TOKEN=YOUR_TOKEN`;
 const INSTALL = `pip install /path/to/scalable-topics    # a checkout; the project is not on PyPI\n${SETUP}`;
@@ -24,7 +24,7 @@ export const watchCommand = (topic) => api.cliCommand(["topics", "watch", topic]
 
 export const watchScript = (topic) => `\
 const socket = new WebSocket(
-  ${quote(pageUrl(`ws/v2/scalable/lookup/${encodeName(topic)}`).replace(/^http/, "ws"))},
+  ${quote(rootUrl(`ws/v2/scalable/lookup/${encodeName(topic)}`).replace(/^http/, "ws"))},
   ["scalable.v1", \`bearer.\${process.env.SCALABLE_TOKEN}\`],
 );
 socket.onopen = () => socket.send(JSON.stringify({ type: "hello", protocol: 3 }));

@@ -1,6 +1,6 @@
 /** One poll of the selected namespace's diagnosis, which the sidebar and the home page share. */
 
-import { api, config, pageUrl, poll } from "../kit/index.js";
+import { api, config, poll, rootUrl } from "../kit/index.js";
 
 const LIMIT = 50;
 const TIMEOUT_MS = 6000;
@@ -44,7 +44,7 @@ async function load() {
 export async function isDatabaseOutage(error) {
   if (!error.isTransient) return false;
   try {
-    const response = await fetch(pageUrl("readyz"), { signal: AbortSignal.timeout(TIMEOUT_MS) });
+    const response = await fetch(rootUrl("readyz"), { signal: AbortSignal.timeout(TIMEOUT_MS) });
     return /^database: (?!ok$)/m.test(await response.text());
   } catch {
     return false;

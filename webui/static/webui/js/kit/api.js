@@ -13,7 +13,7 @@
  */
 
 import { config } from "./session.js";
-import { encodeName, pageUrl } from "./url.js";
+import { encodeName, rootUrl } from "./url.js";
 
 const READ_TIMEOUT_MS = 20_000;
 const WRITE_TIMEOUT_MS = 90_000;
@@ -45,7 +45,7 @@ export const path = (...names) => names.map((name) => encodeName(String(name))).
 export const subscriptionPath = (topic, name, ...parts) =>
   [path("scalable", topic, "subscriptions"), encodeURIComponent(name), ...parts].join("/");
 
-export const url = (path, query, base = "admin/v2/") => pageUrl(base + path, query);
+export const url = (path, query, base = "admin/v2/") => rootUrl(base + path, query);
 
 export const get = (path, query) => send({ path, query });
 
@@ -118,7 +118,7 @@ async function transmit({
     throw new ApiError(0, { reason: "The server did not respond.", hint });
   }
   if (response.status === 401)
-    location.assign(pageUrl("login", { next: location.pathname + location.search }));
+    location.assign(rootUrl("login", { next: location.pathname + location.search }));
   if (!response.ok) throw new ApiError(response.status, content ?? {});
   return { status: response.status, headers: response.headers, body: content, text };
 }

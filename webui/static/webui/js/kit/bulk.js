@@ -11,21 +11,32 @@
  * @property {(row: any, values: any) => import("./api.js").Request} request
  * @property {(row: any, values: any) => Promise<any>} [send] Replaces sending `request`.
  * @property {import("./fields.js").Field[]} [fields]
- * @property {(rows: any[]) => Promise<any>} [preview] Returns nodes that the user sees before confirming.
+ * @property {(row: any) => string|false|null} [skipReason] Says why the action must leave a row out.
+ * @property {(row: any, values: any) => Promise<{note: any}>} [previewRow] Returns a `note` to show beside
+ *   the row, and anything else that `preview` needs. A refusal is shown in its place.
+ * @property {(rows: any[], values: any, rowPreviews: Map<any, any>) => Promise<any>} [preview] Returns nodes
+ *   that the user sees before confirming.
  * @property {boolean} [danger] Makes the user type the number of rows.
+ * @property {boolean} [keepsSelection] Leaves the rows selected, because another action usually follows.
  *
  * @typedef {object} Bulk
  * @property {string} noun What a row is, such as "topic".
  * @property {(row: any) => string} name A row's full name, which must be unique.
+ * @property {(row: any) => string} [namespace] The dialog counts the rows of each namespace.
+ * @property {(rows: any[]) => ?string} [doubt] Says why a selection may be a mistake. The user must then
+ *   type the number of rows.
  * @property {BulkAction[]} actions
  */
 
 import * as api from "./api.js";
-import { button, pill } from "./components.js";
+import { banner, button, openDialog, pill, toast } from "./components.js";
+import { mapLimited } from "./concurrency.js";
 import { h, render } from "./dom.js";
 import * as format from "./format.js";
 import { actionDialog } from "./forms.js";
 import { live } from "./live.js";
+
+const MAX_NAMED_NAMESPACES = 12;
 
 /**
  * Track the selected rows, across pages and filters. `onChange` redraws the table.
@@ -34,12 +45,33 @@ import { live } from "./live.js";
 export function createSelection(bulk, onChange) {
   const selected = new Map();
   const isSelected = (row) => selected.has(bulk.name(row));
+  /** @type {?BulkRun} */
+  let lastRun = null;
 
   function select(rows, checked) {
     for (const row of rows) {
       if (checked) selected.set(bulk.name(row), row);
       else selected.delete(bulk.name(row));
     }
+    lastRun = null;
+    onChange();
+  }
+
+  /** Select these rows and no others. */
+  function replace(rows) {
+    selected.clear();
+    select(rows, true);
+  }
+
+  /** Take newer data for the rows that are selected. */
+  function refresh(rows) {
+    for (const row of rows.filter(isSelected)) selected.set(bulk.name(row), row);
+  }
+
+  /** @param {BulkRun} run */
+  function finish(run) {
+    if (!run.action.keepsSelection) return select([...run.done], false);
+    lastRun = run;
     onChange();
   }
 
@@ -58,86 +90,232 @@ export function createSelection(bulk, onChange) {
       variant: action.danger ? "danger" : "",
       permission: action.permission,
       scope: null,
-      onclick: () => openAction(bulk, action, [...selected.values()], (row) => select([row], false)),
+      onclick: () => openAction(new BulkRun(bulk, action, [...selected.values()]), finish),
     });
 
-  return {
-    rowCheckbox: (row) => checkbox([row], `Select ${bulk.name(row)}`),
-    pageCheckbox: (rows) => checkbox(rows, "Select all on this page"),
-    toolbar: () =>
-      selected.size > 0 &&
+  const toolbar = () =>
+    h(
+      "div",
+      { key: "bulk", class: "row bulk-actions", role: "group", "aria-label": "Bulk actions" },
       h(
         "div",
-        { key: "bulk", class: "row bulk-actions", role: "group", "aria-label": "Bulk actions" },
+        { class: "row" },
         h("b", { class: "nowrap" }, `${format.count(selected.size, bulk.noun)} selected`),
-        bulk.actions.map(actionButton),
-        button("Deselect", { variant: "quiet", onclick: () => select([...selected.values()], false) }),
+        lastRun && resultButton(lastRun),
       ),
+      bulk.actions.map(actionButton),
+      button("Deselect", { variant: "quiet", onclick: () => replace([]) }),
+    );
+
+  return {
+    replace,
+    refresh,
+    /** Return whether these rows and no others are selected. */
+    equals: (rows) => rows.length === selected.size && rows.every(isSelected),
+    rowCheckbox: (row) => checkbox([row], `Select ${bulk.name(row)}`),
+    pageCheckbox: (rows) => checkbox(rows, "Select all on this page"),
+    toolbar: () => selected.size > 0 && toolbar(),
   };
 }
 
-/**
- * Apply an action to one row at a time. Closing the dialog stops it, and submitting again retries the failures.
- * @param {Bulk} bulk @param {BulkAction} action @param {any[]} rows @param {(row: any) => void} onDone
- */
-function openAction({ noun, name }, action, rows, onDone) {
-  const { send = (row, values) => api.send(action.request(row, values)) } = action;
-  const [done, errors] = [new Set(), new Map()];
-  const list = h("ul", { class: "bulk-rows", tabindex: 0, "aria-label": "Selected" });
-  const progress = h("div", { class: "notice stack", role: "status" });
-  const counted = format.count(rows.length, noun);
+/** One action on a selection, and what it would do or has done to each row. */
+class BulkRun {
+  done = new Set();
+  errors = new Map();
+  skipped = new Map();
+  notes = new Map();
+  #latestPreview = 0;
 
-  const describe = (row) =>
-    h(
-      "li",
-      {},
-      h("span", { class: "truncate", title: name(row) }, name(row)),
-      done.has(row) && pill("Done", "success"),
-      errors.has(row) && [pill("Failed", "danger"), h("p", { class: "field-error" }, errors.get(row))],
-    );
+  /** @param {Bulk} bulk @param {BulkAction} action @param {any[]} selection */
+  constructor(bulk, action, selection) {
+    this.bulk = bulk;
+    this.action = action;
 
-  function showProgress() {
-    render(list, [...errors.keys(), ...rows.filter((row) => !errors.has(row))].map(describe));
-    render(
-      progress,
-      h("progress", { max: rows.length, value: done.size + errors.size, "aria-label": "Progress" }),
-      h("p", {}, `${format.number(done.size)} of ${format.number(rows.length)} done`),
-    );
+    for (const row of selection) {
+      const reason = action.skipReason?.(row);
+      if (reason) this.skipped.set(row, reason);
+    }
+    this.rows = selection
+      .filter((row) => !this.skipped.has(row))
+      .sort((a, b) => bulk.name(a).localeCompare(bulk.name(b)));
   }
 
-  async function sendAll(values) {
-    errors.clear();
-    showProgress();
-    for (const row of rows.filter((each) => !done.has(each))) {
-      if (!dialog.open) break;
+  get remaining() {
+    return this.rows.filter((row) => !this.done.has(row));
+  }
+
+  discardPreview() {
+    this.#latestPreview++;
+    for (const row of this.remaining) this.notes.delete(row);
+  }
+
+  /** Preview the remaining rows. A later preview ends this one, whose result nobody then reads. */
+  async preview(values, onProgress) {
+    const { previewRow, preview } = this.action;
+    const attempt = ++this.#latestPreview;
+    const isCurrent = () => attempt === this.#latestPreview;
+    const rowPreviews = new Map();
+
+    await mapLimited(this.remaining, async (row) => {
+      if (!previewRow || !isCurrent()) return;
+      let note;
+      try {
+        rowPreviews.set(row, await previewRow(row, values));
+        note = h("span", { class: "muted" }, rowPreviews.get(row).note);
+      } catch (error) {
+        if (!(error instanceof api.ApiError) || error.isTransient) throw error;
+        note = h("p", { class: "field-error" }, error.message);
+      }
+      if (isCurrent()) this.notes.set(row, note);
+      onProgress();
+    });
+
+    return isCurrent() ? preview?.(this.remaining, values, rowPreviews) : null;
+  }
+
+  /** Apply the action to the remaining rows, until `isCancelled` returns true. */
+  async send(values, onProgress, isCancelled) {
+    const { request, send = (row) => api.send(request(row, values)) } = this.action;
+    this.errors.clear();
+    onProgress();
+
+    await mapLimited(this.remaining, async (row) => {
+      if (isCancelled()) return;
       try {
         await send(row, values);
-        done.add(row);
-        onDone(row);
+        this.done.add(row);
       } catch (error) {
         if (!(error instanceof api.ApiError)) throw error;
-        errors.set(row, error.message);
+        this.errors.set(row, error.message);
       }
-      showProgress();
-    }
-    if (done.size === rows.length) return;
-    live.refresh();
-    throw new api.ApiError(409, {
-      reason: `Not done for ${format.count(rows.length - done.size, noun)}.`,
-      hint: dialog.open ? "Submit again to retry." : "The selection shows what is left.",
+      onProgress();
     });
   }
 
-  render(list, rows.map(describe));
+  /** Return a list item for each row, with the exceptions first. */
+  describeRows() {
+    const others = this.rows.filter((row) => !this.errors.has(row));
+    return [...this.errors.keys(), ...this.skipped.keys(), ...others].map((row) =>
+      h("li", {}, h("span", {}, this.bulk.name(row)), this.#describeOutcome(row)),
+    );
+  }
+
+  #describeOutcome(row) {
+    if (this.errors.has(row))
+      return [pill("Failed", "danger"), h("p", { class: "field-error" }, this.errors.get(row))];
+    if (this.skipped.has(row)) return pill(`Left out: ${this.skipped.get(row)}`);
+
+    const note = this.notes.get(row)?.cloneNode(true);
+    return this.done.has(row) ? [note?.matches(".muted") && note, pill("Done", "success")] : note;
+  }
+}
+
+/** @param {BulkRun} run */
+const rowList = (run) =>
+  h("ul", { class: "bulk-rows", tabindex: 0, "aria-label": "Selected" }, run.describeRows());
+
+/** @param {BulkRun} run */
+function resultButton(run) {
+  const { action, done, rows } = run;
+  const isComplete = done.size === rows.length;
+  const open = () =>
+    openDialog({ title: `${action.label}: results`, content: rowList(run) }).classList.add("bulk");
+  return button(`${format.number(done.size)} of ${format.number(rows.length)} done`, {
+    icon: isComplete ? "circle-check" : "circle-alert",
+    variant: "quiet",
+    title: "Show each result",
+    onclick: open,
+  });
+}
+
+/** @param {BulkRun} run */
+function countByNamespace({ bulk, rows }) {
+  if (!bulk.namespace) return null;
+  const groups = [...Map.groupBy(rows, bulk.namespace)];
+  const named = groups.slice(0, MAX_NAMED_NAMESPACES);
+  return h(
+    "div",
+    { class: "row bulk-namespaces" },
+    named.map(([namespace, members]) => pill(`${namespace} · ${format.number(members.length)}`, "accent")),
+    groups.length > named.length && pill(format.count(groups.length - named.length, "more namespace")),
+  );
+}
+
+/**
+ * Preview and apply an action. Closing the dialog stops it, and submitting again retries the failures.
+ * @param {BulkRun} run @param {(run: BulkRun) => void} onFinish
+ */
+function openAction(run, onFinish) {
+  const { bulk, action, rows } = run;
+  if (rows.length === 0) {
+    const reasons = [...new Set(run.skipped.values())].join(", ");
+    return toast(`${action.label} does not apply to this selection: ${reasons}.`, "warning");
+  }
+
+  const list = rowList(run);
+  const progress = h("div", { class: "notice stack", role: "status" });
+  const counted = format.count(rows.length, bulk.noun);
+  const doubt = bulk.doubt?.(rows);
+  let isDrawPending = false;
+  let hasStarted = false;
+
+  function draw() {
+    isDrawPending = false;
+    render(list, run.describeRows());
+    if (!hasStarted) return;
+    render(
+      progress,
+      h("progress", { max: rows.length, value: run.done.size + run.errors.size, "aria-label": "Progress" }),
+      h("p", {}, `${format.number(run.done.size)} of ${format.number(rows.length)} done`),
+    );
+  }
+
+  // Drawing a long list takes longer than a request.
+  function drawSoon() {
+    if (!isDrawPending) requestAnimationFrame(draw);
+    isDrawPending = true;
+  }
+
+  async function sendAll(values) {
+    hasStarted = true;
+    await run.send(values, drawSoon, () => !dialog.open);
+    draw();
+    onFinish(run);
+    if (run.remaining.length === 0) return;
+
+    live.refresh();
+    throw new api.ApiError(409, {
+      reason: `Not done for ${format.count(run.remaining.length, bulk.noun)}.`,
+      hint: dialog.open ? "Submit again to retry." : "They are still selected.",
+    });
+  }
+
+  const hasPreview = action.preview || action.previewRow;
   const dialog = actionDialog({
     title: `${action.label}: ${counted}`,
     submitLabel: action.label,
-    description: h("div", { class: "stack" }, action.description, list, progress),
+    description: h(
+      "div",
+      { class: "stack bulk-summary" },
+      h("p", { class: "muted" }, action.description),
+      doubt && banner({ tone: "warning", title: doubt }),
+      countByNamespace(run),
+      list,
+      progress,
+    ),
     fields: action.fields,
-    preview: action.preview && (async () => action.preview?.(rows)),
-    confirmText: action.danger ? counted : undefined,
+    preview: hasPreview && ((values) => run.preview(values, drawSoon)),
+    confirmText: action.danger || doubt ? counted : undefined,
     request: (values) => action.request(rows[0], values),
     send: sendAll,
     successMessage: `Done for ${counted}.`,
+  });
+
+  dialog.classList.add("bulk");
+  dialog.addEventListener("close", () => run.discardPreview());
+  dialog.addEventListener("input", ({ target }) => {
+    if (target.name === "confirmation") return;
+    run.discardPreview();
+    drawSoon();
   });
 }

@@ -6,7 +6,7 @@ import { byId, h, uniqueId } from "./dom.js";
 import * as format from "./format.js";
 import { highlight } from "./highlight.js";
 import { config, deniedReason } from "./session.js";
-import { pageUrl } from "./url.js";
+import { rootUrl } from "./url.js";
 
 const TOAST_DURATION_MS = 6000;
 const MAX_TOASTS = 4;
@@ -19,7 +19,7 @@ const TONE_ICONS = {
 };
 
 export const icon = (name) =>
-  h("span", { class: "icon", style: { "mask-image": `url("${pageUrl(`icons/${name}.svg`)}")` } });
+  h("span", { class: "icon", style: { "mask-image": `url("${rootUrl(`icons/${name}.svg`)}")` } });
 export const badge = (iconName, tone = "") => h("span", { class: `badge ${tone}` }, icon(iconName));
 export const pill = (text, tone = "") => h("span", { class: `pill ${tone}` }, text);
 
@@ -38,6 +38,17 @@ export const facts = (values) =>
     { class: "facts" },
     Object.entries(values).map(([label, value]) => [h("dt", {}, label), h("dd", {}, value)]),
   );
+
+/** A topic's name as a link, above its namespace. The namespace is never cut, because its end often matters. */
+export function resourceName(topic, href) {
+  const [tenant, namespace, name] = topic.replace(/^topic:\/\//, "").split("/");
+  return h(
+    "div",
+    { class: "resource-name" },
+    h("a", { href }, name),
+    h("p", { class: "muted small" }, `${tenant}/${namespace}`),
+  );
+}
 
 /** The first few of a topic's properties as pills. */
 export function propertyPills(properties, limit = 3) {

@@ -3,7 +3,8 @@
 import { params } from "./url.js";
 
 const DAY_MS = 86_400_000;
-const BROWSER_ZONE = Intl.DateTimeFormat().resolvedOptions().timeZone;
+const ZONE_STORAGE_KEY = "timeZone";
+export const BROWSER_ZONE = Intl.DateTimeFormat().resolvedOptions().timeZone;
 const optional = (formatter) => (value) => (Number.isFinite(value) ? formatter(value) : "–");
 const threeDigits = new Intl.NumberFormat("en", { maximumSignificantDigits: 3 }).format;
 
@@ -65,8 +66,21 @@ export const isTimeZone = memoize((timeZone) => {
   }
 });
 
-/** The zone of all displayed times: the `tz` parameter, or else the browser's. */
-export const timeZone = () => [params.get("tz")].find((zone) => zone && isTimeZone(zone)) ?? BROWSER_ZONE;
+const knownZone = (zone) => (zone && isTimeZone(zone) ? zone : null);
+let rememberedZone = knownZone(localStorage.getItem(ZONE_STORAGE_KEY));
+
+/** The zone that the user last chose in this browser, or else the browser's. */
+export const ownTimeZone = () => rememberedZone ?? BROWSER_ZONE;
+
+/** The zone of all displayed times: the `tz` parameter of a link, or else the user's own. */
+export const timeZone = () => knownZone(params.get("tz")) ?? ownTimeZone();
+
+/** Make a zone the user's own. Choosing the browser's zone follows the browser again. */
+export function rememberTimeZone(zone) {
+  rememberedZone = zone === BROWSER_ZONE ? null : zone;
+  if (rememberedZone) localStorage.setItem(ZONE_STORAGE_KEY, zone);
+  else localStorage.removeItem(ZONE_STORAGE_KEY);
+}
 
 function dateFormat(options) {
   const inZone = memoize(

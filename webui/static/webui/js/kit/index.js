@@ -4,6 +4,8 @@ export * from "./annotations.js";
 export * as api from "./api.js";
 export * from "./charts.js";
 export * from "./components.js";
+export * from "./concurrency.js";
+export * from "./csv.js";
 export * from "./dom.js";
 export * from "./edits.js";
 export * as format from "./format.js";

@@ -8,9 +8,10 @@
  *
  * @typedef {object} Config
  * @property {string} root The path of the home page.
- * @property {?string} namespace "tenant/namespace", or null for all namespaces.
+ * @property {?string} namespace The scope that the switcher chose: "tenant/namespace", or null for all.
+ * @property {?string} pageNamespace The namespace in the path of a topic's tab or of a settings page.
  * @property {?string} topic "tenant/namespace/topic" on a topic's tabs.
- * @property {boolean} attached Whether the namespace mirrors one of an attached Pulsar cluster.
+ * @property {boolean} attached Whether that namespace, or else the scope, is in an attached Pulsar cluster.
  * @property {object} identity The response of GET /admin/v2/identity.
  * @property {string[]} profiles The autoscaling profiles.
  * @property {string} csrfCookie The name of Django's CSRF cookie.
@@ -22,7 +23,7 @@ import { byId } from "./dom.js";
 /** @type {Config} */
 export const config = JSON.parse(byId("config").textContent);
 
-const pageScope = config.topic ?? config.namespace;
+const pageScope = config.topic ?? config.pageNamespace ?? config.namespace;
 
 /** Return whether a tenant, namespace or topic belongs to an attached Pulsar cluster. */
 export const isAttached = (name) => name.startsWith("pulsar.");

@@ -9,6 +9,10 @@
  * @property {boolean} [numeric] Aligns right and sorts in descending order first.
  * @property {(row: any) => string} [fullText] Truncates the cell to the room that the other columns leave,
  *   with this text as its tooltip.
+ * @property {number} [priority] 2 hides the column on small laptops and phones, and 1 only on phones.
+ * @property {(row: any) => string} [phoneNote] Text below the cell on phones, in place of hidden columns.
+ *
+ * @typedef {{limit: number, offset: number, sort?: string, descending?: boolean}} TableQuery
  *
  * @typedef {object} TableOptions
  * @property {string} label The accessible name.
@@ -19,17 +23,24 @@
  * @property {number} [pageSize]
  * @property {boolean} [paged] False hides the pager.
  * @property {import("./bulk.js").Bulk} [bulk] Lets the user select rows and act on all of them.
+ * @property {{filename: string, fields: Record<string, (row: any) => any>}} [csv] Lets the user save all
+ *   matching rows. See `toCsv`.
+ * @property {Element} [tools] Receives the buttons that select and export all matching rows.
  * @property {string[]} [dependsOn] URL parameters that filter the rows. A change returns to the first page.
  * @property {string} [prefix] Prefix of the `sort` and `offset` parameters, for pages with several tables.
  */
 
 import { createSelection } from "./bulk.js";
-import { button } from "./components.js";
+import { button, download, toast } from "./components.js";
+import { toCsv } from "./csv.js";
 import { h, render } from "./dom.js";
 import * as format from "./format.js";
 import { poll } from "./live.js";
 import { params } from "./url.js";
 
+/** One request returns this many rows, so a selection of all matches is from one moment. */
+const MAX_SELECTED_ROWS = 1000;
+const MAX_EXPORTED_ROWS = 10_000;
 const collator = new Intl.Collator("en", { numeric: true });
 
 /**
@@ -40,7 +51,7 @@ const collator = new Intl.Collator("en", { numeric: true });
  * @param {TableOptions & {load: Function, onShow?: Function, intervalMs?: number}} options
  */
 export function remoteTable(element, { load, onShow, intervalMs = 10_000, ...options }) {
-  const table = createTable(element, options, () => polling.refresh());
+  const table = createTable(element, options, { reload: () => polling.refresh(), load });
   function show(page) {
     onShow?.(page);
     table.show(page);
@@ -51,23 +62,29 @@ export function remoteTable(element, { load, onShow, intervalMs = 10_000, ...opt
 
 /**
  * Page and sort rows in the browser. Pass all rows to the result's `update` whenever they change.
+ * With `bulk`, the result also has the `selection`.
  * @param {Element} element @param {TableOptions & {filter?: (row: any) => boolean}} options
  */
 export function localTable(element, { filter = () => true, ...options }) {
   let allRows = [];
-  const table = createTable(element, options, () => update(allRows));
+  const table = createTable(element, options, { reload: () => update(allRows), load });
 
-  function update(newRows) {
-    allRows = newRows;
-    const { limit, offset, sort, descending } = table.query();
+  /** @param {TableQuery} query */
+  function load({ limit, offset, sort, descending }) {
     const rows = allRows.filter(filter);
     if (sort) {
       const value = options.columns.find((column) => column.sort === sort)?.value ?? ((row) => row[sort]);
       rows.sort((a, b) => compare(value(a), value(b)) * (descending ? -1 : 1));
     }
-    table.show({ rows: rows.slice(offset, offset + limit), total: rows.length });
+    return { rows: rows.slice(offset, offset + limit), total: rows.length };
   }
-  return { update };
+
+  function update(newRows) {
+    allRows = newRows;
+    table.selection?.refresh(allRows);
+    table.show(load(table.query()));
+  }
+  return { update, selection: table.selection };
 }
 
 function compare(a, b) {
@@ -75,7 +92,30 @@ function compare(a, b) {
   return (a ?? -Infinity) - (b ?? -Infinity) || 0;
 }
 
-/** @param {Element} element @param {TableOptions} options @param {() => void} reload */
+function hasMore({ rows, nextOffset, total }, offset) {
+  return nextOffset === undefined ? offset + rows.length < total : nextOffset !== null;
+}
+
+/** Read the matching rows in the source's own order, which does not change between pages as a lag does. */
+async function loadMatches(load, maxRows) {
+  const rows = [];
+  while (rows.length < maxRows) {
+    const offset = rows.length;
+    const page = await load({ limit: MAX_SELECTED_ROWS, offset });
+    rows.push(...page.rows);
+    if (page.rows.length === 0 || !hasMore(page, offset)) return { rows, isComplete: true };
+  }
+  return { rows, isComplete: false };
+}
+
+/** @param {Column} column */
+const columnClasses = ({ numeric, priority }) => [numeric && "numeric", priority && `priority-${priority}`];
+const joinClasses = (classes) => classes.filter(Boolean).join(" ") || null;
+
+/**
+ * @param {Element} element @param {TableOptions} options
+ * @param {{reload: () => void, load: Function}} source
+ */
 function createTable(
   element,
   {
@@ -89,8 +129,10 @@ function createTable(
     dependsOn = [],
     prefix = "",
     bulk,
+    csv,
+    tools,
   },
-  reload,
+  { reload, load },
 ) {
   const sortParam = `${prefix}sort`;
   const offsetParam = `${prefix}offset`;
@@ -100,7 +142,7 @@ function createTable(
   params.subscribe([offsetParam], reload);
   params.subscribe([sortParam, ...dependsOn], () => (params.get(offsetParam) ? goTo(0) : reload()));
 
-  /** @returns {{limit: number, offset: number, sort?: string, descending?: boolean}} */
+  /** @returns {TableQuery} */
   function query() {
     const requested = params.get(sortParam, "");
     const order = columns.some((column) => column.sort === requested.replace(/^-/, ""))
@@ -118,16 +160,17 @@ function createTable(
       params.set({ [sortParam]: ((isSorted ? !descending : column.numeric) ? "-" : "") + column.sort });
     return h(
       "th",
-      { scope: "col", class: column.numeric && "numeric", "aria-sort": isSorted ? direction : null },
+      { scope: "col", class: joinClasses(columnClasses(column)), "aria-sort": isSorted ? direction : null },
       index === 0 && selection?.pageCheckbox(shownPage.rows),
       column.sort ? h("button", { type: "button", onclick }, column.label) : column.label,
     );
   }
 
-  function pager({ rows, nextOffset, total, totalExact = true }) {
+  function pager(page) {
+    const { rows, total, totalExact = true } = page;
     const { offset } = query();
     const end = offset + rows.length;
-    const hasNext = nextOffset === undefined ? end < total : nextOffset !== null;
+    const hasNext = hasMore(page, offset);
     if (offset === 0 && !hasNext) return null;
     const ofTotal = total === undefined ? "" : ` of ${format.number(total)}${totalExact ? "" : "+"}`;
     return h(
@@ -146,18 +189,61 @@ function createTable(
     );
   }
 
+  async function selectMatches() {
+    const { rows, isComplete } = await loadMatches(load, MAX_SELECTED_ROWS);
+    if (isComplete) selection?.replace(rows);
+    else toast(`Narrow the list to ${format.number(MAX_SELECTED_ROWS)} rows to select them all.`, "warning");
+  }
+
+  async function exportMatches({ filename, fields }) {
+    const { rows, isComplete } = await loadMatches(load, MAX_EXPORTED_ROWS);
+    download(`${filename}.csv`, toCsv(rows, fields), "text/csv");
+    if (!isComplete) toast(`The file has only the first ${format.number(rows.length)} rows.`, "warning");
+  }
+
+  function toolButtons({ total, totalExact = true }) {
+    const report = (error) => toast(error.message, "danger");
+    return [
+      selection &&
+        total > 1 &&
+        button(`Select all ${format.number(total)}${totalExact ? "" : "+"} matching`, {
+          icon: "list-checks",
+          variant: "quiet",
+          onclick: () => selectMatches().catch(report),
+        }),
+      csv &&
+        button("Export CSV", {
+          icon: "download",
+          variant: "quiet",
+          onclick: () => exportMatches(csv).catch(report),
+        }),
+    ];
+  }
+
+  /** @param {Column} column */
+  function cell(column, index, row) {
+    const { numeric, fullText, phoneNote } = column;
+    const content = column.cell(row);
+    return h(
+      "td",
+      {
+        class: joinClasses([...columnClasses(column), !numeric && fullText && "truncate"]),
+        title: fullText?.(row),
+        "data-note": phoneNote?.(row),
+      },
+      index === 0 && selection
+        ? h("div", { class: "selectable" }, selection.rowCheckbox(row), h("div", { class: "grow" }, content))
+        : content,
+    );
+  }
+
   function show(page) {
     shownPage = page;
+    selection?.refresh(page.rows);
+    if (tools) render(tools, page.rows.length > 0 && toolButtons(page));
     if (page.rows.length === 0) return query().offset > 0 ? goTo(0) : render(element, empty());
-    const cells = (row) =>
-      columns.map(({ numeric, fullText, cell }, index) =>
-        h(
-          "td",
-          { class: numeric ? "numeric" : fullText && "truncate", title: fullText?.(row) },
-          index === 0 && selection?.rowCheckbox(row),
-          cell(row),
-        ),
-      );
+
+    const cells = (row) => columns.map((column, index) => cell(column, index, row));
     render(
       element,
       h(
@@ -179,5 +265,5 @@ function createTable(
     );
   }
 
-  return { query, show };
+  return { query, show, selection };
 }

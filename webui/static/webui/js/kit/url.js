@@ -3,19 +3,28 @@
 import { config } from "./session.js";
 
 const TYPING_DELAY_MS = 200;
+/** Changing one of these parameters adds a history entry, so that Back undoes it. */
+const UNDOABLE_PARAMETERS = ["range", "segment", "message"];
 const listeners = new Set();
 const isSet = (value) => value !== null && value !== undefined && value !== "";
+let shownQuery = new URLSearchParams(location.search);
 
 /**
- * Return the absolute URL of a path such as "topics".
+ * Return the absolute URL of a path such as "readyz".
  * Empty values are omitted, and arrays repeat their parameter.
  */
-export function pageUrl(path, query = {}) {
+export function rootUrl(path, query = {}) {
   const url = new URL(config.root + path, location.origin);
   for (const [name, values] of Object.entries(query)) {
     for (const value of [values].flat().filter(isSet)) url.searchParams.append(name, value);
   }
   return url.href;
+}
+
+/** Return the URL of a page such as "topics", with the current scope, time range and time zone. */
+export function pageUrl(path, query = {}) {
+  const shared = { namespace: config.namespace, range: params.get("range"), tz: params.get("tz") };
+  return rootUrl(path, { ...shared, ...query });
 }
 
 /** Escape a tenant, namespace or topic name for a path. A "topic://" prefix is removed. */
@@ -26,13 +35,14 @@ export const encodeName = (name) =>
     .map(encodeURIComponent)
     .join("/");
 
-/** Return the URL of a topic's tab, with the current time range and time zone. */
+/** Like `pageUrl`, for a topic's tab. */
 export function topicUrl(topic, tab = "overview", query = {}) {
-  return pageUrl(`topics/${encodeName(topic)}${tab === "overview" ? "" : `/${tab}`}`, {
-    range: params.get("range"),
-    tz: params.get("tz"),
-    ...query,
-  });
+  return pageUrl(`topics/${encodeName(topic)}${tab === "overview" ? "" : `/${tab}`}`, query);
+}
+
+/** Return the URL of the list of a namespace's topics. It changes the scope only if that would hide them. */
+export function topicsUrl(namespace) {
+  return pageUrl("topics", config.namespace ? { namespace } : { search: `${namespace}/` });
 }
 
 export const params = {
@@ -46,18 +56,21 @@ export const params = {
   integer: (name, fallback = null) =>
     /^\d{1,15}$/.test(params.get(name, "")) ? Number(params.get(name)) : fallback,
 
-  /** Change parameters without adding a history entry. Null or "" removes a parameter. */
-  set(changes) {
+  /**
+   * Change parameters. Null or "" removes a parameter.
+   * `replace` never adds a history entry. Pass it for a change that the user did not make.
+   */
+  set(changes, { replace = false } = {}) {
     const url = new URL(location.href);
     for (const [name, value] of Object.entries(changes)) {
       if (isSet(value)) url.searchParams.set(name, value);
       else url.searchParams.delete(name);
     }
-    const changed = Object.keys(changes).filter((name) => url.searchParams.get(name) !== params.get(name));
-    history.replaceState(null, "", url);
-    for (const { names, listener } of listeners) {
-      if (names.some((name) => changed.includes(name))) listener();
-    }
+
+    const changed = findChanges(url.searchParams);
+    if (!replace && changed.some(isUndoable)) history.pushState(null, "", url);
+    else history.replaceState(null, "", url);
+    announce(changed);
   },
 
   /** Call `listener` when one of the named parameters changes. Returns a function that unsubscribes. */
@@ -67,6 +80,27 @@ export const params = {
     return () => listeners.delete(entry);
   },
 };
+
+const isUndoable = (name) => UNDOABLE_PARAMETERS.includes(name);
+
+function findChanges(query) {
+  const names = new Set([...query.keys(), ...shownQuery.keys()]);
+  return [...names].filter((name) => query.get(name) !== shownQuery.get(name));
+}
+
+function announce(changed) {
+  shownQuery = new URLSearchParams(location.search);
+  for (const { names, listener } of listeners) {
+    if (names.some((name) => changed.includes(name))) listener();
+  }
+}
+
+addEventListener("popstate", () => {
+  const changed = findChanges(new URLSearchParams(location.search));
+  // Many controls read their parameter only when the page loads.
+  if (changed.every(isUndoable)) announce(changed);
+  else location.reload();
+});
 
 /** Delay calls until the user stops typing. */
 export function debounce(callback, delayMs = TYPING_DELAY_MS) {

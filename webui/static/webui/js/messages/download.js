@@ -1,6 +1,6 @@
 /** The Download dialog, which saves the messages that match the filters as JSON Lines or CSV. */
 
-import { actionDialog, api, download, format, toast } from "../kit/index.js";
+import { actionDialog, api, csvHead, csvLine, download, format, toast } from "../kit/index.js";
 import { topic } from "../topic/store.js";
 import { addProgress } from "./progress.js";
 import { read, WHOLE_VALUE_BYTES } from "./reader.js";
@@ -14,27 +14,19 @@ const PAGE_SIZE = 200;
 const MAX_CHARACTERS = 200e6;
 const CSV_COLUMNS = ["segmentId", "offset", "storedAt", "key", "value", "encoding", "properties"];
 const CSV_VALUE_FIELDS = { decoded: "decoded", text: "value", base64: "valueBase64" };
-const FORMULA = /^(\s*[=+\-@\uff1d\uff0b\uff0d\uff20]|[\t\r\n])/;
 
 const FORMATS = {
   jsonl: { type: "application/jsonl", head: "", line: (message) => `${JSON.stringify(message)}\n` },
-  // Without the byte order mark, Excel does not read the file as UTF-8.
-  csv: { type: "text/csv", head: `\ufeff${csvRow(CSV_COLUMNS)}`, line: csvLine },
+  csv: { type: "text/csv", head: csvHead(CSV_COLUMNS), line: messageLine },
 };
 
-/** Quote the cells, and keep a spreadsheet from running a producer's text as a formula. */
-function csvRow(cells) {
-  const quote = (text) => `"${FORMULA.test(text) ? "'" : ""}${text.replaceAll('"', '""')}"`;
-  return `${cells.map((cell) => quote(String(cell ?? ""))).join(",")}\r\n`;
-}
-
-function csvLine(message) {
+function messageLine(message) {
   const [encoding, field] = Object.entries(CSV_VALUE_FIELDS).find(
     ([, name]) => typeof message[name] === "string",
   ) ?? ["null"];
   const { segmentId, offset, storedAtMs, key, properties } = message;
   const storedAt = new Date(storedAtMs).toISOString();
-  return csvRow([segmentId, offset, storedAt, key, message[field], encoding, JSON.stringify(properties)]);
+  return csvLine([segmentId, offset, storedAt, key, message[field], encoding, JSON.stringify(properties)]);
 }
 
 /** Versions are numbered per topic, so an import needs their definitions in the first line. */

@@ -22,7 +22,8 @@ export function statedOrigin({ properties }) {
   const name = properties["original-topic"] ?? pulsarName ?? "";
   if (!TOPIC_NAME.test(name)) return null;
   const target = name.slice("topic://".length);
-  if (!target.startsWith(`${config.namespace}/`)) return { target: "", subscription: "", foreign: target };
+  if (!target.startsWith(`${config.pageNamespace}/`))
+    return { target: "", subscription: "", foreign: target };
   // Of Pulsar's clients, only Java's names the subscription.
   const isDefault = topic.name.startsWith(`${target}-`) && topic.name.endsWith("-DLQ");
   const implied = isDefault ? topic.name.slice(target.length + 1, -"-DLQ".length) : "";
@@ -39,7 +40,7 @@ export function findOrigin(messages) {
   return stated.find(({ foreign }) => !foreign) ?? stated[0] ?? (target ? { target, subscription } : null);
 }
 
-export const parseTopic = (text) => (text.includes("/") ? text : `${config.namespace}/${text}`);
+export const parseTopic = (text) => (text.includes("/") ? text : `${config.pageNamespace}/${text}`);
 const subscriptionField = (value, suggestions) => ({
   name: "subscription",
   label: "Subscription",

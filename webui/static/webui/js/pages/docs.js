@@ -16,6 +16,7 @@ import {
   pill,
   poll,
   render,
+  rootUrl,
 } from "../kit/index.js";
 
 const METHOD_TONES = { GET: "accent", POST: "success", PUT: "warning", PATCH: "warning", DELETE: "danger" };
@@ -157,7 +158,7 @@ function show(specification) {
 bindFilters(byId("filters"));
 render(
   byId("actions"),
-  button("OpenAPI schema", { icon: "download", href: pageUrl("openapi.json"), download: "openapi.json" }),
+  button("OpenAPI schema", { icon: "download", href: rootUrl("openapi.json"), download: "openapi.json" }),
 );
 const loading = poll({
   element: byId("reference"),

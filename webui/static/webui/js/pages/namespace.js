@@ -5,9 +5,9 @@ import { showLimits } from "../admin/limits.js";
 import { showSettings } from "../admin/settings.js";
 import { showSwitches } from "../admin/switches.js";
 import { openDeleteNamespace } from "../admin/tenants.js";
-import { button, byId, config, pageUrl, render } from "../kit/index.js";
+import { button, byId, config, pageUrl, render, topicsUrl } from "../kit/index.js";
 
-const { namespace } = config;
+const namespace = config.pageNamespace;
 const [tenant] = namespace.split("/");
 
 render(
@@ -16,7 +16,7 @@ render(
     icon: "gauge",
     href: pageUrl("autoscaler", { namespace, field: "profile" }),
   }),
-  button("View topics", { icon: "layers", href: pageUrl("topics", { namespace }) }),
+  button("View topics", { icon: "layers", href: topicsUrl(namespace) }),
 );
 if (!config.attached) {
   render(

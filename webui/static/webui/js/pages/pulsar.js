@@ -17,6 +17,7 @@ import {
   poll,
   render,
   timestamp,
+  topicsUrl,
 } from "../kit/index.js";
 import { MODE_FIELD, MODES } from "../scaling/modes.js";
 
@@ -162,7 +163,7 @@ async function load() {
 
 function namespaceLinks({ name, mirrored }) {
   const link = (namespace) =>
-    h("a", { href: pageUrl("topics", { namespace }) }, namespace.slice(tenantPrefix(name).length));
+    h("a", { href: topicsUrl(namespace) }, namespace.slice(tenantPrefix(name).length));
   return h(
     "div",
     { class: "row" },

@@ -22,6 +22,7 @@ import {
   poll,
   remoteTable,
   render,
+  topicsUrl,
 } from "../kit/index.js";
 
 const REFRESH_INTERVAL_MS = 30_000;
@@ -54,7 +55,7 @@ async function loadNamespace(name) {
 }
 
 function tenantLink(tenant) {
-  const href = pageUrl("tenants", { tenant, offset: params.get("offset"), namespace: config.namespace });
+  const href = pageUrl("tenants", { tenant, offset: params.get("offset") });
   return h("a", { href, "aria-current": tenant === selected }, tenant);
 }
 
@@ -95,7 +96,7 @@ function showNamespaces(tenant) {
         label: "Open",
         numeric: true,
         cell: ({ name, settings }) => [
-          button("Topics", { href: pageUrl("topics", { namespace: name }) }),
+          button("Topics", { href: topicsUrl(name) }),
           " ",
           settings && button("Settings", { href: scopeUrl(name) }),
         ],

@@ -31,7 +31,9 @@ export function mountTimeRange() {
     const choices = [...TIME_RANGES, ...(range.isFixed ? [[range.key, { label: "Fixed range" }]] : [])];
     select.replaceChildren(...choices.map(([value, { label }]) => h("option", { value }, label)));
     select.value = range.key;
-    render(byId("range-bar"), (range.isFixed || params.get("tz")) && rangeBar(range));
+    const isZoneOfLink = format.timeZone() !== format.ownTimeZone();
+    render(byId("range-bar"), (range.isFixed || isZoneOfLink) && rangeBar(range));
+    render(byId("time-zone"), format.timeZone() !== format.BROWSER_ZONE && format.timeZone());
   }
   params.subscribe(["range", "tz"], show);
   params.subscribe(["tz"], () => live.refresh());
@@ -40,7 +42,7 @@ export function mountTimeRange() {
 
 function updateLinks() {
   for (const link of /** @type {NodeListOf<HTMLAnchorElement>} */ (
-    document.querySelectorAll("a[data-page]")
+    document.querySelectorAll("a[data-page], a.brand, .breadcrumbs a")
   )) {
     const url = new URL(link.href);
     for (const name of ["range", "tz"]) {
@@ -108,7 +110,7 @@ function openRangeDialog() {
       label: "Time zone",
       value: format.timeZone(),
       suggestions: ["UTC", ...Intl.supportedValuesOf("timeZone")],
-      help: "Applies to the times below and to every time on the page.",
+      help: "Applies to the times below and on every page. This browser remembers it.",
       parse(zone) {
         if (!format.isTimeZone(zone)) throw new Error("Enter a time zone such as UTC or Europe/Berlin.");
         return zone;
@@ -137,6 +139,7 @@ function openRangeDialog() {
         return field.element.querySelector("input").focus();
       }
     }
+    if (values.tz !== format.timeZone()) format.rememberTimeZone(values.tz);
     params.set({ tz: values.tz });
     if (hasEditedTimes) setTimeRange(values.from, values.to);
     dialog.close();

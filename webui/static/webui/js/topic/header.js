@@ -98,7 +98,7 @@ topic.gone.then((reason) => {
   for (const dialog of document.querySelectorAll("dialog")) dialog.close();
   for (const id of ["content", "actions", "topic-status"]) byId(id).hidden = true;
   const actions = [
-    button("View topics", { variant: "primary", href: pageUrl("topics", { namespace: config.namespace }) }),
+    button("View topics", { variant: "primary", href: pageUrl("topics") }),
     button("Reload", { onclick: () => location.reload() }),
   ];
   byId("content").before(emptyState({ icon: "unplug", title: "Topic unavailable", text: reason, actions }));

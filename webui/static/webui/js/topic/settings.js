@@ -130,7 +130,7 @@ function openDelete() {
       headers: { Prefer: "respond-async" },
     }),
     cli: ({ force }) => ["topics", "delete", topic.name, ...(force ? ["--force"] : [])],
-    onSuccess: () => location.assign(pageUrl("topics", { namespace: config.namespace })),
+    onSuccess: () => location.assign(pageUrl("topics")),
   });
 }
 
@@ -145,7 +145,8 @@ if (!config.attached) {
   });
   render(
     byId("settings-tools"),
-    can("lookup", config.namespace) && h("a", { href: scopeUrl(config.namespace) }, "Namespace settings"),
+    can("lookup", config.pageNamespace) &&
+      h("a", { href: scopeUrl(config.pageNamespace) }, "Namespace settings"),
   );
   render(
     byId("delete"),

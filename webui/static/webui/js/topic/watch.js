@@ -13,7 +13,7 @@
  *   policy: object, attachment?: object}} detail
  */
 
-import { api, encodeName, pageUrl } from "../kit/index.js";
+import { api, encodeName, rootUrl } from "../kit/index.js";
 
 const MIN_BACKOFF_MS = 250;
 const MAX_BACKOFF_MS = 8000;
@@ -63,7 +63,7 @@ export function watchTopic(name, { onStatus, onState, onFrame }) {
   let backoffMs = MIN_BACKOFF_MS;
 
   function connect() {
-    socket = new WebSocket(pageUrl(`ws/v2/scalable/lookup/${encodeName(name)}`).replace(/^http/, "ws"), [
+    socket = new WebSocket(rootUrl(`ws/v2/scalable/lookup/${encodeName(name)}`).replace(/^http/, "ws"), [
       "scalable.v1",
     ]);
     socket.onopen = () =>

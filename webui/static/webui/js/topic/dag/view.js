@@ -146,7 +146,7 @@ export class TopologyView {
       (segment) => overlaps(segment, selected) && overlaps(segment, this.focus),
     );
     const heir = heirs.find(({ start, end }) => hash !== null && start <= hash && hash <= end) ?? heirs[0];
-    if (heir) params.set({ segment: heir.segmentId });
+    if (heir) params.set({ segment: heir.segmentId }, { replace: true });
   }
 
   #update() {
