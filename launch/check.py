@@ -7,6 +7,7 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
+from launch.node import install_node
 from launch.processes.process import ROOT
 from launch.programs import install
 
@@ -16,7 +17,7 @@ SCRIPTS = ". ../examples ../tests"
 STEPS = {
     "format": ["ruff format --check --quiet .", f"biome format {SCRIPTS}"],
     "lint": ["ruff check --quiet .", f"biome check --formatter-enabled=false --error-on-warnings {SCRIPTS}"],
-    "types": ["mypy", "tsc", "tsc --project tsconfig.pages.json"],
+    "types": ["mypy", "python -m tools.api_types", "tsc", "tsc --project tsconfig.pages.json"],
     "imports": ["lint-imports --no-logo"],
     # `makemigrations` warns when no database is running, but this check does not need one.
     "migrations": ["python -W ignore::RuntimeWarning manage.py makemigrations --check --dry-run"],
@@ -50,11 +51,6 @@ def _passes(name: str, commands: Sequence[str]) -> bool:
     state = "FAILED" if any(statuses) else "ok"
     print(f"{name}: {state} ({time.monotonic() - started_at:.1f} s)", flush=True)
     return not any(statuses)
-
-
-def install_node() -> Path:
-    """Return the folder of Node.js and TypeScript. The tests run their identity provider with it too."""
-    return install("typescript", "typescript==5.9.3", "nodejs==24.16.0")
 
 
 def _locate(program: str) -> list[Path]:

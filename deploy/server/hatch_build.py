@@ -15,6 +15,7 @@ REPOSITORY_COMMANDS = (
     "commands.py",
     "demo",
     "manage.py",
+    "node.py",
     "replication",
     "testing.py",
     "traffic.py",

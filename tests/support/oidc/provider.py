@@ -1,20 +1,14 @@
 """An independent OpenID Connect provider: the npm package oidc-provider."""
 
-import fcntl
-import hashlib
 import json
-import os
-import shutil
-import subprocess
 from collections.abc import Mapping
 from pathlib import Path
 
 import httpx
 
-from launch.check import install_node
+from launch.node import install_node, install_packages
 from launch.ports import free_port
 from launch.processes.process import ProcessSpec
-from launch.programs import MARKER, programs_home
 from launch.services import is_healthy, web_spec
 from tests.support.processes import LiveNode, ProcessFactory, token
 
@@ -23,34 +17,6 @@ API = "https://topics.example"
 SECRET = "a+client/secret=with%special characters"
 LOGINS_PER_ADDRESS = 8
 Account = Mapping[str, object]
-
-
-def _install(node: Path) -> Path:
-    """Install the locked packages unless they are present, and return their folder."""
-    digest = hashlib.sha256((SOURCE / "package-lock.json").read_bytes()).hexdigest()[:12]
-    directory = programs_home() / f"oidc-provider-{digest}"
-    directory.mkdir(exist_ok=True)
-    with (directory / "lock").open("w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
-        if not (directory / MARKER).exists():
-            for name in ("package.json", "package-lock.json"):
-                shutil.copy(SOURCE / name, directory)
-            subprocess.run(
-                [
-                    node / "bin/npm",
-                    "ci",
-                    "--ignore-scripts",
-                    "--no-audit",
-                    "--no-fund",
-                    "--fetch-timeout=60000",
-                ],
-                cwd=directory,
-                env={**os.environ, "PATH": f"{node / 'bin'}{os.pathsep}{os.environ['PATH']}"},
-                timeout=600,
-                check=True,
-            )
-            (directory / MARKER).touch()
-    return directory
 
 
 class IdentityProvider:
@@ -77,7 +43,7 @@ class IdentityProvider:
         spec = ProcessSpec(
             name="provider",
             argv=[str(node / "bin/node"), str(SOURCE / "provider.js"), str(self._file)],
-            directory=_install(node),
+            directory=install_packages("oidc-provider", SOURCE),
             ready=lambda: is_healthy(f"{self.issuer}/key-downloads", None),
         )
         self._process = self._processes.run(spec)

@@ -10,8 +10,11 @@ export const INSTALLATION = "/";
 export const scopeLevel = (scope) =>
   scope === INSTALLATION ? "installation" : Object.keys(API_ROOTS)[scope.split("/").length - 1];
 
-/** Return a REST path below a scope. */
-export const scopePath = (scope, ...parts) =>
+/**
+ * Return a REST path below a scope.
+ * @type {Api.ScopedPathBuilder<"" | "tenants/{}" | "namespaces/{}" | "scalable/{}">}
+ */
+export const scopePath = (scope, /** @type {any[]} */ ...parts) =>
   scope === INSTALLATION ? api.path(...parts) : api.path(API_ROOTS[scopeLevel(scope)], scope, ...parts);
 
 /** Return the URL of the page with a scope's settings. */

@@ -1,6 +1,8 @@
 /**
  * The retention, grace period, quotas, problem thresholds and storage backend of a topic or namespace.
  *
+ * @typedef {"retentionPolicy"|"sessionGrace"|"quota"|"thresholds"|"storagePolicy"} Resource
+ *
  * @typedef {object} Setting
  * @property {string} name The REST field.
  * @property {string} label
@@ -20,6 +22,7 @@ import { COUNT, DURATION, PERCENT, SIZE } from "./units.js";
 import { showUsage } from "./usage.js";
 
 const UNLIMITED = -1;
+/** @type {Resource[]} */
 const RESOURCES = ["retentionPolicy", "sessionGrace", "quota", "thresholds", "storagePolicy"];
 /** These resources hold several settings. `disabled` is the CLI's word for -1. */
 const QUOTA = { resource: "quota", command: "quotas", disabled: "unlimited" };
@@ -140,6 +143,7 @@ const BACKEND = {
 /** Fill admin/settings.html for a topic or namespace. */
 export function showSettings(scope) {
   const quotas = scopeLevel(scope) === "topic" ? TOPIC_QUOTAS : [TOTAL_STORAGE, ...TOPIC_QUOTAS];
+  /** @param {Resource} resource */
   const loadResource = async (resource) => [resource, await api.get(scopePath(scope, resource))];
   poll({
     element: byId("settings"),
@@ -164,7 +168,7 @@ export async function copySettings(source, target) {
       const { own } = readSetting(setting, response);
       if (own !== null) await api.send(toRequest(target, setting, own));
     }
-    if (resource === BACKEND.resource && response.source === "topic")
+    if ("backend" in response && response.source === "topic")
       await api.send(toRequest(target, BACKEND, response.backend));
   }
 }
@@ -262,7 +266,7 @@ function openEditor(scope, setting, { own, value }) {
  * @param {any} value
  */
 function toRequest(scope, { name, resource, disabled }, value) {
-  const path = scopePath(scope, resource);
+  const path = scopePath(scope, /** @type {Resource} */ (resource));
   // Deleting a shared resource would remove all its settings.
   return value === null && !disabled
     ? { method: "DELETE", path }

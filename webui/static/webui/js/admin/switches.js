@@ -4,12 +4,13 @@ import { actionDialog, api, button, byId, h, pill, poll, render } from "../kit/i
 import { scopePath } from "./scopes.js";
 
 const STATES = { on: "On", off: "Off", default: "Use the server's default" };
-const SWITCHES = [
+const SWITCHES = /** @type {const} */ ([
   {
     label: "Automatic topic creation",
     resource: "autoTopicCreation",
     command: "auto-creation",
     help: "Creates a missing topic when a client looks it up.",
+    /** @param {Api.Response<"namespaces/{}/autoTopicCreation">} response */
     read: (response) => response?.allowAutoTopicCreation,
     body: (enabled) => ({ allowAutoTopicCreation: enabled }),
   },
@@ -21,7 +22,7 @@ const SWITCHES = [
     read: (response) => response,
     body: (enabled) => enabled,
   },
-];
+]);
 
 export function showSwitches(namespace) {
   const element = byId("switches");
@@ -32,11 +33,14 @@ export function showSwitches(namespace) {
     show: (responses) =>
       render(
         element,
-        SWITCHES.map((each, index) => switchRow(namespace, each, each.read(responses[index]))),
+        SWITCHES.map((each, index) =>
+          switchRow(namespace, each, each.read(/** @type {any} */ (responses[index]))),
+        ),
       ),
   });
 }
 
+/** @param {string} namespace @param {typeof SWITCHES[number]} setting @param {any} enabled */
 function switchRow(namespace, { label, resource, command, help, body }, enabled) {
   const current = { true: "on", false: "off" }[enabled] ?? "default";
   const path = scopePath(namespace, resource);

@@ -48,7 +48,7 @@ export function openAdminRoles(tenant, roles) {
     fields: [{ ...ADMIN_ROLES_FIELD, value: roles.join("\n"), errorCodes: ["invalid_name"] }],
     request,
     async send({ adminRoles }) {
-      const latest = await api.get(scopePath(tenant));
+      const latest = await api.get(api.path("tenants", tenant));
       return api.send(request({ adminRoles: mergeItems(roles, adminRoles, latest.adminRoles) }));
     },
     cli: ({ adminRoles }) => [
@@ -86,7 +86,7 @@ export function openCreateNamespace(tenant) {
         errorCodes: ["namespace_deleting"],
       },
     ],
-    request: ({ namespace }) => ({ method: "PUT", path: api.path("namespaces", tenant, namespace) }),
+    request: ({ namespace }) => ({ method: "PUT", path: api.path("namespaces", `${tenant}/${namespace}`) }),
     cli: ({ namespace }) => ["namespaces", "create", `${tenant}/${namespace}`],
     successMessage: "The namespace is ready.",
   });

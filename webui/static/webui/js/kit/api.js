@@ -38,20 +38,34 @@ export class ApiError extends Error {
   }
 }
 
-/** Join and escape names, as in `path("scalable", "acme/shop/orders", "stats")`. */
-export const path = (...names) => names.map((name) => encodeName(String(name))).join("/");
+/** A path's type has `{}` in place of each name, so TypeScript cannot derive it from the text. @returns {any} */
+const join = (parts) => parts.join("/");
 
-/** Return a path below a subscription, whose name can contain slashes. */
-export const subscriptionPath = (topic, name, ...parts) =>
-  [path("scalable", topic, "subscriptions"), encodeURIComponent(name), ...parts].join("/");
+/**
+ * Join and escape names, as in `path("scalable", "acme/shop/orders", "stats")`.
+ * @type {Api.PathBuilder}
+ */
+export const path = (...names) => join(names.map((name) => encodeName(String(name))));
+
+/**
+ * Return a path below a subscription, whose name can contain slashes: `subscriptionPath(topic, name, "skip")`.
+ * @type {Api.ScopedPathBuilder<"scalable/{}/subscriptions">}
+ */
+export const subscriptionPath = (topic, ...[name, ...parts]) =>
+  join([path("scalable", topic, "subscriptions"), encodeURIComponent(String(name)), ...parts]);
 
 export const url = (path, query, base = "admin/v2/") => rootUrl(base + path, query);
 
+/**
+ * Return a resource. Throws ApiError.
+ * @type {<P extends Api.Path<"GET">>(path: P, query?: Api.Query<P>) => Promise<Api.Response<P>>}
+ */
 export const get = (path, query) => send({ path, query });
 
 /**
  * Send a request and return its JSON body, or null if it has none. Throws ApiError.
- * @param {Request} request
+ * @type {<P extends string, M extends string = "GET">(request: Request & {path: P, method?: M}) =>
+ *   Promise<M extends Api.Method ? Api.Response<P, M> : any>}
  */
 export const send = async (request) => (await exchange(request)).body;
 

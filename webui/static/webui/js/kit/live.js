@@ -45,9 +45,10 @@ document.addEventListener("visibilitychange", () => {
 
 /**
  * Load data now and at an interval, except while updates are paused or the tab is hidden.
+ * @template Data
  * @param {object} options
- * @param {() => Promise<any>} options.load
- * @param {(data: any) => void} options.show Never receives the result of a superseded request.
+ * @param {() => Promise<Data>} options.load
+ * @param {(data: Data) => void} options.show Never receives the result of a superseded request.
  * @param {Element} [options.element] Loading and error states take its place.
  *   After a transient error it stays, marked as stale.
  * @param {string[]} [options.dependsOn] URL parameters that trigger a reload, such as "range".

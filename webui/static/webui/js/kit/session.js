@@ -12,7 +12,7 @@
  * @property {?string} pageNamespace The namespace in the path of a topic's tab or of a settings page.
  * @property {?string} topic "tenant/namespace/topic" on a topic's tabs.
  * @property {boolean} attached Whether that namespace, or else the scope, is in an attached Pulsar cluster.
- * @property {object} identity The response of GET /admin/v2/identity.
+ * @property {Api.Response<"identity">} identity
  * @property {string[]} profiles The autoscaling profiles.
  * @property {string} csrfCookie The name of Django's CSRF cookie.
  * @property {string} chartLibrary The URL of Chart.js.

@@ -14,6 +14,7 @@ const MIN_RETRY_MS = 100;
 /**
  * Send one request to "messages" or "trace".
  * It waits for a delivery rate limit, or the first request of a page could always use up the second's room.
+ * @param {object} query @param {"messages"|"trace"} [resource] @returns {Promise<any>}
  */
 export async function read(query, resource = "messages") {
   const deadline = Date.now() + MAX_THROTTLED_MS;

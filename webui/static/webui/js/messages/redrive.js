@@ -100,7 +100,7 @@ const route = ({ target = topic.name, subscription, deadLetterTopic = topic.name
   deadLetterTopic,
 });
 
-/** @param {object} values @param {string} action @param {{query?: object, body?: object}} parts */
+/** @param {object} values @param {"redrive"|"redriveSelected"} action @param {{query?: object, body?: object}} parts */
 function request(values, action, { query, body }) {
   const { target, subscription, deadLetterTopic } = route(values);
   const path = api.subscriptionPath(target, subscription, action);
@@ -162,7 +162,9 @@ export async function openRedrive(origin, onSent) {
   async function send(values) {
     const limit = values.count ?? Infinity;
     let redriven = 0;
-    let result, summary;
+    /** @type {any} */
+    let result;
+    let summary;
     do {
       // The first request's `beforeMs` leaves out messages that fail again during the redrive.
       result = await api.send(bulkRequest({ ...values, count: limit - redriven }, result?.beforeMs));

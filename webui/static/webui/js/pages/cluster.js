@@ -49,6 +49,7 @@ const RECENT_RESTART_MS = 3_600_000;
 
 const TIMEOUT_MS = 6000;
 
+/** @returns {Promise<any>} */
 async function loadHealth() {
   try {
     return await api.send({ path: "scalable-cluster/health", timeoutMs: TIMEOUT_MS });

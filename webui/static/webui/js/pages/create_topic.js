@@ -64,7 +64,7 @@ export async function openCreateTopic() {
     ],
     request: ({ namespace, topic, numInitialSegments, properties }) => ({
       method: "PUT",
-      path: api.path("scalable", namespace, topic),
+      path: api.path("scalable", `${namespace}/${topic}`),
       query: { numInitialSegments },
       body: properties,
     }),

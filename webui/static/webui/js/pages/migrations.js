@@ -36,6 +36,7 @@ const clients = ({ producers, consumers }) =>
   `${format.count(producers, "producer")}, ${format.count(consumers, "consumer")}`;
 const warnings = (migration) =>
   migration.warnings.map(({ message }) => banner({ tone: "warning", text: message }));
+/** @param {Api.Migration} migration @param {"cutOver"|"resume"|"cancel"} action @param {object} [body] */
 const post = ({ topic }, action, body) => ({
   method: "POST",
   path: api.path("scalable", shortName(topic), "migration", action),

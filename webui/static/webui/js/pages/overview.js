@@ -49,7 +49,10 @@ function show() {
   );
 }
 
-/** Show the first few rows of a list, and link to the rest. */
+/**
+ * Show the first few rows of a list, and link to the rest.
+ * @param {Element} element @param {"topics"|"subscriptions"} resource @param {string} sort @param {any} options
+ */
 function ranking(element, resource, sort, options) {
   byId(`all-${resource}`).setAttribute("href", pageUrl(resource, { namespace, sort: `-${sort}` }));
   const load = async () => ({

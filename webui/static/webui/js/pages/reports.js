@@ -30,8 +30,8 @@ const INTERVAL_MS = 60_000;
 const SCHEDULE = can("superuser")
   ? "It runs every night, or now if you ask."
   : "It runs every night, and a superuser can start it sooner.";
-const get = (path, query) =>
-  api.get(api.path("scalable-reports", ...path), { namespace: config.namespace, ...query });
+/** @type {typeof api.get} */
+const get = (path, query) => api.get(path, { namespace: config.namespace, ...query });
 const selectDay = (day) => params.set({ day, range: null, offset: null });
 const createButton = mountJob(byId("job"));
 const showTopic = mountTopic();
@@ -43,19 +43,23 @@ async function load() {
 }
 
 async function loadDay() {
-  const { today, reports } = await get([]);
+  const { today, reports } = await get("scalable-reports");
   const wanted = params.get("day", "");
   const day = isDay(wanted) && wanted <= today ? wanted : (reports.at(-1)?.day ?? today);
   if (!reports.some((each) => each.day === day)) return { today, reports, day };
-  const find = async (topic) => (await get([day, "topics"], { topic, limit: 1 })).topics[0];
-  const [report, topic] = await Promise.all([get([day]), find(params.get("topic"))]);
+  const find = async (topic) =>
+    (await get(api.path("scalable-reports", day, "topics"), { topic, limit: 1 })).topics[0];
+  const [report, topic] = await Promise.all([
+    get(api.path("scalable-reports", day)),
+    find(params.get("topic")),
+  ]);
   return { today, reports, day, report, topic: topic ?? (await find()) };
 }
 
 async function loadTopics(page) {
   const { report, topic } = shown;
   if (!topic) return { rows: [] };
-  const { topics, nextOffset } = await get([report.day, "topics"], page);
+  const { topics, nextOffset } = await get(api.path("scalable-reports", report.day, "topics"), page);
   const rows = topics.map((row) => ({ ...row, report, isCharted: row.topic === topic.topic }));
   return { rows, nextOffset, total: report.topicCount };
 }

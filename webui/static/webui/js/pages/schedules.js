@@ -77,6 +77,7 @@ function status(task) {
   return isIdle(task) ? pill("Idle") : pill("Active", "success");
 }
 
+/** @param {any} task @param {"pause"|"resume"|"run"} action */
 function actionButton(task, action) {
   const { label, icon, done, effect } = ACTIONS[action];
   const title = `${label}: ${task.name}`;

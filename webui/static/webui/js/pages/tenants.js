@@ -131,7 +131,7 @@ function showAdminRoles(tenant) {
       }),
     );
   poll({
-    load: () => api.get(scopePath(tenant)),
+    load: () => api.get(api.path("tenants", tenant)),
     show,
     onError: () => render(element),
     intervalMs: REFRESH_INTERVAL_MS,

@@ -7,21 +7,26 @@ export const INTERVAL_MS = 300_000;
 export const WEEK_DAYS = 7;
 const MIN_CHART_DAYS = 14;
 
-/** Read a part of the report for the page's namespace. */
-export const getCapacity = (path, query) =>
-  api.get(api.path("scalable-capacity", ...path), { namespace: config.namespace, ...query });
+/**
+ * Read a part of the report for the page's namespace.
+ * @type {typeof api.get}
+ */
+export const getCapacity = (path, query) => api.get(path, { namespace: config.namespace, ...query });
 
 /** Return the report with its totals, or null if there is none yet. */
 export async function findCapacityReport() {
   try {
-    return await getCapacity([]);
+    return await getCapacity("scalable-capacity");
   } catch (error) {
     if (error.code === "capacity_report_not_found") return null;
     throw error;
   }
 }
 
-/** A link that saves all rows of a list. */
+/**
+ * A link that saves all rows of a list.
+ * @param {string} label @param {"usage.csv"|"outlooks.csv"} file @param {object} [query]
+ */
 export function csvButton(label, file, query) {
   const href = api.url(api.path("scalable-capacity", file), { namespace: config.namespace, ...query });
   return button("CSV", { icon: "download", href, download: "", "aria-label": `Download ${label} as CSV` });

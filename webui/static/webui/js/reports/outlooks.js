@@ -186,7 +186,7 @@ function explanation(outlook, reportDay) {
 }
 
 async function load(page) {
-  const { day, outlooks, nextOffset } = await getCapacity(["outlooks"], page);
+  const { day, outlooks, nextOffset } = await getCapacity("scalable-capacity/outlooks", page);
   const charted = outlooks.find((outlook) => outlookKey(outlook) === params.get("resource")) ?? outlooks[0];
   const rows = outlooks.map((outlook) => ({ ...outlook, isCharted: outlook === charted }));
   return { rows, nextOffset, day, charted };

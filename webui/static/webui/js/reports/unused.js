@@ -46,7 +46,7 @@ export function mountUnused(getReport) {
     const report = getReport();
     const fallback = report.unusedTopicCount === 0 && report.unreadTopicCount > 0 ? "unread" : "unused";
     const activity = Object.hasOwn(ACTIVITIES, params.get("activity")) ? params.get("activity") : fallback;
-    const { usage, nextOffset } = await getCapacity(["usage"], { ...page, activity });
+    const { usage, nextOffset } = await getCapacity("scalable-capacity/usage", { ...page, activity });
 
     const rows = usage.map((row) => ({ ...row, quietDays: row[ACTIVITIES[activity].days] }));
     return { rows, nextOffset, total: report[ACTIVITIES[activity].count], activity };

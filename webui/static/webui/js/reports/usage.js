@@ -102,12 +102,12 @@ async function load({ limit, offset, sort: measure, descending }) {
   const scope = openedScope();
   const selection = { search: params.get("find") };
   if (scope) selection[scope.includes("/") ? "namespace" : "tenant"] = scope;
-  const report = await getCapacity([], selection);
+  const report = await getCapacity("scalable-capacity", selection);
 
   const groupBy = chosen("by", GROUPINGS) ?? defaultGrouping(report);
   const rankBy = (report.comparedDays > 0 && chosen("rank", RANKINGS)) || "size";
   const query = { ...selection, groupBy, rankBy, sort: measure, descending };
-  const { usage, nextOffset } = await getCapacity(["usage"], { ...query, limit, offset });
+  const { usage, nextOffset } = await getCapacity("scalable-capacity/usage", { ...query, limit, offset });
 
   // A part of a day would look like a drop.
   const completeDays = report.recordedDays.filter((day) => day.complete).map(({ day }) => day);

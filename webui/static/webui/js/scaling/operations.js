@@ -55,7 +55,7 @@ function actionButton(
   { consequence, headers, cliOptions = [], disabledReason, ...action },
 ) {
   const scope = topicName(operation);
-  const command = label.toLowerCase();
+  const command = /** @type {"abort"|"retry"} */ (label.toLowerCase());
   const onclick = () =>
     actionDialog({
       ...action,

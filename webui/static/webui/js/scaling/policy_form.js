@@ -3,7 +3,7 @@
  *
  * @typedef {object} PolicyTarget
  * @property {string} name The full name of the topic or namespace.
- * @property {string} path The REST path of its override.
+ * @property {"scalable/{}/autoScalePolicy"|"namespaces/{}/scalableTopicAutoScalePolicy"} path The REST path of its override.
  * @property {(override: object) => Promise<{policy: object}>} preview Resolves an override to an effective
  *   policy, or throws ApiError.
  */

@@ -114,9 +114,9 @@ function openRemoval(entry) {
 export function addWindowButton() {
   async function onclick() {
     // The suggestions are optional.
-    const { topics = [] } = await api
+    const { topics } = await api
       .get("scalable-topics", { namespace: config.namespace })
-      .catch(() => ({}));
+      .catch(() => ({ topics: [] }));
     openEditor(null, [
       ...new Set(topics.flatMap(({ namespace, name }) => [namespace, `${namespace}/${name}`])),
     ]);

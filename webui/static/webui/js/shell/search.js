@@ -28,11 +28,10 @@ export function openSearch() {
       })),
     ],
     async search(search) {
-      const pages = await Promise.all(
-        ["scalable-topics", "scalable-subscriptions"].map((path) =>
-          api.get(path, { search, limit: MAX_RESULTS }),
-        ),
-      );
+      const pages = await Promise.all([
+        api.get("scalable-topics", { search, limit: MAX_RESULTS }),
+        api.get("scalable-subscriptions", { search, limit: MAX_RESULTS }),
+      ]);
       const [{ topics }, { subscriptions }] = pages;
       const results = [
         ...topics.map(({ name, namespace }) => ({

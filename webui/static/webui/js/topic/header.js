@@ -64,7 +64,10 @@ function statusPill({ active, detail }) {
   return active.length >= policy.maxSegments && pill("At segment limit", "warning");
 }
 
-/** Fill a part of the header from a REST resource. The part stays empty if the request fails. */
+/**
+ * Fill a part of the header from a REST resource. The part stays empty if the request fails.
+ * @param {Element} element @param {"properties"|"subscriptions"} resource @param {Function} content
+ */
 function decorate(element, resource, content) {
   const { stop } = poll({
     load: () => api.get(topic.path(resource)),

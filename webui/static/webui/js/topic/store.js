@@ -23,9 +23,14 @@ export const topic = {
   /** Resolves with a reason if the topic is missing, deleted or no longer accessible. */
   gone: gone.promise,
 
-  /** Return a REST path below the topic, as in `topic.path("stats", "summary")`. */
-  path: (...parts) => api.path("scalable", config.topic, ...parts),
-  subscriptionPath: (name, ...parts) => api.subscriptionPath(config.topic, name, ...parts),
+  /**
+   * Return a REST path below the topic, as in `topic.path("stats", "summary")`.
+   * @type {Api.PathBuilder<"scalable/{}">}
+   */
+  path: (/** @type {any[]} */ ...parts) => api.path("scalable", config.topic, ...parts),
+  /** @type {Api.ScopedPathBuilder<"scalable/{}/subscriptions/{}">} */
+  subscriptionPath: (name, /** @type {any[]} */ ...parts) =>
+    api.subscriptionPath(config.topic, name, ...parts),
   /** Return the URL of one of the topic's tabs. */
   url: (tab, query) => topicUrl(config.topic, tab, query),
 

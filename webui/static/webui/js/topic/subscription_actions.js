@@ -332,7 +332,7 @@ function openClear(name) {
 }
 
 /**
- * @param {string} name @param {string} endpoint
+ * @param {string} name @param {"seek"|"skip"|"skip-all"} endpoint
  * @param {Partial<import("../kit/forms.js").Action> & {title: string, query?: Function}} action
  */
 function openMove(name, endpoint, { query, ...action }) {

@@ -17,6 +17,7 @@ export function mountSummary(topology) {
     render(byId("diagnosis"), topicBanners(data));
     if (data.stats) render(byId("totals"), tiles(data));
   };
+  /** @param {"retentionPolicy"} name */
   const pollSetting = (name) =>
     poll({
       load: () => api.get(topic.path(name)),
@@ -35,7 +36,7 @@ export function mountSummary(topology) {
       show: update("diagnosis"),
     }),
     mountHistoryCharts(topic.path("stats", "history"), {}, update("history")),
-    ...(config.attached ? [] : ["retentionPolicy"]).map(pollSetting),
+    ...(config.attached ? [] : [pollSetting("retentionPolicy")]),
   ];
   topic.subscribe(update("state"));
   topology.then((view) => view.subscribe(() => update("backlogs")(view.backlogs)));
