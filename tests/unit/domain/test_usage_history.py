@@ -108,7 +108,7 @@ def test_day_has_its_own_traffic_and_sizes() -> None:
         Step(HOUR_MS, START_MS + DAY_MS, 9, 9, 9, 9, 1_000, 0),
     ]
     day = summarize(steps, now_ms=START_MS + 2 * DAY_MS, storage_bytes=1_150)
-    assert day == TopicDayUsage(1, "t", "n", "x", False, 1, 2, 3, 4, 24, [100] * 2 + [150] * 22)
+    assert day == TopicDayUsage(1, "t", "n", "x", 0, True, 1, 2, 3, 4, 24, [100] * 2 + [150] * 22)
 
 
 def test_deleted_topic_takes_no_more_space() -> None:

@@ -92,7 +92,7 @@ def test_namespace_created_again_on_the_same_day_inherits_no_usage(rest: Rest) -
     created_at_ms = milliseconds(Namespace.objects.get(name="shop").created_at)
     owner = grant(rest, "namespace")
 
-    for topic_created_at_ms, expected in ((created_at_ms - 1, []), (created_at_ms, [("shop", 7)])):
+    for topic_created_at_ms, expected in ((created_at_ms - 1, []), (created_at_ms, [("acme/shop", 7)])):
         deleted = build_topic_usage(
             "acme/shop", None, days, lambda _: Usage(storage_bytes=7), created_at_ms=topic_created_at_ms
         )
