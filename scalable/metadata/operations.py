@@ -110,6 +110,7 @@ _COLUMNS = (
     "created_at",
     "finished_at",
 )
+_NAME_FIELDS = ("topic__namespace__tenant", "topic__namespace__name", "topic__name")
 _SELECTED = ", ".join(f"operation.{column}" for column in _COLUMNS)
 _READ = f"""
 SELECT namespace.tenant, namespace.name, topic.name, {_SELECTED}
@@ -127,9 +128,10 @@ WITH claims AS (
     SELECT %(key)s, %(incarnation)s, unnest(%(parent_ids)s::bigint[])
 )
 INSERT INTO scalable_operation AS operation
-       (id, topic_id, kind, plan, phase, actor, reason, lease_token, attempts, timings, created_at)
-VALUES (%(key)s, %(incarnation)s, %(kind)s, %(plan)s, 'PLANNED', %(actor)s, %(reason)s, 0, 0, '{{}}',
-        clock_timestamp())
+       (id, topic_id, kind, plan, phase, actor, reason, explanation, lease_token, attempts, timings,
+        created_at)
+VALUES (%(key)s, %(incarnation)s, %(kind)s, %(plan)s, 'PLANNED', %(actor)s, %(reason)s, %(explanation)s,
+        0, 0, '{{}}', clock_timestamp())
 RETURNING {_SELECTED}
 """
 _SET_EXPIRY = "lease_expires_at = clock_timestamp() + make_interval(secs => %s)"
@@ -235,6 +237,20 @@ def find_claims(incarnation: int, segment_ids: Collection[int]) -> dict[int, Ope
     return {segment_id: operations[key] for segment_id, key in keys.items()}
 
 
+class Sealing(NamedTuple):
+    operation: OperationRecord
+    explanation: str | None
+
+
+def find_sealing(incarnation: int, segment_id: int, *, unfinished_only: bool) -> Sealing | None:
+    """Return the operation that sealed a segment or is about to, if it is recorded."""
+    outcomes = Q(outcome=None) if unfinished_only else Q(outcome=None) | Q(outcome=Outcome.SUCCEEDED.value)
+    rows = OperationRow.objects.filter(outcomes, topic_id=incarnation, plan__parentIds__contains=[segment_id])
+
+    newest_row = rows.order_by("-created_at").values_list("explanation", *_NAME_FIELDS, *_COLUMNS).first()
+    return None if newest_row is None else Sealing(_to_record(newest_row[1:]), newest_row[0])
+
+
 def backoffs(
     incarnations: Collection[int], *, actor: str
 ) -> dict[int, dict[tuple[str, int], FailureBackoff]]:
@@ -282,7 +298,13 @@ def list_stalled(*, idle_seconds: float, limit: int) -> list[str]:
 
 
 def insert(
-    *, incarnation: int, topic: TopicName, plan: LayoutChange, actor: str, reason: str
+    *,
+    incarnation: int,
+    topic: TopicName,
+    plan: LayoutChange,
+    actor: str,
+    reason: str,
+    explanation: str | None,
 ) -> OperationRecord:
     """Create an operation and claim its parent segments. The caller must hold the topic lock."""
     values = {
@@ -293,6 +315,7 @@ def insert(
         "plan": Jsonb(plan.to_json()),
         "actor": actor,
         "reason": reason,
+        "explanation": explanation,
     }
     (row,) = prepared.execute(_INSERT, values)
     return _to_record((topic.tenant, topic.namespace, topic.name, *row))
@@ -375,7 +398,7 @@ def _parse_id(operation_id: str) -> UUID:
 
 
 def _page(rows: QuerySet[OperationRow], *, limit: int, offset: int) -> list[OperationRecord]:
-    values = rows.values_list("topic__namespace__tenant", "topic__namespace__name", "topic__name", *_COLUMNS)
+    values = rows.values_list(*_NAME_FIELDS, *_COLUMNS)
     return [_to_record(row) for row in values.order_by("-created_at", "-pk")[offset : offset + limit]]
 
 

@@ -20,8 +20,11 @@ from scalable.models import (
 MAX_PRUNED_SEGMENTS = 10_000
 """The number of pruned segments retained in each topic's history."""
 
-MAX_FINISHED_OPERATIONS = 1_000
-"""The number of finished operations retained per topic."""
+MIN_FINISHED_OPERATIONS = 1_000
+MAX_FINISHED_OPERATIONS = 10_000
+OPERATION_RETENTION_SECONDS = 30 * 86_400
+"""A topic retains its finished operations for this long, within the minimum and the maximum number."""
+
 _DELETE_BATCH_SIZE = 500
 
 # ARRAY(...) is evaluated once. An IN subquery may be re-evaluated per row, and with SKIP LOCKED it would then
@@ -54,6 +57,14 @@ _EXPIRED = """
 SELECT count(*), array_agg(segment_id ORDER BY segment_id) FILTER (WHERE cardinality(parent_ids) = 0)
 FROM scalable_segment WHERE topic_id = %s AND sealed_at <= %s
 """
+_EXPIRED_OPERATIONS = """
+SELECT id FROM (
+    SELECT id, created_at, row_number() OVER (ORDER BY created_at DESC, id DESC) AS rank
+    FROM scalable_operation WHERE topic_id = %(topic)s AND outcome IS NOT NULL
+) AS finished
+WHERE rank > %(max)s OR (rank > %(min)s AND created_at < now() - make_interval(secs => %(seconds)s))
+LIMIT %(limit)s
+"""
 _TRIM_HISTORY = """
 DELETE FROM scalable_prunedsegment WHERE topic_id = %(topic)s AND id <= (
     SELECT id FROM scalable_prunedsegment WHERE topic_id = %(topic)s ORDER BY id DESC OFFSET %(keep)s LIMIT 1
@@ -72,12 +83,12 @@ def take_due(*, limit: int, interval_seconds: float) -> dict[int, int]:
 
 
 def find_trim_only(incarnations: Collection[int]) -> list[tuple[int, int | None, int | None]]:
-    """Return the topics without sealed segments or excess operations.
+    """Return the topics without sealed segments, and with too few operations to trim.
 
     Each has its incarnation, and the retention overrides of the topic and of its namespace in seconds.
     """
     with connection.cursor() as cursor:
-        cursor.execute(_TRIM_ONLY, [list(incarnations), MAX_FINISHED_OPERATIONS])
+        cursor.execute(_TRIM_ONLY, [list(incarnations), MIN_FINISHED_OPERATIONS])
         return list(cursor.fetchall())
 
 
@@ -120,14 +131,17 @@ def delete_segment_state(incarnation: int, segment_ids: Collection[int]) -> list
 
 def trim_operations(incarnation: int) -> int:
     """Delete one batch of finished operations beyond the retention limit and return the count."""
-    finished = (
-        Operation.objects.filter(topic_id=incarnation).exclude(outcome=None).order_by("-created_at", "-pk")
-    )
-    old = list(
-        finished.values_list("pk", flat=True)[
-            MAX_FINISHED_OPERATIONS : MAX_FINISHED_OPERATIONS + _DELETE_BATCH_SIZE
-        ]
-    )
+    values = {
+        "topic": incarnation,
+        "min": MIN_FINISHED_OPERATIONS,
+        "max": MAX_FINISHED_OPERATIONS,
+        "seconds": OPERATION_RETENTION_SECONDS,
+        "limit": _DELETE_BATCH_SIZE,
+    }
+    with connection.cursor() as cursor:
+        cursor.execute(_EXPIRED_OPERATIONS, values)
+        old = [operation_id for (operation_id,) in cursor.fetchall()]
+
     if old:
         Operation.objects.filter(pk__in=old).delete()
     return len(old)

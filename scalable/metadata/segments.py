@@ -141,6 +141,11 @@ def list_pruned(incarnation: int, *, limit: int, offset: int = 0) -> tuple[list[
     return _pruned_records(rows[offset : offset + limit]), rows.count()
 
 
+def is_pruned(incarnation: int, segment_id: int) -> bool:
+    """Return whether a segment is in the history of pruned segments."""
+    return PrunedSegment.objects.filter(topic_id=incarnation, segment_id=segment_id).exists()
+
+
 def pruned_containing_hash(incarnation: int, hash16: int, *, limit: int) -> list[PrunedSegmentRecord]:
     """Return the `limit` newest pruned segments whose range contains a hash."""
     rows = PrunedSegment.objects.filter(

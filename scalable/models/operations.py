@@ -9,7 +9,8 @@ from scalable.models.topics import Topic
 class Operation(models.Model):
     """A split, merge or rebucket with its plan, phase and worker lease.
 
-    `timings` maps each phase to its duration in milliseconds.
+    `timings` maps each phase to its duration in milliseconds. `explanation` is the autoscaler's reason in
+    words, which outlives the decision.
     """
 
     id = models.UUIDField(primary_key=True)
@@ -21,6 +22,7 @@ class Operation(models.Model):
     error = models.JSONField(null=True)
     actor = models.CharField(max_length=255)
     reason = models.CharField(max_length=255)
+    explanation = models.TextField(null=True)
     epoch = models.BigIntegerField(null=True)
     lease_holder = models.CharField(max_length=255, null=True)
     lease_token = models.BigIntegerField(default=0)

@@ -119,7 +119,7 @@ _TABLES = {
     "scalable_decision": Bound("1,000 rows per topic"),
     "scalable_idempotentrequest": Bound("24 hours of requests"),
     "scalable_loadrollup": Bound("2 hours of minutes, 2 days of 10 minutes and 30 days of hours"),
-    "scalable_operation": Bound("1,000 finished operations per topic"),
+    "scalable_operation": Bound("10,000 finished operations per topic"),
     "scalable_originprogress": Bound("10,000 rows per replicated subscription"),
     "scalable_prunedsegment": Bound("10,000 rows per topic"),
     "scalable_servicetoken": Bound("30 days after a token expires, and 100,000 rows"),

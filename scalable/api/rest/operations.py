@@ -23,6 +23,7 @@ from scalable.api.rest.router import Accepted, Router
 from scalable.api.rest.topics import serialize_range
 from scalable.api.rest.waiting import run_operation
 from scalable.domain.access import Permission, Subject
+from scalable.domain.autoscale.obstacles import Obstacle
 from scalable.domain.errors import (
     BucketCountUnchanged,
     ChangeUnsupported,
@@ -53,7 +54,7 @@ from scalable.domain.load import Reassignment
 from scalable.domain.names import TopicName
 from scalable.domain.operations import OperationStatus
 from scalable.metadata.operations import OperationRecord
-from scalable.services.autoscale import evaluate
+from scalable.services.autoscale import evaluate, explanations
 from scalable.services.operations import preview
 from scalable.services.operations import requests as operation_requests
 from scalable.services.operations.preview import Child, Preview
@@ -370,3 +371,28 @@ def get_split_points(topic: TopicName, segment_id: int, query: SplitPointsQuery)
     """Get the boundaries that divide a segment's load equally."""
     boundaries, basis = preview.find_split_points(name=topic, segment_id=segment_id, parts=query.parts)
     return {"boundaries": list(boundaries), "basis": basis}
+
+
+@api.get(
+    f"{TOPIC}/segments/<str:segment_id>/explanation",
+    Permission.LOOKUP,
+    errors=[TopicNotFound, SegmentNotFound],
+    attached=True,
+)
+def explain_segment(topic: TopicName, segment_id: int) -> rest.SegmentExplanation:
+    """Explain why and by whom a segment was sealed, or what prevents its split."""
+    found = explanations.explain_segment(name=topic, segment_id=segment_id)
+    return {
+        "segmentId": segment_id,
+        "operation": None if found.operation is None else found.operation.to_json(),
+        "reason": found.reason,
+        "obstacles": None if found.obstacles is None else list(map(_serialize_obstacle, found.obstacles)),
+    }
+
+
+def _serialize_obstacle(obstacle: Obstacle) -> rest.SplitObstacle:
+    return {
+        "text": obstacle.text,
+        "guard": None if obstacle.guard is None else obstacle.guard.value,
+        "untilMs": obstacle.until_ms,
+    }

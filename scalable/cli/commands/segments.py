@@ -192,6 +192,32 @@ def segment_stats(
 
 @segments.command()
 @topic_argument
+@click.option("-s", "--segment-id", type=click.IntRange(0), required=True, help="Id of any segment.")
+@with_admin
+def explain(invocation: Invocation, admin: Admin, topic: TopicName, segment_id: int) -> None:
+    """Show why and by whom a segment was sealed, or what prevents its split."""
+    explanation = admin.explain_segment(topic, segment_id)
+    invocation.output.document(explanation if invocation.output.as_json else _summarize(explanation))
+
+
+def _summarize(explanation: rest.SegmentExplanation) -> dict[str, Any]:
+    operation, obstacles = explanation["operation"], explanation["obstacles"]
+    if obstacles is not None:
+        sentences = " ".join(obstacle["text"] for obstacle in obstacles)
+        return {"obstacles": sentences or "None. The autoscaler's next evaluation splits the segment."}
+    if operation is None:
+        return {"actor": "unknown", "reason": "unknown"}
+
+    return {
+        "operation": operation["kind"].lower(),
+        "createdAtMs": operation["createdAtMs"],
+        "actor": operation["actor"],
+        "reason": explanation["reason"] or operation["reason"],
+    }
+
+
+@segments.command()
+@topic_argument
 @with_admin
 def backlogs(invocation: Invocation, admin: Admin, topic: TopicName) -> None:
     """List each segment's largest backlog, size and consumers."""

@@ -90,6 +90,7 @@ class AsyncAdmin:
     set_retention = _to_async(Admin.set_retention)
     remove_retention = _to_async(Admin.remove_retention)
     get_load_map = _to_async(Admin.get_load_map)
+    explain_segment = _to_async(Admin.explain_segment)
     get_split_points = _to_async(Admin.get_split_points)
     get_backlogs = _to_async(Admin.get_backlogs)
     get_stats_summary = _to_async(Admin.get_stats_summary)

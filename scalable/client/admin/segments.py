@@ -71,6 +71,21 @@ class LayoutAdmin(RestClient):
         """
         return self._result(rest.SegmentStats, "GET", topic_path(topic, "segments", segment_id, "stats"))
 
+    def explain_segment(self, topic: TopicName | str, segment_id: int) -> rest.SegmentExplanation:
+        """Return why and by whom a segment was sealed, or what prevents an active one from splitting.
+
+        The server must run version 0.5 or later.
+
+        Args:
+            topic: The topic name.
+            segment_id: The id of an active, sealed or pruned segment.
+
+        Raises:
+            SegmentNotFound: The segment does not exist.
+        """
+        path = topic_path(topic, "segments", segment_id, "explanation")
+        return self._result(rest.SegmentExplanation, "GET", path)
+
     def preview_split(
         self,
         topic: TopicName | str,

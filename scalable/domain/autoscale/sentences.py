@@ -102,7 +102,7 @@ def add_summary(decision: Json) -> dict[str, Any]:
     else:
         title, reasons = "No change needed", ["No segment needs to split or merge."]
     sentences = [
-        *map(_describe_guard, guards),
+        *map(describe_guard, guards),
         *map(_describe_margin, [*(action["fired"] for action in actions), *margins]),
     ]
     summary = {
@@ -122,10 +122,19 @@ def _is_routine(guard: Json) -> bool:
 
 def _describe_actions(decision: Json) -> tuple[str, list[str]]:
     title = f"{decision['action'].lower()} {_name(decision['segmentIds'])}"
-    rejections = [f"The request was rejected: {error['reason']}" for error in decision.get("rejected", ())]
-    relief = [NODE_RELIEF] if decision["fired"]["rule"] == NODE_RULE else []
-    reasons = [_describe_margin(decision["fired"]), *relief, *rejections[:1]]
+    reasons = [*describe_trigger(decision["fired"]), *describe_rejections(decision)]
     return f"Would {title}" if decision.get("advisory") else title.capitalize(), reasons
+
+
+def describe_trigger(fired: Json) -> list[str]:
+    """Return the sentences for the measurement that triggered an action."""
+    relief = [NODE_RELIEF] if fired["rule"] == NODE_RULE else []
+    return [_describe_margin(fired), *relief]
+
+
+def describe_rejections(decision: Json) -> list[str]:
+    """Return a sentence for the first of a decision's requests that was rejected, if any."""
+    return [f"The request was rejected: {error['reason']}" for error in decision.get("rejected", ())[:1]]
 
 
 def _describe_wait(guard: Json, margins: Sequence[Json]) -> tuple[str, list[str]]:
@@ -133,7 +142,7 @@ def _describe_wait(guard: Json, margins: Sequence[Json]) -> tuple[str, list[str]
     ids = guard["segmentIds"] or (causes[0]["segmentIds"] if causes else ())
     action = VERBS.get(guard["rule"], "Split") + (f" of {_name(ids)}" if ids else "")
     title = f"{action} {'blocked' if guard['guard'] in BLOCKING_GUARDS else 'on hold'}"
-    return TITLES.get(guard["guard"], title), [*map(_describe_margin, causes), _describe_guard(guard)]
+    return TITLES.get(guard["guard"], title), [*map(_describe_margin, causes), describe_guard(guard)]
 
 
 def _is_cause(margin: Json, guard: Json) -> bool:
@@ -147,7 +156,7 @@ def _is_too_high_to_merge(margin: Json) -> bool:
     return bool(margin["rule"] == COLD_RULE and margin["current"] > margin["threshold"])
 
 
-def _describe_guard(guard: Json) -> str:
+def describe_guard(guard: Json) -> str:
     # During an upgrade, a newer worker can record a guard or rule that this version does not know.
     return _fill(GUARDS.get(guard["guard"], "The guard {guard} applies."), guard)
 

@@ -401,11 +401,12 @@ def _too_narrow(margin: Margin, candidates: Sequence[Segment]) -> Proposal:
 
 def with_split_guards(context: EvaluationContext, rule: str, proposals: Iterable[Proposal]) -> list[Proposal]:
     """Add the topic-wide split guards to each proposal."""
-    guards = tuple(_split_guards(context, rule))
+    guards = tuple(split_guards(context, rule))
     return [replace(proposal, guards=(*guards, *proposal.guards)) for proposal in proposals]
 
 
-def _split_guards(context: EvaluationContext, rule: str) -> Iterator[Guard]:
+def split_guards(context: EvaluationContext, rule: str) -> Iterator[Guard]:
+    """Yield the guards that block every split of the topic."""
     policy, active = context.policy, len(context.active)
     if active >= policy.max_segments:
         yield Guard(GuardCode.MAX_SEGMENTS, rule, current=active, threshold=policy.max_segments)

@@ -18,6 +18,7 @@ from scalable.domain.autoscale.decision import (
     Action,
     DecisionKind,
     GuardCode,
+    Margin,
     recent_flaps,
     undoes,
 )
@@ -30,6 +31,7 @@ from scalable.domain.autoscale.policy import (
     parse_override,
     validate,
 )
+from scalable.domain.autoscale.sentences import describe_trigger
 from scalable.domain.errors import ScalableError, SegmentsProtected
 from scalable.domain.names import TopicName
 from scalable.domain.operations import OperationStatus
@@ -207,7 +209,7 @@ def _act(result: _Evaluation) -> None:
     for action, fired in zip(result.decision.actions, result.decision.fired_by, strict=True):
         try:
             with transaction.atomic():
-                operations = _request(result.topic, action, fired.rule)
+                operations = _request(result.topic, action, fired)
         except ScalableError as error:
             logger.warning("Autoscaling of topic %s: %s was rejected: %s", result.topic.name, action, error)
             result.rejected.append(error)
@@ -225,7 +227,9 @@ def _is_flap(result: _Evaluation, action: Action) -> bool:
     return undoes(layout, action, parents, now_ms=now_ms, window_ms=FLAP_WINDOW_MS)
 
 
-def _request(topic: TopicRecord, action: Action, reason: str) -> list[OperationRecord]:
+def _request(topic: TopicRecord, action: Action, fired: Margin) -> list[OperationRecord]:
+    reason, explanation = fired.rule, " ".join(describe_trigger(fired.to_json()))
+
     match action:
         case Split(segment_id, cuts):
             return [
@@ -235,14 +239,28 @@ def _request(topic: TopicRecord, action: Action, reason: str) -> list[OperationR
                     boundaries=cuts or None,
                     actor=ACTOR,
                     reason=reason,
+                    explanation=explanation,
                 )
             ]
         case Merge(segment_ids):
-            return [request_merge(name=topic.name, segment_ids=segment_ids, actor=ACTOR, reason=reason)]
+            return [
+                request_merge(
+                    name=topic.name,
+                    segment_ids=segment_ids,
+                    actor=ACTOR,
+                    reason=reason,
+                    explanation=explanation,
+                )
+            ]
         case Rebucket(segment_ids, bucket_count):
             return [
                 request_rebucket(
-                    name=topic.name, segment_id=key, bucket_count=bucket_count, actor=ACTOR, reason=reason
+                    name=topic.name,
+                    segment_id=key,
+                    bucket_count=bucket_count,
+                    actor=ACTOR,
+                    reason=reason,
+                    explanation=explanation,
                 )
                 for key in segment_ids
             ]

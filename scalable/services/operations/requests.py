@@ -2,6 +2,8 @@
 
 A request that is identical to an unfinished operation returns that operation. A request for an attached
 topic can also raise TopicNotManaged or ChangeUnsupported, and a split or rebucket LimitExceeded.
+
+The autoscaler passes its rule as `reason`, and the measurement that triggered it as `explanation`.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -53,6 +55,7 @@ def request_split(
     expected_epoch: int | None = None,
     actor: str,
     reason: str = MANUAL,
+    explanation: str | None = None,
 ) -> OperationRecord:
     """Request a split at the midpoint, or before each hash in `boundaries`.
 
@@ -66,6 +69,7 @@ def request_split(
         expected_epoch=expected_epoch,
         actor=actor,
         reason=reason,
+        explanation=explanation,
     )
 
 
@@ -76,6 +80,7 @@ def request_merge(
     expected_epoch: int | None = None,
     actor: str,
     reason: str = MANUAL,
+    explanation: str | None = None,
 ) -> OperationRecord:
     """Request a merge of two or more adjacent segments.
 
@@ -89,6 +94,7 @@ def request_merge(
         expected_epoch=expected_epoch,
         actor=actor,
         reason=reason,
+        explanation=explanation,
     )
 
 
@@ -100,6 +106,7 @@ def request_rebucket(
     expected_epoch: int | None = None,
     actor: str,
     reason: str = MANUAL,
+    explanation: str | None = None,
 ) -> OperationRecord:
     """Request that a segment be replaced by one with the same range and a new bucket count.
 
@@ -113,6 +120,7 @@ def request_rebucket(
         expected_epoch=expected_epoch,
         actor=actor,
         reason=reason,
+        explanation=explanation,
     )
 
 
@@ -171,6 +179,7 @@ def _request(
     expected_epoch: int | None,
     actor: str,
     reason: str,
+    explanation: str | None = None,
 ) -> OperationRecord:
     with transaction.atomic():
         topic = topics.lock_active(name, including=parent_ids)
@@ -184,7 +193,9 @@ def _request(
             return running
 
         pending = {operation.operation_id: operation.plan for operation in claims.values()}
-        return _begin(topic, plan, list(pending.values()), actor=actor, reason=reason)
+        return _begin(
+            topic, plan, list(pending.values()), actor=actor, reason=reason, explanation=explanation
+        )
 
 
 def _find_claims(topic: TopicRecord, plan: LayoutChange) -> dict[int, OperationRecord]:
@@ -206,7 +217,13 @@ def _running(plan: LayoutChange, claims: Mapping[int, OperationRecord]) -> Opera
 
 
 def _begin(
-    topic: TopicRecord, plan: LayoutChange, pending: Sequence[LayoutChange], *, actor: str, reason: str
+    topic: TopicRecord,
+    plan: LayoutChange,
+    pending: Sequence[LayoutChange],
+    *,
+    actor: str,
+    reason: str,
+    explanation: str | None,
 ) -> OperationRecord:
     """Store the operation and reserve its child ids. Ids are never reused, even after an abort.
 
@@ -220,7 +237,12 @@ def _begin(
     else:
         topics.reserve(topic, topic.layout.reserve(plan))
     operation = operation_metadata.insert(
-        incarnation=topic.incarnation, topic=topic.name, plan=plan, actor=actor, reason=reason
+        incarnation=topic.incarnation,
+        topic=topic.name,
+        plan=plan,
+        actor=actor,
+        reason=reason,
+        explanation=explanation,
     )
     if plan.kind is not OperationKind.MERGE:  # A merge adds a segment too, but is the way to have fewer.
         # Pending merges are left out, because they can still be aborted.

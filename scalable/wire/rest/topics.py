@@ -194,6 +194,34 @@ class Operation(TypedDict):
     attempts: int
 
 
+class SplitObstacle(TypedDict):
+    """Something that prevents a split, in words.
+
+    `guard` is set if it is one of the autoscaler's guards, and `untilMs` if it ends by itself.
+    """
+
+    text: str
+    guard: str | None
+    untilMs: int | None
+
+
+class SegmentExplanation(TypedDict):
+    """Why a segment was sealed, or what prevents its split.
+
+    `operation` sealed the segment or is about to, and names the actor. It is null for a sealed segment if no
+    such operation is recorded. `reason` is the measurement on which the autoscaler acted. It is null for a
+    manual change, and for one that version 0.4 requested.
+
+    `obstacles` is null unless the segment is active and has no such operation. If it is empty, the
+    autoscaler's next evaluation splits the segment.
+    """
+
+    segmentId: int
+    operation: Operation | None
+    reason: str | None
+    obstacles: list[SplitObstacle] | None
+
+
 class OperationPage(Page):
     """A page of operations, newest first."""
 

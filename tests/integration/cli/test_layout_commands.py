@@ -67,6 +67,11 @@ def test_previews_change_nothing(command: Command, topic: str) -> None:
     assert stale.error["code"] == "epoch_mismatch"
 
 
+def test_explain_lists_the_obstacles_of_an_active_segment(command: Command, topic: str) -> None:
+    (obstacle, *_) = _body(command, "segments", "explain", topic, "-s", "0")["obstacles"]
+    assert obstacle["text"] in command("segments", "explain", topic, "-s", "0").out
+
+
 def test_locate_key_before_and_after_split(
     command: Command, topic: str, celery_worker_process: ManagedProcess
 ) -> None:

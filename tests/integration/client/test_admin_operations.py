@@ -155,6 +155,7 @@ CALLS: dict[str, Call] = {
     "setNamespaceSessionGrace": lambda admin: admin.set_session_grace(SCOPE, 1),
     "removeNamespaceSessionGrace": lambda admin: admin.remove_session_grace(SCOPE),
     "getLoadMap": lambda admin: admin.get_load_map(TOPIC),
+    "explainSegment": lambda admin: admin.explain_segment(TOPIC, 0),
     "getSplitPoints": lambda admin: admin.get_split_points(TOPIC, 0),
     "getBacklogs": lambda admin: admin.get_backlogs(TOPIC),
     "getLoads": lambda admin: admin.get_loads(TOPIC),

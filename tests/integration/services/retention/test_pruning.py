@@ -2,18 +2,28 @@
 
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
 from threading import Barrier
 from typing import Any
 from unittest.mock import patch
 
 import pytest
 from django.db import connections, transaction
+from django.db.models import F
 
 from scalable.domain.errors import SegmentNotFound, SegmentStoreMissing
 from scalable.domain.operations import OperationKind, Phase
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.metadata import retention
-from scalable.models import Assignment, LoadRollup, Namespace, PrunedSegment, SegmentLoad, Subscription
+from scalable.models import (
+    Assignment,
+    LoadRollup,
+    Namespace,
+    Operation,
+    PrunedSegment,
+    SegmentLoad,
+    Subscription,
+)
 from scalable.node.delivery import DeliveryStages
 from scalable.services import load, policies
 from scalable.services import retention as pruning
@@ -385,6 +395,21 @@ def test_repeated_layout_changes_keep_state_bounded(history_limit: int) -> None:
     assert store_ids(topic) == set(layout.segments)
     assert PrunedSegment.objects.filter(topic_id=topic.incarnation).count() == history_limit
     assert len(operation_requests.list_operations(name=topic.name, limit=100)) == 12
+
+
+def test_operations_beyond_the_minimum_expire_after_a_month(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(retention, "MIN_FINISHED_OPERATIONS", 1)
+    topic = make_topic("busy", segments=3)
+    for segment_id in range(3):
+        split(topic, segment_id)
+
+    def count_after(*, days: int) -> int:
+        Operation.objects.update(created_at=F("created_at") - timedelta(days=days))
+        pruning.sweep_topic(incarnation=topic.incarnation)
+        return len(operation_requests.list_operations(name=topic.name, limit=100))
+
+    assert count_after(days=29) == 3
+    assert count_after(days=2) == 1
 
 
 def test_pruning_locks_replicated_subscriptions_in_id_order() -> None:
