@@ -58,8 +58,6 @@ SIDEBAR = {
 NAMESPACE = Page("namespace", "Namespace settings")
 TOPIC_TABS = (
     Page("overview", "Overview", has_time_range=True),
-    Page("topology", "Topology", has_time_range=True),
-    Page("segments", "Segments"),
     Page("messages", "Messages", needs_storage=True),
     Page("trace", "Trace", needs_storage=True),
     Page("subscriptions", "Subscriptions", has_time_range=True),
@@ -70,4 +68,7 @@ TOPIC_TABS = (
 )
 MOVED_PAGES: tuple[Move, ...] = ()
 
-MOVED_TABS: tuple[Move, ...] = ()
+MOVED_TABS: tuple[Move, ...] = (
+    Move("topology", "overview"),
+    Move("segments", "overview", view="table"),
+)

@@ -21,7 +21,7 @@ async def test_search_finds_a_topic_in_another_namespace(console: Console) -> No
     await expect(page.get_by_role("dialog").get_by_role("option")).to_have_text(["orderspublic/shop"])
     await console.screenshot("search")
     await page.keyboard.press("Enter")
-    await expect(page.locator("#segments-count")).to_have_text("3")
+    await expect(page.locator("#segment-counts")).to_have_text("3 active")
     await expect(page.locator("#topic-properties")).to_have_text("team=sales")
     await expect(page.locator("#switch-namespace")).to_have_text("public/default")
     await page.select_option("#time-range", "24h")
@@ -37,7 +37,7 @@ async def test_search_finds_a_topic_in_another_namespace(console: Console) -> No
         await expect(page.locator("#time-zone")).to_have_text(zone)
 
     await page.select_option("#time-range", "6h")
-    await expect(page.locator(".tabs a", has_text="Topology")).to_have_attribute(
+    await expect(page.locator(".tabs a", has_text="Autoscaling")).to_have_attribute(
         "href", re.compile("range=6h")
     )
     await page.click("#switch-namespace")

@@ -76,7 +76,7 @@ async def test_user_logs_in_and_gets_the_permissions_of_the_groups(
     await expect(page.get_by_role("alert")).to_contain_text("denied the login")
     assert await get_status(console, "identity") == 401
 
-    await log_in(console, "u-1", "/topics/public/default/orders/topology")
+    await log_in(console, "u-1", "/topics/public/default/orders")
     await page.wait_for_selector("#live[data-status=live]")
     await expect(page.locator(".account")).to_contain_text("ada")
     found = await (await page.request.get(f"{console.node.url}/admin/v2/identity")).json()

@@ -101,7 +101,7 @@ async def test_hundreds_of_key_ranges_and_their_blocking_segment_are_shown(conso
     await expect(page.locator(".range-segment").first.locator(".range")).to_have_count(300)
     await expect(page.get_by_role("img", name="Key ranges")).to_have_accessible_name(re.compile("2 blocked"))
     await console.screenshot("key-ranges")
-    await console.open_topic("orders", "topology")
+    await console.open_topic("orders")
     await expect(page.get_by_role("button", name="holds up its children")).to_contain_text("#0")
     await console.screenshot("blocking-segment")
 

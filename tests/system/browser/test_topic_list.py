@@ -26,7 +26,7 @@ async def test_create_topic_explains_errors_and_keeps_input(console: Console) ->
     await console.screenshot("create-topic")
     await name.fill(HOSTILE_NAME)
     await name.press("Enter")
-    await expect(page.locator("#segments-count")).to_have_text("3")
+    await expect(page.locator("#segment-counts")).to_have_text("3 active")
     await page.click("[data-page=Topics]")
     await expect(page.get_by_role("row").filter(has_text=HOSTILE_NAME)).to_contain_text("team=a b")
 

@@ -1,4 +1,4 @@
-"""The segment DAG, the load map and the Segments tab."""
+"""The segment DAG, the load map and the table of segments."""
 
 import re
 import time
@@ -13,7 +13,7 @@ from zoneinfo import ZoneInfo
 import pytest
 from django.db import connection, transaction
 from django.utils import timezone
-from playwright.async_api import Locator, expect
+from playwright.async_api import Locator, ViewportSize, expect
 
 from scalable.domain.load import METRICS
 from scalable.domain.names import TopicName
@@ -22,7 +22,7 @@ from scalable.metadata import stats
 from scalable.models import AuditEvent, LoadWatermark, Subscription
 from scalable.services.load import roll_up_history
 from scalable.services.stats.collector import record_traffic
-from tests.support.console import PHONE, Console
+from tests.support.console import DESKTOP, PHONE, Console
 from tests.support.rest.client import drive
 from tests.support.ws.peers import run_sync
 from tools.old_topic import add_history
@@ -37,14 +37,16 @@ PIXEL_IS = """([x, y, expected]) => {
   const { data } = canvas.getContext('2d').getImageData(x * canvas.width, y * canvas.height, 1, 1);
   return expected.every((value, index) => value === data[index]);
 }"""
-FITS_AT_FULL_SIZE = """() => {
+IS_READABLE = """(isInWindow) => {
   const frame = document.querySelector('.dag').getBoundingClientRect();
-  return [...document.querySelectorAll('.dag-node .box')].map((box) => box.getBoundingClientRect()).every(
-    ({ left, right, bottom, height }) =>
-      left >= frame.left && right <= frame.right && bottom <= frame.bottom && height >= 22);
+  const lowest = isInWindow ? Math.min(frame.bottom, innerHeight - scrollY) : frame.bottom;
+  const fits = (box) => box.left >= frame.left && box.right <= frame.right && box.bottom <= lowest;
+  const fontSize = (text) => parseFloat(getComputedStyle(text).fontSize) * text.getScreenCTM().a;
+  return [...document.querySelectorAll('.dag-node .box')].every((box) => fits(box.getBoundingClientRect()))
+    && [...document.querySelectorAll('.dag :is(text, tspan)')].every((text) => fontSize(text) >= 11);
 }"""
 RANDOM_LAYOUTS = """async () => {
-  const base = document.querySelector('script[src*="topic/topology"]').src;
+  const base = document.querySelector('script[src*="topic/overview"]').src;
   const { Lineage, FULL_RANGE } = await import(new URL('dag/lineage.js', base));
   const { layOut } = await import(new URL('dag/layout.js', base));
   const all = new Map(), layouts = [];
@@ -60,13 +62,16 @@ RANDOM_LAYOUTS = """async () => {
       : active.splice(index, 1, add(start, middle, epoch), add(middle + 1, end, epoch));
     for (const parent of parents) Object.assign(parent, { state: 'PRUNED', sealedAtEpoch: epoch });
     const selected = all.get(random(all.size));
-    const options = { epoch, selected, focus: FULL_RANGE, maxLeaves: 12, generations: 4 };
-    const { nodes, edges } = layOut(new Lineage(all), options);
+    const pinned = [selected, all.get(random(all.size)), all.get(0)];
+    const options = { epoch, pinned, focus: FULL_RANGE, maxRows: 12, maxColumns: 2 + random(4) };
+    const { nodes, edges, rows, columns } = layOut(new Lineage(all), options);
     layouts.push({
       cells: nodes.map((node) => [node.column, node.row]),
       folded: nodes.find((node) => node.kind === 'folded')?.members.map((member) => member.segmentId),
       forward: edges.every(({ from, to }) => from.column < to.column),
-      selected: nodes.some((node) => node.key === `segment-${selected.segmentId}`),
+      fits: rows <= options.maxRows && columns <= options.maxColumns,
+      pinned: pinned.every((segment) => (segment.state === 'ACTIVE' && segment !== selected)
+        || nodes.some((node) => node.key === `segment-${segment.segmentId}`)),
     });
   }
   return layouts;
@@ -145,10 +150,6 @@ def node(console: Console, segment_id: int) -> Locator:
     return console.page.locator(f'.dag-node[data-segment="{segment_id}"]')
 
 
-def saved_zoom(url: str) -> str:
-    return parse_qs(urlsplit(url).query)["camera"][0].rpartition(",")[2]
-
-
 def saved_range(url: str) -> tuple[int, ...]:
     return tuple(map(int, parse_qs(urlsplit(url).query).get("range", ["0-0"])[0].split("-")))
 
@@ -172,7 +173,7 @@ async def test_split_and_merge_from_the_graph(console: Console) -> None:
     page, dialog = console.page, console.page.get_by_role("dialog")
     create_topic(console, segments=2)
     report_load(console, {0: {"msgRateIn": 12_000}})
-    await console.open_topic("orders", "topology")
+    await console.open_topic("orders")
 
     await click(console, "Split segment 0")
     await expect(dialog).to_contain_text("0000–3fff: about 12k msg/s (120%)")
@@ -203,6 +204,8 @@ async def test_split_and_merge_from_the_graph(console: Console) -> None:
     console.call("DELETE", "segments/public/default/orders/0000-7fff-0", role="system")
     await expect(node(console, 0)).to_contain_text("pruned")
     await page.reload()
+    await node(console, 0).click()
+    await expect(page.locator(".segment-explanation")).to_contain_text("Split by user:admin")
     await expect(node(console, 0)).to_contain_text("pruned")
     edges = await page.locator(".dag-edge").evaluate_all("all => all.map(edge => edge.dataset.key)")
     assert set(edges) == {
@@ -240,14 +243,15 @@ async def test_inspect_locate_share_and_export(console: Console, tmp_path: Path)
     report_load(console, {key: {"msgRateIn": rate} for key, rate in enumerate(rates)})
     await console.open_topic("orders")
     await expect(panel).to_contain_text("134% of threshold")
+    await expect(panel).to_contain_text("Autoscaling is off.")
     await expect(panel).to_contain_text("Blocked until #0 drains (10 messages).")
-    await expect(page.locator(".dag-node.related")).to_contain_text(["#0", "#2", "#3", "#7", "#12"])
+    await expect(page.locator(".dag-node.related")).to_contain_text(["#0", "#3", "#7", "#12"])
     console.call("POST", f"{TOPIC}/subscriptions/billing/skip?count=4")
     await console.refresh()
     await expect(panel).to_contain_text("(6 messages).")
     await console.screenshot("dag-overview")
 
-    await page.get_by_role("link", name="Locate key").click()
+    await click(console, "Locate key")
     await expect(page.get_by_label("Message key")).to_be_focused()
     await page.keyboard.type("<b>key\n")
     holder = console.call("GET", f"{TOPIC}/locate?key=<b>key")["segment"]["segmentId"]
@@ -259,25 +263,24 @@ async def test_inspect_locate_share_and_export(console: Console, tmp_path: Path)
     await expect(node(console, 0)).to_contain_text("6 left")
     await console.check_accessibility()
 
-    await page.get_by_role("slider", name="Epoch").fill("1")
+    slider = page.get_by_role("slider", name="Time of the DAG")
+    await slider.press("Home")
+    await expect(page.locator("#segment-counts")).to_have_text("1 active")
+    while await page.locator("#segment-counts").inner_text() == "1 active":
+        await slider.press("ArrowRight")
+    await expect(page.locator("#segment-counts")).to_have_text("2 active, 1 sealed")
     await node(console, 0).focus()
     for key in ("ArrowRight", "ArrowDown", "Enter"):
         await page.keyboard.press(key)
-    await node(console, 1).drag_to(node(console, 0))
-    await page.wait_for_url(re.compile("camera="))
-    dragged_zoom = saved_zoom(page.url)
-    await click(console, "Zoom in")
-    await page.wait_for_url(lambda url: saved_zoom(url) != dragged_zoom)
-    box = await node(console, 2).bounding_box()
+
+    await click(console, "Share or export")
     await click(console, "Share this view")
     await page.goto(await page.locator("dialog pre").inner_text())
     await expect(page.locator(".dag-node")).to_have_count(3)
     await expect(node(console, 2)).to_have_attribute("aria-pressed", "true")
-    restored = await node(console, 2).bounding_box()
-    assert box is not None
-    assert restored is not None
-    assert (restored["x"], restored["width"]) == pytest.approx((box["x"], box["width"]), abs=4)
+    await expect(node(console, 2)).to_contain_text("120%")
 
+    await click(console, "Share or export")
     async with page.expect_download() as download:
         await click(console, "Export SVG")
     await (await download.value).save_as(tmp_path / "dag.svg")
@@ -295,7 +298,7 @@ async def test_map_agrees_with_the_table(console: Console) -> None:
     await run_sync(roll_up_history, seconds=60)
     coarse = console.call("GET", f"{TOPIC}/loadMap?windowSeconds=604800")["rows"]
     assert [set(row["ratios"]) for row in coarse] == [{None, 0.01}, {None, 4.92}]
-    await console.open_topic("orders", "topology")
+    await console.open_topic("orders")
     for pixel in ([0.5, 0.9, HOTTEST], [0.995, 0.9, HOTTEST], [0.5, 0.05, IDLE], [0.995, 0.05, IDLE]):
         await page.wait_for_function(PIXEL_IS, arg=pixel)
     await page.get_by_label("Heat within segments").check()
@@ -304,8 +307,10 @@ async def test_map_agrees_with_the_table(console: Console) -> None:
     await page.locator("#map-card canvas").click(position={"x": 300, "y": 10})
     await expect(page.locator(".map-tooltip")).to_contain_text("1% of threshold")
     await expect(node(console, 0)).to_have_attribute("aria-pressed", "true")
+    await expect(node(console, 1)).to_contain_text("492%")
+    assert "at=" in page.url
     await page.wait_for_function(PIXEL_IS, arg=[0.5, 0, OUTLINE])
-    await console.open_topic("orders", "segments")
+    await console.open_topic("orders", "segments")  # The address in version 0.4
     await expect(rows).to_contain_text(["492%", "1%"])
     await console.check_accessibility()
 
@@ -317,8 +322,8 @@ async def test_map_agrees_with_the_table(console: Console) -> None:
     await submit(console, "Rebucket")
     assert len(console.topic("orders")["segments"]["2"]["entryBucketSplits"]) == 6
     await expect(rows).to_contain_text(["Unknown", "Unknown", "Sealed"])
-    await console.open_topic("orders", "topology")
-    await expect(node(console, 1)).to_contain_text("Waiting for load data")
+    await console.open_topic("orders")
+    await expect(node(console, 1)).to_contain_text("No load data yet")
     await expect(page.locator("#map-card")).to_contain_text("Hatched")
     await page.wait_for_function(PIXEL_IS, arg=[0.3, 0.9, HOTTEST])
 
@@ -331,25 +336,25 @@ async def test_large_topics_are_folded_and_paged(console: Console) -> None:
     await change_layout(console, "split/100")
     await run_sync(spread_epochs_over_time)
     report_load(console, {777: {"msgRateOut": 90_000}, 300: {"msgRateIn": 8_000}})
-    await console.open_topic("orders", "topology")
+    await console.open_topic("orders")
     await expect(node(console, 777)).to_contain_text("180%")
-    assert await page.locator(".dag-node:is(.leaf, .group)").count() <= 12
+    assert await page.locator(".dag-node:is(.leaf, .group)").count() <= 32
     await page.wait_for_function(PIXEL_IS, arg=[0.5, 0.1, IDLE])  # No border covers the thin rows.
     await console.screenshot("dag-large")
     await page.locator(".dag-node.group.warning").click()
     await expect(node(console, 300)).to_contain_text("80%")
-    await expect(page.locator(".dag")).to_contain_text("Waiting for load data")  # The others have no report.
-    await click(console, "Collapse")
+    await expect(page.locator(".dag")).to_contain_text("No load data yet")  # The others have no report.
+    await click(console, "All ranges")
     await expect(node(console, 777)).to_be_visible()
 
     for layout in await page.evaluate(RANDOM_LAYOUTS):
         assert layout["forward"]
         assert layout["folded"] != [0]
-        assert layout["selected"]
-        assert len(layout["cells"]) <= 50
-        assert all(a[0] != b[0] or abs(a[1] - b[1]) >= 1 for a, b in combinations(layout["cells"], 2))
+        assert layout["pinned"]
+        assert layout["fits"]
+        assert all(a[0] != b[0] or abs(a[1] - b[1]) >= 0.999 for a, b in combinations(layout["cells"], 2))
 
-    await console.open_topic("orders", "segments")
+    await click(console, "Table")
     await expect(rows).to_have_count(25)
     await expect(rows.first).to_contain_text("#777")
     await console.screenshot("dag-segments")
@@ -365,7 +370,7 @@ async def test_drained_segment_needs_no_consumer(console: Console) -> None:
     create_topic(console)
     console.call("PUT", f"{TOPIC}/subscriptions/billing")
     await change_layout(console, "split/0")
-    await console.open_topic("orders", "topology?segment=0")
+    await console.open_topic("orders", "topology?segment=0")  # The address in version 0.4
     await expect(console.page.locator(".segment-subscription")).to_contain_text("Drained.")
 
 
@@ -375,18 +380,21 @@ async def test_64_segments_are_drawn_individually_and_fit_a_phone(console: Conso
     create_topic(console, segments=61)
     await change_layout(console, "split/3", "split/61", "split/40")
     report_load(console, {key: {"msgRateIn": 170 * key} for key in range(65) if key not in {3, 40, 61}})
-    await console.open_topic("orders", "topology")
+    await console.open_topic("orders")
+    await page.wait_for_function(IS_READABLE, arg=True)
+    await click(console, "Full size")
     await expect(page.locator(".dag-node.leaf")).to_have_count(64)
     await expect(node(console, 64)).to_contain_text("109%")
     await console.screenshot("dag-64")
     await console.check_accessibility()
     await page.set_viewport_size(PHONE)
-    await page.wait_for_function(FITS_AT_FULL_SIZE)
+    await page.wait_for_function(IS_READABLE, arg=False)
 
 
 @pytest.mark.slow
-async def test_dense_layout_changes_share_marks_over_the_whole_range(console: Console) -> None:
-    create_topic(console, segments=8)
+async def test_old_topic_stays_readable(console: Console) -> None:
+    page = console.page
+    create_topic(console, segments=24)
     console.call("PUT", f"{TOPIC}/subscriptions/billing")
     name = TopicName("public", "default", "orders")
     old = await run_sync(lambda: add_history(name, segments=800))
@@ -394,11 +402,25 @@ async def test_dense_layout_changes_share_marks_over_the_whole_range(console: Co
     await run_sync(record_past)
     report_load(console, {each.segment_id: {"msgRateIn": 6_000} for each in old.topic.layout.active})
     await console.open_topic("orders")
-    marks = console.page.locator(".map-marks > span")
+    marks = page.locator(".map-marks > span")
     await expect(marks.first).to_be_visible()
     counts = [int(text[1:] or 1) for text in await marks.all_inner_texts()]
     assert len(counts) < 50 < old.topic.epoch <= sum(counts)
     await console.screenshot("dense-marks")
+
+    # The oldest segments hold up the subscription, and are drawn at every size.
+    for window in (ViewportSize(width=1366, height=768), PHONE, DESKTOP):
+        await page.set_viewport_size(window)
+        await expect(page.locator(".dag-node.ancestor.blocking").first).to_be_visible()
+        await page.wait_for_function(IS_READABLE, arg=window != PHONE)
+    await expect(page.locator("#graph")).to_contain_text("more sealed segments with a backlog")
+    await expect(page.locator(".dag-node.ancestor.blocking").first).to_contain_text(re.compile(r"#1?\d\D"))
+
+    await page.locator(".dag-node.folded").click()
+    await expect(page.locator(".segment-explanation")).to_contain_text("Why and by whom is unknown.")
+    await expect(page.locator(".dag-node.leaf[aria-pressed=true]")).to_have_attribute("data-state", "SEALED")
+    await click(console, "Back to now")
+    await expect(page.locator(".dag-node.leaf[aria-pressed=true]")).to_have_attribute("data-state", "ACTIVE")
 
 
 @pytest.mark.slow
@@ -461,10 +483,11 @@ async def test_look_back_at_an_incident(console: Console) -> None:
 
     await page.get_by_role("button", name="Longer range").press("Enter")
     await page.wait_for_url(lambda url: saved_range(url) == (from_ms - 210_000, to_ms + 210_000))
-    await page.get_by_role("link", name="Topology", exact=True).click()
+    await page.locator(".tabs").get_by_role("link", name="Overview").click()
     await expect(page.locator("#range-bar")).to_contain_text("Asia/Kolkata")
     await expect(page.locator(".map-times span")).to_have_count(5)
     canvas = page.locator("#map-card canvas")
+    await canvas.scroll_into_view_if_needed()
     width = await canvas.evaluate("canvas => canvas.clientWidth")
     await canvas.drag_to(
         canvas, source_position={"x": width / 4, "y": 50}, target_position={"x": width * 3 / 4, "y": 50}

@@ -1,4 +1,4 @@
-"""Watch a topic's Topology tab in a browser while the demo runs."""
+"""Watch a topic's segment DAG in a browser while the demo runs."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def watch_topic(process: subprocess.Popen[str], *, url: str, path: str, data_dir
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=CHROMIUM, args=ARGUMENTS)
         page = browser.new_page(reduced_motion="reduce")
-        page.goto(f"{url}/topics/{path}/topology")
+        page.goto(f"{url}/topics/{path}")
         page.fill("[name=username]", "admin")
         page.fill("[name=password]", (data_directory / "admin-password").read_text().strip())
         page.click("#enter")

@@ -30,8 +30,7 @@ UPDATES = 5
 UPDATE_INTERVAL_MS = 2_000
 TABS = {
     "Overview tab": ("", ".dag-node"),
-    "Topology tab": ("/topology", ".dag-node"),
-    "Segments tab": ("/segments", "#segments tbody tr"),
+    "Segment table": ("?view=table", "#segments tbody tr"),
 }
 Topic = dict[str, Any]
 

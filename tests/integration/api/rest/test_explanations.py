@@ -3,10 +3,11 @@
 from typing import Any
 
 import pytest
+from django.utils import timezone
 
-from scalable.models import Decision, Operation
+from scalable.models import Decision, Operation, Schedule
 from scalable.services import limits, retention
-from scalable.services.cluster import AUTOSCALE_TASK, pause_schedule
+from scalable.services.cluster import AUTOSCALE_TASK
 from scalable.services.operations.requests import abort_operation, request_split
 from tests.support.rest.client import NAMESPACE, Rest, complete_operation
 from tests.support.scaling import evaluate_topic
@@ -76,5 +77,5 @@ def test_obstacles_outside_the_policy_are_named(rest: Rest) -> None:
     (rejection,) = list_obstacles(rest, 0)
     assert rejection.startswith("The request was rejected:")
 
-    pause_schedule(name=AUTOSCALE_TASK)
+    Schedule.objects.create(name=AUTOSCALE_TASK, interval_seconds=1, next_run_at=timezone.now(), paused=True)
     assert list_obstacles(rest, 0) == ["An operator has paused the autoscaler for all topics.", rejection]

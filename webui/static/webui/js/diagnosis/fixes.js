@@ -61,7 +61,7 @@ function quotaFix({ resource, details }) {
   if (["segments", "cursors"].includes(details.cause)) return primaryLink("View limits", scopeUrl(resource));
   const keeper = keeperLink(resource, details);
   if (details.cause !== "sealed_segments") return [keeper, primaryLink("Change quota", scopeUrl(resource))];
-  return [keeper, link("View segments", topicUrl(resource, "topology", { segment: details.segmentId }))];
+  return [keeper, link("View segments", topicUrl(resource, "overview", { segment: details.segmentId }))];
 }
 
 /** Lead to what keeps a topic's messages. Releasing them can lose some, so this is never the primary button. */
@@ -84,7 +84,7 @@ function overloadFix({ topic, details: { cause, segmentId } }) {
     case "SEGMENT_TOO_NARROW":
       return tab("Browse messages", "messages");
     case "SPLIT_COOLDOWN":
-      return tab("Split manually", "topology");
+      return tab("Split manually", "overview");
     case "SINGLE_NODE":
     case "NODES_BUSY":
     case "NODE_BYPASSED":

@@ -150,7 +150,7 @@ function show() {
         "Active segments": state.active.length,
         "Sealed segments": state.segments.size - state.active.length,
       }),
-      button("Open the segment graph", { icon: "git-fork", href: topicUrl(params.get("topic"), "topology") }),
+      button("Open the segment graph", { icon: "git-fork", href: topicUrl(params.get("topic")) }),
     ],
   );
 }

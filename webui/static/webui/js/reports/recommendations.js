@@ -24,7 +24,7 @@ const REASONS = {
 function action({ topic, cause, changes, key }, range) {
   if (key) return button("Trace the key", { href: topicUrl(topic, "trace", { key }) });
   if (cause === "hot_key")
-    return button("Open the load map", { href: topicUrl(topic, "topology", { range }) });
+    return button("Open the load map", { href: topicUrl(topic, "overview", { range }) });
 
   const pairs = Object.entries(changes).map(([name, value]) => [name, toText(value)]);
   const href = topicUrl(topic, "autoscaling", { range, propose: String(new URLSearchParams(pairs)) });

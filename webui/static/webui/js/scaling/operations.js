@@ -178,7 +178,7 @@ export function mountOperations({ pageSize } = {}) {
     return emptyState({
       icon: "split",
       title: "No operations yet",
-      text: "Splits and merges appear here. To start one, open a topic's Topology tab.",
+      text: "Splits and merges appear here. To start one, select a segment in a topic's DAG.",
     });
   }
 

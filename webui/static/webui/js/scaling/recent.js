@@ -59,7 +59,7 @@ function tile(operation, { epoch, nodes }) {
   return h(
     "div",
     { class: "recent-topic", key: name },
-    h("a", { class: "truncate", href: topicUrl(name, "topology"), title: name }, name),
+    h("a", { class: "truncate", href: topicUrl(name), title: name }, name),
     h(
       "p",
       { class: "muted small" },

@@ -6,7 +6,6 @@ import {
   byId,
   config,
   emptyState,
-  format,
   menu,
   pageUrl,
   params,
@@ -24,7 +23,6 @@ const REFRESH_INTERVAL_MS = 30_000;
 function showActions() {
   render(
     byId("actions"),
-    button("Locate key", { icon: "crosshair", href: topic.url("topology", { action: "locate" }) }),
     !config.attached &&
       button("Produce message", {
         icon: "send",
@@ -33,7 +31,12 @@ function showActions() {
       }),
     !config.attached &&
       menu("Actions", [
-        button("Split or merge", { icon: "split", permission: "admin", href: topic.url("topology") }),
+        button("Locate key", { icon: "crosshair", href: topic.url("overview", { action: "locate" }) }),
+        button("Split or merge", {
+          icon: "split",
+          permission: "admin",
+          href: topic.url("overview", { view: "table", state: "ACTIVE" }),
+        }),
         button("Create subscription", {
           icon: "plus",
           permission: "consume",
@@ -88,13 +91,7 @@ decorate(
   (page) => `${page.subscriptions.length}${page.nextOffset ? "+" : ""}`,
 );
 
-const currentTab = /** @type {?HTMLElement} */ (document.querySelector(".tabs [aria-current]"));
-currentTab.parentElement.scrollLeft = currentTab.offsetLeft - innerWidth / 2;
-
-topic.subscribe((state) => {
-  render(byId("topic-status"), statusPill(state));
-  render(byId("segments-count"), format.number(state.active.length));
-});
+topic.subscribe((state) => render(byId("topic-status"), statusPill(state)));
 
 topic.gone.then((reason) => {
   // The controls address the topic by name, so they could change a new topic with the same name.

@@ -67,7 +67,7 @@ const table = localTable(byId("drain-state"), {
       sort: "segment",
       value: rangeKey,
       cell: ({ segmentId }) =>
-        h("a", { href: topic.url("topology", { segment: segmentId }) }, `#${segmentId}`),
+        h("a", { href: topic.url("overview", { segment: segmentId }) }, `#${segmentId}`),
     },
     { label: "Key hashes", cell: describeHashes },
     { label: "Consumer", sort: "owner", cell: ({ owner }) => (owner ? consumerLink(owner) : "–") },

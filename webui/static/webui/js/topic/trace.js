@@ -156,7 +156,7 @@ function path(segments, messages) {
       index > 0 && icon("arrow-right"),
       h(
         "a",
-        { class: sealedAtMs === null && "active", href: topic.url("topology", { segment: segmentId }) },
+        { class: sealedAtMs === null && "active", href: topic.url("overview", { segment: segmentId }) },
         h("b", {}, `#${segmentId}`),
         ` ${format.hashRange(hashRange)}`,
         h(

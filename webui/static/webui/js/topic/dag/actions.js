@@ -18,7 +18,7 @@ export const bucketCount = (segment) => (segment.entryBucketSplits?.length ?? 0)
 /** Return false for an attached topic that this server does not manage. */
 export const canChangeLayout = () => topic.state.detail.attachment?.managed ?? true;
 
-/** Return the buttons for an active segment. */
+/** Return the buttons that split, merge and rebucket an active segment. */
 export function layoutButtons(segment) {
   const action = (label, open, disabledReason) =>
     button(`${label}…`, {

@@ -1,166 +1,94 @@
-/** The Segment DAG card. */
+/** The drawing of the segment DAG. It folds to fit the card's width and the rest of the window's height. */
 
-import {
-  button,
-  codeBlock,
-  color,
-  download,
-  format,
-  h,
-  icon,
-  openDialog,
-  params,
-  render,
-  segmented,
-  svg,
-} from "../../kit/index.js";
+import { byId, color, download, format, h, params, render, svg } from "../../kit/index.js";
 import { topic } from "../store.js";
-import { Camera } from "./camera.js";
 import { layOut } from "./layout.js";
-import { FULL_RANGE, overlaps, wasActive } from "./lineage.js";
-import { OVERLAYS, readOverlay } from "./overlays.js";
-import { drawEdge, drawNode, exportSvg, generationsThatFit, layoutSize, SIZES } from "./shapes.js";
+import { overlaps, wasActive } from "./lineage.js";
+import { readOverlay } from "./overlays.js";
+import { columnsThatFit, drawEdge, drawList, drawNode, exportSvg, layoutSize, SIZES } from "./shapes.js";
 import { formatFocus } from "./view.js";
 
-const ZOOM_STEP = 1.3;
-const GENERATIONS_STEP = 4;
-const MAX_GENERATIONS = 60;
-/** How many active segments get a node of their own, on the Topology tab and on the overview. */
-const MAX_LEAVES = { fullSize: 64, small: 16 };
-const MAX_REGULAR_LEAVES = { fullSize: 12, small: 8 };
-const NARROW_PX = 480;
+const NARROW_PX = 520;
+const NARROW_ROWS = 14;
+/** Enough for a node for each of 64 active segments. */
+const FULL_SIZE_ROWS = 66;
+const MAX_REGULAR_LEAVES = 12;
+const MIN_HEIGHT_PX = 300;
+const WINDOW_MARGIN_PX = 6;
 
-const tool = (label, iconName, options) =>
-  button("", { icon: iconName, "aria-label": label, title: label, ...options });
-const overlayName = () => (OVERLAYS.has(params.get("overlay")) ? params.get("overlay") : "load");
+/**
+ * @param {HTMLElement} element
+ * @param {import("./view.js").TopologyView} view
+ */
+export function mountGraph(element, view) {
+  const scene = svg("svg", { role: "group", "aria-label": "Segment DAG" });
+  const frame = h("div", { class: "dag" }, scene);
+  const note = h("p", { class: "notice muted small" });
+  element.replaceChildren(frame, note);
+  let layout, size;
+  /** The frame's size at the last drawing. */
+  let drawn = null;
 
-/** @param {import("./view.js").TopologyView} view */
-export function mountGraph(card, view, { fullSize }) {
-  const header = h("div", { class: "card-header" });
-  const scene = svg("g");
-  const viewport = h(
-    "div",
-    { class: `dag ${fullSize ? "full-size" : ""}` },
-    svg("svg", { role: "group", "aria-label": "Segment DAG" }, scene),
-  );
-  const camera = new Camera(viewport, scene, draw);
-  const epochLabel = h("span", { class: "epoch muted nowrap" });
-  const slider = h("input", {
-    type: "range",
-    class: "grow",
-    "aria-label": "Epoch",
-    oninput: () => view.showEpoch(view.lineage.epochs[slider.valueAsNumber]),
-  });
-  const variant = fullSize ? "fullSize" : "small";
-  let layout, size, generations;
-
-  card.classList.add("stack");
-  card.replaceChildren(
-    header,
-    viewport,
-    h(
-      "div",
-      { class: "row" },
-      h("span", { class: "muted" }, icon("history"), " Epoch"),
-      slider,
-      epochLabel,
-      h(
-        "div",
-        {},
-        tool("Zoom out", "zoom-out", { variant: "quiet", onclick: () => camera.zoomBy(1 / ZOOM_STEP) }),
-        tool("Zoom in", "zoom-in", { variant: "quiet", onclick: () => camera.zoomBy(ZOOM_STEP) }),
-        tool("Reset zoom", "rotate-ccw", { variant: "quiet", onclick: () => camera.reset() }),
-      ),
-    ),
-    h(
-      "p",
-      { class: "muted small" },
-      "An epoch is a version of the layout. Move the slider to step through its splits and merges.",
-    ),
-  );
   view.subscribe(draw);
-  params.subscribe(["overlay", "generations", "tz"], draw);
-  params.subscribe(["focus", "generations"], () => camera.reset());
+  params.subscribe(["overlay"], draw);
+  params.subscribe(["size"], () => {
+    drawn = null;
+    draw();
+  });
+  // The banners and tiles above the graph load later, and move it. Drawing in an observer is an error.
+  const redraw = () => requestAnimationFrame(draw);
+  const observer = new ResizeObserver(redraw);
+  for (const target of [frame, document.body]) observer.observe(target);
+  addEventListener("resize", redraw);
 
   function draw() {
-    if (camera.viewport.width === 0) return;
-    const { lineage, epoch } = view;
-    arrange(camera.viewport.width);
-    drawHeader();
-    drawScene();
-    const text = `${epoch} (${view.isPast ? `from ${format.period(lineage.startMs(epoch))}` : "now"})`;
-    Object.assign(slider, {
-      min: 0,
-      max: lineage.epochs.length - 1,
-      value: lineage.epochs.indexOf(epoch),
-      disabled: lineage.epochs.length === 1,
-      ariaValueText: text,
-    });
-    render(epochLabel, text);
+    const widthPx = frame.clientWidth;
+    if (widthPx === 0) return;
+
+    // A change of height would move the load map from under the pointer that chooses the time.
+    const keepsHeight = view.timeMs !== null && drawn?.widthPx === widthPx;
+    const fixedHeightPx = keepsHeight ? drawn.heightPx : null;
+    const backlogged = view.findBacklogged();
+    arrange(widthPx, fixedHeightPx, backlogged);
+
     const content = layoutSize(layout, size);
-    viewport.classList.toggle("one-line", size.isOneLine);
-    // A change of height would move the slider from under the pointer.
-    if (!slider.matches(":active")) viewport.style.setProperty("--content-height", `${content.height}px`);
-    camera.show(content);
+    drawn = { widthPx, heightPx: fixedHeightPx ?? Math.max(content.height, MIN_HEIGHT_PX) };
+    frame.style.height = `${drawn.heightPx}px`;
+    scene.setAttribute("width", content.width);
+    scene.setAttribute("height", content.height);
+    drawScene();
+    drawNote(backlogged);
   }
 
-  /** Choose the node size and the layout. On a phone, fold generations until the graph fits. */
-  function arrange(widthPx) {
+  /** Choose the size of the nodes, and fold the graph to the room that there is. */
+  function arrange(widthPx, fixedHeightPx, backlogged) {
     const { lineage, epoch, focus, selected } = view;
-    const leaves = lineage.segments.filter((each) => wasActive(each, epoch) && overlaps(each, focus)).length;
-    const isNarrow = widthPx < NARROW_PX;
-    const isCompact = leaves > MAX_REGULAR_LEAVES[variant] && leaves <= MAX_LEAVES[variant];
-    size = SIZES[isNarrow ? "narrow" : isCompact ? "compact" : "regular"];
-    const chosen = params.integer("generations");
-    const maxLeaves = (isCompact ? MAX_LEAVES : MAX_REGULAR_LEAVES)[variant];
-    const options = { epoch, focus, selected, maxLeaves, ...(isNarrow && { relatives: 1 }) };
-    generations = Math.min(chosen ?? generationsThatFit(widthPx, size), MAX_GENERATIONS);
-    layout = layOut(lineage, { ...options, generations });
-    while (isNarrow && chosen === null && generations > 0 && layoutSize(layout, size).width > widthPx)
-      layout = layOut(lineage, { ...options, generations: --generations });
-  }
+    const isFullSize = params.get("size") === "full";
+    const topPx = frame.getBoundingClientRect().top + scrollY;
+    const roomPx = Math.max(MIN_HEIGHT_PX, document.documentElement.clientHeight - topPx - WINDOW_MARGIN_PX);
 
-  function drawHeader() {
-    const { lineage, epoch, focus } = view;
-    const existing = lineage.segments.filter((segment) => segment.createdAtEpoch <= epoch);
-    const byState = Object.groupBy(existing, (segment) =>
-      wasActive(segment, epoch) ? "active" : segment.state.toLowerCase(),
-    );
-    const counts = ["active", "sealed", "pruned"]
-      .filter((state) => byState[state])
-      .map((state) => `${format.number(byState[state].length)} ${state}`);
-    const options = { load: "Load", backlog: "Backlog", consumers: "Consumers" };
-    render(
-      header,
-      h("h2", {}, "Segment DAG"),
-      h("span", { class: "muted dag-note" }, counts.join(", ")),
-      (focus !== FULL_RANGE || params.get("generations")) &&
-        button("Collapse", {
-          key: "collapse",
-          icon: "undo-2",
-          onclick: () => params.set({ focus: null, generations: null }),
-        }),
-      segmented({
-        label: "Overlay",
-        options,
-        value: overlayName(),
-        onchange: (overlay) => params.set({ overlay }),
-      }),
-      fullSize
-        ? tool("Share this view", "link", { onclick: share })
-        : tool("Open full size", "maximize", {
-            href: topic.url("topology", {
-              ...Object.fromEntries(new URLSearchParams(location.search)),
-              camera: null,
-            }),
-          }),
-      tool("Export SVG", "download", { onclick: save }),
-    );
+    function rowsThatFit(nodeSize) {
+      if (fixedHeightPx) return Math.floor(fixedHeightPx / nodeSize.row);
+      if (isFullSize) return FULL_SIZE_ROWS;
+      // On a phone, the graph begins below the first screen.
+      return nodeSize === SIZES.narrow ? NARROW_ROWS : Math.floor(roomPx / nodeSize.row);
+    }
+
+    const leaves = lineage.segments.filter((segment) => wasActive(segment, epoch) && overlaps(segment, focus));
+    const hasRoom = leaves.length <= MAX_REGULAR_LEAVES && leaves.length < rowsThatFit(SIZES.regular);
+    size = widthPx < NARROW_PX ? SIZES.narrow : hasRoom ? SIZES.regular : SIZES.compact;
+    layout = layOut(lineage, {
+      epoch,
+      focus,
+      pinned: [selected, ...backlogged],
+      maxRows: rowsThatFit(size),
+      maxColumns: columnsThatFit(widthPx, size),
+    });
   }
 
   function drawScene() {
     const { lineage, selected } = view;
-    const read = readOverlay(view, overlayName());
+    const read = readOverlay(view);
     const relatives = lineage.relatives(selected);
     const related = new Set(
       layout.nodes.filter((node) => node.members.some((segment) => relatives.has(segment))),
@@ -171,46 +99,57 @@ export function mountGraph(card, view, { fullSize }) {
       "data-state": segment.state,
       "data-origin": lineage.origin(segment),
     });
+
+    const edges = layout.edges.map((edge) =>
+      drawEdge(edge, related.has(edge.from) && related.has(edge.to), size),
+    );
+    const nodes = layout.nodes.map((node) => {
+      const attributes = {
+        highlighted: related.has(node),
+        onclick: () => click(node),
+        onkeydown: (event) => navigate(event, node),
+        ...(isSegment(node) && segmentAttributes(node.members[0])),
+      };
+      return drawNode(node, read(node.members), attributes, size);
+    });
+    render(scene, svg("g", {}, drawList(layout.listed, size), edges), svg("g", {}, nodes));
+  }
+
+  /** Say how many of the segments with a backlog have no node of their own. */
+  function drawNote(backlogged) {
+    const shown = new Set(layout.nodes.filter(isSegment).map((node) => node.members[0]));
+    const hidden = backlogged.filter((segment) => !shown.has(segment));
+    const href = topic.url("overview", { view: "table", state: "SEALED", sort: "-backlog" });
     render(
-      scene,
-      svg(
-        "g",
-        {},
-        layout.edges.map((edge) => drawEdge(edge, related.has(edge.from) && related.has(edge.to), size)),
-      ),
-      svg(
-        "g",
-        {},
-        layout.nodes.map((node) =>
-          drawNode(
-            node,
-            read(node.members),
-            {
-              highlighted: related.has(node),
-              onclick: () => click(node),
-              onkeydown: (event) => navigate(event, node),
-              ...(["leaf", "ancestor"].includes(node.kind) && segmentAttributes(node.members[0])),
-            },
-            size,
-          ),
-        ),
-      ),
+      note,
+      hidden.length > 0 && [
+        `Folded: ${format.count(hidden.length, "more sealed segment")} with a backlog. `,
+        h("a", { href }, "List them"),
+      ],
     );
   }
 
   function click(node) {
     activate(node);
-    // On a phone, the segment's panel is below the graph, which can be several screens tall.
-    const isSegment = node.kind === "leaf" || node.kind === "ancestor";
-    if (isSegment && size === SIZES.narrow) card.nextElementSibling.scrollIntoView({ block: "nearest" });
+    // In a narrow window, the segment's panel is below the graph and the load map.
+    const panel = byId("segment-card");
+    const isBelow = panel.getBoundingClientRect().top > frame.getBoundingClientRect().bottom;
+    if (isSegment(node) && isBelow) panel.scrollIntoView({ block: "nearest" });
   }
 
   function activate(node) {
     if (node.kind === "group") params.set({ focus: formatFocus(node) });
-    else if (node.kind === "folded") params.set({ generations: generations + GENERATIONS_STEP });
+    else if (node.kind === "folded") showEarlier(node);
     else view.select(node.members[0]);
+
     if (!scene.contains(document.activeElement))
       scene.querySelector(".dag-node.leaf, .dag-node.group")?.focus({ preventScroll: true });
+  }
+
+  /** Go back to the last moment of the newest folded segment, which shows the generations before it. */
+  function showEarlier({ members }) {
+    const newest = members.reduce((a, b) => (b.sealedAtEpoch > a.sealedAtEpoch ? b : a));
+    view.showTime(newest.sealedAtMs - 1, newest);
   }
 
   function navigate(event, node) {
@@ -229,24 +168,12 @@ export function mountGraph(card, view, { fullSize }) {
     action();
   }
 
-  function share() {
-    params.set({ segment: view.selected.segmentId });
-    const help = h(
-      "p",
-      { class: "muted" },
-      "The link restores the selection, overlay, time range, epoch and zoom for anyone with access to the topic.",
-    );
-    openDialog({
-      title: "Share this view",
-      content: h("div", { class: "stack" }, help, codeBlock(location.href, "link")),
-    });
+  function save() {
+    const image = exportSvg(scene, layoutSize(layout, size), color("surface"));
+    download(`${topic.shortName}-epoch-${view.epoch}.svg`, image, "image/svg+xml");
   }
 
-  function save() {
-    download(
-      `${topic.shortName}-epoch-${view.epoch}.svg`,
-      exportSvg(scene, layoutSize(layout, size), color("surface")),
-      "image/svg+xml",
-    );
-  }
+  return { save };
 }
+
+const isSegment = (node) => node.kind === "leaf" || node.kind === "ancestor";

@@ -1,20 +1,29 @@
-/** Mount the graph, the segment panel and the load map in their cards. */
+/** Mount the segments' graph and table, the segment panel and the load map in their cards. */
 
-import { byId, loadingState } from "../../kit/index.js";
+import { byId } from "../../kit/index.js";
 import { topic } from "../store.js";
 import { mountGraph } from "./graph.js";
+import { mountHeader } from "./header.js";
 import { mountLoadMap } from "./load_map.js";
+import { mountLocator } from "./locator.js";
 import { mountPanel } from "./panel.js";
+import { mountTable } from "./table.js";
 import { TopologyView } from "./view.js";
 
 /** @returns {Promise<TopologyView>} */
-export async function mountTopology({ fullSize = false } = {}) {
-  const [graph, panel, map] = ["dag-card", "segment-card", "map-card"].map(byId);
-  for (const card of [graph, panel, map]) card.replaceChildren(loadingState());
+export async function mountTopology() {
   await topic.ready;
   const view = new TopologyView();
-  mountGraph(graph, view, { fullSize });
-  mountPanel(panel, view);
-  mountLoadMap(map, view);
+  const graph = mountGraph(byId("graph"), view);
+  const locator = mountLocator(byId("locator"), view);
+  mountHeader(byId("dag-header"), view, { graph, locator });
+  mountTable(byId("segments"), view);
+  mountPanel(byId("segment-card"), view);
+  mountLoadMap(byId("map-card"), view);
+
+  view.subscribe(() => {
+    byId("graph").hidden = byId("segment-card").hidden = view.showsTable;
+    byId("segment-table").hidden = !view.showsTable;
+  });
   return view;
 }

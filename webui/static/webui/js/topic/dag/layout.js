@@ -1,135 +1,177 @@
 /**
- * Fold the DAG to a readable size and place it on a grid.
- * A node's column is its generation.
- * Its row is the rank of its range among the boundaries in view, so nodes never overlap.
- * The partitions of a migrated topic all have the same range, so they share a column and divide its rows.
+ * Fold the DAG until it fits a grid, and place it there. Nothing is ever scaled down.
+ *
+ * The active segments are in the last column, and each generation of ancestors is one column further left.
+ * A node's row is the rank of its range among the boundaries in view, so nodes never overlap.
+ * The first column is a list of the rest: the pinned segments, and one node for all the others.
  *
  * @typedef {object} GraphNode
  * @property {"leaf"|"group"|"ancestor"|"folded"} kind A leaf is active at the epoch in view, and a group
  *   holds adjacent leaves.
  * @property {string} key
  * @property {object[]} members The segments that the node represents.
- * @property {number} [earlier] How many sealed segments a group hides.
  * @property {number} start
  * @property {number} end
- * @property {number} column
- * @property {number} row
+ * @property {number} generation How many columns the node is left of the leaves.
+ * @property {number} [earlier] How many sealed segments a group hides.
+ * @property {number} [column]
+ * @property {number} [row]
+ *
+ * @typedef {object} Layout
+ * @property {GraphNode[]} nodes
+ * @property {{from: GraphNode, to: GraphNode}[]} edges
+ * @property {GraphNode[]} listed The nodes of the list in the first column, from top to bottom.
+ * @property {number} columns
+ * @property {number} rows
  */
 
 import { contains, FULL_RANGE, overlaps, wasActive } from "./lineage.js";
 
-const PINNED_RELATIVES = 2;
-const MAX_PARTITIONS = 8;
-const MAX_GROUPS = 12;
+const MAX_LISTED = 8;
+const LIST_SPACING_ROWS = 1.5;
 
 /**
- * @param {object} lineage
- * @param {{epoch: number, focus: {start: number, end: number}, selected?: object, maxLeaves: number,
- *   generations: number, relatives?: number}} view
- * @returns {{nodes: GraphNode[], edges: {from: GraphNode, to: GraphNode}[], columns: number, rows: number}}
+ * @param {import("./lineage.js").Lineage} lineage
+ * @param {object} view
+ * @param {number} view.epoch
+ * @param {{start: number, end: number}} view.focus
+ * @param {object[]} view.pinned The segments that should have a node of their own, most important first.
+ *   Among the leaves, only the first counts.
+ * @param {number} view.maxRows At least 4.
+ * @param {number} view.maxColumns At least 2.
+ * @returns {Layout}
  */
-export function layOut(
-  lineage,
-  { epoch, focus, selected, maxLeaves, generations, relatives = PINNED_RELATIVES },
-) {
+export function layOut(lineage, { epoch, focus, pinned, maxRows, maxColumns }) {
   const inView = lineage.segments.filter(
     (segment) => segment.createdAtEpoch <= epoch && overlaps(segment, focus),
   );
   const { active = [], sealed = [] } = Object.groupBy(inView, (segment) =>
     wasActive(segment, epoch) ? "active" : "sealed",
   );
-  const leaves = groupLeaves(
-    active.sort((a, b) => a.start - b.start),
-    selected,
-    maxLeaves,
-  );
-  const pinned = selected ? lineage.relatives(selected, relatives) : new Set();
-  const bounds = (range) => [Math.max(range.start, focus.start), Math.min(range.end, focus.end) + 1];
-  const cuts = new Set(leaves.flatMap(bounds));
-  const maxCuts = Math.max(cuts.size, Math.min(maxLeaves, MAX_GROUPS)) + generations;
-  const nodeBySegment = new Map(leaves.flatMap((node) => node.members.map((member) => [member, node])));
-  const targets = (segment) =>
-    [...new Set(lineage.children(segment).map((child) => nodeBySegment.get(child)))].filter(Boolean);
-  /** @type {object[]} */
-  const ancestors = [];
-  const folded = [];
-  const partitions = inView.filter(
-    (segment) => segment.createdAtEpoch === 0 && contains(segment, FULL_RANGE),
-  );
-  const isPartition = (node) =>
-    partitions.length > 1 && node.members.every((member) => partitions.includes(member));
-  const inSequence = (a, b) => overlaps(a, b) && !(isPartition(a) && isPartition(b));
+  active.sort((a, b) => a.start - b.start);
 
-  for (const segment of sealed.toReversed()) {
-    const ancestor = toNode("ancestor", [segment]);
-    const group = leaves.find((node) => node.kind === "group" && contains(node, segment));
-    const age =
-      1 + Math.max(0, ...ancestors.filter((node) => inSequence(node, ancestor)).map((node) => node.age));
-    const fits =
-      age <= generations && cuts.size + bounds(segment).filter((cut) => !cuts.has(cut)).length <= maxCuts;
-    // Folding one segment saves no space.
-    const wouldFoldAlone = segment === sealed[0] && folded.length === 0;
-    if (partitions.length > MAX_PARTITIONS && isPartition(ancestor) && segment !== selected) {
-      folded.push(segment);
-    } else if (pinned.has(segment) || (!group && (fits || wouldFoldAlone) && targets(segment).length > 0)) {
-      ancestors.unshift({ ...ancestor, age });
-      nodeBySegment.set(segment, ancestors[0]);
-      for (const cut of bounds(segment)) cuts.add(cut);
-    } else if (group) {
-      nodeBySegment.set(segment, group);
-      group.earlier = (group.earlier ?? 0) + 1;
-    } else {
-      folded.push(segment);
-    }
+  function fold(generations) {
+    const leaves = groupLeaves(active, pinned[0], maxRows);
+    const drawn = drawAncestors(lineage, sealed, leaves, { focus, generations, maxRows });
+    return { ...drawn, leaves, listed: listTheRest(drawn, pinned, maxRows) };
   }
+  // The list needs a column of its own.
+  const unlisted = fold(maxColumns - 1);
+  const { leaves, ancestors, listed, cuts, childNodes } =
+    unlisted.listed.length === 0 ? unlisted : fold(maxColumns - 2);
 
-  if (folded.length > 0) {
-    ancestors.unshift({ kind: "folded", key: "folded", members: folded, ...focus });
-    for (const cut of bounds(focus)) cuts.add(cut);
-  }
-  ancestors.forEach((node, index) => {
-    node.column =
-      1 +
-      Math.max(
-        -1,
-        ...ancestors
-          .slice(0, index)
-          .filter((other) => inSequence(other, node))
-          .map((other) => other.column),
-      );
-  });
-  const lastColumn = 1 + Math.max(-1, ...ancestors.map((node) => node.column));
+  const generations = Math.max(0, ...ancestors.map((node) => node.generation));
+  const columns = generations + (listed.length > 0 ? 2 : 1);
   const ranks = [...cuts].sort((a, b) => a - b);
-  const nodes = [...ancestors, ...leaves];
-  const stacked = nodes.filter(isPartition);
-  const ranges = Math.max(1, ranks.length - 1);
-  const rows = Math.max(ranges, stacked.length);
-  for (const node of nodes) {
-    const [first, last] = bounds(node).map((cut) => ranks.indexOf(cut));
-    node.row = stacked.includes(node)
-      ? stacked.indexOf(node) + (1 + rows - stacked.length) / 2
-      : (first + last + rows - ranges) / 2;
-    node.column ??= lastColumn;
+  const ranges = ranks.length - 1;
+  const listRows = Math.min(maxRows, Math.floor(listed.length * LIST_SPACING_ROWS));
+  const rows = Math.max(1, ranges, leaves.length, listRows);
+
+  for (const node of [...ancestors, ...leaves]) {
+    const [first, last] = bounds(node, focus).map((cut) => ranks.indexOf(cut));
+    node.row = (first + last + rows - ranges) / 2;
+    node.column = columns - 1 - node.generation;
   }
-  const edges = ancestors.flatMap((from) =>
-    [...new Set(from.members.flatMap(targets))].map((to) => ({ from, to })),
-  );
-  return { nodes, edges, columns: lastColumn + 1, rows };
+  placeInList(listed, rows);
+  // Before its migration, all the partitions of a topic have the same range.
+  if (leaves.length > ranges) placeInList(leaves, rows);
+
+  const edges = [...listed, ...ancestors].flatMap((from) => {
+    const targets = new Set(from.members.flatMap(childNodes).filter(Boolean));
+    return [...targets].map((to) => ({ from, to }));
+  });
+  return { nodes: [...listed, ...ancestors, ...leaves], edges, listed, columns, rows };
 }
 
-/** Combine adjacent segments if there are too many. The selected segment keeps its own node. */
-function groupLeaves(segments, selected, maxLeaves) {
-  const size =
-    segments.length <= maxLeaves ? 1 : Math.ceil(segments.length / (Math.min(maxLeaves, MAX_GROUPS) - 2));
+/** Combine adjacent segments into as few groups as needed. The selected segment keeps its own node. */
+function groupLeaves(segments, selected, maxRows) {
+  // Taking the selected segment out of its group can add two nodes.
+  const runCount = segments.length <= maxRows ? segments.length : maxRows - 2;
+  const runOf = (index) => Math.floor((index * runCount) / segments.length);
+
   const runs = [];
   segments.forEach((segment, index) => {
-    if (index % size === 0 || segment === selected || segments[index - 1] === selected) runs.push([]);
+    const startsRun = runOf(index) !== runOf(index - 1);
+    if (startsRun || segment === selected || segments[index - 1] === selected) runs.push([]);
     runs.at(-1).push(segment);
   });
   return runs.map((members) => toNode(members.length > 1 ? "group" : "leaf", members));
 }
 
+/**
+ * Give nodes to the newest sealed segments, as far as the columns and rows allow.
+ * A segment gets one only if all its children have one, so the drawn part of the graph has no gaps.
+ */
+function drawAncestors(lineage, sealed, leaves, { focus, generations, maxRows }) {
+  const nodeBySegment = new Map(leaves.flatMap((node) => node.members.map((member) => [member, node])));
+  const childNodes = (segment) =>
+    lineage
+      .children(segment)
+      .filter((child) => overlaps(child, focus))
+      .map((child) => nodeBySegment.get(child));
+  const cuts = new Set(leaves.flatMap((node) => bounds(node, focus)));
+  const hasPartitions = sealed.filter(isPartition).length > 1;
+  const [ancestors, grouped, folded] = [[], [], []];
+
+  for (const segment of sealed.toReversed()) {
+    const children = childNodes(segment);
+    if (children.length === 0 || children.includes(undefined) || (hasPartitions && isPartition(segment))) {
+      folded.unshift(segment);
+      continue;
+    }
+
+    const [group] = children;
+    if (group.kind === "group" && contains(group, segment) && children.every((node) => node === group)) {
+      group.earlier = (group.earlier ?? 0) + 1;
+      nodeBySegment.set(segment, group);
+      grouped.push(segment);
+      continue;
+    }
+
+    const generation = 1 + Math.max(...children.map((node) => node.generation));
+    const newCuts = bounds(segment, focus).filter((cut) => !cuts.has(cut));
+    if (generation > generations || cuts.size + newCuts.length > maxRows + 1) {
+      folded.unshift(segment);
+      continue;
+    }
+
+    ancestors.unshift({ ...toNode("ancestor", [segment]), generation });
+    nodeBySegment.set(segment, ancestors[0]);
+    for (const cut of newCuts) cuts.add(cut);
+  }
+  return { ancestors, grouped, folded, cuts, childNodes };
+}
+
+/** Return nodes for the pinned segments that have none yet, and one for the remaining folded segments. */
+function listTheRest({ grouped, folded }, pinned, maxRows) {
+  const room = Math.min(MAX_LISTED, maxRows - 1);
+  const hidden = new Set([...grouped, ...folded]);
+  const shown = new Set([...new Set(pinned)].filter((segment) => hidden.has(segment)).slice(0, room));
+  const rest = folded.filter((segment) => !shown.has(segment));
+
+  // Folding a single segment saves no space, and a few partitions are worth seeing side by side.
+  const showsAll = rest.length <= 1 || (rest.every(isPartition) && shown.size + rest.length <= room);
+  const nodes = [...shown, ...(showsAll ? rest : [])]
+    .sort((a, b) => a.segmentId - b.segmentId)
+    .map((segment) => toNode("ancestor", [segment]));
+  return showsAll ? nodes : [...nodes, { ...toNode("folded", rest), key: "folded", ...FULL_RANGE }];
+}
+
+function placeInList(nodes, rows) {
+  const spacing = Math.min(LIST_SPACING_ROWS, (rows - 1) / Math.max(1, nodes.length - 1));
+  nodes.forEach((node, index) => {
+    node.column = 0;
+    node.row = rows / 2 + (index - (nodes.length - 1) / 2) * spacing;
+  });
+}
+
+const bounds = (range, focus) => [Math.max(range.start, focus.start), Math.min(range.end, focus.end) + 1];
+
+/** A topic's first segment looks like a partition too, but is the only one. */
+const isPartition = (segment) => segment.createdAtEpoch === 0 && contains(segment, FULL_RANGE);
+
+/** @returns {GraphNode} */
 function toNode(kind, members) {
   const key = `${kind === "group" ? "group" : "segment"}-${members[0].segmentId}`;
-  return { kind, key, members, start: members[0].start, end: members.at(-1).end };
+  return { kind, key, members, start: members[0].start, end: members.at(-1).end, generation: 0 };
 }

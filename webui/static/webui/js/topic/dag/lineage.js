@@ -32,6 +32,11 @@ export class Lineage {
     return this.#byCreation.get(epoch)[0].createdAtMs;
   }
 
+  /** Return the epoch that was current at a time, or the first that is known. */
+  epochAt(timeMs) {
+    return this.epochs.findLast((epoch) => this.startMs(epoch) <= timeMs) ?? this.epochs[0];
+  }
+
   parents(segment) {
     return (this.#bySeal.get(segment.createdAtEpoch) ?? []).filter((other) => overlaps(segment, other));
   }
@@ -41,12 +46,12 @@ export class Lineage {
     return (this.#byCreation.get(segment.sealedAtEpoch) ?? []).filter((other) => overlaps(segment, other));
   }
 
-  /** Return a segment and up to `limit` each of its ancestors and descendants, nearest first. */
-  relatives(segment, limit = Infinity) {
+  /** Return a segment with all its ancestors and descendants. */
+  relatives(segment) {
     const walk = (neighbours) => {
       const found = new Set([segment]);
       for (const member of found) {
-        for (const other of neighbours(member)) if (found.size <= limit) found.add(other);
+        for (const other of neighbours(member)) found.add(other);
       }
       return found;
     };

@@ -80,6 +80,17 @@ export function peakLoads(map, segments) {
   return peaks;
 }
 
+/** Like `peakLoads`, for the one step that contains a time. Return null if the map does not reach that far. */
+export function loadsAt(map, segments, timeMs) {
+  if (timeMs < map.fromMs || timeMs > map.toMs) return null;
+
+  const step = Math.floor((timeMs - map.fromMs) / map.stepMs);
+  const rows = map.rows
+    .filter((row) => row.fromMs <= timeMs && timeMs < row.toMs)
+    .map((row) => ({ ...row, ratios: row.ratios.slice(step, step + 1) }));
+  return peakLoads({ ...map, fromMs: map.fromMs + step * map.stepMs, rows }, segments);
+}
+
 export const formatRate = ({ metric, rate }) => metric.format(rate) + metric.unit;
 
 export function loadTone(ratio) {

@@ -1,6 +1,6 @@
 /**
  * The Load map card: hash ranges from top to bottom, time from left to right, and the current load at the
- * right edge unless the time range is fixed.
+ * right edge unless the time range is fixed. A click shows the DAG of that time.
  */
 
 import {
@@ -21,6 +21,7 @@ import { swatch, watchAnnotations } from "../annotations.js";
 import { topic } from "../store.js";
 import { FULL_RANGE, isActive } from "./lineage.js";
 import { MAX_RATIO } from "./load.js";
+import { createTimeCursor } from "./time_cursor.js";
 
 const INTERVAL_MS = 15_000;
 const MIN_SPAN_MS = 60_000;
@@ -33,7 +34,7 @@ const SHADES_PER_STOP = 10;
 const NOW_WIDTH_PX = 14;
 const MIN_ROW_PX = 2;
 const MIN_BORDERED_PX = 8;
-const MIN_LABELLED_PX = 12;
+const MIN_LABELLED_PX = 13;
 const HATCH_SPACING_PX = 8;
 const ANNOTATION_MARGIN_PX = 5;
 const PRECISE_BELOW_MS = 600_000;
@@ -42,14 +43,15 @@ const PRECISE_BELOW_MS = 600_000;
 export function mountLoadMap(card, view) {
   const canvas = h("canvas", {
     role: "img",
-    "aria-label": "Load by hash range over time. The Segments tab lists the current values.",
+    "aria-label": "Load by hash range over time. The table of segments lists the current values.",
     onpointermove: showTooltip,
     onpointerleave: () => render(tooltip),
     onclick(event) {
-      const { segment } = inspect(event);
-      if (segment) view.select(segment);
+      const { segment, timeMs } = inspect(event);
+      if (segment) view.showTime(timeMs, segment);
     },
   });
+  const cursor = createTimeCursor(view);
   const tooltip = h("div", { class: "map-tooltip" });
   const marks = h("div", { class: "map-marks", "aria-hidden": "true" });
   const timeAxis = h("div", { class: "map-times" });
@@ -62,7 +64,8 @@ export function mountLoadMap(card, view) {
     "div",
     { class: "map muted" },
     hashAxis,
-    h("div", { class: "map-plot" }, marks, canvas, tooltip),
+    h("div", { class: "map-plot" }, marks, canvas, cursor.line, tooltip),
+    cursor.slider,
     timeAxis,
   );
   const withinSegments = () => params.get("heat") === "within";
@@ -126,6 +129,12 @@ export function mountLoadMap(card, view) {
 
   function draw() {
     if (!history || !size?.width) return;
+    paint();
+    const [fromMs, edgeMs] = [0, size.width].map((x) => Math.round(scale.timeMs(x)));
+    cursor.update({ fromMs, toMs: scale.toMs, edgeMs });
+  }
+
+  function paint() {
     palette ??= readPalette();
     const inputs = [history, size, palette, view.lineage, view.loads, view.selected, annotations.items];
     if (inputs.every((input, index) => input === drawn?.[index])) return;
@@ -240,13 +249,14 @@ export function mountLoadMap(card, view) {
     const hash = Math.floor((offsetY / size.height) * HASHES);
     const covers = ({ start, end }) => start <= hash && hash <= end;
     const segment = view.lineage.segments.findLast((each) => covers(each) && each.createdAtMs <= timeMs);
-    if (isNow) return { segment, time: "now", ratio: view.loads.get(segment?.segmentId)?.ratio };
+    if (isNow) return { segment, timeMs: null, time: "now", ratio: view.loads.get(segment?.segmentId)?.ratio };
     const row = history.rows.find(
       (each) => covers(each.hashRange) && each.fromMs <= timeMs && timeMs <= each.toMs,
     );
     const isShared = row && segment && row.hashRange.end - row.hashRange.start > segment.end - segment.start;
     return {
       segment,
+      timeMs,
       isShared,
       time: format.time(timeMs),
       ratio: row?.ratios[Math.floor((timeMs - history.fromMs) / history.stepMs)],
@@ -286,6 +296,7 @@ function createScale({ fixedRange, ...history }, segments, { width, height }) {
   const position = (timeMs) => (1 - (toMs - timeMs) / spanMs) * pastWidth;
   const y = (hash) => Math.round((hash / HASHES) * height);
   return {
+    toMs,
     spanMs,
     position,
     x: (timeMs) => Math.round(Math.max(0, position(timeMs))),
@@ -316,6 +327,6 @@ function readPalette() {
     text: color("text"),
     accent: color("accent"),
     hatch: color("border-strong", 0.4),
-    font: `10px ${getComputedStyle(document.body).fontFamily}`,
+    font: `11px ${getComputedStyle(document.body).fontFamily}`,
   };
 }

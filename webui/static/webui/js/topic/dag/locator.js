@@ -7,7 +7,11 @@ import { contains, wasActive } from "./lineage.js";
 const MAX_KEY_CHARACTERS = 4096;
 const MAX_ANCESTORS = 8;
 
-/** @param {import("./view.js").TopologyView} view */
+/**
+ * The form is hidden until the result's `toggle` is called, or the URL asks for it.
+ * @param {HTMLElement} element
+ * @param {import("./view.js").TopologyView} view
+ */
 export function mountLocator(element, view) {
   const input = h("input", {
     type: "search",
@@ -30,14 +34,31 @@ export function mountLocator(element, view) {
   );
   let location = null;
   view.subscribe(describe);
-  onAction("locate", () => input.focus());
+  element.hidden = !input.value;
+  onAction("locate", open);
   if (input.value) locate(input.value, { select: params.get("segment") === null });
 
-  function submit(event) {
-    event.preventDefault();
+  function open() {
+    element.hidden = false;
+    input.focus();
+  }
+
+  function close() {
+    element.hidden = true;
+    input.value = "";
+    forget();
+    render(result);
+  }
+
+  function forget() {
     params.set({ key: input.value });
     location = view.locatedHash = null;
     render(commands);
+  }
+
+  function submit(event) {
+    event.preventDefault();
+    forget();
     render(result, input.value ? "Locating…" : "Enter a message key.");
     if (input.value) locate(input.value, { select: true });
   }
@@ -54,7 +75,7 @@ export function mountLocator(element, view) {
       wasActive(segment, view.defaultEpoch) &&
       contains(segment, { start: view.locatedHash, end: view.locatedHash });
     const { segmentId } = view.lineage.segments.find(holds) ?? location.segment;
-    if (select) params.set({ segment: segmentId, epoch: null, focus: null });
+    if (select) params.set({ segment: segmentId, at: null, epoch: null, focus: null, view: null });
     const cli = ["topics", "locate", topic.name, "--", key];
     render(
       commands,
@@ -85,4 +106,6 @@ export function mountLocator(element, view) {
         ` Earlier segments: ${holders.length > MAX_ANCESTORS ? "…, " : ""}${holders.slice(-MAX_ANCESTORS).join(", ")}.`,
     );
   }
+
+  return { toggle: () => (element.hidden ? open() : close()) };
 }

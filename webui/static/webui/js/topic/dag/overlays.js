@@ -6,7 +6,7 @@
  *   `fill` and `tick` are fractions of the meter. `brief` is for the small nodes of sealed segments.
  */
 
-import { format } from "../../kit/index.js";
+import { format, params } from "../../kit/index.js";
 import { formatRate, loadTone, MAX_RATIO } from "./load.js";
 import { formatConsumers } from "./view.js";
 
@@ -14,7 +14,7 @@ const lookUp = (values, members) => members.map((segment) => values?.get(segment
 
 const load = (view) => (members) => {
   const loads = lookUp(view.loads, members);
-  if (loads.length === 0) return { value: "", note: "Waiting for load data" };
+  if (loads.length === 0) return { value: "", note: "No load data yet" };
   const hottest = loads.reduce((a, b) => (b.ratio > a.ratio ? b : a));
   return { value: formatRate(hottest), ...loadMeter(hottest.ratio, members.length > 1) };
 };
@@ -31,6 +31,7 @@ const peak = (view) => (members) => {
   if (peaks.length === 0) return { value: "", note: "No load recorded" };
   const ratio = Math.max(...peaks.map((each) => each.ratio));
   const meter = loadMeter(ratio, members.length > 1 || peaks[0].isUpperBound);
+  if (view.timeMs !== null) return { value: "", ...meter };
   return { value: "peak", brief: `peak ${meter.note}`, ...meter };
 };
 
@@ -66,19 +67,27 @@ const consumers =
     };
   };
 
-/** Current load and backlog do not apply to an earlier epoch. */
-const past = () => () => ({ value: "", note: "Active at this epoch" });
+/** The load map does not reach back to this time. */
+const past = () => () => ({ value: "", note: "Active at that time" });
 
-export const OVERLAYS = new Map(Object.entries({ load, backlog, consumers }));
+const OVERLAYS = { load, backlog, consumers };
+export const OVERLAY_LABELS = { load: "Load", backlog: "Backlog", consumers: "Consumers" };
 
-/** Return the reader of the named overlay, for the time that the view shows. */
-export function readOverlay(view, name) {
-  if (name === "load" && view.peaks) return peak(view);
-  if (view.isPast) return past();
-  const read = OVERLAYS.get(name)(view);
+export function overlayName() {
+  const name = params.get("overlay", "");
+  return Object.hasOwn(OVERLAYS, name) ? name : "load";
+}
+
+/** Return the reader of the chosen overlay. Only the load is recorded, so the past has no other. */
+export function readOverlay(view) {
+  if (view.isPast) return view.peaks ? peak(view) : past();
+
+  const name = overlayName();
+  const read = name === "load" && view.peaks ? peak(view) : OVERLAYS[name](view);
   return (members) => {
-    const blocking = lookUp(view.backlogs?.segments, members).filter((row) => row.blocking);
-    if (blocking.length === 0) return read(members);
-    return { brief: `${format.compact(blocking[0].msgBacklog)} left`, ...read(members), isBlocking: true };
+    const rows = lookUp(view.backlogs?.segments, members);
+    const isBlocking = rows.some((row) => row.blocking);
+    const messages = rows.length === 1 ? rows[0].msgBacklog : 0;
+    return { brief: messages > 0 ? `${format.compact(messages)} left` : "", ...read(members), isBlocking };
   };
 }

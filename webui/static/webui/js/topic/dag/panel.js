@@ -7,6 +7,7 @@ import {
   facts,
   format,
   h,
+  menu,
   pill,
   poll,
   render,
@@ -17,6 +18,7 @@ import {
 import { hotKeyList } from "../../messages/hot_keys.js";
 import { topic } from "../store.js";
 import { canChangeLayout, describePreview, layoutButtons } from "./actions.js";
+import { mountExplanation } from "./explanation.js";
 import { FULL_RANGE, isActive } from "./lineage.js";
 import { compareRates, loadTone, METRICS } from "./load.js";
 import { formatConsumers } from "./view.js";
@@ -31,15 +33,17 @@ const formatShare = new Intl.NumberFormat("en", { style: "percent", maximumSigni
 /** @param {import("./view.js").TopologyView} view */
 export function mountPanel(card, view) {
   const header = h("div", { class: "card-header" });
+  const explanation = h("div", { class: "segment-explanation" });
   const caption = h("p", { class: "muted small" });
   const figure = h("div");
   const body = h("div", { class: "stack grow" });
   card.classList.add("stack");
-  card.replaceChildren(header, caption, figure, body);
+  card.replaceChildren(header, explanation, caption, figure, body);
+  mountExplanation(explanation, view);
   let metric = METRICS[0];
   const chart = timeChart(figure, {
     label: "Segment load",
-    heightPx: 125,
+    heightPx: 110,
     legend: false,
     formatValue: (value) => metric.format(value),
   });
@@ -80,7 +84,7 @@ export function mountPanel(card, view) {
     render(
       header,
       h("h2", { class: "grow" }, `Segment ${segmentId}`),
-      (load ?? peak) ? loadPill(load ?? peak, Boolean(peak)) : pill(status),
+      (load ?? peak) ? loadPill(load ?? peak, Boolean(peak) && view.timeMs === null) : pill(status),
     );
     render(
       body,
@@ -120,12 +124,7 @@ export function mountPanel(card, view) {
         { class: "preview" },
         details?.preview && [h("b", {}, "Split preview"), describePreview(details.preview)],
       ),
-      isActive(segment) &&
-        canChangeLayout() &&
-        h("div", { class: "row panel-actions" }, layoutButtons(segment)),
-      isActive(segment) &&
-        canChangeLayout() &&
-        h("p", { class: "muted small" }, "Rebucket changes how Pulsar's V5 producers group their batches."),
+      isActive(segment) && canChangeLayout() && actions(segment),
     );
     drawChart(segment, load);
   }
@@ -226,8 +225,13 @@ export function mountPanel(card, view) {
   }
 }
 
+function actions(segment) {
+  const [split, merge, rebucket] = layoutButtons(segment);
+  return h("div", { class: "row panel-actions" }, split, merge, menu("More", [rebucket]));
+}
+
 function loadPill({ ratio, isUpperBound }, isPeak) {
-  const prefix = isPeak ? `Peak ${isUpperBound ? "≤" : ""}` : "";
+  const prefix = (isPeak ? "Peak " : "") + (isUpperBound ? "≤" : "");
   return pill(`${prefix}${format.percent(ratio)} of threshold`, loadTone(ratio));
 }
 

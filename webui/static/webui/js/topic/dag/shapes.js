@@ -1,18 +1,20 @@
-/** Draw the nodes and edges of a layout as SVG. Sizes are in pixels at a zoom of 1. */
+/** Draw the nodes and edges of a layout as SVG. Sizes are in pixels. */
 
 import { format, svg } from "../../kit/index.js";
 
 /** The widths of nodes and of the gap between columns, and the heights of nodes and rows. */
 export const SIZES = {
-  regular: { leaf: 220, ancestor: 100, gap: 40, node: 42, row: 50, isOneLine: false },
-  compact: { leaf: 290, ancestor: 100, gap: 40, node: 20, row: 24, isOneLine: true },
-  narrow: { leaf: 172, ancestor: 46, gap: 24, node: 26, row: 31, isOneLine: true },
+  regular: { leaf: 228, ancestor: 104, gap: 34, node: 42, row: 50, isOneLine: false },
+  compact: { leaf: 300, ancestor: 104, gap: 34, node: 18, row: 21, isOneLine: true },
+  narrow: { leaf: 172, ancestor: 54, gap: 24, node: 26, row: 31, isOneLine: true },
 };
 const PADDING = 10;
-const METER_WIDTH = 154;
-const NOTE_WIDTH = 48;
-const CHARACTER_WIDTH = 5.6;
+const METER_WIDTH = 158;
+const NOTE_WIDTH = 52;
+const CHARACTER_WIDTH = 6;
 const ARROW_LENGTH = 7;
+/** Room for the strokes, and for the second box of a group. */
+const MARGIN = 4;
 const columnWidth = (size) => size.ancestor + size.gap;
 const EXPORTED_STYLES = [
   "fill",
@@ -25,23 +27,24 @@ const EXPORTED_STYLES = [
   "text-anchor",
 ];
 
-export const layoutSize = ({ columns, rows }, size = SIZES.regular) => ({
+export const layoutSize = ({ columns, rows }, size) => ({
   width: (columns - 1) * columnWidth(size) + size.leaf,
   height: rows * size.row,
 });
-export const generationsThatFit = (widthPx, size = SIZES.regular) =>
-  Math.max(1, Math.round((widthPx - size.leaf) / columnWidth(size)));
+export const columnsThatFit = (widthPx, size) =>
+  Math.max(2, 1 + Math.floor((widthPx - MARGIN - size.leaf) / columnWidth(size)));
 
 const shorten = (text, length) =>
   text.length > length ? `${text.slice(0, length - 1).toWellFormed()}…` : text;
 const label = (x, y, className, ...content) => svg("text", { x, y, class: className }, content);
 
-export function drawEdge({ from, to }, highlighted, size = SIZES.regular) {
+export function drawEdge({ from, to }, highlighted, size) {
   const [x1, y1] = [from.column * columnWidth(size) + size.ancestor, from.row * size.row];
   const [x2, y2] = [to.column * columnWidth(size) - ARROW_LENGTH, to.row * size.row];
   // The straight part runs in the row of the narrower node, which no other node occupies.
+  // The nodes of the first column's list have no row of their own.
   const bend = size.gap - ARROW_LENGTH;
-  const bendX = from.end - from.start < to.end - to.start ? x2 - bend : x1;
+  const bendX = from.generation > 0 && from.end - from.start < to.end - to.start ? x2 - bend : x1;
   return svg(
     "g",
     { key: `${from.key} ${to.key}`, class: `dag-edge ${from.kind} ${highlighted ? "related" : ""}` },
@@ -52,8 +55,15 @@ export function drawEdge({ from, to }, highlighted, size = SIZES.regular) {
   );
 }
 
+/** Join the listed segments to the folded node, which holds the generations that follow them. */
+export function drawList(listed, size) {
+  if (listed.length < 2 || listed.at(-1).kind !== "folded") return null;
+  const path = `M${size.ancestor / 2},${listed[0].row * size.row} V${listed.at(-1).row * size.row}`;
+  return svg("g", { key: "list", class: "dag-list" }, svg("path", { d: path }));
+}
+
 /** @param {import("./overlays.js").Reading} reading */
-export function drawNode(node, reading, { highlighted, ...attributes }, size = SIZES.regular) {
+export function drawNode(node, reading, { highlighted, ...attributes }, size) {
   const isWide = node.kind === "leaf" || node.kind === "group";
   const box = { width: isWide ? size.leaf : size.ancestor, height: size.node, rx: size.isOneLine ? 5 : 8 };
   const contents = size.isOneLine ? [wideLine, smallLine] : [wideContent, smallContent];
@@ -68,7 +78,7 @@ export function drawNode(node, reading, { highlighted, ...attributes }, size = S
       ...attributes,
     },
     svg("title", {}, describe(node, reading)),
-    node.kind === "group" && svg("rect", { ...box, class: "box", x: 3, y: 3 }),
+    node.kind === "group" && svg("rect", { ...box, class: "box", x: 3, y: size.isOneLine ? 1.5 : 3 }),
     svg("rect", { ...box, class: "box" }),
     contents[isWide ? 0 : 1](node, reading, size),
   );
@@ -79,7 +89,7 @@ function describe(node, { value, note, brief, isBlocking }) {
   const { kind, members } = node;
   const name = `Segment ${members[0].segmentId}`;
   const parts = {
-    folded: [`Show more of ${format.count(members.length, "earlier segment")}`],
+    folded: [`${format.count(members.length, "earlier segment")}. Show more`],
     group: [
       `Expand ${format.count(members.length, "segment")}`,
       node.earlier && `with ${node.earlier} earlier`,
@@ -89,7 +99,7 @@ function describe(node, { value, note, brief, isBlocking }) {
     ancestor: [name, format.hashRange(node), members[0].state.toLowerCase(), brief],
     leaf: [name, format.hashRange(node), value, note],
   };
-  return [...parts[kind], isBlocking && "holds up its children"].filter(Boolean).join(", ");
+  return [...parts[kind], isBlocking && kind === "ancestor" && "holds up its children"].filter(Boolean).join(", ");
 }
 
 /** @param {object} node @param {import("./overlays.js").Reading} reading */
@@ -147,7 +157,7 @@ const baseline = (size) => size.node / 2 + 4;
 function smallLine({ kind, members }, { isBlocking }, size) {
   const [y, hasRoom] = [baseline(size), size !== SIZES.narrow];
   if (kind === "folded")
-    return label(6, y, "strong", hasRoom ? `${format.number(members.length)} earlier` : `+${members.length}`);
+    return label(6, y, "strong", hasRoom ? `${format.number(members.length)} earlier…` : `+${members.length}`);
   return [
     label(6, y, "strong", `#${members[0].segmentId}`),
     hasRoom && label(size.ancestor - 8, y, "end", isBlocking ? "blocking" : members[0].state.toLowerCase()),
@@ -158,18 +168,14 @@ function wideLine(node, reading, size) {
   const { value, note = "", fill } = reading;
   const [y, right, hasRoom] = [baseline(size), size.leaf - PADDING, size !== SIZES.narrow];
   const isGroup = node.kind === "group";
-  const left = isGroup ? 105 : hasRoom ? 125 : 50;
+  const name = isGroup ? format.count(node.members.length, "segment") : wideName(node);
+  const left = hasRoom ? 164 : isGroup ? 100 : 50;
+  const hasMeter = fill !== undefined && (hasRoom || !isGroup);
   return [
-    label(
-      PADDING,
-      y,
-      "",
-      svg("tspan", { class: "strong" }, wideName(node)),
-      node.earlier && ` +${node.earlier}`,
-    ),
-    hasRoom && label(52, y, "", format.hashRange(node)),
-    fill !== undefined && !isGroup && meter(reading, left, size.node / 2 - 3, size.leaf - left - NOTE_WIDTH),
-    label(right, y, "end", shorten(note || value, Math.floor((right - left + PADDING) / CHARACTER_WIDTH))),
+    label(PADDING, y, "strong", name),
+    hasRoom && label(94, y, "", format.hashRange(node)),
+    hasMeter && meter(reading, left, size.node / 2 - 3, size.leaf - left - NOTE_WIDTH),
+    label(right, y, "end", shorten(note || value, Math.floor((right - left) / CHARACTER_WIDTH))),
   ];
 }
 
@@ -198,7 +204,7 @@ export function exportSvg(scene, { width, height }, background) {
     "svg",
     { viewBox: Object.values(frame).join(" "), width: frame.width, height: frame.height },
     svg("rect", { ...frame, fill: background }),
-    copy(scene),
+    [...scene.children].map(copy),
   );
   return new XMLSerializer().serializeToString(image);
 }

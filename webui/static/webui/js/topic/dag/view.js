@@ -2,8 +2,8 @@
 
 import { api, format, params, poll, timeRange } from "../../kit/index.js";
 import { topic } from "../store.js";
-import { FULL_RANGE, Lineage, overlaps, wasActive } from "./lineage.js";
-import { currentLoads, peakLoads } from "./load.js";
+import { FULL_RANGE, isActive, Lineage, overlaps, wasActive } from "./lineage.js";
+import { currentLoads, loadsAt, peakLoads } from "./load.js";
 
 const MAX_PRUNED = 1000;
 const PRUNED_INTERVAL_MS = 30_000;
@@ -18,7 +18,7 @@ export class TopologyView {
   lineage;
   /** Current loads by segment id. */
   loads;
-  /** Peak loads by segment id if the time range is fixed, and otherwise null. */
+  /** Recorded loads by segment id: those at the chosen time, or the peaks of a fixed range. Otherwise null. */
   peaks = null;
   /** The segment in the URL, or else the hottest one. */
   selected;
@@ -44,9 +44,10 @@ export class TopologyView {
       this.#followSelection();
       this.#update();
     });
-    params.subscribe(["segment", "epoch", "focus"], () => this.#update());
+    params.subscribe(["at", "epoch"], () => this.#findPeaks());
+    params.subscribe(["segment", "at", "epoch", "focus", "view"], () => this.#update());
     params.subscribe(["range"], () => {
-      params.set({ epoch: null });
+      params.set({ at: null, epoch: null });
       this.setLoadMap(null);
     });
     this.#backlogPoll = poll({
@@ -68,30 +69,67 @@ export class TopologyView {
     for (const { stop } of [this.#backlogPoll, prunedPoll]) topic.gone.then(stop);
   }
 
-  /** The epoch in view: the one in the URL, or else the one at the end of the time range. */
+  get showsTable() {
+    return params.get("view") === "table";
+  }
+
+  /** The time that the user has chosen, or null. Links from version 0.4 have an epoch instead. */
+  get timeMs() {
+    const epoch = params.integer("epoch");
+    return params.integer("at") ?? (this.lineage.epochs.includes(epoch) ? this.lineage.startMs(epoch) : null);
+  }
+
+  /** The epoch in view: the one at the chosen time, or else the one at the end of the time range. */
   get epoch() {
-    const { epochs } = this.lineage;
-    const chosen = params.integer("epoch");
-    return chosen === null ? this.defaultEpoch : (epochs.findLast((epoch) => epoch <= chosen) ?? epochs[0]);
+    const { timeMs } = this;
+    return timeMs === null ? this.defaultEpoch : this.lineage.epochAt(timeMs);
   }
 
   get defaultEpoch() {
-    const { epochs } = this.lineage;
     const { isFixed, toMs } = timeRange();
-    return epochs.findLast((epoch) => !isFixed || this.lineage.startMs(epoch) <= toMs) ?? epochs[0];
+    return this.lineage.epochAt(isFixed ? toMs : Infinity);
   }
 
+  /** Whether the current loads and backlogs do not apply to the graph. */
   get isPast() {
-    return this.epoch < this.lineage.epochs.at(-1);
+    return this.timeMs !== null || this.epoch < this.lineage.epochs.at(-1);
   }
 
-  showEpoch(epoch) {
-    params.set({ epoch: epoch === this.defaultEpoch ? null : epoch });
+  /** Show the graph at a time, or for null at the end of the time range. Optionally select a segment. */
+  showTime(timeMs, segment = null) {
+    params.set({
+      at: timeMs === null ? null : Math.round(timeMs),
+      epoch: null,
+      view: null,
+      ...(segment && { segment: segment.segmentId }),
+      ...(segment && !overlaps(segment, this.focus) && { focus: null }),
+    });
+  }
+
+  showNow() {
+    params.set({ at: null, epoch: null, segment: null, ...(timeRange().isFixed && { range: null }) });
+  }
+
+  /** Return the sealed segments in view that have a backlog. Those that must drain first come first. */
+  findBacklogged() {
+    if (this.isPast || !this.backlogs) return [];
+
+    const { focus } = this;
+    const stored = (segment) => this.backlogs.segments.get(segment.segmentId);
+    const backlogged = this.lineage.segments.filter(
+      (segment) =>
+        !isActive(segment) &&
+        overlaps(segment, focus) &&
+        (stored(segment)?.blocking || stored(segment)?.msgBacklog > 0),
+    );
+    return backlogged.sort(
+      (a, b) => stored(a).blocked - stored(b).blocked || stored(b).blocking - stored(a).blocking,
+    );
   }
 
   /** Take a response of GET loadMap. */
   setLoadMap(map) {
-    this.#loadMap = timeRange().isFixed ? map : null;
+    this.#loadMap = map;
     this.#findPeaks();
     this.#update();
   }
@@ -109,12 +147,8 @@ export class TopologyView {
 
   /** Select a segment, and drop any filter that hides it. */
   select(segment) {
-    const epoch = segment.createdAtEpoch > this.defaultEpoch ? segment.createdAtEpoch : null;
-    params.set({
-      segment: segment.segmentId,
-      ...(segment.createdAtEpoch > this.epoch && { epoch }),
-      ...(!overlaps(segment, this.focus) && { focus: null }),
-    });
+    const firstTimeMs = segment.createdAtEpoch > this.defaultEpoch ? segment.createdAtMs : null;
+    this.showTime(segment.createdAtEpoch > this.epoch ? firstTimeMs : this.timeMs, segment);
   }
 
   /** Call `listener` now and after every change. */
@@ -133,13 +167,19 @@ export class TopologyView {
   }
 
   #findPeaks() {
-    this.peaks = this.#loadMap && peakLoads(this.#loadMap, this.lineage.segments);
+    const [map, { timeMs, epoch }, { segments }] = [this.#loadMap, this, this.lineage];
+    if (map && timeMs !== null) {
+      const active = segments.filter((segment) => wasActive(segment, epoch));
+      this.peaks = loadsAt(map, active, timeMs);
+    } else {
+      this.peaks = map && timeRange().isFixed ? peakLoads(map, segments) : null;
+    }
   }
 
   /** When a split or merge seals the selected segment, select what continues it. */
   #followSelection() {
     const { selected, locatedHash: hash } = this;
-    const isLive = params.get("epoch") === null && !timeRange().isFixed;
+    const isLive = this.timeMs === null && !timeRange().isFixed;
     if (!isLive || selected?.state !== "ACTIVE" || this.#layout.get(selected.segmentId)?.state === "ACTIVE")
       return;
     const heirs = topic.state.active.filter(
@@ -171,7 +211,7 @@ export class TopologyView {
   }
 }
 
-export async function loadBacklogs(segmentId) {
+async function loadBacklogs(segmentId) {
   const { segments, ...rest } = await api.get(topic.path("backlogs"), { segmentId });
   return { ...rest, segmentId, segments: new Map(segments.map((segment) => [segment.segmentId, segment])) };
 }

@@ -1,4 +1,4 @@
-/** A topic's segments tab. */
+/** The table of a topic's segments. It always shows the present. */
 
 import {
   bindFilters,
@@ -12,19 +12,14 @@ import {
   meter,
   params,
   pill,
-  poll,
-} from "../kit/index.js";
-import { bucketCount, canChangeLayout, layoutButtons } from "./dag/actions.js";
-import { isActive } from "./dag/lineage.js";
-import { currentLoads, loadTone, METRICS } from "./dag/load.js";
-import { formatConsumers, loadBacklogs } from "./dag/view.js";
-import { topic } from "./store.js";
+  timestamp,
+} from "../../kit/index.js";
+import { bucketCount, canChangeLayout, layoutButtons } from "./actions.js";
+import { isActive } from "./lineage.js";
+import { loadTone, METRICS } from "./load.js";
+import { formatConsumers } from "./view.js";
+import { topic } from "../store.js";
 
-const element = byId("segments");
-let loads, backlogs;
-
-const load = (segment) => loads.get(segment.segmentId);
-const stored = (segment) => backlogs?.segments.get(segment.segmentId);
 const numeric = (label, sort, value, formatValue) => ({
   label,
   sort,
@@ -32,6 +27,17 @@ const numeric = (label, sort, value, formatValue) => ({
   numeric: true,
   cell: (segment) => formatValue(value(segment)),
 });
+
+/** The history of pruned segments does not record their buckets. */
+const countBuckets = (segment) => (segment.state === "PRUNED" ? null : bucketCount(segment));
+
+/**
+ * @param {HTMLElement} element
+ * @param {import("./view.js").TopologyView} view
+ */
+export function mountTable(element, view) {
+const load = (segment) => view.loads.get(segment.segmentId);
+const stored = (segment) => view.backlogs?.segments.get(segment.segmentId);
 
 function loadCell(segment) {
   if (!load(segment)) return h("span", { class: "muted" }, isActive(segment) ? "Unknown" : "–");
@@ -46,6 +52,7 @@ function loadCell(segment) {
 }
 
 function stateCell(segment) {
+  if (segment.state === "PRUNED") return pill("Pruned");
   if (!isActive(segment)) return stored(segment)?.msgBacklog ? pill("Draining", "accent") : pill("Sealed");
   return stored(segment)?.blocked ? pill("Blocked", "warning") : pill("Active", "success");
 }
@@ -55,13 +62,15 @@ function consumersCell(segment) {
   return h("div", { class: "truncate", title: text }, text);
 }
 
-function matches({ segmentId, start, end, state }) {
-  const search = params.get("search", "").trim();
-  const hash = /^[\da-f]{4}$/i.test(search) ? parseInt(search, 16) : NaN;
-  return (
-    params.get("state", state) === state &&
-    (["", `${segmentId}`, `#${segmentId}`].includes(search) || (start <= hash && hash <= end))
-  );
+function segmentLink(segment) {
+  function onclick(event) {
+    if (event.ctrlKey || event.metaKey || event.shiftKey) return;
+    event.preventDefault();
+    view.select(segment);
+    /** @type {?SVGElement} */ (document.querySelector(".dag-node[aria-pressed=true]"))?.focus();
+  }
+  const { segmentId } = segment;
+  return h("a", { href: topic.url("overview", { segment: segmentId }), onclick }, `#${segmentId}`);
 }
 
 const table = localTable(element, {
@@ -77,18 +86,20 @@ const table = localTable(element, {
       text: "Search for a segment id, or a hash such as 8fff.",
     }),
   columns: [
-    {
-      label: "Segment",
-      sort: "segmentId",
-      cell: ({ segmentId }) =>
-        h("a", { href: topic.url("topology", { segment: segmentId }) }, `#${segmentId}`),
-    },
+    { label: "Segment", sort: "segmentId", cell: segmentLink },
     {
       label: "Hash range",
       sort: "start",
+      priority: 1,
       cell: (segment) => h("span", { class: "mono nowrap" }, format.hashRange(segment)),
     },
     { label: "State", sort: "state", cell: stateCell },
+    {
+      label: "Sealed",
+      sort: "sealedAtMs",
+      priority: 1,
+      cell: (segment) => (isActive(segment) ? "–" : timestamp(segment.sealedAtMs)),
+    },
     {
       label: "Load",
       sort: "load",
@@ -96,20 +107,21 @@ const table = localTable(element, {
       value: (segment) => load(segment)?.ratio ?? (isActive(segment) ? 0 : null),
       cell: loadCell,
     },
-    ...METRICS.map((metric) =>
-      numeric(
+    ...METRICS.map((metric, index) => ({
+      priority: index === 0 ? 1 : 2,
+      ...numeric(
         metric.label,
         metric.name,
         (segment) => load(segment) && (load(segment).rates[metric.name] ?? 0),
         (rate) => (rate === undefined ? "–" : `${metric.format(rate)}/s`),
       ),
-    ),
+    })),
     numeric("Backlog", "backlog", (segment) => stored(segment)?.msgBacklog, format.compact),
     ...(config.attached
       ? []
-      : [numeric("Storage", "storage", (segment) => stored(segment)?.storageSize, format.bytes)]),
-    numeric("Buckets", "buckets", bucketCount, format.number),
-    { label: "Consumers", cell: consumersCell },
+      : [{ ...numeric("Storage", "storage", (segment) => stored(segment)?.storageSize, format.bytes), priority: 1 }]),
+    { ...numeric("Buckets", "buckets", countBuckets, format.number), priority: 2 },
+    { label: "Consumers", priority: 2, cell: consumersCell },
     {
       label: "Actions",
       cell: (segment) =>
@@ -123,19 +135,16 @@ const table = localTable(element, {
   ],
 });
 
-function update() {
-  if (!topic.state) return;
-  loads = currentLoads(topic.state);
-  table.update([...topic.state.segments.values()]);
+view.subscribe(() => view.showsTable && table.update(view.lineage.segments));
 }
 
-topic.subscribe(update);
-const polling = poll({
-  element,
-  load: loadBacklogs,
-  show(loaded) {
-    backlogs = loaded;
-    update();
-  },
-});
-topic.gone.then(polling.stop);
+function matches({ segmentId, start, end, state }) {
+  const search = params.get("search", "").trim();
+  const hash = /^[\da-f]{4}$/i.test(search) ? parseInt(search, 16) : NaN;
+  const hasState = params.get("state") ? params.get("state") === state : state !== "PRUNED";
+  return (
+    hasState &&
+    (["", `${segmentId}`, `#${segmentId}`].includes(search) || (start <= hash && hash <= end))
+  );
+}
+
