@@ -9,7 +9,7 @@ from scalable.models import Decision, Operation, Schedule
 from scalable.services import limits, retention
 from scalable.services.cluster import AUTOSCALE_TASK
 from scalable.services.operations.requests import abort_operation, request_split
-from tests.support.rest.client import NAMESPACE, Rest, complete_operation
+from tests.support.rest.client import NAMESPACE, Rest
 from tests.support.scaling import evaluate_topic
 from tests.support.services.aged_topics import retained_ids, set_retention
 from tests.support.services.autoscale import COLD, HOT, finish, report, topic_with_policy
@@ -59,7 +59,8 @@ def test_aborted_attempt_is_not_the_reason(rest: Rest) -> None:
     abort_operation(name=topic.name, operation_id=attempt.operation_id, actor="someone else")
     assert explain(rest, 0)["operation"] is None
 
-    complete_operation(rest, f"{PATH}/merge/0/1")
+    rest.call("POST", f"{PATH}/merge/0/1", Prefer="respond-async")
+    finish(topic)
     for segment_id in (0, 1):
         found = explain(rest, segment_id)
         assert (found["operation"]["kind"], found["operation"]["actor"]) == ("MERGE", "admin")

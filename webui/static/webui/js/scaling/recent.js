@@ -9,7 +9,7 @@ import { describeOperation } from "./sentences.js";
 const MAX_TOPICS = 3;
 const PRUNED_SEGMENTS = 30;
 const INTERVAL_MS = 10_000;
-const VIEW = { focus: FULL_RANGE, maxLeaves: 6, generations: 3 };
+const VIEW = { focus: FULL_RANGE, pinned: [], maxRows: 8, maxColumns: 4 };
 const [NODE_WIDTH, NODE_HEIGHT, COLUMN_WIDTH, ROW_HEIGHT] = [46, 16, 68, 20];
 
 export function mountRecentScaling(element) {
@@ -93,7 +93,7 @@ function drawEdge({ from, to }) {
   const [y1, rise] = [from.row * ROW_HEIGHT, (to.row - from.row) * ROW_HEIGHT];
   const bend = COLUMN_WIDTH - NODE_WIDTH;
   // The straight part runs in the row of the narrower node, which no other node occupies.
-  const bendX = from.end - from.start < to.end - to.start ? x2 - bend : x1;
+  const bendX = from.generation > 0 && from.end - from.start < to.end - to.start ? x2 - bend : x1;
   return svg("path", {
     d: `M${x1},${y1} H${bendX} c${bend / 2},0 ${bend / 2},${rise} ${bend},${rise} H${x2}`,
   });

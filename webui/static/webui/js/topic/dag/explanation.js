@@ -45,7 +45,13 @@ function describeInputs({ selected, loads }) {
 
   const { decision, operations, policy } = topic.state.detail;
   const load = loads.get(selected.segmentId);
-  return JSON.stringify([selected.segmentId, decision?.id, operations.length, load && load.ratio > 1, policy]);
+  return JSON.stringify([
+    selected.segmentId,
+    decision?.id,
+    operations.length,
+    load && load.ratio > 1,
+    policy,
+  ]);
 }
 
 /** @param {Api.SegmentExplanation} explanation */
@@ -55,7 +61,8 @@ function describe({ operation, reason, obstacles }, view) {
 
   const { done, running } = VERBS[operation.kind];
   const actor = operation.actor === AUTOSCALER ? "the autoscaler" : operation.actor;
-  const title = operation.phase === "PLANNED" ? `${running} now, as requested by ${actor}` : `${done} by ${actor}`;
+  const title =
+    operation.phase === "PLANNED" ? `${running} now, as requested by ${actor}` : `${done} by ${actor}`;
   return section(title, reason ?? describeReason(operation), sealTime(view.selected));
 }
 
@@ -73,7 +80,11 @@ function describeUnrecorded({ lineage, selected }) {
     return section("Migrated from Pulsar", "The segment holds a partition of the original topic.");
 
   const verb = VERBS[origin?.toUpperCase()]?.done ?? "Sealed";
-  return section(verb, "Why and by whom is unknown. There is no record of the operation.", sealTime(selected));
+  return section(
+    verb,
+    "Why and by whom is unknown. There is no record of the operation.",
+    sealTime(selected),
+  );
 }
 
 /** @param {Api.SplitObstacle[]} obstacles */

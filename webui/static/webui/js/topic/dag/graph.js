@@ -74,7 +74,9 @@ export function mountGraph(element, view) {
       return nodeSize === SIZES.narrow ? NARROW_ROWS : Math.floor(roomPx / nodeSize.row);
     }
 
-    const leaves = lineage.segments.filter((segment) => wasActive(segment, epoch) && overlaps(segment, focus));
+    const leaves = lineage.segments.filter(
+      (segment) => wasActive(segment, epoch) && overlaps(segment, focus),
+    );
     const hasRoom = leaves.length <= MAX_REGULAR_LEAVES && leaves.length < rowsThatFit(SIZES.regular);
     size = widthPx < NARROW_PX ? SIZES.narrow : hasRoom ? SIZES.regular : SIZES.compact;
     layout = layOut(lineage, {

@@ -1,6 +1,16 @@
 /** The header of the segments' card: the counts, and the controls of the graph. */
 
-import { button, codeBlock, format, h, menu, openDialog, params, render, segmented } from "../../kit/index.js";
+import {
+  button,
+  codeBlock,
+  format,
+  h,
+  menu,
+  openDialog,
+  params,
+  render,
+  segmented,
+} from "../../kit/index.js";
 import { FULL_RANGE, wasActive } from "./lineage.js";
 import { OVERLAY_LABELS, overlayName } from "./overlays.js";
 
@@ -94,7 +104,12 @@ export function mountHeader(element, view, { graph, locator }) {
     const help = "The link restores the selection, overlay and time for anyone with access to the topic.";
     openDialog({
       title: "Share this view",
-      content: h("div", { class: "stack" }, h("p", { class: "muted" }, help), codeBlock(location.href, "link")),
+      content: h(
+        "div",
+        { class: "stack" },
+        h("p", { class: "muted" }, help),
+        codeBlock(location.href, "link"),
+      ),
     });
   }
 }

@@ -249,7 +249,8 @@ export function mountLoadMap(card, view) {
     const hash = Math.floor((offsetY / size.height) * HASHES);
     const covers = ({ start, end }) => start <= hash && hash <= end;
     const segment = view.lineage.segments.findLast((each) => covers(each) && each.createdAtMs <= timeMs);
-    if (isNow) return { segment, timeMs: null, time: "now", ratio: view.loads.get(segment?.segmentId)?.ratio };
+    if (isNow)
+      return { segment, timeMs: null, time: "now", ratio: view.loads.get(segment?.segmentId)?.ratio };
     const row = history.rows.find(
       (each) => covers(each.hashRange) && each.fromMs <= timeMs && timeMs <= each.toMs,
     );

@@ -99,7 +99,9 @@ function describe(node, { value, note, brief, isBlocking }) {
     ancestor: [name, format.hashRange(node), members[0].state.toLowerCase(), brief],
     leaf: [name, format.hashRange(node), value, note],
   };
-  return [...parts[kind], isBlocking && kind === "ancestor" && "holds up its children"].filter(Boolean).join(", ");
+  return [...parts[kind], isBlocking && kind === "ancestor" && "holds up its children"]
+    .filter(Boolean)
+    .join(", ");
 }
 
 /** @param {object} node @param {import("./overlays.js").Reading} reading */
@@ -157,7 +159,12 @@ const baseline = (size) => size.node / 2 + 4;
 function smallLine({ kind, members }, { isBlocking }, size) {
   const [y, hasRoom] = [baseline(size), size !== SIZES.narrow];
   if (kind === "folded")
-    return label(6, y, "strong", hasRoom ? `${format.number(members.length)} earlier…` : `+${members.length}`);
+    return label(
+      6,
+      y,
+      "strong",
+      hasRoom ? `${format.number(members.length)} earlier…` : `+${members.length}`,
+    );
   return [
     label(6, y, "strong", `#${members[0].segmentId}`),
     hasRoom && label(size.ancestor - 8, y, "end", isBlocking ? "blocking" : members[0].state.toLowerCase()),
