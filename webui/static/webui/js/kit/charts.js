@@ -66,7 +66,7 @@ export function kpi({ label, value, note, trend = [], tone }) {
     { class: "card kpi", key: label },
     h("p", { class: "muted small" }, label),
     h("div", { class: "row nowrap" }, h("strong", {}, value), sparkline(trend, tone)),
-    h("p", { class: "muted small" }, note),
+    h("p", { class: "muted small", title: typeof note === "string" ? note : null }, note),
   );
 }
 

@@ -14,7 +14,7 @@ const NARROW_ROWS = 14;
 const FULL_SIZE_ROWS = 66;
 const MAX_REGULAR_LEAVES = 12;
 const MIN_HEIGHT_PX = 300;
-const WINDOW_MARGIN_PX = 6;
+const WINDOW_MARGIN_PX = 8;
 
 /**
  * @param {HTMLElement} element
@@ -125,7 +125,7 @@ export function mountGraph(element, view) {
     render(
       note,
       hidden.length > 0 && [
-        `Folded: ${format.count(hidden.length, "more sealed segment")} with a backlog. `,
+        `Folded or grouped: ${format.count(hidden.length, "more sealed segment")} with a backlog. `,
         h("a", { href }, "List them"),
       ],
     );

@@ -176,11 +176,11 @@ function wideLine(node, reading, size) {
   const [y, right, hasRoom] = [baseline(size), size.leaf - PADDING, size !== SIZES.narrow];
   const isGroup = node.kind === "group";
   const name = isGroup ? format.count(node.members.length, "segment") : wideName(node);
-  const left = hasRoom ? 164 : isGroup ? 100 : 50;
+  const left = hasRoom ? 168 : isGroup ? 100 : 50;
   const hasMeter = fill !== undefined && (hasRoom || !isGroup);
   return [
     label(PADDING, y, "strong", name),
-    hasRoom && label(94, y, "", format.hashRange(node)),
+    hasRoom && label(92, y, "", format.hashRange(node)),
     hasMeter && meter(reading, left, size.node / 2 - 3, size.leaf - left - NOTE_WIDTH),
     label(right, y, "end", shorten(note || value, Math.floor((right - left) / CHARACTER_WIDTH))),
   ];
