@@ -4,6 +4,6 @@ from django.db import migrations, models
 
 
 class Migration(migrations.Migration):
-    dependencies = [("scalable", "0099_topic_verdicts")]
+    dependencies = [("scalable", "0100_subscription_pauses")]
 
     operations = [migrations.AddField("operation", "explanation", models.TextField(null=True))]
