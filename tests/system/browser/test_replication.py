@@ -100,6 +100,7 @@ async def test_manage_replication(console: Console) -> None:
     await expect(dialog).not_to_contain_text(console.node.admin_token)
 
     await console.open("/topics/public/default/orders/subscriptions?subscription=billing")
+    await page.locator("#subscription-header").get_by_role("button", name="More").click()
     await page.get_by_role("button", name="Replication…").click()
     await dialog.get_by_label("Replicated").check()
     await submit()

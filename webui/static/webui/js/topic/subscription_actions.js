@@ -10,6 +10,7 @@ import {
   format,
   h,
   mergeItems,
+  menu,
   pageUrl,
   params,
   pill,
@@ -158,9 +159,6 @@ export function subscriptionButtons({ name, type, exclusive }, replication) {
       replication?.replicated && pill("Replicated", "accent"),
       replication?.standby && pill(`Standby of ${replication.activePeer}`, "accent"),
       replication?.conflict && pill("Replication conflict", "danger"),
-      replication &&
-        type !== "CHECKPOINT" &&
-        button("Replication…", { icon: "globe", onclick: () => openReplication(name, replication) }),
     ),
     type === "STREAM" &&
       button(exclusive ? "Share segments…" : "Make exclusive…", {
@@ -177,6 +175,11 @@ export function subscriptionButtons({ name, type, exclusive }, replication) {
       variant: "danger",
       onclick: () => openDelete(name),
     }),
+    replication &&
+      type !== "CHECKPOINT" &&
+      menu("More", [
+        button("Replication…", { icon: "globe", onclick: () => openReplication(name, replication) }),
+      ]),
   ];
 }
 
