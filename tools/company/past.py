@@ -3,8 +3,11 @@
 import json
 import random
 from datetime import date, datetime, timedelta
+from uuid import uuid4
 
 from scalable.client import Admin
+from scalable.domain.autoscale.decision import COLD_RULE, Margin
+from scalable.domain.autoscale.sentences import describe_trigger
 from scalable.domain.capacity import (
     CLUSTER_KINDS,
     HISTORY_DAYS,
@@ -16,7 +19,11 @@ from scalable.domain.capacity import (
     build_report,
 )
 from scalable.domain.names import TopicName
+from scalable.domain.operations import OperationKind, Outcome, Phase
+from scalable.domain.segments import LayoutChange, PlannedSegment
+from scalable.metadata.autoscale import AUTOSCALER
 from scalable.metadata.clock import database_now, milliseconds
+from scalable.metadata.topics import TopicRecord
 from scalable.models import Namespace, Operation, Segment, Tenant, Topic
 from scalable.services import capacity, reports
 from scalable.wire.load import MAX_REPORTED_ROLLUPS, ROLLUP_PARTS
@@ -47,6 +54,7 @@ def age_old_topic(admin: Admin) -> None:
         segments=OLD_TOPIC_RETAINED_SEGMENTS,
         make_value=lambda _key, _number: json.dumps(plan.make_event(plan.OLD_TOPIC)[1]).encode(),
     )
+    _record_operations(old.topic)
     segments = Segment.objects.filter(topic_id=old.topic.incarnation)
 
     for _ in range(MANUAL_SPLITS):
@@ -63,6 +71,39 @@ def age_old_topic(admin: Admin) -> None:
         segments.filter(sealed_epoch=epoch).update(sealed_at=at)
         Operation.objects.filter(topic_id=old.topic.incarnation, epoch=epoch).update(
             created_at=at, finished_at=at
+        )
+
+
+def _record_operations(topic: TopicRecord) -> None:
+    """Attribute the generated changes to the autoscaler. Their times are set later."""
+    segments, now = topic.layout.segments.values(), database_now()
+    for epoch in range(1, topic.epoch + 1):
+        parent_ids = tuple(segment.segment_id for segment in segments if segment.sealed_epoch == epoch)
+        children = tuple(
+            PlannedSegment(segment.segment_id, segment.hash_range)
+            for segment in segments
+            if segment.created_epoch == epoch
+        )
+        if len(children) > 1:
+            kind, rule, rate, threshold = OperationKind.SPLIT, "msgRateIn", random.uniform(11e3, 16e3), 10_000
+        else:
+            kind, rule, rate, threshold = OperationKind.MERGE, COLD_RULE, random.uniform(200, 900), 1_000
+        fired = Margin(rule, "msgRateIn", parent_ids, rate, threshold)
+
+        Operation.objects.create(
+            id=uuid4(),
+            topic_id=topic.incarnation,
+            kind=kind.value,
+            plan=LayoutChange(kind, parent_ids, children).to_json(),
+            phase=Phase.NOTIFIED.value,
+            outcome=Outcome.SUCCEEDED.value,
+            actor=AUTOSCALER,
+            reason=rule,
+            explanation=" ".join(describe_trigger(fired.to_json())),
+            epoch=epoch,
+            attempts=1,
+            created_at=now,
+            finished_at=now,
         )
 
 

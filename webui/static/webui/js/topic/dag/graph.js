@@ -13,7 +13,9 @@ const NARROW_ROWS = 14;
 /** Enough for a node for each of 64 active segments. */
 const FULL_SIZE_ROWS = 66;
 const MAX_REGULAR_LEAVES = 12;
-const MIN_HEIGHT_PX = 300;
+/** A small graph gets this much height if the window has it, which leaves room for its earlier layouts. */
+const USUAL_HEIGHT_PX = 300;
+const MIN_HEIGHT_PX = 210;
 const WINDOW_MARGIN_PX = 8;
 
 /**
@@ -49,23 +51,29 @@ export function mountGraph(element, view) {
     const keepsHeight = view.timeMs !== null && drawn?.widthPx === widthPx;
     const fixedHeightPx = keepsHeight ? drawn.heightPx : null;
     const backlogged = view.findBacklogged();
-    arrange(widthPx, fixedHeightPx, backlogged);
+    const roomPx = measureRoom();
+    arrange({ widthPx, roomPx, fixedHeightPx }, backlogged);
 
     const content = layoutSize(layout, size);
-    drawn = { widthPx, heightPx: fixedHeightPx ?? Math.max(content.height, MIN_HEIGHT_PX) };
-    frame.style.height = `${drawn.heightPx}px`;
+    const heightPx = fixedHeightPx ?? Math.max(content.height, Math.min(roomPx, USUAL_HEIGHT_PX));
+    drawn = { widthPx, heightPx };
+    frame.style.height = `${heightPx}px`;
     scene.setAttribute("width", content.width);
     scene.setAttribute("height", content.height);
     drawScene();
     drawNote(backlogged);
   }
 
+  /** Return the height between the graph's top and the bottom of a window that is not scrolled. */
+  function measureRoom() {
+    const topPx = frame.getBoundingClientRect().top + scrollY;
+    return Math.max(MIN_HEIGHT_PX, document.documentElement.clientHeight - topPx - WINDOW_MARGIN_PX);
+  }
+
   /** Choose the size of the nodes, and fold the graph to the room that there is. */
-  function arrange(widthPx, fixedHeightPx, backlogged) {
+  function arrange({ widthPx, roomPx, fixedHeightPx }, backlogged) {
     const { lineage, epoch, focus, selected } = view;
     const isFullSize = params.get("size") === "full";
-    const topPx = frame.getBoundingClientRect().top + scrollY;
-    const roomPx = Math.max(MIN_HEIGHT_PX, document.documentElement.clientHeight - topPx - WINDOW_MARGIN_PX);
 
     function rowsThatFit(nodeSize) {
       if (fixedHeightPx) return Math.floor(fixedHeightPx / nodeSize.row);
