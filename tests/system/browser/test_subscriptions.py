@@ -38,6 +38,15 @@ async def test_backlog_and_blocked_segments_update(console: Console) -> None:
     await expect(page.locator("#leader")).to_have_text("No leader is needed until a consumer connects")
     await console.check_accessibility()
 
+    console.call("POST", f"{ORDERS}/quota", {"messageTtlSeconds": 7_200})
+    await page.get_by_role("button", name="Pause…").click()
+    await expect(dialog).to_contain_text("TTL deletes unread messages in about")
+    await dialog.get_by_label("End the pause").select_option(label="In 1 hour")
+    await expect(dialog).to_contain_text("No TTL or quota is reached")
+    await dialog.locator("[type=submit]").click()
+    await expect(page.locator("#subscriptions")).to_contain_text("Paused")
+    await expect(page.locator("#subscription-problem")).to_contain_text(re.compile("Paused by .* until"))
+
     for action, before, after, state in (
         ("Skip…", 40, 39, "Blocked until #0 drains (39 messages)"),
         ("Clear backlog…", 39, 0, "Drained"),
@@ -49,6 +58,10 @@ async def test_backlog_and_blocked_segments_update(console: Console) -> None:
         await dialog.locator("[type=submit]").press("Enter")
         await expect(dialog).to_be_hidden()
         await expect(page.locator("#drain-state")).to_contain_text(state)
+
+    await page.get_by_role("button", name="Resume…").click()
+    await dialog.locator("[type=submit]").click()
+    await expect(page.get_by_role("button", name="Pause…")).to_be_visible()
 
     await page.get_by_role("button", name="Roles…").click()
     await dialog.get_by_label("Roles", exact=True).fill("billing-app, user:ada")

@@ -10,6 +10,8 @@ export const subscriptionUrl = ({ topic, name }) => topicUrl(topic, "subscriptio
 export const subscriptionKey = ({ topic, name }) => `${topic}/${name}`;
 /** Whether the subscription holds the backlog for a peer. */
 export const isReserved = (name) => name.startsWith("__replication.");
+/** Whether the subscription is one of the server's own, which belong to no application. */
+export const isInternal = (name) => isReserved(name) || name.startsWith("dlq-redrive-");
 export const typeLabel = ({ type, exclusive }) => (exclusive ? "Exclusive stream" : TYPES[type]);
 export const lagLabel = ({ lagMs, lagging }) =>
   lagging ? pill(format.duration(lagMs), "warning") : format.duration(lagMs);
@@ -27,7 +29,22 @@ function clearsIn({ lagging, clearsInSeconds }) {
   return clearsInSeconds === null ? "No estimate" : `about ${format.duration(clearsInSeconds * 1000)}`;
 }
 
+/** @param {Api.Pause} pause */
+export function describePause({ sinceMs, untilMs, by }) {
+  const end = untilMs ? `until ${format.period(untilMs)} (${format.relative(untilMs)})` : "without an end";
+  return `Paused by ${by} since ${format.period(sinceMs)}, ${end}.`;
+}
+
+/** The lag of a pause is intended, but other problems still matter. @param {Api.SubscriptionSummary} row */
+function pauseStatus(row) {
+  const { pause, problem } = row;
+  const element = pill("Paused", problem?.details.cause === "paused" ? "warning" : "accent");
+  element.title = describePause(pause);
+  return [element, problem && problem.kind !== "lag" && [" ", statusPill(row)]];
+}
+
 function status(row) {
+  if (row.pause) return pauseStatus(row);
   if (row.problem) return statusPill(row);
   if (row.standby) return statusPill(row) ?? pill("Standby", "accent");
   if (row.msgBacklog === null) return pill("Not measured yet");

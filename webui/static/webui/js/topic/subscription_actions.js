@@ -17,6 +17,7 @@ import {
 } from "../kit/index.js";
 import { peerWarning } from "../replication/shared_progress.js";
 import { isReserved } from "../stats/subscriptions.js";
+import { pauseButton } from "../subscriptions/pause.js";
 import { topic } from "./store.js";
 
 const MAX_PREVIEWED_SEGMENTS = 8;
@@ -144,7 +145,8 @@ export function openCreateSubscription(exists) {
   });
 }
 
-export function subscriptionButtons({ name, type, exclusive }, replication) {
+export function subscriptionButtons(subscription, replication) {
+  const { name, type, exclusive } = subscription;
   if (isReserved(name)) return button("Manage replication", { icon: "globe", href: pageUrl("replication") });
   /** @type {import("../kit/components.js").ButtonOptions} */
   const move = {
@@ -166,6 +168,7 @@ export function subscriptionButtons({ name, type, exclusive }, replication) {
         icon: "columns-3",
         onclick: () => openSetExclusive(topic.name, name, !exclusive),
       }),
+    pauseButton(subscription),
     button("Reset…", { ...move, icon: "rotate-ccw", onclick: () => openReset(name) }),
     button("Skip…", { ...move, icon: "skip-forward", onclick: () => openSkip(name) }),
     button("Clear backlog…", { ...move, icon: "eraser", onclick: () => openClear(name) }),

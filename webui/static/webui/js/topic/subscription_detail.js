@@ -15,9 +15,11 @@ import {
   poll,
   render,
   timeChart,
+  timestamp,
 } from "../kit/index.js";
 import { HISTORY_INTERVAL_MS, loadHistory, timeAxis, withTimes } from "../stats/history.js";
 import { isReserved, jobLabel, lastSeen, typeLabel } from "../stats/subscriptions.js";
+import { pauseBanner } from "../subscriptions/pause.js";
 import { watchAnnotations } from "./annotations.js";
 import { showBlockedKeys } from "./blocked_keys.js";
 import { consumerLink, hashShare, showKeyRanges } from "./key_ranges.js";
@@ -72,14 +74,18 @@ const consumers = localTable(byId("consumers"), {
         title: "Standby",
         text: "Its consumers run, or last ran, on a peer.",
       });
+    const seenAtMs = shownSummary?.consumersLastSeenAtMs;
     return emptyState({
       icon: "unplug",
       title: params.get("consumer") ? "This consumer is not connected" : "No consumers connected",
-      actions: !config.attached && button("View code samples", { href: topic.url("connect") }),
+      text: seenAtMs && ["The last one was seen ", timestamp(seenAtMs), "."],
+      actions: !config.attached && !seenAtMs && button("View code samples", { href: topic.url("connect") }),
     });
   },
 });
 let shownKey;
+let shownSummary;
+let shownReplication;
 let shownStats;
 let problem;
 let isStandby;
@@ -136,13 +142,32 @@ function showHistory(history) {
   backlogChart.update([{ label, points: withTimes(history, msgBacklog) }], timeAxis(history));
 }
 
+function showHeader() {
+  render(
+    byId("subscription-header"),
+    h("h2", { class: "truncate" }, shownSummary.name),
+    pill(typeLabel(shownSummary)),
+    h("span", { class: "grow" }),
+    h("div", { class: "row" }, !config.attached && subscriptionButtons(shownSummary, shownReplication)),
+  );
+}
+
+function showReplication(replication) {
+  shownReplication = replication;
+  showHeader();
+}
+
 /** Show the subscription with this summary and keep it up to date. Without a summary, hide the detail. */
 export function showSubscription(summary) {
   const key = summary && `${typeLabel(summary)} ${summary.name}`;
   problem = summary?.problem;
   job = summary?.job;
   isStandby = summary?.standby;
-  render(byId("subscription-problem"), problem && problemBanner(problem));
+  shownSummary = summary;
+  if (key !== shownKey) shownReplication = undefined;
+
+  render(byId("subscription-problem"), summary && pauseBanner(summary), problem && problemBanner(problem));
+  if (summary) showHeader();
   if (key === shownKey) {
     if (shownStats) showStats(summary.name, shownStats);
     return;
@@ -154,15 +179,6 @@ export function showSubscription(summary) {
   byId("selection").hidden = !summary;
   if (!summary) return;
   const { name } = summary;
-  const showHeader = (replication) =>
-    render(
-      byId("subscription-header"),
-      h("h2", { class: "truncate" }, name),
-      pill(typeLabel(summary)),
-      h("span", { class: "grow" }),
-      h("div", { class: "row" }, !config.attached && subscriptionButtons(summary, replication)),
-    );
-  showHeader();
   render(byId("subscription-roles"));
   polls = [
     poll({
@@ -179,5 +195,7 @@ export function showSubscription(summary) {
     }),
   ];
   if (!isReserved(name) && !config.attached)
-    polls.push(poll({ load: () => api.get(topic.subscriptionPath(name, "replication")), show: showHeader }));
+    polls.push(
+      poll({ load: () => api.get(topic.subscriptionPath(name, "replication")), show: showReplication }),
+    );
 }

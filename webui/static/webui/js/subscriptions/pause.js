@@ -1,0 +1,213 @@
+/** Pause and resume subscriptions: the dialogs for one, the actions for several, and the state of a pause. */
+
+import { actionDialog, api, banner, button, format, h } from "../kit/index.js";
+import { describePause, isInternal, jobLabel } from "../stats/subscriptions.js";
+
+const MINUTE_MS = 60_000;
+const PAUSE_EFFECT = "Consumers stay connected, and can finish the messages that they already have.";
+const ENDS = {
+  resume: "When I resume it",
+  15: "In 15 minutes",
+  60: "In 1 hour",
+  240: "In 4 hours",
+  1440: "In 24 hours",
+  time: "At a date and time",
+};
+/** A few words for a row of a list, and a sentence for all such rows. */
+const WARNINGS = {
+  messages_expire: ["messages expire", "A message TTL would delete unread messages"],
+  messages_dropped: ["messages are dropped", "A quota would drop unread messages"],
+  producers_rejected: ["producers are rejected", "A quota would reject producers"],
+  not_retained: ["messages are not retained", "Retention could delete unread messages"],
+  local: ["peers continue", "Consumers on peers would continue"],
+};
+
+/** Return the fields of one dialog. `pauseEnd` reads their values. @param {?number} [untilMs] */
+function pauseFields(untilMs) {
+  return [
+    {
+      name: "end",
+      label: "End the pause",
+      type: "select",
+      options: ENDS,
+      value: untilMs ? "time" : "resume",
+    },
+    {
+      name: "untilMs",
+      label: "Time",
+      type: "datetime-local",
+      step: 1,
+      max: "9999-01-01T00:00",
+      required: true,
+      value: format.inputTime(untilMs ?? Date.now() + 60 * MINUTE_MS),
+      help: `In the time zone ${format.timeZone()}.`,
+      when: ({ end }) => end === "time",
+      parse: (text) => format.parseInputTime(text),
+    },
+  ];
+}
+
+function pauseEnd({ end, untilMs }) {
+  if (end === "resume") return null;
+  return end === "time" ? untilMs : Date.now() + Number(end) * MINUTE_MS;
+}
+
+/** @param {Api.SubscriptionSummary} subscription @returns {import("../kit/api.js").Request} */
+const pauseRequest = ({ topic, name }, values, preview = undefined) => ({
+  method: "POST",
+  path: api.subscriptionPath(topic, name, "pause"),
+  query: { untilMs: pauseEnd(values), preview },
+});
+
+/** @param {Api.SubscriptionSummary} subscription @returns {import("../kit/api.js").Request} */
+const resumeRequest = ({ topic, name }) => ({
+  method: "POST",
+  path: api.subscriptionPath(topic, name, "resume"),
+});
+
+/** @param {Api.SubscriptionSummary} subscription @returns {Promise<Api.PausePreview>} */
+const previewPause = (subscription, values) => api.send(pauseRequest(subscription, values, true));
+
+/** Say what keeps a subscription from being paused, if anything. @param {Api.SubscriptionSummary} row */
+const findObstacle = ({ name, job, consumerCount }) =>
+  (isInternal(name) && "reserved") || (job && consumerCount === 0 && jobLabel(job));
+
+// One subscription
+
+/** @param {Api.SubscriptionSummary} subscription */
+function openPause(subscription) {
+  const { topic, name, pause } = subscription;
+
+  function cli(values) {
+    const command = ["subscriptions", "pause", topic, "--subscription", name];
+    if (values.end === "resume") return command;
+    if (values.end === "time") return [...command, "--until", new Date(values.untilMs).toISOString()];
+    return [...command, "--for", `${values.end}m`];
+  }
+
+  async function preview(values) {
+    const { warnings } = await previewPause(subscription, values);
+    if (warnings.length === 0) return h("p", {}, "No TTL or quota is reached at the current rate.");
+    return warnings.map(({ code, message }) =>
+      banner({ tone: code === "local" ? "accent" : "warning", text: message }),
+    );
+  }
+
+  actionDialog({
+    title: pause ? "Change the end of the pause" : "Pause subscription",
+    submitLabel: pause ? "Save" : "Pause",
+    permission: "consume",
+    description: !pause && `Subscription ${name} will receive no more messages. ${PAUSE_EFFECT}`,
+    fields: pauseFields(pause?.untilMs),
+    request: (values) => pauseRequest(subscription, values),
+    preview,
+    cli,
+    successMessage: pause ? `Saved the pause of ${name}.` : `Paused ${name}.`,
+  });
+}
+
+/** @param {Api.SubscriptionSummary} subscription */
+function openResume(subscription) {
+  const { topic, name, msgBacklog } = subscription;
+  const backlog = msgBacklog ? `, starting with its backlog of ${format.count(msgBacklog, "message")}` : "";
+  actionDialog({
+    title: "Resume subscription",
+    submitLabel: "Resume",
+    permission: "consume",
+    description: `Subscription ${name} will receive messages again${backlog}.`,
+    request: () => resumeRequest(subscription),
+    cli: () => ["subscriptions", "resume", topic, "--subscription", name],
+    successMessage: `Resumed ${name}.`,
+  });
+}
+
+/** A paused subscription has its buttons in `pauseBanner`. @param {Api.SubscriptionSummary} subscription */
+export function pauseButton(subscription) {
+  if (subscription.pause || isInternal(subscription.name)) return null;
+  const job = findObstacle(subscription);
+  return button("Pause…", {
+    key: "pause",
+    permission: "consume",
+    icon: "pause",
+    disabledReason: job && `A ${job} reads the topic by itself. Stop the job instead.`,
+    onclick: () => openPause(subscription),
+  });
+}
+
+/** @param {Api.SubscriptionSummary} subscription */
+export function pauseBanner(subscription) {
+  if (!subscription.pause) return null;
+  return banner({
+    title: `${subscription.name} is paused, so its consumers receive no messages.`,
+    text: describePause(subscription.pause),
+    actions: h(
+      "div",
+      { class: "row" },
+      button(subscription.pause.untilMs ? "Change end…" : "Set an end…", {
+        permission: "consume",
+        onclick: () => openPause(subscription),
+      }),
+      button("Resume…", {
+        permission: "consume",
+        icon: "play",
+        variant: "primary",
+        onclick: () => openResume(subscription),
+      }),
+    ),
+  });
+}
+
+// Several subscriptions
+
+/** @param {Api.SubscriptionSummary} subscription */
+async function previewRow(subscription, values) {
+  const { warnings } = await previewPause(subscription, values);
+  const codes = [...new Set(warnings.map((warning) => warning.code))];
+  return { note: codes.map((code) => WARNINGS[code][0]).join(" · "), codes };
+}
+
+async function summarizePauses(subscriptions, _values, previews) {
+  const byCode = Map.groupBy(
+    [...previews.values()].flatMap((preview) => preview.codes),
+    (code) => code,
+  );
+  const refused = subscriptions.length - previews.size;
+  return [
+    byCode.size === 0 && h("p", {}, "No TTL or quota is reached at the current rates."),
+    [...byCode].map(([code, rows]) =>
+      banner({
+        tone: code === "local" ? "accent" : "warning",
+        text: `${WARNINGS[code][1]} on ${format.count(rows.length, "topic")}.`,
+      }),
+    ),
+    refused > 0 &&
+      h("p", {}, `The server will refuse ${format.count(refused, "subscription")}. See the list.`),
+  ];
+}
+
+/** @type {import("../kit/bulk.js").BulkAction} */
+export const pauseAction = {
+  label: "Pause",
+  icon: "pause",
+  permission: "consume",
+  description: `These subscriptions will receive no more messages. ${PAUSE_EFFECT}`,
+  get fields() {
+    return pauseFields();
+  },
+  keepsSelection: true,
+  skipReason: findObstacle,
+  request: (subscription, values) => pauseRequest(subscription, values),
+  previewRow,
+  preview: summarizePauses,
+};
+
+/** @type {import("../kit/bulk.js").BulkAction} */
+export const resumeAction = {
+  label: "Resume",
+  icon: "play",
+  permission: "consume",
+  description: "These subscriptions will receive messages again, starting with their backlogs.",
+  keepsSelection: true,
+  skipReason: findObstacle,
+  request: resumeRequest,
+};
