@@ -12,6 +12,7 @@ from scalable.domain.errors import (
     SubscriptionForbidden,
     SubscriptionNotFound,
     SubscriptionNotPausable,
+    SubscriptionReserved,
     TopicNotFound,
     UpgradeIncomplete,
 )
@@ -36,7 +37,7 @@ class PauseQuery(Query):
 @api.post(
     f"{SUBSCRIPTION}/pause",
     Permission.CONSUME,
-    errors=[*ERRORS, SubscriptionNotPausable, UpgradeIncomplete, PauseUnconfirmed],
+    errors=[*ERRORS, SubscriptionNotPausable, SubscriptionReserved, UpgradeIncomplete, PauseUnconfirmed],
     audit="subscription.pause",
 )
 def pause_subscription(

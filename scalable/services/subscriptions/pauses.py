@@ -7,7 +7,7 @@ from scalable import events
 from scalable.domain.access import SYSTEM_TENANT, Subject
 from scalable.domain.errors import InvalidParameter, SubscriptionNotFound, SubscriptionNotPausable
 from scalable.domain.names import TopicName, validate_part
-from scalable.domain.replication import is_reserved
+from scalable.domain.replication import reject_reserved
 from scalable.domain.subscriptions.dead_letters import REDRIVE_PREFIX
 from scalable.metadata import pauses, subscriptions
 from scalable.metadata.clock import database_now, milliseconds
@@ -47,7 +47,7 @@ def check_pause(
     """Return the subscription if `pause` would accept the request.
 
     Raises TopicNotFound, InvalidName, SubscriptionNotFound, SubscriptionForbidden, SubscriptionNotPausable,
-    InvalidParameter or UpgradeIncomplete.
+    SubscriptionReserved, InvalidParameter or UpgradeIncomplete.
     """
     found = _find(name, subscription)
     _check(name, found, until_ms, subject)
@@ -63,7 +63,7 @@ def is_confirmed(version: int) -> bool:
 def resume(*, name: TopicName, subscription: str, subject: Subject) -> None:
     """End a subscription's pause, if it has one.
 
-    Raises TopicNotFound, InvalidName, SubscriptionNotFound or SubscriptionForbidden.
+    Raises TopicNotFound, InvalidName, SubscriptionNotFound, SubscriptionReserved or SubscriptionForbidden.
     """
     locked = subscriptions.lock(_find(name, subscription).subscription_id)
     roles.require(subject, name, locked)
@@ -78,7 +78,7 @@ def remove_ended() -> None:
 
 
 def _find(name: TopicName, subscription: str) -> SubscriptionRecord:
-    validate_part(subscription, "subscription")
+    reject_reserved(validate_part(subscription, "subscription"))
     found = subscriptions.find(subscriptions.get_incarnation(name), subscription)
     if found is None:
         raise SubscriptionNotFound(subscription=subscription)
@@ -95,9 +95,7 @@ def _check(name: TopicName, subscription: SubscriptionRecord, until_ms: int | No
 
 def _require_pausable(name: TopicName, subscription: SubscriptionRecord) -> None:
     """Refuse the subscriptions whose messages are not read by consumers, and so would go on flowing."""
-    if is_reserved(subscription.name):
-        problem, remedy = "it is reserved for replication", "Pause the replication link instead."
-    elif subscription.name.startswith(REDRIVE_PREFIX) or name.tenant == SYSTEM_TENANT:
+    if subscription.name.startswith(REDRIVE_PREFIX) or name.tenant == SYSTEM_TENANT:
         problem, remedy = "it is reserved for the server", "Pause the subscription of an application."
     elif engine := subscriptions.find_job_engine(subscription.subscription_id):
         problem = f"a {engine.title()} job holds it, and reads the topic by itself"

@@ -224,6 +224,7 @@ def test_populate_covers_every_topic_table() -> None:
     unrelated_tables |= {"scalable_heartbeat", "scalable_process", "scalable_schedule", "scalable_loginlink"}
     unrelated_tables |= {"scalable_loadprogress", "scalable_mappedrole", "scalable_externalprofile"}
     unrelated_tables |= {"scalable_tokencutoff", "scalable_reporterlease", "scalable_loadgap"}
+    unrelated_tables.add("scalable_pauseversion")
     unrelated_tables |= {"scalable_webhook", "scalable_announcedproblem", "scalable_webhookdelivery"}
     unrelated_tables |= {"scalable_topicmigration", "scalable_migrationpage"}  # They precede their topic.
     unrelated_tables |= {"scalable_attachedcluster", "scalable_attachedtopic"}  # The poller deletes these.
