@@ -96,6 +96,7 @@ function describeState(range, stats, details, job) {
   }
   const note = nextOwner && `moving to ${nextOwner}`;
   if (msgBacklog === range.msgPending) return { state: "Caught up", tone: "success", note: note || pending };
+  if (stats.pause) return { state: "Paused", tone: "", note };
   if (!owner && !stats.segments[segmentId]?.consumerCount)
     return { state: job ? "Waiting for the job" : "Waiting for a consumer", tone: "" };
   const isCause =
