@@ -23,7 +23,9 @@ from scalable.services import (
 )
 from scalable.services.attached import poller
 from scalable.services.autoscale import evaluate as autoscaler
+from scalable.services.diagnosis import history as problem_history
 from scalable.services.diagnosis import runs as diagnosis
+from scalable.services.diagnosis import silences
 from scalable.services.messages import appends
 from scalable.services.migration import runner as migrations
 from scalable.services.operations import executor
@@ -246,8 +248,10 @@ def roll_up_load_history() -> None:
 @skip_if_running
 @periodic
 def delete_expired_audit_events() -> None:
-    """Delete audit events that are past their retention period."""
+    """Delete the audit events, ended problems and silences that are past their retention period."""
     audit.delete_expired()
+    problem_history.delete_expired()
+    silences.delete_ended()
 
 
 @shared_task

@@ -30,6 +30,7 @@ class Move:
 SIDEBAR = {
     "": (
         Page("overview", "Overview", "layout-dashboard", has_time_range=True),
+        Page("problems", "Problems", "triangle-alert", has_time_range=True, needs_topics=False),
         Page("topics", "Topics", "layers"),
         Page("subscriptions", "Subscriptions", "users"),
         Page("transactions", "Transactions", "git-commit-horizontal"),

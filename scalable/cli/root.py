@@ -23,12 +23,14 @@ from scalable.cli.commands import (
     migration,
     namespaces,
     operations,
+    problem_history,
     produce,
     replication,
     reports,
     schemas,
     segments,
     settings,
+    silences,
     stats,
     subscriptions,
     topics,
@@ -155,6 +157,8 @@ command.add_command(cluster.nodes)
 command.add_command(stats.stats)
 command.add_command(diagnosis.problems)
 command.add_command(diagnosis.thresholds)
+command.add_command(problem_history.history)
+command.add_command(silences.silences)
 command.add_command(messages.producers)
 command.add_command(schemas.schemas)
 command.add_command(operations.operations)

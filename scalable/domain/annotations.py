@@ -9,8 +9,19 @@ from typing import Literal, NamedTuple, Protocol
 from scalable.domain.autoscale.decision import GuardCode
 from scalable.domain.autoscale.policy import AutoScalePolicy
 from scalable.domain.keyspace import HashRange
+from scalable.domain.problem_history import EndedProblem
 
-Kind = Literal["SPLIT", "MERGE", "REBUCKET", "POLICY", "WINDOW", "NO_AUTOSCALING", "LIMITED_AUTOSCALING"]
+Kind = Literal[
+    "SPLIT",
+    "MERGE",
+    "REBUCKET",
+    "POLICY",
+    "WINDOW",
+    "NO_AUTOSCALING",
+    "LIMITED_AUTOSCALING",
+    "PROBLEM",
+    "CRITICAL_PROBLEM",
+]
 
 MAX_LISTED = 3
 MAX_LAYOUT_CHANGES = 360
@@ -34,6 +45,7 @@ class Annotation(NamedTuple):
     to_ms: int | None
     text: str
     changes: int = 0
+    subscription: str | None = None
 
 
 class PolicyPeriod(NamedTuple):
@@ -67,8 +79,12 @@ def layout_changes(segments: Iterable[Parent]) -> Iterator[Annotation]:
         if len({parent.hash_range for parent in parents}) < len(parents):  # A migration's partitions.
             continue
         kind: Kind = "MERGE" if len(parents) > 1 else "SPLIT" if len(children) > 1 else "REBUCKET"
-        text = f"{kind.title()} {_name([parent.segment_id for parent in parents])} into {_name(children)}"
+        text = describe_layout_change(kind, [parent.segment_id for parent in parents], children)
         yield Annotation(kind, parents[0].sealed_at_ms, None, text)
+
+
+def describe_layout_change(kind: str, parent_ids: Sequence[int], child_ids: Sequence[int]) -> str:
+    return f"{kind.title()} {_name(parent_ids)} into {_name(child_ids)}"
 
 
 def group_dense(changes: Sequence[Annotation]) -> Iterator[Annotation]:
@@ -143,12 +159,21 @@ def pauses(changes: Sequence[tuple[int, bool]], now_ms: int) -> Iterator[Annotat
             )
 
 
+def problems(periods: Iterable[EndedProblem]) -> Iterator[Annotation]:
+    for period in periods:
+        problem = period.problem
+        kind: Kind = "CRITICAL_PROBLEM" if problem.severity == "critical" else "PROBLEM"
+        owner = problem.subscription or ("" if problem.topic else problem.path)
+        text = f"{problem.title} ({owner})" if owner else problem.title
+        yield Annotation(kind, problem.started_at_ms, period.ended_at_ms, text, 0, problem.subscription)
+
+
 def select(annotations: Iterable[Annotation], from_ms: int, to_ms: int) -> list[Annotation]:
     """Join equal periods that touch, and return what lies in a time range, oldest first."""
     joined: list[Annotation] = []
-    ordered = sorted(annotations, key=lambda each: (each.text, each.from_ms))
+    ordered = sorted(annotations, key=lambda each: (each.kind, each.text, each.from_ms))
     for each in ordered:
-        last = joined[-1] if joined and joined[-1].text == each.text else None
+        last = joined[-1] if joined and (joined[-1].kind, joined[-1].text) == (each.kind, each.text) else None
         if last and last.to_ms and each.to_ms and each.from_ms <= last.to_ms:
             joined[-1] = last._replace(to_ms=max(last.to_ms, each.to_ms))
         else:

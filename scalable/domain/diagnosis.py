@@ -74,6 +74,17 @@ SUBSCRIPTION_SUBJECT = "subscriptions/"
 """Tells a subscription from a peer in the subject of a replication problem."""
 OUTLOOK_SUBJECT = "outlook/"
 """Starts the subject of a quota problem that the capacity report predicts."""
+KIND_TITLES: Mapping[ProblemKind, str] = {"loss": "Messages lost", "service": "Service unhealthy"}
+CAUSE_TITLES = {
+    "DISABLED": "autoscaling is off",
+    "MAX_SEGMENTS": "segment limit",
+    "REJECTED": "split rejected",
+    "SEGMENT_TOO_NARROW": "single key hash",
+    "hidden": "",
+    "open": "blocks consumers",
+    "unhandled": "",
+}
+"""The kinds and causes whose codes do not read well as words."""
 
 
 class Resource(NamedTuple):
@@ -90,7 +101,8 @@ class Problem:
     """Something that needs an operator. Its text never contains a message's key or value.
 
     `subject` names the subscription, peer, service or limit, if any. `details` is JSON, and always has a
-    `cause`. `problem_id` is None until the problem is stored.
+    `cause`. `problem_id` is None until the problem is stored. `changed_at_ms` is when its cause or severity
+    last changed, if ever.
     """
 
     kind: ProblemKind
@@ -105,6 +117,19 @@ class Problem:
     subject: str = ""
     details: Mapping[str, Any] = field(default_factory=dict)
     problem_id: int | None = None
+    changed_at_ms: int | None = None
+    silenced_until_ms: int | None = None
+
+    @property
+    def cause(self) -> str:
+        return str(self.details.get("cause", ""))
+
+    @property
+    def title(self) -> str:
+        """The kind and the cause in a few words, such as "Lag: no consumers"."""
+        kind = KIND_TITLES.get(self.kind, self.kind.replace("_", " ").capitalize())
+        cause = CAUSE_TITLES.get(self.cause, self.cause.replace("_", " ").lower())
+        return f"{kind}: {cause}" if cause else kind
 
     @property
     def key(self) -> tuple[object, ...]:
@@ -133,9 +158,12 @@ class Problem:
             "id": self.problem_id,
             "kind": self.kind,
             "severity": self.severity,
+            "title": self.title,
             "summary": self.summary,
             "fix": self.fix,
             "startedAtMs": self.started_at_ms,
+            "changedAtMs": self.changed_at_ms,
+            "silencedUntilMs": self.silenced_until_ms,
             "resource": self.path,
             "topic": self.path if self.topic else None,
             "subscription": self.subscription,

@@ -6,7 +6,10 @@ import html
 from collections.abc import Mapping
 from datetime import UTC, datetime
 from typing import Any, Literal
-from urllib.parse import quote
+from urllib.parse import quote, urlencode
+
+from scalable.domain.load import MINUTE_MS
+from scalable.domain.stats import MAX_WINDOW_MS
 
 Format = Literal["json", "slack"]
 EventType = Literal["problem.started", "problem.escalated", "problem.ended", "webhook.test"]
@@ -50,24 +53,36 @@ def retry_delay_seconds(
 
 # Payloads
 
+LINK_MARGIN_MS = 30 * MINUTE_MS
+"""What a link shows before a problem's start, and after the notification."""
+
 
 def build_payload(
     format_name: Format, event: EventType, problem: Mapping[str, Any] | None, *, at_ms: int, console_url: str
 ) -> dict[str, Any]:
     """Return a notification's body. `problem` has its REST form, and is None for a test."""
-    link = console_url + _find_page(problem)
+    link = console_url + _find_page(problem, at_ms)
     if format_name == "slack":
         return {"text": f"{_describe(event, problem)}\n<{_escape(link)}|Open the console>"}
     timestamp = datetime.fromtimestamp(at_ms / 1000, UTC).isoformat(timespec="milliseconds")
     return {"type": event, "timestamp": timestamp, "data": {**(problem or {}), "url": link}}
 
 
-def _find_page(problem: Mapping[str, Any] | None) -> str:
+def _find_page(problem: Mapping[str, Any] | None, at_ms: int) -> str:
     if problem is None:
         return "/notifications"
-    if problem["topic"]:
-        return f"/topics/{quote(problem['resource'])}"
-    return "/overview" if problem["resource"] else "/cluster"
+
+    to_ms = at_ms + LINK_MARGIN_MS
+    from_ms = max(min(problem["startedAtMs"], at_ms) - LINK_MARGIN_MS, to_ms - MAX_WINDOW_MS)
+
+    resource = problem["resource"]
+    if problem["subscription"]:
+        path, query = f"/topics/{quote(resource)}/subscriptions", {"subscription": problem["subscription"]}
+    elif problem["topic"]:
+        path, query = f"/topics/{quote(resource)}", {}
+    else:
+        path, query = "/problems", {"kind": problem["kind"]} | ({"search": resource} if resource else {})
+    return f"{path}?{urlencode(query | {'range': f'{from_ms}-{to_ms}'})}"
 
 
 def _describe(event: EventType, problem: Mapping[str, Any] | None) -> str:

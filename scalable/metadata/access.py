@@ -674,6 +674,11 @@ def visible_namespaces(scopes: Collection[Scope] | None) -> QuerySet[Namespace]:
     return Namespace.objects.all() if scopes is None else _overlapping(scopes)
 
 
+def whole_namespaces(scopes: Collection[Scope] | None) -> QuerySet[Namespace]:
+    """Return the namespaces that lie in a scope. A topic's scope does not select its namespace."""
+    return visible_namespaces(None if scopes is None else [scope for scope in scopes if not scope.topic])
+
+
 def visible_topics(
     scopes: Collection[Scope] | None, namespace: NamespaceName | None = None
 ) -> QuerySet[Topic]:

@@ -8,12 +8,13 @@ from datetime import datetime
 from typing import Any, Literal
 
 from django.db import connection
-from django.db.models import Q
+from django.db.models import Exists, Func, OuterRef, Q, QuerySet, TextField, Value
+from django.db.models.functions import Replace
 from psycopg.types.json import Jsonb
 
 from scalable.domain.names import TOPIC_SCHEME
 from scalable.metadata.clock import milliseconds, to_datetime
-from scalable.models.audit import AuditEvent
+from scalable.models import AuditEvent, Namespace, Topic
 from scalable.utils import prepared
 
 Json = Mapping[str, Any]
@@ -119,6 +120,44 @@ def list_changes(
     """Return the successful actions on exactly these targets since a time, newest first."""
     rows = AuditEvent.objects.filter(target__in=targets, action__in=actions, outcome="done")
     return [_to_record(row) for row in rows.filter(at__gte=to_datetime(from_ms)).order_by("-id")[:limit]]
+
+
+def list_resource_changes(
+    topics: QuerySet[Topic],
+    namespaces: QuerySet[Namespace],
+    *,
+    actions: Collection[str],
+    cluster_actions: Collection[str],
+    from_ms: int,
+    to_ms: int,
+    limit: int,
+) -> list[AuditRecord]:
+    """Return the successful `actions` on these topics and namespaces, and any of `cluster_actions`.
+
+    The newest comes first. An event that is older than its target belongs to an earlier one of that name.
+    """
+    path = Replace("target", Value(TOPIC_SCHEME), Value(""))
+    parts = {
+        name: Func(path, Value("/"), Value(number), function="split_part", output_field=TextField())
+        for number, name in enumerate(("tenant", "namespace", "topic"), start=1)
+    }
+
+    was_there = Q(created_at__lte=OuterRef("at"))
+    namespace = namespaces.filter(was_there, tenant=OuterRef("tenant"), name=OuterRef("namespace"))
+    topic = topics.filter(
+        was_there,
+        namespace__tenant=OuterRef("tenant"),
+        namespace__name=OuterRef("namespace"),
+        name=OuterRef("topic"),
+    )
+    has_target = Q(Exists(topic)) | Q(Exists(namespace), topic="")
+
+    rows = AuditEvent.objects.annotate(**parts).filter(
+        Q(has_target, action__in=actions) | Q(action__in=cluster_actions),
+        outcome="done",
+        at__range=(to_datetime(from_ms), to_datetime(to_ms)),
+    )
+    return [_to_record(row) for row in rows.order_by("-at", "-id")[:limit]]
 
 
 def distinct_values(column: IndexedColumn, *, limit: int) -> list[str]:

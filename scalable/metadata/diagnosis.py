@@ -79,12 +79,13 @@ def lock() -> None:
     prepared.execute("SELECT pg_advisory_xact_lock('scalable_problem'::regclass::bigint)")
 
 
-def read_stored(kinds: Collection[ProblemKind]) -> list[Stored]:
-    rows = ProblemRow.objects.filter(kind__in=kinds).values(
-        "found_at_ms", "is_open", *_COLUMNS, problem_id=F("pk")
-    )
+def read_stored(kinds: Collection[ProblemKind], *, tenants: Collection[str] | None = None) -> list[Stored]:
+    rows = ProblemRow.objects.filter(kind__in=kinds)
+    if tenants is not None:
+        rows = rows.filter(tenant__in=tenants)
+
     found = []
-    for row in rows:
+    for row in rows.values("found_at_ms", "is_open", *_COLUMNS, problem_id=F("pk")):
         values: dict[str, Any] = dict(row)
         found_at_ms, is_open = values.pop("found_at_ms"), values.pop("is_open")
         found.append(Stored(_load(values), found_at_ms, is_open))
@@ -102,7 +103,8 @@ def write(changed: Sequence[Stored]) -> None:
         )
         for problem, found_at_ms, is_open in changed
     ]
-    update_rows([row for row in rows if row.pk], ["severity", "summary", "fix", "details", "is_open"])
+    changing = ["severity", "summary", "fix", "details", "is_open", "changed_at_ms", "silenced_until_ms"]
+    update_rows([row for row in rows if row.pk], changing)
     ProblemRow.objects.bulk_create([row for row in rows if not row.pk], batch_size=ROWS_PER_STATEMENT)
 
 
@@ -147,6 +149,11 @@ def _current() -> QuerySet[ProblemRow]:
 
 
 def _affecting(audience: Audience) -> QuerySet[ProblemRow]:
+    return ProblemRow.objects.filter(affects(audience), is_open=True)
+
+
+def affects(audience: Audience) -> Q:
+    """Select the current or ended problems of the audience. Those of services are not among them."""
     in_tenant = audience.topics.filter(namespace__tenant=OuterRef("tenant"))
     in_namespace = in_tenant.filter(namespace__name=OuterRef("namespace"))
     around_topics = Q(Exists(in_namespace), topic="") | Q(Exists(in_tenant), namespace="")
@@ -163,7 +170,7 @@ def _affecting(audience: Audience) -> QuerySet[ProblemRow]:
     condition = Q(Exists(audience.topics.filter(pk=OuterRef("incarnation")))) | around_topics
     if audience.with_cluster:
         condition |= IS_OUTLOOK & Q(tenant="")
-    return ProblemRow.objects.filter(condition, is_open=True)
+    return condition
 
 
 def _to_problems(rows: QuerySet[ProblemRow]) -> list[Problem]:

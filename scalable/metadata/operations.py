@@ -25,6 +25,7 @@ from scalable.metadata.clock import (
     milliseconds,
     optional_milliseconds,
     seconds_from_now,
+    to_datetime,
 )
 from scalable.models import Operation as OperationRow
 from scalable.models import Topic
@@ -218,6 +219,16 @@ def search(
         latest = rows.filter(topic=OuterRef("pk")).order_by("-created_at", "-pk").values("pk")[:1]
         rows = rows.filter(pk__in=topics.values(latest=Subquery(latest)))
     return _page(rows.filter(topic__in=topics), limit=limit, offset=offset)
+
+
+def list_succeeded(topics: QuerySet[Topic], *, from_ms: int, to_ms: int, limit: int) -> list[OperationRecord]:
+    """List the successful operations of these topics that were requested in a time range, newest first."""
+    rows = OperationRow.objects.filter(
+        topic__in=topics,
+        outcome=Outcome.SUCCEEDED,
+        created_at__range=(to_datetime(from_ms), to_datetime(to_ms)),
+    )
+    return _page(rows, limit=limit, offset=0)
 
 
 def unfinished(incarnations: Collection[int]) -> list[OperationRecord]:

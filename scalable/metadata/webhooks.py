@@ -126,8 +126,14 @@ def delete(webhook_id: int) -> None:
 # Announcements
 
 
+def mark_silenced() -> None:
+    """Record which of the announced problems are silenced now. This needs the locks of all webhooks."""
+    silenced = ProblemRow.objects.filter(silenced_until_ms__isnull=False).values("pk")
+    AnnouncedProblem.objects.filter(problem_id__in=silenced, was_silenced=False).update(was_silenced=True)
+
+
 def enqueue_ends(webhook: WebhookRecord) -> None:
-    """Queue the end of each announced problem that no longer exists."""
+    """Queue the end of each announced problem that no longer exists, even if it was silenced."""
     ended = AnnouncedProblem.objects.filter(
         ~Exists(ProblemRow.objects.filter(pk=OuterRef("problem_id"))), webhook_id=webhook.webhook_id
     )
@@ -137,8 +143,9 @@ def enqueue_ends(webhook: WebhookRecord) -> None:
 
 
 def enqueue_starts(webhook: WebhookRecord, *, limit: int) -> None:
-    """Queue the starts of the matching problems that have not been announced, most urgent first."""
-    condition = Q(~Exists(_find_announcement(webhook)), kind__in=webhook.kinds or KINDS)
+    """Queue the matching problems that are new to the webhook or no longer silenced, most urgent first."""
+    is_known = Exists(_find_announcement(webhook).filter(was_silenced=False))
+    condition = Q(~is_known, kind__in=webhook.kinds or KINDS, silenced_until_ms=None)
     if webhook.scope:
         tenant, *parts = webhook.scope.split("/")
         # A full tenant or namespace also rejects the producers of the scopes inside it.
@@ -152,9 +159,8 @@ def enqueue_starts(webhook: WebhookRecord, *, limit: int) -> None:
 
 def enqueue_escalations(webhook: WebhookRecord, *, limit: int) -> None:
     """Queue the problems that were announced as warnings and are now critical."""
-    condition = Q(
-        Exists(_find_announcement(webhook).filter(problem__severity="warning")), severity="critical"
-    )
+    was_warning = Exists(_find_announcement(webhook).filter(problem__severity="warning"))
+    condition = Q(was_warning, severity="critical", silenced_until_ms=None)
     _announce(webhook, "problem.escalated", diagnosis.list_matching(condition, limit=limit))
 
 
@@ -174,7 +180,7 @@ def _announce(webhook: WebhookRecord, event: EventType, problems: Sequence[Probl
         ],
         update_conflicts=True,
         unique_fields=["webhook", "problem_id"],
-        update_fields=["problem"],
+        update_fields=["problem", "was_silenced"],
     )
 
 

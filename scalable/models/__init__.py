@@ -11,7 +11,7 @@ from scalable.models.autoscale import Decision, Evaluation, RetiredCount
 from scalable.models.capacity import CapacityOutlook, CapacityReport, CapacityUsage
 from scalable.models.cluster import Clock, Heartbeat, Process, Release, Schedule
 from scalable.models.controller import ClientConnection, ControllerLease, Node
-from scalable.models.diagnosis import Problem
+from scalable.models.diagnosis import EndedProblem, Problem, Silence
 from scalable.models.identity import ExternalProfile, MappedRole
 from scalable.models.jobs import SparkJob
 from scalable.models.load import (
@@ -76,6 +76,7 @@ __all__ = [
     "DailyReport",
     "Decision",
     "DeletedTopicStats",
+    "EndedProblem",
     "Evaluation",
     "ExternalProfile",
     "Grant",
@@ -117,6 +118,7 @@ __all__ = [
     "SegmentLoad",
     "SegmentSuspects",
     "ServiceToken",
+    "Silence",
     "SparkJob",
     "StatsGap",
     "Subscription",

@@ -1,11 +1,13 @@
-"""The problems that the last diagnosis found."""
+"""Current and ended problems, and silences."""
 
 from django.db import models
-from django.db.models import Q
+from django.db.models import F, Q
+
+from scalable.domain.silences import MAX_NOTE_CHARACTERS, MAX_SECONDS
 
 
-class Problem(models.Model):
-    """A current problem. It is hidden until `is_open` is set, and deleted when it ends.
+class DescribedProblem(models.Model):
+    """The columns that current and ended problems share.
 
     `incarnation` is not a foreign key, because the next diagnosis must still report that the problems of a
     deleted topic have ended.
@@ -22,7 +24,20 @@ class Problem(models.Model):
     fix = models.TextField()
     details = models.JSONField()
     started_at_ms = models.BigIntegerField()
+    silenced_until_ms = models.BigIntegerField(null=True)
+
+    class Meta:
+        abstract = True
+
+    def __str__(self) -> str:
+        return self.summary
+
+
+class Problem(DescribedProblem):
+    """A current problem. It is hidden until `is_open` is set, and deleted when it ends."""
+
     found_at_ms = models.BigIntegerField()
+    changed_at_ms = models.BigIntegerField(null=True)
     is_open = models.BooleanField()
 
     class Meta:
@@ -41,5 +56,53 @@ class Problem(models.Model):
         ]
         indexes = [models.Index(fields=["topic"], name="problem_by_topic")]
 
+
+class EndedProblem(DescribedProblem):
+    """A past period in which a problem had one cause and severity, or several that were close together."""
+
+    problem_id = models.BigIntegerField()
+    ended_at_ms = models.BigIntegerField()
+    occurrences = models.PositiveIntegerField(default=1)
+
+    class Meta:
+        constraints = [
+            models.CheckConstraint(
+                condition=Q(ended_at_ms__gte=F("started_at_ms")), name="ended_problem_period"
+            )
+        ]
+        indexes = [
+            models.Index(fields=["ended_at_ms"], name="ended_problem_by_time"),
+            models.Index(fields=["incarnation", "ended_at_ms"], name="ended_problem_by_topic"),
+        ]
+
+
+class Silence(models.Model):
+    """Keeps webhooks from reporting the matching problems until it ends.
+
+    `resource_id` is the id of the topic, namespace or tenant, and NULL for the cluster. The silence has no
+    effect once that row is deleted.
+    """
+
+    tenant = models.CharField(max_length=255, blank=True)
+    namespace = models.CharField(max_length=255, blank=True)
+    topic = models.CharField(max_length=255, blank=True)
+    resource_id = models.BigIntegerField(null=True, db_index=True)
+    kind = models.CharField(max_length=16)
+    subscription = models.CharField(max_length=255, null=True)
+    cause = models.CharField(max_length=64, null=True)
+    severity = models.CharField(max_length=8, null=True)
+    note = models.CharField(max_length=MAX_NOTE_CHARACTERS)
+    created_by = models.CharField(max_length=255)
+    created_at_ms = models.BigIntegerField()
+    ends_at_ms = models.BigIntegerField()
+
+    class Meta:
+        constraints = [
+            models.CheckConstraint(
+                condition=Q(ends_at_ms__lte=F("created_at_ms") + MAX_SECONDS * 1000), name="silence_length"
+            ),
+            models.CheckConstraint(condition=~Q(note=""), name="silence_has_note"),
+        ]
+
     def __str__(self) -> str:
-        return self.summary
+        return self.note

@@ -42,11 +42,15 @@ class Webhook(models.Model):
 
 
 class AnnouncedProblem(models.Model):
-    """A copy of a problem whose start has been queued for a webhook, and whose end has not."""
+    """A copy of a problem whose start has been queued for a webhook, and whose end has not.
+
+    If it `was_silenced` since then, the webhook is reminded of the problem when the silence ends.
+    """
 
     webhook = models.ForeignKey(Webhook, on_delete=models.CASCADE, db_index=False, related_name="announced")
     problem_id = models.BigIntegerField()
     problem = models.JSONField()
+    was_silenced = models.BooleanField(db_default=False, default=False)
 
     class Meta:
         constraints = [models.UniqueConstraint(fields=["webhook", "problem_id"], name="announced_once")]

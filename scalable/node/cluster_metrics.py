@@ -76,7 +76,16 @@ def _problem_metrics(checked: cluster.Health) -> Iterator[Metric]:
     )
     for each in diagnosis.problems:
         causes.add_metric([each.kind, each.path, each.subject, each.details["cause"]], 1)
-    yield from (counts, starts, causes)
+    silenced = GaugeMetricFamily(
+        "scalable_problem_silence_end_timestamp_seconds",
+        "End of the silence of each of the most urgent problems that has one.",
+        labels=["kind", "resource", "subject"],
+    )
+    for problem in diagnosis.problems:
+        if problem.silenced_until_ms:
+            labels = [problem.kind, problem.path, problem.subject]
+            silenced.add_metric(labels, problem.silenced_until_ms / 1000)
+    yield from (counts, starts, causes, silenced)
     yield GaugeMetricFamily(
         "scalable_diagnosis_stale", "1 if the problems of topics are out of date.", value=diagnosis.is_stale
     )

@@ -1,4 +1,4 @@
-"""Collect a topic's annotations from its segments, its decisions and the audit log."""
+"""Collect a topic's annotations from its segments, its decisions, its problems and the audit log."""
 
 from contextlib import suppress
 from itertools import chain, islice
@@ -13,10 +13,12 @@ from scalable.metadata.clock import database_now, milliseconds, to_datetime
 from scalable.metadata.retention import MAX_PRUNED_SEGMENTS
 from scalable.metadata.topics import TopicRecord
 from scalable.services.cluster import AUTOSCALE_TASK
+from scalable.services.diagnosis.history import list_topic_periods
 from scalable.services.policies import MALFORMED_POLICY_ERRORS, resolve_auto_scale_policy
 
 MAX_ANNOTATIONS = 500
 MAX_CHANGES = 50
+MAX_PROBLEMS = 100
 
 
 class Annotations(NamedTuple):
@@ -37,12 +39,14 @@ def list_annotations(*, name: TopicName, window: TimeRange) -> Annotations:
     periods = _read_policies(topic, from_ms, now_ms)
     decisions = autoscale.list_decision_keys(topic.incarnation)
     windows = list(islice(annotations.scaling_windows(periods, from_ms, to_ms), MAX_ANNOTATIONS))
+    problems = list_topic_periods(name, from_ms=from_ms, to_ms=to_ms, now_ms=now_ms, limit=MAX_PROBLEMS)
     found = annotations.select(
         chain(
             annotations.group_dense(annotations.select(changes, from_ms, to_ms)),
             annotations.policy_changes(periods),
             annotations.outages(decisions, now_ms),
             annotations.pauses(_read_pauses(), now_ms),
+            annotations.problems(problems),
             windows,
         ),
         from_ms,
@@ -50,6 +54,7 @@ def list_annotations(*, name: TopicName, window: TimeRange) -> Annotations:
     )
     is_truncated = (
         max(len(found), len(windows)) >= MAX_ANNOTATIONS
+        or len(problems) >= MAX_PROBLEMS
         or (not periods or periods[0].from_ms > from_ms)
         or any(each.pruned_at_ms > from_ms for each in oldest)
         or (len(decisions) >= autoscale.MAX_DECISIONS_PER_TOPIC and decisions[0][0] > from_ms)

@@ -121,7 +121,17 @@ ROW_BYTES = 200
 DENIALS_PER_HOUR = 300
 MAX_BUDGETS = 100_000
 TENANT_SUBJECTS = frozenset(
-    {"namespace", "topic", "subscription", "operation", "producer", "schema", "grant", "replication"}
+    {
+        "namespace",
+        "topic",
+        "subscription",
+        "operation",
+        "producer",
+        "schema",
+        "grant",
+        "replication",
+        "silence",
+    }
 )
 """The actions on these subjects have a target that starts with a tenant."""
 ALWAYS_ALLOWED = frozenset(
@@ -130,6 +140,7 @@ ALWAYS_ALLOWED = frozenset(
         "namespace.delete",
         "namespace.limits",
         "operation.merge",
+        "silence.end",
         "subscription.delete",
         "subscription.expire",
         "subscription.resume",
@@ -228,6 +239,8 @@ def _find_budgets(actor: str, action: str, target: str) -> list[tuple[str, str]]
     if subject not in TENANT_SUBJECTS:  # The server limits logins, and only operators can do the rest.
         return []
     tenant, *rest = target.removeprefix(TOPIC_SCHEME).split("/")
+    if subject == "silence" and not tenant:  # Only operators can silence the cluster's problems.
+        return []
     is_tenant_grant = subject == "grant" and len(rest) == 2
     paths = limits.paths(tenant, rest[0] if rest and not is_tenant_grant else "")
     return [(paths[0], actor), *((path, "") for path in paths)]

@@ -105,6 +105,8 @@ def _list_timeouts() -> list[Wait]:
         Wait.since("scalable_topictombstone", "requested_at"),
         Wait.since("scalable_problem", "found_at_ms"),
         Wait.since("scalable_problem", "started_at_ms"),
+        Wait.since("scalable_problem", "changed_at_ms"),
+        Wait("scalable_silence", "to_timestamp(created_at_ms / 1000.0)", ("created_at_ms", "ends_at_ms")),
     ]
 
 

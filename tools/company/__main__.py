@@ -26,7 +26,7 @@ from tools.company import plan, present, traffic
 
 
 def fill(services: RunningServices, admin: Admin) -> None:
-    from tools.company import past  # This needs Django's setup.
+    from tools.company import incidents, past  # These need Django's setup.
 
     password = (services.data_directory / "admin-password").read_text().strip()
     with Admin(services.url, services.system_token) as system:
@@ -41,6 +41,7 @@ def fill(services: RunningServices, admin: Admin) -> None:
             "dead letters": lambda: present.fail_messages(services),
             "autoscaling": lambda: present.start_autoscaling(admin),
             "capacity report": past.store_capacity_report,
+            "incidents": lambda: incidents.add_incidents(admin),
         }
         for number, (name, step) in enumerate(steps.items(), start=1):
             print(f"[{number}/{len(steps)}] {name}", flush=True)

@@ -30,6 +30,7 @@ PUBLIC_PAGES = frozenset({"login", "logout", "favicon", "icon", "moved"})
 PAGE_PERMISSIONS: Mapping[str, Permission] = {
     "home": Permission.AUTHENTICATED,
     "overview": Permission.AUTHENTICATED,
+    "problems": Permission.AUTHENTICATED,
     "topics": Permission.AUTHENTICATED,
     "subscriptions": Permission.AUTHENTICATED,
     "transactions": Permission.AUTHENTICATED,

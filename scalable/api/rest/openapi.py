@@ -39,6 +39,7 @@ PATH_PARAMETERS = {
     "token_id": "The token id (its `jti` claim).",
     "cluster": "The name of an attached Pulsar cluster.",
     "webhook": "The name of a webhook.",
+    "silence_id": "The id of a silence.",
     "day": "A date, as YYYY-MM-DD.",
     "job_id": "The job id.",
     "transaction_id": "The transaction id.",

@@ -302,7 +302,7 @@ def serialize_history(history: History) -> rest.StatsHistory:
 
 @api.get(f"{TOPIC}/annotations", Permission.LOOKUP, errors=[TopicNotFound], attached=True)
 def list_annotations(topic: TopicName, query: TimeRangeQuery) -> rest.Annotations:
-    """List a topic's layout changes, policy changes, scaling windows and periods without autoscaling."""
+    """List a topic's problems, layout and policy changes, scaling windows and periods without autoscaling."""
     found = annotations.list_annotations(name=topic, window=query.window)
     return {"annotations": list(map(_serialize_annotation, found.items)), "truncated": found.is_truncated}
 
@@ -311,6 +311,8 @@ def _serialize_annotation(item: Annotation) -> rest.Annotation:
     body: rest.Annotation = {"kind": item.kind, "fromMs": item.from_ms, "toMs": item.to_ms, "text": item.text}
     if item.changes:
         body["count"] = item.changes
+    if item.subscription:
+        body["subscription"] = item.subscription
     return body
 
 

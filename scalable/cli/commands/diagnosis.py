@@ -20,11 +20,17 @@ from scalable.domain.names import TopicName
 from scalable.wire import rest
 
 PROBLEM_COLUMNS = ("severity", "resource", "since", "summary", "fix")
+kind_option = click.option("--kind", type=click.Choice(KINDS), help="Only problems of this kind.")
+
+
+def select_topics(target: Target | None) -> dict[str, Any]:
+    """Return the argument with which the SDK selects a topic, a namespace or everything."""
+    return {"topic" if isinstance(target, TopicName) else "namespace": str(target or "")}
 
 
 @click.command()
 @click.argument("target", type=TARGET, required=False)
-@click.option("--kind", type=click.Choice(KINDS), help="Only problems of this kind.")
+@kind_option
 @limit_option
 @with_admin
 def problems(
@@ -35,10 +41,9 @@ def problems(
     Exits with 0 only if there is no problem and the diagnosis is current.
     """
     pages: list[rest.Diagnosis] = []
-    scope: dict[str, Any] = {"topic" if isinstance(target, TopicName) else "namespace": str(target or "")}
 
     def fetch_page(size: int, offset: int) -> list[rest.Problem]:
-        pages.append(admin.get_diagnosis(kind=kind, limit=size, offset=offset, **scope))
+        pages.append(admin.get_diagnosis(kind=kind, limit=size, offset=offset, **select_topics(target)))
         return pages[-1]["problems"]
 
     found = fetch_all(fetch_page, limit)
@@ -49,7 +54,7 @@ def problems(
         rows = [
             {
                 **problem,
-                "summary": problem["summary"] + _name_key(admin, problem),
+                "summary": problem["summary"] + _name_key(admin, problem) + _describe_silence(problem),
                 "since": format_timestamp(problem["startedAtMs"]),
             }
             for problem in found
@@ -60,6 +65,11 @@ def problems(
     if is_stale:
         invocation.output.note("Topics have not been diagnosed recently, so this list may be out of date.")
     return FAILED if found or is_stale else 0
+
+
+def _describe_silence(problem: rest.Problem) -> str:
+    until = format_timestamp(problem.get("silencedUntilMs"))
+    return f" It is silenced until {until}." if until else ""
 
 
 def _name_key(admin: Admin, problem: rest.Problem) -> str:

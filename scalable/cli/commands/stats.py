@@ -87,7 +87,7 @@ def history(
 def list_annotations(
     invocation: Invocation, admin: Admin, topic: TopicName, window: float, until: int | None
 ) -> None:
-    """List a topic's scaling events and periods without autoscaling."""
+    """List a topic's problems, scaling events and periods without autoscaling."""
     found = admin.list_annotations(topic, window_seconds=math.ceil(window), to_ms=until)
     if invocation.output.as_json:
         invocation.output.document(found)

@@ -20,6 +20,7 @@ from scalable.domain.errors.replication import *
 from scalable.domain.errors.requests import *
 from scalable.domain.errors.schemas import *
 from scalable.domain.errors.segments import *
+from scalable.domain.errors.silences import *
 from scalable.domain.errors.subscriptions import *
 from scalable.domain.errors.topics import *
 from scalable.domain.errors.transactions import *

@@ -50,9 +50,12 @@ def get_diagnosis(
     if not authorization.has_permission(subject=subject, permission=Permission.METRICS):
         services = [_conceal(problem) for problem in services[:1]]
 
+    return _build(health, services, find_audience(subject, selector), kind=kind, limit=limit, offset=offset)
+
+
+def find_audience(subject: Subject, selector: TopicSelector) -> Audience:
     scopes = authorization.visible_scopes(subject=subject)
-    audience = Audience(selector.select(scopes), scopes, subject.superuser and selector.topic is None)
-    return _build(health, services, audience, kind=kind, limit=limit, offset=offset)
+    return Audience(selector.select(scopes), scopes, subject.superuser and selector.topic is None)
 
 
 def get_cluster_diagnosis(health: Health, *, limit: int) -> Diagnosis:
@@ -93,7 +96,13 @@ def _read_services(health: Health) -> list[Problem]:
     problems = {problem.key: problem for problem in found}
     for old, _, _ in problem_metadata.read_stored(["service"]) if found else ():
         if new := problems.get(old.key):
-            problems[old.key] = replace(new, problem_id=old.problem_id, started_at_ms=old.started_at_ms)
+            problems[old.key] = replace(
+                new,
+                problem_id=old.problem_id,
+                started_at_ms=old.started_at_ms,
+                changed_at_ms=old.changed_at_ms,
+                silenced_until_ms=old.silenced_until_ms,
+            )
     return sorted(problems.values(), key=lambda problem: problem.rank)
 
 

@@ -5,11 +5,13 @@ from dataclasses import replace
 
 from django.db import transaction
 
-from scalable.domain.diagnosis import KINDS, Finding, ProblemKind
+from scalable.domain.diagnosis import KINDS, Finding, Problem, ProblemKind
+from scalable.domain.problem_history import has_changed
 from scalable.metadata import diagnosis as problem_metadata
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.diagnosis import Stored
 from scalable.services import cluster
+from scalable.services.diagnosis import history, silences
 from scalable.services.diagnosis.capacity import find_capacity_problems
 from scalable.services.diagnosis.findings import find_service_problems, find_topic_problems
 from scalable.services.diagnosis.lag import find_lag_problems
@@ -40,19 +42,35 @@ def diagnose_services_if_stale() -> None:
 @transaction.atomic
 def _store(findings: Iterable[Finding], kinds: Collection[ProblemKind], now_ms: int) -> None:
     """Replace the problems of these kinds. Only rows that differ are written."""
+    found = [(finding.to_problem(now_ms=now_ms), finding.wait_ms) for finding in findings]
+    by_key = {problem.key: (problem, wait_ms) for problem, wait_ms in found}
+
     problem_metadata.lock()
-    previous = {each.problem.key: each for each in problem_metadata.read_stored(kinds)}
-    problems = ((finding.to_problem(now_ms=now_ms), finding.wait_ms) for finding in findings)
+    previous = {stored.problem.key: stored for stored in problem_metadata.read_stored(kinds)}
+    active = silences.read_covering([problem for problem, _ in found], now_ms=now_ms)
+
     changed: list[Stored] = []
-    for key, (problem, wait_ms) in {each[0].key: each for each in problems}.items():
+    ended: list[Problem] = []
+    for key, (problem, wait_ms) in by_key.items():
         old = previous.pop(key, None) or Stored(problem, now_ms, is_open=False)
-        new = Stored(
-            replace(problem, problem_id=old.problem.problem_id, started_at_ms=old.problem.started_at_ms),
-            old.found_at_ms,
-            old.is_open or now_ms - old.found_at_ms >= wait_ms,
+        starts_period = old.is_open and has_changed(old.problem, problem)
+        if starts_period:
+            ended.append(old.problem)
+
+        current = replace(
+            active.apply(problem),
+            problem_id=old.problem.problem_id,
+            started_at_ms=old.problem.started_at_ms,
+            changed_at_ms=now_ms if starts_period else old.problem.changed_at_ms,
         )
-        if new != old or new.problem.problem_id is None:
+        new = Stored(current, old.found_at_ms, old.is_open or now_ms - old.found_at_ms >= wait_ms)
+        if new != old or current.problem_id is None:
             changed.append(new)
+
+    # Nobody has seen a problem that never opened, so it leaves no trace.
+    ended += [stored.problem for stored in previous.values() if stored.is_open]
+
     problem_metadata.write(changed)
-    problem_metadata.delete(each.problem for each in previous.values())
+    problem_metadata.delete(stored.problem for stored in previous.values())
+    history.record_ends(ended, now_ms=now_ms)
     webhooks.announce()

@@ -35,7 +35,11 @@ def announce() -> None:
     Every diagnosis calls this, which also starts retries and makes up for lost tasks.
     """
     found = webhooks.list_webhooks(lock=True)
-    pending = webhooks.count_pending() if found else {}
+    if not found:
+        return
+
+    webhooks.mark_silenced()
+    pending = webhooks.count_pending()
     for webhook in found:
         webhooks.enqueue_ends(webhook)
         room = MAX_PENDING - pending.get(webhook.webhook_id, 0)

@@ -1,7 +1,8 @@
 """The autoscaler's decisions, policies and load measurements."""
 
-from typing import Any, Literal, NotRequired, TypedDict
+from typing import Any, NotRequired, TypedDict
 
+from scalable.domain.annotations import Kind as AnnotationKind
 from scalable.wire.rest.common import Page, Rates
 
 
@@ -82,13 +83,15 @@ class Annotation(TypedDict):
     """A period in a topic's history, or an instant if `toMs` is null. A period in progress ends now.
 
     Where a time range has too many layout changes to list, one period stands for `count` of the same kind.
+    The problem of a subscription names that `subscription`.
     """
 
-    kind: Literal["SPLIT", "MERGE", "REBUCKET", "POLICY", "WINDOW", "NO_AUTOSCALING", "LIMITED_AUTOSCALING"]
+    kind: AnnotationKind
     fromMs: int
     toMs: int | None
     text: str
     count: NotRequired[int]
+    subscription: NotRequired[str]
 
 
 class Annotations(TypedDict):

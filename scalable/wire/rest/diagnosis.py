@@ -1,7 +1,8 @@
-"""Problems, and the thresholds at which they are reported."""
+"""Problems, their history, their silences and the thresholds at which they are reported."""
 
-from typing import Any, Literal, TypedDict
+from typing import Any, Literal, NotRequired, TypedDict
 
+from scalable.domain.changes import ChangeKind
 from scalable.domain.diagnosis import ProblemKind, Severity
 from scalable.wire.rest.common import Page
 
@@ -12,6 +13,10 @@ class Problem(TypedDict):
     `resource` is the affected topic, namespace or tenant, and is empty for a service. `details` has a `cause`
     and the measured values. `id` stays the same while the problem lasts. It is null for a service that has
     only just failed.
+
+    `title` has the kind and the cause in a few words. `changedAtMs` is when the cause or the severity last
+    changed, and null if they never did. `silencedUntilMs` is null unless a silence covers the problem.
+    Version 0.4 omits these three fields.
     """
 
     id: int | None
@@ -24,6 +29,79 @@ class Problem(TypedDict):
     topic: str | None
     subscription: str | None
     details: dict[str, Any]
+    title: NotRequired[str]
+    changedAtMs: NotRequired[int | None]
+    silencedUntilMs: NotRequired[int | None]
+
+
+class EndedProblem(Problem):
+    """A past period in which a problem had one cause and severity, with its last description.
+
+    If the problem kept coming back within five minutes, the period spans all its `occurrences`.
+    """
+
+    endedAtMs: int
+    occurrences: int
+
+
+class EndedProblemPage(Page):
+    """A page of ended problems. The one that ended last comes first."""
+
+    problems: list[EndedProblem]
+
+
+class Change(TypedDict):
+    """A change of a layout or a setting. `resource` is a topic or namespace, or empty for the cluster.
+
+    `action` is its name in the audit log. Only superusers get the `actor` of a `configuration` change, and
+    the old and new values in its `text`.
+    """
+
+    atMs: int
+    kind: ChangeKind
+    action: str
+    resource: str
+    subscription: str | None
+    text: str
+    actor: str | None
+
+
+class Changes(TypedDict):
+    """The changes in a time range, newest first. If `truncated` is true, older ones are missing."""
+
+    changes: list[Change]
+    truncated: bool
+
+
+class Silence(TypedDict):
+    """Keeps webhooks from reporting the matching problems of `resource`, and of everything in it.
+
+    `resource` is a tenant, namespace or topic, or `/` for the cluster's own problems. A null `subscription`,
+    `cause` or `severity` matches all. Only superusers get `createdBy`.
+    """
+
+    id: int
+    resource: str
+    kind: ProblemKind
+    subscription: str | None
+    cause: str | None
+    severity: Severity | None
+    note: str
+    createdBy: str | None
+    createdAtMs: int
+    endsAtMs: int
+
+
+class SilenceList(TypedDict):
+    """One new silence for each resource."""
+
+    silences: list[Silence]
+
+
+class SilencePage(Page):
+    """A page of the silences in effect, newest first."""
+
+    silences: list[Silence]
 
 
 class Diagnosis(Page):

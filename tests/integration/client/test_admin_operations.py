@@ -25,7 +25,7 @@ BODY = (
     b'{"operations": [], "decisions": [], "rollups": [], "subscriptions": [], "messages": [], "tokens": [], '
     b'"users": [], "clusters": [], "peers": [], "grants": [], "mappings": [], "transactions": [], '
     b'"getSchemaResponses": [], "version": {"version": 0}, "webhooks": [], "deliveries": [], '
-    b'"done": true, "versions": [], "outlooks": [], "usage": [], '
+    b'"done": true, "versions": [], "outlooks": [], "usage": [], "problems": [], "silences": [], '
     b'"redriven": 0, "skipped": 0, "remaining": 0, "windows": [], "schedules": [], "migrations": [], '
     b'"events": [], "segments": [], "nodes": [], "producers": [], "topics": [], "jobs": [], "namespaces": []}'
 )
@@ -126,6 +126,11 @@ CALLS: dict[str, Call] = {
     "getNamespaceLimits": lambda admin: admin.get_limits(NAMESPACE),
     "setNamespaceLimits": lambda admin: admin.set_limits(NAMESPACE, {"topics": 5_000}),
     "removeNamespaceLimits": lambda admin: admin.remove_limits(NAMESPACE),
+    "listEndedProblems": lambda admin: admin.list_ended_problems(topic=TOPIC, kind="lag", to_ms=1),
+    "listChanges": lambda admin: admin.list_changes(namespace=NAMESPACE),
+    "createSilences": lambda admin: admin.create_silences(TOPIC, kind="lag", seconds=60, note="Retired"),
+    "listSilences": lambda admin: admin.list_silences(NAMESPACE),
+    "endSilence": lambda admin: admin.end_silence(1),
     "getDiagnosis": lambda admin: admin.get_diagnosis(topic=TOPIC, kind="lag"),
     "getThresholds": lambda admin: admin.get_thresholds(TOPIC),
     "acknowledgeLoss": lambda admin: admin.acknowledge_loss(TOPIC),

@@ -1,9 +1,11 @@
 """Webhooks announce problems to a real HTTP server."""
 
 import logging
+import re
 import threading
 from collections.abc import Iterator
 from typing import Any
+from urllib.parse import parse_qs, urlsplit
 
 import pytest
 import standardwebhooks
@@ -11,7 +13,8 @@ from django.core.management import call_command
 from django.utils import timezone
 from pytest_django.fixtures import Settings
 
-from scalable.domain.webhooks import MAX_REJECTED_ATTEMPTS
+from scalable.domain.stats import HOUR_MS, MAX_WINDOW_MS
+from scalable.domain.webhooks import LINK_MARGIN_MS, MAX_REJECTED_ATTEMPTS, build_payload
 from scalable.models import AuditEvent, IdempotentRequest, Problem, Webhook, WebhookDelivery
 from scalable.node.cluster_metrics import webhook_metrics
 from scalable.services.webhooks import delivery
@@ -69,7 +72,7 @@ def list_events(receiver: Receiver) -> list[tuple[str, str]]:
 def test_start_and_end_are_signed_and_sent_once(receiver: Receiver) -> None:
     verifier = standardwebhooks.Webhook(create(receiver, consoleUrl="https://console.example/prefix/"))
     start("public/default/unconfirmed", is_open=False)
-    problem = start("public/default/é?")
+    problem = start("public/default/é?", subject="a&b")
     send()
     send()
     problem.delete()
@@ -77,8 +80,10 @@ def test_start_and_end_are_signed_and_sent_once(receiver: Receiver) -> None:
     send()
     started, ended = (verifier.verify(*request) for request in receiver.requests)
     assert (started["type"], ended["type"]) == ("problem.started", "problem.ended")
+    page = "https://console.example/prefix/topics/public/default/%C3%A9%3F/subscriptions?subscription=a%26b"
+    for notification in (started, ended):
+        assert notification["data"].pop("url").startswith(f"{page}&range=")
     assert started["data"] == ended["data"]
-    assert started["data"]["url"] == "https://console.example/prefix/topics/public/default/%C3%A9%3F"
 
     rotated = standardwebhooks.Webhook(Rest().call("POST", f"{HOOK}/secret").json()["secret"])
     Rest().call("POST", f"{HOOK}/test")
@@ -86,6 +91,25 @@ def test_start_and_end_are_signed_and_sent_once(receiver: Receiver) -> None:
     assert rotated.verify(*receiver.requests[-1])["type"] == "webhook.test"
     with pytest.raises(standardwebhooks.WebhookVerificationError):
         verifier.verify(*receiver.requests[-1])
+
+
+@pytest.mark.parametrize("lasted_ms", [HOUR_MS, 2 * MAX_WINDOW_MS])
+@pytest.mark.parametrize(
+    ("resource", "path"), [("a/b/c", "/topics/a/b/c"), ("a/b", "/problems"), ("", "/problems")]
+)
+def test_link_of_an_end_shows_the_time_of_the_problem(resource: str, path: str, lasted_ms: int) -> None:
+    at_ms = 1_800_000_000_000
+    topic = resource if resource.count("/") == 2 else None
+    problem = {"kind": "quota", "resource": resource, "topic": topic, "subscription": None}
+
+    payload = build_payload(
+        "json", "problem.ended", problem | {"startedAtMs": at_ms - lasted_ms}, at_ms=at_ms, console_url=""
+    )
+
+    link = urlsplit(payload["data"]["url"])
+    from_ms, to_ms = map(int, parse_qs(link.query)["range"][0].split("-"))
+    assert (link.path, to_ms) == (path, at_ms + LINK_MARGIN_MS)
+    assert to_ms - from_ms == min(lasted_ms + 2 * LINK_MARGIN_MS, MAX_WINDOW_MS)
 
 
 def test_warning_that_becomes_critical_is_announced_once_more(receiver: Receiver) -> None:
@@ -99,15 +123,15 @@ def test_warning_that_becomes_critical_is_announced_once_more(receiver: Receiver
 
 def test_slack_message_cannot_mention_anyone(receiver: Receiver) -> None:
     create(receiver, format="slack")
-    start("public/default/<!channel>", summary="<@U1> lags.")
+    start("public/default/<!channel>", summary="<@U1> lags.", subject="<!here>")
     send()
-    assert receiver.payloads == [
-        {
-            "text": ":warning: *Warning: public/default/&lt;!channel&gt;*\n"
-            "&lt;@U1&gt; lags.\nAdd consumers.\n"
-            "<http://testserver/topics/public/default/%3C%21channel%3E|Open the console>"
-        }
-    ]
+    (payload,) = receiver.payloads
+    assert re.sub(r"\d+-\d+", "TIMES", payload["text"]) == (
+        ":warning: *Warning: public/default/&lt;!channel&gt;*\n"
+        "&lt;@U1&gt; lags.\nAdd consumers.\n"
+        "<http://testserver/topics/public/default/%3C%21channel%3E/subscriptions"
+        "?subscription=%3C%21here%3E&amp;range=TIMES|Open the console>"
+    )
 
 
 def test_scope_and_kinds_select_problems(receiver: Receiver) -> None:

@@ -28,6 +28,7 @@ PARTS = {
     "username": "anyone",
     "cluster": "anywhere",
     "webhook": "on-call",
+    "silence_id": "1",
     "job_id": "00000000-0000-4000-8000-000000000003",
     "transaction_id": "00000000-0000-4000-8000-000000000004",
     "schedule": "autoscale-tick",

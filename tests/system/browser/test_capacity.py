@@ -53,6 +53,9 @@ async def test_owner_and_tenant_find_their_answers(console: Console) -> None:
     await run_sync(record_month)
 
     await console.open("/")
+    group = page.get_by_role("button", name="Quota: runs out")
+    if await group.get_attribute("aria-expanded") == "false":
+        await group.click()
     await page.get_by_role("link", name="View the trend").click()
     resources, owners = page.locator("#outlooks tbody tr"), page.locator("#usage tbody a")
     await expect(resources).to_contain_text(["In about 9 days", "9 of 14 days", "Unknown"])

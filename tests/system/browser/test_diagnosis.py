@@ -102,6 +102,28 @@ async def press(control: Locator) -> None:
     await control.page.keyboard.press("Enter")
 
 
+async def look_back(console: Console) -> None:
+    """The Problems page has every ended problem, the changes before it, and the silence."""
+    page = console.page
+    groups = page.locator("#problems .problem-group")
+    await expect(groups.filter(has_text="Transaction: blocks consumers")).to_have_count(1)
+    await expect(page.locator("#changes")).to_contain_text("maxSegments from 1 to 2")
+
+    await page.get_by_role("searchbox").fill("billing")
+    await expect(groups).to_have_count(1)
+    await expect(groups).to_contain_text("before: Problem thresholds changed: lagSeconds")
+    await expect(groups.locator(".timeline-bar")).to_be_visible()
+    await expect(groups.get_by_role("link")).to_have_attribute(
+        "href", re.compile("range=.*subscription=billing")
+    )
+    await expect(page.locator("#silences")).to_contain_text("The consumer is retired.")
+    await console.check_accessibility()
+
+    await press(page.locator("#silences").get_by_role("button", name="End…"))
+    await press(page.locator("dialog [type=submit]"))
+    await expect(page.locator("#silences")).to_contain_text("Nothing is silenced.")
+
+
 @pytest.mark.timeout(600)
 async def test_each_problem_appears_everywhere_and_clears(
     console: Console, processes: ProcessFactory, repeat: Repeat
@@ -124,8 +146,10 @@ async def test_each_problem_appears_everywhere_and_clears(
     await console.screenshot("thresholds")
 
     await console.open("/overview")
-    await expect(health).to_contain_text("6 problemsOpen the overview")
-    await press(attention.get_by_role("button", name="Show more"))
+    await expect(health).to_contain_text("6 problems")
+    await expect(attention.locator(".problem-toggle")).to_have_count(len(TOPICS))
+    for toggle in await attention.locator(".problem-toggle").all():
+        await press(toggle)
     for _, _, sentence in TOPICS.values():
         await expect(attention).to_contain_text(sentence)
     for title, badge in BADGES.items():
@@ -146,6 +170,7 @@ async def test_each_problem_appears_everywhere_and_clears(
 
     await console.open_topic("logs")
     await expect(page.locator("#diagnosis")).to_contain_text("Subscription archive has the largest backlog.")
+    await press(page.locator("#diagnosis summary"))
     await console.screenshot("full-topic")
     await page.locator("#diagnosis").get_by_role("link", name="Manage subscription").click()
     await expect(page).to_have_url(re.compile("subscription=archive"))
@@ -153,10 +178,17 @@ async def test_each_problem_appears_everywhere_and_clears(
     await console.open_topic("payments")
     await expect(page.locator("#totals")).to_contain_text("Behind a transaction")
     await console.screenshot("blocked-topic")
+    await press(page.locator("#diagnosis summary"))
     await press(page.locator("#diagnosis").get_by_role("button", name="Abort"))
     await press(page.locator("dialog [type=submit]"))
     await expect(page.get_by_text("Aborted the transaction.")).to_be_visible()
     await console.open("/overview")
+    lag = attention.locator(".problem-group", has_text="billing")
+    await press(lag.get_by_role("button", name="Silence…"))
+    await page.get_by_role("dialog").get_by_label("Note").fill("The consumer is retired.")
+    await page.keyboard.press("Enter")
+    await expect(lag).to_contain_text("Silenced")
+    await press(attention.get_by_role("button", name="Overload: segment limit"))
     await press(attention.get_by_role("button", name="Raise limit"))
     await press(page.locator("dialog [type=submit]"))
     console.call("POST", f"{ROOT}/orders/subscriptions/billing/skip-all")
@@ -168,6 +200,8 @@ async def test_each_problem_appears_everywhere_and_clears(
     await expect(page.get_by_role("img", name="Segment DAG of public/default/clicks")).to_be_visible()
     await console.screenshot("all-clear")
     await expect_outside_the_console(console, [])
+    await health.click()
+    await look_back(console)
     await console.open("/topics")
     await expect(page.locator("tbody tr")).to_contain_text(["Healthy"] * (len(TOPICS) + 1))
 

@@ -95,6 +95,10 @@ async def test_lost_messages_are_shown_until_acknowledged(console: Console) -> N
     await run_sync(diagnose)
     await console.open_topic("orders")
     await expect(page.locator("#diagnosis")).to_contain_text("at least 0:100 to 0:119")
+    line = await page.locator("#diagnosis").bounding_box()
+    assert line is not None
+    assert line["height"] <= 56
+    await page.locator("#diagnosis summary").click()
     await console.screenshot("lost-messages")
     await page.get_by_role("button", name="Acknowledge…").click()
     await page.get_by_role("dialog").get_by_role("button", name="Acknowledge", exact=True).click()
@@ -137,6 +141,7 @@ async def test_banner_explains_blocked_split_and_fixes_it(console: Console) -> N
         "autoscaling is off. It receives 13,400 messages per second, and the split threshold is 10,000."
     )
     await expect(banner).to_contain_text("The key a has 67% of the segment's recent messages.")
+    await banner.locator("summary").click()
     await console.screenshot("hot-key-banner")
     await banner.get_by_role("button", name="Turn on autoscaling").click()
     await page.locator("dialog [type=submit]").click()

@@ -47,6 +47,7 @@ async def test_preview_and_skip_lost_batches(console: Console, pulsar_cluster: P
     page, dialog = console.page, console.page.get_by_role("dialog")
     await run_sync(lose_a_batch)
     await console.open_topic("orders")
+    await page.locator("#diagnosis summary").click()
     await page.get_by_role("button", name="Skip lost batches…").click()
     await expect(dialog).to_contain_text("Pulsar has lost 3 messages")
     await console.screenshot("skip-lost")

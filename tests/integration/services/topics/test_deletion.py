@@ -71,6 +71,8 @@ KEPT = {
     "scalable_usagestep",
     "scalable_deletedtopicstats",
     "scalable_problem",  # The next diagnosis ends a deleted topic's problems.
+    "scalable_endedproblem",
+    "scalable_silence",
     "scalable_timelineend",
     "scalable_auditevent",
     "scalable_topicchange",

@@ -1,39 +1,42 @@
 /** The home page's list of problems. */
 
-import { banner, button, format, h, render } from "../kit/index.js";
-import { problemBanner, uncertaintyBanner } from "./problems.js";
-import { watchDiagnosis } from "./store.js";
+import { banner, format, h, pageUrl, render } from "../kit/index.js";
+import { createGroupList, groupProblems } from "./groups.js";
+import { uncertaintyBanner } from "./problems.js";
+import { watchAllProblems } from "./store.js";
 
-const COLLAPSED_COUNT = 5;
+/** The list is longer only if more groups are critical. */
+const MAX_GROUPS = 10;
+
+/** @param {import("./groups.js").Group} group */
+function urgency({ severity, isSilenced }) {
+  if (isSilenced) return 0;
+  return severity === "critical" ? 2 : 1;
+}
 
 export function mountAttention(element) {
-  let latest;
-  let isExpanded = false;
+  /** @type {?Api.Diagnosis} */
+  let diagnosis;
+  const groupList = createGroupList(show);
 
-  function toggle() {
-    isExpanded = !isExpanded;
-    show(latest);
-  }
+  function show() {
+    const groups = groupProblems(diagnosis?.problems ?? []).sort((a, b) => urgency(b) - urgency(a));
+    const shown = groups.filter((group, index) => index < MAX_GROUPS || urgency(group) === 2);
+    const omitted = (diagnosis?.total ?? 0) - shown.reduce((sum, group) => sum + group.open.length, 0);
 
-  function show(diagnosis) {
-    latest = diagnosis;
-    const { problems = [], total = 0 } = diagnosis ?? {};
-    const shown = isExpanded ? problems : problems.slice(0, COLLAPSED_COUNT);
     render(
       element,
-      shown.map((problem) => problemBanner(problem, { showResource: true })),
-      uncertaintyBanner(diagnosis) ?? (total === 0 && allClear(diagnosis)),
-      problems.length > COLLAPSED_COUNT &&
-        h(
-          "div",
-          { class: "row", key: "more" },
-          button(isExpanded ? "Show fewer" : "Show more", { onclick: toggle }),
-          h("span", { class: "muted small" }, `${shown.length} of ${format.count(total, "problem")}`),
-        ),
+      shown.length > 0 && groupList(shown, { isOnly: shown.length === 1 }),
+      omitted > 0 &&
+        h("a", { href: pageUrl("problems", { range: null }) }, format.count(omitted, "more problem")),
+      uncertaintyBanner(diagnosis) ?? (diagnosis.total === 0 && allClear(diagnosis)),
     );
   }
 
-  watchDiagnosis(show);
+  watchAllProblems((latest) => {
+    diagnosis = latest;
+    show();
+  });
 }
 
 function allClear({ status, checkedAtMs }) {

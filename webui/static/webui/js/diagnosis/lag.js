@@ -9,7 +9,7 @@ const messageId = ({ segmentId, offset }) => `${segmentId}:${offset}`;
 
 export function lagFixes(problem) {
   const { topic, subscription, details } = problem;
-  const link = (label, tab, query, variant) => button(label, { variant, href: topicUrl(topic, tab, query) });
+  const link = (label, tab, query) => button(label, { href: topicUrl(topic, tab, query) });
   const change = (label, onclick, variant = "primary") =>
     button(label, { variant, permission: "consume", scope: topic, onclick });
   const isOpen = config.topic === topic && params.get("subscription") === subscription;
@@ -36,13 +36,6 @@ export function lagFixes(problem) {
       return [consumer];
     case "hot_key":
       return [message, details.consumer && consumer];
-    case "no_consumers": // If it is a standby, or may be one, a peer may have the consumers.
-      return [
-        manage,
-        (!details.peers || details.standby === false) && link("Add a consumer", "connect", {}, "primary"),
-      ];
-    case "too_few_consumers":
-      return [manage, link("Add a consumer", "connect", {}, "primary")];
     default:
       return [
         manage,

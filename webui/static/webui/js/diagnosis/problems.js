@@ -1,11 +1,11 @@
 /** Display the server's diagnosis. The server decides what is a problem, and writes its sentences. */
 
-import { scopeUrl } from "../admin/scopes.js";
-import { banner, format, h, pill, timestamp, topicUrl } from "../kit/index.js";
+import { banner, format, h, pill, timestamp } from "../kit/index.js";
 import { fixButtons, INLINE_CAUSES } from "./fixes.js";
 import { lagNote } from "./lag.js";
+import { isSilenced, silenceButton } from "./silences.js";
 
-const LABELS = {
+export const KIND_LABELS = {
   service: "Service unhealthy",
   loss: "Messages lost",
   quota: "Quota",
@@ -24,10 +24,16 @@ const CAUSE_LABELS = {
 
 export const severityTone = (severity) => (severity === "critical" ? "danger" : "warning");
 
+/**
+ * A node of version 0.4 sends no title.
+ * @param {Api.Problem} problem
+ */
+export const problemTitle = (problem) => problem.title ?? KIND_LABELS[problem.kind];
+
 /** Return the pill for a row of a list, or null if the row is known to have no problem. */
 export function statusPill({ status, problem }) {
   if (status === "healthy") return null;
-  const label = CAUSE_LABELS[problem?.details.cause] ?? LABELS[status];
+  const label = CAUSE_LABELS[problem?.details.cause] ?? KIND_LABELS[status];
   const element = problem ? pill(label, severityTone(problem.severity)) : pill("Unknown");
   element.title = problem?.summary ?? "Topics have not been diagnosed recently.";
   return element;
@@ -35,25 +41,34 @@ export function statusPill({ status, problem }) {
 
 /**
  * Show a problem with the buttons that fix it.
- * @param {object} problem
- * @param {{showResource?: boolean, note?: any}} options `note` follows the fix.
+ * @param {Api.Problem} problem
+ * @param {{note?: any, hasSummary?: boolean}} options `note` follows the fix.
  */
-export function problemBanner(problem, { showResource = false, note } = {}) {
-  const { id, severity, summary, fix, resource, topic, startedAtMs } = problem;
-  const link = showResource &&
-    resource && [h("a", { href: topic ? topicUrl(topic) : scopeUrl(resource) }, resource), " · "];
-  const origin = h("span", { class: "problem-origin muted small" }, link, "Started ", timestamp(startedAtMs));
+export function problemBanner(problem, { note, hasSummary = true } = {}) {
+  const { id, severity, summary } = problem;
+  const origin = h("span", { class: "problem-origin muted small" }, describeStart(problem));
   return h(
     "div",
     { class: "problem", key: id ?? summary },
     banner({
       tone: severityTone(severity),
-      title: summary,
-      text: [fix, problem.kind === "lag" && [" ", lagNote(problem)], note && [" ", note], origin],
-      actions: h("div", { class: "row" }, fixButtons(problem)),
+      title: hasSummary && summary,
+      text: [problem.fix, problem.kind === "lag" && [" ", lagNote(problem)], note && [" ", note], origin],
+      actions: problemButtons(problem),
     }),
   );
 }
+
+/** @param {Api.Problem} problem */
+export const describeStart = (problem) => [
+  "Started ",
+  timestamp(problem.startedAtMs),
+  isSilenced(problem) && ` · Silenced until ${format.period(problem.silencedUntilMs)}`,
+];
+
+/** @param {Api.Problem} problem */
+export const problemButtons = (problem, { canSilence = true } = {}) =>
+  h("div", { class: "row" }, canSilence && silenceButton([problem]), fixButtons(problem));
 
 /** Say why a list of problems may be incomplete. `diagnosis` is null if its request failed. */
 export function uncertaintyBanner(diagnosis) {

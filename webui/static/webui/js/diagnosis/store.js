@@ -1,19 +1,29 @@
-/** One poll of the selected namespace's diagnosis, which the sidebar and the home page share. */
+/** One poll of the selected namespace's diagnosis, which the sidebar and the lists of problems share. */
 
 import { api, config, poll, rootUrl } from "../kit/index.js";
 
-const LIMIT = 50;
+const SIDEBAR_LIMIT = 50;
+export const MAX_PROBLEMS = 1000;
 const TIMEOUT_MS = 6000;
 export const DATABASE_OUTAGE =
   "This node cannot write to the database, so it cannot serve clients or check other components. Check the server at DATABASE_URL.";
 
 const listeners = [];
-let latest;
+let latest, polling;
+let limit = SIDEBAR_LIMIT;
 
 /** Call `listener` with each diagnosis, or with null if the request fails. */
 export function watchDiagnosis(listener) {
   if (latest !== undefined) listener(latest);
-  if (listeners.push(listener) === 1) poll({ load, show: publish, onError: () => publish(null) });
+  listeners.push(listener);
+  polling ??= poll({ load, show: publish, onError: () => publish(null) });
+}
+
+/** Like `watchDiagnosis`, but load as many problems as the API allows. */
+export function watchAllProblems(listener) {
+  limit = MAX_PROBLEMS;
+  polling?.refresh();
+  watchDiagnosis(listener);
 }
 
 function publish(diagnosis) {
@@ -22,7 +32,7 @@ function publish(diagnosis) {
 }
 
 async function load() {
-  const query = { namespace: config.namespace, limit: LIMIT };
+  const query = { namespace: config.namespace, limit };
   try {
     return await api.send({ path: "scalable-problems", query, timeoutMs: TIMEOUT_MS });
   } catch (error) {

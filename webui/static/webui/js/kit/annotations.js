@@ -1,6 +1,6 @@
 /**
  * The events and periods that all of a page's charts mark.
- * @typedef {{kind: string, fromMs: number, toMs: ?number, text: string, count?: number}} Annotation
+ * @typedef {{kind: string, fromMs: number, toMs: ?number, text: string, count?: number, subscription?: string}} Annotation
  */
 
 const MARKER_PX = 4;
@@ -23,12 +23,28 @@ export const ANNOTATION_KINDS = {
   WINDOW: { label: "Scaling window", color: "success", shape: "band" },
   NO_AUTOSCALING: { label: "No autoscaling", color: "warning", shape: "hatched" },
   LIMITED_AUTOSCALING: { label: "Limited autoscaling", color: "muted", shape: "hatched" },
+  PROBLEM: { label: "Problem", color: "load-high", shape: "shade" },
+  CRITICAL_PROBLEM: { label: "Critical problem", color: "danger", shape: "shade" },
 };
 
 const isEvent = ({ toMs, count = 0 }) => toMs === null || count > 0;
 
 /** The server may have joined several events into one annotation. */
 export const countAnnotations = (items) => items.reduce((sum, { count = 1 }) => sum + count, 0);
+
+/**
+ * Join the periods that overlap, so that several translucent bands do not add up. Instants stay as they are.
+ * @param {{fromMs: number, toMs: ?number}[]} periods
+ */
+export function joinPeriods(periods) {
+  const joined = [];
+  for (const { fromMs, toMs } of periods.toSorted((a, b) => a.fromMs - b.fromMs)) {
+    const last = joined.at(-1);
+    if (toMs !== null && last?.toMs && last.toMs >= fromMs) last.toMs = Math.max(last.toMs, toMs);
+    else joined.push({ fromMs, toMs });
+  }
+  return joined;
+}
 
 /** Dispatches "change" when `items` is replaced. */
 class Annotations extends EventTarget {
@@ -94,7 +110,7 @@ class Annotations extends EventTarget {
       const { color: token, shape } = ANNOTATION_KINDS[kind];
       const [solid, faint] = [color(token), color(token, BAND_OPACITY)];
       context.strokeStyle = color(token, shape === "hatched" ? 0.25 : 0.55);
-      for (const { fromMs, toMs } of items) {
+      for (const { fromMs, toMs } of joinPeriods(items)) {
         context.fillStyle = solid;
         if (toMs === null) {
           context.setLineDash([3, 3]);
@@ -103,7 +119,9 @@ class Annotations extends EventTarget {
         }
         const start = Math.max(left, x(fromMs));
         const width = Math.max(1, Math.min(right, x(toMs)) - start);
-        context.fillRect(start, shape === "hatched" ? bottom - BAND_PX : top, width, BAND_PX);
+        // A problem can last for the whole range, where an edge would look like a line of data.
+        if (shape !== "shade")
+          context.fillRect(start, shape === "hatched" ? bottom - BAND_PX : top, width, BAND_PX);
         context.fillStyle = faint;
         if (shape === "hatched") paintHatching(context, start, top, width, bottom - top);
         else context.fillRect(start, top, width, bottom - top);

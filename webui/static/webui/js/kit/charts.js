@@ -308,8 +308,6 @@ function chartOptions({ series, range, formatValue, legend }) {
     grid: { color: color("border", 0.7), drawTicks: false },
   };
   const ticks = { color: text, padding: 8, maxRotation: 0 };
-  const formatTick = (timeMs) =>
-    format.time(timeMs) === "00:00" ? format.date(timeMs) : format.time(timeMs);
   const precision = series.every((line) => line.points.every(([, value]) => Number.isInteger(value ?? 0)))
     ? 0
     : undefined;
@@ -325,7 +323,7 @@ function chartOptions({ series, range, formatValue, legend }) {
         min: range?.fromMs,
         max: range?.toMs,
         afterBuildTicks: alignTicks,
-        ticks: { ...ticks, callback: formatTick },
+        ticks: { ...ticks, callback: formatTimeTick },
       },
       y: {
         ...axis,
@@ -356,12 +354,22 @@ function chartOptions({ series, range, formatValue, legend }) {
   };
 }
 
-/** Put ticks on round times in the chosen zone. The time scale of Chart.js would need a date library. */
+/** The time scale of Chart.js would need a date library. */
 function alignTicks(scale) {
-  const minStepMs = (scale.max - scale.min) / Math.max(3, scale.chart.width / TICK_SPACING_PX);
-  const stepMs = TICK_STEPS_MS.find((step) => step >= minStepMs) ?? Math.ceil(minStepMs / DAY_MS) * DAY_MS;
-  const zoneMs = -format.zoneOffsetMs(scale.max);
-  const firstMs = Math.ceil((scale.min - zoneMs) / stepMs) * stepMs + zoneMs;
-  scale.ticks = [];
-  for (let value = firstMs; value <= scale.max; value += stepMs) scale.ticks.push({ value });
+  scale.ticks = timeTicks(scale.min, scale.max, scale.chart.width).map((value) => ({ value }));
 }
+
+/** Return the ticks of a time axis, which are round times in the chosen zone. */
+export function timeTicks(fromMs, toMs, widthPx) {
+  const minStepMs = (toMs - fromMs) / Math.max(3, widthPx / TICK_SPACING_PX);
+  const stepMs = TICK_STEPS_MS.find((step) => step >= minStepMs) ?? Math.ceil(minStepMs / DAY_MS) * DAY_MS;
+  const zoneMs = -format.zoneOffsetMs(toMs);
+  const firstMs = Math.ceil((fromMs - zoneMs) / stepMs) * stepMs + zoneMs;
+
+  const ticks = [];
+  for (let timeMs = firstMs; timeMs <= toMs; timeMs += stepMs) ticks.push(timeMs);
+  return ticks;
+}
+
+export const formatTimeTick = (timeMs) =>
+  format.time(timeMs) === "00:00" ? format.date(timeMs) : format.time(timeMs);

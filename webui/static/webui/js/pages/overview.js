@@ -66,6 +66,7 @@ function ranking(element, resource, sort, options) {
 render(byId("actions"), createTopicButton());
 if (!can("lookup")) showNoAccess();
 mountAttention(byId("attention"));
+byId("all-problems").setAttribute("href", pageUrl("problems"));
 mountRecentScaling(byId("recent-scaling"));
 byId("all-operations").setAttribute("href", pageUrl("operations", { namespace }));
 poll({

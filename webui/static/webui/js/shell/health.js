@@ -2,7 +2,7 @@
 
 import { severityTone } from "../diagnosis/problems.js";
 import { watchDiagnosis } from "../diagnosis/store.js";
-import { can, config, format, h, pageUrl, render } from "../kit/index.js";
+import { format, h, pageUrl, render } from "../kit/index.js";
 
 const MAX_SERVICES = 2;
 
@@ -16,11 +16,12 @@ export function watchHealth(element) {
     );
   }
 
+  // The box describes the present, whatever time the page shows.
+  element.href = pageUrl("problems", { range: null });
+
   watchDiagnosis((diagnosis) => {
     if (!diagnosis) return display("", "Health unknown");
-    const { status, total, counts, problems, checkedAtMs } = diagnosis;
-    const isAboutTopics = total > counts.service || !can("superuser");
-    element.href = isAboutTopics ? pageUrl("overview", { namespace: config.namespace }) : pageUrl("cluster");
+    const { status, total, problems, checkedAtMs } = diagnosis;
     if (status === "starting") return display("accent", "Starting", ["Waiting for some services"]);
     if (status === "healthy")
       return display(
@@ -33,7 +34,7 @@ export function watchHealth(element) {
     display(
       severityTone(status),
       format.count(total, "problem"),
-      lines.length > 0 ? lines : ["Open the overview"],
+      lines.length > 0 ? lines : ["View the timeline"],
     );
   });
 }

@@ -7,6 +7,7 @@ import {
   countAnnotations,
   format,
   h,
+  params,
   poll,
   render,
   setTimeRange,
@@ -39,7 +40,7 @@ function content({ items, isTruncated }) {
   const warning =
     isTruncated && h("p", {}, "Some events may be missing. Choose a shorter or more recent range.");
   if (items.length === 0)
-    return warning || h("p", {}, "No scaling events in this time range. Drag across a chart to zoom.");
+    return warning || h("p", {}, "No events in this time range. Drag across a chart to zoom.");
   return h(
     "details",
     {},
@@ -55,15 +56,21 @@ function content({ items, isTruncated }) {
   );
 }
 
+/** The charts of one subscription do not show the problems of the others. */
+function isRelevant({ subscription }) {
+  const selected = params.get("subscription");
+  return !subscription || !selected || subscription === selected;
+}
+
 /** Start loading, and return the element with the legend and the list. Call it once per page. */
 export function watchAnnotations() {
   const element = h("div", { id: "annotations", class: "annotations muted small" });
   const { refresh, stop } = poll({
     intervalMs: INTERVAL_MS,
-    dependsOn: ["range"],
+    dependsOn: ["range", "subscription"],
     load: () => api.get(topic.path("annotations"), timeRangeQuery()),
     show(response) {
-      annotations.set(response);
+      annotations.set({ ...response, annotations: response.annotations.filter(isRelevant) });
       render(element, content(annotations));
     },
   });

@@ -1,25 +1,72 @@
-/** The banners above a topic's overview: its problems, or a hint for a topic that nobody has used. */
+/** The line above a topic's overview: its problems, or a hint for a topic that nobody has used. */
 
-import { problemBanner, uncertaintyBanner } from "../diagnosis/problems.js";
-import { banner, button, config, format, h } from "../kit/index.js";
+import { problemBanner, problemTitle, severityTone, uncertaintyBanner } from "../diagnosis/problems.js";
+import { isSilenced } from "../diagnosis/silences.js";
+import { banner, button, config, format, h, icon, pageUrl } from "../kit/index.js";
 import { hotKeyNote } from "../messages/hot_keys.js";
 import { topic } from "./store.js";
-
-const MAX_BANNERS = 3;
 
 /** `diagnosis` is undefined until it has loaded, and null if its request failed. */
 export function topicBanners({ diagnosis, stats }) {
   const { services = [], own = [] } = Object.groupBy(diagnosis?.problems ?? [], ({ kind }) =>
     kind === "service" ? "services" : "own",
   );
-  const hidden = diagnosis ? diagnosis.total - diagnosis.counts.service - MAX_BANNERS : 0;
+  const problems = [...own, ...services.slice(0, 1)];
+  const isUnused =
+    own.length === 0 && stats?.storageSize === 0 && stats.producerCount === 0 && !config.attached;
+
+  const hint = isUnused
+    ? unused()
+    : problems.length === 0 && diagnosis !== undefined && uncertaintyBanner(diagnosis);
   return [
-    own.slice(0, MAX_BANNERS).map((problem) => problemBanner(problem, { note: note(problem) })),
-    hidden > 0 && h("p", { class: "muted small" }, `The topic has ${format.count(hidden, "more problem")}.`),
-    services.slice(0, 1).map((problem) => problemBanner(problem)),
-    diagnosis !== undefined && uncertaintyBanner(diagnosis),
-    own.length === 0 && stats?.storageSize === 0 && stats.producerCount === 0 && !config.attached && unused(),
+    problems.length > 0 && problemLine(problems, diagnosis),
+    hint && h("div", { class: "topic-hint" }, hint),
   ];
+}
+
+/** @param {Api.Problem[]} problems @param {Api.Diagnosis} diagnosis */
+function problemLine(problems, diagnosis) {
+  const [first] = problems;
+  const isCritical = problems.some(({ severity }) => severity === "critical");
+  const total = diagnosis.total - Math.max(0, diagnosis.counts.service - 1);
+  const text =
+    total > 1
+      ? [h("b", {}, format.count(total, "problem")), problems.map((problem) => ` · ${shortName(problem)}`)]
+      : [h("b", {}, first.summary), isSilenced(first) && " Silenced."];
+
+  return h(
+    "details",
+    { class: "problem-line" },
+    h(
+      "summary",
+      { class: `alert ${severityTone(isCritical ? "critical" : "warning")}` },
+      icon(isCritical ? "circle-alert" : "triangle-alert"),
+      h("span", { class: "grow" }, text),
+      icon("chevron-down"),
+    ),
+    h(
+      "div",
+      { class: "stack" },
+      problems.map((problem) => problemBanner(problem, { note: note(problem), hasSummary: total > 1 })),
+      uncertaintyBanner(diagnosis),
+      h(
+        "a",
+        {
+          href: pageUrl("problems", {
+            search: config.topic,
+            namespace: config.namespace && config.pageNamespace,
+          }),
+        },
+        "All problems of this topic, with their history",
+      ),
+    ),
+  );
+}
+
+/** @param {Api.Problem} problem */
+function shortName(problem) {
+  const remarks = [problem.subscription, isSilenced(problem) && "silenced"].filter(Boolean).join(", ");
+  return problemTitle(problem) + (remarks && ` (${remarks})`);
 }
 
 const note = ({ kind, details }) => kind === "overload" && hotKeyNote(details.segmentId);

@@ -1,0 +1,104 @@
+/** Show the changes of layouts and settings, and find those that came shortly before a problem. */
+
+import { scopeUrl } from "../admin/scopes.js";
+import { format, h, topicUrl } from "../kit/index.js";
+
+/** How long before a problem's start a change counts as a possible cause. */
+export const LEAD_MS = 1_800_000;
+const MAX_LISTED = 200;
+const MAX_BEFORE = 3;
+
+const contains = (outer, inner) => outer !== "" && `${inner}/`.startsWith(`${outer}/`);
+
+/** @param {Api.Change} change @param {Api.Problem} problem */
+export function affects(change, problem) {
+  if (!problem.resource) return problem.kind === "service" && change.action.startsWith("schedule.");
+  if (change.subscription && problem.subscription && change.subscription !== problem.subscription)
+    return false;
+  return contains(change.resource, problem.resource) || contains(problem.resource, change.resource);
+}
+
+/** @param {Api.Change[]} changes @param {Api.Problem} problem */
+const findBefore = (changes, problem) =>
+  changes.filter((change) => {
+    const leadMs = problem.startedAtMs - change.atMs;
+    return leadMs >= 0 && leadMs <= LEAD_MS && affects(change, problem);
+  });
+
+/** @param {Api.Change} change */
+export const describeChange = ({ text, subscription }) => (subscription ? `${text}: ${subscription}` : text);
+
+/** @param {Api.Change} change */
+export const changeSwatch = ({ kind }) => h("span", { class: `swatch change ${kind}` });
+
+/** @param {Api.Change} change @param {Api.Problem} problem */
+const leadNote = (change, problem, suffix = "") =>
+  h(
+    "span",
+    { class: "change-note small" },
+    changeSwatch(change),
+    h(
+      "span",
+      {},
+      `${format.duration(problem.startedAtMs - change.atMs)} before: ${describeChange(change)}${suffix}`,
+    ),
+  );
+
+/**
+ * Name the last change of a setting before the newest of these problems that has one.
+ * @param {Api.Change[]} changes @param {Api.Problem[]} problems
+ */
+export function lastChangeNote(changes, problems) {
+  const settings = changes.filter(({ kind }) => kind === "configuration");
+  for (const problem of problems) {
+    const [change] = findBefore(settings, problem);
+    if (change) return leadNote(change, problem);
+  }
+  return null;
+}
+
+/** @param {Api.Change[]} changes @param {Api.Problem} problem */
+export function earlierChangeNotes(changes, problem) {
+  return findBefore(changes, problem)
+    .slice(0, MAX_BEFORE)
+    .map((change) => {
+      const place = change.resource === problem.resource ? "" : ` in ${change.resource}`;
+      return leadNote(change, problem, place + (change.actor ? `, by ${change.actor}` : ""));
+    });
+}
+
+/** @param {Api.Change} change */
+function changeUrl({ resource, subscription }) {
+  if (subscription) return topicUrl(resource, "subscriptions", { subscription });
+  return resource.split("/").length === 3 ? topicUrl(resource) : scopeUrl(resource);
+}
+
+/** @param {Api.Change} change */
+function changeRow(change) {
+  const { atMs, resource, actor } = change;
+  const place = resource ? h("a", { href: changeUrl(change) }, resource) : "Cluster";
+  return h(
+    "li",
+    {},
+    changeSwatch(change),
+    h(
+      "div",
+      { class: "grow" },
+      h("p", {}, describeChange(change)),
+      h("p", { class: "muted small" }, place, actor && ` · ${actor}`),
+    ),
+    h("span", { class: "muted small nowrap", title: format.dateTime(atMs) }, format.period(atMs)),
+  );
+}
+
+/** @param {Api.Change[]} changes @param {{isTruncated: boolean}} options */
+export function changeList(changes, { isTruncated }) {
+  if (changes.length === 0 && !isTruncated) return h("p", { class: "muted" }, "Nothing was changed.");
+
+  const attributes = { class: "context-list", tabindex: 0, "aria-label": "Changes" };
+  return [
+    h("ul", attributes, changes.slice(0, MAX_LISTED).map(changeRow)),
+    (isTruncated || changes.length > MAX_LISTED) &&
+      h("p", { class: "muted small" }, "Older changes are missing. Choose a shorter range or a namespace."),
+  ];
+}
