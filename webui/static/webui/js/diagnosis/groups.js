@@ -132,7 +132,10 @@ function heading(group, { groupNote }) {
       h(
         "span",
         { class: "muted small" },
-        facts.flatMap((fact, index) => [index > 0 && " · ", h("span", { class: index > 0 && "nowrap" }, fact)]),
+        facts.flatMap((fact, index) => [
+          index > 0 && " · ",
+          h("span", { class: index > 0 && "nowrap" }, fact),
+        ]),
       ),
       groupNote?.(group),
     ),
@@ -199,7 +202,13 @@ function members({ problems, open }, { problemNote }) {
 
   const hidden = problems.length - MAX_MEMBERS;
   const more = hidden > 0 && `And ${format.number(hidden)} older. Filter the Problems page to see them.`;
-  return h("ul", { class: "problem-members" }, isFixShared && h("li", {}, fixLine(open[0].fix)), problems.slice(0, MAX_MEMBERS).map(row), more && h("li", { class: "muted small" }, more));
+  return h(
+    "ul",
+    { class: "problem-members" },
+    isFixShared && h("li", {}, fixLine(open[0].fix)),
+    problems.slice(0, MAX_MEMBERS).map(row),
+    more && h("li", { class: "muted small" }, more),
+  );
 }
 
 /** @param {AnyProblem} problem */

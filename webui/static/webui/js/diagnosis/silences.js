@@ -120,7 +120,11 @@ function openSilence(problems, resources, deniedCount) {
         ].join(""),
       },
     ],
-    request: (values) => ({ method: "POST", path: "scalable-problems/silences", body: { ...matcher, ...values } }),
+    request: (values) => ({
+      method: "POST",
+      path: "scalable-problems/silences",
+      body: { ...matcher, ...values },
+    }),
     cli: (values) => [
       "silences",
       "create",

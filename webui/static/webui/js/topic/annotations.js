@@ -56,7 +56,10 @@ function content({ items, isTruncated }) {
   );
 }
 
-/** The charts of one subscription do not show the problems of the others. */
+/**
+ * The charts of one subscription do not show the problems of the others.
+ * @param {Api.Annotation} annotation
+ */
 function isRelevant({ subscription }) {
   const selected = params.get("subscription");
   return !subscription || !selected || subscription === selected;
