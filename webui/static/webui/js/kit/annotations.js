@@ -12,6 +12,7 @@ const MARK_SPACING_PX = 36;
 const LINE_SPACING_PX = 50;
 const BAND_PX = 3;
 const BAND_OPACITY = 0.12;
+const SHADE_OPACITY = 0.08;
 const MAX_DESCRIBED = 4;
 
 /** The shapes differ too, for readers who cannot tell the colours apart. */
@@ -108,7 +109,7 @@ class Annotations extends EventTarget {
     const shown = this.items.filter((item) => !(isDense && isEvent(item)));
     for (const [kind, items] of Map.groupBy(shown, (item) => item.kind)) {
       const { color: token, shape } = ANNOTATION_KINDS[kind];
-      const [solid, faint] = [color(token), color(token, BAND_OPACITY)];
+      const [solid, faint] = [color(token), color(token, shape === "shade" ? SHADE_OPACITY : BAND_OPACITY)];
       context.strokeStyle = color(token, shape === "hatched" ? 0.25 : 0.55);
       for (const { fromMs, toMs } of joinPeriods(items)) {
         context.fillStyle = solid;

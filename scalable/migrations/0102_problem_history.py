@@ -8,7 +8,7 @@ def _primary_key() -> "models.BigAutoField[int, int]":
 
 
 class Migration(migrations.Migration):
-    dependencies = [("scalable", "0100_subscription_pauses")]
+    dependencies = [("scalable", "0101_operation_explanation")]
 
     operations = [
         migrations.AddField(
