@@ -114,7 +114,7 @@ def policy_changes(periods: Sequence[PolicyPeriod]) -> Iterator[Annotation]:
     for earlier, later in pairwise(periods):
         before, after = earlier.policy.to_json(), later.policy.to_json()
         changes = [
-            name if name == "schedules" else f"{name} from {json.dumps(old)} to {json.dumps(after[name])}"
+            name if isinstance(old, list) else f"{name} from {json.dumps(old)} to {json.dumps(after[name])}"
             for name, old in before.items()
             if old != after[name]
         ]
@@ -133,7 +133,7 @@ def policy_changes(periods: Sequence[PolicyPeriod]) -> Iterator[Annotation]:
 def scaling_windows(periods: Sequence[PolicyPeriod], from_ms: int, to_ms: int) -> Iterator[Annotation]:
     """Yield the open windows in a time range, each under the policy of its time."""
     for period in periods:
-        for schedule in period.policy.schedules if period.policy.enabled else ():
+        for schedule in period.policy.all_schedules if period.policy.enabled else ():
             text = f"Scaling window “{schedule.label}”: at least {schedule.min_segments} segments"
             for window in schedule.windows(max(from_ms, period.from_ms), min(to_ms, period.to_ms)):
                 start_ms, end_ms = max(window.start_ms, period.from_ms), min(window.end_ms, period.to_ms)

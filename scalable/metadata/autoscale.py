@@ -9,7 +9,7 @@ from django.contrib.postgres.aggregates import ArrayAgg
 from django.db import connection
 from django.db.models import Count, Min, OuterRef, QuerySet, Subquery
 
-from scalable.domain.autoscale.decision import BLOCKED_KEY_PATTERN, DecisionKind
+from scalable.domain.autoscale.decision import BLOCKED_KEY_PATTERN, OUTAGE_KEY_PATTERN, DecisionKind
 from scalable.domain.autoscale.evaluate import Decision
 from scalable.domain.autoscale.sentences import add_summary
 from scalable.domain.names import TopicName
@@ -336,6 +336,7 @@ def search_decisions(
     *,
     kind: DecisionKind | None,
     latest: bool,
+    with_outages: bool,
     from_ms: int,
     to_ms: int,
     limit: int,
@@ -354,6 +355,8 @@ def search_decisions(
         rows = rows.filter(explanation__key__regex=BLOCKED_KEY_PATTERN)
     elif kind:
         rows = rows.filter(action=kind)
+    if not with_outages:
+        rows = rows.exclude(explanation__has_key="key", explanation__key__regex=OUTAGE_KEY_PATTERN)
     rows = rows.filter(at__range=(to_datetime(from_ms), to_datetime(to_ms))).select_related(
         "topic__namespace"
     )

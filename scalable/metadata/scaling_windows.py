@@ -3,11 +3,15 @@
 from collections.abc import Collection
 from typing import Any, NamedTuple
 
+from django.db.models import Q
+
 from scalable.domain.access import Scope
 from scalable.domain.names import NamespaceName, SettingScope, TopicName
 from scalable.metadata.access import TopicSelector, visible_namespaces
 
-_HAS_SCHEDULES = {"auto_scale_policy__schedules__0__isnull": False}
+_HAS_SCHEDULES = Q(auto_scale_policy__schedules__0__isnull=False) | Q(
+    auto_scale_policy__oneTimeSchedules__0__isnull=False
+)
 
 
 class ScheduledScope(NamedTuple):
@@ -17,12 +21,16 @@ class ScheduledScope(NamedTuple):
     topic_policy: dict[str, Any] | None
     namespace_policy: dict[str, Any] | None
 
+    @property
+    def own_policy(self) -> dict[str, Any]:
+        return (self.topic_policy if isinstance(self.scope, TopicName) else self.namespace_policy) or {}
+
 
 def list_scopes(
     scopes: Collection[Scope] | None, selector: TopicSelector, *, limit: int
 ) -> list[ScheduledScope]:
     """Return up to `limit` namespaces and then as many topics, each in name order."""
-    topics = selector.select(scopes).filter(**_HAS_SCHEDULES)
+    topics = selector.select(scopes).filter(_HAS_SCHEDULES)
     path = ("namespace__tenant", "namespace__name", "name")
     rows = topics.order_by(*path).values_list(*path, "auto_scale_policy", "namespace__auto_scale_policy")
     return [
@@ -36,7 +44,7 @@ def _list_namespaces(
 ) -> list[ScheduledScope]:
     # A grant on a topic does not reveal its namespace's policy.
     rows = visible_namespaces(None if scopes is None else [scope for scope in scopes if not scope.topic])
-    rows = rows.filter(name__icontains=selector.search, **_HAS_SCHEDULES).order_by("tenant", "name")
+    rows = rows.filter(_HAS_SCHEDULES, name__icontains=selector.search).order_by("tenant", "name")
     if selector.namespace:
         rows = rows.filter(tenant=selector.namespace.tenant, name=selector.namespace.namespace)
     return [

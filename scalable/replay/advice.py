@@ -27,7 +27,8 @@ from scalable.domain.advice import (
     saves,
     size_for,
 )
-from scalable.domain.autoscale.policy import MAX_SCHEDULES, AutoScalePolicy, violations
+from scalable.domain.autoscale.policy import AutoScalePolicy, violations
+from scalable.domain.autoscale.schedules import MAX_SCHEDULES
 from scalable.domain.load import DEFAULT_CHANGE_THRESHOLD, MINUTE_MS
 from scalable.replay import peaks
 from scalable.replay.profile import ProfileRules

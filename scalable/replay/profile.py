@@ -13,7 +13,8 @@ import numpy as np
 from scalable.domain.autoscale.decision import Action
 from scalable.domain.autoscale.evaluate import Snapshot, decide
 from scalable.domain.autoscale.merge import CAPACITY_MERGE_SHARE, small_topic_limit
-from scalable.domain.autoscale.policy import AutoScalePolicy, next_change_ms, open_window, resolve
+from scalable.domain.autoscale.policy import AutoScalePolicy, resolve
+from scalable.domain.autoscale.schedules import next_change_ms, open_window
 from scalable.domain.autoscale.snapshot import milliseconds
 from scalable.domain.autoscale.split import ISOLATION_FLOOR
 from scalable.domain.load import IDLE_PEAK_SECONDS, RecentLoad, history_start_ms, summarize_recent_load
@@ -175,7 +176,7 @@ class ProfileRules:
         self._last_ms: dict[str, int] = {}
         self._scheduled_minimum = 0
         self._minimum = policy.min_segments if policy.split_to_min_segments else 1
-        self._schedule_change_ms = 0 if policy.schedules or self._minimum > 1 else math.inf
+        self._schedule_change_ms = 0 if policy.all_schedules or self._minimum > 1 else math.inf
         self._screen: Screen | None = None
 
     def actions(self, topic: SimulatedTopic, step: int, now_ms: int) -> Iterator[Action]:
@@ -231,9 +232,9 @@ class ProfileRules:
         )
 
     def _update_schedule(self, now_ms: int) -> None:
-        window = open_window(self.policy.schedules, now_ms)
+        window = open_window(self.policy.all_schedules, now_ms)
         self._scheduled_minimum = window.schedule.min_segments if window else 0
-        self._schedule_change_ms = next_change_ms(self.policy.schedules, now_ms) or math.inf
+        self._schedule_change_ms = next_change_ms(self.policy.all_schedules, now_ms) or math.inf
         self._due_ms, self._screen = now_ms, None
 
     def _track(self, topic: SimulatedTopic) -> Screen:

@@ -6,16 +6,24 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
+import msgspec
 from django.conf import settings
 from django.db import transaction
 
 from scalable import events
 from scalable.domain.autoscale import policy as policy_rules
-from scalable.domain.autoscale.policy import EffectivePolicy, parse_override, validate
+from scalable.domain.autoscale.policy import (
+    EffectivePolicy,
+    parse_override,
+    read_one_time_schedules,
+    validate,
+)
+from scalable.domain.autoscale.schedules import admit_one_time_schedules
 from scalable.domain.errors import InvalidParameter
 from scalable.domain.names import NamespaceName, SettingScope, TopicName
 from scalable.domain.retention import INFINITE_RETENTION_SECONDS, Resolved, SettingSource, resolve
 from scalable.metadata import autoscale, namespaces, overrides, retention, topics
+from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.overrides import Overrides, Switch
 from scalable.services import audit, limits
 from scalable.services.versions import require_upgraded
@@ -57,7 +65,34 @@ def effective_policy(*, scope: SettingScope) -> EffectivePolicy:
 def preview_policy(*, scope: SettingScope, override: object) -> EffectivePolicy:
     """Return the policy that an override would give. Raises the errors of `set_auto_scale_policy`."""
     parsed = parse_override(override)
-    return _resolve_valid(overrides.read(scope, "auto_scale_policy").with_own(parsed))
+    stored = overrides.read(scope, "auto_scale_policy")
+    effective = _resolve_valid(stored.with_own(parsed))
+    admit_windows(parsed, stored=stored.own, max_segments=effective.policy.max_segments)
+    return effective
+
+
+def admit_windows(
+    override: Mapping[str, Any], *, stored: Mapping[str, Any] | None, max_segments: int
+) -> dict[str, Any]:
+    """Check the one-time schedules of a parsed override that replaces `stored`, and return what to store.
+
+    Raises ScalingWindowEnded, MalformedPolicy, PolicyInvalid or UpgradeIncomplete.
+    """
+    other_fields = {name: value for name, value in override.items() if name != "oneTimeSchedules"}
+    schedules = read_one_time_schedules(override)
+    if not schedules:
+        return other_fields
+
+    try:
+        previous = read_one_time_schedules(stored or {})
+    except MALFORMED_POLICY_ERRORS:  # A corrupt policy must remain replaceable.
+        previous = ()
+
+    now_ms = milliseconds(database_now())
+    kept = admit_one_time_schedules(schedules, stored=previous, max_segments=max_segments, now_ms=now_ms)
+    if not set(kept) <= set(previous):
+        require_upgraded("0.5.0", feature="A scaling window for one date")
+    return {**other_fields, "oneTimeSchedules": msgspec.to_builtins(kept)}
 
 
 def set_auto_scale_policy(
@@ -69,7 +104,7 @@ def set_auto_scale_policy(
     Only a topic has an epoch. A `limited` caller cannot raise `maxSegments` past the namespace's limit.
 
     Raises TopicNotFound, NamespaceNotFound, EpochMismatch, UnknownField, MalformedPolicy, PolicyInvalid,
-    LimitExceeded or UpgradeIncomplete.
+    ScalingWindowEnded, LimitExceeded or UpgradeIncomplete.
     """
     parsed = parse_override(override)
     if "splitNodeShareThreshold" in parsed:
@@ -93,6 +128,7 @@ def _write_policy(
         max_segments = _resolve_valid(stored.with_own(override)).policy.max_segments
         if limited and max_segments > _find_max_segments(stored):
             limits.check_max_segments(scope, max_segments)
+        override = admit_windows(override, stored=stored.own, max_segments=max_segments)
     audit.record(f"{stored.level}.policy", scope, before=stored.own, after=override)
     overrides.write(stored, override)
     if isinstance(scope, TopicName):

@@ -1,14 +1,16 @@
-"""List and edit the `schedules` of autoscale policies one at a time."""
+"""List and edit the schedules of autoscale policies one at a time."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
+from typing import Any
 
 import msgspec
 from django.db import transaction
 
 from scalable.domain.access import Subject
-from scalable.domain.autoscale.policy import AutoScalePolicy, Schedule, parse_schedules
+from scalable.domain.autoscale.policy import read_one_time_schedules
+from scalable.domain.autoscale.schedules import Schedule, parse_schedules
 from scalable.domain.errors import ScalingWindowNotFound
 from scalable.domain.names import SettingScope
 from scalable.metadata import overrides, scaling_windows
@@ -28,6 +30,7 @@ class ScalingWindow:
     schedule: Schedule
     is_enabled: bool
     is_open: bool
+    has_ended: bool
     last_start_ms: int | None
     next_start_ms: int | None
 
@@ -36,44 +39,58 @@ def list_windows(
     *, subject: Subject, selector: TopicSelector, limit: int, offset: int
 ) -> list[ScalingWindow]:
     """Return a page of the server's default windows, then those of namespaces, then those of topics."""
-    found = [
-        (scope, schedule, policy.enabled)
-        for scope, policy in _read_policies(subject, selector, min(offset + limit, MAX_SCOPES))
-        for schedule in dict.fromkeys(policy.schedules)
-    ]
+    found = list(_find_schedules(subject, selector, min(offset + limit, MAX_SCOPES)))
     now_ms = milliseconds(database_now())
-    return [_describe(*each, now_ms) for each in found[offset : offset + limit]]
+    return [
+        _describe(scope, schedule, is_enabled, now_ms)
+        for scope, schedule, is_enabled in found[offset : offset + limit]
+    ]
 
 
-def _read_policies(
+def _find_schedules(
     subject: Subject, selector: TopicSelector, limit: int
-) -> Iterator[tuple[SettingScope | None, AutoScalePolicy]]:
+) -> Iterator[tuple[SettingScope | None, Schedule, bool]]:
+    """Yield each schedule between the scope that defines it and whether that scope has autoscaling on."""
     if not (selector.topic or selector.search):
-        yield None, policies.resolve_auto_scale_policy().policy
-    for each in scaling_windows.list_scopes(visible_scopes(subject=subject), selector, limit=limit):
+        policy = policies.resolve_auto_scale_policy().policy
+        for schedule in dict.fromkeys(policy.all_schedules):
+            yield None, schedule, policy.enabled
+
+    for found in scaling_windows.list_scopes(visible_scopes(subject=subject), selector, limit=limit):
         with suppress(*policies.MALFORMED_POLICY_ERRORS):  # One corrupt policy must not hide the others.
-            yield (
-                each.scope,
-                policies.resolve_auto_scale_policy(each.topic_policy, each.namespace_policy).policy,
-            )
+            policy = policies.resolve_auto_scale_policy(found.topic_policy, found.namespace_policy).policy
+            for schedule in dict.fromkeys(_read_schedules(found.own_policy)):
+                yield found.scope, schedule, policy.enabled
+
+
+def _read_schedules(override: Mapping[str, Any]) -> tuple[Schedule, ...]:
+    return (*parse_schedules(override.get("schedules", ())), *read_one_time_schedules(override))
 
 
 def _describe(scope: SettingScope | None, schedule: Schedule, is_enabled: bool, now_ms: int) -> ScalingWindow:
-    last_ms = schedule.last_start_ms(now_ms)
-    is_open = last_ms is not None and now_ms < last_ms + schedule.duration_seconds * 1000
-    return ScalingWindow(scope, schedule, is_enabled, is_open, last_ms, schedule.next_start_ms(now_ms))
+    last_start_ms = schedule.last_start_ms(now_ms)
+    return ScalingWindow(
+        scope,
+        schedule,
+        is_enabled=is_enabled,
+        is_open=last_start_ms is not None and now_ms < last_start_ms + schedule.duration_seconds * 1000,
+        has_ended=schedule.has_ended(now_ms),
+        last_start_ms=last_start_ms,
+        next_start_ms=schedule.next_start_ms(now_ms),
+    )
 
 
 def set_window(*, scope: SettingScope, schedule: Schedule, replaces: str | None = None) -> None:
     """Add a window, in place of any with the same name and of the one whose id is `replaces`.
 
-    Raises TopicNotFound, NamespaceNotFound, ScalingWindowNotFound, MalformedPolicy or PolicyInvalid.
+    Raises TopicNotFound, NamespaceNotFound, ScalingWindowNotFound, ScalingWindowEnded, MalformedPolicy,
+    PolicyInvalid or UpgradeIncomplete.
     """
     _replace(scope, replaces, schedule)
 
 
 def remove_window(*, scope: SettingScope, window_id: str) -> None:
-    """Remove a window. After the last one, the scope inherits its windows again.
+    """Remove a window. After the last recurring one, the scope inherits those again.
 
     Raises TopicNotFound, NamespaceNotFound, ScalingWindowNotFound or PolicyInvalid.
     """
@@ -83,12 +100,20 @@ def remove_window(*, scope: SettingScope, window_id: str) -> None:
 @transaction.atomic
 def _replace(scope: SettingScope, old_id: str | None, new: Schedule | None) -> None:
     override = overrides.lock(scope, "auto_scale_policy").own or {}
-    schedules = parse_schedules(override.get("schedules", []))
-    kept = [each for each in schedules if each.id != old_id]
+    schedules = _read_schedules(override)
+
+    kept = [schedule for schedule in schedules if schedule.id != old_id]
     if old_id is not None and len(kept) == len(schedules):
         raise ScalingWindowNotFound(scope=scope.path, window_id=old_id[:100])
     if new is not None:
-        kept = [*(each for each in kept if each != new and not (new.name and each.name == new.name)), new]
-    policies.set_auto_scale_policy(
-        scope=scope, override={**override, "schedules": msgspec.to_builtins(kept) or None}
-    )
+        others = [old for old in kept if old != new and not (new.name and old.name == new.name)]
+        kept = [*others, new]
+
+    changes = {
+        "schedules": msgspec.to_builtins([schedule for schedule in kept if schedule.cron]) or None,
+        "oneTimeSchedules": msgspec.to_builtins([schedule for schedule in kept if schedule.starts_at]),
+    }
+    # An empty list turns the inherited schedules off, and a one-time window must not undo that.
+    if override.get("schedules") == [] and changes["schedules"] is None:
+        del changes["schedules"]
+    policies.set_auto_scale_policy(scope=scope, override={**override, **changes})

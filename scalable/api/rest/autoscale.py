@@ -25,6 +25,7 @@ from scalable.domain.errors import (
     MalformedPolicy,
     NamespaceNotFound,
     PolicyInvalid,
+    ScalingWindowEnded,
     SegmentsProtected,
     TopicNotFound,
     UpgradeIncomplete,
@@ -62,7 +63,10 @@ def list_decisions(topic: TopicName, query: ListDecisionsQuery) -> rest.Decision
 
 
 class SearchDecisionsQuery(TopicSelectorQuery):
-    """`latest` considers only each topic's latest decision. With `kind=BLOCKED`, it lists blocked topics."""
+    """`latest` considers only each topic's latest decision. With `kind=BLOCKED`, it lists blocked topics.
+
+    Decisions that only report missing load data are left out, unless `topic` is given.
+    """
 
     kind: DecisionKind | None = None
     latest: bool = False
@@ -139,7 +143,14 @@ def _serialize_run(run: PolicyRun) -> rest.PolicyRun:
 @api.post(
     f"{TOPIC}/decisions/preview",
     Permission.LOOKUP,
-    errors=[TopicNotFound, SegmentsProtected, MalformedPolicy, PolicyInvalid],
+    errors=[
+        TopicNotFound,
+        SegmentsProtected,
+        MalformedPolicy,
+        PolicyInvalid,
+        ScalingWindowEnded,
+        UpgradeIncomplete,
+    ],
     attached=True,
     read_only=True,
     replayable=False,
@@ -166,7 +177,15 @@ def get_policy(topic: TopicName) -> dict[str, Any] | None:
 @api.post(
     f"{TOPIC}/autoScalePolicy",
     Permission.ADMIN,
-    errors=[TopicNotFound, MalformedPolicy, PolicyInvalid, EpochMismatch, LimitExceeded, UpgradeIncomplete],
+    errors=[
+        TopicNotFound,
+        MalformedPolicy,
+        PolicyInvalid,
+        ScalingWindowEnded,
+        EpochMismatch,
+        LimitExceeded,
+        UpgradeIncomplete,
+    ],
     audit="topic.policy",
     attached=True,
 )
@@ -204,7 +223,14 @@ def get_namespace_policy(namespace: NamespaceName) -> dict[str, Any] | None:
 @api.post(
     NAMESPACE_POLICY,
     Permission.ADMIN,
-    errors=[NamespaceNotFound, MalformedPolicy, PolicyInvalid, LimitExceeded, UpgradeIncomplete],
+    errors=[
+        NamespaceNotFound,
+        MalformedPolicy,
+        PolicyInvalid,
+        ScalingWindowEnded,
+        LimitExceeded,
+        UpgradeIncomplete,
+    ],
     audit="namespace.policy",
     attached=True,
 )
@@ -230,7 +256,7 @@ def get_effective_namespace_policy(namespace: NamespaceName) -> rest.EffectivePo
 @api.post(
     f"{NAMESPACE_POLICY}/preview",
     Permission.LOOKUP,
-    errors=[NamespaceNotFound, MalformedPolicy, PolicyInvalid],
+    errors=[NamespaceNotFound, MalformedPolicy, PolicyInvalid, ScalingWindowEnded, UpgradeIncomplete],
     attached=True,
     read_only=True,
     replayable=False,

@@ -1,11 +1,18 @@
-"""The scaling windows of topics and namespaces, which are the `schedules` of their autoscale policies."""
+"""The scaling windows of topics and namespaces, which are the schedules of their autoscale policies."""
 
 from scalable.api.core.parsing import Query
 from scalable.api.rest.common import TOPIC, FilterText, TopicSelectorQuery
 from scalable.api.rest.router import Router
 from scalable.domain.access import Permission, Subject
-from scalable.domain.autoscale.policy import Schedule
-from scalable.domain.errors import MalformedPolicy, PolicyInvalid, ScalingWindowNotFound, TopicNotFound
+from scalable.domain.autoscale.schedules import Schedule
+from scalable.domain.errors import (
+    MalformedPolicy,
+    PolicyInvalid,
+    ScalingWindowEnded,
+    ScalingWindowNotFound,
+    TopicNotFound,
+    UpgradeIncomplete,
+)
 from scalable.domain.names import SettingScope
 from scalable.services import scaling_windows
 from scalable.services.scaling_windows import ScalingWindow
@@ -29,13 +36,15 @@ def _serialize_window(window: ScalingWindow) -> rest.ScalingWindow:
         "id": schedule.id,
         "scope": window.scope.path if window.scope else None,
         "name": schedule.name,
-        "cron": schedule.cron,
+        "cron": schedule.cron or None,
+        "startsAt": schedule.starts_at or None,
         "timeZone": schedule.time_zone,
         "durationSeconds": schedule.duration_seconds,
         "minSegments": schedule.min_segments,
         "description": schedule.explain(),
         "enabled": window.is_enabled,
         "open": window.is_open,
+        "ended": window.has_ended,
         "lastOpeningMs": window.last_start_ms,
         "nextOpeningMs": window.next_start_ms,
     }
@@ -50,7 +59,14 @@ class SetWindowQuery(Query):
 @api.post(
     f"{TOPIC}/scalingWindows",
     Permission.ADMIN,
-    errors=[TopicNotFound, ScalingWindowNotFound, MalformedPolicy, PolicyInvalid],
+    errors=[
+        TopicNotFound,
+        ScalingWindowNotFound,
+        ScalingWindowEnded,
+        MalformedPolicy,
+        PolicyInvalid,
+        UpgradeIncomplete,
+    ],
     audit="topic.policy",
     attached=True,
     namespace_too=True,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import math
 import sys
+from datetime import datetime
 from typing import Any, get_args
 
 import click
@@ -33,7 +34,7 @@ from scalable.domain.strict_json import DuplicateKey, NestedTooDeep
 from scalable.wire import rest
 
 DECISION_COLUMNS = ("at", "id", "decision", "reason")
-WINDOW_COLUMNS = ("scope", "name", "opens", "durationSeconds", "minSegments", "open", "last", "next", "id")
+WINDOW_COLUMNS = ("scope", "name", "opens", "durationSeconds", "minSegments", "status", "last", "next", "id")
 
 
 @click.group()
@@ -99,6 +100,7 @@ def list_schedules(invocation: Invocation, admin: Admin, target: Target | None) 
         {
             **each,
             "opens": f"{each['description']} ({each['timeZone']})",
+            "status": "ended" if each.get("ended") else "open" if each["open"] else "closed",
             "last": format_timestamp(each["lastOpeningMs"]),
             "next": format_timestamp(each["nextOpeningMs"]),
         }
@@ -118,28 +120,39 @@ def _fetch_windows(admin: Admin, target: Target | None) -> list[rest.ScalingWind
 @autoscale.command("set-schedule")
 @target_argument
 @click.argument("name")
-@click.option("--cron", required=True, help='When the window opens, such as "45 7 * * MON-FRI".')
+@click.option("--cron", help='When a recurring window opens, such as "45 7 * * MON-FRI".')
+@click.option(
+    "--at",
+    type=click.DateTime(["%Y-%m-%dT%H:%M", "%Y-%m-%d %H:%M"]),
+    metavar="TIME",
+    help="When a one-time window opens, such as 2027-11-26T08:00.",
+)
 @click.option("--duration", type=DURATION, required=True, help="How long the window stays open.")
 @click.option("--min-segments", type=int, required=True, help="The minimum segment count in the window.")
-@click.option("--time-zone", default="UTC", show_default=True, help="The IANA time zone of --cron.")
+@click.option("--time-zone", default="UTC", show_default=True, help="The IANA time zone of --cron or --at.")
 @with_admin
 def set_schedule(
     invocation: Invocation,
     admin: Admin,
     target: Target,
     name: str,
-    cron: str,
+    cron: str | None,
+    at: datetime | None,
     duration: float,
     min_segments: int,
     time_zone: str,
 ) -> None:
     """Add or replace a window with a higher segment count.
 
-    A topic's own schedules replace those of its namespace.
+    A topic's recurring windows replace those of its namespace. One-time windows apply in addition.
     """
+    if (cron is None) == (at is None):
+        raise click.UsageError("Specify either --cron or --at.")
+
+    starts_at = at.isoformat(timespec="minutes") if at else None
     schedule = {
         "name": name,
-        "cron": cron,
+        **({"startsAt": starts_at} if starts_at else {"cron": cron}),
         "timeZone": time_zone,
         "durationSeconds": math.ceil(duration),
         "minSegments": min_segments,
@@ -148,6 +161,7 @@ def set_schedule(
         target,
         name,
         cron=cron,
+        starts_at=starts_at,
         time_zone=time_zone,
         duration_seconds=math.ceil(duration),
         min_segments=min_segments,

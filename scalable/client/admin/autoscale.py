@@ -79,32 +79,39 @@ class AutoscaleAdmin(RestClient):
         scope: SettingScope | str,
         name: str,
         *,
-        cron: str,
+        cron: str | None = None,
+        starts_at: str | None = None,
         duration_seconds: int,
         min_segments: int,
         time_zone: str = "UTC",
         replaces: str | None = None,
     ) -> None:
-        """Add a scaling window, or replace the one with this name. A topic's windows hide its namespace's.
+        """Add a scaling window, or replace the one with this name. Pass either `cron` or `starts_at`.
+
+        A topic's recurring windows hide those of its namespace. One-time windows apply in addition.
 
         Args:
             scope: The topic or a `NamespaceName`.
             name: The window's name.
-            cron: When it opens, such as `45 7 * * MON-FRI`.
+            cron: When a recurring window opens, such as `45 7 * * MON-FRI`.
+            starts_at: When a one-time window opens, as a local time such as `2027-11-26T08:00`.
             duration_seconds: How long it stays open.
             min_segments: The minimum segment count while it is open.
-            time_zone: The IANA time zone of `cron`.
+            time_zone: The IANA time zone of `cron` or `starts_at`.
             replaces: The id of a window to remove in the same step.
 
         Raises:
-            MalformedBody: The cron expression, time zone or duration is invalid.
-            MalformedPolicy: The scope already has 20 windows.
+            MalformedBody: The cron expression, date, time zone or duration is invalid.
+            MalformedPolicy: The scope already has 20 windows of this kind that have not ended.
             PolicyInvalid: `min_segments` is above the policy's `maxSegments`.
+            ScalingWindowEnded: The one-time window lies in the past.
             ScalingWindowNotFound: No window has the id `replaces`.
+            UpgradeIncomplete: A process of version 0.4 would ignore the one-time window.
         """
+        opening = {"cron": cron, "startsAt": starts_at}
         body = {
             "name": name,
-            "cron": cron,
+            **{field: value for field, value in opening.items() if value is not None},
             "timeZone": time_zone,
             "durationSeconds": duration_seconds,
             "minSegments": min_segments,

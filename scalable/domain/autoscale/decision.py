@@ -115,6 +115,9 @@ BLOCKING_GUARDS = (
 """The guards that keep a topic from growing or need an operator's attention. The others are routine waits."""
 BLOCKED_KEY_PATTERN = rf"^(?!{GuardCode.DISABLED})\w+\|\|.*\|({'|'.join(BLOCKING_GUARDS)}):"
 """Matches `Decision.key` if autoscaling is enabled, there is no action, and a blocking guard applies."""
+_TOPIC_GUARDS = [guard for guard in (GuardCode.DISABLED, *BLOCKING_GUARDS) if guard != GuardCode.LOAD_UNKNOWN]
+OUTAGE_KEY_PATTERN = rf"^(?!.*\|({'|'.join(_TOPIC_GUARDS)}):)\w+\|\|.*\|{GuardCode.LOAD_UNKNOWN}:"
+"""Matches `Decision.key` if there is no action, and only an outage of the load pipeline blocks the topic."""
 
 SCHEDULE_RULE = "schedule"
 MINIMUM_RULE = "min-segments"

@@ -2,162 +2,27 @@
 
 Each field comes from the topic override, the namespace override, the server's settings or the profile, in
 that order (PIP-483, Policy resolution). A profile is a named set of differences from the PIP-483 defaults.
+Only `oneTimeSchedules` adds up the lists of all levels.
 JSON field names are the attribute names in camelCase.
 """
 
 from __future__ import annotations
 
-import hashlib
 import json
 import math
 import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, fields
-from datetime import UTC, datetime
 from enum import StrEnum
-from functools import lru_cache
-from typing import Annotated, Any, NamedTuple
-from zoneinfo import ZoneInfo
+from typing import Any
 
 import msgspec
-from cronsim import CronSim, CronSimError
-from msgspec import Meta
 
+from scalable.domain.autoscale.schedules import Schedule, parse_schedules, size_violations
 from scalable.domain.errors import MalformedPolicy, PolicyInvalid, UnknownField
 from scalable.domain.keyspace import KEYSPACE_SIZE, MAX_PARTS
-from scalable.domain.load import DEFAULT_CHANGE_THRESHOLD, MINUTE_MS
-
-# Schedules
-#
-# A schedule raises a topic's minimum segment count in recurring windows.
-
-MAX_SCHEDULES = 20
-MAX_DURATION_SECONDS = 31 * 86_400
-CRON_FIELDS = 5
-
-Text = Annotated[str, Meta(max_length=200)]
-
-
-class Schedule(
-    msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True, rename="camel"
-):
-    """A window opens whenever `cron` matches in `time_zone`, and lasts `duration_seconds` of elapsed time."""
-
-    name: Text = ""
-    cron: Text
-    time_zone: Text = "UTC"
-    duration_seconds: Annotated[int, Meta(ge=1, le=MAX_DURATION_SECONDS)]
-    min_segments: Annotated[int, Meta(ge=1)]
-
-    def __post_init__(self) -> None:
-        if not (self.name + self.cron + self.time_zone).isprintable():
-            raise ValueError("name, cron and timeZone must contain only printable characters")
-        _check_cron(self.cron)
-        try:
-            ZoneInfo(self.time_zone)
-        except (KeyError, ValueError, OSError):
-            raise ValueError(
-                f"timeZone {self.time_zone!r} is not an IANA name such as Europe/Berlin"
-            ) from None
-
-    @property
-    def label(self) -> str:
-        return self.name or f"{self.cron} ({self.time_zone})"
-
-    @property
-    def id(self) -> str:
-        """Identifies the schedule by its content, because its name is optional."""
-        return hashlib.sha256(msgspec.json.encode(self)).hexdigest()[:12]
-
-    def explain(self) -> str:
-        """Say when a window opens, as in "At 07:45 on Monday through Friday"."""
-        return CronSim(self.cron, datetime.fromtimestamp(0, UTC)).explain()
-
-    def last_start_ms(self, now_ms: int) -> int | None:
-        """Return the latest opening up to `now_ms`."""
-        before = datetime.fromtimestamp(now_ms // 1000 + 1, ZoneInfo(self.time_zone))
-        starts_ms = (round(start.timestamp() * 1000) for start in CronSim(self.cron, before, reverse=True))
-        return next((start_ms for start_ms in starts_ms if start_ms <= now_ms), None)
-
-    def next_start_ms(self, now_ms: int) -> int | None:
-        """Return the first opening after `now_ms`."""
-        return _first_start_ms(self, after_minute=now_ms // MINUTE_MS)
-
-    def windows(self, from_ms: int, to_ms: int) -> Iterator[Window]:
-        """Yield windows that cover all the open time in a range, in order. They may overlap."""
-        duration_ms = self.duration_seconds * 1000
-        while from_ms < to_ms:
-            start_ms = self.last_start_ms(from_ms)
-            if start_ms is None or start_ms + duration_ms <= from_ms:
-                start_ms = self.next_start_ms(from_ms)
-            if start_ms is None or start_ms >= to_ms:
-                return
-            from_ms = start_ms + duration_ms
-            yield Window(self, start_ms, from_ms)
-
-
-class Window(NamedTuple):
-    """One occurrence of a schedule."""
-
-    schedule: Schedule
-    start_ms: int
-    end_ms: int
-
-
-def parse_schedules(value: object) -> tuple[Schedule, ...]:
-    """Parse a JSON list of schedules, or raise ValueError with the reason."""
-    if not isinstance(value, list | tuple) or len(value) > MAX_SCHEDULES:
-        raise ValueError(f"it must be a list of at most {MAX_SCHEDULES} schedules")
-    schedules = []
-    for number, entry in enumerate(value, start=1):
-        try:
-            schedules.append(msgspec.convert(entry, Schedule))
-        except msgspec.ValidationError as error:
-            raise ValueError(f"schedule {number}: {error}") from error
-    return tuple(schedules)
-
-
-def open_window(schedules: Sequence[Schedule], now_ms: int) -> Window | None:
-    """Return the open window with the highest minimum, if there is one."""
-    opened = (window for window in _next_windows(schedules, now_ms) if window.start_ms <= now_ms)
-    return max(opened, key=lambda window: (window.schedule.min_segments, window.end_ms), default=None)
-
-
-def next_change_ms(schedules: Sequence[Schedule], now_ms: int) -> int | None:
-    """Return the next time at which the result of `open_window` can change."""
-    windows = _next_windows(schedules, now_ms)
-    return min((each.start_ms if each.start_ms > now_ms else each.end_ms for each in windows), default=None)
-
-
-def _next_windows(schedules: Iterable[Schedule], now_ms: int) -> Iterator[Window]:
-    """Yield each schedule's first window that has not ended."""
-    for schedule in schedules:
-        duration_ms = schedule.duration_seconds * 1000
-        start_ms = _first_start_ms(schedule, after_minute=(now_ms - duration_ms) // MINUTE_MS)
-        if start_ms is not None:
-            yield Window(schedule, start_ms, start_ms + duration_ms)
-
-
-@lru_cache(maxsize=1_024)
-def _first_start_ms(schedule: Schedule, *, after_minute: int) -> int | None:
-    after = datetime.fromtimestamp(after_minute * 60, ZoneInfo(schedule.time_zone))
-    starts_ms = (round(start.timestamp() * 1000) for start in CronSim(schedule.cron, after))
-    # In a repeated hour, a later local time can be an earlier instant.
-    return next((start_ms for start_ms in starts_ms if start_ms > after_minute * MINUTE_MS), None)
-
-
-@lru_cache(maxsize=1_024)
-def _check_cron(cron: str) -> None:
-    if len(cron.split()) != CRON_FIELDS:
-        raise ValueError(f"cron {cron!r} must have five fields: minute, hour, day, month and day of week")
-    try:
-        first = next(CronSim(cron, datetime(2000, 1, 1, tzinfo=UTC)), None)
-    except CronSimError as error:
-        raise ValueError(f"cron {cron!r} is invalid ({str(error).lower()})") from error
-    if first is None:
-        raise ValueError(f"cron {cron!r} never matches")
-
+from scalable.domain.load import DEFAULT_CHANGE_THRESHOLD
 
 # Policies
 
@@ -330,6 +195,20 @@ class AutoScalePolicy:
     schedules: tuple[Schedule, ...] = ()
     """Up to 20 [windows](docs/reference/autoscaling-policy.md#schedules) with a higher minimum segment
     count."""
+    one_time_schedules: tuple[Schedule, ...] = ()
+    """Up to 20 [windows on one date](docs/reference/autoscaling-policy.md#one-time-schedules). Those of the
+    topic and of its namespace all apply."""
+
+    @property
+    def all_schedules(self) -> tuple[Schedule, ...]:
+        """The schedules of both kinds. A topic cannot opt out of a one-time schedule, so its limit caps it."""
+        capped = (
+            schedule
+            if schedule.min_segments <= self.max_segments
+            else msgspec.structs.replace(schedule, min_segments=self.max_segments)
+            for schedule in self.one_time_schedules
+        )
+        return (*self.schedules, *capped)
 
     @property
     def uses_history(self) -> bool:
@@ -370,7 +249,7 @@ def _plain(value: Any) -> Any:
 
 ATTRIBUTES: dict[str, str] = {_camel_case(field.name): field.name for field in fields(AutoScalePolicy)}
 DEFAULTS: dict[str, Any] = {_camel_case(field.name): field.default for field in fields(AutoScalePolicy)}
-DEFAULTS["schedules"] = []  # The JSON form of the empty tuple.
+DEFAULTS |= {"schedules": [], "oneTimeSchedules": []}  # The JSON form of the empty tuples.
 DURATION_FIELDS = tuple(name for name in DEFAULTS if name.endswith("Seconds"))
 
 
@@ -434,7 +313,11 @@ def _override_violations(override: Mapping[str, Any]) -> Iterator[str]:
 
 def _parse_field(name: str, value: object) -> Any:
     expected = type(DEFAULTS[name])
-    problem = _TYPE_CHECKS[expected](value)
+    if expected is list:
+        problem = _schedules_problem(value, one_time=name == "oneTimeSchedules")
+    else:
+        problem = _TYPE_CHECKS[expected](value)
+
     if problem:
         raise MalformedPolicy(field=name, value=_short_repr(value), problem=problem)
     return _plain(value)
@@ -465,9 +348,9 @@ def _profile_problem(value: object) -> str | None:
     return None if known else f"known profiles are {', '.join(PROFILES)}"
 
 
-def _schedules_problem(value: object) -> str | None:
+def _schedules_problem(value: object, *, one_time: bool) -> str | None:
     try:
-        parse_schedules(value)
+        parse_schedules(value, one_time=one_time)
     except ValueError as error:
         return str(error)
     return None
@@ -478,7 +361,6 @@ _TYPE_CHECKS = {
     int: _integer_problem,
     float: _number_problem,
     str: _profile_problem,
-    list: _schedules_problem,
 }
 
 
@@ -510,11 +392,20 @@ def resolve(
     sources: dict[str, PolicySource] = {}
     for name, default in DEFAULTS.items():
         source, level = next((source, level) for source, level in levels if name in level)
-        values[ATTRIBUTES[name]] = (
-            parse_schedules(level[name]) if name == "schedules" else type(default)(level[name])
-        )
         sources[name] = source
+        if name == "schedules":
+            values[ATTRIBUTES[name]] = parse_schedules(level[name])
+        elif name == "oneTimeSchedules":
+            # Otherwise, a topic's window of last year would hide the next one of its namespace.
+            values[ATTRIBUTES[name]] = sum(map(read_one_time_schedules, (topic, namespace, server)), ())
+        else:
+            values[ATTRIBUTES[name]] = type(default)(level[name])
     return EffectivePolicy(AutoScalePolicy(**values), sources)
+
+
+def read_one_time_schedules(override: Mapping[str, Any]) -> tuple[Schedule, ...]:
+    """Return the one-time schedules of one override. Raises ValueError if they are corrupt."""
+    return parse_schedules(override.get("oneTimeSchedules", ()), one_time=True)
 
 
 def validate(policy: AutoScalePolicy) -> None:
@@ -545,12 +436,7 @@ def _count_violations(policy: AutoScalePolicy) -> Iterator[str]:
         yield f"maxSegments ({policy.max_segments}) is below minSegments ({policy.min_segments})"
     if policy.max_segments > KEYSPACE_SIZE:
         yield f"maxSegments ({policy.max_segments}) is above {KEYSPACE_SIZE}"
-    for schedule in policy.schedules:
-        if schedule.min_segments > policy.max_segments:
-            yield (
-                f"schedules: {schedule.label!r} needs {schedule.min_segments} segments, "
-                f"which is above maxSegments ({policy.max_segments})"
-            )
+    yield from size_violations(policy.schedules, policy.max_segments, field="schedules")
     if policy.max_dag_depth < 0:
         yield f"maxDagDepth ({policy.max_dag_depth}) is negative"
 

@@ -10,7 +10,8 @@ from typing import NamedTuple
 
 from scalable.domain import segments
 from scalable.domain.autoscale.decision import FailureBackoffs, Guard, GuardCode
-from scalable.domain.autoscale.policy import AutoScalePolicy, open_window
+from scalable.domain.autoscale.policy import AutoScalePolicy
+from scalable.domain.autoscale.schedules import open_window
 from scalable.domain.load import MAX_OUTBOUND_FACTOR, METRICS, LoadRecord, Peak, Trend
 from scalable.domain.topics import Layout, Segment
 
@@ -82,7 +83,7 @@ class EvaluationContext:
         self.now_ms = now_ms
         self.policy = snapshot.policy
         self.active = snapshot.layout.active
-        self.window = open_window(self.policy.schedules, now_ms)
+        self.window = open_window(self.policy.all_schedules, now_ms)
         self.records = snapshot.loads if snapshot.load_known else {}
         self.split_limits: Rates = tuple(self.policy.split_thresholds.values())
         self.merge_limits: Rates = tuple(self.policy.merge_thresholds.values())

@@ -33,6 +33,14 @@ class MalformedLoadReport(InvalidRequest):
     problem: str
 
 
+class ScalingWindowEnded(InvalidRequest):
+    code = "scaling_window_ended"
+    message_template = "A scaling window that opens at {starts_at} ({time_zone}) has already ended."
+    hint_template = "Choose a later date, or leave the window out."
+    starts_at: str
+    time_zone: str
+
+
 class ScalingWindowNotFound(NotFound):
     code = "scaling_window_not_found"
     message_template = "{scope} has no scaling window with the id {window_id}."

@@ -27,10 +27,10 @@ from scalable.domain.autoscale.policy import (
     AutoScalePolicy,
     EffectivePolicy,
     bounded_seconds,
-    next_change_ms,
     parse_override,
     validate,
 )
+from scalable.domain.autoscale.schedules import next_change_ms
 from scalable.domain.autoscale.sentences import describe_trigger
 from scalable.domain.errors import ScalableError, SegmentsProtected
 from scalable.domain.names import TopicName
@@ -48,7 +48,7 @@ from scalable.services.operations.requests import (
     request_rebucket,
     request_split,
 )
-from scalable.services.policies import auto_scale_settings_key, resolve_auto_scale_policy
+from scalable.services.policies import admit_windows, auto_scale_settings_key, resolve_auto_scale_policy
 
 logger = logging.getLogger(__name__)
 
@@ -119,7 +119,8 @@ def preview_decision(*, name: TopicName, override: object = None) -> tuple[Decis
 
     `override` replaces the topic's own policy for this preview.
 
-    Raises TopicNotFound, SegmentsProtected, UnknownField, MalformedPolicy or PolicyInvalid.
+    Raises TopicNotFound, SegmentsProtected, UnknownField, MalformedPolicy, PolicyInvalid,
+    ScalingWindowEnded or UpgradeIncomplete.
     """
     parsed = None if override is None else parse_override(override)
     topic = topics.read(name)
@@ -129,6 +130,7 @@ def preview_decision(*, name: TopicName, override: object = None) -> tuple[Decis
     effective = resolve_auto_scale_policy(topic=own, namespace=topic.namespace_policy)
     if parsed is not None:
         validate(effective.policy)
+        admit_windows(parsed, stored=topic.auto_scale_policy, max_segments=effective.policy.max_segments)
     now_ms = milliseconds(database_now())
     return decide(read_inputs_with_policy(topic, effective.policy, now_ms=now_ms).snapshot, now_ms), effective
 
@@ -326,7 +328,7 @@ def _interval(policy: AutoScalePolicy) -> timedelta:
 
 def _next_due_at(decision: Decision, policy: AutoScalePolicy) -> datetime:
     """Return when a guard expires or a window opens or closes. Other changes mark the topic as due."""
-    instants = [decision.next_expiry_ms, next_change_ms(policy.schedules, decision.at_ms)]
+    instants = [decision.next_expiry_ms, next_change_ms(policy.all_schedules, decision.at_ms)]
     if any(guard.code in POLLED_GUARDS for guard in decision.held_by):
         instants.append(decision.at_ms + LAG_POLL_MS)
     # A node can become full or get room without any change to this topic.
@@ -350,10 +352,20 @@ def search_decisions(
     limit: int,
     offset: int,
 ) -> list[tuple[TopicName, autoscale.DecisionRecord]]:
-    """Return a page of decisions, newest first. `latest` considers only each topic's latest decision."""
+    """Return a page of decisions, newest first. `latest` considers only each topic's latest decision.
+
+    An outage of the load pipeline is logged for every topic, so only the list of a single topic includes it.
+    """
     topics = selector.select(visible_scopes(subject=subject))
     return autoscale.search_decisions(
-        topics, kind=kind, latest=latest, from_ms=from_ms, to_ms=to_ms, limit=limit, offset=offset
+        topics,
+        kind=kind,
+        latest=latest,
+        with_outages=selector.topic is not None,
+        from_ms=from_ms,
+        to_ms=to_ms,
+        limit=limit,
+        offset=offset,
     )
 
 

@@ -15,6 +15,10 @@ def test_set_replace_and_remove_a_schedule(transactional_db: None, command: Comm
     (schedule,) = command("-o", "json", "autoscale", "get-policy", TOPIC).body["schedules"]
     assert (schedule["cron"], schedule["durationSeconds"]) == ("0 8 * * *", 7_200)
     assert "08:00" in command("autoscale", "list-schedules", "public/default").out
+    assert "either --cron or --at" in command(*arguments).err
+    assert "already ended" in command(*arguments, "--at", "2020-11-27 08:00").err
+    command(*arguments, "--at", "2101-11-25 08:00", "--time-zone", "Asia/Tokyo")
+    assert "November 25, 2101 (Asia/Tokyo)" in command("autoscale", "list-schedules", TOPIC).out
     marks = command("-o", "json", "stats", "annotations", TOPIC, "--until", "2100-01-01T00:00Z").body
     assert marks["annotations"] == []
     assert "maxSegments" in command("stats", "annotations", TOPIC).out

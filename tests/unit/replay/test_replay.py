@@ -91,9 +91,13 @@ def test_recommended_releases_segments_soon_after_a_short_burst() -> None:
         assert (cycle[48:] == 1).all()
 
 
-def test_schedule_raises_the_minimum_during_its_window() -> None:
-    override = {"schedules": [{"cron": "30 9 * * *", "durationSeconds": 1_200, "minSegments": 6}]}
-    config = ReplayConfig(initial_segments=1, start_seconds=(48 + 9) * 3_600)
+@pytest.mark.parametrize(
+    ("field", "opening"),
+    [("schedules", {"cron": "30 9 * * *"}), ("oneTimeSchedules", {"startsAt": "2027-01-15T09:30"})],
+)
+def test_schedule_raises_the_minimum_during_its_window(field: str, opening: dict[str, str]) -> None:
+    override = {field: [{**opening, "durationSeconds": 1_200, "minSegments": 6}]}
+    config = ReplayConfig(initial_segments=1, start_seconds=1_800_003_600)  # 2027-01-15T09:00Z
     _, outcome = run_replay(
         "idle", np.zeros(360), "recommended", config=config, keys=traces.uniform(), override=override
     )

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from scalable.domain.autoscale.policy import Schedule
+from scalable.domain.autoscale.schedules import Schedule
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.models import Operation, Topic
 from scalable.services import audit

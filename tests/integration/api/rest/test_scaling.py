@@ -8,13 +8,13 @@ import pytest
 from django.db import transaction
 
 from scalable.metadata.clock import to_datetime
-from scalable.models import LoadRollup
+from scalable.models import LoadRollup, Topic
 from scalable.services.autoscale import simulation
 from scalable.services.operations import executor
 from scalable.utils import prepared
 from tests.support.locks import wait_for_lock_waiters
 from tests.support.rest.client import NAMESPACE, Rest, complete_operation, snapshot_rows
-from tests.support.scaling import evaluate_at_rate, record_history
+from tests.support.scaling import evaluate_at_rate, evaluate_topic, record_history
 from tests.support.storage import in_threads
 
 SIMULATE = f"{NAMESPACE}/orders/autoScalePolicy/simulate"
@@ -101,6 +101,13 @@ def test_simulation_includes_bursts_within_a_minute(rest: Rest) -> None:
     current = rest.call("POST", SIMULATE, {}).json()["current"]
     assert max(current["busiestMsgRateIn"]) == pytest.approx(20_000, rel=0.02)
     assert current["overloadedMs"] == 30_000
+
+
+def test_outage_of_the_load_pipeline_is_not_listed_for_every_topic(rest: Rest) -> None:
+    evaluate_topic(incarnation=Topic.objects.get(name="orders").pk)
+
+    assert search(rest, "decisions", "kind=BLOCKED&latest=true") == search(rest, "decisions") == []
+    assert search(rest, "decisions", "kind=BLOCKED&topic=public/default/orders") == ["orders"]
 
 
 def test_topic_is_blocked_until_a_later_decision(rest: Rest) -> None:

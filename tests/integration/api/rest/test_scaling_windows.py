@@ -3,13 +3,22 @@
 import time
 from typing import Any
 
-from scalable.models import Topic
+from django.utils import timezone
+
+from scalable.models import Heartbeat, Topic
 from tests.support.rest.client import NAMESPACE, Rest
 
 ORDERS = f"{NAMESPACE}/orders"
 DEFAULT = "/admin/v2/namespaces/public/default"
 DAY_MS = 86_400_000
 DAILY = {"name": "morning", "cron": "45 7 * * *", "durationSeconds": 600, "minSegments": 4}
+SALE = {
+    "name": "sale",
+    "startsAt": "2100-11-26T08:00",
+    "timeZone": "Europe/Berlin",
+    "durationSeconds": 600,
+    "minSegments": 8,
+}
 
 
 def listed(rest: Rest, query: str = "") -> list[dict[str, Any]]:
@@ -49,6 +58,56 @@ def test_edits_keep_the_rest_of_the_policy_and_reject_stale_ids(rest: Rest) -> N
     for window in listed(rest):
         assert rest.call("DELETE", f"{path}/{window['id']}").status_code == 204
     assert rest.json(f"{ORDERS}/autoScalePolicy") == {"maxSegments": 8}
+
+
+def test_one_time_window_leaves_the_recurring_ones_alone(rest: Rest) -> None:
+    rest.call("PUT", ORDERS)
+    rest.call("POST", f"{DEFAULT}/scalingWindows", DAILY)
+    rest.call("POST", f"{ORDERS}/scalingWindows", SALE)
+
+    _, sale = listed(rest)
+    assert sale["description"] == "At 08:00 on Friday, November 26, 2100"
+    assert (sale["cron"], sale["open"], sale["ended"], sale["lastOpeningMs"]) == (None, False, False, None)
+    assert sale["nextOpeningMs"] % DAY_MS == 7 * 3_600_000
+    assert rest.json(f"{ORDERS}/autoScalePolicy/effective")["policy"]["schedules"] == [DAILY]
+    # Version 0.4 cannot read a policy that has an unknown key in `schedules`.
+    assert rest.json(f"{ORDERS}/autoScalePolicy") == {"oneTimeSchedules": [SALE]}
+
+    rest.call("POST", f"{ORDERS}/autoScalePolicy", {"schedules": []})
+    rest.call("POST", f"{ORDERS}/scalingWindows", SALE)
+    rest.call("DELETE", f"{ORDERS}/scalingWindows/{sale['id']}")
+    assert rest.json(f"{ORDERS}/autoScalePolicy") == {"schedules": []}
+
+
+def test_one_time_window_is_refused_if_it_cannot_take_effect(rest: Rest) -> None:
+    path, past = f"{ORDERS}/scalingWindows", SALE | {"startsAt": "2020-11-27T08:00"}
+    rest.call("PUT", ORDERS)
+
+    assert rest.error("POST", path, past) == (400, "scaling_window_ended")
+    for endpoint in ("autoScalePolicy", "decisions/preview"):
+        refusal = rest.error("POST", f"{ORDERS}/{endpoint}", {"oneTimeSchedules": [past]})
+        assert refusal == (400, "scaling_window_ended")
+    assert rest.error("POST", path, SALE | {"minSegments": 65}) == (412, "policy_invalid")
+    assert rest.error("POST", path, SALE | DAILY) == (400, "malformed_body")
+
+    Heartbeat.objects.create(kind="worker", name="older", seen_at=timezone.now(), version="0.4.1")
+    assert rest.error("POST", path, SALE) == (409, "upgrade_incomplete")
+    assert listed(rest) == []
+
+
+def test_ended_windows_block_no_edit_and_make_room_for_new_ones(rest: Rest) -> None:
+    past = [SALE | {"name": str(year), "startsAt": f"{year}-11-27T08:00"} for year in range(2000, 2020)]
+    rest.call("PUT", ORDERS)
+    Topic.objects.filter(name="orders").update(auto_scale_policy={"oneTimeSchedules": past})
+    assert {(window["ended"], window["nextOpeningMs"]) for window in listed(rest)} == {(True, None)}
+
+    lowered = {"maxSegments": 2, "oneTimeSchedules": past}
+    assert rest.call("POST", f"{ORDERS}/autoScalePolicy", lowered).status_code == 204
+    rest.call("POST", f"{ORDERS}/scalingWindows", SALE | {"minSegments": 2})
+    assert [window["name"] for window in listed(rest)] == [*map(str, range(2001, 2020)), "sale"]
+
+    too_many = {"oneTimeSchedules": [SALE | {"name": str(number)} for number in range(21)]}
+    assert rest.error("POST", f"{ORDERS}/autoScalePolicy", too_many) == (400, "malformed_policy")
 
 
 def test_list_shows_only_granted_scopes_and_survives_a_corrupt_policy(rest: Rest) -> None:

@@ -3,6 +3,7 @@
 import logging
 from collections.abc import Callable
 from datetime import datetime, timedelta
+from typing import Any
 
 import pytest
 from django.utils import timezone
@@ -198,11 +199,17 @@ def test_locked_topic_is_skipped_until_the_next_tick(second_connection: Callable
     assert evaluate_due_topics() == [busy.incarnation]
 
 
-def test_idle_topic_follows_its_schedule(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("field", ["schedules", "oneTimeSchedules"])
+def test_idle_topic_follows_its_schedule(monkeypatch: pytest.MonkeyPatch, field: str) -> None:
     opens_at = timezone.now().replace(second=0, microsecond=0) + timedelta(minutes=30)
     closes_at = opens_at + timedelta(minutes=10)
-    schedule = {"cron": f"{opens_at:%M %H} * * *", "durationSeconds": 600, "minSegments": 2}
-    topic = topic_with_policy(schedules=[schedule], rateWindowSeconds=3_600)
+    openings = {
+        "schedules": {"cron": f"{opens_at:%M %H} * * *"},
+        "oneTimeSchedules": {"startsAt": f"{opens_at:%Y-%m-%dT%H:%M}"},
+    }
+    schedule = {**openings[field], "durationSeconds": 600, "minSegments": 2}
+    policy: dict[str, Any] = {field: [schedule], "rateWindowSeconds": 3_600}
+    topic = topic_with_policy(**policy)
 
     def evaluate_at(now: datetime) -> tuple[str, datetime]:
         monkeypatch.setattr(autoscaler, "database_now", lambda: now)

@@ -65,6 +65,7 @@ DOCUMENTED_DEFAULTS = {
     "mergeWaitsForLag": False,
     "splitNodeShareThreshold": 0,
     "schedules": [],
+    "oneTimeSchedules": [],
 }
 MERGE_THRESHOLDS = [name for name in DOCUMENTED_DEFAULTS if name.startswith("merge") and "Threshold" in name]
 SPLIT_THRESHOLDS = [name.replace("merge", "split") for name in MERGE_THRESHOLDS]

@@ -6,19 +6,14 @@ from typing import Any
 import pytest
 
 from scalable.domain.autoscale.evaluate import Snapshot, Split, decide
-from scalable.domain.autoscale.policy import (
-    next_change_ms,
-    open_window,
-    parse_override,
-    parse_schedules,
-    resolve,
-    validate,
-)
+from scalable.domain.autoscale.policy import parse_override, resolve, validate
+from scalable.domain.autoscale.schedules import next_change_ms, open_window, parse_schedules
 from scalable.domain.errors import MalformedPolicy, PolicyInvalid
 from scalable.domain.topics import Layout
 
 HOUR_MS = 3_600_000
 ALWAYS = {"cron": "* * * * *", "durationSeconds": 3_600, "minSegments": 4}
+SALE = {"startsAt": "2026-11-27T08:00", "durationSeconds": 3_600, "minSegments": 4}
 
 
 @pytest.mark.parametrize("hours", [1, 3])
@@ -43,6 +38,63 @@ def test_window_opens_once_for_its_duration(cron: str, start: str, hours: int) -
         assert bool(open_window(schedules, now_ms)) == (start_ms <= now_ms < end_ms)
         if now_ms < end_ms:
             assert next_change_ms(schedules, now_ms) == (start_ms if now_ms < start_ms else end_ms)
+
+
+@pytest.mark.parametrize(
+    ("starts_at", "start"),
+    [
+        pytest.param("2026-03-28T08:00", "2026-03-28T07:00Z", id="winter"),
+        pytest.param("2026-03-29T08:00", "2026-03-29T06:00Z", id="summer"),
+        pytest.param("2026-03-29T02:30", "2026-03-29T01:00Z", id="skipped time"),
+        pytest.param("2026-03-30T02:30", "2026-03-30T00:30Z", id="day after a skipped time"),
+        pytest.param("2026-10-25T02:30", "2026-10-25T00:30Z", id="repeated time"),
+        pytest.param("2028-02-29T00:00", "2028-02-28T23:00Z", id="leap day"),
+    ],
+)
+def test_one_time_window_opens_only_on_its_date(starts_at: str, start: str) -> None:
+    schedules = parse_schedules([SALE | {"startsAt": starts_at, "timeZone": "Europe/Berlin"}], one_time=True)
+    start_ms = round(datetime.fromisoformat(start).timestamp() * 1000)
+    end_ms, year_ms = start_ms + HOUR_MS, 365 * 24 * HOUR_MS
+
+    for now_ms, is_open, change_ms in (
+        (start_ms - year_ms, False, start_ms),
+        (start_ms - 1, False, start_ms),
+        (start_ms, True, end_ms),
+        (end_ms - 1, True, end_ms),
+        (end_ms, False, None),
+        (start_ms + year_ms, False, None),
+    ):
+        assert bool(open_window(schedules, now_ms)) == is_open
+        assert next_change_ms(schedules, now_ms) == change_ms
+        assert schedules[0].has_ended(now_ms) == (change_ms is None)
+
+    windows = schedules[0].windows(start_ms - 2 * year_ms, start_ms + 5 * year_ms)
+    assert [(window.start_ms, window.end_ms) for window in windows] == [(start_ms, end_ms)]
+
+
+@pytest.mark.parametrize(
+    ("override", "reason"),
+    [
+        ({"oneTimeSchedules": [SALE | {"startsAt": "2026-02-30T08:00"}]}, "is invalid"),
+        ({"oneTimeSchedules": [SALE | {"startsAt": "2026-11-27T08:00Z"}]}, "without an offset"),
+        ({"oneTimeSchedules": [SALE | {"startsAt": "9999-12-31T23:59"}]}, "such as"),
+        ({"oneTimeSchedules": [SALE | ALWAYS]}, "either cron or startsAt"),
+        ({"oneTimeSchedules": [ALWAYS]}, "belongs in the field schedules"),
+        ({"schedules": [SALE]}, "belongs in oneTimeSchedules"),
+    ],
+)
+def test_invalid_one_time_schedule_is_rejected(override: dict[str, Any], reason: str) -> None:
+    with pytest.raises(MalformedPolicy, match=reason):
+        parse_override(override)
+
+
+def test_one_time_windows_add_to_the_inherited_ones_within_the_topics_limit() -> None:
+    topic = {"maxSegments": 8, "oneTimeSchedules": [SALE]}
+    namespace = {"schedules": [ALWAYS], "oneTimeSchedules": [SALE | {"minSegments": 32}]}
+    policy = resolve(topic, namespace).policy
+
+    validate(policy)
+    assert [schedule.min_segments for schedule in policy.all_schedules] == [4, 4, 8]
 
 
 @pytest.mark.parametrize(

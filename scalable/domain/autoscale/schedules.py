@@ -1,0 +1,238 @@
+"""Schedules, which raise a topic's minimum segment count in recurring windows or on one date."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from datetime import UTC, datetime, timedelta
+from functools import lru_cache
+from typing import Annotated, NamedTuple
+from zoneinfo import ZoneInfo
+
+import msgspec
+from cronsim import CronSim, CronSimError
+from msgspec import Meta
+
+from scalable.domain.errors import MalformedPolicy, PolicyInvalid, ScalingWindowEnded
+from scalable.domain.load import MINUTE_MS
+
+MAX_SCHEDULES = 20
+MAX_LISTED_ONE_TIME = 100
+"""A list of one-time schedules may be longer than MAX_SCHEDULES, because those that have ended do not count."""
+MAX_DURATION_SECONDS = 31 * 86_400
+CRON_FIELDS = 5
+LOCAL_TIME = re.compile(r"2\d{3}-\d\d-\d\dT\d\d:\d\d", re.ASCII)
+
+Text = Annotated[str, Meta(max_length=200)]
+
+
+class Schedule(
+    msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True, rename="camel"
+):
+    """A window opens whenever `cron` matches, or once at `startsAt`, such as `2027-11-26T08:00`.
+
+    Both are local times in `timeZone`. The window lasts `durationSeconds` of elapsed time.
+    """
+
+    name: Text = ""
+    cron: Text = ""
+    starts_at: Text = ""
+    time_zone: Text = "UTC"
+    duration_seconds: Annotated[int, Meta(ge=1, le=MAX_DURATION_SECONDS)]
+    min_segments: Annotated[int, Meta(ge=1)]
+
+    def __post_init__(self) -> None:
+        if not (self.name + self.cron + self.time_zone).isprintable():
+            raise ValueError("name, cron and timeZone must contain only printable characters")
+
+        if bool(self.cron) == bool(self.starts_at):
+            raise ValueError("specify either cron or startsAt")
+        if self.cron:
+            _check_cron(self.cron)
+        else:
+            _check_local_time(self.starts_at)
+
+        try:
+            ZoneInfo(self.time_zone)
+        except (KeyError, ValueError, OSError):
+            raise ValueError(
+                f"timeZone {self.time_zone!r} is not an IANA name such as Europe/Berlin"
+            ) from None
+
+    @property
+    def label(self) -> str:
+        return self.name or f"{self.cron or self.starts_at} ({self.time_zone})"
+
+    @property
+    def id(self) -> str:
+        """Identifies the schedule by its content, because its name is optional."""
+        return hashlib.sha256(msgspec.json.encode(self)).hexdigest()[:12]
+
+    def explain(self) -> str:
+        """Say when a window opens, as in "At 07:45 on Monday through Friday"."""
+        if self.starts_at:
+            start = datetime.fromisoformat(self.starts_at)
+            return f"At {start:%H:%M} on {start:%A}, {start:%B} {start.day}, {start.year}"
+        return CronSim(self.cron, datetime.fromtimestamp(0, UTC)).explain()
+
+    def last_start_ms(self, now_ms: int) -> int | None:
+        """Return the latest opening up to `now_ms`."""
+        if self.starts_at:
+            start_ms = _only_start_ms(self)
+            return start_ms if start_ms <= now_ms else None
+
+        before = datetime.fromtimestamp(now_ms // 1000 + 1, ZoneInfo(self.time_zone))
+        starts_ms = (round(start.timestamp() * 1000) for start in CronSim(self.cron, before, reverse=True))
+        return next((start_ms for start_ms in starts_ms if start_ms <= now_ms), None)
+
+    def next_start_ms(self, now_ms: int) -> int | None:
+        """Return the first opening after `now_ms`."""
+        return _first_start_ms(self, after_minute=now_ms // MINUTE_MS)
+
+    def has_ended(self, now_ms: int) -> bool:
+        """Return whether this is a one-time schedule whose window has closed."""
+        return bool(self.starts_at) and _only_start_ms(self) + self.duration_seconds * 1000 <= now_ms
+
+    def windows(self, from_ms: int, to_ms: int) -> Iterator[Window]:
+        """Yield windows that cover all the open time in a range, in order. They may overlap."""
+        duration_ms = self.duration_seconds * 1000
+        while from_ms < to_ms:
+            start_ms = self.last_start_ms(from_ms)
+            if start_ms is None or start_ms + duration_ms <= from_ms:
+                start_ms = self.next_start_ms(from_ms)
+            if start_ms is None or start_ms >= to_ms:
+                return
+            from_ms = start_ms + duration_ms
+            yield Window(self, start_ms, from_ms)
+
+
+class Window(NamedTuple):
+    """One occurrence of a schedule."""
+
+    schedule: Schedule
+    start_ms: int
+    end_ms: int
+
+
+def parse_schedules(value: object, *, one_time: bool = False) -> tuple[Schedule, ...]:
+    """Parse a JSON list of recurring or of one-time schedules, or raise ValueError with the reason."""
+    limit = MAX_LISTED_ONE_TIME if one_time else MAX_SCHEDULES
+    if not isinstance(value, list | tuple) or len(value) > limit:
+        raise ValueError(f"it must be a list of at most {MAX_SCHEDULES} schedules")
+
+    schedules = []
+    for number, entry in enumerate(value, start=1):
+        try:
+            schedule = msgspec.convert(entry, Schedule)
+        except msgspec.ValidationError as error:
+            raise ValueError(f"schedule {number}: {error}") from error
+        if one_time and schedule.cron:
+            raise ValueError(f"schedule {number}: a schedule with cron belongs in the field schedules")
+        if not one_time and schedule.starts_at:
+            raise ValueError(f"schedule {number}: a schedule with startsAt belongs in oneTimeSchedules")
+        schedules.append(schedule)
+    return tuple(schedules)
+
+
+def admit_one_time_schedules(
+    schedules: Sequence[Schedule], *, stored: Collection[Schedule], max_segments: int, now_ms: int
+) -> list[Schedule]:
+    """Check the one-time schedules that are to replace `stored`, and return those to keep.
+
+    A stored schedule that has ended is exempt from the checks. It stays until newer ones need its place.
+
+    Raises:
+        ScalingWindowEnded: A new schedule has already ended.
+        PolicyInvalid: A schedule needs more than `max_segments`.
+        MalformedPolicy: More than MAX_SCHEDULES have not ended.
+    """
+    ended = [schedule for schedule in schedules if schedule.has_ended(now_ms)]
+    pending = [schedule for schedule in schedules if not schedule.has_ended(now_ms)]
+
+    for schedule in ended:
+        if schedule not in stored:
+            raise ScalingWindowEnded(starts_at=schedule.starts_at, time_zone=schedule.time_zone)
+
+    if problems := list(size_violations(pending, max_segments, field="oneTimeSchedules")):
+        raise PolicyInvalid(problem="; ".join(problems), violations=problems)
+    if len(pending) > MAX_SCHEDULES:
+        problem = f"at most {MAX_SCHEDULES} schedules can be open or upcoming"
+        raise MalformedPolicy(field="oneTimeSchedules", value=f"of {len(pending)} schedules", problem=problem)
+
+    latest_ended = sorted(ended, key=_only_start_ms, reverse=True)[: MAX_SCHEDULES - len(pending)]
+    return [schedule for schedule in dict.fromkeys(schedules) if schedule in (*pending, *latest_ended)]
+
+
+def size_violations(schedules: Iterable[Schedule], max_segments: int, *, field: str) -> Iterator[str]:
+    """Yield a message for each schedule of a policy field that needs more than `max_segments`."""
+    for schedule in schedules:
+        if schedule.min_segments > max_segments:
+            yield (
+                f"{field}: {schedule.label!r} needs {schedule.min_segments} segments, "
+                f"which is above maxSegments ({max_segments})"
+            )
+
+
+def open_window(schedules: Sequence[Schedule], now_ms: int) -> Window | None:
+    """Return the open window with the highest minimum, if there is one."""
+    opened = (window for window in _next_windows(schedules, now_ms) if window.start_ms <= now_ms)
+    return max(opened, key=lambda window: (window.schedule.min_segments, window.end_ms), default=None)
+
+
+def next_change_ms(schedules: Sequence[Schedule], now_ms: int) -> int | None:
+    """Return the next time at which the result of `open_window` can change."""
+    windows = _next_windows(schedules, now_ms)
+    return min((each.start_ms if each.start_ms > now_ms else each.end_ms for each in windows), default=None)
+
+
+def _next_windows(schedules: Iterable[Schedule], now_ms: int) -> Iterator[Window]:
+    """Yield each schedule's first window that has not ended."""
+    for schedule in schedules:
+        duration_ms = schedule.duration_seconds * 1000
+        start_ms = _first_start_ms(schedule, after_minute=(now_ms - duration_ms) // MINUTE_MS)
+        if start_ms is not None:
+            yield Window(schedule, start_ms, start_ms + duration_ms)
+
+
+@lru_cache(maxsize=1_024)
+def _first_start_ms(schedule: Schedule, *, after_minute: int) -> int | None:
+    if schedule.starts_at:
+        only_ms = _only_start_ms(schedule)
+        return only_ms if only_ms > after_minute * MINUTE_MS else None
+
+    after = datetime.fromtimestamp(after_minute * 60, ZoneInfo(schedule.time_zone))
+    starts_ms = (round(start.timestamp() * 1000) for start in CronSim(schedule.cron, after))
+    # In a repeated hour, a later local time can be an earlier instant.
+    return next((start_ms for start_ms in starts_ms if start_ms > after_minute * MINUTE_MS), None)
+
+
+@lru_cache(maxsize=1_024)
+def _only_start_ms(schedule: Schedule) -> int:
+    # Matching a cron expression gives a skipped or repeated local time the same meaning in both kinds.
+    start = datetime.fromisoformat(schedule.starts_at).replace(tzinfo=ZoneInfo(schedule.time_zone))
+    matches = CronSim(f"{start.minute} {start.hour} {start.day} {start.month} *", start - timedelta(days=1))
+    return round(next(matches).timestamp() * 1000)
+
+
+def _check_local_time(text: str) -> None:
+    if not LOCAL_TIME.fullmatch(text):
+        raise ValueError(
+            f"startsAt {text!r} must be a local time such as 2027-11-26T08:00, without an offset"
+        )
+    try:
+        datetime.fromisoformat(text)
+    except ValueError as error:
+        raise ValueError(f"startsAt {text!r} is invalid ({error})") from error
+
+
+@lru_cache(maxsize=1_024)
+def _check_cron(cron: str) -> None:
+    if len(cron.split()) != CRON_FIELDS:
+        raise ValueError(f"cron {cron!r} must have five fields: minute, hour, day, month and day of week")
+    try:
+        first = next(CronSim(cron, datetime(2000, 1, 1, tzinfo=UTC)), None)
+    except CronSimError as error:
+        raise ValueError(f"cron {cron!r} is invalid ({str(error).lower()})") from error
+    if first is None:
+        raise ValueError(f"cron {cron!r} never matches")
