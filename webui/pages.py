@@ -1,6 +1,7 @@
 """The console's pages. Routes, navigation and search results are derived from these lists."""
 
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 
 
 @dataclass(frozen=True, slots=True)
@@ -15,6 +16,13 @@ class Page:
     """False if the page also works with SCALABLE_TOPICS_ENABLED=false."""
     needs_storage: bool = False
     """True for a tab that the topics of an attached Pulsar cluster do not have."""
+    views: tuple["Page", ...] = ()
+    """The tabs of a sidebar page, which the `view` parameter selects. Each has its template and module."""
+
+    def select_view(self, slug: str | None) -> "Page":
+        """Return the view with this slug, or else the first. A page without views is its own."""
+        views = self.views or (self,)
+        return next((view for view in views if view.slug == slug), views[0])
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,7 +33,24 @@ class Move:
     new_slug: str
     view: str | None = None
     """The `view` parameter that selects that part of the new page."""
+    other_slugs: Mapping[str, str] = field(default_factory=dict)
+    """The pages to which some of the old page's own views have gone instead, by their `view` parameter."""
 
+
+SCALING_VIEWS = (
+    Page("autoscaler", "Autoscaler", has_time_range=True),
+    Page("operations", "Operations"),
+    Page("windows", "Scaling windows"),
+)
+CLUSTER_VIEWS = (
+    Page("cluster", "Health", needs_topics=False),
+    Page("jobs", "Spark jobs", needs_topics=False),
+    Page("tasks", "Internal tasks", needs_topics=False),
+)
+API_VIEWS = (
+    Page("docs", "Endpoints", needs_topics=False),
+    Page("watch", "Topology watch"),
+)
 
 SIDEBAR = {
     "": (
@@ -34,15 +59,11 @@ SIDEBAR = {
         Page("topics", "Topics", "layers"),
         Page("subscriptions", "Subscriptions", "users"),
         Page("transactions", "Transactions", "git-commit-horizontal"),
-    ),
-    "Scaling": (
-        Page("autoscaler", "Autoscaler", "gauge", has_time_range=True),
+        Page("scaling", "Scaling", "gauge", views=SCALING_VIEWS),
         Page("reports", "Capacity and usage", "chart-column"),
-        Page("operations", "Operations", "split"),
-        Page("schedules", "Schedules and jobs", "calendar-clock", needs_topics=False),
     ),
     "Administration": (
-        Page("cluster", "Cluster", "server", needs_topics=False),
+        Page("cluster", "Cluster", "server", views=CLUSTER_VIEWS),
         Page("notifications", "Notifications", "bell", needs_topics=False),
         Page("replication", "Replication", "globe"),
         Page("pulsar", "Pulsar clusters", "plug"),
@@ -51,10 +72,7 @@ SIDEBAR = {
         Page("access", "Access", "key-round", needs_topics=False),
         Page("audit", "Audit log", "scroll-text", needs_topics=False),
     ),
-    "Develop": (
-        Page("docs", "REST API", "braces", needs_topics=False),
-        Page("watch", "Topology watch", "radio"),
-    ),
+    "Develop": (Page("docs", "REST API", "braces", views=API_VIEWS),),
 }
 NAMESPACE = Page("namespace", "Namespace settings")
 TOPIC_TABS = (
@@ -67,7 +85,12 @@ TOPIC_TABS = (
     Page("connect", "Connect", needs_storage=True),
     Page("settings", "Settings"),
 )
-MOVED_PAGES: tuple[Move, ...] = ()
+MOVED_PAGES: tuple[Move, ...] = (
+    Move("autoscaler", "scaling"),
+    Move("operations", "scaling", view="operations"),
+    Move("schedules", "scaling", view="windows", other_slugs={"jobs": "cluster", "tasks": "cluster"}),
+    Move("watch", "docs", view="watch"),
+)
 
 MOVED_TABS: tuple[Move, ...] = (
     Move("topology", "overview"),

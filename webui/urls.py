@@ -30,13 +30,13 @@ urlpatterns = [
         for tab in pages.TOPIC_TABS
     ),
     *(
-        path(move.old_slug, views.moved_view(f"webui:{move.new_slug}", view=move.view), name="moved")
+        path(move.old_slug, views.moved_view(move, prefix="webui:"), name="moved")
         for move in pages.MOVED_PAGES
     ),
     *(
         path(
             f"{TOPIC}/{move.old_slug}",
-            views.moved_view(f"webui:topic-{move.new_slug}", view=move.view),
+            views.moved_view(move, prefix="webui:topic-"),
             name="moved",
         )
         for move in pages.MOVED_TABS

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from functools import wraps
+from itertools import chain
 from typing import Any, Protocol
 from urllib.parse import urlencode
 
@@ -16,7 +17,7 @@ from django.views.decorators.cache import cache_control
 from lucide import IconDoesNotExist
 from lucide.templatetags.lucide import lucide
 
-from webui.pages import SIDEBAR, TOPIC_TABS, Page
+from webui.pages import SIDEBAR, TOPIC_TABS, Move, Page
 
 View = Callable[..., HttpResponseBase]
 ICON_MAX_AGE_SECONDS = 7 * 24 * 3600
@@ -53,12 +54,15 @@ def page_view(page: Page, *, directory: str = "pages") -> View:
     @login_required
     @console_csp
     def view(request: HttpRequest, **path: str) -> HttpResponse:
-        if page.needs_topics and not settings.SCALABLE_TOPICS_ENABLED:
+        shown = page.select_view(request.GET.get("view"))
+        if shown.needs_topics and not settings.SCALABLE_TOPICS_ENABLED:
             return render(request, "webui/errors/topics_disabled.html", status=404)
         if page.needs_storage and _viewer(request).is_attached(path["tenant"]):
             return redirect(reverse("webui:topic-overview", kwargs=path, query=request.GET))
-        context = _shell_context(request, page, path) | {"module": f"webui/js/{directory}/{page.slug}.js"}
-        return render(request, f"webui/{directory}/{page.slug}.html", context)
+
+        context = _shell_context(request, page, path) | _views_context(request, page, shown)
+        context["module"] = f"webui/js/{directory}/{shown.slug}.js"
+        return render(request, f"webui/{directory}/{shown.slug}.html", context)
 
     return view
 
@@ -71,14 +75,18 @@ def home(request: HttpRequest) -> HttpResponse:
     return redirect(reverse("webui:overview", query=request.GET))
 
 
-def moved_view(route: str, *, view: str | None) -> View:
-    """Return a view that redirects to `route` and keeps the query. The new page checks the permission."""
+def moved_view(move: Move, *, prefix: str) -> View:
+    """Return a view that redirects and keeps the query. The new page checks the permission.
+
+    The name of the new route is `prefix` and the new slug.
+    """
 
     def redirect_to_route(request: HttpRequest, **path: str) -> HttpResponse:
         query = request.GET.copy()
-        if view is not None:
-            query.setdefault("view", view)
-        return redirect(reverse(route, kwargs=path, query=query))
+        slug = move.other_slugs.get(query.get("view", ""), move.new_slug)
+        if move.view is not None:
+            query.setdefault("view", move.view)
+        return redirect(reverse(prefix + slug, kwargs=path, query=query))
 
     return redirect_to_route
 
@@ -105,6 +113,23 @@ def forbidden(request: HttpRequest, exception: Exception) -> HttpResponse:
 def _viewer(request: HttpRequest) -> Viewer:
     viewer: Viewer = request.viewer  # type: ignore[attr-defined]
     return viewer
+
+
+def _views_context(request: HttpRequest, page: Page, shown: Page) -> dict[str, Any]:
+    """Link to the page's own views for its tabs, and to those of the other pages for the search."""
+    scope = {"namespace": request.GET["namespace"]} if request.GET.get("namespace") else {}
+
+    def link_views(entry: Page) -> list[tuple[Page, str]]:
+        route = f"webui:{entry.slug}"
+        return [(view, reverse(route, query={**scope, "view": view.slug})) for view in entry.views]
+
+    others = [entry for entry in chain(*SIDEBAR.values()) if entry.views and entry != page]
+    visible = [entry for entry in others if _viewer(request).can_open(entry.slug)]
+    return {
+        "view": shown,
+        "views": link_views(page),
+        "other_views": [link for entry in visible for link in link_views(entry)],
+    }
 
 
 def _shell_context(request: HttpRequest, page: Page, path: dict[str, str]) -> dict[str, Any]:

@@ -201,7 +201,7 @@ class AutoScalePolicy:
 
     @property
     def all_schedules(self) -> tuple[Schedule, ...]:
-        """The schedules of both kinds. A topic cannot opt out of a one-time schedule, so its limit caps it."""
+        """The schedules of both kinds. `maxSegments` caps the one-time ones, which may be inherited."""
         capped = (
             schedule
             if schedule.min_segments <= self.max_segments

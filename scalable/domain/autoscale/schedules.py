@@ -19,7 +19,7 @@ from scalable.domain.load import MINUTE_MS
 
 MAX_SCHEDULES = 20
 MAX_LISTED_ONE_TIME = 100
-"""A list of one-time schedules may be longer than MAX_SCHEDULES, because those that have ended do not count."""
+"""A list of one-time schedules may exceed MAX_SCHEDULES, because those that have ended do not count."""
 MAX_DURATION_SECONDS = 31 * 86_400
 CRON_FIELDS = 5
 LOCAL_TIME = re.compile(r"2\d{3}-\d\d-\d\dT\d\d:\d\d", re.ASCII)

@@ -54,8 +54,8 @@ class TopicDecisionPage(Page):
 class ScalingWindow(TypedDict):
     """A schedule that raises the minimum segment count. `description` says in words when it opens.
 
-    A recurring window has `cron`. A one-time window has `startsAt`, a local time in `timeZone`, and is `ended`
-    once it has closed.
+    A recurring window has `cron`. A one-time window has `startsAt`, a local time in `timeZone`, and is
+    `ended` once it has closed.
 
     `scope` is the namespace or topic that defines it, or null for the server's default. `id` changes with
     every edit. `enabled` is false if that scope has autoscaling off. The openings are those of `cron`, so

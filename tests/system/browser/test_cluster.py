@@ -48,7 +48,7 @@ async def test_see_autoscale_schedule_and_stalled_components(
     console: Console, processes: ProcessFactory, repeat: Repeat
 ) -> None:
     page, celery = console.page, [processes.beat(), processes.worker(concurrency=2)]
-    await console.open("/schedules?view=tasks")
+    await console.open("/cluster?view=tasks")
     autoscale = page.locator("tr[data-key=autoscale-tick]")
     await expect(autoscale).to_contain_text("Run the autoscaler")
     await expect(autoscale.locator("td").nth(3)).not_to_have_text("–")
@@ -175,7 +175,7 @@ def finish_jobs() -> None:
 async def test_start_follow_and_cancel_job_and_read_results(console: Console) -> None:
     page, table = console.page, console.page.locator("#jobs")
     await run_sync(finish_jobs)
-    await console.open("/schedules?view=jobs")
+    await console.open("/cluster?view=jobs")
     await click(page, "Start Spark job…")
     await page.select_option("[name=kind]", "policy_replay")
     await page.fill("[name=policies]", '{"maxSegments": 8}')

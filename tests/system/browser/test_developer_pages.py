@@ -72,7 +72,7 @@ async def test_try_the_api_and_watch_a_split(working: Console) -> None:
     await working.screenshot("api")
     await working.check_accessibility()
 
-    await working.open("/watch?namespace=public/default")
+    await page.get_by_role("link", name="Topology watch").click()
     await expect(page.locator("#frames")).to_contain_text("2 segments")
     working.call("POST", f"{TOPIC}/split/0")
     await page.get_by_text("#0 sealed; #2, #3 active").click()

@@ -35,7 +35,7 @@ BADGES = {
     "Topics": "2 to check",
     "Subscriptions": "1 lagging",
     "Transactions": "1 blocking",
-    "Autoscaler": "1 blocked",
+    "Scaling": "1 blocked",
 }
 
 

@@ -7,6 +7,7 @@ import pytest
 from playwright.async_api import Page, expect
 
 from scalable.domain.autoscale.policy import DEFAULTS
+from scalable.services.diagnosis.runs import diagnose
 from tests.support.console import Console
 from tests.support.rest.client import drive
 from tests.support.scaling import evaluate_at_rate, record_history
@@ -31,12 +32,15 @@ async def test_find_why_a_topic_did_not_split_then_simulate_and_save_a_fix(conso
     console.call("POST", POLICY, {"maxSegments": 1, "rateWindowSeconds": 600})
     await run_sync(record_history, "orders", [4_000 + 32_000 * math.sin(n / 18) ** 2 for n in range(48)])
     await run_sync(evaluate_at_rate, "orders", 13_400)
-    await console.open("/autoscaler")
-    await expect(page.locator("#blocked")).to_contain_text(
+    await run_sync(diagnose)
+    await console.open("/scaling?kind=STILL_BLOCKED")
+    await expect(page.locator("#blocked tbody tr")).to_have_text([re.compile("orders.*segment limit")])
+    await expect(page.locator("#sidebar [data-page=Scaling]")).to_contain_text("1 blocked")
+    await expect(page.locator("#decisions")).to_contain_text(
         "Segment 0 receives 13,400 msg/s (split threshold: 11,500 msg/s). "
         "The topic has reached its limit of 1 segment."
     )
-    await page.locator("#blocked").get_by_role("link", name="Edit policy").click()
+    await page.locator("#decisions").get_by_role("link", name="Edit policy").click()
     await expect(limit).to_be_focused()
     await limit.fill("0")
     await expect(limit).to_have_accessible_description(re.compile(r"is below Minimum segments \(1\)"))
@@ -73,12 +77,12 @@ async def test_schedule_a_window(console: Console) -> None:
     page, cron = console.page, console.page.get_by_label("Opens at")
     console.call("PUT", TOPIC)
     await console.open_topic("orders", "autoscaling")
-    await page.get_by_text("Scheduled scaling").click()
+    await page.locator("summary", has_text="Scheduled scaling").click()
     await click(page, "Add schedule")
     await page.get_by_label("Name", exact=True).fill("sale")
     await page.get_by_label("Time zone", exact=True).fill("Europe/Berlin")
     await cron.fill("0 25 * * *")
-    await expect(page.get_by_role("group", name="Schedules")).to_contain_text("bad hour")
+    await expect(page.get_by_role("group", name="Schedules", exact=True)).to_contain_text("bad hour")
     await console.screenshot("schedule-editor")
     await console.check_accessibility()
     await cron.fill("* * * * *")
@@ -88,6 +92,22 @@ async def test_schedule_a_window(console: Console) -> None:
     assert console.call("GET", POLICY)["schedules"][0]["timeZone"] == "Europe/Berlin"
     await click(page, "Remove schedule", "Discard")
     await expect(cron).to_have_value("* * * * *")
+
+    dialog = page.get_by_role("dialog")
+    await click(page, "Add window…")
+    await dialog.get_by_label("Name", exact=True).fill("launch")
+    await dialog.get_by_label("Date and time").fill("2020-11-27T08:00")
+    await click(page, "Save window")
+    await expect(dialog.get_by_label("Date and time")).to_have_accessible_description(re.compile("ended"))
+    await dialog.get_by_label("Date and time").fill("2100-11-26T08:00")
+    await click(page, "Save window")
+    await expect(page.locator("#windows")).to_contain_text(re.compile("November 26, 2100.*Upcoming"))
+
+    await expect(page.locator("#policy").get_by_label("Date and time")).to_have_value("2100-11-26T08:00")
+    await page.get_by_label("Maximum segments").fill("8")
+    await click(page, "Review and save", "Save policy")
+    await expect(dialog).to_be_hidden()
+    assert console.call("GET", POLICY)["oneTimeSchedules"][0]["name"] == "launch"
 
 
 async def test_namespace_admin_lists_and_edits_scaling_windows(console: Console) -> None:
@@ -101,13 +121,14 @@ async def test_namespace_admin_lists_and_edits_scaling_windows(console: Console)
     console.call("POST", NAMESPACE_POLICY, {"schedules": [always]})
     console.call("POST", "namespaces/public/default/permissions/user:ada", ["admin"])
     await console.log_in("ada")
-    await console.open("/schedules")
+    await console.open("/scaling?view=windows")
     await expect(rows).to_have_text([re.compile("launch week.*public/defaultNamespaceOpen")])
-    await expect(page.get_by_role("button", name="Internal tasks")).to_have_count(0)
+    await expect(page.locator("[data-page='Internal tasks']")).to_have_count(0)
 
     await page.get_by_role("button", name="Add window").press("Enter")
     await dialog.get_by_label("Namespace or topic").fill("public/default/orders")
     await dialog.get_by_label("Name", exact=True).fill("morning")
+    await dialog.get_by_label("Opens", exact=True).select_option("recurring")
     await dialog.get_by_label("Time zone").fill("Europe/Berlin")
     await dialog.get_by_label("Minimum segments").fill("100")
     await page.keyboard.press("Enter")
@@ -137,7 +158,7 @@ async def test_namespace_policy_form_covers_every_field(console: Console) -> Non
     for name, count, rate in (("orders", 64, 13_400), ("carts", 2, 300), ("clicks", 1, 11_000)):
         console.call("PUT", f"scalable/public/default/{name}?numInitialSegments={count}")
         await run_sync(evaluate_at_rate, name, rate)
-    await console.open("/autoscaler?namespace=public/default")
+    await console.open("/scaling?namespace=public/default")
     await page.get_by_label("Profile", exact=True).select_option("pip-483")
     await expect(threshold).to_have_attribute("placeholder", "10,000 (default)")
     names = await page.locator("#policy [name]").evaluate_all("fields => fields.map(field => field.name)")
@@ -174,7 +195,7 @@ async def test_abort_and_retry_an_operation(console: Console) -> None:
     for path in (TOPIC, f"{TOPIC}2"):
         console.call("PUT", path)
     console.call("POST", f"{TOPIC}/split/0", prefer="respond-async")
-    await console.open("/operations")
+    await console.open("/scaling?view=operations")
     await click(page, "Abort", "Abort operation")
     await expect(statuses).to_have_text(["Aborted"])
     await click(page, "Retry", "Retry operation")

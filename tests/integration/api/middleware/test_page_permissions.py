@@ -63,6 +63,7 @@ def test_forbidden_page_does_not_reveal_existence(rest: Rest) -> None:
 def test_topic_pages_explain_that_topics_are_disabled(admin_client: Client) -> None:
     with override_settings(SCALABLE_TOPICS_ENABLED=False):
         assert admin_client.get("/cluster").status_code == 200
+        assert admin_client.get("/cluster?view=tasks").status_code == 200
         for path, status in (("/topics", 404), (PATHS["topic-overview"], 404), ("/", 200)):
             response = admin_client.get(path)
             assert response.status_code == status
@@ -77,6 +78,22 @@ def test_pages_keep_the_path_prefix_and_a_strict_csp(admin_client: Client) -> No
                 name
             )
             assert "unsafe" not in response["Content-Security-Policy"]
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "module"),
+    [
+        ("/autoscaler?namespace=a%2Fb&field=profile", "/scaling?namespace=a%2Fb&field=profile", "autoscaler"),
+        ("/operations?status=FAILED", "/scaling?status=FAILED&view=operations", "operations"),
+        ("/schedules", "/scaling?view=windows", "windows"),
+        ("/schedules?view=jobs", "/cluster?view=jobs", "jobs"),
+        ("/schedules?view=tasks", "/cluster?view=tasks", "tasks"),
+        ("/watch?topic=orders", "/docs?topic=orders&view=watch", "watch"),
+    ],
+)
+def test_link_to_a_merged_page_opens_its_view(admin_client: Client, old: str, new: str, module: str) -> None:
+    assert admin_client.get(old)["Location"] == new
+    assert f"/js/pages/{module}.js" in admin_client.get(new).text
 
 
 def test_sidebar_hides_features_that_are_not_set_up(admin_client: Client) -> None:

@@ -37,7 +37,7 @@ const FIXES = {
   service: ({ details }) =>
     can("superuser") &&
     (["autoscaler", "diagnosis", "task"].includes(details.cause)
-      ? primaryLink("View periodic tasks", pageUrl("schedules", { view: "tasks" }))
+      ? primaryLink("View internal tasks", pageUrl("cluster", { view: "tasks" }))
       : primaryLink("Check cluster health", pageUrl("cluster"))),
 };
 

@@ -1,37 +1,42 @@
 /** Blocked topics and decisions across namespaces, and the selected namespace's policy. */
 
 import {
-  banner,
   bindFilters,
   byId,
   config,
   emptyState,
+  pageUrl,
   params,
+  render,
   timeRange,
   timeRangeQuery,
 } from "../kit/index.js";
+import { mountBlockedTopics } from "../scaling/blocked.js";
 import { decisionTable } from "../scaling/decisions.js";
 import { mountNamespacePolicy } from "../scaling/namespace_policy.js";
+import { showOutages } from "../scaling/outages.js";
+import { addWindowButton } from "../scaling/windows.js";
+import { openNamespaceSwitcher } from "../shell/search.js";
 
-decisionTable(byId("blocked"), {
-  label: "Blocked topics",
-  timeLabel: "Since",
-  prefix: "blocked-",
-  pageSize: 5,
-  criteria: () => ({ kind: "BLOCKED", latest: true }),
-  empty: () => banner({ tone: "success", text: "No topic was blocked at its last evaluation." }),
-});
+const openWindows = () =>
+  location.assign(pageUrl("scaling", { namespace: config.namespace, view: "windows" }));
+
+function criteria() {
+  const [kind, search] = [params.get("kind"), params.get("search")];
+  // Only a change is logged, so the decision that still holds may be older than the time range.
+  if (kind === "STILL_BLOCKED") return { kind: "BLOCKED", latest: true, search };
+  return { kind, search, fromMs: timeRange().fromMs, toMs: timeRangeQuery().toMs };
+}
+
+render(byId("actions"), addWindowButton({ onSuccess: openWindows }));
+showOutages(byId("outages"), { needsLoad: true });
+mountBlockedTopics(byId("blocked"));
 
 decisionTable(byId("decisions"), {
   label: "Decisions",
   pageSize: 10,
   dependsOn: [...bindFilters(byId("decision-filters")), "range"],
-  criteria: () => ({
-    kind: params.get("kind"),
-    search: params.get("search"),
-    fromMs: timeRange().fromMs,
-    toMs: timeRangeQuery().toMs,
-  }),
+  criteria,
   empty: () =>
     emptyState({
       icon: "gauge",
@@ -41,3 +46,4 @@ decisionTable(byId("decisions"), {
 });
 
 if (config.namespace) mountNamespacePolicy(byId("policy"), config.namespace).focus(params.get("field"));
+else byId("choose-namespace").addEventListener("click", openNamespaceSwitcher);

@@ -99,7 +99,7 @@ function diagnosis(unhealthy, [restarted]) {
     : "";
   const actions =
     ["autoscaler", "diagnosis", "task"].includes(first.kind) &&
-    button("View schedules", { href: pageUrl("schedules", { view: "tasks" }) });
+    button("View internal tasks", { href: pageUrl("cluster", { view: "tasks" }) });
   return banner({
     tone: tone(first.status),
     title: `${subject} is ${first.status}${more}.`,

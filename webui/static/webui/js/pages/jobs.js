@@ -4,6 +4,7 @@ import {
   actionDialog,
   api,
   button,
+  byId,
   codeBlock,
   emptyState,
   format,
@@ -14,6 +15,7 @@ import {
   pageUrl,
   pill,
   remoteTable,
+  render,
   timestamp,
 } from "../kit/index.js";
 import { unreadableBanner } from "../reports/unreadable.js";
@@ -122,36 +124,36 @@ function outcome(job) {
   );
 }
 
-export function showJobs(element) {
-  remoteTable(element, {
-    label: "Spark jobs",
-    prefix: "jobs-",
-    intervalMs: 2000,
-    key: (job) => job.jobId,
-    load: (page) => api.get("jobs", page).then((body) => ({ ...body, rows: body.jobs })),
-    columns: [
-      {
-        label: "Job",
-        cell: (job) => [
-          h("b", { class: "nowrap", title: job.jobId }, JOB_NAMES[job.kind]),
-          note(describeOptions(job.options)),
-        ],
-      },
-      {
-        label: "State",
-        cell: (job) =>
-          job.cancelRequested && !job.endedAtMs ? pill("Cancelling", "warning") : pill(...STATES[job.state]),
-      },
-      { label: "Progress", cell: (job) => h("div", { class: "nowrap" }, progress(job)) },
-      { label: "Requested", cell: (job) => [timestamp(job.createdAtMs), note(job.actor)] },
-      { label: "Result", cell: outcome },
-    ],
-    empty: () =>
-      emptyState({
-        icon: "file-chart-column",
-        title: "No jobs yet",
-        text: "A load report runs every night. You can also start one for today.",
-        actions: startJobButton(),
-      }),
-  });
-}
+render(byId("actions"), startJobButton());
+
+remoteTable(byId("jobs"), {
+  label: "Spark jobs",
+  prefix: "jobs-",
+  intervalMs: 2000,
+  key: (job) => job.jobId,
+  load: (page) => api.get("jobs", page).then((body) => ({ ...body, rows: body.jobs })),
+  columns: [
+    {
+      label: "Job",
+      cell: (job) => [
+        h("b", { class: "nowrap", title: job.jobId }, JOB_NAMES[job.kind]),
+        note(describeOptions(job.options)),
+      ],
+    },
+    {
+      label: "State",
+      cell: (job) =>
+        job.cancelRequested && !job.endedAtMs ? pill("Cancelling", "warning") : pill(...STATES[job.state]),
+    },
+    { label: "Progress", cell: (job) => h("div", { class: "nowrap" }, progress(job)) },
+    { label: "Requested", cell: (job) => [timestamp(job.createdAtMs), note(job.actor)] },
+    { label: "Result", cell: outcome },
+  ],
+  empty: () =>
+    emptyState({
+      icon: "file-chart-column",
+      title: "No jobs yet",
+      text: "A load report runs every night. You can also start one for today.",
+      actions: startJobButton(),
+    }),
+});

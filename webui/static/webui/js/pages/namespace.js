@@ -14,7 +14,7 @@ render(
   byId("actions"),
   button("Autoscaling policy", {
     icon: "gauge",
-    href: pageUrl("autoscaler", { namespace, field: "profile" }),
+    href: pageUrl("scaling", { namespace, field: "profile" }),
   }),
   button("View topics", { icon: "layers", href: topicsUrl(namespace) }),
 );

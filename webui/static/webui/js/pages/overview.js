@@ -68,7 +68,7 @@ if (!can("lookup")) showNoAccess();
 mountAttention(byId("attention"));
 byId("all-problems").setAttribute("href", pageUrl("problems"));
 mountRecentScaling(byId("recent-scaling"));
-byId("all-operations").setAttribute("href", pageUrl("operations", { namespace }));
+byId("all-operations").setAttribute("href", pageUrl("scaling", { namespace, view: "operations" }));
 poll({
   element: byId("totals"),
   load: () => api.get("scalable-stats", { namespace }),

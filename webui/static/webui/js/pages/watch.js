@@ -1,4 +1,4 @@
-/** The Topology watch page: the frames of one topic's WebSocket watch, as a client receives them. */
+/** The Topology watch: the frames of one topic's WebSocket watch, as a client receives them. */
 
 import { snippetBlocks, watchCommand, watchScript } from "../develop/snippets.js";
 import { createField } from "../kit/fields.js";

@@ -50,7 +50,7 @@ export function chartDays(first, last) {
 
 export function capacityHeadline(report, today) {
   const { day, createdAtMs, recordedDays, stale } = report;
-  const jobsLink = can("superuser") && button("View jobs", { href: pageUrl("schedules", { view: "jobs" }) });
+  const jobsLink = can("superuser") && button("View jobs", { href: pageUrl("cluster", { view: "jobs" }) });
 
   return [
     h(

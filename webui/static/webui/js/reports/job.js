@@ -22,7 +22,7 @@ function progress({ state, options, tasks }) {
 }
 
 function outcome({ error, result }) {
-  const actions = button("View jobs", { href: pageUrl("schedules", { view: "jobs" }) });
+  const actions = button("View jobs", { href: pageUrl("cluster", { view: "jobs" }) });
   if (error) return banner({ tone: "danger", title: "The last report failed", text: error, actions });
   return (
     result?.notice &&

@@ -60,9 +60,9 @@ function openDecision({ atMs, explanation }) {
  * `editField(name)` opens a policy field without leaving the page.
  * @param {Element} element
  * @param {Omit<import("../kit/table.js").TableOptions, "columns"|"key">
- *   & {criteria: () => object, editField?: (name: string) => void, timeLabel?: string}} options
+ *   & {criteria: () => object, editField?: (name: string) => void}} options
  */
-export function decisionTable(element, { criteria, editField, timeLabel = "Time", ...options }) {
+export function decisionTable(element, { criteria, editField, ...options }) {
   function actions(decision) {
     const { field } = describeDecision(decision.explanation);
     const target = editField
@@ -93,7 +93,7 @@ export function decisionTable(element, { criteria, editField, timeLabel = "Time"
   const columns = [
     !config.topic && topicColumn("autoscaling"),
     { label: "Decision", cell: ({ explanation }) => eventRow(describeDecision(explanation)) },
-    { label: timeLabel, numeric: true, cell: ({ atMs }) => timestamp(atMs) },
+    { label: "Time", numeric: true, cell: ({ atMs }) => timestamp(atMs) },
     { label: "Actions", numeric: true, cell: actions },
   ].filter(Boolean);
   return remoteTable(element, { columns, key: ({ id }) => id, load, intervalMs: 5000, ...options });

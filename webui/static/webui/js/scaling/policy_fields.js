@@ -59,6 +59,10 @@ export const GROUPS = {
       label: "Schedules",
       help: "The topic splits when a window opens, even if it is idle. Start a few minutes before the peak.",
     },
+    oneTimeSchedules: {
+      label: "One-time schedules",
+      help: "A one-time window opens on one date. Inherited ones apply too.",
+    },
   },
   Timing: {
     splitCooldownSeconds: seconds("Split cooldown", "The minimum time between splits."),
@@ -145,7 +149,8 @@ export const GROUPS = {
 
 export const FIELDS = new Map(Object.values(GROUPS).flatMap(Object.entries));
 
-const SCHEDULE_KEYS = ["name", "cron", "timeZone", "durationSeconds", "minSegments"];
+export const SCHEDULE_FIELDS = ["schedules", "oneTimeSchedules"];
+const SCHEDULE_KEYS = ["name", "cron", "startsAt", "timeZone", "durationSeconds", "minSegments"];
 
 /** Return a field's value as text. Equal values have equal text, and an inherited value has none. */
 export const toText = (value) =>
@@ -166,14 +171,15 @@ export function toInput(name, value) {
   return text && parseQuantity(name, text) === value ? text : toText(value);
 }
 
-function describeSchedule({ name, cron, timeZone = "UTC", durationSeconds, minSegments }) {
-  return `${name ? `${name}: ` : ""}${format.count(minSegments, "segment")} for ${format.duration(durationSeconds * 1000)} from ${cron} in ${timeZone}`;
+function describeSchedule({ name, cron, startsAt, timeZone = "UTC", durationSeconds, minSegments }) {
+  return `${name ? `${name}: ` : ""}${format.count(minSegments, "segment")} for ${format.duration(durationSeconds * 1000)} from ${cron ?? startsAt.replace("T", " ")} in ${timeZone}`;
 }
 
 /** Return a field of an effective policy and its source, such as "64 (default)". */
 export function describeValue(name, { policy, sources }) {
   const value = policy[name];
-  if (name === "schedules") return `${value.map(describeSchedule).join("; ") || "None"} (${sources[name]})`;
+  if (SCHEDULE_FIELDS.includes(name))
+    return `${value.map(describeSchedule).join("; ") || "None"} (${sources[name]})`;
   if (FIELDS.get(name).quantity) return `${toInput(name, value)} (${sources[name]})`;
   const text = FIELDS.get(name).options?.[value] ?? (Number.isInteger(value) ? format.number(value) : value);
   return `${text} (${sources[name]})`;

@@ -17,6 +17,7 @@ import {
   LOCAL_FIELDS,
   labelWithUnit,
   parseQuantity,
+  SCHEDULE_FIELDS,
   toInput,
   withLabels,
 } from "./policy_fields.js";
@@ -34,7 +35,10 @@ const REFRESH_INTERVAL_MS = 10_000;
  */
 export function mountPolicyForm(element, target, onPreview = () => {}) {
   const fields = new Map(
-    [...FIELDS.keys()].map((name) => [name, name === "schedules" ? schedulesField() : policyField(name)]),
+    [...FIELDS.keys()].map((name) => [
+      name,
+      SCHEDULE_FIELDS.includes(name) ? schedulesField(name) : policyField(name),
+    ]),
   );
   for (const name of LOCAL_FIELDS) fields.get(name).element.hidden = config.attached;
   const groups = Object.entries(GROUPS).map(([title, members]) => ({
@@ -177,7 +181,7 @@ export function mountPolicyForm(element, target, onPreview = () => {}) {
   async function propose(changes) {
     await loaded.promise;
     for (const [name, text] of changes) {
-      if (!fields.has(name) || (name === "schedules" && !isListOfObjects(text))) continue;
+      if (!fields.has(name) || (SCHEDULE_FIELDS.includes(name) && !isListOfObjects(text))) continue;
       fields.get(name).control.value = text;
       focus(name);
     }
@@ -215,7 +219,7 @@ function parseValue(text) {
 }
 
 function fieldMessage(name, { reason, fields: { violations, problem } }) {
-  if (name === "schedules" && !violations) return `Check ${problem}.`;
+  if (SCHEDULE_FIELDS.includes(name) && !violations) return problem ? `Check ${problem}.` : reason;
   return withLabels(
     violations ? `${violations.filter((violation) => violation.includes(name)).join(". ")}.` : reason,
   );

@@ -1,24 +1,31 @@
 /**
- * The policy form's editor for scaling schedules.
+ * The policy form's editor for recurring or for one-time schedules.
  * Like the other controls, it has a text value that is empty if inherited.
  */
 
 import { createField } from "../kit/fields.js";
-import { button, h, render } from "../kit/index.js";
+import { button, format, h, render } from "../kit/index.js";
 import { FIELDS, toText } from "./policy_fields.js";
 
-const INPUTS = {
-  name: { label: "Name", placeholder: "Optional" },
-  cron: { label: "Opens at (cron)", help: "Minute, hour, day, month, day of week" },
+const DAY_MS = 86_400_000;
+const SHARED_INPUTS = {
   timeZone: { label: "Time zone", placeholder: "UTC", suggestions: Intl.supportedValuesOf("timeZone") },
   durationSeconds: { label: "Duration (seconds)", inputmode: "numeric" },
   minSegments: { label: "Segments in the window", inputmode: "numeric" },
 };
-const EXAMPLE = {
-  cron: "45 7 * * MON-FRI",
-  timeZone: Intl.DateTimeFormat().resolvedOptions().timeZone,
-  durationSeconds: 7200,
-  minSegments: 4,
+const KINDS = {
+  schedules: {
+    noun: "schedule",
+    opening: { cron: { label: "Opens at (cron)", help: "Minute, hour, day, month, day of week" } },
+    example: () => ({ cron: "45 7 * * MON-FRI" }),
+    replacesInherited: true,
+  },
+  oneTimeSchedules: {
+    noun: "one-time schedule",
+    opening: { startsAt: { label: "Date and time", type: "datetime-local" } },
+    example: () => ({ startsAt: `${format.inputTime(Date.now() + DAY_MS).slice(0, 10)}T07:45` }),
+    errorCode: "scaling_window_ended",
+  },
 };
 
 function readRow(row) {
@@ -31,8 +38,12 @@ function readRow(row) {
   );
 }
 
-export function schedulesField() {
-  const { label, help } = FIELDS.get("schedules");
+/** @param {string} name The policy field. */
+export function schedulesField(name) {
+  const { label, help } = FIELDS.get(name);
+  const { noun, opening, example, replacesInherited, errorCode } = KINDS[name];
+  const inputs = { name: { label: "Name", placeholder: "Optional" }, ...opening, ...SHARED_INPUTS };
+
   const rows = h("div", { class: "stack" });
   const inherited = h("p", { class: "muted" });
   const ignore = h("input", { type: "checkbox" });
@@ -40,13 +51,13 @@ export function schedulesField() {
     "div",
     { class: "stack" },
     inherited,
-    h("label", {}, ignore, " Ignore inherited schedules"),
+    replacesInherited && h("label", {}, ignore, " Ignore inherited schedules"),
   );
   const message = h("p", { class: "field-error", role: "alert" });
-  const addButton = button("Add schedule", { icon: "plus", onclick: add });
+  const addButton = button(`Add ${noun}`, { icon: "plus", onclick: add });
   const control = h(
     "fieldset",
-    { name: "schedules", class: "schedules stack", "aria-label": label, tabindex: -1 },
+    { name, class: "schedules stack", "aria-label": label, tabindex: -1 },
     h("p", { class: "muted" }, help),
     whenEmpty,
     rows,
@@ -58,11 +69,11 @@ export function schedulesField() {
     const row = h(
       "div",
       { class: "policy-fields schedule" },
-      Object.entries(INPUTS).map(
+      Object.entries(inputs).map(
         ([key, options]) =>
           createField({ ...options, name: undefined, value: schedule[key], "data-property": key }).element,
       ),
-      button("Remove schedule", {
+      button(`Remove ${noun}`, {
         variant: "quiet",
         icon: "trash-2",
         onclick: () => edit(() => row.remove(), addButton),
@@ -72,7 +83,12 @@ export function schedulesField() {
   }
 
   function add() {
-    const row = createRow(EXAMPLE);
+    const row = createRow({
+      ...example(),
+      timeZone: format.timeZone(),
+      durationSeconds: 7200,
+      minSegments: 4,
+    });
     edit(() => rows.append(row), row.querySelector("input"));
   }
 
@@ -93,13 +109,15 @@ export function schedulesField() {
   });
 
   return {
-    name: "schedules",
+    name,
     element: control,
     control,
     parse: JSON.parse,
     /** @param {import("../kit/api.js").ApiError} error */
-    matches: ({ fields = {} }) =>
-      fields.field === "schedules" || fields.violations?.some((text) => text.startsWith("schedules")),
+    matches: ({ code, fields = {} }) =>
+      (errorCode && code === errorCode) ||
+      fields.field === name ||
+      fields.violations?.some((text) => text.startsWith(name)),
     showInherited: (text) => render(inherited, control.value === "" && `Inherited: ${text}`),
     setError(text) {
       render(message, text);

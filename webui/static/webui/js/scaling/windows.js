@@ -1,23 +1,13 @@
 /** List and edit the scaling windows of namespaces and topics. */
 
+import { scopeUrl, suggestScopes } from "../admin/scopes.js";
 import { DURATION } from "../admin/units.js";
-import {
-  actionDialog,
-  api,
-  button,
-  config,
-  emptyState,
-  format,
-  h,
-  pageUrl,
-  pill,
-  remoteTable,
-  topicUrl,
-} from "../kit/index.js";
+import { actionDialog, api, button, config, format, h, pill, remoteTable, topicUrl } from "../kit/index.js";
 
-const EXAMPLE = { name: "", cron: "45 7 * * MON-FRI", durationSeconds: 7200, minSegments: 4 };
+const EXAMPLE_CRON = "45 7 * * MON-FRI";
+
 const isTopic = (scope) => scope.split("/").length === 3;
-const label = (entry) => entry.name || entry.cron;
+const label = (entry) => entry.name || entry.cron || entry.startsAt;
 const path = (scope, ...rest) =>
   api.path(isTopic(scope) ? "scalable" : "namespaces", scope, "scalingWindows", ...rest);
 
@@ -26,77 +16,109 @@ function parseScope(text) {
   throw new Error("Enter tenant/namespace or tenant/namespace/topic.");
 }
 
-function openEditor(existing, suggestions) {
-  const entry = existing ?? { ...EXAMPLE, timeZone: format.timeZone() };
-  const scopeField = {
-    name: "scope",
-    label: "Namespace or topic",
-    value: config.namespace,
-    suggestions,
+const SCOPE_FIELD = {
+  name: "scope",
+  label: "Namespace or topic",
+  value: config.namespace,
+  placeholder: "tenant/namespace/topic",
+  suggestions: [],
+  required: true,
+  parse: parseScope,
+  errorCodes: ["topic_not_found", "namespace_not_found"],
+};
+
+/** @param {Partial<Api.ScalingWindow>} entry @returns {import("../kit/fields.js").Field[]} */
+const windowFields = (entry) => [
+  {
+    name: "name",
+    label: "Name",
+    value: entry.name,
     required: true,
-    parse: parseScope,
-    errorCodes: ["topic_not_found", "namespace_not_found"],
-    help: "A namespace's windows apply to its topics, except those with windows of their own.",
-  };
-  actionDialog({
+    maxlength: 200,
+    help: "Replaces any window there with the same name.",
+  },
+  {
+    name: "kind",
+    label: "Opens",
+    type: "select",
+    options: { once: "Once", recurring: "Repeatedly" },
+    value: entry.cron ? "recurring" : "once",
+  },
+  {
+    name: "startsAt",
+    label: "Date and time",
+    type: "datetime-local",
+    value: entry.startsAt,
+    required: true,
+    when: ({ kind }) => kind === "once",
+    errorCodes: ["scaling_window_ended"],
+  },
+  {
+    name: "cron",
+    label: "Opens at (cron)",
+    value: entry.cron ?? EXAMPLE_CRON,
+    required: true,
+    when: ({ kind }) => kind === "recurring",
+    help: `Minute, hour, day, month and day of week. ${EXAMPLE_CRON} is 07:45 on weekdays. A topic's recurring windows replace those of its namespace.`,
+  },
+  {
+    name: "timeZone",
+    label: "Time zone",
+    value: entry.timeZone,
+    required: true,
+    suggestions: ["UTC", ...Intl.supportedValuesOf("timeZone")],
+  },
+  {
+    name: "durationSeconds",
+    label: "Stays open for",
+    value: DURATION.format(entry.durationSeconds),
+    required: true,
+    parse: (text) => Math.ceil(DURATION.parse(text)),
+    help: "Such as 90 min or 3 d.",
+  },
+  {
+    name: "minSegments",
+    label: "Minimum segments",
+    type: "number",
+    min: 1,
+    value: entry.minSegments,
+    required: true,
+    errorCodes: ["policy_invalid"],
+  },
+];
+
+/** @param {?Api.ScalingWindow} existing @param {() => void} [onSuccess] */
+function openEditor(existing, onSuccess) {
+  const fixedScope = existing?.scope ?? config.topic;
+  const entry = existing ?? { durationSeconds: 7200, minSegments: 4, timeZone: format.timeZone() };
+
+  const dialog = actionDialog({
     title: existing ? `Edit ${label(existing)}` : "Add a scaling window",
     submitLabel: "Save window",
     description:
       "Topics split when the window opens, even if they are idle. Start a few minutes before the peak.",
-    fields: [
-      ...(existing ? [] : [scopeField]),
-      {
-        name: "name",
-        label: "Name",
-        value: entry.name,
-        required: true,
-        maxlength: 200,
-        help: "Replaces any window there with the same name.",
-      },
-      {
-        name: "cron",
-        label: "Opens at (cron)",
-        value: entry.cron,
-        required: true,
-        help: "Minute, hour, day, month and day of week. The example 45 7 * * MON-FRI is 07:45 on weekdays.",
-      },
-      {
-        name: "timeZone",
-        label: "Time zone",
-        value: entry.timeZone,
-        required: true,
-        suggestions: ["UTC", ...Intl.supportedValuesOf("timeZone")],
-      },
-      {
-        name: "durationSeconds",
-        label: "Stays open for",
-        value: DURATION.format(entry.durationSeconds),
-        required: true,
-        parse: (text) => Math.ceil(DURATION.parse(text)),
-        help: "Such as 90 min or 3 h.",
-      },
-      {
-        name: "minSegments",
-        label: "Minimum segments",
-        type: "number",
-        min: 1,
-        value: entry.minSegments,
-        required: true,
-        errorCodes: ["policy_invalid"],
-      },
-    ],
-    request: ({ scope = existing.scope, ...body }) => ({
+    fields: [...(fixedScope ? [] : [SCOPE_FIELD]), ...windowFields(entry)],
+    request: ({ scope = fixedScope, name, cron, startsAt, timeZone, durationSeconds, minSegments }) => ({
       method: "POST",
       path: path(scope),
       query: { replaces: existing?.id },
-      body,
+      body: { name, cron, startsAt, timeZone, durationSeconds, minSegments },
     }),
-    cli: ({ scope = existing.scope, name, cron, timeZone, durationSeconds, minSegments }) => [
-      ...["autoscale", "set-schedule", scope, name, "--cron", cron, "--time-zone", timeZone],
-      ...["--duration", `${durationSeconds}s`, "--min-segments", minSegments],
+    cli: ({ scope = fixedScope, name, cron, startsAt, timeZone, durationSeconds, minSegments }) => [
+      ...["autoscale", "set-schedule", scope, name],
+      ...(startsAt ? ["--at", startsAt] : ["--cron", cron]),
+      ...["--time-zone", timeZone, "--duration", `${durationSeconds}s`, "--min-segments", minSegments],
     ],
     successMessage: "Saved the scaling window.",
+    onSuccess,
   });
+  if (!fixedScope) suggestScopes(dialog.querySelector("[name=scope]"));
+}
+
+function describeRemoval({ scope, cron, ended }) {
+  if (ended) return "The window has ended, so nothing else changes.";
+  const inheritance = cron ? " Without recurring windows of its own, it inherits them." : "";
+  return `${scope} no longer scales ahead of this peak.${inheritance}`;
 }
 
 function openRemoval(entry) {
@@ -104,38 +126,32 @@ function openRemoval(entry) {
     title: `Remove ${label(entry)}`,
     submitLabel: "Remove window",
     danger: true,
-    description: `${entry.scope} no longer scales ahead of this peak. Without windows of its own, it inherits them.`,
+    description: describeRemoval(entry),
     request: () => ({ method: "DELETE", path: path(entry.scope, entry.id) }),
     cli: () => ["autoscale", "remove-schedule", entry.scope, entry.id],
     successMessage: "Removed the scaling window.",
   });
 }
 
-export function addWindowButton() {
-  async function onclick() {
-    // The suggestions are optional.
-    const { topics } = await api
-      .get("scalable-topics", { namespace: config.namespace })
-      .catch(() => ({ topics: [] }));
-    openEditor(null, [
-      ...new Set(topics.flatMap(({ namespace, name }) => [namespace, `${namespace}/${name}`])),
-    ]);
-  }
-  return button("Add window…", {
-    icon: "plus",
-    variant: "primary",
+/**
+ * A button that adds a window to the page's topic, or else to a scope that the user enters.
+ * @param {{variant?: string, onSuccess?: () => void}} [options]
+ */
+export const addWindowButton = ({ variant, onSuccess } = {}) =>
+  button("Add window…", {
+    icon: "calendar-plus",
+    variant,
     permission: "admin",
-    scope: null,
-    onclick,
+    scope: config.topic,
+    onclick: () => openEditor(null, onSuccess),
   });
-}
 
 function scopeCell({ scope }) {
   if (!scope)
-    return [h("b", {}, "Server default"), h("p", { class: "muted small" }, "Topics without other windows")];
-  const href = isTopic(scope) ? topicUrl(scope, "autoscaling") : pageUrl("autoscaler", { namespace: scope });
+    return [h("b", {}, "Server default"), h("p", { class: "muted small" }, "Inherited by all topics")];
+  const href = isTopic(scope) ? topicUrl(scope, "autoscaling") : scopeUrl(scope);
   return [
-    h("a", { href, class: "window-scope truncate", title: scope }, scope),
+    h("a", { href, class: "window-scope" }, scope),
     h("p", { class: "muted small" }, isTopic(scope) ? "Topic" : "Namespace"),
   ];
 }
@@ -143,7 +159,7 @@ function scopeCell({ scope }) {
 const windowCell = (entry) =>
   h(
     "div",
-    { class: "window-text" },
+    { class: "sentence" },
     h("b", {}, label(entry)),
     h(
       "p",
@@ -152,9 +168,11 @@ const windowCell = (entry) =>
     ),
   );
 
-function statusCell({ enabled, open }) {
+function statusCell({ enabled, open, ended, startsAt }) {
+  if (ended) return pill("Ended");
   if (!enabled) return pill("Autoscaling off", "warning");
-  return open ? pill("Open", "success") : pill("Closed");
+  if (open) return pill("Open", "success");
+  return startsAt ? pill("Upcoming", "accent") : pill("Closed");
 }
 
 const opening = (timeMs) =>
@@ -177,32 +195,30 @@ function actions(entry) {
     });
   return (
     entry.scope &&
-    h("div", { class: "row nowrap" }, action("Edit", openEditor), action("Remove", openRemoval))
+    h("div", { class: "row nowrap form-buttons" }, action("Edit", openEditor), action("Remove", openRemoval))
   );
 }
 
-export function mountWindows(element) {
+/** List the windows of the page's topic, or else of the selected namespace. `empty` returns the empty state. */
+export function mountWindows(element, empty) {
+  const selector = config.topic ? { topic: config.topic } : { namespace: config.namespace };
+
   return remoteTable(element, {
     label: "Scaling windows",
     prefix: "windows-",
     key: ({ scope, id }) => `${scope} ${id}`,
     async load(query) {
-      const page = await api.get("scalable-windows", { namespace: config.namespace, ...query });
+      const page = await api.get("scalable-windows", { ...selector, ...query });
       return { ...page, rows: page.windows };
     },
     columns: [
       { label: "Window", cell: windowCell },
-      { label: "Applies to", cell: scopeCell },
+      !config.topic && { label: "Applies to", cell: scopeCell },
       { label: "Status", cell: statusCell },
       { label: "Last opening", cell: (entry) => opening(entry.lastOpeningMs) },
       { label: "Next opening", cell: (entry) => opening(entry.nextOpeningMs) },
-      { label: "Actions", cell: actions },
-    ],
-    empty: () =>
-      emptyState({
-        icon: "calendar-clock",
-        title: "No scaling windows",
-        text: "A window raises a topic's minimum segment count at set times, so that it is ready for a known peak.",
-      }),
+      { label: "Actions", numeric: true, cell: actions },
+    ].filter(Boolean),
+    empty,
   });
 }

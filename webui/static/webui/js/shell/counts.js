@@ -8,7 +8,7 @@ const BADGES = {
   Topics: { kinds: ["loss", "quota", "migration", "dead_letters"], word: "to check", size: "topicCount" },
   Subscriptions: { kinds: ["lag"], word: "lagging", size: "subscriptionCount" },
   Transactions: { kinds: ["transaction"], word: "blocking" },
-  Autoscaler: { kinds: ["overload", "autoscaling"], word: "blocked" },
+  Scaling: { kinds: ["overload", "autoscaling"], word: "blocked" },
   "Capacity and usage": { kinds: ["outlook"], word: "" },
   Replication: { kinds: ["replication"], word: "to check" },
   Cluster: { kinds: ["service"], word: "unhealthy" },

@@ -66,7 +66,9 @@ export function openNamespaceSwitcher() {
 
 function namespaceResult(namespace) {
   const url = new URL(
-    /** @type {HTMLAnchorElement} */ (document.querySelector("#sidebar [aria-current]")).href,
+    /** @type {HTMLAnchorElement} */ (
+      document.querySelector("#views [aria-current]") ?? document.querySelector("#sidebar [aria-current]")
+    ).href,
   );
   if (namespace) url.searchParams.set("namespace", namespace);
   else url.searchParams.delete("namespace");

@@ -1,4 +1,4 @@
-/** A topic's autoscaling tab: decisions, the policy form and its simulation. */
+/** A topic's autoscaling tab: decisions, scaling windows, the policy form and its simulation. */
 
 import {
   api,
@@ -13,6 +13,7 @@ import {
 } from "../kit/index.js";
 import { decisionDetails, decisionTable } from "../scaling/decisions.js";
 import { mountPolicyForm } from "../scaling/policy_form.js";
+import { addWindowButton, mountWindows } from "../scaling/windows.js";
 import { mountSimulation } from "./simulation.js";
 import { topic } from "./store.js";
 
@@ -26,6 +27,11 @@ function empty() {
 }
 
 function mount() {
+  render(byId("add-window"), addWindowButton());
+  mountWindows(byId("windows"), () =>
+    h("p", { class: "muted" }, "None of its own. The policy shows inherited ones under Scheduled scaling."),
+  );
+
   const simulate = mountSimulation();
   const preview = (body) => api.send({ method: "POST", path: topic.path("decisions", "preview"), body });
   const form = mountPolicyForm(

@@ -1,4 +1,4 @@
-/** The schedules page: scaling windows, and for superusers the Spark jobs and the internal tasks. */
+/** The server's periodic tasks, with their last and next run. */
 
 import {
   actionDialog,
@@ -6,7 +6,6 @@ import {
   banner,
   button,
   byId,
-  can,
   codeBlock,
   emptyState,
   facts,
@@ -16,16 +15,11 @@ import {
   localTable,
   openDialog,
   pageUrl,
-  params,
   pill,
   poll,
   render,
-  segmented,
   timestamp,
 } from "../kit/index.js";
-import { addWindowButton, mountWindows } from "../scaling/windows.js";
-import { showJobs } from "./jobs.js";
-import { startJobButton } from "./start_job.js";
 
 const AUTOSCALE_TASK = "autoscale-tick";
 const OVERDUE_MS = 20_000;
@@ -50,11 +44,6 @@ const ACTIONS = {
   },
 };
 
-const VIEWS = can("superuser")
-  ? { windows: "Scaling windows", jobs: "Spark jobs", tasks: "Internal tasks" }
-  : { windows: "Scaling windows" };
-
-const currentView = () => (Object.hasOwn(VIEWS, params.get("view")) ? params.get("view") : "windows");
 const isUnscheduled = (task) => !task.paused && task.nextRunAtMs === null;
 const isIdle = (task) => task.lastIdleAtMs > task.lastRunAtMs;
 /** Compares two server times, because the browser's clock may be wrong. */
@@ -119,7 +108,7 @@ function failures(task) {
 }
 
 function diagnosis(tasks, autoscale) {
-  const actions = button("View cluster", { href: pageUrl("cluster") });
+  const actions = button("Check health", { href: pageUrl("cluster") });
   if (tasks.some(isUnscheduled))
     return banner({
       tone: "danger",
@@ -151,32 +140,31 @@ function summary(tasks) {
   return (
     autoscale && [
       diagnosis(tasks, autoscale),
-      currentView() === "tasks" &&
-        h(
-          "div",
-          { class: "kpis", key: "tiles" },
-          kpi({
-            label: "Last autoscaler run",
-            value: timestamp(autoscale.lastRunAtMs),
-            note: `${format.count(autoscale.runs, "run")} in total`,
-          }),
-          kpi({
-            label: "Next autoscaler run",
-            value: nextRun(autoscale),
-            note: `Checks for due topics every ${interval(autoscale)}`,
-          }),
-          kpi({ label: "Periodic tasks", value: tasks.length, note: `${count("paused")} paused` }),
-          kpi({
-            label: "Failing tasks",
-            value: count("consecutiveFailures"),
-            note: "Failed in their last run",
-          }),
-        ),
+      h(
+        "div",
+        { class: "kpis", key: "tiles" },
+        kpi({
+          label: "Last autoscaler run",
+          value: timestamp(autoscale.lastRunAtMs),
+          note: `${format.count(autoscale.runs, "run")} in total`,
+        }),
+        kpi({
+          label: "Next autoscaler run",
+          value: nextRun(autoscale),
+          note: `Checks for due topics every ${interval(autoscale)}`,
+        }),
+        kpi({ label: "Periodic tasks", value: tasks.length, note: `${count("paused")} paused` }),
+        kpi({
+          label: "Failing tasks",
+          value: count("consecutiveFailures"),
+          note: "Failed in their last run",
+        }),
+      ),
     ]
   );
 }
 
-const table = localTable(byId("schedules"), {
+const table = localTable(byId("tasks"), {
   label: "Periodic tasks",
   sort: "name",
   key: (task) => task.name,
@@ -219,28 +207,12 @@ const table = localTable(byId("schedules"), {
     }),
 });
 
-function showView() {
-  const value = currentView();
-  const onchange = (view) => params.set({ view });
-  render(byId("views"), can("superuser") && segmented({ label: "View", options: VIEWS, value, onchange }));
-  for (const view of Object.keys(VIEWS)) byId(`${view}-card`).hidden = view !== value;
-  render(byId("actions"), value === "windows" ? addWindowButton() : startJobButton());
-}
-
-params.subscribe(["view"], showView);
-showView();
-mountWindows(byId("windows"));
-render(byId("windows-zone"), `Openings are shown in ${format.timeZone()}`);
-if (can("superuser")) {
-  showJobs(byId("jobs"));
-  poll({
-    element: byId("schedules"),
-    intervalMs: 2000,
-    dependsOn: ["view"],
-    load: () => api.get("schedules"),
-    show({ schedules }) {
-      render(byId("summary"), summary(schedules));
-      table.update(schedules);
-    },
-  });
-}
+poll({
+  element: byId("tasks"),
+  intervalMs: 2000,
+  load: () => api.get("schedules"),
+  show({ schedules }) {
+    render(byId("summary"), summary(schedules));
+    table.update(schedules);
+  },
+});
