@@ -18,8 +18,7 @@ import { showOutages } from "../scaling/outages.js";
 import { addWindowButton } from "../scaling/windows.js";
 import { openNamespaceSwitcher } from "../shell/search.js";
 
-const openWindows = () =>
-  location.assign(pageUrl("scaling", { namespace: config.namespace, view: "windows" }));
+const openWindows = () => location.assign(pageUrl("scaling", { view: "windows" }));
 
 function criteria() {
   const [kind, search] = [params.get("kind"), params.get("search")];

@@ -53,8 +53,9 @@ async function clone(topic, values) {
   await api.send(cloneRequest({ ...topic, properties }, values));
   try {
     await copySettings(fullName(topic), fullName(copy));
-    if (autoScalePolicy)
-      await api.send({ method: "POST", path: topicPath(copy, "autoScalePolicy"), body: autoScalePolicy });
+    // A one-time window that has ended cannot be set anew.
+    const body = { ...autoScalePolicy, oneTimeSchedules: undefined };
+    if (autoScalePolicy) await api.send({ method: "POST", path: topicPath(copy, "autoScalePolicy"), body });
   } catch (error) {
     const reason = `Created ${copy.name}, but could not copy all settings. ${error.message}`;
     throw new api.ApiError(error.status, { reason });
@@ -116,7 +117,7 @@ export const topicActions = {
       icon: "copy",
       permission: "admin",
       description:
-        "Creates empty topics with the same properties, settings and autoscaling policy. Subscriptions, schemas and grants are not copied.",
+        "Creates empty topics with the same properties, settings and autoscaling policy. Subscriptions, schemas, grants and one-time scaling windows are not copied.",
       fields: [{ name: "suffix", label: "Name suffix", required: true, value: "-copy", parse: parseName }],
       request: cloneRequest,
       send: clone,

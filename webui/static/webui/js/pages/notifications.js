@@ -103,7 +103,6 @@ const table = localTable(byId("webhooks"), {
     { label: "Format", cell: (webhook) => FORMATS[webhook.format] },
     {
       label: "Scope",
-      fullText: ({ scope }) => scope,
       cell: ({ scope }) => (scope ? h("a", { href: scopeUrl(scope) }, scope) : "Cluster"),
     },
     { label: "Kinds", fullText: describeKinds, cell: describeKinds },

@@ -178,15 +178,21 @@ const table = localTable(byId("tasks"), {
       ],
     },
     { label: "Status", cell: status },
-    { label: "Every", sort: "intervalSeconds", numeric: true, cell: interval },
+    { label: "Every", priority: 2, sort: "intervalSeconds", numeric: true, cell: interval },
     { label: "Last run", sort: "lastRunAtMs", cell: (task) => timestamp(task.lastRunAtMs) },
     {
       label: "Duration",
+      priority: 2,
       sort: "lastDurationMs",
       numeric: true,
       cell: (task) => format.duration(task.lastDurationMs),
     },
-    { label: "Next run", sort: "nextRunAtMs", cell: (task) => h("span", { class: "nowrap" }, nextRun(task)) },
+    {
+      label: "Next run",
+      priority: 1,
+      sort: "nextRunAtMs",
+      cell: (task) => h("span", { class: "nowrap" }, nextRun(task)),
+    },
     { label: "Failures", sort: "failures", numeric: true, cell: failures },
     {
       label: "Actions",

@@ -21,7 +21,7 @@ async function load({ limit, offset }) {
 
 /** @param {Api.Problem} problem */
 const problemCell = ({ summary, fix }) =>
-  h("div", { class: "sentence" }, h("b", {}, summary), h("p", { class: "muted" }, fix));
+  h("div", { class: "sentence" }, summary, h("p", { class: "muted" }, fix));
 
 export function mountBlockedTopics(element) {
   let diagnosis;

@@ -145,7 +145,7 @@ export function mountOperations({ pageSize } = {}) {
     {
       label: "Operation",
       cell: (row) =>
-        h("div", { class: "row nowrap" }, badge(KINDS[row.kind].icon), h("b", {}, describeOperation(row))),
+        h("div", { class: "operation" }, badge(KINDS[row.kind].icon), h("b", {}, describeOperation(row))),
     },
     {
       label: "Status",
@@ -155,6 +155,7 @@ export function mountOperations({ pageSize } = {}) {
     { label: "Requested", numeric: true, cell: (row) => timestamp(row.createdAtMs) },
     {
       label: "Duration",
+      priority: 2,
       numeric: true,
       cell: (row) => format.duration(row.finishedAtMs && row.finishedAtMs - row.createdAtMs),
     },

@@ -2,7 +2,19 @@
 
 import { scopeUrl, suggestScopes } from "../admin/scopes.js";
 import { DURATION } from "../admin/units.js";
-import { actionDialog, api, button, config, format, h, pill, remoteTable, topicUrl } from "../kit/index.js";
+import {
+  actionDialog,
+  api,
+  button,
+  config,
+  format,
+  h,
+  pill,
+  remoteTable,
+  resourceName,
+  topicUrl,
+} from "../kit/index.js";
+import { withLabels } from "./policy_fields.js";
 
 const EXAMPLE_CRON = "45 7 * * MON-FRI";
 
@@ -87,10 +99,28 @@ const windowFields = (entry) => [
   },
 ];
 
+/** The server's message is about the whole policy, which this dialog does not show. */
+function explainViolations(error) {
+  if (error.code !== "policy_invalid") throw error;
+  throw new api.ApiError(error.status, {
+    code: error.code,
+    reason: `${withLabels(error.fields.violations.join(". "))}.`,
+    hint: "Enter fewer segments, or change the autoscaling policy first.",
+  });
+}
+
 /** @param {?Api.ScalingWindow} existing @param {() => void} [onSuccess] */
 function openEditor(existing, onSuccess) {
   const fixedScope = existing?.scope ?? config.topic;
   const entry = existing ?? { durationSeconds: 7200, minSegments: 4, timeZone: format.timeZone() };
+
+  /** @returns {import("../kit/api.js").Request} */
+  const request = ({ scope = fixedScope, name, cron, startsAt, timeZone, durationSeconds, minSegments }) => ({
+    method: "POST",
+    path: path(scope),
+    query: { replaces: existing?.id },
+    body: { name, cron, startsAt, timeZone, durationSeconds, minSegments },
+  });
 
   const dialog = actionDialog({
     title: existing ? `Edit ${label(existing)}` : "Add a scaling window",
@@ -98,12 +128,8 @@ function openEditor(existing, onSuccess) {
     description:
       "Topics split when the window opens, even if they are idle. Start a few minutes before the peak.",
     fields: [...(fixedScope ? [] : [SCOPE_FIELD]), ...windowFields(entry)],
-    request: ({ scope = fixedScope, name, cron, startsAt, timeZone, durationSeconds, minSegments }) => ({
-      method: "POST",
-      path: path(scope),
-      query: { replaces: existing?.id },
-      body: { name, cron, startsAt, timeZone, durationSeconds, minSegments },
-    }),
+    request,
+    send: (values) => api.send(request(values)).catch(explainViolations),
     cli: ({ scope = fixedScope, name, cron, startsAt, timeZone, durationSeconds, minSegments }) => [
       ...["autoscale", "set-schedule", scope, name],
       ...(startsAt ? ["--at", startsAt] : ["--cron", cron]),
@@ -149,11 +175,8 @@ export const addWindowButton = ({ variant, onSuccess } = {}) =>
 function scopeCell({ scope }) {
   if (!scope)
     return [h("b", {}, "Server default"), h("p", { class: "muted small" }, "Inherited by all topics")];
-  const href = isTopic(scope) ? topicUrl(scope, "autoscaling") : scopeUrl(scope);
-  return [
-    h("a", { href, class: "window-scope" }, scope),
-    h("p", { class: "muted small" }, isTopic(scope) ? "Topic" : "Namespace"),
-  ];
+  if (isTopic(scope)) return resourceName(scope, topicUrl(scope, "autoscaling"));
+  return [h("a", { href: scopeUrl(scope) }, scope), h("p", { class: "muted small" }, "All its topics")];
 }
 
 const windowCell = (entry) =>
@@ -215,7 +238,7 @@ export function mountWindows(element, empty) {
       { label: "Window", cell: windowCell },
       !config.topic && { label: "Applies to", cell: scopeCell },
       { label: "Status", cell: statusCell },
-      { label: "Last opening", cell: (entry) => opening(entry.lastOpeningMs) },
+      { label: "Last opening", priority: 2, cell: (entry) => opening(entry.lastOpeningMs) },
       { label: "Next opening", cell: (entry) => opening(entry.nextOpeningMs) },
       { label: "Actions", numeric: true, cell: actions },
     ].filter(Boolean),
