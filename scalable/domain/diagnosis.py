@@ -339,6 +339,16 @@ def describe_forgotten_pause(resource: Resource, subscription: str, *, paused_ms
     return Finding("lag", "warning", resource, summary, fix, {"cause": "paused"}, subscription)
 
 
+def describe_expiring_pause(resource: Resource, subscription: str) -> Finding:
+    summary = (
+        f"Subscription {subscription} is paused, and its oldest messages are close to the topic's message"
+        " TTL, which deletes them unread."
+    )
+    fix = "Resume the subscription, or raise the TTL."
+    details = {"cause": "message_ttl", "subscription": subscription}
+    return Finding("quota", "critical", resource, summary, fix, details, f"{subscription} (TTL)")
+
+
 def _describe_job(job: StreamJob) -> tuple[str, str]:
     subject = f"Its {job.engine.title()} job"
     if job.state != "running":

@@ -25,9 +25,10 @@ from scalable.domain.diagnosis import (
 from scalable.domain.quotas import Quota
 from scalable.domain.replication import LinkState
 from scalable.domain.subscriptions import dead_letters
+from scalable.domain.subscriptions.pauses import Pause
 from scalable.domain.subscriptions.standby import Sharing
 from scalable.metadata import stats
-from scalable.metadata.clock import milliseconds, to_datetime
+from scalable.metadata.clock import milliseconds, optional_milliseconds
 from scalable.metadata.replication import standby
 from scalable.metadata.replication.links import LINK_STATE
 from scalable.metadata.rows import update_rows
@@ -253,6 +254,14 @@ class ReplicatedSubscription(NamedTuple):
     sharing: Sharing
 
 
+class PausedSubscription(NamedTuple):
+    topic: Watched
+    name: str
+    pause: Pause
+    lag_ms: int
+    ttl_seconds: int | None
+
+
 def read_replicated_subscriptions() -> list[ReplicatedSubscription]:
     topic = (f"topic__{column}" for column in _TOPIC_COLUMNS)
     rows = list(
@@ -283,14 +292,17 @@ def read_lagging() -> Iterator[tuple[Resource, stats.SubscriptionSummary]]:
         yield Resource(tenant, namespace, name, each.incarnation), each
 
 
-def read_endless_pauses(*, before_ms: int) -> list[tuple[Resource, str, int]]:
-    """Return the topic, subscription and start of each pause that began before a time and has no end."""
-    rows: Any = Subscription.objects.filter(paused_at__lte=to_datetime(before_ms), paused_until=None)
-    topic = (f"topic__{column}" for column in _TOPIC_COLUMNS[:4])
-    return [
-        (Resource(*resource), name, milliseconds(paused_at))
-        for name, paused_at, *resource in rows.values_list("name", "paused_at", *topic)
-    ]
+def read_paused_subscriptions() -> list[PausedSubscription]:
+    columns = ("name", "paused_at", "paused_until", "paused_by", "stats__lag_ms")
+    topic = (f"topic__{column}" for column in ("quota", "namespace__quota", *_TOPIC_COLUMNS))
+    rows: Any = Subscription.objects.filter(paused_at__isnull=False).values_list(*columns, *topic)
+
+    found = []
+    for name, since, until, actor, lag_ms, own_quota, inherited_quota, *watched in rows:
+        pause = Pause(milliseconds(since), optional_milliseconds(until), actor)
+        ttl_seconds = Quota.resolve(own_quota, inherited_quota).message_ttl_seconds
+        found.append(PausedSubscription(_to_watched(watched), name, pause, lag_ms or 0, ttl_seconds))
+    return found
 
 
 def list_heavy_topics(thresholds: Mapping[int, float]) -> list[int]:

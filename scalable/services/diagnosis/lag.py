@@ -7,13 +7,7 @@ from time import monotonic
 from msgspec import convert
 from msgspec.structs import replace
 
-from scalable.domain.diagnosis import (
-    FORGOTTEN_PAUSE_MS,
-    Finding,
-    Problem,
-    describe_forgotten_pause,
-    describe_lag,
-)
+from scalable.domain.diagnosis import Finding, Problem, describe_lag
 from scalable.domain.entries import MAX_UNACKNOWLEDGED_ENTRIES
 from scalable.domain.errors import ScalableError
 from scalable.domain.keyspace import bucket_hash
@@ -78,9 +72,6 @@ def find_lag_problems(*, now_ms: int, stored: Iterable[Problem]) -> Iterator[Fin
                         "Could not inspect subscription %s of %s: %s", summary.name, summary.topic, error
                     )
         yield describe_lag(resource, summary.name, lag, lag.update(explanation))
-
-    for resource, name, since_ms in facts.read_endless_pauses(before_ms=now_ms - FORGOTTEN_PAUSE_MS):
-        yield describe_forgotten_pause(resource, name, paused_ms=now_ms - since_ms)
 
 
 def _to_lag(summary: SubscriptionSummary) -> Lag:

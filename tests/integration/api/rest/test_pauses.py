@@ -177,6 +177,18 @@ def test_paused_subscription_does_not_lag_until_it_is_forgotten(rest: Rest) -> N
     assert measure(rest)["problem"] is None
 
 
+def test_ttl_and_quota_are_problems_during_a_pause(rest: Rest) -> None:
+    def list_causes(**quota: int) -> set[str]:
+        post(rest, f"{ORDERS}/quota", quota)
+        measure(rest)
+        problems = rest.json("/admin/v2/scalable-problems?kind=quota")["problems"]
+        return {problem["details"]["cause"] for problem in problems}
+
+    post(rest, f"{BILLING}/pause")
+    assert list_causes(messageTtlSeconds=3_600) == set()
+    assert list_causes(messageTtlSeconds=660, backlogBytes=1) == {"message_ttl", "backlog"}
+
+
 def test_paused_subscription_never_expires(rest: Rest) -> None:
     post(rest, f"{ORDERS}/quota", {"subscriptionExpirySeconds": 60})
     post(rest, f"{BILLING}/pause")

@@ -1,0 +1,26 @@
+"""Find the pauses that are forgotten, or that let messages expire. See docs/design/pauses.md."""
+
+from collections.abc import Iterator
+
+from scalable.domain.diagnosis import (
+    FORGOTTEN_PAUSE_MS,
+    OFF,
+    Finding,
+    describe_expiring_pause,
+    describe_forgotten_pause,
+)
+from scalable.metadata import diagnosis as facts
+
+TTL_WARNING_RATIO = 0.8
+"""A TTL keeps the lag below itself, and an operator needs time to act."""
+
+
+def find_pause_problems(*, now_ms: int) -> Iterator[Finding]:
+    for (resource, thresholds), name, pause, lag_ms, ttl_seconds in facts.read_paused_subscriptions():
+        paused_ms = now_ms - pause.since_ms
+        if pause.until_ms is None and paused_ms >= FORGOTTEN_PAUSE_MS:
+            yield describe_forgotten_pause(resource, name, paused_ms=paused_ms)
+
+        is_expiring = ttl_seconds is not None and lag_ms >= TTL_WARNING_RATIO * ttl_seconds * 1000
+        if is_expiring and thresholds.quota_percent != OFF:
+            yield describe_expiring_pause(resource, name)
