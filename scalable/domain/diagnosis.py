@@ -81,6 +81,7 @@ CAUSE_TITLES = {
     "REJECTED": "split rejected",
     "SEGMENT_TOO_NARROW": "single key hash",
     "hidden": "",
+    "message_ttl": "message TTL",
     "open": "blocks consumers",
     "unhandled": "",
 }

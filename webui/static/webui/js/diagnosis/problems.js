@@ -19,6 +19,8 @@ export const KIND_LABELS = {
 };
 const CAUSE_LABELS = {
   runs_out: "Running out",
+  paused: "Long pause",
+  message_ttl: "Expiring",
   ...Object.fromEntries(INLINE_CAUSES.map((cause) => [cause, "Not in Pulsar"])),
 };
 
