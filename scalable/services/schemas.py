@@ -269,17 +269,17 @@ def set_strategy(*, scope: SettingScope, strategy: Strategy) -> None:
     overrides.write(stored, "" if strategy is Strategy.UNDEFINED else strategy.value)
 
 
-def is_compatible(*, topic: TopicName, schema: Schema) -> bool:
-    """Return whether a producer may use a schema. Raises TopicNotFound or SchemaInvalid."""
+def find_incompatibility(*, topic: TopicName, schema: Schema) -> str | None:
+    """Return why a producer may not use a schema, or None. Raises TopicNotFound or SchemaInvalid."""
     rules.validate(schema)
     versions = _list_current(get_incarnation(topic))
     try:
         if not schema.problem and _find_equivalent(schema, versions) is None:
             _parse(schema)
             _check(schema, versions, get_strategy(scope=topic), strict=True)
-    except SchemaIncompatible:
-        return False
-    return True
+    except SchemaIncompatible as error:
+        return error.problem
+    return None
 
 
 def admit_consumer(*, topic: TopicName, schema: Schema, role: str, may_register: bool) -> None:

@@ -53,6 +53,8 @@ from scalable.domain.errors import (
 )
 from scalable.domain.names import TopicName, validate_part
 from scalable.domain.segments import Segment
+from scalable.domain.subscriptions.dead_letters import FAILURE_REASON, shorten_reason
+from scalable.domain.subscriptions.failure_reasons import MAX_GROUP_CHARACTERS
 from scalable.domain.transactions import parse_transaction_id
 from scalable.node import fairness
 from scalable.node.limits import Throttle
@@ -64,6 +66,7 @@ from scalable.services.messages import appends
 from scalable.services.messages import trace as trace_service
 from scalable.services.messages.browse import BrowsedMessage, Filters, MessagePage, browse
 from scalable.services.messages.copies import read_copy
+from scalable.services.messages.failure_reasons import ReasonCount, count_reasons
 from scalable.services.messages.hot_keys import find_hot_keys
 from scalable.services.messages.publish import Append, NewMessage, publish
 from scalable.services.messages.search import Search
@@ -96,7 +99,7 @@ class BrowseQuery(ScanQuery):
     """To continue, repeat the filters and add `cursor`. `decode` applies gzip and the topic's schemas.
 
     `text` is searched in keys, values and properties. `field=path=value` and `property=name=value` can be
-    repeated. A message must match every filter.
+    repeated. `reason` is one from `failureReasons`. A message must match every filter.
     """
 
     segment_id: Identifier | None = None
@@ -107,6 +110,7 @@ class BrowseQuery(ScanQuery):
     text: Annotated[str, Meta(max_length=1_024)] = ""
     field: list[str] = []
     property: list[str] = []
+    reason: Annotated[str, Meta(max_length=MAX_GROUP_CHARACTERS)] = ""
     count: PageSize = 100
 
 
@@ -116,7 +120,8 @@ def browse_messages(topic: TopicName, query: BrowseQuery, subject: Subject) -> r
     if query.offset and query.segment_id is None:
         raise InvalidParameter(parameter="offset", value=query.offset, problem="it requires segmentId")
     key = None if query.key is UNSET else query.key
-    search = Search(query.text, _parse_pairs("field", query.field), _parse_pairs("property", query.property))
+    fields, properties = _parse_pairs("field", query.field), _parse_pairs("property", query.property)
+    search = Search(query.text, fields, properties, query.reason)
     throttle = Throttle.for_delivery(topic)
     throttle.admit()
     page = browse(
@@ -182,6 +187,42 @@ def _serialize_message(message: BrowsedMessage, max_value_bytes: int) -> rest.Br
         "storedAtMs": message.stored_at_ms,
         "deliverAtMs": message.header.deliver_at_ms,
         **labels_to_json(message.header.attributes, encrypted=record.is_encrypted),  # type: ignore[typeddict-item]
+    }
+
+
+class FailureReasonsQuery(Query):
+    """`cursor` is that of the previous response."""
+
+    cursor: str | None = None
+
+
+@api.get(f"{TOPIC}/failureReasons", Permission.READ, errors=READ_ERRORS)
+def count_failure_reasons(topic: TopicName, query: FailureReasonsQuery) -> rest.FailureReasonPage:
+    """Count the messages of a dead-letter topic by their reason, starting with the newest."""
+    counts, page = count_reasons(name=topic, cursor=query.cursor)
+    return {
+        "reasons": [_serialize_reason(count) for count in counts],
+        "cursor": page.cursor,
+        "hasMore": page.has_more,
+        "skipped": page.skipped,
+        "scanned": page.scanned,
+        "remaining": page.remaining,
+    }
+
+
+def _serialize_reason(count: ReasonCount) -> rest.FailureReason:
+    newest = count.newest
+    stated = newest.record.properties.get(FAILURE_REASON)
+    return {
+        "reason": count.reason,
+        "messages": count.messages,
+        "redriven": count.redriven,
+        "newest": {
+            "segmentId": newest.segment_id,
+            "offset": newest.offset,
+            "storedAtMs": newest.stored_at_ms,
+            "reason": shorten_reason(stated) if stated else None,
+        },
     }
 
 

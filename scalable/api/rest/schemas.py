@@ -24,10 +24,12 @@ from scalable.domain.names import SettingScope, TopicName
 from scalable.domain.schemas import (
     MAX_VERSIONS,
     Schema,
+    SchemaType,
     SchemaVersion,
     Strategy,
 )
 from scalable.services import schema_pruning, schemas
+from scalable.services.protobuf_outline import outline_protobuf
 from scalable.wire import rest
 from scalable.wire.schemas import format_definition, parse_schema
 
@@ -65,12 +67,23 @@ def get_latest_schema(topic: TopicName) -> rest.SchemaInfo:
     return serialize_schema(schemas.get_schema(topic=topic))
 
 
+class VersionQuery(Query):
+    """With `outline`, a `PROTOBUF_NATIVE` version also has its definition in readable form."""
+
+    outline: bool = False
+
+
 @api.get(f"{_TOPIC}/schema/<str:version>", Permission.LOOKUP, errors=[TopicNotFound, SchemaNotFound])
-def get_schema_version(topic: TopicName, version: str) -> rest.SchemaInfo:
+def get_schema_version(topic: TopicName, version: str, query: VersionQuery) -> rest.SchemaInfo:
     """Get one version of a topic's schema, even if it is deleted."""
     if not (version.isascii() and version.isdigit() and len(version) <= 19):
         raise InvalidParameter(parameter="version", value=version[:100], problem="it must be a number")
-    return serialize_schema(schemas.get_schema(topic=topic, version=int(version)))
+
+    found = schemas.get_schema(topic=topic, version=int(version))
+    info = serialize_schema(found)
+    if query.outline and found.schema.type is SchemaType.PROTOBUF_NATIVE:
+        info["outline"] = outline_protobuf(found.schema)
+    return info
 
 
 @api.get(f"{_TOPIC}/schemas", Permission.LOOKUP, errors=[TopicNotFound])
@@ -162,9 +175,13 @@ def find_schema_version(topic: TopicName, body: SchemaBody) -> rest.SchemaNumber
 )
 def check_schema(topic: TopicName, body: SchemaBody) -> rest.SchemaCompatibility:
     """Check whether a producer may use a schema."""
-    is_compatible = schemas.is_compatible(topic=topic, schema=body.to_schema())
+    problem = schemas.find_incompatibility(topic=topic, schema=body.to_schema())
     strategy = schemas.get_strategy(scope=topic)
-    return {"compatibility": is_compatible, "schemaCompatibilityStrategy": strategy.value}
+    return {
+        "compatibility": problem is None,
+        "schemaCompatibilityStrategy": strategy.value,
+        "problem": problem,
+    }
 
 
 class StrategyQuery(Query):

@@ -71,6 +71,7 @@ from scalable.domain.subscriptions.backlog import NO_BLOCKERS
 from scalable.domain.subscriptions.blocked_keys import BlockedKey
 from scalable.domain.subscriptions.checkpoint import MAX_POSITIONS
 from scalable.domain.subscriptions.dead_letters import default_topic
+from scalable.domain.subscriptions.failure_reasons import MAX_GROUP_CHARACTERS
 from scalable.domain.subscriptions.jobs import MAX_INTERVAL_MS, Engine
 from scalable.domain.subscriptions.lag import RangeProgress
 from scalable.metadata.clock import MAX_TIME_MS
@@ -916,6 +917,52 @@ def redrive_selected(
     )
     _count_redriven(topic, result)
     return {"redriven": result.redriven, "skipped": result.skipped, "remaining": result.remaining}
+
+
+class ReasonRedriveQuery(DeadLetterQuery, kw_only=True):
+    """`reason` is one from the dead-letter topic's `failureReasons`. `preview` only counts.
+
+    To continue, add the `beforeMs` and the `cursor` of the previous response. The rest is as in `redrive`.
+    """
+
+    reason: Annotated[str, Meta(min_length=1, max_length=MAX_GROUP_CHARACTERS)]
+    before_ms: TimeMs | None = None
+    cursor: str | None = None
+    preview: bool = False
+
+
+@api.post(
+    f"{SUBSCRIPTION}/redriveByReason",
+    Permission.PRODUCE,
+    errors=[*REDRIVE_ERRORS, DatabaseRolledBack],
+    audit="subscription.redrive",
+)
+def redrive_by_reason(
+    topic: TopicName, subscription: str, query: ReasonRedriveQuery, subject: Subject
+) -> rest.ReasonRedrive:
+    """Publish the dead letters of one reason again (also needs consume on the dead-letter topic)."""
+    progress = redrive_service.redrive_by_reason(
+        name=topic,
+        subscription=subscription,
+        dead_letter_topic=query.authorize(topic, subscription, subject),
+        reason=query.reason,
+        before_ms=query.before_ms,
+        cursor=query.cursor,
+        preview=query.preview,
+        all_subscriptions=query.all_subscriptions,
+        subject=subject,
+    )
+    if not query.preview:
+        _count_redriven(topic, progress.result)
+
+    return {
+        "redriven": progress.result.redriven,
+        "skipped": progress.result.skipped,
+        "scanned": progress.scanned,
+        "remaining": progress.unscanned,
+        "beforeMs": progress.result.before_ms,
+        "cursor": progress.cursor,
+    }
 
 
 def _count_redriven(topic: TopicName, result: redrive_service.RedriveResult) -> None:

@@ -37,6 +37,7 @@ from scalable.wire.json_messages import JsonMessage, value_to_json
 from scalable.wire.records.header import MAX_UNCOMPRESSED_BYTES
 from scalable.wire.rest import (
     BrowsedMessage,
+    FailureReason,
     LostBatches,
     MessageId,
     MessagePage,
@@ -105,6 +106,7 @@ def format_message(message: Mapping[str, Any]) -> str:
 EXPORTED_FIELDS = frozenset(JsonMessage.__struct_encode_fields__)
 CSV_COLUMNS = ("segmentId", "offset", "storedAt", "key", "value", "encoding", "properties")
 DECODED_PAGE_SIZE = 100
+MAX_REASONS = 10_000
 
 truncation_option = click.option(
     "--max-value-bytes",
@@ -143,6 +145,7 @@ def _filter_options(command: Callable[..., None]) -> Callable[..., None]:
         click.option("-t", "--text", help="Select messages with this text in the key, value or a property."),
         _pairs_option("--field", "fields", help="Select by JSON field, such as customer.id=7. Repeatable."),
         _pairs_option("-p", "--property", "properties", help="Select by property. Repeatable."),
+        click.option("--reason", help='Select dead letters by a reason from "messages reasons".'),
     )
     for option in reversed(options):
         command = option(command)
@@ -301,6 +304,40 @@ def _describe(delivery: TracedDelivery) -> str:
     }
     known = (f"{name} {value}" for name, value in details.items() if value)
     return ", ".join([delivery["state"].replace("_", " "), *known])
+
+
+@messages.command()
+@topic_argument
+@with_admin
+def reasons(invocation: Invocation, admin: Admin, topic: TopicName) -> None:
+    """Count the messages of a dead-letter topic by why they failed.
+
+    Reasons that differ only in ids, numbers and times count as one. Pass one as --reason to
+    "messages search" or "subscriptions redrive".
+    """
+    totals: dict[str, FailureReason] = {}
+    cursor, scanned, has_more, warnings = None, 0, True, set[str]()
+
+    with progress_bar(quiet=invocation.output.as_json) as progress:
+        task = progress.add_task("counting", total=None)
+        while has_more:
+            page = admin.count_failure_reasons(topic, cursor=cursor)
+            for count in page["reasons"]:
+                total = totals.setdefault(count["reason"], {**count, "messages": 0, "redriven": 0})
+                total["messages"] += count["messages"]
+                total["redriven"] += count["redriven"]
+
+            cursor, has_more, scanned = page["cursor"], page["hasMore"], scanned + page["scanned"]
+            warnings.update(_find_warnings(page))
+            progress.update(task, completed=scanned, total=scanned + page["remaining"])
+            if has_more and len(totals) > MAX_REASONS:
+                warnings.add(f"There are too many reasons. These are of the newest {scanned:,} messages.")
+                break
+
+    rows = sorted(totals.values(), key=lambda total: -total["messages"])
+    invocation.output.rows(rows, ("messages", "redriven", "reason"), empty="No dead letters.")
+    for warning in sorted(warnings):
+        invocation.output.warn(warning)
 
 
 def edit_options(command: Callable[..., None]) -> Callable[..., None]:

@@ -457,6 +457,8 @@ def clear_backlog(
     multiple=True,
     help="Publish only this message of the dead-letter topic. Repeatable.",
 )
+@click.option("--reason", help='Publish only the dead letters of this reason from "messages reasons".')
+@click.option("--preview", is_flag=True, help="With --reason, only count them.")
 @click.option(
     "--all-subscriptions", is_flag=True, help="Also deliver them to the topic's other subscriptions."
 )
@@ -473,6 +475,8 @@ def redrive(
     yes: bool,
     count: int | None,
     selected: tuple[rest.MessageId, ...],
+    reason: str | None,
+    preview: bool,
     all_subscriptions: bool,
     **edits: Any,
 ) -> None:
@@ -483,10 +487,27 @@ def redrive(
     is_edited = any(edit not in (None, {}, False) for edit in edits.values())
     if is_edited and len(selected) != 1:
         raise click.UsageError("To change a dead letter, select exactly one with --message.")
-    if selected and count is not None:
-        raise click.UsageError("Pass either --count or --message.")
+    if sum([count is not None, bool(selected), reason is not None]) > 1:
+        raise click.UsageError("Pass only one of --count, --message and --reason.")
+    if preview and reason is None:
+        raise click.UsageError("--preview requires --reason.")
 
-    _confirm_redrive(invocation, admin, topic, subscription, ask=not yes)
+    _confirm_redrive(invocation, admin, topic, subscription, ask=not (yes or preview))
+    if reason is not None:
+        verb = "to redrive" if preview else "redriven"
+        totals = admin.redrive_by_reason(
+            topic,
+            subscription,
+            reason,
+            dead_letter_topic=dead_letter_topic,
+            all_subscriptions=all_subscriptions,
+            preview=preview,
+            on_progress=lambda progress: invocation.output.note(
+                f"{progress['redriven']:,} {verb}, {progress['remaining']:,} left to search"
+            ),
+        )
+        invocation.output.document({"redriven": totals["redriven"], "skipped": totals["skipped"]})
+        return
     if selected:
         source = dead_letter_topic or default_topic(topic, subscription)
         letters = [

@@ -72,6 +72,7 @@ class MessageAdmin(RestClient):
         text: str | None = None,
         fields: Mapping[str, str] | None = None,
         properties: Mapping[str, str] | None = None,
+        reason: str | None = None,
         order: Literal["oldest", "newest"] = "oldest",
         cursor: str | None = None,
         count: int = 100,
@@ -90,6 +91,7 @@ class MessageAdmin(RestClient):
             text: Text that occurs in the key, the decoded value or a property's value, in any case.
             fields: Dotted paths in a JSON value and their exact text, such as `{"customer.id": "7"}`.
             properties: Properties and their exact values.
+            reason: Return only the dead letters of this `reason` from `count_failure_reasons`.
             order: Which messages come first. A cursor has its own direction.
             cursor: The `cursor` or `tailCursor` of an earlier page with the same filters.
             count: The maximum number of messages, up to 1,000.
@@ -115,6 +117,7 @@ class MessageAdmin(RestClient):
             "text": text,
             "field": [f"{path}={value}" for path, value in (fields or {}).items()],
             "property": [f"{name}={value}" for name, value in (properties or {}).items()],
+            "reason": reason,
             "order": order,
             "cursor": cursor,
             "count": count,
@@ -123,6 +126,21 @@ class MessageAdmin(RestClient):
         }
         params = {name: value for name, value in options.items() if value is not None}
         return self._result(rest.MessagePage, "GET", topic_path(topic, "messages"), params=params)
+
+    def count_failure_reasons(
+        self, topic: TopicName | str, *, cursor: str | None = None
+    ) -> rest.FailureReasonPage:
+        """Count one page of a dead-letter topic's messages by their reason, starting with the newest.
+
+        Args:
+            topic: The dead-letter topic.
+            cursor: The `cursor` of the previous page.
+
+        Returns:
+            The counts of up to 2,000 messages. Continue while `hasMore` is true, and add up the pages.
+        """
+        params = {} if cursor is None else {"cursor": cursor}
+        return self._result(rest.FailureReasonPage, "GET", topic_path(topic, "failureReasons"), params=params)
 
     def trace_key(
         self,

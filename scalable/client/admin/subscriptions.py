@@ -512,6 +512,55 @@ class SubscriptionAdmin(RestClient):
             if not result["remaining"]:
                 return {"redriven": redriven, "skipped": len(messages) - redriven, "remaining": 0}
 
+    def redrive_by_reason(
+        self,
+        topic: TopicName | str,
+        subscription: str,
+        reason: str,
+        *,
+        dead_letter_topic: TopicName | str | None = None,
+        all_subscriptions: bool = False,
+        preview: bool = False,
+        on_progress: Callable[[rest.ReasonRedrive], None] | None = None,
+    ) -> rest.ReasonRedrive:
+        """Like `redrive`, for the dead letters of one reason. The others wait for a later redrive.
+
+        Args:
+            topic: The topic on which the messages failed.
+            subscription: The subscription on which they failed.
+            reason: A `reason` from `count_failure_reasons`, such as `TimeoutError: order *`.
+            dead_letter_topic: Defaults to `<topic>-<subscription>-DLQ`.
+            all_subscriptions: Whether the topic's other subscriptions get the messages too.
+            preview: Only count the dead letters that would be published.
+            on_progress: Called with the totals after each request. `AsyncAdmin` calls it in a worker thread.
+
+        Returns:
+            The totals of this call.
+
+        Raises:
+            SubscriptionNotFound: The subscription does not exist.
+            Forbidden: The role lacks `produce` on the topic or `consume` on the dead-letter topic.
+            UpgradeIncomplete: A process runs 0.4, and `all_subscriptions` is not set.
+        """
+        path = _path(topic, subscription, "redriveByReason")
+        params = _redrive_params(dead_letter_topic, all_subscriptions=all_subscriptions)
+        params.update(reason=reason, preview="true" if preview else "false")
+        redriven = skipped = scanned = 0
+
+        while True:
+            result = self._result(rest.ReasonRedrive, "POST", path, params=params)
+            result["redriven"] = redriven = redriven + result["redriven"]
+            result["skipped"] = skipped = skipped + result["skipped"]
+            result["scanned"] = scanned = scanned + result["scanned"]
+            if on_progress is not None:
+                on_progress(result)
+            if not result["remaining"]:
+                return result
+
+            params["beforeMs"] = result["beforeMs"]
+            if result["cursor"] is not None:
+                params["cursor"] = result["cursor"]
+
     def get_stats(self, topic: TopicName | str) -> rest.TopicStats:
         """Return a topic's layout and rates, and the backlog and consumers of each subscription."""
         return self._result(rest.TopicStats, "GET", topic_path(topic, "stats"))

@@ -152,12 +152,13 @@ def browse(
     uncommitted: bool = False,
     budget: Scan | None = None,
     decode: bool = False,
+    read_ahead: bool = False,
 ) -> MessagePage:
     """Return up to `count` messages in storage order. A cursor overrides `backward`.
 
     `uncommitted` adds the messages of open and aborted transactions, and those that wait behind an open one.
     Pass a `budget` to share it between several calls. A search and `decode` apply the schemas that `subject`
-    may see.
+    may see. Set `read_ahead` if the page is likely to take many batches. A key or a search implies it.
 
     Raises TopicNotFound, TopicDeleted, SegmentNotFound, DatabaseRolledBack or InvalidParameter.
     """
@@ -165,6 +166,7 @@ def browse(
     topic = topics.read(name)
     retained, growing = _read_stored(topic) if uncommitted else _read_visible(topic, filters)
     page = _Page(topic, filters, search, growing, _select(topic, filters, retained), backward, uncommitted)
+    page.reads_ahead = read_ahead or filters.key is not None or bool(search)
     ends = {segment_id: range(span.stop, span.stop) for segment_id, span in page.unread.items()}
     if cursor is not None:
         page.resume(cursor, retained)
@@ -242,6 +244,7 @@ class _Page:
     skipped: bool = False
     undecoded: int = 0
     decoder: PageDecoder | None = None
+    reads_ahead: bool = False
     _size_bytes: int = 0
     _queues: dict[int, deque[BatchSummary]] = field(default_factory=dict)
     _read_ahead: dict[int, dict[int, ListedBatch]] = field(default_factory=dict)
@@ -252,7 +255,7 @@ class _Page:
 
     @property
     def checksum(self) -> int:
-        conditions = [self.filters, self.search] if self.search else self.filters
+        conditions = [self.filters, self.search.to_json()] if self.search else self.filters
         return zlib.crc32(msgspec.json.encode(conditions))
 
     def cursor(self) -> str:
@@ -438,8 +441,7 @@ class _Page:
         """Return None if the batch was deleted or skipped after it was listed."""
         segment_id = batch.segment_id
         if batch.base_offset not in self._read_ahead.get(segment_id, ()):
-            is_selective = self.filters.key is not None or self.search
-            following = filter(self._is_wanted, self._queues[segment_id]) if is_selective else ()
+            following = filter(self._is_wanted, self._queues[segment_id]) if self.reads_ahead else ()
             self._read_ahead[segment_id] = get_storage().read_listed(
                 SegmentKey(self.topic.incarnation, segment_id),
                 base_offsets=[each.base_offset for each in (batch, *following)],

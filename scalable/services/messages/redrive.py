@@ -38,9 +38,11 @@ from scalable.metadata.subscriptions import get_incarnation
 from scalable.services import audit, quotas
 from scalable.services.decoding import Scan
 from scalable.services.messages import appends
+from scalable.services.messages.browse import Filters, browse
 from scalable.services.messages.copies import copy_message, edit_message
 from scalable.services.messages.decoder import schema_key
 from scalable.services.messages.publish import NewMessage, Published, publish
+from scalable.services.messages.search import Search
 from scalable.services.messages.values import Encoder, WriterSchemas
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.subscriptions.counting import read_batches, read_common_backlog
@@ -89,6 +91,15 @@ class RedriveResult(NamedTuple):
     published: Published | None = None
 
 
+class ReasonProgress(NamedTuple):
+    """One page of a redrive by reason. `scanned` and `unscanned` count the dead letters of all reasons."""
+
+    result: RedriveResult
+    cursor: str | None
+    scanned: int
+    unscanned: int
+
+
 def redrive(
     *,
     name: TopicName,
@@ -130,6 +141,56 @@ def redrive_selected(
     """
     route = _Route(name, subscription, dead_letter_topic, subject, all_subscriptions=all_subscriptions)
     return _retry(lambda: _Selected(route, selection))
+
+
+def redrive_by_reason(
+    *,
+    name: TopicName,
+    subscription: str,
+    dead_letter_topic: TopicName,
+    reason: str,
+    before_ms: int | None = None,
+    cursor: str | None = None,
+    preview: bool = False,
+    all_subscriptions: bool = False,
+    subject: Subject | None = None,
+) -> ReasonProgress:
+    """Search the next page for the dead letters of one reason, and redrive them as a selection.
+
+    Those of other reasons stay unacknowledged, so the caller holds the position of the search in `cursor`.
+    Those of other subscriptions are skipped. A `preview` only counts.
+
+    Raises the errors of `redrive` and of `browse`.
+    """
+    if before_ms is None:
+        before_ms = milliseconds(database_now()) + 1
+    route = _Route(name, subscription, dead_letter_topic, subject, all_subscriptions=all_subscriptions)
+
+    page = browse(
+        name=dead_letter_topic,
+        filters=Filters(until_ms=before_ms),
+        search=Search(reason=reason),
+        count=MAX_MESSAGES,
+        cursor=cursor,
+        subject=subject,
+    )
+    own = {
+        LetterId(letter.segment_id, letter.offset)
+        for letter in page.messages
+        if route.carries(NewMessage(letter.record))
+    }
+    waiting = own - route.find_done(own)
+
+    result = RedriveResult(redriven=len(waiting), skipped=0, remaining=0)
+    if waiting and not preview:
+        result = _retry(lambda: _Selected(route, dict.fromkeys(waiting)))
+
+    if result.remaining:
+        # The selection exceeded a request's limits, so the next request searches the same page.
+        result = result._replace(skipped=0, before_ms=before_ms)
+        return ReasonProgress(result, cursor, scanned=0, unscanned=page.scanned + page.remaining)
+    result = result._replace(skipped=len(page.messages) - len(own), before_ms=before_ms)
+    return ReasonProgress(result, page.cursor, scanned=page.scanned, unscanned=page.remaining)
 
 
 def _retry(prepare: Callable[[], "_Attempt"]) -> RedriveResult:

@@ -1,4 +1,4 @@
-"""Match messages by text, JSON field or property. `browse` does the scanning.
+"""Match messages by text, JSON field, property or reason. `browse` does the scanning.
 
 This runs in a `LimitedProcess`, so it must not import Django (see docs/design/search.md).
 """
@@ -6,13 +6,14 @@ This runs in a `LimitedProcess`, so it must not import Django (see docs/design/s
 import json
 import re
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from time import monotonic
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from scalable.domain.errors import BatchInvalid
+from scalable.domain.subscriptions.failure_reasons import find_group
 from scalable.services.messages.decoder import TEXT_SCHEMAS, ReadSchema, ValueDecoder, schema_key
 from scalable.wire.records.batch import Record, decode_batch
 from scalable.wire.records.header import BatchAttributes, decode_header
@@ -35,14 +36,20 @@ class Search:
         text: Occurs in the key, the value or the value of a property, in any case.
         fields: Pairs of a dotted path in a JSON value and the exact text that it leads to.
         properties: Pairs of a name and an exact value.
+        reason: The group of a dead letter's reason.
     """
 
     text: str = ""
     fields: Sequence[tuple[str, str]] = ()
     properties: Sequence[tuple[str, str]] = ()
+    reason: str = ""
 
     def __bool__(self) -> bool:
-        return bool(self.text or self.fields or self.properties)
+        return bool(self.text or self.fields or self.properties or self.reason)
+
+    def to_json(self) -> dict[str, object]:
+        """Leave out an empty reason, so that a cursor's checksum equals that of version 0.4."""
+        return {name: value for name, value in asdict(self).items() if value or name != "reason"}
 
 
 class Matches(NamedTuple):
@@ -91,6 +98,9 @@ class Matcher:
         for name, expected in self._search.properties:
             if record.properties.get(name) != expected:
                 return False
+        if self._search.reason and find_group(record.properties) != self._search.reason:
+            return False
+
         needs_text = bool(self._text) and not self._is_in_labels(record)
         if not needs_text and not self._search.fields:
             return True

@@ -66,6 +66,39 @@ class MessagePage(TypedDict):
     undecoded: int
 
 
+class FailedMessage(MessageId):
+    """A dead letter. `reason` is null if it has none."""
+
+    storedAtMs: int
+    reason: str | None
+
+
+class FailureReason(TypedDict):
+    """The dead letters whose reasons differ only in ids, numbers and times, which `reason` shows as `*`.
+
+    Those without a reason have `(no reason)`. `messages` includes those that have been `redriven`.
+    """
+
+    reason: str
+    messages: int
+    redriven: int
+    newest: FailedMessage
+
+
+class FailureReasonPage(TypedDict):
+    """The reasons in one page of dead letters, most frequent first. Add up the pages for the whole topic.
+
+    The other fields are those of `MessagePage`.
+    """
+
+    reasons: list[FailureReason]
+    cursor: str
+    hasMore: bool
+    skipped: bool
+    scanned: int
+    remaining: int
+
+
 class DeadLetterId(MessageId):
     """The location of a dead letter."""
 

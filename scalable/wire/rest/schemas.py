@@ -1,18 +1,22 @@
 """Schemas. These responses have the shapes of Pulsar's admin API."""
 
-from typing import TypedDict
+from typing import NotRequired, TypedDict
 
 from scalable.wire.rest.common import Page
 
 
 class SchemaInfo(TypedDict):
-    """A version of a topic's schema. `data` is the definition, and `timestamp` its Unix time in ms."""
+    """A version of a topic's schema. `data` is the definition, and `timestamp` its Unix time in ms.
+
+    On request, `outline` has a `PROTOBUF_NATIVE` definition in the notation of a .proto file.
+    """
 
     version: int
     type: str
     timestamp: int
     data: str
     properties: dict[str, str]
+    outline: NotRequired[str]
 
 
 class PastSchema(SchemaInfo):
@@ -56,7 +60,11 @@ class RegisteredSchema(TypedDict):
 
 
 class SchemaCompatibility(TypedDict):
-    """Whether the topic's strategy allows a schema."""
+    """Whether the topic's strategy allows a schema. If not, `problem` says why.
+
+    Nodes before 0.5 do not send `problem`.
+    """
 
     compatibility: bool
     schemaCompatibilityStrategy: str
+    problem: NotRequired[str | None]

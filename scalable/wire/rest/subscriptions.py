@@ -302,6 +302,22 @@ class Redrive(TypedDict):
     beforeMs: int
 
 
+class ReasonRedrive(TypedDict):
+    """The progress of a redrive by reason. In a preview, `redriven` counts those that would be published.
+
+    `skipped` counts this reason's dead letters that came from another subscription. `scanned` counts the dead
+    letters of any reason that this request passed, and `remaining` those that are left.
+    Repeat the request with `beforeMs` and any `cursor` until `remaining` is 0.
+    """
+
+    redriven: int
+    skipped: int
+    scanned: int
+    remaining: int
+    beforeMs: int
+    cursor: str | None
+
+
 class SelectedRedrive(TypedDict):
     """`skipped` counts the selected dead letters that an earlier redrive or the retention has passed.
 

@@ -6,6 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any
 from unittest.mock import patch
+from urllib.parse import urlencode
 
 import pytest
 
@@ -18,6 +19,7 @@ from scalable.metadata.subscriptions import get_incarnation
 from scalable.models import AuditEvent
 from scalable.services import quotas
 from scalable.services.decoding import Scan
+from scalable.services.messages import failure_reasons
 from scalable.services.messages import redrive as redrive_service
 from scalable.services.messages.publish import NewMessage, publish
 from scalable.services.messages.redrive import redrive
@@ -250,3 +252,76 @@ def test_edited_copy_takes_the_place_of_its_dead_letter(command: Command) -> Non
     ]
     events = AuditEvent.objects.filter(action="subscription.redrive", outcome="done")
     assert events.filter(after__edited=[ids[1]]).exists()
+
+
+TIMEOUT = "TimeoutError: order *"
+
+
+def fail(key: int, reason: str, subscription: str = "s") -> None:
+    origin = {"original-topic": str(JOBS), "original-subscription": subscription}
+    record = Record(str(key), b"job", properties={**origin, "failure-reason": reason})
+    publish(name=DEAD, messages=[NewMessage(record)])
+
+
+def count_reasons() -> list[tuple[str, int, int]]:
+    reasons = Rest().json(f"{NAMESPACE}/{DEAD.name}/failureReasons")["reasons"]
+    return [(count["reason"], count["messages"], count["redriven"]) for count in reasons]
+
+
+def test_redrive_by_reason_leaves_the_other_dead_letters(command: Command) -> None:
+    for key in range(7):
+        fail(key, "KeyError: 'price'" if key % 2 else f"TimeoutError: order {key}")
+    fail(7, "TimeoutError: order 7", "other")
+    of_pulsar = Record("8", b"job", properties={"REAL_TOPIC": "persistent://public/default/jobs"})
+    publish(name=DEAD, messages=[NewMessage(of_pulsar)])
+    arguments = ("subscriptions", "redrive", str(JOBS), "-s", "s", "-o", "json", "--reason")
+
+    assert command(*arguments, TIMEOUT, "--preview").body == {"redriven": 4, "skipped": 1}
+    assert stored(JOBS) == []
+    for redriven in (4, 0):
+        assert command(*arguments, TIMEOUT).body == {"redriven": redriven, "skipped": 1}
+    assert stored_keys(JOBS) == [0, 2, 4, 6]
+    assert count_reasons() == [(TIMEOUT, 5, 4), ("KeyError: 'price'", 3, 0), ("(no reason)", 1, 0)]
+
+    assert command(*arguments, "(no reason)").body["redriven"] == 1
+    assert redrive(name=JOBS, subscription="s", dead_letter_topic=DEAD).redriven == 3
+    assert stored_keys(JOBS) == [0, 1, 2, 3, 4, 5, 6, 8]
+
+    # The last redrive has passed the other subscription's dead letter, but has not published it.
+    rows = command("messages", "reasons", str(DEAD), "-o", "json").body
+    assert [(row["messages"], row["redriven"]) for row in rows] == [(5, 4), (3, 3), (1, 1)]
+    assert len(command("messages", "search", str(DEAD), "--reason", TIMEOUT).out.splitlines()) == 5
+
+
+def test_bounded_redrive_by_reason_continues_up_to_its_start(monkeypatch: pytest.MonkeyPatch) -> None:
+    for key in range(9):
+        fail(key, "KeyError" if key % 3 == 0 else f"TimeoutError: order {key}")
+    monkeypatch.setattr(redrive_service, "MAX_MESSAGES", 2)
+    monkeypatch.setattr(redrive_service, "Scan", partial(Scan, cpu_seconds=0))
+    query: dict[str, Any] = {"reason": TIMEOUT}
+
+    counts = []
+    for key in range(100, 110):
+        result = Rest().call("POST", f"{PATH}/redriveByReason?{urlencode(query)}").json()
+        counts.append(result["redriven"])
+        if not result["remaining"]:
+            break
+        query |= {name: result[name] for name in ("beforeMs", "cursor") if result[name]}
+        fail(key, "TimeoutError: order 1")
+
+    assert (result["remaining"], counts) == (0, [1] * 6)
+    assert stored_keys(JOBS) == [1, 2, 4, 5, 7, 8]
+
+
+def test_reasons_are_counted_in_pages_from_the_newest(monkeypatch: pytest.MonkeyPatch) -> None:
+    for key in range(3):
+        fail(1, f"TimeoutError: order {key}")
+    monkeypatch.setattr(failure_reasons, "MAX_MESSAGES", 2)
+    path = f"{NAMESPACE}/{DEAD.name}/failureReasons"
+
+    first = Rest().json(path)
+    second = Rest().json(f"{path}?cursor={first['cursor']}")
+
+    pages = [(page["reasons"][0]["messages"], page["remaining"]) for page in (first, second)]
+    assert pages == [(2, 1), (1, 0)]
+    assert first["reasons"][0]["newest"]["reason"] == "TimeoutError: order 2"

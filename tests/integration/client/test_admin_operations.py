@@ -25,7 +25,7 @@ BODY = (
     b'{"operations": [], "decisions": [], "rollups": [], "subscriptions": [], "messages": [], "tokens": [], '
     b'"users": [], "clusters": [], "peers": [], "grants": [], "mappings": [], "transactions": [], '
     b'"getSchemaResponses": [], "version": {"version": 0}, "webhooks": [], "deliveries": [], '
-    b'"done": true, "versions": [], "outlooks": [], "usage": [], "problems": [], "silences": [], '
+    b'"done": true, "versions": [], "outlooks": [], "usage": [], "problems": [], "silences": [], "scanned": 0, '
     b'"redriven": 0, "skipped": 0, "remaining": 0, "windows": [], "schedules": [], "migrations": [], '
     b'"events": [], "segments": [], "nodes": [], "producers": [], "topics": [], "jobs": [], "namespaces": []}'
 )
@@ -236,12 +236,15 @@ CALLS: dict[str, Call] = {
         text="t",
         fields={"a": "b"},
         properties={"c": "d"},
+        reason="r",
     ),
     "createDeadLetterTopic": lambda admin: admin.create_dead_letter_topic(TOPIC, SUBSCRIPTION),
     "redrive": lambda admin: admin.redrive(TOPIC, SUBSCRIPTION),
     "redriveSelected": lambda admin: admin.redrive_selected(
         TOPIC, SUBSCRIPTION, [{"segmentId": 0, "offset": 1}], dead_letter_topic="d"
     ),
+    "redriveByReason": lambda admin: admin.redrive_by_reason(TOPIC, SUBSCRIPTION, "r", preview=True),
+    "countFailureReasons": lambda admin: admin.count_failure_reasons(TOPIC, cursor="c"),
     "traceKey": lambda admin: admin.trace_key(
         TOPIC, "k", subscription="s", dead_letter_topic="d", cursor="c"
     ),

@@ -173,6 +173,8 @@ EXPECTED_PERMISSIONS = {
     "browseMessages": Permission.READ,
     "traceKey": Permission.READ,
     "getHotKeys": Permission.READ,
+    "countFailureReasons": Permission.READ,
+    "redriveByReason": Permission.PRODUCE,
     "redriveSelected": Permission.PRODUCE,
     "publishMessages": Permission.PRODUCE,
     "peek": Permission.READ,

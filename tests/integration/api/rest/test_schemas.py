@@ -5,6 +5,7 @@ import json
 from typing import Any
 
 import pytest
+from google.protobuf import struct_pb2
 from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSet
 
 from scalable.domain import schemas
@@ -280,3 +281,31 @@ def test_protobuf_value_that_exhausts_memory_does_not_hide_the_others(rest: Rest
     assert good == ('{"children":[{"children":[]}]}', None)
     assert "memory" in str(bomb[1]).lower()
     assert rest.json(f"{TOPIC}/messages?text=children&order=newest")["undecoded"] == 1
+
+
+def test_check_says_why_a_schema_is_refused(rest: Rest) -> None:
+    register(rest, avro(ORDER))
+
+    def check(definition: str) -> Any:
+        return rest.call("POST", f"{SCHEMAS}/compatibility", avro(definition)).json()["problem"]
+
+    assert check(ORDER) is None
+    assert check(PRICED_ORDER).startswith("it cannot read the values of version 0 (price")
+
+
+def test_protobuf_definition_has_a_readable_outline(rest: Rest) -> None:
+    files = FileDescriptorSet(file=[FileDescriptorProto.FromString(struct_pb2.DESCRIPTOR.serialized_pb)])
+    definition = {
+        "fileDescriptorSet": base64.b64encode(files.SerializeToString()).decode(),
+        "rootMessageTypeName": "google.protobuf.Value",
+        "rootFileDescriptorName": struct_pb2.DESCRIPTOR.name,
+    }
+    register(rest, {"type": "PROTOBUF_NATIVE", "schema": json.dumps(definition)})
+
+    outline = rest.json(f"{SCHEMA}/0?outline=true")["outline"]
+
+    assert "message Struct {\n  map<string, google.protobuf.Value> fields = 1;\n}" in outline
+    assert "  oneof kind {\n    google.protobuf.NullValue null_value = 1;\n    double number_value" in outline
+    assert "  repeated google.protobuf.Value values = 1;" in outline
+    assert "enum NullValue {\n  NULL_VALUE = 0;\n}" in outline
+    assert "outline" not in rest.json(f"{SCHEMA}/0")

@@ -30,6 +30,7 @@ CHANGES: dict[str, tuple[str, str, Any]] = {
     "holdCheckpoint": ("PUT", "/checkpoint", None),
     "createDeadLetterTopic": ("PUT", "/deadLetterTopic", None),
     "redrive": ("POST", "/redrive?deadLetterTopic=failed", None),
+    "redriveByReason": ("POST", "/redriveByReason?deadLetterTopic=failed&reason=r", None),
     "redriveSelected": (
         "POST",
         "/redriveSelected?deadLetterTopic=failed",

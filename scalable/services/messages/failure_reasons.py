@@ -1,0 +1,66 @@
+"""Count a topic's dead letters by their reason, one bounded page at a time."""
+
+from collections import defaultdict
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from scalable.domain.names import TopicName
+from scalable.domain.subscriptions import dead_letters
+from scalable.domain.subscriptions.failure_reasons import find_group
+from scalable.metadata import subscriptions
+from scalable.services.messages.browse import BrowsedMessage, Filters, MessagePage, browse
+from scalable.storage.registry import get_storage
+from scalable.storage.types import SegmentKey
+
+MAX_MESSAGES = 2_000
+
+
+class ReasonCount(NamedTuple):
+    reason: str
+    messages: int
+    redriven: int
+    newest: BrowsedMessage
+
+
+def count_reasons(*, name: TopicName, cursor: str | None = None) -> tuple[list[ReasonCount], MessagePage]:
+    """Return the reasons of the next page, most frequent first. The pages start at the newest message.
+
+    Raises the errors of `browse`.
+    """
+    page = browse(
+        name=name, filters=Filters(), count=MAX_MESSAGES, backward=True, cursor=cursor, read_ahead=True
+    )
+    redriven = _find_redriven(name, page.messages)
+
+    letters_by_reason = defaultdict(list)
+    for letter in page.messages:
+        letters_by_reason[find_group(letter.record.properties)].append(letter)
+
+    counts = []
+    for reason, letters in letters_by_reason.items():
+        done = sum((letter.segment_id, letter.offset) in redriven for letter in letters)
+        counts.append(ReasonCount(reason, messages=len(letters), redriven=done, newest=letters[0]))
+    return sorted(counts, key=lambda count: -count.messages), page
+
+
+def _find_redriven(name: TopicName, letters: Sequence[BrowsedMessage]) -> set[tuple[int, int]]:
+    """Return the segment id and the offset of the letters that a redrive has published."""
+    incarnation = subscriptions.get_incarnation(name)
+    names = [subscription.name for subscription in subscriptions.list_for_topic(incarnation)]
+    handlers = dead_letters.select_handlers(names)
+    cursors = [handler for handler in handlers if handler.startswith(dead_letters.REDRIVE_PREFIX)]
+    if not cursors:
+        return set()
+
+    offsets_by_segment = defaultdict(list)
+    for letter in letters:
+        offsets_by_segment[letter.segment_id].append(letter.offset)
+
+    redriven: set[tuple[int, int]] = set()
+    for segment_id, offsets in offsets_by_segment.items():
+        store = SegmentKey(incarnation, segment_id)
+        states = get_storage().offset_states(store, cursors=cursors, offsets=offsets)
+        redriven.update(
+            (segment_id, offset) for (_, offset), state in states.items() if state.is_acknowledged
+        )
+    return redriven
