@@ -78,8 +78,8 @@ NAMESPACE = Page("namespace", "Namespace settings")
 TOPIC_TABS = (
     Page("overview", "Overview", has_time_range=True),
     Page("messages", "Messages", needs_storage=True),
-    Page("trace", "Trace", needs_storage=True),
     Page("subscriptions", "Subscriptions", has_time_range=True),
+    Page("schema", "Schema", needs_storage=True),
     Page("autoscaling", "Autoscaling", has_time_range=True),
     Page("activity", "Activity"),
     Page("connect", "Connect", needs_storage=True),
@@ -95,4 +95,5 @@ MOVED_PAGES: tuple[Move, ...] = (
 MOVED_TABS: tuple[Move, ...] = (
     Move("topology", "overview"),
     Move("segments", "overview", view="table"),
+    Move("trace", "messages", view="trace"),
 )

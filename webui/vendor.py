@@ -38,6 +38,12 @@ PACKAGES = (
         "sha512-GIjfiT9dbmHRiYi6Nl2yFCq7kkwdkp1W/lp2J99rX0yo9tgJGn3lKQATztIjb5tVtevcBtIdICNWqlq5+E8/Pw==",
         ("LICENSE.md", "dist/chart.umd.min.js"),
     ),
+    Package(
+        "diff",
+        "9.0.0",
+        "sha512-svtcdpS8CgJyqAjEQIXdb3OjhFVVYjzGAPO8WGCmRbrml64SPw/jJD4GoE98aR7r25A0XcgrK3F02yw9R/vhQw==",
+        ("LICENSE", "dist/diff.min.js"),
+    ),
     # Inter's author does not publish to npm, but Inter's README names this package.
     Package(
         "inter-ui",

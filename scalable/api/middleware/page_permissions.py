@@ -50,7 +50,7 @@ PAGE_PERMISSIONS: Mapping[str, Permission] = {
     "topic-topology": Permission.LOOKUP,
     "topic-segments": Permission.LOOKUP,
     "topic-messages": Permission.LOOKUP,
-    "topic-trace": Permission.LOOKUP,
+    "topic-schema": Permission.LOOKUP,
     "topic-subscriptions": Permission.LOOKUP,
     "topic-autoscaling": Permission.LOOKUP,
     "topic-activity": Permission.LOOKUP,

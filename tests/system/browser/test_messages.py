@@ -12,7 +12,7 @@ from tests.support.binary import RawClient
 from tests.support.binary_producer import open_producer, send, single_entry
 from tests.support.client.corrupt_batches import corrupt_batch
 from tests.support.console import Console
-from tests.support.schemas import ORDER, encode_avro
+from tests.support.schemas import ORDER, PRICED_ORDER, encode_avro
 from tests.support.ws.peers import run_sync
 
 pytestmark = pytest.mark.slow
@@ -243,15 +243,39 @@ async def test_encrypted_message_is_labelled(console: Console) -> None:
     await console.screenshot("encrypted-message")
 
 
-async def test_avro_value_is_decoded(console: Console) -> None:
-    page = console.page
+async def test_avro_value_is_decoded_and_its_schema_can_evolve(console: Console) -> None:
+    page, dialog = console.page, console.page.get_by_role("dialog")
     value = encode_avro(ORDER, {"item": "pear", "count": 3, "note": None})
     console.call("PUT", TOPIC)
     console.call("POST", "schemas/public/default/orders/schema", {"type": "AVRO", "schema": ORDER})
     console.call("POST", MESSAGES, {"valueBase64": base64.b64encode(value).decode()})
 
-    await console.open_topic("orders", "messages?message=0:0")
+    await console.open_topic("orders", "messages?message=0:0&columns=count")
 
-    await expect(page.locator("#messages tbody tr")).to_contain_text('{"item":"pear"')
+    await expect(page.locator("#messages tbody tr")).to_contain_text('3{"item":"pear"')
     await expect(page.get_by_role("dialog")).to_contain_text('"count": 3')
     await console.screenshot("decoded-message")
+
+    await console.open_topic("orders", "schema")
+    await expect(page.get_by_role("row", name="note")).to_contain_text("null | string")
+    await expect(page.locator("#strategy")).to_contain_text("FULLThe server's default")
+    await click(page, "Check a new version")
+    await dialog.get_by_label("Definition").fill(PRICED_ORDER)
+    await expect(dialog).to_contain_text("it cannot read the values of version 0 (price")
+    await expect(dialog.get_by_role("button", name="Register")).to_be_disabled()
+    await click(page, "Cancel")
+
+    await click(page, "Change strategy")
+    await dialog.get_by_label("Strategy").select_option("ALWAYS_COMPATIBLE")
+    await click(page, "Save")
+    await expect(page.locator("#strategy")).to_contain_text("ALWAYS_COMPATIBLESet on this topic")
+    await click(page, "Check a new version")
+    await dialog.get_by_label("Definition").fill(PRICED_ORDER)
+    await expect(dialog).to_contain_text("Compatible under ALWAYS_COMPATIBLE")
+    await click(page, "Register")
+
+    await expect(page.get_by_role("heading", name="Version 1")).to_be_visible()
+    await click(page, "Changes")
+    await expect(page.locator(".diff ins").first).to_contain_text('"name": "price"')
+    await console.screenshot("schema")
+    await console.check_accessibility()

@@ -93,16 +93,68 @@ async def test_search_stop_continue_and_download(console: Console) -> None:
     await expect(rows).to_contain_text(["desk", "lamp"])
 
 
-async def test_redrive_selected_edited_and_remaining_dead_letters(console: Console) -> None:
+async def test_pinned_columns_show_exact_values_or_unknown(console: Console) -> None:
+    page, dialog = console.page, console.page.get_by_role("dialog")
+    rows = page.locator("#messages tbody tr")
+    texts = [
+        '{"a.b":"dotted","a":{"b":"nested"},"total":12345678901234567891,"items":[{"n":1.10},{"n":2}]}',
+        json.dumps({"padding": "x" * 10_000, "total": -5}),
+        json.dumps({"total": 1, "padding": "x" * 300_000})[:-1] + ', "total": 2}',
+        "plain text",
+    ]
+    console.call("PUT", f"{TOPIC}?numInitialSegments=1")
+    messages = [{"key": "ada", "value": text, "properties": {"x,y": "<img>"}} for text in texts]
+    console.call("POST", f"{TOPIC}/messages", [*messages, {"key": "bob", "value": {"total": 3}}])
+
+    await console.open_topic("orders", "messages?key=ada&mode=oldest&message=0:0")
+    for name in ('"total"', '"a.b"', '"b"', "x,y"):
+        await press(dialog, name)
+    await press(dialog, "Close")
+    await press(page, "Columns")
+    await dialog.get_by_label("items.n").check()
+    await press(dialog, "Done")
+    await expect(rows.nth(1).get_by_role("cell").nth(3)).to_have_text("-5")
+
+    await page.reload()
+    await expect(rows).to_have_count(4)
+    cells = [(await row.get_by_role("cell").all_text_contents())[3:-2] for row in await rows.all()]
+    absent = "\N{EN DASH}"
+    assert cells == [
+        ["12345678901234567891", "dotted", "nested", "<img>", "[1.10,2]"],
+        ["-5", absent, absent, "<img>", absent],
+        ["unknown", "unknown", "unknown", "<img>", "unknown"],
+        [absent, absent, absent, "<img>", absent],
+    ]
+
+    await press(page, "Unpin a.b")
+    header, *lines = (await save(page, "csv")).splitlines()
+    assert header.endswith(r'''"value.total","value.a\.b","properties.x,y","value.items.n"''')
+    assert [line.split('","')[-4] for line in lines] == ["12345678901234567891", "-5", "2", ""]
+
+
+async def test_redrive_by_reason_selected_edited_and_remaining(console: Console) -> None:
     page, dialog = console.page, console.page.get_by_role("dialog")
     for topic in (TOPIC, DEAD):
         console.call("PUT", f"{topic}?numInitialSegments=1")
     console.call("PUT", f"{TOPIC}/subscriptions/billing?type=QUEUE")
     origin = {"original-topic": "topic://public/default/orders", "original-subscription": "billing"}
-    console.call(
-        "POST", f"{DEAD}/messages", [{"key": "k", "value": each, "properties": origin} for each in "abcde"]
-    )
+    reasons = {"f": "TimeoutError: order 17", "g": "TimeoutError: order 18"}
+    letters = [
+        {"key": "k", "value": value, "properties": {**origin, "failure-reason": reasons.get(value, "")}}
+        for value in "abcdefg"
+    ]
+    console.call("POST", f"{DEAD}/messages", letters)
     await console.open_topic("orders-billing-DLQ", "messages")
+
+    counts, rows = page.locator("#reasons tbody tr"), page.locator("#messages tbody tr")
+    await expect(counts).to_contain_text(["(no reason)5", "TimeoutError: order *2"])
+    await press(counts, "TimeoutError: order *")
+    await expect(rows).to_have_text([re.compile("order 18"), re.compile("order 17")])
+    await press(page, "Redrive all of this reason…")
+    await expect(dialog).to_contain_text("Publishes 2 dead letters to public/default/orders")
+    await press(dialog, "Redrive")
+    await expect(counts.last).to_contain_text("TimeoutError: order *22")
+    await press(counts, "TimeoutError: order *")
 
     for message_id in ("0:1", "0:3"):
         await page.get_by_label(f"Select {message_id}").press("Space")
@@ -111,7 +163,7 @@ async def test_redrive_selected_edited_and_remaining_dead_letters(console: Conso
     await console.check_accessibility()
     await press(page, "Redrive selected")
     await press(dialog, "Redrive")
-    await expect(page.get_by_text("Redrove 2 messages.")).to_be_visible()
+    await expect(counts.first).to_contain_text("(no reason)52")
 
     await page.get_by_role("link", name="0:2").press("Enter")
     await expect(dialog).to_contain_text("This is a dead letter")
@@ -130,7 +182,7 @@ async def test_redrive_selected_edited_and_remaining_dead_letters(console: Conso
     await console.screenshot("redrive")
     await press(dialog, "Redrive")
     await expect(page.get_by_text("Redrove 2 messages, 0 remaining.")).to_be_visible()
-    assert values(console) == ["b", "d", "fixed", "a", "e"]
+    assert values(console) == ["f", "g", "b", "d", "fixed", "a", "e"]
     assert console.call("GET", f"{TOPIC}/subscriptions/audit")["msgBacklog"] == 2
 
 
@@ -197,10 +249,11 @@ async def test_hot_key_leads_to_its_trace(working: Console) -> None:
     transaction_id = console.call("POST", "transactions", {"timeoutSeconds": 600})["transactionId"]
     console.call("POST", f"{TOPIC}/messages?transactionId={transaction_id}", hot[2])
     console.call("POST", f"{TOPIC}/messages", hot[3])
-    await console.open_topic("orders", "trace")
+    await console.open_topic("orders", "trace?key=customer-1")  # A link of version 0.4.
+    rows = page.locator("#trace-messages tbody tr")
+    await expect(rows).to_have_count(1)
     await page.get_by_label("Key", exact=True).fill("acme-corp")
     await page.keyboard.press("Enter")
-    rows = page.locator("#trace-messages tbody tr")
     await expect(rows).to_have_count(10)
     await expect(rows).to_contain_text(
         ["Acknowledged", "Waiting for parent", "Delayed", "Uncommitted", "Blocked"]
@@ -208,6 +261,8 @@ async def test_hot_key_leads_to_its_trace(working: Console) -> None:
     await expect(page.get_by_role("list", name="Segments of the key").get_by_role("link")).to_have_count(2)
     await console.screenshot("trace")
     await console.check_accessibility()
+    await press(page, "Browse")
+    await expect(page.get_by_label("Exact key")).to_have_value("acme-corp")
 
     await console.log_in("support")
     console.call("POST", f"{TOPIC}/permissions/user:support", ["lookup"])

@@ -10,6 +10,7 @@ export * from "./dom.js";
 export * from "./edits.js";
 export * as format from "./format.js";
 export * from "./forms.js";
+export * from "./highlight.js";
 export * from "./live.js";
 export * from "./session.js";
 export * from "./table.js";

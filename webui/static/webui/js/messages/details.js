@@ -18,7 +18,8 @@ import {
   topicUrl,
 } from "../kit/index.js";
 import { topic } from "../topic/store.js";
-import { indentJson } from "./json_text.js";
+import { fieldColumn, parseValue, pinButton, propertyColumn, REASON_PROPERTY } from "./columns.js";
+import { indentedParts, isJson } from "./json_text.js";
 import { openResend } from "./produce.js";
 import { readMessage } from "./reader.js";
 import { findOrigin, openSelectedRedrive, statedOrigin } from "./redrive.js";
@@ -28,20 +29,35 @@ const MAX_SHOWN_BYTES = 64_000;
 const MAX_DECODED_CHARACTERS = 1_000_000;
 const MAX_SHOWN_PROPERTIES = 200;
 const MAX_PROPERTY_CHARACTERS = 2000;
+const MAX_PINNABLE_FIELDS = 1000;
 const MAX_EDITED_BYTES = 1_000_000;
 const MAX_DATE_MS = 8.64e15;
 
-/** `onSent` is called after the user has resent or redriven the message. */
-export async function openSelectedMessage(onSent) {
-  const [, segmentId, offset] =
-    params
-      .get("message", "")
-      .match(/^(\d+):(\d+)$/)
-      ?.map(Number) ?? [];
+let shownDialog = null;
+
+/** A link that opens the dialog of the message at "segment:offset". */
+export function messageLink(message) {
+  function onclick(event) {
+    if (event.ctrlKey || event.metaKey) return;
+    event.preventDefault();
+    params.set({ message });
+  }
+  return h("a", { href: topic.url("messages", { message }), onclick }, message);
+}
+
+/** Open or close the dialog. `onSent` is called after the user has resent or redriven the message. */
+export async function showSelectedMessage(onSent) {
+  shownDialog?.close();
+  const position = params.get("message", "");
+  const [, segmentId, offset] = position.match(/^(\d+):(\d+)$/)?.map(Number) ?? [];
   if (segmentId === undefined) return;
+
   const content = h("div", { class: "stack" }, loadingState());
   const dialog = openDialog({ title: `Segment ${segmentId}, offset ${offset}`, content, wide: true });
-  dialog.addEventListener("close", () => params.set({ message: null }));
+  shownDialog = dialog;
+  // The browser's Back button may already have selected another message.
+  dialog.addEventListener("close", () => dialog === shownDialog && params.set({ message: null }));
+
   const details = await readMessage({ segmentId, offset }, MAX_SHOWN_BYTES).then(
     (message) => [describe(message), actions(message, dialog, onSent)],
     (error) => [errorState(error)],
@@ -75,7 +91,7 @@ function actions(message, dialog, onSent) {
   return h(
     "div",
     { class: "row form-buttons" },
-    message.key && button("Trace key", { icon: "route", href: topic.url("trace", { key: message.key }) }),
+    message.key && button("Trace key", { icon: "route", href: topic.url("messages", { view: "trace", key: message.key }) }),
     button("Edit and resend", { icon: "pencil", permission, disabledReason, onclick: edit }),
     isLetter && button("Redrive this message", { icon: "rotate-ccw", permission, onclick: redrive }),
   );
@@ -106,6 +122,27 @@ const clipped = (text) =>
     text.length > MAX_PROPERTY_CHARACTERS && "…",
   );
 
+// The reason always has a column.
+const propertyName = (name) =>
+  name === REASON_PROPERTY ? clipped(name) : pinButton(propertyColumn(name), clipped(name));
+
+/** Return indented JSON in which each name pins its field, or null if the text is not JSON. */
+function pinnableJson(json) {
+  if (!isJson(json)) return null;
+
+  const content = [];
+  let plain = "";
+  for (const { text, path } of indentedParts(json)) {
+    if (path && content.length < MAX_PINNABLE_FIELDS) {
+      content.push([visible(plain), pinButton(fieldColumn(path()), visible(text))]);
+      plain = "";
+    } else {
+      plain += text;
+    }
+  }
+  return [content, visible(plain)];
+}
+
 function describe(message) {
   const properties = Object.entries(message.properties);
   return h(
@@ -116,8 +153,8 @@ function describe(message) {
       banner({
         text: "The producer encrypted this value. Only a Pulsar client with the private key can read it.",
       }),
-    message.properties["failure-reason"] &&
-      banner({ tone: "danger", title: "Why it failed", text: clipped(message.properties["failure-reason"]) }),
+    message.properties[REASON_PROPERTY] &&
+      banner({ tone: "danger", title: "Why it failed", text: clipped(message.properties[REASON_PROPERTY]) }),
     facts({
       Key: message.key ? clipped(message.key) : textPreview(message.key, "no key"),
       Size: format.bytes(message.sizeBytes),
@@ -144,7 +181,7 @@ function describe(message) {
           { class: "facts" },
           properties
             .slice(0, MAX_SHOWN_PROPERTIES)
-            .map(([name, value]) => [h("dt", {}, clipped(name)), h("dd", {}, clipped(value))]),
+            .map(([name, value]) => [h("dt", {}, propertyName(name)), h("dd", {}, clipped(value))]),
         ),
       ),
     ],
@@ -185,25 +222,33 @@ async function textToCopy(message, view) {
 }
 
 function valueViewer(message) {
-  const Hex = hexDump(valueBytes(message));
-  const raw = isBinary(message)
-    ? { Hex, Base64: message.valueBase64 }
-    : { JSON: indentJson(message.value), Text: message.value, Hex };
   const decoded = message.decoded?.slice(0, MAX_DECODED_CHARACTERS) ?? null;
-  const views = { Decoded: decoded && (indentJson(decoded) ?? decoded), ...raw };
-  const names = Object.keys(views).filter((name) => views[name] !== null);
+  const isText = !isBinary(message);
+  const Hex = () => hexDump(valueBytes(message));
+  const views = {
+    ...(decoded !== null && { Decoded: () => pinnableJson(decoded) ?? visible(decoded) }),
+    ...(isText && isJson(message.value) && { JSON: () => pinnableJson(message.value) }),
+    ...(isText ? { Text: () => visible(message.value), Hex } : { Hex, Base64: () => message.valueBase64 }),
+  };
+  const names = Object.keys(views);
+
   const output = scrollable("Value");
   const show = (name) =>
     render(
       output,
-      codeBlock(() => textToCopy(message, name), "value", visible(views[name])),
+      codeBlock(() => textToCopy(message, name), "value", views[name]()),
     );
   show(names[0]);
   return [
     h(
       "div",
       { class: "row" },
-      h("h3", { class: "grow" }, "Value"),
+      h("h3", {}, "Value"),
+      h(
+        "span",
+        { class: "muted small grow" },
+        parseValue(message).tree && "Select a name to show it as a column",
+      ),
       segmented({
         label: "Display as",
         options: Object.fromEntries(names.map((name) => [name, name])),
@@ -220,7 +265,7 @@ function valueViewer(message) {
         text: `Showing the first ${format.bytes(MAX_SHOWN_BYTES)} of ${format.bytes(message.sizeBytes)}. Download the value to see all of it.`,
       }),
     output,
-    !isBinary(message) &&
+    isText &&
       visible(message.value) !== message.value &&
       h("p", { class: "muted small" }, "Invisible characters are shown as \\u escapes."),
   ];

@@ -1,7 +1,8 @@
 /** The Download dialog, which saves the messages that match the filters as JSON Lines or CSV. */
 
-import { actionDialog, api, csvHead, csvLine, download, format, toast } from "../kit/index.js";
+import { actionDialog, api, csvHead, csvLine, download, ExactNumber, format, toast } from "../kit/index.js";
 import { topic } from "../topic/store.js";
+import { columnName, isProperty, readCell } from "./columns.js";
 import { addProgress } from "./progress.js";
 import { read, WHOLE_VALUE_BYTES } from "./reader.js";
 import { messageId } from "./values.js";
@@ -16,17 +17,29 @@ const CSV_COLUMNS = ["segmentId", "offset", "storedAt", "key", "value", "encodin
 const CSV_VALUE_FIELDS = { decoded: "decoded", text: "value", base64: "valueBase64" };
 
 const FORMATS = {
-  jsonl: { type: "application/jsonl", head: "", line: (message) => `${JSON.stringify(message)}\n` },
-  csv: { type: "text/csv", head: csvHead(CSV_COLUMNS), line: messageLine },
+  jsonl: { type: "application/jsonl", head: () => "", line: (message) => `${JSON.stringify(message)}\n` },
+  csv: {
+    type: "text/csv",
+    head: (columns) => csvHead([...CSV_COLUMNS, ...columns.map(csvHeading)]),
+    line: messageLine,
+  },
 };
 
-function messageLine(message) {
+// The prefix keeps a field that is named "key" apart from the message's key.
+const csvHeading = (column) => `${isProperty(column) ? "properties" : "value"}.${columnName(column)}`;
+
+/** @param {import("./columns.js").Cell} cell */
+const csvValue = ({ text, isNumber, problem }) => (problem ? "(unknown)" : isNumber ? new ExactNumber(text) : text);
+
+/** @param {Api.BrowsedMessage} message @param {string[]} columns */
+function messageLine(message, columns) {
   const [encoding, field] = Object.entries(CSV_VALUE_FIELDS).find(
     ([, name]) => typeof message[name] === "string",
   ) ?? ["null"];
   const { segmentId, offset, storedAtMs, key, properties } = message;
   const storedAt = new Date(storedAtMs).toISOString();
-  return csvLine([segmentId, offset, storedAt, key, message[field], encoding, JSON.stringify(properties)]);
+  const cells = [segmentId, offset, storedAt, key, message[field], encoding, JSON.stringify(properties)];
+  return csvLine([...cells, ...columns.map((column) => csvValue(readCell(message, column)))]);
 }
 
 /** Versions are numbered per topic, so an import needs their definitions in the first line. */
@@ -43,15 +56,16 @@ function undecodedError(ids) {
   });
 }
 
-/** `cliFilters` has the arguments of the CLI that equal `filters`. */
-export function openDownload(filters, cliFilters) {
+/** `cliFilters` has the arguments of the CLI that equal `filters`. CSV gets `columns` too. */
+export function openDownload(filters, cliFilters, columns) {
   const query = { ...filters, order: "newest", maxValueBytes: WHOLE_VALUE_BYTES };
   const dialog = actionDialog({
     title: "Download messages",
     submitLabel: "Download",
     description: "Save the newest messages that match the filters, in order and with their complete values.",
     fields: [
-      { name: "type", label: "Format", type: "select", options: { jsonl: "JSON Lines", csv: "CSV" } },
+      { name: "type", label: "Format", type: "select", options: { jsonl: "JSON Lines", csv: "CSV" }, value: columns.length > 0 ? "csv" : "jsonl",
+ help: columns.length > 0 && "CSV also has the list's columns, which the CLI does not add." },
       {
         name: "limit",
         label: "Maximum messages",
@@ -76,7 +90,7 @@ export function openDownload(filters, cliFilters) {
     let page;
     do {
       page = await read({ ...query, cursor: page?.cursor, count: Math.min(PAGE_SIZE, limit - lines.length) });
-      for (const line of page.messages.map(FORMATS[type].line)) {
+      for (const line of page.messages.map((message) => FORMATS[type].line(message, columns))) {
         lines.push(line);
         characters += line.length;
       }
@@ -92,7 +106,7 @@ export function openDownload(filters, cliFilters) {
     if (type === "jsonl" && lines.length > 0) lines.push(await withSchemaHistory(lines.pop()));
     download(
       `${topic.shortName}.${type}`,
-      new Blob([FORMATS[type].head, ...lines.reverse()]),
+      new Blob([FORMATS[type].head(columns), ...lines.reverse()]),
       FORMATS[type].type,
     );
     const notes = [

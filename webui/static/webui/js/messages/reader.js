@@ -6,7 +6,9 @@ import { topic } from "../topic/store.js";
 export const PAGE_SIZE = 50;
 export const TAIL_SIZE = 100;
 export const WHOLE_VALUE_BYTES = 32 * 1024 * 1024;
-const PREVIEW_BYTES = 256;
+/** How much of each value the list reads while a field is pinned. */
+export const FIELD_VALUE_BYTES = 256 * 1024;
+const PREVIEW_BYTES = 4096;
 const MAX_REQUESTS_PER_PAGE = 4;
 const MAX_THROTTLED_MS = 20_000;
 const MIN_RETRY_MS = 100;
@@ -16,11 +18,11 @@ const MIN_RETRY_MS = 100;
  * It waits for a delivery rate limit, or the first request of a page could always use up the second's room.
  * @param {object} query @param {"messages"|"trace"} [resource] @returns {Promise<any>}
  */
-export async function read(query, resource = "messages") {
+export async function read({ maxValueBytes = PREVIEW_BYTES, ...query }, resource = "messages") {
   const deadline = Date.now() + MAX_THROTTLED_MS;
   for (;;) {
     try {
-      return await api.get(topic.path(resource), { maxValueBytes: PREVIEW_BYTES, decode: true, ...query });
+      return await api.get(topic.path(resource), { maxValueBytes, decode: true, ...query });
     } catch (error) {
       if (!(error instanceof api.ApiError) || error.code !== "throttled") throw error;
       const waitMs = Math.max(MIN_RETRY_MS, error.fields.retry_after_seconds * 1000);

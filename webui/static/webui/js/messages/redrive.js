@@ -4,9 +4,11 @@ import { actionDialog, api, config, format, h, params, toast, topicUrl } from ".
 import { redrivePeerWarning } from "../replication/shared_progress.js";
 import { topic } from "../topic/store.js";
 import { addProgress } from "./progress.js";
-import { messageId } from "./values.js";
+import { readMessage } from "./reader.js";
+import { messageId, textPreview } from "./values.js";
 
 export const MAX_MESSAGES_PER_REQUEST = 1000;
+const MAX_PREVIEW_REQUESTS = 25;
 // Any producer can set the properties of a dead letter, so accept only a well-formed topic name.
 const TOPIC_NAME = /^topic:\/(\/(?!\.\.?(\/|$))[^/]{1,255}){3}$/;
 const DESCRIPTION = "The subscription on which they failed receives them as new messages.";
@@ -137,7 +139,7 @@ export async function openRedrive(origin, onSent) {
     title: "Redrive dead letters",
     submitLabel: "Redrive",
     permission: origin ? "consume" : "produce",
-    description: `Publish dead letters again. ${DESCRIPTION} It is safe to cancel and repeat a redrive.`,
+    description: `Publish dead letters again, whatever the list's filters are. ${DESCRIPTION} It is safe to cancel and repeat a redrive.`,
     fields: [
       ...fields,
       { name: "count", label: "Maximum messages", type: "number", min: 1, placeholder: "All" },
@@ -174,6 +176,83 @@ export async function openRedrive(origin, onSent) {
     } while (dialog.open && result.remaining > 0 && result.redriven + result.skipped > 0 && redriven < limit);
     return summary;
   }
+}
+
+/**
+ * Redrive this topic's dead letters of one reason. The origin of `example` fills the dialog in.
+ * @param {string} reason @param {Api.MessageId} example @param {() => void} onSent
+ */
+export async function openReasonRedrive(reason, example, onSent) {
+  const letter = await readMessage(example, 0).catch(() => null);
+  const origin = findOrigin(letter ? [letter] : []) ?? { target: "", subscription: "" };
+  if (document.querySelector("dialog[open]")) return; // The user clicked again while waiting.
+
+  // The first preview fixes the end, so the redrive includes no dead letter that the user was not shown.
+  let beforeMs;
+  let latestSearch;
+  const reasonRequest = (values, query) =>
+    request(values, "redriveByReason", { query: { reason, beforeMs, ...query } });
+
+  const dialog = actionDialog({
+    title: "Redrive by reason",
+    submitLabel: "Redrive",
+    permission: "consume",
+    description: [
+      h("p", { class: "code reason-quote" }, textPreview(reason)),
+      `${DESCRIPTION} Dead letters of other reasons stay available for a later redrive.`,
+    ],
+    fields: originFields(origin),
+    async preview(values) {
+      const totals = await search(values, { preview: true }).finally(() => showProgress(null));
+      return [await redrivePeerWarning(values.target, values.subscription), describePreview(values, totals)];
+    },
+    request: reasonRequest,
+    cli: (values) => cli(values, "--reason", reason),
+    send: (values) => search(values, { preview: false }).finally(onSent),
+    onSuccess({ redriven, remaining }) {
+      const note = remaining > 0 ? " The redrive was stopped before its end." : "";
+      toast(`Redrove ${format.count(redriven, "message")}.${note}`, note ? "warning" : "success");
+    },
+  });
+  const showProgress = addProgress(dialog);
+
+  async function search(values, { preview }) {
+    const totals = { redriven: 0, skipped: 0, scanned: 0, remaining: 0 };
+    const maxRequests = preview ? MAX_PREVIEW_REQUESTS : Infinity;
+    let position = { beforeMs, cursor: null };
+    latestSearch = totals;
+
+    for (let requests = 0; requests < maxRequests; requests++) {
+      const page = await api.send(reasonRequest(values, { ...position, preview }));
+      position = { beforeMs: page.beforeMs, cursor: page.cursor };
+      totals.redriven += page.redriven;
+      totals.skipped += page.skipped;
+      totals.scanned += page.scanned;
+      totals.remaining = page.remaining;
+
+      const isSuperseded = preview && latestSearch !== totals;
+      if (isSuperseded) break;
+      beforeMs = page.beforeMs;
+      if (page.remaining === 0 || !dialog.open) break;
+      showProgress(
+        `${preview ? "Found" : "Redrove"} ${format.count(totals.redriven, "message")} so far.`,
+        totals.scanned / (totals.scanned + totals.remaining),
+      );
+    }
+    return totals;
+  }
+}
+
+function describePreview({ target }, { redriven, skipped, scanned, remaining }) {
+  const count = `${remaining > 0 ? "at least " : ""}${format.count(redriven, "dead letter")}`;
+  const searched = `${format.number(scanned)} of ${format.number(scanned + remaining)}`;
+  return h(
+    "p",
+    {},
+    ["Publishes ", h("b", {}, count), ` to ${target}, without any that were redriven before.`],
+    remaining > 0 && ` The preview searched only the oldest ${searched}.`,
+    skipped > 0 && ` It leaves ${format.number(skipped)} that failed on another subscription.`,
+  );
 }
 
 /** The request that redrives `letters`, each with a `segmentId`, an `offset` and any `edited` copy. */

@@ -87,13 +87,20 @@ export function scanProgress(scan) {
     "div",
     { class: "row scan-progress" },
     h("span", { class: "muted small" }, `${verb} ${searched}, found ${format.number(scan.messages.length)}.`),
-    !scan.isDone && [
-      h("progress", { class: "grow", value: scan.scanned / total, "aria-label": "Search progress" }),
-      scan.isRunning
-        ? button("Stop", { onclick: () => scan.stop() })
-        : button("Continue", { onclick: () => scan.run() }),
-    ],
+    scanControls(scan, "Search progress"),
   );
+}
+
+/** The progress bar of an unfinished scan, and the button that stops or continues it. */
+export function scanControls(scan, label) {
+  if (scan.isDone) return null;
+  const value = scan.scanned / (scan.scanned + scan.last.remaining);
+  return [
+    h("progress", { class: "grow", value, "aria-label": label }),
+    scan.isRunning
+      ? button("Stop", { onclick: () => scan.stop() })
+      : button("Continue", { onclick: () => scan.run() }),
+  ];
 }
 
 /** Explain why results may be missing. */

@@ -57,11 +57,13 @@ export function textPreview(text, nullLabel = "null") {
   );
 }
 
+const firstBytes = ({ valueBase64 }) => valueBytes({ valueBase64: valueBase64.slice(0, PREVIEW_CHARACTERS) });
+
 export function valuePreview(message) {
   if (message.decoded) return textPreview(message.decoded);
   if (message.encrypted) return pill("encrypted", "warning");
   return isBinary(message)
-    ? [pill("binary", "accent"), " ", textPreview(hexBytes(valueBytes(message)))]
+    ? [pill("binary", "accent"), " ", textPreview(hexBytes(firstBytes(message)))]
     : textPreview(message.value);
 }
 

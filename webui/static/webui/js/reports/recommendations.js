@@ -22,7 +22,7 @@ const REASONS = {
 };
 
 function action({ topic, cause, changes, key }, range) {
-  if (key) return button("Trace the key", { href: topicUrl(topic, "trace", { key }) });
+  if (key) return button("Trace the key", { href: topicUrl(topic, "messages", { view: "trace", key }) });
   if (cause === "hot_key")
     return button("Open the load map", { href: topicUrl(topic, "overview", { range }) });
 

@@ -70,7 +70,7 @@ function actions(row) {
 function keyCell({ key, keyId, message }) {
   const id = message && messageId(message);
   return [
-    key ? h("a", { href: topic.url("trace", { key }) }, textPreview(key)) : pill(keyId),
+    key ? h("a", { href: topic.url("messages", { view: "trace", key }) }, textPreview(key)) : pill(keyId),
     detail(id && h("a", { href: topic.url("messages", { message: id }) }, `Message ${id}`)),
   ];
 }

@@ -1,4 +1,4 @@
-/** The Trace tab: one key's messages along its segments, with their state in every subscription. */
+/** The trace on the Messages tab: one key's messages along its segments, with their state in every subscription. */
 
 import {
   banner,
@@ -16,11 +16,12 @@ import {
   render,
   topicUrl,
 } from "../kit/index.js";
-import { PAGE_SIZE, read } from "../messages/reader.js";
-import { parseTopic } from "../messages/redrive.js";
-import { Scan, scanProgress, scanWarnings } from "../messages/scan.js";
-import { messageId, valuePreview } from "../messages/values.js";
-import { topic } from "./store.js";
+import { messageLink } from "./details.js";
+import { PAGE_SIZE, read } from "./reader.js";
+import { parseTopic } from "./redrive.js";
+import { Scan, scanProgress, scanWarnings } from "./scan.js";
+import { messageId, valuePreview } from "./values.js";
+import { topic } from "../topic/store.js";
 
 const MAX_MESSAGES = 1000;
 // Finding a rare key can take a scan of the whole topic, so only the user repeats it.
@@ -94,7 +95,7 @@ function messageRow(message, subscriptions) {
   return h(
     "tr",
     { key: id },
-    h("td", {}, isReadable ? h("a", { href: topic.url("messages", { message: id }) }, id) : id),
+    h("td", {}, isReadable ? messageLink(id) : id),
     h("td", { class: "nowrap muted trace-time" }, format.dateTime(message.storedAtMs)),
     h(
       "td",
@@ -207,18 +208,18 @@ function draw(unchecked) {
   );
 }
 
-function start() {
+export function startTrace() {
   const query = Object.fromEntries(FIELDS.map((name) => [name, params.get(name)]));
   for (const name of FIELDS) form.elements[name].value = query[name] ?? "";
   query.deadLetterTopic &&= parseTopic(query.deadLetterTopic);
   const { key, subscription, deadLetterTopic } = query;
-  stop();
+  stopTrace();
   byId("trace-start").hidden = Boolean(key);
-  byId("results").hidden = !key;
+  byId("trace-results").hidden = !key;
   if (!key) return;
   const options = Object.entries({ "--subscription": subscription, "--dead-letter-topic": deadLetterTopic });
   const cli = ["messages", "trace", ...options.filter(([, value]) => value).flat(), "--", topic.name, key];
-  render(byId("commands"), equivalents({ path: topic.path("trace"), query }, cli));
+  render(byId("trace-commands"), equivalents({ path: topic.path("trace"), query }, cli));
   const unchecked = new Set();
   async function readPage(page) {
     const trace = await read({ ...query, ...page, order: "newest" }, "trace");
@@ -227,7 +228,7 @@ function start() {
   }
   const onChange = (changed) => changed === scan && draw(unchecked);
   polling = poll({
-    element: byId("results"),
+    element: byId("trace-results"),
     load: async () => scan ?? new Scan({ read: readPage, wanted: PAGE_SIZE, onChange }).step(),
     show(result) {
       if (result === scan) return;
@@ -238,16 +239,16 @@ function start() {
   });
 }
 
-function stop() {
+export function stopTrace() {
   polling?.stop();
   scan?.stop();
-  scan = null;
+  [polling, scan] = [null, null];
 }
 
 form.addEventListener("submit", (event) => {
   event.preventDefault();
   params.set(Object.fromEntries(new FormData(form)));
-  start();
+  startTrace();
 });
 render(
   byId("trace-start"),
@@ -257,5 +258,3 @@ render(
     text: "Enter a key to see its messages in order, and what each subscription has done with them.",
   }),
 );
-start();
-topic.gone.then(stop);
