@@ -10,23 +10,23 @@ NO_REASON = "(no reason)"
 MAX_GROUP_CHARACTERS = 200
 PLACEHOLDER = "*"
 
-# Any producer can write a reason, so each alternative starts at a word and never backtracks.
+# Any producer can write a reason. Each alternative starts only at a word, which keeps the work linear.
 _PARTS = re.compile(
     r"""
     (?P<kept>
-        \A(?:[a-z_]\w*+\.)*+[A-Z]\w*+(?<=[a-z])(?=:|\Z)                      # psycopg2.errors.S3Error
+        \A(?:[a-z_]\w*\.)*[A-Z]\w*(?<=[a-z])(?=:|\Z)                # psycopg2.errors.S3Error
         | \b(?i:http|status|status_code|code|error|returned|answered|responded\ with)
-          \W{1,3}+[45]\d\d\b                                                 # HTTP 503
+          \W{1,3}[45]\d\d\b                                         # HTTP 503
     )
-    | \b[0-9a-fA-F]{8}(?:-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}\b               # A UUID
-    | (?<![\w.+-])[\w.+-]++@[\w-]++(?:\.[\w-]++)*+                           # An email address
-    | \b[0-9a-f]{8,}+\b                                                      # A hash, even without a digit
-    | (?<![^\W_])[^\W\d_]*+\d[^\W_]*+                                        # A word with a digit
+    | \b[0-9a-fA-F]{8}(?:-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}\b      # A UUID
+    | (?<![\w.+-])[\w.+-]+@[\w-]+(?:\.[\w-]+)*                      # An email address
+    | \b[0-9a-f]{8,}\b                                              # A hash, even without a digit
+    | (?<![^\W_])[^\W\d_]*\d[^\W_]*                                 # A word with a digit
     """,
     re.VERBOSE,
 )
 # Times, decimals, addresses and lists of ids vary in their number of parts.
-_PLACEHOLDER_RUN = re.compile(r"(?:(?<!\w)-)?\*(?:[-+.,:/ ]{1,2}+-?\*)*+")
+_PLACEHOLDER_RUN = re.compile(r"(?:(?<!\w)-)?\*(?:[-+.,:/ ]{1,3}\*)*")
 
 
 def find_group(properties: Mapping[str, str]) -> str:
