@@ -133,7 +133,11 @@ function describeKey({ id, topic }) {
   return (
     key && [
       "The key is ",
-      h("a", { href: topicUrl(topic, "messages", { view: "trace", key }), title: "Trace this key" }, textPreview(key)),
+      h(
+        "a",
+        { href: topicUrl(topic, "messages", { view: "trace", key }), title: "Trace this key" },
+        textPreview(key),
+      ),
       ".",
     ]
   );

@@ -2,10 +2,14 @@
 
 const FORMULA = /^(\s*[=+\-@\uff1d\uff0b\uff0d\uff20]|[\t\r\n])/;
 
+/** A number as it is written in JSON, which a `Number` could round. */
+export class ExactNumber extends String {}
+
 /** Quote a cell, and keep a spreadsheet from running untrusted text as a formula. */
 function csvCell(value) {
   const text = String(value ?? "");
-  const guard = typeof value !== "number" && FORMULA.test(text) ? "'" : "";
+  const isNumber = typeof value === "number" || value instanceof ExactNumber;
+  const guard = !isNumber && FORMULA.test(text) ? "'" : "";
   return `"${guard}${text.replaceAll('"', '""')}"`;
 }
 

@@ -84,7 +84,11 @@ export async function openColumnPicker(messages) {
       h("input", { type: "checkbox", checked: pinnedColumns().includes(column), onchange }),
       h("bdi", { class: "mono truncate" }, visible(columnName(column))),
       isProperty(column) && pill("property"),
-      h("span", { class: "grow muted" }, example ? showCell(readCell(example, column), "") : "not on this page"),
+      h(
+        "span",
+        { class: "grow muted" },
+        example ? showCell(readCell(example, column), "") : "not on this page",
+      ),
     );
   }
 

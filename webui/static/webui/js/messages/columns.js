@@ -45,7 +45,8 @@ export function toggleColumn(column) {
   const columns = new Set(pinnedColumns());
   if (!columns.delete(column)) columns.add(column);
 
-  if (columns.size > MAX_COLUMNS) toast(`The list can have ${MAX_COLUMNS} columns. Unpin one first.`, "warning");
+  if (columns.size > MAX_COLUMNS)
+    toast(`The list can have ${MAX_COLUMNS} columns. Unpin one first.`, "warning");
   else params.set({ columns: [...columns].join(",") });
 }
 

@@ -91,7 +91,11 @@ function actions(message, dialog, onSent) {
   return h(
     "div",
     { class: "row form-buttons" },
-    message.key && button("Trace key", { icon: "route", href: topic.url("messages", { view: "trace", key: message.key }) }),
+    message.key &&
+      button("Trace key", {
+        icon: "route",
+        href: topic.url("messages", { view: "trace", key: message.key }),
+      }),
     button("Edit and resend", { icon: "pencil", permission, disabledReason, onclick: edit }),
     isLetter && button("Redrive this message", { icon: "rotate-ccw", permission, onclick: redrive }),
   );

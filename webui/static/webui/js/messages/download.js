@@ -29,7 +29,8 @@ const FORMATS = {
 const csvHeading = (column) => `${isProperty(column) ? "properties" : "value"}.${columnName(column)}`;
 
 /** @param {import("./columns.js").Cell} cell */
-const csvValue = ({ text, isNumber, problem }) => (problem ? "(unknown)" : isNumber ? new ExactNumber(text) : text);
+const csvValue = ({ text, isNumber, problem }) =>
+  problem ? "(unknown)" : isNumber ? new ExactNumber(text) : text;
 
 /** @param {Api.BrowsedMessage} message @param {string[]} columns */
 function messageLine(message, columns) {
@@ -64,8 +65,14 @@ export function openDownload(filters, cliFilters, columns) {
     submitLabel: "Download",
     description: "Save the newest messages that match the filters, in order and with their complete values.",
     fields: [
-      { name: "type", label: "Format", type: "select", options: { jsonl: "JSON Lines", csv: "CSV" }, value: columns.length > 0 ? "csv" : "jsonl",
- help: columns.length > 0 && "CSV also has the list's columns, which the CLI does not add." },
+      {
+        name: "type",
+        label: "Format",
+        type: "select",
+        options: { jsonl: "JSON Lines", csv: "CSV" },
+        value: columns.length > 0 ? "csv" : "jsonl",
+        help: columns.length > 0 && "CSV also has the list's columns, which the CLI does not add.",
+      },
       {
         name: "limit",
         label: "Maximum messages",

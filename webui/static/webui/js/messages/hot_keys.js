@@ -42,7 +42,11 @@ async function load(segmentId, known) {
 
 const keyLink = (key) =>
   key
-    ? h("a", { href: topic.url("messages", { view: "trace", key }), title: "Trace this key" }, textPreview(key))
+    ? h(
+        "a",
+        { href: topic.url("messages", { view: "trace", key }), title: "Trace this key" },
+        textPreview(key),
+      )
     : textPreview(key, "no key");
 
 /** Return the share that ranks a key, and what it is a share of. Bytes count only if they differ clearly. */

@@ -137,7 +137,8 @@ function buildColumns() {
   return [
     {
       label: "Segment:offset",
-      cell: (message) => h("div", { class: "row nowrap" }, checkbox(message), messageLink(messageId(message))),
+      cell: (message) =>
+        h("div", { class: "row nowrap" }, checkbox(message), messageLink(messageId(message))),
     },
     {
       label: "Stored",

@@ -9,7 +9,8 @@ import { visible } from "./values.js";
 const REQUESTS_UNTIL_PAUSE = 10;
 const FEW_REASONS = 5;
 const MAX_SHOWN_REASONS = 100;
-const NO_REASON_HELP = "Pulsar's clients record no reason. Neither does an attempt that timed out or crashed.";
+const NO_REASON_HELP =
+  "Pulsar's clients record no reason. Neither does an attempt that timed out or crashed.";
 
 /** @type {Map<string, Api.FailureReason>} */
 let totals;

@@ -16,12 +16,12 @@ import {
   render,
   topicUrl,
 } from "../kit/index.js";
+import { topic } from "../topic/store.js";
 import { messageLink } from "./details.js";
 import { PAGE_SIZE, read } from "./reader.js";
 import { parseTopic } from "./redrive.js";
 import { Scan, scanProgress, scanWarnings } from "./scan.js";
 import { messageId, valuePreview } from "./values.js";
-import { topic } from "../topic/store.js";
 
 const MAX_MESSAGES = 1000;
 // Finding a rare key can take a scan of the whole topic, so only the user repeats it.

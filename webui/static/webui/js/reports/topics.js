@@ -102,7 +102,11 @@ function keyList({ topic, keys }) {
       {},
       h(
         "a",
-        { class: "truncate", href: topicUrl(topic, "messages", { view: "trace", key }), title: "Trace this key" },
+        {
+          class: "truncate",
+          href: topicUrl(topic, "messages", { view: "trace", key }),
+          title: "Trace this key",
+        },
         textPreview(key),
       ),
       meter(shareAtLeast, shareAtLeast >= 0.5 ? "warning" : ""),

@@ -71,7 +71,10 @@ export function openCheck(latest) {
       : { summary: null, lines: null };
     render(
       changes,
-      lines && [h("div", { class: "row" }, h("h3", {}, `Changes from version ${latest.version}`), summary), lines],
+      lines && [
+        h("div", { class: "row" }, h("h3", {}, `Changes from version ${latest.version}`), summary),
+        lines,
+      ],
     );
   }
 

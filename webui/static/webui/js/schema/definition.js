@@ -94,7 +94,15 @@ export function fieldTable(fields) {
   const table = h(
     "table",
     { class: "schema-fields", "aria-label": "Fields" },
-    h("thead", {}, h("tr", {}, headings.map((heading) => h("th", { scope: "col" }, heading)))),
+    h(
+      "thead",
+      {},
+      h(
+        "tr",
+        {},
+        headings.map((heading) => h("th", { scope: "col" }, heading)),
+      ),
+    ),
     h("tbody", {}, fields.slice(0, MAX_SHOWN_FIELDS).map(row)),
   );
   return [

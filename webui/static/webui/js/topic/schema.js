@@ -62,7 +62,13 @@ async function load() {
     loadStrategy(),
   ]);
   const { latest, shown, compared } = select(versions);
-  return { versions, strategy, latest, shown: await withOutline(shown), compared: await withOutline(compared) };
+  return {
+    versions,
+    strategy,
+    latest,
+    shown: await withOutline(shown),
+    compared: await withOutline(compared),
+  };
 }
 
 const statePill = (schema, latest) =>
@@ -101,7 +107,8 @@ function strategyCard({ strategy, latest }) {
     h(
       "div",
       { class: "row" },
-      latest && button("Check a new version", { key: "check", variant: "primary", onclick: () => openCheck(latest) }),
+      latest &&
+        button("Check a new version", { key: "check", variant: "primary", onclick: () => openCheck(latest) }),
       button("Change strategy", { permission: "admin", onclick: () => openStrategy(strategy) }),
     ),
   ];
@@ -113,7 +120,11 @@ function changesView({ versions, shown, compared }) {
   const options = versions
     .filter(({ version }) => version !== shown.version)
     .map(({ version }) =>
-      h("option", { key: version, value: version, selected: version === compared.version }, `Version ${version}`),
+      h(
+        "option",
+        { key: version, value: version, selected: version === compared.version },
+        `Version ${version}`,
+      ),
     );
   const onchange = (event) => params.set({ compare: event.target.value });
 
@@ -121,7 +132,12 @@ function changesView({ versions, shown, compared }) {
     h(
       "div",
       { class: "row" },
-      h("label", { class: "row" }, "Compare with", h("select", { key: shown.version, onchange }, options.reverse())),
+      h(
+        "label",
+        { class: "row" },
+        "Compare with",
+        h("select", { key: shown.version, onchange }, options.reverse()),
+      ),
       h("span", { class: "muted grow nowrap" }, `From ${before.version} to ${after.version}`),
       summary,
     ),
@@ -180,7 +196,12 @@ function versionCard(data) {
       h("h2", {}, `Version ${shown.version}`),
       pill(shown.type),
       h("span", { class: "grow" }, statePill(shown, latest)),
-      segmented({ label: "View", options: views, value: view, onchange: (name) => params.set({ view: name }) }),
+      segmented({
+        label: "View",
+        options: views,
+        value: view,
+        onchange: (name) => params.set({ view: name }),
+      }),
     ),
     notes(shown, latest),
     h("div", { key: view, class: "stack" }, content[view]()),
@@ -193,7 +214,11 @@ function noSchema() {
     title: "This topic has no schema",
     text: "A schema lets the server refuse incompatible producers, and show Avro and Protobuf values as JSON. A typed producer registers its schema when it connects.",
     actions: [
-      button("Register a schema", { variant: "primary", permission: "produce", onclick: () => openCheck(null) }),
+      button("Register a schema", {
+        variant: "primary",
+        permission: "produce",
+        onclick: () => openCheck(null),
+      }),
       button("Connect an application", { href: topic.url("connect") }),
     ],
   });
@@ -208,6 +233,12 @@ function show(data) {
   byId("versions-card").hidden = !hasVersions;
 }
 
-const polling = poll({ element: byId("schema"), load, show, intervalMs: INTERVAL_MS, dependsOn: ["version", "compare"] });
+const polling = poll({
+  element: byId("schema"),
+  load,
+  show,
+  intervalMs: INTERVAL_MS,
+  dependsOn: ["version", "compare"],
+});
 params.subscribe(["view"], () => shownData && show(shownData));
 topic.gone.then(polling.stop);
