@@ -14,6 +14,7 @@ const EXAMPLE = '{"type": "record", "name": "Order", "fields": [{"name": "id", "
 export function openCheck(latest) {
   // A KEY_VALUE schema names the types of its parts in its properties.
   const propertiesOf = (type) => (type === latest?.type ? latest.properties : {});
+  /** @param {"schema"|"version"|"compatibility"} resource */
   const request = (resource, { type, schema = "" }) => ({
     method: "POST",
     path: api.path("schemas", topic.name, resource),
