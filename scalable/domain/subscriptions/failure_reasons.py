@@ -15,6 +15,7 @@ _PARTS = re.compile(
     r"""
     (?P<kept>
         \A(?:[a-z_]\w*\.)*[A-Z]\w*(?<=[a-z])(?=:|\Z)                # psycopg2.errors.S3Error
+          (?::\ [45]\d\d(?=\ [A-Z]))?                               # SMTPError: 550 No such user
         | \b(?i:http|status|status_code|code|error|returned|answered|responded\ with)
           \W{1,3}[45]\d\d\b                                         # HTTP 503
     )

@@ -19,6 +19,8 @@ def group(reason: str) -> str:
         ("Expired at *", ["Expired at 2027-01-02T10:00:00+01:00", "Expired at 2027-01-02 10:00:00.5"]),
         ("Bad totals [*]", ["Bad totals [1, 2, 3]", "Bad totals [-4.5]", "Bad totals [7, -1]"]),
         ("psycopg2.errors.S3Error: row *", ["psycopg2.errors.S3Error: row 1"]),
+        ("SMTPError: 550 No user *", ["SMTPError: 550 No user 451"]),
+        ("KeyError: *", ["KeyError: 550", "KeyError: 17"]),
         ("*: unknown", ["ORD17: unknown", "Order18: unknown"]),
         ("(no reason)", ["", " \n\0"]),
         ("x" * 199 + "…", ["x" * 201, "x" * 5_000_000]),

@@ -142,7 +142,7 @@ function buildColumns() {
     },
     {
       label: "Stored",
-      priority: 1,
+      priority: added.length > 1 ? 2 : 1,
       cell: (message) => h("span", { class: "nowrap muted" }, format.dateTime(message.storedAtMs)),
     },
     {

@@ -75,7 +75,6 @@ function reasonRow({ reason, messages, redriven, newest }) {
     "button",
     {
       type: "button",
-      class: "truncate",
       title: newest.reason ? `For example: ${visible(newest.reason)}` : NO_REASON_HELP,
       "aria-current": isSelected,
       onclick: () => params.set({ reason: isSelected ? null : reason }),

@@ -41,7 +41,7 @@ export function openCheck(latest) {
         name: "schema",
         label: "Definition",
         type: "textarea",
-        rows: 10,
+        rows: 8,
         required: true,
         value: latest && (indentJson(latest.data) ?? latest.data),
         placeholder: EXAMPLE,

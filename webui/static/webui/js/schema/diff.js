@@ -35,9 +35,12 @@ export function compareSchemas(before, after) {
   if (patch.hunks.length === 0) return { summary: pill("No difference") };
 
   const signs = patch.hunks.flatMap((hunk) => hunk.lines.map((line) => line[0]));
-  const count = (sign) => format.count(signs.filter((other) => other === sign).length, "line");
+  function total(sign, verb, tone) {
+    const count = signs.filter((other) => other === sign).length;
+    return count > 0 && pill(`${format.count(count, "line")} ${verb}`, tone);
+  }
   return {
-    summary: [pill(`${count("+")} added`, "success"), pill(`${count("-")} removed`, "danger")],
+    summary: [total("+", "added", "success"), total("-", "removed", "danger")],
     lines: h(
       "div",
       { class: "diff", tabindex: 0, role: "group", "aria-label": "Changes" },

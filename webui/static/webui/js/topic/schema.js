@@ -138,7 +138,7 @@ function changesView({ versions, shown, compared }) {
         "Compare with",
         h("select", { key: shown.version, onchange }, options.reverse()),
       ),
-      h("span", { class: "muted grow nowrap" }, `From ${before.version} to ${after.version}`),
+      h("span", { class: "muted nowrap schema-direction" }, `From ${before.version} to ${after.version}`),
       summary,
     ),
     lines,
