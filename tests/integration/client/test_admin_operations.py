@@ -25,8 +25,9 @@ BODY = (
     b'{"operations": [], "decisions": [], "rollups": [], "subscriptions": [], "messages": [], "tokens": [], '
     b'"users": [], "clusters": [], "peers": [], "grants": [], "mappings": [], "transactions": [], '
     b'"getSchemaResponses": [], "version": {"version": 0}, "webhooks": [], "deliveries": [], '
-    b'"done": true, "versions": [], "outlooks": [], "usage": [], "problems": [], "silences": [], "scanned": 0, '
-    b'"redriven": 0, "skipped": 0, "remaining": 0, "windows": [], "schedules": [], "migrations": [], '
+    b'"done": true, "versions": [], "outlooks": [], "usage": [], "problems": [], "silences": [], '
+    b'"redriven": 0, "skipped": 0, "scanned": 0, "remaining": 0, '
+    b'"windows": [], "schedules": [], "migrations": [], '
     b'"events": [], "segments": [], "nodes": [], "producers": [], "topics": [], "jobs": [], "namespaces": []}'
 )
 
