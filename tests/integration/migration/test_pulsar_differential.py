@@ -20,6 +20,8 @@ from tests.support.rest.client import Rest
 from tests.support.services.aged_topics import split
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.nightly
+
 Seen = list[dict[str, Any]]
 PAGE = ROOT / "docs/reference/pulsar-compatibility.md"
 

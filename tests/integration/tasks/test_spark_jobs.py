@@ -10,8 +10,10 @@ from pytest_django import Settings
 
 from launch.java import java_environment
 from scalable.domain.jobs import Counts, JobKind, JobState
+from scalable.locations import write_bytes
 from scalable.services import jobs as services
 from tasks import jobs, spark_jobs
+from tests.support.rest.client import Rest
 from tests.system.spark.recorded import minute, record
 
 pytestmark = [
@@ -54,6 +56,19 @@ def test_failed_job_records_error(data: Path, monkeypatch: pytest.MonkeyPatch) -
     assert "set SCALABLE_SPARK_STORAGE" in ended.error
     assert "ERROR" not in (data / "spark/jobs/daily_report.log").read_text()  # That would fail the demo.
     assert services.start_job(kind=JobKind.DAILY_REPORT, options={}, actor="test").state is JobState.QUEUED
+
+
+def test_only_the_files_that_a_result_lists_can_be_downloaded(data: Path) -> None:
+    job_id = services.start_job(kind=JobKind.POLICY_REPLAY, options={}, actor="test").job_id
+    services.claim_job(job_id=job_id, runner="worker")
+    for name in ("results.csv", "unlisted.csv"):
+        write_bytes(f"{services.result_location(job_id)}/{name}", b"policy")
+    result = {"files": ["results.csv"]}
+    services.end_job(job_id=job_id, runner="worker", state=JobState.SUCCEEDED, result=result, error="")
+
+    rest, files = Rest(), f"/admin/v2/jobs/{job_id}/files"
+    assert rest.call("GET", f"{files}/results.csv").content == b"policy"
+    assert rest.error("GET", f"{files}/unlisted.csv") == (404, "job_file_not_found")
 
 
 DISCONNECTS = 2

@@ -169,7 +169,9 @@ def topic(live_node: LiveNode) -> Topic:
 
 
 @pytest.mark.usefixtures("celery_worker_process")
-@pytest.mark.parametrize("field", [None, "departure_ms"], ids=["event times", "values"])
+@pytest.mark.parametrize(
+    "field", [None, pytest.param("departure_ms", marks=pytest.mark.nightly)], ids=["event times", "values"]
+)
 def test_flight_windows_are_exact_after_a_kill_and_a_rescale(
     flink: Cluster, live_node: LiveNode, field: str | None
 ) -> None:

@@ -112,6 +112,7 @@ async def test_demo_does_not_replace_user_topic(live_node: LiveNode, tmp_path: P
 
 
 @pytest.mark.slow
+@pytest.mark.nightly
 def test_all_flights_can_be_read() -> None:
     keyless = sum(flight.key is None for flight in read_flights(TOTAL_FLIGHTS))
     assert keyless == 2_512

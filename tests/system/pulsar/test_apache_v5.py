@@ -9,7 +9,7 @@ import pytest
 from tests.support.apache_v5 import SOURCES, Suite
 from tests.support.processes import ProcessFactory
 
-pytestmark = pytest.mark.pulsar
+pytestmark = [pytest.mark.pulsar, pytest.mark.nightly]
 
 EXPECTED = tomllib.loads((SOURCES / "expected.toml").read_text())
 SETTINGS = {

@@ -50,6 +50,19 @@ def admin(node: LiveNode) -> Iterator[Admin]:
         yield client
 
 
+@pytest.fixture
+def online_command(offline_command: Command, node: LiveNode, monkeypatch: pytest.MonkeyPatch) -> Command:
+    monkeypatch.setenv("SCALABLE_URL", node.url)
+    monkeypatch.setenv("SCALABLE_TOKEN", node.admin_token)
+    return offline_command
+
+
+def write_early_policy(directory: Path) -> Path:
+    policy = directory / "early.json"
+    policy.write_text(json.dumps({"profile": "pip-483", "splitMsgRateInThreshold": 5_000}))
+    return policy
+
+
 def start_worker(processes: ProcessFactory, java: dict[str, str], data: Path) -> ManagedProcess:
     return processes.worker(
         SCALABLE_DATA_DIR=str(data),
@@ -115,13 +128,12 @@ def follow_advice(admin: Admin) -> None:
         assert after < before / 10
 
 
+@pytest.mark.nightly  # test_cli_examples.py has a short daily report.
 def test_worker_runs_every_job_kind(
-    node: LiveNode,
     admin: Admin,
     processes: ProcessFactory,
     java: dict[str, str],
-    offline_command: Command,
-    monkeypatch: pytest.MonkeyPatch,
+    online_command: Command,
     tmp_path: Path,
 ) -> None:
     admin.create_namespace("public/advised")
@@ -159,11 +171,8 @@ def test_worker_runs_every_job_kind(
     (deleted,) = admin.list_usage("acme/billing")
     assert (deleted["topic"], deleted["week"]["segmentHours"]) == (None, 2 * 24 * 7)
     assert {outlook["verdict"] for outlook in admin.list_outlooks()} == {"no_limit"}
-    policy = tmp_path / "early.json"
-    policy.write_text(json.dumps({"profile": "pip-483", "splitMsgRateInThreshold": 5_000}))
-    monkeypatch.setenv("SCALABLE_URL", node.url)
-    monkeypatch.setenv("SCALABLE_TOKEN", node.admin_token)
-    replay = offline_command(
+    policy = write_early_policy(tmp_path)
+    replay = online_command(
         *("-o", "json", "jobs", "policy-replay", "--day", str(DAY), "--profile", "pip-483"),
         *("--policy", str(policy), "--namespace", "public/default"),
     )
@@ -176,11 +185,15 @@ def test_worker_runs_every_job_kind(
 
 
 def test_job_is_retried_after_worker_crash_and_cancelled_in_mid_run(
-    admin: Admin, processes: ProcessFactory, java: dict[str, str], tmp_path: Path
+    admin: Admin, processes: ProcessFactory, java: dict[str, str], online_command: Command, tmp_path: Path
 ) -> None:
     write_slow_history(tmp_path)
     worker = start_worker(processes, java, tmp_path)
-    job = admin.start_job("policy_replay", {"day": str(DAY)})
+    policy = write_early_policy(tmp_path)
+    job = online_command(
+        *("-o", "json", "jobs", "policy-replay", "--day", str(DAY), "--no-wait"),
+        *("--profile", "recommended", "--policy", str(policy)),
+    ).body
     status = tmp_path / "spark" / "jobs" / "policy_replay.json"
     wait_until(status.exists, "the status file")
     child = psutil.Process(json.loads(status.read_text())["pid"])

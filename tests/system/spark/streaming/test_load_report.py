@@ -5,6 +5,7 @@ import time
 from datetime import UTC, date, datetime
 from pathlib import Path
 from random import Random
+from typing import Any
 from urllib.parse import urlsplit
 
 import numpy as np
@@ -24,6 +25,7 @@ from scalable.storage.registry import get_storage
 from spark.history import read_history
 from spark.streaming import load_report
 from spark.streaming.load_report import Pipeline
+from spark.streaming.server import Server
 from tests.support.processes import ProcessFactory
 from tests.support.topology import make_topic
 from tests.system.spark.streaming.oracle import (
@@ -92,8 +94,23 @@ def test_samples_become_rates(session: SparkSession, reporter: Reporter, topic: 
     check_rates(reporter, topic, messages)
 
 
-def test_results_are_exact_despite_faulty_samples(
-    session: SparkSession, reporter: Reporter, topic: TopicRecord
+def fail_before_next_commit(monkeypatch: pytest.MonkeyPatch, *queries: str) -> set[str]:
+    """Fail each query once, after it has stored a micro-batch's results. Return those yet to fail."""
+    remaining, post_progress = set(queries), Server.post_progress
+
+    def post_and_fail(server: Server, query: str, *arguments: Any) -> None:
+        post_progress(server, query, *arguments)
+        if query in remaining:
+            remaining.remove(query)
+            raise ConnectionError("The response was lost.")
+
+    monkeypatch.setattr(Server, "post_progress", post_and_fail)
+    monkeypatch.setattr(load_report, "RESTART_DELAY_SECONDS", 0)
+    return remaining
+
+
+def test_results_are_exact_despite_faulty_samples_and_a_repeated_micro_batch(
+    session: SparkSession, reporter: Reporter, topic: TopicRecord, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     messages = recent_messages(topic, seed=1)
     start_ms, own = messages[0]["atMs"], {"topic": str(topic.name), "incarnation": topic.incarnation}
@@ -109,10 +126,16 @@ def test_results_are_exact_despite_faulty_samples(
         pipeline.start_rates()
         pipeline.start_minutes()
         # Spark drops late rows by the watermark of the batch before the previous one.
-        for batch in ([], [messages[0]], [late, expired]):
-            with transaction.atomic():
-                reporter.publish(batch)
+        for batch in ([], [messages[0]]):
+            reporter.publish(batch)
             reporter.wait_until_committed(pipeline)
+
+        yet_to_fail = fail_before_next_commit(monkeypatch, "rates", "minutes")
+        with transaction.atomic():
+            reporter.publish([late, expired])
+        reporter.wait_until_committed(pipeline)
+        assert not yet_to_fail
+
     check(reporter, topic, [*messages, late])
     assert reporter.faults() == {"malformed": 6, "late": 2, "future": 1, "missing": 3}
     assert len(reporter.rollups(topic)) == 3 * SEGMENTS
@@ -197,6 +220,7 @@ def is_progress_blocked() -> bool:
 
 
 @pytest.mark.expected_errors(r"^spark")
+@pytest.mark.nightly  # Another test repeats a micro-batch without new JVMs.
 def test_job_killed_in_mid_batch_resumes_exactly(
     reporter: Reporter, topic: TopicRecord, processes: ProcessFactory, service_environment: dict[str, str]
 ) -> None:

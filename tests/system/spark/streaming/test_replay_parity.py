@@ -134,6 +134,7 @@ def autoscale(topic: TopicRecord, now_ms: int) -> Snapshot:
 
 
 @pytest.mark.timeout(600)
+@pytest.mark.nightly
 def test_service_and_replay_see_the_same_load_and_scale_alike(
     processes: ProcessFactory, session: SparkSession, tmp_path: Path, clock: Clock
 ) -> None:
