@@ -12,7 +12,6 @@ import {
   meter,
   params,
   pill,
-  timestamp,
 } from "../../kit/index.js";
 import { topic } from "../store.js";
 import { bucketCount, canChangeLayout, layoutButtons } from "./actions.js";
@@ -94,12 +93,6 @@ export function mountTable(element, view) {
         cell: (segment) => h("span", { class: "mono nowrap" }, format.hashRange(segment)),
       },
       { label: "State", sort: "state", cell: stateCell },
-      {
-        label: "Sealed",
-        sort: "sealedAtMs",
-        priority: 1,
-        cell: (segment) => (isActive(segment) ? "–" : timestamp(segment.sealedAtMs)),
-      },
       {
         label: "Load",
         sort: "load",
