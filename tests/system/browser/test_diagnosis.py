@@ -149,7 +149,9 @@ async def test_each_problem_appears_everywhere_and_clears(
     await expect(health).to_contain_text("6 problems")
     await expect(attention.locator(".problem-toggle")).to_have_count(len(TOPICS))
     for toggle in await attention.locator(".problem-toggle").all():
-        await press(toggle)
+        # A group that was the only one at first is already expanded.
+        if await toggle.get_attribute("aria-expanded") == "false":
+            await press(toggle)
     for _, _, sentence in TOPICS.values():
         await expect(attention).to_contain_text(sentence)
     for title, badge in BADGES.items():
