@@ -47,8 +47,6 @@ PAGE_PERMISSIONS: Mapping[str, Permission] = {
     "audit": Permission.SUPERUSER,
     "namespace": Permission.LOOKUP,
     "topic-overview": Permission.LOOKUP,
-    "topic-topology": Permission.LOOKUP,
-    "topic-segments": Permission.LOOKUP,
     "topic-messages": Permission.LOOKUP,
     "topic-schema": Permission.LOOKUP,
     "topic-subscriptions": Permission.LOOKUP,
