@@ -275,8 +275,12 @@ const nodeTable = remoteTable(byId("nodes"), {
     usageColumn("Connections", (usage) => format.number(usage.connections)),
     usageColumn("In", (usage) => traffic(usage.msgRateIn, usage.byteRateIn)),
     usageColumn("Out", (usage) => traffic(usage.msgRateOut, usage.byteRateOut)),
-    { label: "Led topics", numeric: true, cell: (node) => format.number(node.topicsLed) },
-    { label: "Started", cell: (node) => withNote(timestamp(node.startedAtMs), `Version ${node.version}`) },
+    { label: "Led topics", priority: 2, numeric: true, cell: (node) => format.number(node.topicsLed) },
+    {
+      label: "Started",
+      priority: 2,
+      cell: (node) => withNote(timestamp(node.startedAtMs), `Version ${node.version}`),
+    },
   ],
   empty: () =>
     emptyState({ icon: "server", title: "No nodes", text: "A node appears after its first heartbeat." }),

@@ -100,13 +100,13 @@ const table = localTable(byId("webhooks"), {
   columns: [
     { label: "Name", fullText: ({ name }) => name, cell: selectionLink },
     { label: "Status", cell: status },
-    { label: "Format", cell: (webhook) => FORMATS[webhook.format] },
+    { label: "Format", priority: 2, cell: (webhook) => FORMATS[webhook.format] },
     {
       label: "Scope",
       cell: ({ scope }) => (scope ? h("a", { href: scopeUrl(scope) }, scope) : "Cluster"),
     },
-    { label: "Kinds", fullText: describeKinds, cell: describeKinds },
-    { label: "Pending", numeric: true, cell: ({ pending }) => format.number(pending) },
+    { label: "Kinds", priority: 1, fullText: describeKinds, cell: describeKinds },
+    { label: "Pending", priority: 2, numeric: true, cell: ({ pending }) => format.number(pending) },
     { label: "Actions", numeric: true, cell: actions },
   ],
   empty: () =>
@@ -143,7 +143,7 @@ const deliveries = remoteTable(byId("deliveries"), {
     { label: "Event", cell: ({ type }) => EVENTS[type] },
     { label: "Outcome", cell: outcome },
     { label: "Problem", cell: ({ problem }) => h("div", { class: "prose" }, describeProblem(problem)) },
-    { label: "Attempts", numeric: true, cell: ({ attempts }) => format.number(attempts) },
+    { label: "Attempts", priority: 1, numeric: true, cell: ({ attempts }) => format.number(attempts) },
     { label: "Queued", numeric: true, cell: ({ createdAtMs }) => timestamp(createdAtMs) },
   ],
   empty: () =>

@@ -90,10 +90,12 @@ function showNamespaces(tenant) {
       },
       {
         label: "Retention",
+        priority: 1,
         cell: ({ name, settings }) => (settings && !isAttached(name) ? retentionText(settings) : "–"),
       },
       {
         label: "Open",
+        priority: 1,
         numeric: true,
         cell: ({ name, settings }) => [
           button("Topics", { href: topicsUrl(name) }),

@@ -13,6 +13,7 @@ import {
   pill,
   remoteTable,
   render,
+  resourceName,
   segmented,
   topicUrl,
 } from "../kit/index.js";
@@ -30,12 +31,11 @@ const ABORT_REASONS = {
 const MAX_LINKS = 5;
 
 const selectedState = () => (Object.hasOwn(STATES, params.get("state")) ? params.get("state") : "OPEN");
-const shortName = (topic) => topic.replace("topic://", "");
 
 function identity({ transactionId, label, epoch }) {
   return [
     label && h("b", {}, epoch === null ? label : `${label}, epoch ${epoch}`),
-    h("p", { class: "muted small nowrap" }, transactionId),
+    h("p", { class: "muted small" }, transactionId),
   ];
 }
 
@@ -59,11 +59,7 @@ function shortList(items) {
 }
 
 function topicLinks({ topics }) {
-  return shortList(
-    topics.map(({ topic }) =>
-      h("p", { class: "nowrap" }, h("a", { href: topicUrl(topic) }, shortName(topic))),
-    ),
-  );
+  return shortList(topics.map(({ topic }) => resourceName(topic, topicUrl(topic))));
 }
 
 function blockedLinks({ topics }) {
@@ -72,7 +68,7 @@ function blockedLinks({ topics }) {
       blockedSubscriptions.map((name) =>
         h(
           "p",
-          { class: "nowrap" },
+          {},
           h("a", { href: subscriptionUrl({ topic, name }) }, `${name} on ${topic.split("/").at(-1)}`),
         ),
       ),
@@ -125,7 +121,7 @@ remoteTable(byId("transactions"), {
     { label: "Transaction", cell: identity },
     { label: "Owner", cell: (row) => row.owner },
     { label: "Status", cell: status },
-    { label: "Age", numeric: true, cell: (row) => format.duration(row.ageMs) },
+    { label: "Age", numeric: true, priority: 2, cell: (row) => format.duration(row.ageMs) },
     { label: "Topics", cell: topicLinks },
     { label: "Blocked subscriptions", cell: blockedLinks },
     { label: "Actions", cell: abortButton },

@@ -69,7 +69,8 @@ function ownerCell(row) {
   return [
     swatch,
     config.namespace ? row.label : usageLink(row.label),
-    h("span", { class: "muted small" }, ` · ${format.count(row.topicCount, "topic")}`),
+    " ",
+    h("span", { class: "muted small nowrap" }, `· ${format.count(row.topicCount, "topic")}`),
   ];
 }
 

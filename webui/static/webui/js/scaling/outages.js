@@ -2,11 +2,17 @@
 
 import { problemBanner } from "../diagnosis/problems.js";
 import { watchDiagnosis } from "../diagnosis/store.js";
-import { render } from "../kit/index.js";
+import { banner, can, render } from "../kit/index.js";
 
 const AUTOSCALER_SERVICES = ["autoscaler", "beat", "worker"];
-const LOAD_NOTE =
-  "Meanwhile, no topic scales with its load. Scaling windows and consumers still cause splits.";
+const LOAD_NOTE = "Scaling windows and new consumers still cause splits.";
+
+const unnamedOutage = () =>
+  banner({
+    tone: "warning",
+    title: "A service of the cluster has failed, so topics may not scale.",
+    text: "An administrator can see which one. Each topic's Autoscaling tab says whether it is waiting for load data.",
+  });
 
 /**
  * Show each such service once, instead of every topic that waits for it.
@@ -16,6 +22,9 @@ export function showOutages(element, { needsLoad }) {
   const causes = needsLoad ? [...AUTOSCALER_SERVICES, "spark"] : AUTOSCALER_SERVICES;
 
   watchDiagnosis((diagnosis) => {
+    // Other users learn only the number of failed services.
+    if (!can("superuser")) return render(element, diagnosis?.counts.service > 0 && unnamedOutage());
+
     const problems = diagnosis?.problems ?? [];
     const outages = problems.filter(
       ({ kind, details }) => kind === "service" && causes.includes(details.cause),

@@ -18,9 +18,15 @@ import { topic } from "./store.js";
 
 const PAGE_SIZE = 10;
 
+/** Leave out the topic's own name, with which every target starts. */
+function describeTarget({ target }) {
+  const path = target.replace("topic://", "");
+  return path === topic.name ? "This topic" : path.replace(`${topic.name}/`, "");
+}
+
 const columns = [
   { label: "Action", cell: (event) => h("b", {}, event.action) },
-  { label: "Target", cell: (event) => event.target.replace("topic://", "") },
+  { label: "Target", cell: describeTarget },
   { label: "Actor", cell: actorLabel },
   { label: "Outcome", cell: outcomePill },
   { label: "Time", numeric: true, cell: (event) => timestamp(event.atMs) },
