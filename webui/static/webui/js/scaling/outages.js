@@ -2,17 +2,11 @@
 
 import { problemBanner } from "../diagnosis/problems.js";
 import { watchDiagnosis } from "../diagnosis/store.js";
-import { banner, can, render } from "../kit/index.js";
+import { render } from "../kit/index.js";
 
-const AUTOSCALER_SERVICES = ["autoscaler", "beat", "worker"];
+/** The server names the service only to superusers. For other users, the cause is "hidden". */
+const AUTOSCALER_SERVICES = ["autoscaler", "beat", "worker", "hidden"];
 const LOAD_NOTE = "Scaling windows and new consumers still cause splits.";
-
-const unnamedOutage = () =>
-  banner({
-    tone: "warning",
-    title: "A service of the cluster has failed, so topics may not scale.",
-    text: "An administrator can see which one. Each topic's Autoscaling tab says whether it is waiting for load data.",
-  });
 
 /**
  * Show each such service once, instead of every topic that waits for it.
@@ -22,9 +16,6 @@ export function showOutages(element, { needsLoad }) {
   const causes = needsLoad ? [...AUTOSCALER_SERVICES, "spark"] : AUTOSCALER_SERVICES;
 
   watchDiagnosis((diagnosis) => {
-    // Other users learn only the number of failed services.
-    if (!can("superuser")) return render(element, diagnosis?.counts.service > 0 && unnamedOutage());
-
     const problems = diagnosis?.problems ?? [];
     const outages = problems.filter(
       ({ kind, details }) => kind === "service" && causes.includes(details.cause),
