@@ -42,7 +42,7 @@ const filterColumn = (label, name, content = (event) => event[name]) => ({
 });
 
 const columns = [
-  { label: "Time", cell: (event) => h("span", { class: "muted" }, format.dateTime(event.atMs)) },
+  { label: "Time", cell: (event) => h("span", { class: "muted nowrap" }, format.dateTime(event.atMs)) },
   filterColumn("Actor", "actor", actorLabel),
   filterColumn("Action", "action", (event) => h("b", {}, event.action)),
   filterColumn("Target", "target"),

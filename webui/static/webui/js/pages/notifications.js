@@ -105,7 +105,7 @@ const table = localTable(byId("webhooks"), {
       label: "Scope",
       cell: ({ scope }) => (scope ? h("a", { href: scopeUrl(scope) }, scope) : "Cluster"),
     },
-    { label: "Kinds", priority: 1, fullText: describeKinds, cell: describeKinds },
+    { label: "Kinds", priority: 2, fullText: describeKinds, cell: describeKinds },
     { label: "Pending", priority: 2, numeric: true, cell: ({ pending }) => format.number(pending) },
     { label: "Actions", numeric: true, cell: actions },
   ],
