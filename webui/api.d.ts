@@ -19,6 +19,21 @@ export type Path<M extends Method = Method> = M extends Method
   ? { [P in keyof paths]: paths[P] extends Record<Lowercase<M>, object> ? P : never }[keyof paths]
   : never;
 
+/** A request to an endpoint that exists. The default method is GET. */
+export type Request = RequestOptions &
+  ({ [M in Method]: { method: M; path: Path<M> } }[Method] | { method?: "GET"; path: Path<"GET"> });
+
+interface RequestOptions {
+  /** What `path` is relative to. Defaults to admin/v2/. */
+  base?: string;
+  query?: object;
+  body?: unknown;
+  /** JSON to send as written, instead of `body`. */
+  bodyText?: string;
+  headers?: Record<string, string>;
+  timeoutMs?: number;
+}
+
 type Endpoint<P, M extends Method> = P extends keyof paths ? paths[P][Lowercase<M>] : never;
 
 /** The JSON body of an endpoint's successful response, or null if it has none. */

@@ -2,11 +2,16 @@
 
 import { codeBlock, facts, format, h, openDialog, pill } from "../kit/index.js";
 
+/** @param {Api.AuditEvent} event */
 export const outcomePill = ({ outcome }) => pill(outcome, outcome === "done" ? "success" : "danger");
 
-/** Users can often choose their name at the provider, so the role stays visible. */
+/**
+ * Users can often choose their name at the provider, so the role stays visible.
+ * @param {Api.AuditEvent} event
+ */
 export const actorLabel = ({ actor, actorName }) => (actorName ? `${actorName} (${actor})` : actor);
 
+/** @param {Api.AuditEvent} event */
 export function openDetails(event) {
   const state = (title, value) =>
     value !== null &&

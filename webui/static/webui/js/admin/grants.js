@@ -33,6 +33,7 @@ export const actionPills = (actions = []) =>
     actions.map((action) => pill(action, action === "admin" ? "warning" : "accent")),
   );
 
+/** @param {Api.RoleGrant} grant */
 export const grantButtons = (grant) => [
   button("Edit", { permission: "admin", scope: grant.scope, onclick: () => openGrant(grant) }),
   " ",
@@ -93,6 +94,7 @@ export function openGrant({ role, scope, actions = [] } = {}) {
   dialog.querySelector("input:not([readonly])").focus();
 }
 
+/** @returns {Api.Request} */
 function grantRequest({ role, scope, actions }) {
   const path = scopePath(scope, "permissions", role);
   return actions.length > 0 ? { method: "POST", path, body: actions } : { method: "DELETE", path };
@@ -104,6 +106,7 @@ async function readDirectGrants(scope) {
   return new Map(Object.entries(await api.get(scopePath(scope, "permissions"), query)));
 }
 
+/** @param {Api.RoleGrant} grant */
 async function saveGrant({ role, scope, actions }, shown) {
   const latest = (await readDirectGrants(scope)).get(role) ?? [];
   if (shown.length === 0 && latest.some((action) => !actions.includes(action)))
@@ -119,6 +122,7 @@ function parseActions(actions) {
   return actions;
 }
 
+/** @param {Api.RoleGrant} grant */
 function openRevoke({ role, scope }) {
   actionDialog({
     title: "Revoke grant",

@@ -57,6 +57,7 @@ export function showLimits(scope) {
   });
 }
 
+/** @param {Api.LimitUse} status */
 function limitCell(scope, name, status) {
   const [label, formatAmount] = LIMITS[name];
   return h(
@@ -78,6 +79,7 @@ function limitCell(scope, name, status) {
   );
 }
 
+/** @param {string} scope @param {string} name @param {Api.LimitUse} use */
 function openEditor(scope, name, { limit, isDefault }) {
   const [label, , help] = LIMITS[name];
   const unit = name.includes("Bytes") ? SIZE : COUNT;

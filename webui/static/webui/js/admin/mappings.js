@@ -21,6 +21,7 @@ export function showMappings(element) {
     label: "Role mappings",
     key: ({ kind, name }) => `${kind}/${name}`,
     dependsOn: ["search"],
+    /** @type {import("../kit/table.js").Column<Api.RoleMapping>[]} */
     columns: [
       { label: "Name", cell: ({ name }) => h("b", {}, name) },
       { label: "Kind", cell: ({ kind }) => KINDS[kind] },
@@ -45,6 +46,7 @@ export function showMappings(element) {
   });
 }
 
+/** @param {Api.RoleMapping} mapping */
 function mappingMenu(mapping) {
   const permission = "superuser";
   return menu("Manage", [
@@ -59,6 +61,7 @@ function mappingMenu(mapping) {
   ]);
 }
 
+/** @param {Api.RoleMapping} [mapping] */
 export function openSetMapping(mapping) {
   const nameFields = [
     { name: "kind", label: "Kind", type: "select", options: KINDS, value: "group" },
@@ -88,6 +91,7 @@ export function openSetMapping(mapping) {
   });
 }
 
+/** @param {Api.RoleMapping} mapping */
 function openRemoveMapping({ kind, name, role }) {
   actionDialog({
     title: "Remove mapping",

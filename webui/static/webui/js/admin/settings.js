@@ -155,7 +155,7 @@ export function showSettings(scope) {
       render(byId("quota-settings"), quotas.map(row));
       render(byId("threshold-settings"), THRESHOLDS.map(row));
       render(byId("storage-settings"), backendRow(scope, responses.storagePolicy));
-      showUsage(scope, responses.quota);
+      showUsage(responses.quota);
     },
   });
 }
@@ -180,20 +180,20 @@ export async function copySettings(source, target) {
  */
 function readSetting({ name, resource, choices }, response) {
   if (resource === "thresholds") {
-    const { thresholds, effective, inherited } = response;
+    const { thresholds, effective, inherited } = /** @type {Api.ThresholdSettings} */ (response);
     return { own: thresholds[name] ?? null, value: effective[name], isDefault: !(name in inherited) };
   }
-  if (resource !== "quota")
-    return {
-      own: response[name],
-      value: response.effective.value,
-      isDefault: response.effective.source === "default",
-    };
+  if (resource !== "quota") {
+    const { effective } = /** @type {Api.RetentionSetting|Api.SessionGraceSetting} */ (response);
+    return { own: response[name], value: effective.value, isDefault: effective.source === "default" };
+  }
+  const { quota, effective = quota } = /** @type {Api.QuotaStatus} */ (response);
   const defaultValue = choices ? Object.keys(choices)[0] : UNLIMITED;
-  const value = (response.effective ?? response.quota)[name] ?? defaultValue;
-  return { own: response.quota[name] ?? null, value, isDefault: value === defaultValue };
+  const value = effective[name] ?? defaultValue;
+  return { own: quota[name] ?? null, value, isDefault: value === defaultValue };
 }
 
+/** @param {string} scope @param {Api.StoragePolicy} policy */
 function backendRow(scope, { backend, source, pulsarConfigured, postgresBytes, pulsarBytes }) {
   const help =
     pulsarConfigured || pulsarBytes > 0
@@ -264,6 +264,7 @@ function openEditor(scope, setting, { own, value }) {
 /**
  * @param {string} scope @param {{name: string, resource: string, disabled?: any}} setting
  * @param {any} value
+ * @returns {Api.Request}
  */
 function toRequest(scope, { name, resource, disabled }, value) {
   const path = scopePath(scope, /** @type {Resource} */ (resource));

@@ -1,7 +1,7 @@
 /** Dialogs that create, change and delete tenants and namespaces. */
 
 import { actionDialog, api, mergeItems, pageUrl, parseName } from "../kit/index.js";
-import { scopePath, scopeUrl } from "./scopes.js";
+import { scopeUrl } from "./scopes.js";
 
 const ADMIN_ROLES_FIELD = {
   name: "adminRoles",
@@ -34,14 +34,15 @@ export function openCreateTenant() {
       },
       ADMIN_ROLES_FIELD,
     ],
-    request: ({ tenant, adminRoles }) => ({ method: "PUT", path: scopePath(tenant), body: { adminRoles } }),
+    request: ({ tenant, adminRoles }) => ({ method: "PUT", path: api.path("tenants", tenant), body: { adminRoles } }),
     cli: ({ tenant, adminRoles }) => ["tenants", "create", tenant, ...roleOptions(adminRoles)],
     onSuccess: (_, { tenant }) => location.assign(scopeUrl(tenant)),
   });
 }
 
 export function openAdminRoles(tenant, roles) {
-  const request = (body) => ({ method: "POST", path: scopePath(tenant), body });
+  /** @returns {Api.Request} */
+  const request = (body) => ({ method: "POST", path: api.path("tenants", tenant), body });
   actionDialog({
     title: `Edit tenant ${tenant}`,
     submitLabel: "Save",
@@ -66,7 +67,7 @@ export function openDeleteTenant(tenant) {
     title: "Delete tenant",
     description: `This deletes ${tenant} and its grants. Delete its namespaces first: you cannot force the deletion of a whole tenant.`,
     confirmText: tenant,
-    request: () => ({ method: "DELETE", path: scopePath(tenant) }),
+    request: () => ({ method: "DELETE", path: api.path("tenants", tenant) }),
     cli: () => ["tenants", "delete", tenant],
     onSuccess: () => location.assign(pageUrl("tenants")),
   });
@@ -106,7 +107,7 @@ export function openDeleteNamespace(namespace) {
       },
     ],
     confirmText: namespace,
-    request: ({ force }) => ({ method: "DELETE", path: scopePath(namespace), query: { force } }),
+    request: ({ force }) => ({ method: "DELETE", path: api.path("namespaces", namespace), query: { force } }),
     cli: ({ force }) => ["namespaces", "delete", namespace, ...(force ? ["--force"] : [])],
     onSuccess: () => location.assign(scopeUrl(namespace.split("/")[0])),
   });

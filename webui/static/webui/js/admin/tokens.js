@@ -20,12 +20,14 @@ import {
 import { ROLE_FIELD } from "./grants.js";
 import { DURATION } from "./units.js";
 
+/** @param {Api.TokenInfo} token */
 const hasExpired = (token) => token.expiresAtMs !== null && token.expiresAtMs <= Date.now();
 
 export function showTokens(element) {
   remoteTable(element, {
     label: "Tokens",
     key: (token) => token.id,
+    /** @type {import("../kit/table.js").Column<Api.TokenInfo>[]} */
     columns: [
       {
         label: "Role",
@@ -64,11 +66,13 @@ export const KEEP_ISSUED_FIELD = {
   help: "Otherwise they are revoked too, and the applications that use them stop.",
 };
 
+/** @param {Api.TokenInfo} info */
 function origin({ createdBy, issuer, issuerMappings = [] }) {
   const sources = [issuer, ...issuerMappings].filter(Boolean).join(", ");
   return h("div", {}, createdBy, sources && h("div", { class: "muted" }, `Origin: ${sources}`));
 }
 
+/** @param {Api.TokenInfo} token */
 function statusPill(token) {
   if (token.revokedAtMs) return pill("Revoked", "danger");
   return hasExpired(token) ? pill("Expired") : pill("Active", "success");
@@ -99,6 +103,7 @@ export function openCreateToken() {
   });
 }
 
+/** @param {Api.IssuedToken} token */
 function showSecret({ token, role, expiresAtMs }) {
   const dialog = openDialog({
     title: "Token created",
@@ -126,6 +131,7 @@ function showSecret({ token, role, expiresAtMs }) {
   });
 }
 
+/** @param {Api.TokenInfo} row */
 function openRevoke({ id, role }) {
   actionDialog({
     title: "Revoke token",

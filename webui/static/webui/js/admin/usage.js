@@ -1,7 +1,6 @@
 /** The usage of a topic or namespace, compared with its quotas. */
 
 import { banner, byId, facts, format, h, meter, render, topicUrl } from "../kit/index.js";
-import { scopeLevel } from "./scopes.js";
 
 const WARNING_RATIO = 0.8;
 const MAX_TOPICS = 5;
@@ -27,18 +26,22 @@ export function usageMeter(amount, limit, formatAmount = format.bytes) {
   );
 }
 
-/** Show the response of a scope's quota endpoint. */
-export function showUsage(scope, status) {
+/**
+ * Show the response of a scope's quota endpoint.
+ * @param {Api.QuotaStatus|Api.NamespaceQuotaStatus} status
+ */
+export function showUsage(status) {
   const text = status.blockedBy.map((limit) => BLOCK_REASONS[limit]).join(" ");
   render(
     byId("blocked"),
     text && banner({ tone: "danger", title: "The server is rejecting producers.", text }),
   );
-  render(byId("usage"), scopeLevel(scope) === "topic" ? topicUsage(status) : namespaceUsage(status));
+  render(byId("usage"), "effective" in status ? topicUsage(status) : namespaceUsage(status));
 }
 
 const section = (title, content) => h("div", { class: "stack" }, h("h3", { class: "muted" }, title), content);
 
+/** @param {Api.QuotaStatus} status */
 function topicUsage({ usage, effective }) {
   return [
     section("Storage", usageMeter(usage.storageBytes, effective.storageBytes)),
@@ -55,6 +58,7 @@ function topicUsage({ usage, effective }) {
   ];
 }
 
+/** @param {Api.NamespaceQuotaStatus} status */
 function namespaceUsage({ usage, quota }) {
   const largest = Object.entries(usage.largestTopics).slice(0, MAX_TOPICS);
   const row = ([name, sizeBytes]) =>

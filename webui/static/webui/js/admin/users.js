@@ -36,6 +36,7 @@ const SUPERUSER_FIELD = {
   help: "Has all permissions and manages tenants, users and tokens.",
 };
 
+/** @returns {Api.Request} */
 const userRequest = (method, username, body) => ({ method, path: api.path("users", username), body });
 
 /** Send the real password, but keep it out of the displayed curl command. */
@@ -49,6 +50,7 @@ export function showUsers(element) {
     label: "Users",
     key: (user) => user.username,
     dependsOn: ["search"],
+    /** @type {import("../kit/table.js").Column<Api.User>[]} */
     columns: [
       {
         label: "User",
@@ -81,6 +83,7 @@ export function showUsers(element) {
 
 const abbreviate = (names) => names.slice(0, SHOWN_NAMES).join(", ") + (names[SHOWN_NAMES] ? ", …" : "");
 
+/** @param {Api.User} user */
 function accessCell({ superuser, role, groups, mappedRoles }) {
   const mapped = (label, names) =>
     names.length > 0 &&
@@ -98,6 +101,7 @@ function accessCell({ superuser, role, groups, mappedRoles }) {
   ];
 }
 
+/** @param {Api.User} user */
 function userMenu(user) {
   const permission = "superuser";
   const disabledReason =
@@ -145,6 +149,7 @@ export function openAddUser() {
   });
 }
 
+/** @param {Api.User} user */
 function openSetPassword({ username }) {
   actionDialog({
     title: "Set password",
@@ -156,6 +161,7 @@ function openSetPassword({ username }) {
   });
 }
 
+/** @param {Api.User} user */
 function openChangeStatus(user) {
   actionDialog({
     title: `Status of ${user.username}`,
@@ -187,6 +193,7 @@ function openChangeStatus(user) {
   });
 }
 
+/** @param {Api.User} user */
 function openDeleteUser({ username, role }) {
   actionDialog({
     title: "Delete user",

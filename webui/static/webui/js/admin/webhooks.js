@@ -28,8 +28,12 @@ export const KINDS = {
   service: "Services",
 };
 
-/** Edit a webhook, or add one if none is passed. */
+/**
+ * Edit a webhook, or add one if none is passed.
+ * @param {Api.Webhook} [webhook]
+ */
 export function openWebhook(webhook) {
+  /** @returns {Api.Request} */
   const request = ({ name, url, ...body }) => ({
     method: webhook ? "POST" : "PUT",
     path: api.path("webhooks", name),
@@ -100,6 +104,7 @@ export function openWebhook(webhook) {
   suggestScopes(dialog.querySelector("[name=scope]"));
 }
 
+/** @param {Api.WebhookSecret} row */
 function showSecret({ name, secret }) {
   const done = button("Done", { variant: "primary", onclick: () => dialog.close() });
   const dialog = openDialog({
@@ -115,6 +120,7 @@ function showSecret({ name, secret }) {
   });
 }
 
+/** @param {Api.Webhook} webhook */
 export function openRotateSecret({ name }) {
   actionDialog({
     title: "Replace secret",
@@ -126,12 +132,14 @@ export function openRotateSecret({ name }) {
   });
 }
 
+/** @returns {Api.Request} */
 export const muteRequest = (name, seconds) => ({
   method: "PUT",
   path: api.path("webhooks", name, "mute"),
   body: { seconds },
 });
 
+/** @param {Api.Webhook} webhook */
 export function openMute({ name }) {
   actionDialog({
     title: `Mute ${name}`,
@@ -153,6 +161,7 @@ export function openMute({ name }) {
   });
 }
 
+/** @param {Api.Webhook} webhook */
 export function openDeleteWebhook({ name }) {
   actionDialog({
     title: "Delete webhook",

@@ -141,6 +141,7 @@ async function raiseLimit(topic) {
 
 async function changePolicy(topic, action, fixedValues = {}) {
   const path = api.path("scalable", topic, "autoScalePolicy");
+  /** @returns {Api.Request} */
   const request = (override, values) => ({
     method: "POST",
     path,

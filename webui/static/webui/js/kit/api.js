@@ -1,16 +1,4 @@
-/**
- * The REST client.
- *
- * @typedef {object} Request
- * @property {string} path Relative to `base`.
- * @property {string} [base] Defaults to admin/v2/.
- * @property {string} [method]
- * @property {object} [query]
- * @property {any} [body]
- * @property {string} [bodyText] JSON to send as written, instead of `body`.
- * @property {Record<string, string>} [headers]
- * @property {number} [timeoutMs]
- */
+/** The REST client. See `webui/api.d.ts` for its types. */
 
 import { config } from "./session.js";
 import { encodeName, rootUrl } from "./url.js";
@@ -64,8 +52,8 @@ export const get = (path, query) => send({ path, query });
 
 /**
  * Send a request and return its JSON body, or null if it has none. Throws ApiError.
- * @type {<P extends string, M extends string = "GET">(request: Request & {path: P, method?: M}) =>
- *   Promise<M extends Api.Method ? Api.Response<P, M> : any>}
+ * @type {<P extends string, M extends string = "GET">(request: Api.Request & {path: P, method?: M}) =>
+ *   Promise<Api.Method extends M ? any : Api.Response<P, M & Api.Method>>}
  */
 export const send = async (request) => (await exchange(request)).body;
 
@@ -76,7 +64,7 @@ let sessionChange = Promise.resolve();
 /**
  * Like `send`, for a request that replaces the session. No other request overlaps it, because one that
  * arrived with the old cookie would lead to the login page.
- * @param {Request} request
+ * @param {Api.Request} request
  */
 export async function sendAlone(request) {
   const result = Promise.allSettled([sessionChange, ...inFlight]).then(() => transmit(request));
@@ -86,7 +74,7 @@ export async function sendAlone(request) {
 
 /**
  * Like `send`, but return `{status, headers, body, text}`. An expired session redirects to the login page.
- * @param {Request} request
+ * @param {Api.Request} request
  */
 export function exchange(request) {
   const result = sessionChange.then(() => transmit(request));
@@ -94,7 +82,7 @@ export function exchange(request) {
   return result.finally(() => inFlight.delete(result));
 }
 
-/** @param {Request} request */
+/** @param {Api.Request} request */
 async function transmit({
   method = "GET",
   base,
@@ -159,7 +147,7 @@ export const cliCommand = (args) =>
     .map((arg) => (arg?.stdin ? `<<< ${shellQuote(arg.stdin)}` : shellQuote(arg)))
     .join(" ");
 
-/** Return the curl command that sends a request. @param {Request} request */
+/** Return the curl command that sends a request. @param {Api.Request} request */
 export function curlCommand({
   method = "GET",
   base,

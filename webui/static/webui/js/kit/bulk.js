@@ -8,7 +8,7 @@
  * @property {string} icon
  * @property {string} description
  * @property {import("./session.js").Permission} permission
- * @property {(row: any, values: any) => import("./api.js").Request} request
+ * @property {(row: any, values: any) => Api.Request} request
  * @property {(row: any, values: any) => Promise<any>} [send] Replaces sending `request`.
  * @property {import("./fields.js").Field[]} [fields]
  * @property {(row: any) => string|false|null} [skipReason] Says why the action must leave a row out.

@@ -3,7 +3,7 @@
  *
  * @typedef {object} Action
  * @property {string} [submitLabel] Defaults to the title in a dialog.
- * @property {(values: object) => import("./api.js").Request} request Also shown as a curl command.
+ * @property {(values: object) => Api.Request} request Also shown as a curl command.
  * @property {(values: object) => (string|number)[]} [cli] The arguments of the equivalent CLI command.
  * @property {any} [description] Text or nodes above the fields.
  * @property {import("./fields.js").Field[]} [fields]

@@ -1,29 +1,33 @@
+/** Paged, sortable tables that keep their state in the URL. */
+
 /**
- * Paged, sortable tables that keep their state in the URL.
- *
+ * @template [Row=any]
  * @typedef {object} Column
  * @property {string} label
- * @property {(row: any) => any} cell Returns text or nodes.
+ * @property {(row: Row) => any} cell Returns text or nodes.
  * @property {string} [sort] The sort key. Without it, the column is not sortable.
- * @property {(row: any) => any} [value] The value that `localTable` sorts by. Defaults to `row[sort]`.
+ * @property {(row: Row) => any} [value] The value that `localTable` sorts by. Defaults to `row[sort]`.
  * @property {boolean} [numeric] Aligns right and sorts in descending order first.
- * @property {(row: any) => string} [fullText] Truncates the cell to the room that the other columns leave,
+ * @property {(row: Row) => string} [fullText] Truncates the cell to the room that the other columns leave,
  *   with this text as its tooltip.
  * @property {number} [priority] 2 hides the column on small laptops and phones, and 1 only on phones.
- * @property {(row: any) => string} [phoneNote] Text below the cell on phones, in place of hidden columns.
- *
- * @typedef {{limit: number, offset: number, sort?: string, descending?: boolean}} TableQuery
- *
+ * @property {(row: Row) => string} [phoneNote] Text below the cell on phones, in place of hidden columns.
+ */
+
+/** @typedef {{limit: number, offset: number, sort?: string, descending?: boolean}} TableQuery */
+
+/**
+ * @template [Row=any]
  * @typedef {object} TableOptions
  * @property {string} label The accessible name.
- * @property {Column[]} columns
- * @property {(row: any) => string|number} key Identifies a row across refreshes.
+ * @property {Column<Row>[]} columns
+ * @property {(row: Row) => string|number} key Identifies a row across refreshes.
  * @property {() => Node} empty Returns the empty state.
  * @property {string} [sort] The default sort key. A leading "-" means descending.
  * @property {number} [pageSize]
  * @property {boolean} [paged] False hides the pager.
  * @property {import("./bulk.js").Bulk} [bulk] Lets the user select rows and act on all of them.
- * @property {{filename: string, fields: Record<string, (row: any) => any>}} [csv] Lets the user save all
+ * @property {{filename: string, fields: Record<string, (row: Row) => any>}} [csv] Lets the user save all
  *   matching rows. See `toCsv`.
  * @property {Element} [tools] Receives the buttons that select and export all matching rows.
  * @property {string[]} [dependsOn] URL parameters that filter the rows. A change returns to the first page.
@@ -47,8 +51,10 @@ const collator = new Intl.Collator("en", { numeric: true });
  * Show rows that the server pages and sorts, and keep them up to date. Returns the `poll` handle.
  * `load({limit, offset, sort, descending})` returns `{rows, nextOffset?, total?, totalExact?}`.
  * `onShow` receives that result just before the table shows it.
+ * @template {{rows: any[]}} Page
  * @param {Element} element
- * @param {TableOptions & {load: Function, onShow?: Function, intervalMs?: number}} options
+ * @param {TableOptions<Page["rows"][number]> & {load: (query: TableQuery) => Promise<Page>,
+ *   onShow?: (page: Page) => void, intervalMs?: number}} options
  */
 export function remoteTable(element, { load, onShow, intervalMs = 10_000, ...options }) {
   const table = createTable(element, options, { reload: () => polling.refresh(), load });

@@ -40,6 +40,7 @@ function describeLosses(losses) {
 }
 
 export function openSkipLost(topic, onSkipped) {
+  /** @type {Api.Request} */
   const request = { method: "POST", path: api.path("scalable", topic, "skipLostBatches") };
   const progress = h("p", { role: "status" });
   const showProgress = (losses) =>

@@ -6,6 +6,7 @@ import { indentJson, requireJson } from "./json_text.js";
 import { findOrigin, originFields, selectedRequest } from "./redrive.js";
 import { editable, isBinary } from "./values.js";
 
+/** @returns {Api.Request} */
 const publishRequest = (body) => ({ method: "POST", path: topic.path("messages"), body });
 
 function reportStored({ messageIds: [{ segmentId, offset }] }) {
@@ -83,6 +84,7 @@ export function openResend(message, onSent) {
   const type = value === null ? "null" : isBytes ? "binary" : isJson ? "json" : "text";
 
   /** Send only what has changed. The key's field drops line breaks, and cannot tell an empty key from none. */
+  /** @returns {Api.Request} */
   function request(values) {
     const { key, properties, ...content } = toMessage(values);
     const keepsKey = (key ?? "") === (message.key ?? "").replace(/[\r\n]/g, "");

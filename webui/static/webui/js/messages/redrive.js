@@ -102,7 +102,11 @@ const route = ({ target = topic.name, subscription, deadLetterTopic = topic.name
   deadLetterTopic,
 });
 
-/** @param {object} values @param {"redrive"|"redriveByReason"|"redriveSelected"} action @param {{query?: object, body?: object}} parts */
+/**
+ * @param {object} values @param {"redrive"|"redriveByReason"|"redriveSelected"} action
+ * @param {{query?: object, body?: object}} parts
+ * @returns {Api.Request}
+ */
 function request(values, action, { query, body }) {
   const { target, subscription, deadLetterTopic } = route(values);
   const path = api.subscriptionPath(target, subscription, action);

@@ -59,6 +59,7 @@ function showGrants(element) {
     label: "Grants",
     key: ({ role, scope }) => `${role}/${scope}`,
     dependsOn: ["search"],
+    /** @type {import("../kit/table.js").Column<Api.RoleGrant>[]} */
     columns: [
       { label: "Role", cell: ({ role }) => h("b", {}, role) },
       { label: "Scope", cell: ({ scope }) => h("a", { href: scopeUrl(scope) }, scope) },

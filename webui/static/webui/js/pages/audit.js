@@ -41,6 +41,7 @@ const filterColumn = (label, name, content = (event) => event[name]) => ({
     ),
 });
 
+/** @type {import("../kit/table.js").Column<Api.AuditEvent>[]} */
 const columns = [
   { label: "Time", cell: (event) => h("span", { class: "muted nowrap" }, format.dateTime(event.atMs)) },
   filterColumn("Actor", "actor", actorLabel),

@@ -9,6 +9,7 @@ import { isReserved } from "../stats/subscriptions.js";
 const fullName = ({ namespace, name }) => `${namespace}/${name}`;
 const topicPath = (topic, ...parts) => api.path("scalable", fullName(topic), ...parts);
 const subscriptionPath = ({ topic, name }, ...parts) => api.subscriptionPath(topic, name, ...parts);
+/** @returns {Api.Request} */
 const clearRequest = (subscription) => ({ method: "POST", path: subscriptionPath(subscription, "skip-all") });
 const forceField = (label) => ({
   name: "force",
@@ -41,6 +42,7 @@ async function warnOfTopicPeers(topics) {
 }
 
 const cloneOf = (topic, { suffix }) => ({ ...topic, name: topic.name + suffix });
+/** @returns {Api.Request} */
 const cloneRequest = (topic, values) => ({
   method: "PUT",
   path: topicPath(cloneOf(topic, values)),
@@ -62,6 +64,7 @@ async function clone(topic, values) {
   }
 }
 
+/** @returns {Api.Request} */
 const propertiesRequest = (topic, { properties }) => ({
   method: "PUT",
   path: topicPath(topic, "properties"),

@@ -162,6 +162,6 @@ render(
 );
 const loading = poll({
   element: byId("reference"),
-  load: () => api.send({ base: "", path: "openapi.json" }),
+  load: () => api.send({ base: "", path: /** @type {any} */ ("openapi.json") }),
   show,
 });

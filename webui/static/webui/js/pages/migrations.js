@@ -30,19 +30,26 @@ const TYPES = { STREAM: "Stream", KEY_SHARED: "Key-shared stream", QUEUE: "Queue
 
 const note = (text) => h("p", { class: "muted small" }, text);
 const shortName = (name) => name.replace(/^(topic|persistent):\/\//, "");
+/** @param {Api.Migration} migration @param {string} field */
 const total = (migration, field) =>
   migration.partitions.reduce((sum, partition) => sum + partition[field], 0);
+/** @param {Api.Migration|Api.MigrationPreview} migration */
 const clients = ({ producers, consumers }) =>
   `${format.count(producers, "producer")}, ${format.count(consumers, "consumer")}`;
+/** @param {Api.Migration|Api.MigrationPreview} migration */
 const warnings = (migration) =>
   migration.warnings.map(({ message }) => banner({ tone: "warning", text: message }));
-/** @param {Api.Migration} migration @param {"cutOver"|"resume"|"cancel"} action @param {object} [body] */
+/**
+ * @param {Api.Migration} migration @param {"cutOver"|"resume"|"cancel"} action @param {object} [body]
+ * @returns {Api.Request}
+ */
 const post = ({ topic }, action, body) => ({
   method: "POST",
   path: api.path("scalable", shortName(topic), "migration", action),
   body,
 });
 
+/** @param {Api.Migration|Api.MigrationPreview} migration */
 function summary(migration) {
   return {
     "Active segments": format.number(migration.segments),
@@ -60,6 +67,7 @@ function parseTopic(text) {
 }
 
 function start() {
+  /** @returns {Api.Request} */
   const request = ({ topic, source, segments }) => ({
     method: "POST",
     path: api.path("scalable", topic, "migrate"),
@@ -94,6 +102,7 @@ function start() {
       },
     ],
     async preview(values) {
+      /** @type {Api.MigrationPreview} */
       const plan = await api.send({ ...request(values), query: { preview: true } });
       const size = {
         Partitions: format.number(plan.partitions),
@@ -113,6 +122,7 @@ function start() {
   });
 }
 
+/** @param {Api.Migration} migration */
 function cutOver(migration) {
   const subscriptions = Object.entries(migration.subscriptions);
   const types = (values) => subscriptions.map(([name], index) => [name, values[`type${index}`]]);
@@ -178,6 +188,7 @@ function cutOver(migration) {
   });
 }
 
+/** @param {Api.Migration} migration */
 function confirm(migration, action, options) {
   actionDialog({
     ...options,
@@ -186,6 +197,7 @@ function confirm(migration, action, options) {
   });
 }
 
+/** @param {Api.Migration} migration */
 function showDetails(migration) {
   const { error } = migration;
   const partitions = migration.partitions.map(({ partition, copiedMessages, remainingEntries }) => [
@@ -204,6 +216,7 @@ function showDetails(migration) {
   });
 }
 
+/** @param {Api.Migration} migration */
 function progress(migration) {
   if (migration.state === "CANCELLED") return "–";
   const [messages, verified, copied, remaining] = [
@@ -223,6 +236,7 @@ function progress(migration) {
   ];
 }
 
+/** @param {Api.Migration} migration */
 function status(migration) {
   const detail = migration.error?.reason ?? (!migration.endedAtMs && clients(migration));
   return [
@@ -231,6 +245,7 @@ function status(migration) {
   ];
 }
 
+/** @param {Api.Migration} migration */
 function actions(migration) {
   const { state, blocked, endedAtMs } = migration;
   const change = (label, onclick) => button(label, { permission: "superuser", onclick });
@@ -255,6 +270,7 @@ function actions(migration) {
   );
 }
 
+/** @param {Api.Migration} migration */
 function names({ topic, source, state }) {
   return [
     state === "COMPLETED"
@@ -272,6 +288,7 @@ remoteTable(byId("migrations"), {
   intervalMs: 2000,
   key: (migration) => `${migration.topic} ${migration.createdAtMs}`,
   load: (page) => api.get("scalable-migrations", page).then((body) => ({ ...body, rows: body.migrations })),
+  /** @type {import("../kit/table.js").Column<Api.Migration>[]} */
   columns: [
     { label: "Topic", cell: names },
     { label: "State", cell: status },

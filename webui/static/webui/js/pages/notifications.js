@@ -37,6 +37,7 @@ const EVENTS = {
   "webhook.test": "Test",
 };
 
+/** @type {Api.Webhook[]} */
 let webhooks = [];
 const findSelected = () => webhooks.find(({ name }) => name === params.get("webhook")) ?? webhooks[0];
 const change = (label, options) => button(label, { permission: "superuser", ...options });
@@ -55,6 +56,7 @@ async function send(name, request, message) {
   }
 }
 
+/** @param {Api.Webhook} webhook */
 function selectionLink({ name }) {
   function onclick(event) {
     if (event.ctrlKey || event.metaKey || event.shiftKey) return;
@@ -65,14 +67,17 @@ function selectionLink({ name }) {
   return h("a", { href, onclick, "aria-current": name === findSelected().name }, name);
 }
 
+/** @param {Api.Webhook} webhook */
 function status({ mutedUntilMs, lastError, delivered }) {
   if (mutedUntilMs) return withNote(pill("Muted", "warning"), `Until ${format.dateTime(mutedUntilMs)}`);
   if (lastError) return pill("Failing", "danger");
   return delivered > 0 ? pill("Working", "success") : pill("Nothing sent yet");
 }
 
+/** @param {Api.Webhook} webhook */
 function actions(webhook) {
   const { name } = webhook;
+  /** @type {Api.Request} */
   const test = { method: "POST", path: api.path("webhooks", name, "test") };
   return h(
     "div",
@@ -91,12 +96,14 @@ function actions(webhook) {
   );
 }
 
+/** @param {Api.Webhook} webhook */
 const describeKinds = ({ kinds }) => kinds.map((kind) => KINDS[kind]).join(", ") || "All";
 
 const table = localTable(byId("webhooks"), {
   label: "Webhooks",
   key: ({ name }) => name,
   pageSize: 10,
+  /** @type {import("../kit/table.js").Column<Api.Webhook>[]} */
   columns: [
     { label: "Name", fullText: ({ name }) => name, cell: selectionLink },
     { label: "Status", cell: status },
@@ -118,6 +125,7 @@ const table = localTable(byId("webhooks"), {
     }),
 });
 
+/** @param {Api.WebhookDelivery} delivery */
 function outcome({ state, attempts, error, nextAttemptAtMs }) {
   if (state === "delivered") return pill("Delivered", "success");
   if (state === "failed") return withNote(pill("Failed", "danger"), error);
@@ -126,6 +134,7 @@ function outcome({ state, attempts, error, nextAttemptAtMs }) {
   return withNote(pill("Retrying", "warning"), error + next);
 }
 
+/** @param {Api.Problem} problem */
 const describeProblem = (problem) => (problem ? `${problem.resource || "Cluster"}: ${problem.summary}` : "–");
 
 const deliveries = remoteTable(byId("deliveries"), {
@@ -139,6 +148,7 @@ const deliveries = remoteTable(byId("deliveries"), {
     const page = await api.get(api.path("webhooks", findSelected().name, "deliveries"), query);
     return { ...page, rows: page.deliveries };
   },
+  /** @type {import("../kit/table.js").Column<Api.WebhookDelivery>[]} */
   columns: [
     { label: "Event", cell: ({ type }) => EVENTS[type] },
     { label: "Outcome", cell: outcome },

@@ -33,6 +33,7 @@ const permission = "superuser";
 const clusterPath = (name) => api.path("scalable-attachments", name);
 const tenantPrefix = (name) => `pulsar.${name}.`;
 
+/** @param {Api.AttachedCluster} [cluster] */
 function settingsFields(cluster) {
   const optional = {
     parse: (text) => text.trim() || undefined,
@@ -107,6 +108,7 @@ function openAttach() {
   });
 }
 
+/** @param {Api.AttachedCluster} cluster */
 function openEdit(cluster) {
   actionDialog({
     title: `Edit ${cluster.name}`,
@@ -130,6 +132,7 @@ function openEdit(cluster) {
   });
 }
 
+/** @param {Api.AttachedCluster} cluster */
 function openDetach({ name }) {
   actionDialog({
     title: "Detach cluster",
@@ -172,6 +175,7 @@ function namespaceLinks({ name, mirrored }) {
   );
 }
 
+/** @param {Api.AttachedCluster} cluster */
 function problem({ name, state, error }) {
   const title = {
     STALE: `Cluster ${name} is stale.`,
@@ -191,6 +195,7 @@ const table = localTable(byId("clusters"), {
   label: "Attached clusters",
   sort: "name",
   key: ({ name }) => name,
+  /** @type {import("../kit/table.js").Column<Api.AttachedCluster & {mirrored: string[]}>[]} */
   columns: [
     { label: "Cluster", sort: "name", cell: ({ name }) => h("b", {}, name) },
     { label: "Admin URL", cell: ({ adminUrl }) => h("code", {}, adminUrl) },

@@ -35,6 +35,7 @@ const STATES = {
 const note = (...content) => h("p", { class: "muted small" }, content);
 const action = (label, icon, target, open) =>
   button(label, { icon, permission: "replicate", scope: target.scope, onclick: () => open(target) });
+/** @type {import("../kit/table.js").Column<Api.Peer|Api.ReplicationLink>[]} */
 const trafficColumns = [
   {
     label: "Rate",
@@ -49,11 +50,13 @@ const trafficColumns = [
   {
     label: "Quota used",
     numeric: true,
-    cell: (row) => format.percent(row.quotaRatio ?? row.backlogBytes / row.backlogQuotaBytes),
+    cell: (row) =>
+      format.percent("quotaRatio" in row ? row.quotaRatio : row.backlogBytes / row.backlogQuotaBytes),
   },
   { label: "Lag", numeric: true, cell: (row) => format.duration(row.lagSeconds * 1000) },
 ];
 
+/** @param {Api.Peer} peer */
 function peerState({ state, links, linksWithGaps }) {
   if (!state) return pill("No topics");
   const total = Object.values(links).reduce((sum, count) => sum + count);
@@ -66,7 +69,9 @@ function peerState({ state, links, linksWithGaps }) {
   ];
 }
 
+/** @param {Api.ReplicationLink} link */
 function linkState({ state, reason, gaps }) {
+  /** @param {Api.ReplicationGap} gap */
   const describe = ({ messages, detail, lastAtMs }) =>
     h(
       "p",
@@ -79,6 +84,7 @@ function linkState({ state, reason, gaps }) {
   return [pill(...STATES[state]), reason && note(reason), gaps.map(describe)];
 }
 
+/** @param {Api.Peer} peer */
 const peerMenu = (peer) =>
   menu("Manage", [
     button("Edit peer", { icon: "pencil", permission: "superuser", onclick: () => openSetPeer(peer) }),
@@ -90,6 +96,7 @@ const peerMenu = (peer) =>
     }),
   ]);
 
+/** @param {Api.ReplicationRule} rule */
 const ruleMenu = (rule) =>
   menu("Manage", [
     action("Edit rule", "pencil", rule, () => openEnable([rule.peer], rule)),
@@ -99,6 +106,7 @@ const ruleMenu = (rule) =>
     action("Remove rule", "trash-2", rule, openRemove),
   ]);
 
+/** @param {Api.ReplicationLink} link */
 const linkMenu = (link) =>
   menu("Manage", [
     link.state !== "paused" && action("Pause", "pause", link, openPause),
@@ -170,6 +178,7 @@ remoteTable(byId("rules"), {
   prefix: "rules-",
   pageSize: 10,
   load: loadList("rules"),
+  /** @type {import("../kit/table.js").Column<Api.ReplicationRule>[]} */
   columns: [
     {
       label: "Scope",
@@ -190,6 +199,7 @@ remoteTable(byId("links"), {
   key: (link) => `${link.peer} ${link.scope}`,
   intervalMs: INTERVAL_MS,
   load: loadList("links"),
+  /** @type {import("../kit/table.js").Column<Api.ReplicationLink & {scope: string}>[]} */
   columns: [
     { label: "Topic", cell: ({ scope }) => h("a", { href: topicUrl(scope) }, scope) },
     { label: "Peer", cell: (link) => link.peer },

@@ -35,7 +35,19 @@ const get = (path, query) => api.get(path, { namespace: config.namespace, ...que
 const selectDay = (day) => params.set({ day, range: null, offset: null });
 const createButton = mountJob(byId("job"));
 const showTopic = mountTopic();
-let shown, table, capacityTables;
+/**
+ * @typedef {object} Reports
+ * @property {string} today
+ * @property {Api.ReportSummary[]} reports
+ * @property {string} day The selected day.
+ * @property {Api.DailyReport} [report]
+ * @property {Api.TopicReport} [topic]
+ * @property {?Api.CapacityReport} [capacity]
+ */
+
+/** @type {Reports} */
+let shown;
+let table, capacityTables;
 
 async function load() {
   const [capacity, daily] = await Promise.all([findCapacityReport(), loadDay()]);
@@ -64,6 +76,7 @@ async function loadTopics(page) {
   return { rows, nextOffset, total: report.topicCount };
 }
 
+/** @param {Reports} latest */
 function missing({ day, today, report }) {
   if (report)
     return [
@@ -78,6 +91,7 @@ function missing({ day, today, report }) {
   });
 }
 
+/** @param {Reports} latest */
 function dayHeadline({ day, today, report }) {
   const heading = h("h2", {}, `Load on ${longDay(day)}`);
   if (!report) return heading;
@@ -94,6 +108,7 @@ function dayHeadline({ day, today, report }) {
   ];
 }
 
+/** @param {Reports} latest */
 function show(latest) {
   const isNewReport = latest.capacity?.createdAtMs !== shown?.capacity?.createdAtMs;
   shown = latest;
@@ -101,6 +116,7 @@ function show(latest) {
   showDay(latest);
 }
 
+/** @param {Reports} latest */
 function showCapacity({ capacity, today }, isNewReport) {
   byId("capacity").hidden = byId("sections").hidden = !capacity;
   byId("no-capacity").hidden = Boolean(capacity);
@@ -121,6 +137,7 @@ function showCapacity({ capacity, today }, isNewReport) {
   else if (isNewReport) for (const capacityTable of capacityTables) capacityTable.refresh();
 }
 
+/** @param {Reports} latest */
 function showDay(latest) {
   const { today, reports, day, report, topic, capacity } = latest;
   // Before the first job, one invitation to start it is enough.

@@ -2,7 +2,7 @@
 
 import { showPermissions } from "../admin/grants.js";
 import { showLimits } from "../admin/limits.js";
-import { scopePath, scopeUrl } from "../admin/scopes.js";
+import { scopeUrl } from "../admin/scopes.js";
 import { openAdminRoles, openCreateNamespace, openCreateTenant, openDeleteTenant } from "../admin/tenants.js";
 import { DURATION } from "../admin/units.js";
 import { usageMeter } from "../admin/usage.js";
@@ -47,9 +47,10 @@ async function loadTenants(query) {
  * grant.
  */
 async function loadNamespace(name) {
-  const read = (...parts) => api.get(scopePath(name, ...parts)).catch(() => null);
+  const readSettings = () => api.get(api.path("namespaces", name)).catch(() => null);
+  const readQuota = () => api.get(api.path("namespaces", name, "quota")).catch(() => null);
   const [settings, status] = can("lookup", name)
-    ? await Promise.all([read(), isAttached(name) ? null : read("quota")])
+    ? await Promise.all([readSettings(), isAttached(name) ? null : readQuota()])
     : [];
   return { name, settings, status };
 }
@@ -59,6 +60,7 @@ function tenantLink(tenant) {
   return h("a", { href, "aria-current": tenant === selected }, tenant);
 }
 
+/** @param {{name: string, settings: ?Api.Namespace, status: ?Api.NamespaceQuotaStatus}} row */
 function namespaceCell({ name, settings, status }) {
   return h(
     "div",
@@ -69,6 +71,7 @@ function namespaceCell({ name, settings, status }) {
   );
 }
 
+/** @param {Api.Namespace} namespace */
 function retentionText({ retentionSeconds }) {
   if (retentionSeconds === null) return "Default";
   return retentionSeconds < 0 ? "Forever" : DURATION.format(retentionSeconds);
@@ -81,6 +84,7 @@ function showNamespaces(tenant) {
     pageSize: 10,
     intervalMs: REFRESH_INTERVAL_MS,
     key: ({ name }) => name,
+    /** @type {import("../kit/table.js").Column<Awaited<ReturnType<typeof loadNamespace>>>[]} */
     columns: [
       { label: "Namespace", cell: namespaceCell },
       {
@@ -119,6 +123,7 @@ function showNamespaces(tenant) {
 
 function showAdminRoles(tenant) {
   const element = byId("admin-roles");
+  /** @param {Api.Tenant} tenant */
   const show = ({ adminRoles }) =>
     render(
       element,

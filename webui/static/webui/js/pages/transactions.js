@@ -32,6 +32,7 @@ const MAX_LINKS = 5;
 
 const selectedState = () => (Object.hasOwn(STATES, params.get("state")) ? params.get("state") : "OPEN");
 
+/** @param {Api.TransactionInfo} info */
 function identity({ transactionId, label, epoch }) {
   return [
     label && h("b", {}, epoch === null ? label : `${label}, epoch ${epoch}`),
@@ -39,7 +40,10 @@ function identity({ transactionId, label, epoch }) {
   ];
 }
 
-/** Uses the server's times only, because the browser's clock may be wrong. */
+/**
+ * Uses the server's times only, because the browser's clock may be wrong.
+ * @param {Api.TransactionInfo} info
+ */
 function status({ state, abortReason, startedAtMs, expiresAtMs, ageMs }) {
   if (state === "COMMITTED") return pill("Committed", "success");
   if (state === "ABORTED") return pill(...ABORT_REASONS[abortReason]);
@@ -58,10 +62,12 @@ function shortList(items) {
   ];
 }
 
+/** @param {Api.TransactionInfo} info */
 function topicLinks({ topics }) {
   return shortList(topics.map(({ topic }) => resourceName(topic, topicUrl(topic))));
 }
 
+/** @param {Api.TransactionInfo} info */
 function blockedLinks({ topics }) {
   return shortList(
     topics.flatMap(({ topic, blockedSubscriptions }) =>
@@ -76,6 +82,7 @@ function blockedLinks({ topics }) {
   );
 }
 
+/** @param {Api.TransactionInfo} info */
 function abortButton({ transactionId, owner, state }) {
   const onclick = () => openAbortTransaction({ transactionId, owner });
   const disabledReason = config.identity.readOnly && "The server is in read-only mode.";

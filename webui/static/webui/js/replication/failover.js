@@ -24,6 +24,7 @@ const STATUSES = {
 
 const note = (...content) => h("p", { class: "muted small" }, content);
 
+/** @param {Api.FailoverSource} source */
 function sourceBanner({ name, status, completeUpToMs, topics, readyTopics }) {
   const completeness =
     completeUpToMs === null
@@ -36,11 +37,13 @@ function sourceBanner({ name, status, completeUpToMs, topics, readyTopics }) {
   });
 }
 
+/** @param {Api.FailoverSource[]} sources */
 function verdicts(sources) {
   if (sources.length > 0) return sources.map(sourceBanner);
   return note("No installation replicates to this one. Open this page on the side that would take over.");
 }
 
+/** @param {Api.FailoverTopic & {scope: string}} topic */
 function topicCell({ scope, source, status, risks }) {
   const heading = h(
     "div",
@@ -49,12 +52,14 @@ function topicCell({ scope, source, status, risks }) {
     h("span", { class: "muted small" }, `from ${source}`),
     pill(STATUSES[status].label, STATUSES[status].tone),
   );
+  /** @param {Api.FailoverRisk} risk */
   const describe = (risk) =>
     h("div", {}, h("p", { class: "small" }, risk.note && h("b", {}, "Note: "), risk.summary), note(risk.fix));
 
   return h("div", { class: "stack", style: { "min-width": "16rem" } }, heading, risks.map(describe));
 }
 
+/** @param {Api.FailoverTopic} topic */
 function completenessCell({ completeUpToMs }) {
   if (completeUpToMs === null) return "Unknown";
   return [
@@ -63,12 +68,14 @@ function completenessCell({ completeUpToMs }) {
   ];
 }
 
+/** @param {Api.FailoverTopic & {scope: string}} topic */
 const replayCell = ({ scope, replays }) =>
   replays.map(({ subscription, fromMs }) => [
     h("a", { href: topicUrl(scope, "subscriptions", { subscription }) }, subscription),
     note(format.dateTime(fromMs)),
   ]);
 
+/** @param {Api.FailoverTopic & {scope: string}} row */
 function forgetButton(row) {
   const isSilent = row.risks.some((risk) => ["behind", "unknown"].includes(risk.cause));
   return (
@@ -76,6 +83,7 @@ function forgetButton(row) {
   );
 }
 
+/** @param {Api.FailoverTopic & {scope: string}} topic */
 function openForget({ scope, source, lineageId }) {
   const target = ({ wholeNamespace }) => (wholeNamespace ? scope.split("/", 2).join("/") : scope);
   actionDialog({

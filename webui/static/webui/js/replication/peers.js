@@ -8,7 +8,10 @@ const PEM_FILES = {
   clientKey: ["--client-key", "client.key"],
 };
 
-/** Merging the changes instead could send the user's token to an address that the user has not seen. */
+/**
+ * Merging the changes instead could send the user's token to an address that the user has not seen.
+ * @param {Partial<Api.Peer>} shown
+ */
 async function requireUnchanged(name, shown) {
   const latest = (await api.get("peers")).peers.find((peer) => peer.name === name);
   if (["url", "caCertificate", "clientCertificate"].some((field) => latest?.[field] !== shown[field]))
@@ -18,7 +21,9 @@ async function requireUnchanged(name, shown) {
     });
 }
 
+/** @param {Partial<Api.Peer>} [peer] */
 export function openSetPeer(peer = {}) {
+  /** @returns {Api.Request} */
   const request = ({ name, ...body }) => ({
     method: "PUT",
     path: api.path("peers", name),
@@ -86,6 +91,7 @@ export function openSetPeer(peer = {}) {
   });
 }
 
+/** @param {Api.Peer} peer */
 export function openDeletePeer({ name }) {
   actionDialog({
     title: "Delete peer",

@@ -4,7 +4,9 @@ import { parseScope, scopeLevel, scopePath } from "../admin/scopes.js";
 import { SIZE } from "../admin/units.js";
 import { actionDialog, api, config } from "../kit/index.js";
 
-const rulePath = ({ scope, peer }, ...parts) => scopePath(scope, "replication", "peers", peer, ...parts);
+/** @type {Api.ScopedPathBuilder<`${"namespaces"|"scalable"}/{}/replication/peers/{}`>} */
+const rulePath = (/** @type {any} */ { scope, peer }, /** @type {any[]} */ ...parts) =>
+  scopePath(scope, "replication", "peers", peer, ...parts);
 const command = (verb, { scope, peer }, ...options) => [
   "replication",
   verb,
@@ -31,8 +33,10 @@ async function findRule({ scope, peer }) {
   }
 }
 
+/** @param {Api.ReplicationRule} [rule] */
 export function openEnable(peerNames, rule) {
   const shownBytes = rule?.backlogQuotaBytes ?? 10 * 2 ** 30;
+  /** @returns {Api.Request} */
   const request = ({ scope, peer, ...body }) => ({
     method: "PUT",
     path: rulePath({ scope, peer }),
@@ -143,6 +147,7 @@ export function openAcknowledgeGaps(target) {
   });
 }
 
+/** @param {Api.ReplicationRule} rule */
 export function openRemove(rule) {
   actionDialog({
     title: "Remove rule",

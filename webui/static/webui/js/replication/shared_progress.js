@@ -4,6 +4,7 @@ import { api, banner } from "../kit/index.js";
 
 const MAX_NAMED_SUBSCRIPTIONS = 10;
 
+/** @param {Api.SubscriptionPeer} peer */
 const describePeer = ({ name, hasConsumers }) => (hasConsumers ? `${name}, where its consumers run` : name);
 
 /** Return a warning for a dialog's preview, or null if the subscription has no peers. */
@@ -17,7 +18,10 @@ export async function peerWarning(topic, subscription) {
   });
 }
 
-/** Like `peerWarning`, for several subscriptions, each with its `topic` and `name`. */
+/**
+ * Like `peerWarning`, for several subscriptions, each with its `topic` and `name`.
+ * @param {Pick<Api.SubscriptionSummary, "topic"|"name">[]} subscriptions
+ */
 export async function bulkPeerWarning(subscriptions) {
   const shared = [];
   for (const { topic, name } of subscriptions) {
@@ -53,7 +57,10 @@ export async function redrivePeerWarning(topic, subscription) {
   });
 }
 
-/** The action itself reports a refusal, so that one row of a bulk action does not hold up the others. */
+/**
+ * The action itself reports a refusal, so that one row of a bulk action does not hold up the others.
+ * @type {<P extends Api.Path<"GET">>(path: P) => Promise<Partial<Api.Response<P>>>}
+ */
 export async function readUnlessRefused(path) {
   try {
     return await api.get(path);

@@ -32,12 +32,16 @@ export function csvButton(label, file, query) {
   return button("CSV", { icon: "download", href, download: "", "aria-label": `Download ${label} as CSV` });
 }
 
-/** Put the topic's own name first, so that a narrow cell cuts off its namespace instead. */
+/**
+ * Put the topic's own name first, so that a narrow cell cuts off its namespace instead.
+ * @param {Api.OwnerUsage} usage
+ */
 export function topicCell({ topic, namespace }) {
   const name = topic.slice(namespace.length + 1);
   return [h("a", { href: topicUrl(topic) }, name), h("span", { class: "muted small" }, ` · ${namespace}`)];
 }
 
+/** @param {Api.CapacityReport} report */
 export const countCompleteDays = ({ recordedDays }) => recordedDays.filter((day) => day.complete).length;
 
 /** Return every day from `first` to `last`. A short history starts earlier, so that its bars stay narrow. */
@@ -48,6 +52,7 @@ export function chartDays(first, last) {
   return days;
 }
 
+/** @param {Api.CapacityReport} report */
 export function capacityHeadline(report, today) {
   const { day, createdAtMs, recordedDays, stale } = report;
   const jobsLink = can("superuser") && button("View jobs", { href: pageUrl("cluster", { view: "jobs" }) });

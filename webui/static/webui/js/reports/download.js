@@ -2,6 +2,7 @@
 
 import { api, button, config, download, menu, toast } from "../kit/index.js";
 
+/** @type {(keyof Api.TopicReport)[]} */
 const COLUMNS = [
   "messages",
   "minutes",

@@ -7,6 +7,7 @@ import { unreadableBanner } from "./unreadable.js";
 const KIND = "daily_report";
 const INTERVAL_MS = 2000;
 
+/** @param {Api.Job} job */
 function progress({ state, options, tasks }) {
   const running = tasks.total
     ? `Spark has finished ${tasks.done} of ${tasks.total} tasks planned so far.`
@@ -21,6 +22,7 @@ function progress({ state, options, tasks }) {
   });
 }
 
+/** @param {Api.Job} job */
 function outcome({ error, result }) {
   const actions = button("View jobs", { href: pageUrl("cluster", { view: "jobs" }) });
   if (error) return banner({ tone: "danger", title: "The last report failed", text: error, actions });
@@ -35,6 +37,7 @@ export function mountJob(element) {
   let followedId = null;
   let isRunning = false;
 
+  /** @param {Api.Job} job */
   function show(job) {
     const wasRunning = isRunning;
     isRunning = Boolean(job && !job.endedAtMs);

@@ -38,8 +38,10 @@ const KINDS = {
   storage: { label: "Topic quota", formatValue: format.bytes, peak: LARGEST },
 };
 
+/** @param {Api.ResourceOutlook} outlook */
 const outlookKey = ({ kind, owner }) => (owner ? `${kind}:${owner}` : kind);
 
+/** @param {Api.ResourceOutlook} outlook */
 function verdictText({ verdict, kind, daysLeft }) {
   return {
     reached: "Limit reached",
@@ -52,16 +54,19 @@ function verdictText({ verdict, kind, daysLeft }) {
   }[verdict];
 }
 
+/** @param {Api.ResourceOutlook} outlook */
 function verdictTone({ verdict, urgent }) {
   if (urgent) return "danger";
   return { runs_out: "warning", beyond_horizon: "success", no_clear_growth: "success" }[verdict];
 }
 
+/** @param {Api.ResourceOutlook} outlook */
 function verdictNote({ verdict, runsOutOn, provisional, completeDays }) {
   if (verdict === "not_enough_data") return `${completeDays} of ${DAYS_FOR_TREND} days`;
   return verdict === "runs_out" && `${shortDay(runsOutOn)}${provisional ? ", provisional" : ""}`;
 }
 
+/** @param {Api.ResourceOutlook} outlook */
 function useCell({ kind, used, limit }) {
   if (used === null) return h("span", { class: "muted" }, "Unknown");
   const { formatValue } = KINDS[kind];
@@ -77,11 +82,13 @@ function useCell({ kind, used, limit }) {
   );
 }
 
+/** @param {Api.ResourceOutlook} outlook */
 function growthCell({ kind, weeklyGrowth }) {
   if (weeklyGrowth === null) return "–";
   return `${weeklyGrowth > 0 ? "+" : ""}${KINDS[kind].formatValue(weeklyGrowth)}`;
 }
 
+/** @param {Api.ResourceOutlook & {isCharted?: boolean}} outlook */
 function nameCell(outlook) {
   function onclick() {
     params.set({ resource: outlookKey(outlook) });
@@ -97,6 +104,7 @@ function nameCell(outlook) {
   ];
 }
 
+/** @type {import("../kit/table.js").Column<Api.ResourceOutlook>[]} */
 const COLUMNS = [
   { label: "Resource", fullText: ({ owner, kind }) => owner ?? KINDS[kind].label, cell: nameCell },
   { label: "In use", cell: useCell },
@@ -111,11 +119,15 @@ const COLUMNS = [
   },
 ];
 
-/** Return the use in `days` days, on a straight line that meets the limit on the predicted day. */
+/**
+ * Return the use in `days` days, on a straight line that meets the limit on the predicted day.
+ * @param {Api.ResourceOutlook} outlook
+ */
 function project({ used, limit, daysLeft, weeklyGrowth }, days) {
   return used + days * (daysLeft ? (limit - used) / daysLeft : weeklyGrowth / WEEK_DAYS);
 }
 
+/** @param {Api.ResourceOutlook} outlook */
 function drawChart(chart, outlook, reportDay) {
   const { kind, peaks, limit, verdict, daysLeft } = outlook;
   const futureDays =
@@ -145,6 +157,7 @@ function drawChart(chart, outlook, reportDay) {
   });
 }
 
+/** @param {Api.ResourceOutlook} outlook */
 function heading(outlook, reportDay) {
   const { kind, owner, used, limit, verdict, earliestDays, latestDays } = outlook;
   const { label, formatValue } = KINDS[kind];
@@ -166,6 +179,7 @@ function heading(outlook, reportDay) {
   ];
 }
 
+/** @param {Api.ResourceOutlook} outlook */
 function explanation(outlook, reportDay) {
   const { kind, used, peaks, fix, urgent, growingNamespaces, nodes, busiestNode, busiestNodeRatio } = outlook;
   const lastWeek = peaks.filter(({ day }) => day > addDays(reportDay, -WEEK_DAYS));

@@ -21,6 +21,7 @@ const REASONS = {
   time_limit: "Not checked, because the job's time for replays ran out",
 };
 
+/** @param {Api.Recommendation} recommendation */
 function action({ topic, cause, changes, key }, range) {
   if (key) return button("Trace the key", { href: topicUrl(topic, "messages", { view: "trace", key }) });
   if (cause === "hot_key")
@@ -33,6 +34,7 @@ function action({ topic, cause, changes, key }, range) {
     : button("Open the policy", { href });
 }
 
+/** @param {Api.Recommendation} recommendation */
 function comparison({ replayedMinutes, before, after }) {
   const heading = (text) => h("th", { scope: "col", class: "numeric" }, text);
   const row = (label, name, formatValue) =>
@@ -66,6 +68,7 @@ function comparison({ replayedMinutes, before, after }) {
   );
 }
 
+/** @param {Api.Recommendation} recommendation */
 function card(recommendation, range) {
   const { topic, cause, advice, finding, key, before } = recommendation;
   return h(
@@ -83,8 +86,12 @@ function card(recommendation, range) {
   );
 }
 
-/** List the topics without advice by reason. Each links to its policy, where the user can simulate changes. */
+/**
+ * List the topics without advice by reason. Each links to its policy, where the user can simulate changes.
+ * @param {Api.TopicWithoutAdvice[]} withoutAdvice
+ */
 function withoutAdviceLists(withoutAdvice, range) {
+  /** @param {Api.TopicWithoutAdvice} advice */
   const item = ({ topic }) =>
     h("li", {}, h("a", { href: topicUrl(topic, "autoscaling", { range }) }, shortName(topic)));
 
@@ -112,6 +119,7 @@ function basis(replayedMs) {
   );
 }
 
+/** @param {Api.DailyReport} report */
 export function recommendationCards({ recommendations, withoutAdvice = [], replayedFromMs, fromMs, toMs }) {
   if (typeof replayedFromMs !== "number")
     return h(

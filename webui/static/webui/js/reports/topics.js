@@ -45,6 +45,7 @@ function heatColor(load) {
   return `color-mix(in srgb, var(--heat-${lower}), var(--heat-${upper}) ${(position - lower) * 100}%)`;
 }
 
+/** @param {Api.TopicReport} report @param {Api.DailyReport} row */
 function heatStrip({ points }, { fromMs, toMs, stepMs }) {
   const viewBox = `0 0 ${(toMs - fromMs) / stepMs} 1`;
   return svg(
@@ -67,7 +68,10 @@ const measure = (label, sort, formatValue) => ({
   cell: (row) => formatValue(row[sort]),
 });
 
-/** Each row also has its `report`, and whether it `isCharted`. */
+/**
+ * Each row also has its `report`, and whether it `isCharted`.
+ * @type {import("../kit/table.js").Column<Api.TopicReport & {report: Api.DailyReport, isCharted: boolean}>[]}
+ */
 export const TOPIC_COLUMNS = [
   {
     label: "Topic",
@@ -82,6 +86,7 @@ export const TOPIC_COLUMNS = [
 
 const between = (low, high) => (low === high ? low : `${low} to ${high}`);
 
+/** @param {Api.TopicReport} report */
 function keyList({ topic, keys }) {
   const note = (text) => h("p", { class: "muted small" }, text);
   if (keys.length === 0)
@@ -96,6 +101,7 @@ function keyList({ topic, keys }) {
     return note(
       `No key stood out. None had more than about ${format.percent(Math.max(keys[0].shareAtMost, MIN_KEY_SHARE))} of the messages.`,
     );
+  /** @param {Api.ReportKey} key */
   const row = ({ key, shareAtLeast, shareAtMost }) =>
     h(
       "li",
@@ -118,6 +124,7 @@ function keyList({ topic, keys }) {
   ];
 }
 
+/** @param {Api.TopicReport} topic */
 function topicFacts(topic) {
   return [
     h("h2", {}, "This topic"),
@@ -149,6 +156,7 @@ export function mountTopic() {
     heightPx: 120,
     legend: false,
   });
+  /** @param {Api.TopicReport} topic @param {Api.DailyReport} report */
   return (topic, { fromMs, toMs, stepMs, createdAtMs }) => {
     const byTime = new Map(topic.points.map((point) => [point.atMs, point]));
     const times = Array.from(

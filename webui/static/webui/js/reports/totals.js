@@ -3,6 +3,7 @@
 import { format, kpi } from "../kit/index.js";
 import { formatMinutes } from "./days.js";
 
+/** @param {Api.DailyReport} report @param {Api.ReportSummary[]} reports */
 export function totalTiles(report, reports) {
   const { topicCount, overloadedTopicCount } = report;
   // A part of a day would look like a drop.

@@ -27,6 +27,7 @@ const measure = (label, sort, formatValue) => ({
   cell: (row) => formatValue(row.week[sort]),
 });
 
+/** @type {import("../kit/table.js").Column<Api.OwnerUsage & {quietDays: number}>[]} */
 const COLUMNS = [
   {
     label: "Topic",
@@ -40,7 +41,7 @@ const COLUMNS = [
   measure("Segment-hours", "segmentHours", format.compact),
 ];
 
-/** @param {() => any} getReport Returns the capacity report that the page shows. */
+/** @param {() => Api.CapacityReport} getReport Returns the capacity report that the page shows. */
 export function mountUnused(getReport) {
   async function load(page) {
     const report = getReport();

@@ -30,6 +30,7 @@ const GROUPINGS = { tenant: "Tenants", namespace: "Namespaces", topic: "Topics" 
 const RANKINGS = { size: "Largest", growth: "Growing most" };
 
 const chosen = (name, options) => (Object.hasOwn(options, params.get(name)) ? params.get(name) : null);
+/** @param {Api.OwnerUsage} usage */
 const ownerName = ({ tenant, namespace, topic }) => topic ?? namespace ?? tenant;
 
 /** Return the tenant or namespace that the user has opened, unless the page is about one namespace. */
@@ -56,12 +57,16 @@ function formatChange(change) {
   return percent === "0%" ? percent : `${change > 0 ? "+" : "−"}${percent}`;
 }
 
-/** Return a value for each of `days`. A day that was not recorded has none. */
+/**
+ * Return a value for each of `days`. A day that was not recorded has none.
+ * @param {Api.OwnerUsage|Api.CapacityReport} usage
+ */
 function dailyValues(usage, measure, days) {
   const byDay = new Map(usage.days.map((day) => [day.day, day[measure]]));
   return days.map((day) => byDay.get(day) ?? null);
 }
 
+/** @param {Awaited<ReturnType<typeof load>>["rows"][number]} row */
 function ownerCell(row) {
   const swatch = h("span", { class: "swatch", style: { color: `var(--${row.color})` } });
   if (row.isDeleted) return [swatch, row.label];
@@ -93,12 +98,16 @@ const COLUMNS = [
   ...Object.entries(MEASURES).map(measureColumn),
 ];
 
-/** Start at the first level that has more than one row. */
+/**
+ * Start at the first level that has more than one row.
+ * @param {Api.CapacityReport} report
+ */
 function defaultGrouping({ tenantCount, namespaceCount }) {
   if (tenantCount > 1) return "tenant";
   return namespaceCount > 1 ? "namespace" : "topic";
 }
 
+/** @param {import("../kit/table.js").TableQuery} page */
 async function load({ limit, offset, sort: measure, descending }) {
   const scope = openedScope();
   const selection = { search: params.get("find") };
@@ -128,6 +137,7 @@ async function load({ limit, offset, sort: measure, descending }) {
   return { rows, nextOffset, total, report, query };
 }
 
+/** @param {Api.CapacityReport} report */
 function measureTiles(report, sorted) {
   return Object.entries(MEASURES).map(([measure, { label, formatValue }]) => {
     const change = report.weeklyChange[measure];
@@ -150,6 +160,7 @@ function measureTiles(report, sorted) {
   });
 }
 
+/** @param {Api.CapacityReport} report */
 function describeWeek({ day, recordedDays, comparedDays }) {
   const first = addDays(day, 1 - WEEK_DAYS);
   const week = recordedDays.filter((recorded) => recorded.day >= first);
@@ -166,6 +177,7 @@ function describeWeek({ day, recordedDays, comparedDays }) {
   return notes.filter(Boolean).join(" · ");
 }
 
+/** @param {any} chart @param {Awaited<ReturnType<typeof load>>} data */
 function drawChart(chart, { rows, report, query: { sort: measure } }) {
   const days = chartDays(report.recordedDays[0]?.day ?? report.day, report.day);
   const series = rows
@@ -195,6 +207,7 @@ function drawChart(chart, { rows, report, query: { sort: measure } }) {
   );
 }
 
+/** @param {Awaited<ReturnType<typeof load>>} data */
 function controls({ report, query: { groupBy, rankBy } }) {
   const scope = openedScope();
   return [
@@ -224,6 +237,7 @@ function controls({ report, query: { groupBy, rankBy } }) {
 export function mountUsage() {
   const chart = dayChart(byId("usage-chart"), { label: "Usage by day", heightPx: 190, isStacked: true });
 
+  /** @param {Awaited<ReturnType<typeof load>>} page */
   function onShow(page) {
     const { report, query } = page;
     render(byId("usage-note"), describeWeek(report));

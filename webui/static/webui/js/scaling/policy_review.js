@@ -18,6 +18,7 @@ export function reviewPolicy({ name, path }, { saved, override, policy: proposed
     ...changedFields(current.policy, proposed.policy),
   ]);
   const inheritsAll = Object.keys(override).length === 0;
+  /** @type {Api.Request} */
   const request = inheritsAll ? { method: "DELETE", path } : { method: "POST", path, body: override };
   actionDialog({
     title: `Change the policy of ${name}`,

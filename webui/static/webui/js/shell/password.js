@@ -2,6 +2,7 @@
 
 import { actionDialog, api, openDialog } from "../kit/index.js";
 
+/** @returns {Api.Request} */
 const request = (body) => ({ method: "POST", path: "identity/password", body });
 
 export function openChangePassword() {

@@ -52,14 +52,14 @@ function pauseEnd({ end, untilMs }) {
   return end === "time" ? untilMs : Date.now() + Number(end) * MINUTE_MS;
 }
 
-/** @param {Api.SubscriptionSummary} subscription @returns {import("../kit/api.js").Request} */
+/** @param {Api.SubscriptionSummary} subscription @returns {Api.Request} */
 const pauseRequest = ({ topic, name }, values, preview = undefined) => ({
   method: "POST",
   path: api.subscriptionPath(topic, name, "pause"),
   query: { untilMs: pauseEnd(values), preview },
 });
 
-/** @param {Api.SubscriptionSummary} subscription @returns {import("../kit/api.js").Request} */
+/** @param {Api.SubscriptionSummary} subscription @returns {Api.Request} */
 const resumeRequest = ({ topic, name }) => ({
   method: "POST",
   path: api.subscriptionPath(topic, name, "resume"),

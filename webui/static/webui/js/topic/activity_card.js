@@ -9,6 +9,7 @@ const MAX_SHOWN = 4;
 const MAX_LOADED = 20;
 const DAY_MS = 86_400_000;
 
+/** @param {Api.Decision} decision @param {Api.Operation[]} operations */
 function row({ atMs, explanation }, operations) {
   const summary = describeDecision(explanation);
   const [operationId, ...others] = explanation.operationIds;
@@ -43,6 +44,7 @@ export function mountActivityCard(card) {
     element,
   );
 
+  /** @param {[Api.TopicDecisionPage, Api.OperationPage]} data */
   function show([{ decisions }, { operations }]) {
     // Several waits follow each action and would push the actions off the card.
     // The last outage stays, because it explains a gap between them.

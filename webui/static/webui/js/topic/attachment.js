@@ -10,6 +10,7 @@ const EFFECTS = {
   manage: "This server splits and merges the topic. Pulsar's autoscaler is off for it.",
 };
 
+/** @param {Api.Attachment} attachment */
 function describe({ cluster, remoteName, mode, managed, stale, polledAtMs, error }) {
   if (stale) {
     const age = polledAtMs ? `was last read ${format.relative(polledAtMs)}` : "has not been read yet";
@@ -27,6 +28,7 @@ function describe({ cluster, remoteName, mode, managed, stale, polledAtMs, error
   };
 }
 
+/** @param {Api.Attachment} attachment */
 function openMode({ topicMode }) {
   actionDialog({
     title: "Change mode",

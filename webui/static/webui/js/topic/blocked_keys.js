@@ -40,6 +40,7 @@ let table;
 const action = (label, onclick) => button(label, { permission: "consume", onclick });
 const detail = (content) => content && h("p", { class: "muted small nowrap" }, content);
 
+/** @param {string} name @param {Api.BlockedKey} key */
 function openRelease(name, { keyId, holder }) {
   actionDialog({
     title: "Release key",
@@ -56,6 +57,7 @@ function openRelease(name, { keyId, holder }) {
   });
 }
 
+/** @param {Api.BlockedKey & {name: string}} row */
 function actions(row) {
   const { name, state, keyId, message } = row;
   if (state === "held_after_drop") return action("Release…", () => openRelease(name, row));
@@ -67,6 +69,7 @@ function actions(row) {
   ];
 }
 
+/** @param {Api.BlockedKey} key */
 function keyCell({ key, keyId, message }) {
   const id = message && messageId(message);
   return [
@@ -75,6 +78,7 @@ function keyCell({ key, keyId, message }) {
   ];
 }
 
+/** @param {Api.BlockedKey} key */
 function stateCell({ state, holder, nextRetryAtMs }) {
   const [label, tone, title] = STATES[state];
   const waitMs = nextRetryAtMs - Date.now();
@@ -97,6 +101,7 @@ const createTable = () =>
     intervalMs: 5000,
     key: (row) => row.keyId,
     load,
+    /** @type {import("../kit/table.js").Column<Api.BlockedKey & {name: string}>[]} */
     columns: [
       { label: "Key", fullText: (row) => row.key, cell: keyCell },
       { label: "State", cell: stateCell },
@@ -113,6 +118,7 @@ const createTable = () =>
       emptyState({ title: can("read") ? "No blocked keys" : "Keys and errors need the read permission" }),
   });
 
+/** @param {Api.SubscriptionDetails} details */
 function describeWaits({ blockedLimitReached, acknowledgementWaits: waits }) {
   return [
     blockedLimitReached &&
@@ -134,7 +140,10 @@ function describeWaits({ blockedLimitReached, acknowledgementWaits: waits }) {
   ];
 }
 
-/** `stats` is the response of GET subscription. Without it, hide everything. */
+/**
+ * Without `stats`, hide everything.
+ * @param {Api.SubscriptionDetails} [stats]
+ */
 export function showBlockedKeys(name, stats) {
   const previous = subscription;
   subscription = stats?.blockedKeys > 0 ? name : null;

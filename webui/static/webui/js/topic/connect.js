@@ -54,6 +54,7 @@ render(
 const element = byId("producers");
 const table = localTable(element, {
   label: "Connected producers",
+  /** @type {import("../kit/table.js").Column<Api.ConnectedProducer>[]} */
   columns: [
     { label: "Name", sort: "producerName", cell: (producer) => producer.producerName },
     {

@@ -57,6 +57,7 @@ function showActions() {
   );
 }
 
+/** @param {import("./watch.js").TopicState} data */
 function statusPill({ active, detail }) {
   const policy = detail.policy?.policy;
   const { attachment } = detail;

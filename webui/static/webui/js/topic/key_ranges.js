@@ -30,14 +30,17 @@ const LEGEND = {
 };
 const CAUSES = { stuck_message: "Unacknowledged", hot_key: "Hot key" };
 
+/** @param {Api.KeyRangeStats} stats */
 const size = ({ hashes }) => hashes.end - hashes.start + 1;
 export const hashShare = (range) => size(range) / HASHES;
+/** @param {Api.KeyRangeStats} stats */
 const rangeKey = ({ segmentId, hashes }) => segmentId * HASHES + hashes.start;
 const isSealed = (id) => topic.state?.segments.get(id)?.state === "SEALED";
 const isSelected = ({ owner }) => owner !== null && owner === params.get("consumer");
 const largest = (ranges, field) => ranges.reduce((max, each) => Math.max(max, each[field] ?? 0), 0);
 const select = (consumer) => params.set({ consumer: consumer === params.get("consumer") ? null : consumer });
 
+/** @param {Api.KeyRangeStats} range */
 function describeHashes(range) {
   if (size(range) === HASHES) return "All";
   return size(range) === 1 ? `Only ${format.hash(range.hashes.start)}` : format.hashRange(range.hashes);
@@ -84,6 +87,7 @@ const table = localTable(byId("drain-state"), {
   empty: () => emptyState({ title: "No key ranges" }),
 });
 
+/** @param {Api.KeyRangeStats} range @param {Api.SubscriptionDetails} stats */
 function describeState(range, stats, details, job) {
   const { segmentId, hashes, owner, nextOwner, msgBacklog, waitsFor, ancestorCount, ancestorBacklog } = range;
   const pending = range.msgPending > 0 && `apart from ${format.count(range.msgPending, "pending message")}`;
@@ -218,7 +222,10 @@ function drawMap(ranges) {
   ];
 }
 
-/** `stats` is the response of GET subscription. `problem` and `job` are the subscription's, or null. */
+/**
+ * `problem` and `job` are the subscription's, or null.
+ * @param {Api.SubscriptionDetails} stats
+ */
 export function showKeyRanges(stats, problem, job) {
   const ranges = stats.keyRanges.map((each) => ({
     ...each,

@@ -54,6 +54,7 @@ function openProperties(current) {
         help: "Enter a JSON object with string values.",
       };
   const path = topic.path("properties");
+  /** @returns {Api.Request} */
   const request = (body) => ({ method: "PUT", path, body });
   actionDialog({
     title: "Edit properties",
@@ -86,6 +87,7 @@ function parseObject(text) {
   return JSON.parse(text);
 }
 
+/** @param {Api.StatsSummary} stats */
 function describeContents(stats) {
   return facts({
     Storage: `${format.bytes(stats.storageSize)} in ${format.count(stats.activeSegments, "active segment")}`,

@@ -18,6 +18,7 @@ import {
 import { cliPairs } from "../scaling/policy_fields.js";
 import { topic } from "./store.js";
 
+/** @type {Record<string, (run: Api.PolicyRun) => string>} */
 const MEASURES = {
   "Time above its split threshold": (run) => format.duration(run.overloadedMs),
   "Peak load of a segment": (run) => format.rate(Math.max(...run.busiestMsgRateIn)),
@@ -44,6 +45,7 @@ export function mountSimulation() {
     results.hidden = Boolean(content);
   }
 
+  /** @param {Api.Simulation} simulation */
   function show({ fromMs, stepMs, actual, current, proposed }) {
     const points = (values) => values.map((value, index) => [fromMs + index * stepMs, value]);
     const lines = (key) => [
@@ -82,6 +84,7 @@ export function mountSimulation() {
 
   async function simulate({ override }) {
     const { windowSeconds, toMs } = timeRangeQuery();
+    /** @satisfies {Api.Request} */
     const request = {
       method: "POST",
       path: topic.path("autoScalePolicy", "simulate"),

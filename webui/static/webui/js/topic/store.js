@@ -37,6 +37,7 @@ export const topic = {
   /**
    * Call `listener` with the current state, if any, and after every change.
    * Returns a function that unsubscribes.
+   * @param {(state: import("./watch.js").TopicState) => void} listener
    */
   subscribe(listener) {
     const notify = () => listener(topic.state);

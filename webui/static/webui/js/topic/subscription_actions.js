@@ -145,6 +145,7 @@ export function openCreateSubscription(exists) {
   });
 }
 
+/** @param {Api.SubscriptionSummary} subscription @param {Api.SubscriptionReplication} replication */
 export function subscriptionButtons(subscription, replication) {
   const { name, type, exclusive } = subscription;
   if (isReserved(name)) return button("Manage replication", { icon: "globe", href: pageUrl("replication") });
@@ -186,7 +187,10 @@ export function subscriptionButtons(subscription, replication) {
   ];
 }
 
-/** Show who may use a subscription, with a button to change that. */
+/**
+ * Show who may use a subscription, with a button to change that.
+ * @param {Pick<Api.Subscription, "name"|"roles">} subscription
+ */
 export function subscriptionRoles({ name, roles }) {
   if (isReserved(name)) return null;
   const describe = (role) =>
@@ -199,6 +203,7 @@ export function subscriptionRoles({ name, roles }) {
 }
 
 function openRoles(name, current) {
+  /** @returns {Api.Request} */
   const request = (body) => ({ method: "PUT", path: topic.subscriptionPath(name, "roles"), body });
   actionDialog({
     title: `Roles of ${name}`,
@@ -224,11 +229,13 @@ function openRoles(name, current) {
   });
 }
 
+/** @param {Api.SubscriptionPeer} peer */
 function describePeer({ hasConsumers, reportedAtMs }) {
   if (hasConsumers === null) return "Consumers unknown";
   return `${hasConsumers ? "Has consumers" : "No consumers"}, reported ${format.relative(reportedAtMs)}`;
 }
 
+/** @param {string} name @param {Api.SubscriptionReplication} replication */
 function openReplication(
   name,
   { replicated, createdByPeer, exchangedAtMs, conflict, truncated, peers = [] },
@@ -342,6 +349,7 @@ function openClear(name) {
  * @param {Partial<import("../kit/forms.js").Action> & {title: string, query?: Function}} action
  */
 function openMove(name, endpoint, { query, ...action }) {
+  /** @returns {Api.Request} */
   const request = (values, preview) => ({
     method: "POST",
     path: topic.subscriptionPath(name, endpoint),
@@ -352,6 +360,7 @@ function openMove(name, endpoint, { query, ...action }) {
     permission: "consume",
     request,
     async preview(values) {
+      /** @type {Api.SeekPreview} */
       const move = await api.send(request(values, true));
       // A replay applies only to this installation.
       const isForward = move.segments.some((segment) => segment.toPosition > segment.fromPosition);
@@ -361,6 +370,7 @@ function openMove(name, endpoint, { query, ...action }) {
   });
 }
 
+/** @param {Api.SeekPreview} preview */
 function describeMove({ backlogBefore, backlogAfter, segments }) {
   const changed = segments.filter((each) => each.backlogBefore !== each.backlogAfter);
   if (changed.length === 0)

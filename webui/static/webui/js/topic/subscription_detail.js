@@ -40,6 +40,7 @@ const shortList = (items) =>
 const lagChart = timeChart(byId("lag-chart"), { label: "Lag", formatValue: format.duration, heightPx: 170 });
 const backlogChart = timeChart(byId("backlog-chart"), { label: "Backlog", heightPx: 170 });
 byId("subscription-charts").after(watchAnnotations());
+/** @type {?Api.StreamJob} */
 let job;
 const consumers = localTable(byId("consumers"), {
   label: "Consumers",
@@ -49,6 +50,7 @@ const consumers = localTable(byId("consumers"), {
   key: (row) => row.consumerName,
   dependsOn: ["consumer"],
   filter: (row) => row.consumerName === params.get("consumer", row.consumerName),
+  /** @type {import("../kit/table.js").Column<Api.ConsumerStats & {assignment: any, backlog?: number}>[]} */
   columns: [
     {
       label: "Consumer",
@@ -84,13 +86,17 @@ const consumers = localTable(byId("consumers"), {
   },
 });
 let shownKey;
+/** @type {Api.SubscriptionSummary} */
 let shownSummary;
+/** @type {Api.SubscriptionReplication} */
 let shownReplication;
+/** @type {Api.SubscriptionDetails} */
 let shownStats;
 let problem;
 let isStandby;
 let polls = [];
 
+/** @param {Api.ConsumerStats} row @param {Api.SubscriptionDetails} stats @param {any} ranges */
 function describeConsumer({ standby, segmentIds }, stats, ranges) {
   if (stats.type === "QUEUE") return { assignment: "All, shared" };
   if (segmentIds.length === 0) return { assignment: standby ? "Standing by" : "Waiting for a handover" };
@@ -108,12 +114,14 @@ function describeConsumer({ standby, segmentIds }, stats, ranges) {
   };
 }
 
+/** @param {Api.SubscriptionDetails} stats */
 function describeLeader(stats) {
   if (stats.type === "QUEUE") return `${format.count(stats.unackedMessages, "message")} in flight`;
   if (topic.state?.leaderUrl) return `Leader: ${topic.state.leaderUrl}`;
   return stats.consumers.length > 0 ? "Electing a leader" : "No leader is needed until a consumer connects";
 }
 
+/** @param {Api.SubscriptionDetails} details */
 function describeLosses({ missedMessages, skippedMessages }) {
   return [
     missedMessages > 0 && `${format.count(missedMessages, "unacknowledged message")} deleted`,
@@ -121,6 +129,7 @@ function describeLosses({ missedMessages, skippedMessages }) {
   ].filter(Boolean);
 }
 
+/** @param {string} name @param {Api.SubscriptionDetails} stats */
 function showStats(name, stats) {
   render(byId("subscription-roles"), !config.attached && subscriptionRoles({ name, roles: stats.roles }));
   render(byId("leader"), !config.attached && [describeLeader(stats), ...describeLosses(stats)].join(" · "));
@@ -136,6 +145,7 @@ function showStats(name, stats) {
   shownStats = stats;
 }
 
+/** @param {Api.StatsHistory} history */
 function showHistory(history) {
   const [[label, { lagMs, msgBacklog }]] = Object.entries(history.subscriptions);
   lagChart.update([{ label, points: withTimes(history, lagMs), color: "load-high" }], timeAxis(history));
@@ -152,12 +162,16 @@ function showHeader() {
   );
 }
 
+/** @param {Api.SubscriptionReplication} replication */
 function showReplication(replication) {
   shownReplication = replication;
   showHeader();
 }
 
-/** Show the subscription with this summary and keep it up to date. Without a summary, hide the detail. */
+/**
+ * Show the subscription with this summary and keep it up to date. Without a summary, hide the detail.
+ * @param {Api.SubscriptionSummary} [summary]
+ */
 export function showSubscription(summary) {
   const key = summary && `${typeLabel(summary)} ${summary.name}`;
   problem = summary?.problem;

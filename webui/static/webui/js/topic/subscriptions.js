@@ -18,10 +18,12 @@ import { topic } from "./store.js";
 import { openCreateSubscription } from "./subscription_actions.js";
 import { showSubscription } from "./subscription_detail.js";
 
+/** @type {Api.SubscriptionSummary[]} */
 let subscriptions = [];
 const find = (name) => subscriptions.find((each) => each.name === name);
 const create = () => openCreateSubscription(find);
 
+/** @param {Api.SubscriptionSummary} row */
 function selectionLink(row) {
   function onclick(event) {
     if (event.ctrlKey || event.metaKey || event.shiftKey) return;

@@ -43,7 +43,10 @@ export function mountSummary(topology) {
   for (const { stop } of polls) topic.gone.then(stop);
 }
 
-/** Take the sizes from the segment panel's snapshot, so that the tiles agree with it. */
+/**
+ * Take the sizes from the segment panel's snapshot, so that the tiles agree with it.
+ * @param {Api.StatsSummary} stats @param {Api.Backlogs} backlogs
+ */
 function withSizes(stats, backlogs) {
   if (!backlogs) return stats;
   const totals = new Map(Object.entries(backlogs.totals));
@@ -55,6 +58,7 @@ function withSizes(stats, backlogs) {
   return { ...stats, subscriptions, msgBacklog, storageSize: backlogs.storageSize };
 }
 
+/** @param {{state?: import("./watch.js").TopicState, stats?: Api.StatsSummary, backlogs?: Api.Backlogs, history?: Api.StatsHistory, retentionPolicy?: Api.RetentionSetting}} data */
 function tiles({ state, stats: measured, backlogs, history, retentionPolicy }) {
   const stats = withSizes(measured, backlogs);
   return statsTiles(stats, history, {
@@ -70,7 +74,10 @@ function tiles({ state, stats: measured, backlogs, history, retentionPolicy }) {
   });
 }
 
-/** Consumers can work on prefetched messages for minutes, during which the nodes deliver nothing. */
+/**
+ * Consumers can work on prefetched messages for minutes, during which the nodes deliver nothing.
+ * @param {Api.StatsSummary} summary
+ */
 function messagesOut({ subscriptions, msgRateOut }) {
   const sum = (field) => subscriptions.reduce((total, each) => total + (each[field] ?? 0), 0);
   const consumers = format.count(sum("consumerCount"), "consumer");
@@ -79,6 +86,7 @@ function messagesOut({ subscriptions, msgRateOut }) {
   return { note: `${format.count(subscriptions.length, "subscription")} · ${consumers}` };
 }
 
+/** @param {Api.StatsSummary} summary @param {Api.StatsHistory} history */
 function largestBacklog({ subscriptions, blockedBy }, history) {
   const [largest] = subscriptions.toSorted((a, b) => b.msgBacklog - a.msgBacklog);
   if (blockedBy && blockedBy.msgWaiting >= (largest?.msgBacklog ?? 0)) {
@@ -96,6 +104,7 @@ function largestBacklog({ subscriptions, blockedBy }, history) {
   return { value: format.compact(largest.msgBacklog), note, trend, tone: largest.lagging ? "danger" : "" };
 }
 
+/** @param {import("./watch.js").TopicState} data */
 function segmentCount({ active, segments, detail }) {
   const policy = detail.policy?.policy;
   const limit = policy?.enabled ? ` of ${format.compact(policy.maxSegments)}` : "";

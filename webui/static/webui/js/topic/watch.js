@@ -1,5 +1,5 @@
 /**
- * Follow a topic over the WebSocket watch. See docs/reference/websocket.md for segments and `detail`.
+ * Follow a topic over the WebSocket watch. See docs/reference/websocket.md.
  *
  * @typedef {object} TopicState
  * @property {number} incarnation
@@ -7,10 +7,9 @@
  * @property {number} revision
  * @property {number} term
  * @property {?string} leaderUrl
- * @property {Map<number, object>} segments By id. Stays the same object if a delta changes no segment.
- * @property {object[]} active The active segments in hash order.
- * @property {{operations: object[], decision: ?object, loads: object, loadKnown: boolean,
- *   policy: object, attachment?: object}} detail
+ * @property {Map<number, Api.SegmentFrame>} segments By id. Stays the same object if a delta changes no segment.
+ * @property {Api.SegmentFrame[]} active The active segments in hash order.
+ * @property {Api.TopicDetail} detail
  */
 
 import { api, encodeName, rootUrl } from "../kit/index.js";
@@ -20,7 +19,10 @@ const MAX_BACKOFF_MS = 8000;
 const SNAPSHOT_TIMEOUT_MS = 20_000;
 const FINAL_CLOSE_CODES = new Set([4400, 4403, 4404, 4410]);
 
-/** Return the state after a snapshot or delta, or null if a delta was missed. */
+/**
+ * Return the state after a snapshot or delta, or null if a delta was missed.
+ * @param {?TopicState} state @param {Api.Snapshot|Api.Delta} frame
+ */
 export function reduce(state, frame) {
   const isDelta = frame.type === "delta";
   if (isDelta && frame.base_revision !== state?.revision)
@@ -28,7 +30,7 @@ export function reduce(state, frame) {
   let { segments, active } = isDelta ? state : {};
   if (!isDelta || frame.segments.length > 0 || frame.removed.length > 0) {
     segments = new Map(segments);
-    for (const id of frame.removed ?? []) segments.delete(id);
+    for (const id of isDelta ? frame.removed : []) segments.delete(id);
     for (const segment of frame.segments) segments.set(segment.segmentId, segment);
     active = [...segments.values()]
       .filter((segment) => segment.state === "ACTIVE")

@@ -13,12 +13,16 @@ const BASIS_NOTES = {
   unknown: "There is no load data to estimate rates from.",
 };
 
+/** @param {import("./lineage.js").Segment|Api.PlannedSegment} segment */
 export const bucketCount = (segment) => (segment.entryBucketSplits?.length ?? 0) + 1;
 
 /** Return false for an attached topic that this server does not manage. */
 export const canChangeLayout = () => topic.state.detail.attachment?.managed ?? true;
 
-/** Return the buttons that split, merge and rebucket an active segment. */
+/**
+ * Return the buttons that split, merge and rebucket an active segment.
+ * @param {import("./lineage.js").Segment} segment
+ */
 export function layoutButtons(segment) {
   const action = (label, open, disabledReason) =>
     button(`${label}…`, {
@@ -34,8 +38,12 @@ export function layoutButtons(segment) {
   ];
 }
 
-/** Describe the children and consumer moves of a preview. */
+/**
+ * Describe the children and consumer moves of a preview.
+ * @param {Api.LayoutChangePreview} preview
+ */
 export function describePreview({ kind, children, moves }) {
+  /** @param {Api.PlannedSegment} child */
   const describeChild = (child) => {
     const load = child.estimatedRates && compareRates(child.estimatedRates, topic.state.detail.policy.policy);
     const buckets = kind === "REBUCKET" ? ` in ${format.count(bucketCount(child), "entry bucket")}` : "";
@@ -64,6 +72,7 @@ export function describePreview({ kind, children, moves }) {
   );
 }
 
+/** @param {import("./lineage.js").Segment} segment */
 function split(segment) {
   const { segmentId } = segment;
   const pointsByParts = new Map();
@@ -130,6 +139,7 @@ function parseBoundaries(text, { start, end }) {
   return [...new Set(hashes)].sort((a, b) => a - b);
 }
 
+/** @param {import("./lineage.js").Segment} segment */
 function merge(segment) {
   const { active } = topic.state;
   const own = active.findIndex((other) => other.segmentId === segment.segmentId);
@@ -162,6 +172,7 @@ function merge(segment) {
   });
 }
 
+/** @param {import("./lineage.js").Segment} segment */
 function rebucket(segment) {
   changeLayout("Rebucket", {
     segment,
@@ -193,7 +204,10 @@ function rebucket(segment) {
 function changeLayout(verb, { segment, prepare, change, options, ...action }) {
   let { epoch } = topic.state;
   let wasRejected = false;
-  /** @param {object} values @param {{expectedEpoch: number}|{preview: true}} query */
+  /**
+   * @param {object} values @param {{expectedEpoch: number}|{preview: true}} query
+   * @returns {Api.Request}
+   */
   const request = (values, query = { expectedEpoch: epoch }) => ({
     method: "POST",
     ...change(values),
@@ -215,6 +229,7 @@ function changeLayout(verb, { segment, prepare, change, options, ...action }) {
     ],
     async preview(values) {
       await prepare?.(values);
+      /** @type {Api.LayoutChangePreview} */
       const preview = await api.send(request(values, { preview: true }));
       epoch = preview.epoch;
       const heading = wasRejected

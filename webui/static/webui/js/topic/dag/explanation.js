@@ -98,6 +98,7 @@ function describeObstacles(obstacles) {
   return section("Why it does not split", sentences.join(" "), link);
 }
 
+/** @param {import("./lineage.js").Segment} segment */
 const sealTime = (segment) =>
   !isActive(segment) &&
   h(

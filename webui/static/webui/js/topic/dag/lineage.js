@@ -2,10 +2,19 @@
  * The segment DAG. Pruning removes edges from the layout, so they are derived from epochs and hash ranges.
  */
 
+/**
+ * A segment of the watch, or a pruned one.
+ * @typedef {Omit<Api.SegmentFrame, "state"> & Pick<Api.SegmentNode, "state">} Segment
+ */
+
 export const FULL_RANGE = { start: 0, end: 0xffff };
+/** @param {Api.HashRange} a @param {Api.HashRange} b */
 export const overlaps = (a, b) => a.start <= b.end && b.start <= a.end;
+/** @param {Api.HashRange} outer @param {Api.HashRange} inner */
 export const contains = (outer, inner) => outer.start <= inner.start && inner.end <= outer.end;
+/** @param {Segment} segment */
 export const isActive = (segment) => segment.state === "ACTIVE";
+/** @param {Segment} segment @param {number} epoch */
 export const wasActive = (segment, epoch) =>
   segment.createdAtEpoch <= epoch && (isActive(segment) || epoch < segment.sealedAtEpoch);
 
@@ -13,7 +22,7 @@ export class Lineage {
   #byCreation;
   #bySeal;
 
-  /** @param {Map<number, object>} byId Active, sealed and pruned segments. */
+  /** @param {Map<number, Segment>} byId Active, sealed and pruned segments. */
   constructor(byId) {
     this.byId = byId;
     /** Parents come before their children. */

@@ -48,7 +48,10 @@ export function compareRates(rates, policy) {
   return highest;
 }
 
-/** Return the known loads of the active segments by id. There are none if the load reports are stale. */
+/**
+ * Return the known loads of the active segments by id. There are none if the load reports are stale.
+ * @param {import("../watch.js").TopicState} data
+ */
 export function currentLoads({ active, detail }) {
   if (!detail.loadKnown) return new Map();
   // A new segment has no report yet, however busy it is.
@@ -61,6 +64,7 @@ export function currentLoads({ active, detail }) {
 /**
  * Return each segment's peak in a response of GET loadMap, by id.
  * A narrow segment shares a row with its neighbours, so its peak `isUpperBound`.
+ * @param {Api.LoadMap} map
  */
 export function peakLoads(map, segments) {
   const peaks = new Map();
@@ -80,7 +84,10 @@ export function peakLoads(map, segments) {
   return peaks;
 }
 
-/** Like `peakLoads`, for the one step that contains a time. Return null if the map does not reach that far. */
+/**
+ * Like `peakLoads`, for the one step that contains a time. Return null if the map does not reach that far.
+ * @param {Api.LoadMap} map
+ */
 export function loadsAt(map, segments, timeMs) {
   if (timeMs < map.fromMs || timeMs > map.toMs) return null;
 

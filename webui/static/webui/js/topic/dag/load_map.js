@@ -96,7 +96,9 @@ export function mountLoadMap(card, view) {
     watchAnnotations(),
   );
 
-  let history, size, scale, palette, drawn;
+  /** @type {Api.LoadMap & {fixedRange: any}} */
+  let history;
+  let size, scale, palette, drawn;
   const polling = poll({
     element: figure,
     intervalMs: INTERVAL_MS,
@@ -210,6 +212,7 @@ export function mountLoadMap(card, view) {
   }
 
   function paintBorders(context) {
+    /** @param {import("./lineage.js").Segment} segment */
     function box(segment) {
       const [top, height] = scale.rows(segment);
       const left = scale.x(segment.createdAtMs);

@@ -32,6 +32,7 @@ export function mountLocator(element, view) {
     ),
     commands,
   );
+  /** @type {?Api.KeyLocation} */
   let location = null;
   view.subscribe(describe);
   element.hidden = !input.value;

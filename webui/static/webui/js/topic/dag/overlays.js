@@ -12,6 +12,7 @@ import { formatConsumers } from "./view.js";
 
 const lookUp = (values, members) => members.map((segment) => values?.get(segment.segmentId)).filter(Boolean);
 
+/** @param {import("./view.js").TopologyView} view */
 const load = (view) => (members) => {
   const loads = lookUp(view.loads, members);
   if (loads.length === 0) return { value: "", note: "No load data yet" };
@@ -26,6 +27,7 @@ const loadMeter = (ratio, isUpperBound) => ({
   tone: loadTone(ratio),
 });
 
+/** @param {import("./view.js").TopologyView} view */
 const peak = (view) => (members) => {
   const peaks = lookUp(view.peaks, members);
   if (peaks.length === 0) return { value: "", note: "No load recorded" };
@@ -35,6 +37,7 @@ const peak = (view) => (members) => {
   return { value: "peak", brief: `peak ${meter.note}`, ...meter };
 };
 
+/** @param {import("./view.js").TopologyView} data */
 function backlog({ backlogs }) {
   const largest = (rows) => rows.reduce((max, row) => Math.max(max, row.msgBacklog), 0);
   const scale = largest([...(backlogs?.segments.values() ?? [])]) || 1;
@@ -78,7 +81,10 @@ export function overlayName() {
   return Object.hasOwn(OVERLAYS, name) ? name : "load";
 }
 
-/** Return the reader of the chosen overlay. Only the load is recorded, so the past has no other. */
+/**
+ * Return the reader of the chosen overlay. Only the load is recorded, so the past has no other.
+ * @param {import("./view.js").TopologyView} view
+ */
 export function readOverlay(view) {
   if (view.isPast) return view.peaks ? peak(view) : past();
 

@@ -49,6 +49,7 @@ export function mountPanel(card, view) {
   });
   const subject = () => `${view.selected.segmentId} ${view.selected.state}`;
   let requested = subject();
+  /** @type {?{rollups: Api.LoadRollup[], preview?: any}} */
   let details = null;
 
   const polling = poll({
@@ -154,6 +155,7 @@ export function mountPanel(card, view) {
     ];
   }
 
+  /** @param {Api.SubscriptionBacklog} subscription */
   function describeSubscription(subscription) {
     const { name, consumers, msgBacklog, waitsFor, ancestorCount, ancestorBacklog } = subscription;
     const names = formatConsumers({
@@ -195,6 +197,7 @@ export function mountPanel(card, view) {
     );
     const [peak] = rollups.map((rollup) => compareRates(rollup, policy)).sort((a, b) => b.ratio - a.ratio);
     metric = (load?.ratio ? load : peak)?.metric ?? METRICS[0];
+    /** @type {any[]} */
     const points = rollups.flatMap((rollup, index) => {
       const endMs = Math.min(rollup.minuteMs + rollup.spanMs, toMs);
       const point = [Math.max(rollup.minuteMs, fromMs), rollup[metric.name]];
@@ -235,6 +238,7 @@ function loadPill({ ratio, isUpperBound }, isPeak) {
   return pill(`${prefix}${format.percent(ratio)} of threshold`, loadTone(ratio));
 }
 
+/** @param {Api.SubscriptionBacklog} backlog */
 function describeEstimate({ lagging, clearsInSeconds }) {
   if (!lagging) return null;
   if (clearsInSeconds === null) return " The subscription is lagging.";

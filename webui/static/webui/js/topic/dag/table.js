@@ -84,6 +84,7 @@ export function mountTable(element, view) {
         title: "No matching segments",
         text: "Search for a segment id, or a hash such as 8fff.",
       }),
+    /** @type {import("../../kit/table.js").Column<import("./lineage.js").Segment>[]} */
     columns: [
       { label: "Segment", sort: "segmentId", cell: segmentLink },
       {
@@ -136,6 +137,7 @@ export function mountTable(element, view) {
   view.subscribe(() => view.showsTable && table.update(view.lineage.segments));
 }
 
+/** @param {import("./lineage.js").Segment} frame */
 function matches({ segmentId, start, end, state }) {
   const search = params.get("search", "").trim();
   const hash = /^[\da-f]{4}$/i.test(search) ? parseInt(search, 16) : NaN;

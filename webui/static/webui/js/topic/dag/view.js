@@ -20,11 +20,14 @@ export class TopologyView {
   loads;
   /** Recorded loads by segment id: those at the chosen time, or the peaks of a fixed range. Otherwise null. */
   peaks = null;
-  /** The segment in the URL, or else the hottest one. */
+  /** @type {import("./lineage.js").Segment} The segment in the URL, or else the hottest one. */
   selected;
   /** A key's hash, which decides the child that inherits the selection. */
   locatedHash = null;
-  /** The last response of GET backlogs, with `segments` by id and the `segmentId` that it describes. */
+  /**
+   * The last response of GET backlogs, with `segments` by id and the `segmentId` that it describes.
+   * @type {?(Omit<Api.Backlogs, "segments"> & {segments: Map<number, Api.SegmentBacklogSummary>, segmentId: number})}
+   */
   backlogs = null;
   #listeners = [];
   #layout = new Map();
@@ -123,11 +126,11 @@ export class TopologyView {
         (stored(segment)?.blocking || stored(segment)?.msgBacklog > 0),
     );
     return backlogged.sort(
-      (a, b) => stored(a).blocked - stored(b).blocked || stored(b).blocking - stored(a).blocking,
+      (a, b) => Number(stored(a).blocked) - Number(stored(b).blocked) || Number(stored(b).blocking) - Number(stored(a).blocking),
     );
   }
 
-  /** Take a response of GET loadMap. */
+  /** @param {?Api.LoadMap} map */
   setLoadMap(map) {
     this.#loadMap = map;
     this.#findPeaks();
@@ -216,7 +219,10 @@ async function loadBacklogs(segmentId) {
   return { ...rest, segmentId, segments: new Map(segments.map((segment) => [segment.segmentId, segment])) };
 }
 
-/** "worker-1, worker-2 +3" */
+/**
+ * "worker-1, worker-2 +3"
+ * @param {Pick<Api.SegmentBacklogSummary, "consumers"|"consumerCount">} backlog
+ */
 export function formatConsumers({ consumers, consumerCount }) {
   const others = consumerCount - consumers.length;
   return consumerCount === 0 ? "No consumer" : consumers.join(", ") + (others > 0 ? ` +${others}` : "");
