@@ -120,7 +120,7 @@ def list_schedules(query: PageQuery) -> rest.SchedulePage:
     return {"schedules": query.page(found, serialize_schedule), "nextOffset": query.next_offset(found)}
 
 
-def serialize_schedule(task: ScheduleRecord) -> rest.Schedule:
+def serialize_schedule(task: ScheduleRecord) -> rest.ScheduledTask:
     return {
         "name": task.name,
         "description": task.description,

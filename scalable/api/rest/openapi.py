@@ -7,6 +7,7 @@ from typing import Any, cast
 import msgspec
 import uritemplate
 from cachetools import cached
+from django.core.exceptions import ImproperlyConfigured
 from drf_spectacular.generators import SchemaGenerator
 from drf_spectacular.openapi import AutoSchema
 from drf_spectacular.plumbing import ResolvedComponent
@@ -171,6 +172,9 @@ class EndpointSchema(AutoSchema):
     def _register(self, name: str, schema: _Schema, kind: str) -> None:
         component = ResolvedComponent(name, kind, schema, name)  # type: ignore[no-untyped-call]
         self.registry.register_on_missing(component)
+        # Otherwise the endpoints of the second type would be described with the first.
+        if self.registry[component].schema != schema:
+            raise ImproperlyConfigured(f"Two types of the REST API are named {name}. Rename one of them.")
 
 
 def _without_null(schema: _Schema) -> _Schema:

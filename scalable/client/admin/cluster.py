@@ -32,7 +32,7 @@ class ClusterAdmin(RestClient):
         body = {"kind": kind, "name": name, "error": error}
         self._call("POST", "/admin/v2/scalable-cluster/restarts", json=body)
 
-    def list_schedules(self) -> list[rest.Schedule]:
+    def list_schedules(self) -> list[rest.ScheduledTask]:
         """Return the periodic tasks, ordered by name. Requires a superuser."""
         return page_items(self._json("GET", SCHEDULE_ROOT), "schedules")
 

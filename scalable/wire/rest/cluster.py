@@ -91,7 +91,7 @@ class Health(TypedDict):
     restarts: list[Restarts]
 
 
-class Schedule(TypedDict):
+class ScheduledTask(TypedDict):
     """A periodic task. It has no next run while it is paused or Celery beat is down.
 
     A task does not run while its feature is unused. `lastIdleAtMs` is the last time that this was the case.
@@ -116,7 +116,7 @@ class Schedule(TypedDict):
 class SchedulePage(Page):
     """A page of periodic tasks, ordered by name."""
 
-    schedules: list[Schedule]
+    schedules: list[ScheduledTask]
 
 
 class NodeUsage(TypedDict):
