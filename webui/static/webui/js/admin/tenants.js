@@ -34,7 +34,11 @@ export function openCreateTenant() {
       },
       ADMIN_ROLES_FIELD,
     ],
-    request: ({ tenant, adminRoles }) => ({ method: "PUT", path: api.path("tenants", tenant), body: { adminRoles } }),
+    request: ({ tenant, adminRoles }) => ({
+      method: "PUT",
+      path: api.path("tenants", tenant),
+      body: { adminRoles },
+    }),
     cli: ({ tenant, adminRoles }) => ["tenants", "create", tenant, ...roleOptions(adminRoles)],
     onSuccess: (_, { tenant }) => location.assign(scopeUrl(tenant)),
   });

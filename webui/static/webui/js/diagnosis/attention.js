@@ -39,6 +39,7 @@ export function mountAttention(element) {
   });
 }
 
+/** @param {Api.Diagnosis} diagnosis */
 function allClear({ status, checkedAtMs }) {
   const isStarting = status === "starting";
   return banner({

@@ -14,6 +14,7 @@ const replicationUrl = (topic) => pageUrl("replication", { namespace: topic.spli
 const change = (label, scope, onclick) =>
   button(label, { variant: "primary", permission: "admin", scope, onclick });
 
+/** @type {Partial<Record<Api.Problem["kind"], (problem: Api.Problem) => any>>} */
 const FIXES = {
   lag: lagFixes,
   loss: ({ topic, details }) =>
@@ -41,8 +42,10 @@ const FIXES = {
       : primaryLink("Check cluster health", pageUrl("cluster"))),
 };
 
+/** @param {Api.Problem} problem */
 export const fixButtons = (problem) => FIXES[problem.kind]?.(problem);
 
+/** @param {Api.Problem} problem */
 function replicationFix({ topic, subscription, details }) {
   if (subscription)
     return primaryLink("Manage subscription", topicUrl(topic, "subscriptions", { subscription }));
@@ -51,6 +54,7 @@ function replicationFix({ topic, subscription, details }) {
   return primaryLink("Manage replication", replicationUrl(topic));
 }
 
+/** @param {Api.Problem} problem */
 function quotaFix({ resource, details }) {
   if (details.cause === "runs_out") {
     const chosen = [details.resourceKind, resource].filter(Boolean).join(":");
@@ -64,13 +68,17 @@ function quotaFix({ resource, details }) {
   return [keeper, link("View segments", topicUrl(resource, "overview", { segment: details.segmentId }))];
 }
 
-/** Lead to what keeps a topic's messages. Releasing them can lose some, so this is never the primary button. */
+/**
+ * Lead to what keeps a topic's messages. Releasing them can lose some, so this is never the primary button.
+ * @param {string} topic @param {Api.Problem["details"]} problem
+ */
 function keeperLink(topic, { keptBy, subscription, peer }) {
   if (peer) return link("Manage replication", replicationUrl(topic));
   if (subscription) return link("Manage subscription", topicUrl(topic, "subscriptions", { subscription }));
   return keptBy === "retention" && link("Change retention", scopeUrl(topic));
 }
 
+/** @param {Api.Problem} problem */
 function overloadFix({ topic, details: { cause, segmentId } }) {
   const tab = (label, name) => primaryLink(label, topicUrl(topic, name, { segment: segmentId }));
   switch (cause) {
@@ -97,6 +105,7 @@ function overloadFix({ topic, details: { cause, segmentId } }) {
   }
 }
 
+/** @param {Api.Problem["details"]} problem */
 export function openAbortTransaction({ transactionId, owner }) {
   actionDialog({
     title: "Abort transaction",

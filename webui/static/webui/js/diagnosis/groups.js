@@ -143,7 +143,10 @@ function heading(group, { groupNote }) {
   ];
 }
 
-/** "shop/eu/orders", "6 topics in shop/eu" or "9 topics in 3 namespaces" */
+/**
+ * "shop/eu/orders", "6 topics in shop/eu" or "9 topics in 3 namespaces"
+ * @param {Api.Problem[]} problems
+ */
 function describePlace(problems) {
   const resources = [...new Set(problems.map((problem) => problem.resource))];
   if (resources.length === 1) return resources[0] || "Cluster";

@@ -5,8 +5,10 @@ import { textPreview } from "../messages/values.js";
 import { peerWarning } from "../replication/shared_progress.js";
 
 const keysByProblem = new Map();
+/** @param {Api.Problem["details"]} problem */
 const messageId = ({ segmentId, offset }) => `${segmentId}:${offset}`;
 
+/** @param {Api.Problem} problem */
 export function lagFixes(problem) {
   const { topic, subscription, details } = problem;
   const link = (label, tab, query) => button(label, { href: topicUrl(topic, tab, query) });
@@ -63,6 +65,7 @@ export function openRetryKeys(topic, subscription, keyId) {
   });
 }
 
+/** @param {string} topic @param {string} subscription @param {Api.Problem["details"]} problem */
 export function openSkipMessage(topic, subscription, { segmentId, offset }) {
   const id = messageId({ segmentId, offset });
   actionDialog({
@@ -100,7 +103,10 @@ export function openSetExclusive(topic, subscription, exclusive) {
   });
 }
 
-/** Name the failing, stuck or hot key, for roles that may read messages. The node fills itself in. */
+/**
+ * Name the failing, stuck or hot key, for roles that may read messages. The node fills itself in.
+ * @param {Api.Problem} problem
+ */
 export function lagNote(problem) {
   const { id, topic, details } = problem;
   if (details.offset === undefined) return null;
@@ -113,6 +119,7 @@ export function lagNote(problem) {
   ];
 }
 
+/** @param {Api.Problem} problem */
 async function loadKey(problem, entry) {
   const { segmentId, offset } = problem.details;
   keysByProblem.set(problem.id, entry);

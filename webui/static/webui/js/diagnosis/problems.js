@@ -32,7 +32,10 @@ export const severityTone = (severity) => (severity === "critical" ? "danger" : 
  */
 export const problemTitle = (problem) => problem.title ?? KIND_LABELS[problem.kind];
 
-/** Return the pill for a row of a list, or null if the row is known to have no problem. */
+/**
+ * Return the pill for a row of a list, or null if the row is known to have no problem.
+ * @param {{status?: string, problem?: Api.Problem}} data
+ */
 export function statusPill({ status, problem }) {
   if (status === "healthy") return null;
   const label = CAUSE_LABELS[problem?.details.cause] ?? KIND_LABELS[status];
@@ -72,7 +75,10 @@ export const describeStart = (problem) => [
 export const problemButtons = (problem, { canSilence = true } = {}) =>
   h("div", { class: "row" }, canSilence && silenceButton([problem]), fixButtons(problem));
 
-/** Say why a list of problems may be incomplete. `diagnosis` is null if its request failed. */
+/**
+ * Say why a list of problems may be incomplete. `diagnosis` is null if its request failed.
+ * @param {Api.Diagnosis} diagnosis
+ */
 export function uncertaintyBanner(diagnosis) {
   if (!diagnosis)
     return banner({ tone: "warning", title: "The diagnosis is unavailable.", text: "Trying again." });

@@ -81,6 +81,7 @@ function nameSome(names) {
   return names.slice(0, MAX_NAMED).join(", ") + more;
 }
 
+/** @param {Api.Problem[]} problems @param {any} resources @param {number} deniedCount */
 function openSilence(problems, resources, deniedCount) {
   const matcher = findMatcher(problems);
   const choices = listChoices(resources);
@@ -136,7 +137,10 @@ function openSilence(problems, resources, deniedCount) {
   });
 }
 
-/** "Lag of billing", or "Quota (storage, warning)" */
+/**
+ * "Lag of billing", or "Quota (storage, warning)"
+ * @param {Partial<Record<keyof Api.Silence, any>>} silence
+ */
 function describeMatcher({ kind, subscription, cause, severity }) {
   const words = (code) => code.replaceAll("_", " ").toLowerCase();
   const conditions = [cause, severity].filter(Boolean).map(words).join(", ");
@@ -153,7 +157,7 @@ function describeResources(silences) {
 /** @param {Api.Silence[]} silences Those that were created together, and that the user may end. */
 function openEnd(silences) {
   const [first] = silences;
-  /** @param {Api.Silence} silence @returns {import("../kit/api.js").Request} */
+  /** @param {Api.Silence} silence @returns {Api.Request} */
   const request = ({ id }) => ({ method: "DELETE", path: api.path("scalable-problems", "silences", id) });
 
   async function send() {

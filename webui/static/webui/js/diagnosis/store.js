@@ -12,14 +12,20 @@ const listeners = [];
 let latest, polling;
 let limit = SIDEBAR_LIMIT;
 
-/** Call `listener` with each diagnosis, or with null if the request fails. */
+/**
+ * Call `listener` with each diagnosis, or with null if the request fails.
+ * @param {(diagnosis: Api.Diagnosis & {isDatabaseDown?: boolean}) => void} listener
+ */
 export function watchDiagnosis(listener) {
   if (latest !== undefined) listener(latest);
   listeners.push(listener);
   polling ??= poll({ load, show: publish, onError: () => publish(null) });
 }
 
-/** Like `watchDiagnosis`, but load as many problems as the API allows. */
+/**
+ * Like `watchDiagnosis`, but load as many problems as the API allows.
+ * @param {(diagnosis: ?Api.Diagnosis) => void} listener
+ */
 export function watchAllProblems(listener) {
   limit = MAX_PROBLEMS;
   polling?.refresh();

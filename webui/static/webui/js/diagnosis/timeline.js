@@ -52,6 +52,7 @@ function changeMarks(changes, range) {
  */
 export function groupTrack({ problems }, changes) {
   const range = timeRange();
+  /** @param {Api.Problem} problem */
   const findStyle = (problem) => (isOpen(problem) && isSilenced(problem) ? "silenced" : problem.severity);
 
   const bars = [...Map.groupBy(problems, findStyle)].flatMap(([styleName, members]) => {

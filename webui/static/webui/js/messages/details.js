@@ -35,7 +35,10 @@ const MAX_DATE_MS = 8.64e15;
 
 let shownDialog = null;
 
-/** A link that opens the dialog of the message at "segment:offset". */
+/**
+ * A link that opens the dialog of the message at "segment:offset".
+ * @param {string} message
+ */
 export function messageLink(message) {
   function onclick(event) {
     if (event.ctrlKey || event.metaKey) return;
@@ -65,8 +68,10 @@ export async function showSelectedMessage(onSent) {
   content.replaceChildren(...details);
 }
 
+/** @param {Api.BrowsedMessage} message */
 const readWhole = (message) => (message.truncated ? readMessage(message, message.sizeBytes) : message);
 
+/** @param {Api.BrowsedMessage} message */
 function actions(message, dialog, onSent) {
   const isLetter = findOrigin([message]) !== null;
   const permission = isLetter ? "consume" : "produce";
@@ -101,6 +106,7 @@ function actions(message, dialog, onSent) {
   );
 }
 
+/** @param {Api.BrowsedMessage} message */
 async function downloadValue(message) {
   try {
     const whole = await readWhole(message);
@@ -147,6 +153,7 @@ function pinnableJson(json) {
   return [content, visible(plain)];
 }
 
+/** @param {Api.BrowsedMessage} message */
 function describe(message) {
   const properties = Object.entries(message.properties);
   return h(
@@ -193,6 +200,7 @@ function describe(message) {
   );
 }
 
+/** @param {Api.BrowsedMessage} message */
 function deadLetterBanner(message) {
   const { target, subscription, foreign } = statedOrigin(message) ?? {};
   if (foreign) {
@@ -216,7 +224,10 @@ function deadLetterBanner(message) {
   });
 }
 
-/** Return the whole value, without the indentation and the escapes of its display. */
+/**
+ * Return the whole value, without the indentation and the escapes of its display.
+ * @param {Api.BrowsedMessage} message
+ */
 async function textToCopy(message, view) {
   const whole = await readWhole(message);
   if (view === "Hex") return hexDump(valueBytes(whole));
@@ -225,6 +236,7 @@ async function textToCopy(message, view) {
   return text;
 }
 
+/** @param {Api.BrowsedMessage} message */
 function valueViewer(message) {
   const decoded = message.decoded?.slice(0, MAX_DECODED_CHARACTERS) ?? null;
   const isText = !isBinary(message);

@@ -94,6 +94,7 @@ export function openDownload(filters, cliFilters, columns) {
     const lines = [];
     const undecoded = [];
     let [scanned, characters, mayLackSome] = [0, 0, false];
+    /** @type {Api.MessagePage} */
     let page;
     do {
       page = await read({ ...query, cursor: page?.cursor, count: Math.min(PAGE_SIZE, limit - lines.length) });

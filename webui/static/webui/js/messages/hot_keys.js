@@ -49,14 +49,20 @@ const keyLink = (key) =>
       )
     : textPreview(key, "no key");
 
-/** Return the share that ranks a key, and what it is a share of. Bytes count only if they differ clearly. */
+/**
+ * Return the share that ranks a key, and what it is a share of. Bytes count only if they differ clearly.
+ * @param {Api.HotKey} key
+ * @returns {[number, string]}
+ */
 const describeShare = ({ share, byteShare }) =>
   byteShare > 1.5 * share ? [byteShare, "bytes"] : [share, "messages"];
 const formatShare = (ratio) => (ratio < 0.01 ? "<1%" : format.percent(ratio));
 
+/** @param {{sample?: Api.HotKeys, error?: any}} data */
 function list({ sample, error }) {
   if (error) return h("p", { class: "muted small" }, `Could not load the busiest keys. ${error.reason}`);
   if (!sample?.keys.length) return null;
+  /** @param {Api.HotKey} entry */
   function row(entry) {
     const [ratio, unit] = describeShare(entry);
     return h(
@@ -78,6 +84,7 @@ function list({ sample, error }) {
   ];
 }
 
+/** @param {{sample?: Api.HotKeys}} data */
 function note({ sample }) {
   const [busiest] = sample?.keys ?? [];
   const [ratio, unit] = busiest ? describeShare(busiest) : [0];

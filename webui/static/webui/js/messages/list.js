@@ -54,6 +54,7 @@ const produceButton = () =>
     onclick: () => openProduce(showNewest),
   });
 const isSearch = () => ["key", "text", "field", "property", "reason"].some((name) => params.get(name));
+/** @param {Api.BrowsedMessage} message */
 const isDeadLetter = (message) => findOrigin([message]) !== null;
 const valueBytes = () => (pinnedColumns().every(isProperty) ? undefined : FIELD_VALUE_BYTES);
 /** The selected dead letters, by id. */
@@ -65,7 +66,10 @@ let earlierCursors = [];
 let pageValueBytes;
 /** Stays true once a page has shown a dead letter, so that no filter hides their reasons. */
 let hasDeadLetters = false;
-/** The table reads this array whenever it draws. */
+/**
+ * The table reads this array whenever it draws.
+ * @type {import("../kit/table.js").Column<Api.BrowsedMessage>[]}
+ */
 const columns = [];
 const table = localTable(byId("messages"), {
   label: "Messages",
@@ -124,7 +128,7 @@ function pinnedColumn(column) {
   };
 }
 
-/** @returns {import("../kit/table.js").Column[]} */
+/** @returns {import("../kit/table.js").Column<Api.BrowsedMessage>[]} */
 function buildColumns() {
   const reason = {
     label: "Reason",
@@ -176,6 +180,7 @@ function select(messages, isSelected) {
   if (page) draw();
 }
 
+/** @param {Api.BrowsedMessage} message */
 function checkbox(message) {
   return (
     isDeadLetter(message) &&

@@ -4,6 +4,7 @@ import { actionDialog, api, format, h, render, toast } from "../kit/index.js";
 
 const LISTED_SEGMENTS = 10;
 
+/** @param {Api.SegmentLoss[]} losses */
 const countMessages = (losses) => losses.reduce((sum, loss) => sum + loss.messages, 0);
 
 /** Repeat a request until it has covered all segments, and return the losses. */
@@ -12,6 +13,7 @@ async function collectLosses(request, onProgress) {
   let fromSegmentId = 0;
 
   while (fromSegmentId !== null) {
+    /** @type {Api.LostBatches} */
     const page = await api.send({ ...request, query: { fromSegmentId } });
     losses.push(...page.segments);
     fromSegmentId = page.nextSegmentId;
@@ -20,6 +22,7 @@ async function collectLosses(request, onProgress) {
   return losses;
 }
 
+/** @param {Api.SegmentLoss[]} losses */
 function describeLosses(losses) {
   if (losses.length === 0) return h("p", {}, "Pulsar has every batch of this topic.");
 

@@ -9,6 +9,7 @@ import { editable, isBinary } from "./values.js";
 /** @returns {Api.Request} */
 const publishRequest = (body) => ({ method: "POST", path: topic.path("messages"), body });
 
+/** @param {Api.Published} published */
 function reportStored({ messageIds: [{ segmentId, offset }] }) {
   toast(`Stored in segment ${segmentId} at offset ${offset}.`);
 }
@@ -74,7 +75,10 @@ export function openProduce(onSent) {
   });
 }
 
-/** Edit a message that has its complete value. The copy of a dead letter is redriven in its place. */
+/**
+ * Edit a message that has its complete value. The copy of a dead letter is redriven in its place.
+ * @param {Api.BrowsedMessage} message @param {Function} onSent
+ */
 export function openResend(message, onSent) {
   const origin = findOrigin([message]);
   const isDecoded = typeof message.decoded === "string" && message.decoded !== message.value;

@@ -13,6 +13,8 @@ const MAX_REQUESTS_PER_PAGE = 4;
 const MAX_THROTTLED_MS = 20_000;
 const MIN_RETRY_MS = 100;
 
+/** @overload @param {object} query @returns {Promise<Api.MessagePage>} */
+/** @overload @param {object} query @param {"trace"} resource @returns {Promise<Api.KeyTrace>} */
 /**
  * Send one request to "messages" or "trace".
  * It waits for a delivery rate limit, or the first request of a page could always use up the second's room.

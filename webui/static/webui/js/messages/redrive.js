@@ -18,6 +18,7 @@ const DESCRIPTION = "The subscription on which they failed receives them as new 
  *
  * A topic of another namespace is `foreign`, and the user must enter it as the target. Otherwise a producer
  * could publish there with the user's rights.
+ * @param {Api.BrowsedMessage} message
  */
 export function statedOrigin({ properties }) {
   const pulsarName = properties.REAL_TOPIC?.replace(/^persistent:/, "topic:").replace(/-partition-\d+$/, "");
@@ -168,7 +169,7 @@ export async function openRedrive(origin, onSent) {
   async function send(values) {
     const limit = values.count ?? Infinity;
     let redriven = 0;
-    /** @type {any} */
+    /** @type {Api.Redrive} */
     let result;
     let summary;
     do {
@@ -227,6 +228,7 @@ export async function openReasonRedrive(reason, example, onSent) {
     latestSearch = totals;
 
     for (let requests = 0; requests < maxRequests; requests++) {
+      /** @type {Api.ReasonRedrive} */
       const page = await api.send(reasonRequest(values, { ...position, preview }));
       position = { beforeMs: page.beforeMs, cursor: page.cursor };
       totals.redriven += page.redriven;
@@ -247,6 +249,7 @@ export async function openReasonRedrive(reason, example, onSent) {
   }
 }
 
+/** @param {any} data @param {Pick<Api.ReasonRedrive, "redriven"|"skipped"|"scanned"|"remaining">} redrive */
 function describePreview({ target }, { redriven, skipped, scanned, remaining }) {
   const count = `${remaining > 0 ? "at least " : ""}${format.count(redriven, "dead letter")}`;
   const searched = `${format.number(scanned)} of ${format.number(scanned + remaining)}`;

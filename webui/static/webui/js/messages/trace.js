@@ -55,6 +55,7 @@ const form = /** @type {HTMLFormElement} */ (byId("trace-form"));
 const FIELDS = ["key", "subscription", "deadLetterTopic"];
 let polling, scan;
 
+/** @param {Api.TracedDelivery} delivery */
 function deliveryCell(delivery) {
   if (!delivery) return "–";
   const { state, deliveries, consumer, dueAtMs, transactionId, deadLetter } = delivery;
@@ -89,6 +90,7 @@ function deliveryCell(delivery) {
   ];
 }
 
+/** @param {Api.TracedMessage} message @param {Api.TracedSubscription[]} subscriptions */
 function messageRow(message, subscriptions) {
   const id = messageId(message);
   const isReadable = message.outcome === "committed";
@@ -112,8 +114,10 @@ function messageRow(message, subscriptions) {
   );
 }
 
+/** @param {Api.TracedMessage[]} messages @param {Api.TracedSubscription[]} subscriptions */
 function table(messages, subscriptions) {
   const heading = (content, className) => h("th", { scope: "col", class: className }, content);
+  /** @param {Api.TracedSubscription} subscription */
   const subscriptionHeading = ({ name, type }) =>
     heading(
       h("div", { class: "truncate", title: name }, h("b", {}, name), ` ${type.toLowerCase()}`),
@@ -148,8 +152,10 @@ function table(messages, subscriptions) {
   );
 }
 
+/** @param {Api.TracedSegment[]} segments @param {Api.TracedMessage[]} messages */
 function path(segments, messages) {
   const found = Map.groupBy(messages, (message) => message.segmentId);
+  /** @param {Api.TracedSegment} segment @param {number} index */
   const step = ({ segmentId, hashRange, sealedAtMs }, index) =>
     h(
       "li",
@@ -171,6 +177,7 @@ function path(segments, messages) {
   return h("ol", { class: "row trace-path", "aria-label": "Segments of the key" }, segments.map(step));
 }
 
+/** @param {Api.KeyTrace} trace @param {any} unchecked */
 function notes({ omittedSubscriptions }, unchecked) {
   return [
     omittedSubscriptions > 0 &&

@@ -12,7 +12,9 @@ const CARRIAGE_RETURN_SYMBOL = 0x240d;
 const hex = (value, digits) => value.toString(16).padStart(digits, "0");
 const hexBytes = (bytes) => Array.from(bytes, (byte) => hex(byte, 2)).join(" ");
 
+/** @param {Api.MessageId} id */
 export const messageId = ({ segmentId, offset }) => `${segmentId}:${offset}`;
+/** @param {Partial<Api.BrowsedMessage>} message */
 export const isBinary = (message) => "valueBase64" in message;
 
 /** Replace invisible characters with their JSON escapes. */
@@ -40,6 +42,7 @@ export function editable(value) {
   return { text: value.replaceAll("\r", symbol), symbol, restore: (text) => text.replaceAll(symbol, "\r") };
 }
 
+/** @param {Partial<Api.BrowsedMessage>} message */
 export function valueBytes(message) {
   return isBinary(message)
     ? Uint8Array.from(atob(message.valueBase64), (byte) => byte.charCodeAt(0))
@@ -57,8 +60,10 @@ export function textPreview(text, nullLabel = "null") {
   );
 }
 
+/** @param {Api.BrowsedMessage} message */
 const firstBytes = ({ valueBase64 }) => valueBytes({ valueBase64: valueBase64.slice(0, PREVIEW_CHARACTERS) });
 
+/** @param {Api.BrowsedMessage} message */
 export function valuePreview(message) {
   if (message.decoded) return textPreview(message.decoded);
   if (message.encrypted) return pill("encrypted", "warning");

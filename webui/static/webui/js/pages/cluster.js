@@ -49,17 +49,19 @@ const RECENT_RESTART_MS = 3_600_000;
 
 const TIMEOUT_MS = 6000;
 
-/** @returns {Promise<any>} */
+/** @returns {Promise<Partial<Api.Health>>} */
 async function loadHealth() {
   try {
     return await api.send({ path: "scalable-cluster/health", timeoutMs: TIMEOUT_MS });
   } catch (error) {
     if (!(await isDatabaseOutage(error))) throw error;
+    /** @type {any} */
     const postgres = { kind: "postgres", name: "PostgreSQL", status: "down", detail: DATABASE_OUTAGE };
     return { status: "degraded", components: [postgres] };
   }
 }
 
+/** @param {Api.Component} component */
 const isHealthy = (component) => component.status === "healthy";
 const TONES = {
   healthy: "success",
@@ -72,6 +74,7 @@ const TONES = {
 const tone = (status) => TONES[status] ?? "danger";
 const statusPill = (status) => pill(status[0].toUpperCase() + status.slice(1), tone(status));
 
+/** @param {Pick<Api.Component|Api.Restarts, "kind"|"name"> & {status: string}} component */
 function componentName({ kind, name, status }) {
   return h(
     "div",
@@ -81,6 +84,7 @@ function componentName({ kind, name, status }) {
   );
 }
 
+/** @param {Api.Component[]} unhealthy @param {Api.Restarts[]} restarts */
 function diagnosis(unhealthy, [restarted]) {
   const [first, ...others] = unhealthy.filter(({ status }) => status !== "starting");
   if (!first && unhealthy.length > 0) {
@@ -108,6 +112,7 @@ function diagnosis(unhealthy, [restarted]) {
   });
 }
 
+/** @param {Partial<Api.Health>} health */
 function tiles({ components, autoscalerLastRunMs, database }) {
   function liveCount(kind) {
     const known = components.filter((component) => component.kind === kind && component.lastSeenAtMs);
@@ -127,6 +132,7 @@ function tiles({ components, autoscalerLastRunMs, database }) {
   );
 }
 
+/** @param {Api.Disk} disk */
 function diskState(disk) {
   if (!disk)
     return emptyState({
@@ -154,6 +160,7 @@ const componentTable = localTable(byId("components"), {
   label: "Components",
   prefix: "components-",
   key: ({ kind, name }) => `${kind}:${name}`,
+  /** @type {import("../kit/table.js").Column<Api.Component>[]} */
   columns: [
     { label: "Component", cell: componentName },
     { label: "Status", cell: ({ status }) => statusPill(status) },
@@ -170,6 +177,7 @@ const restartTable = localTable(byId("restarts"), {
   label: "Restarts",
   prefix: "restarts-",
   key: ({ kind, name }) => `${kind}:${name}`,
+  /** @type {import("../kit/table.js").Column<Api.Restarts>[]} */
   columns: [
     { label: "Process", cell: (process) => componentName({ ...process, status: "restarted" }) },
     { label: "Restarts", numeric: true, cell: ({ count }) => format.number(count) },
@@ -190,6 +198,7 @@ const pipelineTable = localTable(byId("pipeline"), {
   label: "Load pipeline",
   prefix: "pipeline-",
   key: ({ query }) => query,
+  /** @type {import("../kit/table.js").Column<Api.PipelineQuery>[]} */
   columns: [
     { label: "Query", cell: ({ query }) => h("b", { class: "nowrap" }, QUERIES[query]) },
     { label: "Last batch", cell: ({ reportedAtMs }) => timestamp(reportedAtMs) },
@@ -228,6 +237,7 @@ poll({
   },
 });
 
+/** @param {Api.Node} node */
 function nodeButton({ nodeId, url }) {
   const isSelected = params.get("node") === nodeId;
   const onclick = () => params.set({ node: isSelected ? null : nodeId });
@@ -243,6 +253,7 @@ const withNote = (value, note) =>
   h("div", { class: "nowrap" }, value, h("p", { class: "muted small" }, note));
 const traffic = (messages, bytes) => withNote(format.rate(messages), format.byteRate(bytes));
 
+/** @param {Api.NodeUsage} usage */
 function cpu({ cpuRatio, cpuLimitCores, saturated }) {
   const limit = cpuLimitCores ?? 1;
   const ratio = cpuRatio / limit;
@@ -250,12 +261,14 @@ function cpu({ cpuRatio, cpuLimitCores, saturated }) {
   return h("div", {}, format.percent(ratio), meter(ratio, saturated ? "warning" : ""), note);
 }
 
+/** @param {string} label @param {(usage: Api.NodeUsage) => any} cell */
 const usageColumn = (label, cell) => ({
   label,
   numeric: true,
   cell: ({ usage }) => (usage ? cell(usage) : "–"),
 });
 
+/** @param {Api.Node} node */
 function nodeStatus({ alive, usage }) {
   if (!alive) return statusPill("stalled");
   return statusPill(usage?.saturated ? "saturated" : "healthy");
@@ -267,6 +280,7 @@ const nodeTable = remoteTable(byId("nodes"), {
   intervalMs: 5000,
   key: (node) => node.nodeId,
   load: (page) => api.get("nodes", page).then((body) => ({ ...body, rows: body.nodes })),
+  /** @type {import("../kit/table.js").Column<Api.Node>[]} */
   columns: [
     { label: "Node", cell: nodeButton },
     { label: "Status", cell: nodeStatus },
@@ -299,6 +313,7 @@ remoteTable(byId("led-topics"), {
     const body = await api.get(api.path("nodes", nodeId, "topics"), page);
     return { ...body, rows: body.topics };
   },
+  /** @type {import("../kit/table.js").Column<Api.LedTopic>[]} */
   columns: [
     { label: "Topic", cell: ({ topic }) => h("a", { href: topicUrl(topic) }, topic.replace("topic://", "")) },
     { label: "Elected", cell: (led) => timestamp(led.sinceMs) },

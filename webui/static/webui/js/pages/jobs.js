@@ -31,12 +31,14 @@ const STATES = {
 
 const note = (text) => h("p", { class: "muted small" }, text);
 
+/** @param {Api.Job["options"]} job */
 function describeOptions({ day, lastDay, before, namespace }) {
   return [lastDay ? `${day} to ${lastDay}` : day, before && `Before ${before}`, namespace]
     .filter(Boolean)
     .join(" · ");
 }
 
+/** @param {Api.Job} job */
 function progress({ state, tasks, stages, startedAtMs, endedAtMs }) {
   if (state === "QUEUED") return note("Waiting for a worker");
   if (endedAtMs)
@@ -51,6 +53,7 @@ function progress({ state, tasks, stages, startedAtMs, endedAtMs }) {
   ];
 }
 
+/** @param {Api.Job} job */
 function cancel({ jobId }) {
   actionDialog({
     title: "Stop job",
@@ -92,6 +95,7 @@ function fileLink(jobId, name) {
   return button(name, { icon: "download", href });
 }
 
+/** @param {Api.Job} job */
 function outcome(job) {
   if (!job.endedAtMs)
     return !job.cancelRequested && button("Cancel…", { permission: "superuser", onclick: () => cancel(job) });
@@ -132,6 +136,7 @@ remoteTable(byId("jobs"), {
   intervalMs: 2000,
   key: (job) => job.jobId,
   load: (page) => api.get("jobs", page).then((body) => ({ ...body, rows: body.jobs })),
+  /** @type {import("../kit/table.js").Column<Api.Job>[]} */
   columns: [
     {
       label: "Job",

@@ -71,7 +71,10 @@ function selectProblems() {
     .filter((problem) => matchesSearch(problem.resource, problem.subscription, problemTitle(problem)));
 }
 
-/** A search keeps the changes that it matches, and those that affect the problems that it matches. */
+/**
+ * A search keeps the changes that it matches, and those that affect the problems that it matches.
+ * @param {Api.Problem[]} problems
+ */
 function selectChanges(problems) {
   return changesInRange().filter(
     (change) =>
@@ -172,6 +175,7 @@ poll({
 
 watchAllProblems((latest) => {
   // A problem that has just ended or changed must not vanish until the next poll of the history.
+  /** @param {Api.Problem} problem */
   const identify = (problem) => `${problem.id} ${periodStart(problem)}`;
   const remaining = new Set(latest?.problems.map(identify));
   if (latest && diagnosis?.problems.some((problem) => !remaining.has(identify(problem))))

@@ -44,19 +44,27 @@ const ACTIONS = {
   },
 };
 
+/** @param {Api.ScheduledTask} task */
 const isUnscheduled = (task) => !task.paused && task.nextRunAtMs === null;
+/** @param {Api.ScheduledTask} task */
 const isIdle = (task) => task.lastIdleAtMs > task.lastRunAtMs;
-/** Compares two server times, because the browser's clock may be wrong. */
+/**
+ * Compares two server times, because the browser's clock may be wrong.
+ * @param {Api.ScheduledTask} task
+ */
 function isOverdue(task) {
   const lastMs = Math.max(task.lastRunAtMs, task.lastIdleAtMs);
   return lastMs > 0 && task.nextRunAtMs - lastMs > 2 * task.intervalSeconds * 1000 + OVERDUE_MS;
 }
+/** @param {Api.ScheduledTask} task */
 const interval = (task) => format.duration(task.intervalSeconds * 1000);
 
+/** @param {Api.ScheduledTask} schedule */
 function nextRun({ nextRunAtMs }) {
   return nextRunAtMs && nextRunAtMs - Date.now() < 1000 ? "within 1 s" : timestamp(nextRunAtMs);
 }
 
+/** @param {Api.ScheduledTask} task */
 function status(task) {
   if (task.runRequested) return pill("Queued", "accent");
   if (task.paused) return pill("Paused", "warning");
@@ -66,7 +74,7 @@ function status(task) {
   return isIdle(task) ? pill("Idle") : pill("Active", "success");
 }
 
-/** @param {any} task @param {"pause"|"resume"|"run"} action */
+/** @param {Api.ScheduledTask} task @param {"pause"|"resume"|"run"} action */
 function actionButton(task, action) {
   const { label, icon, done, effect } = ACTIONS[action];
   const title = `${label}: ${task.name}`;
@@ -83,6 +91,7 @@ function actionButton(task, action) {
   return button(label, { icon, permission: "superuser", "aria-label": title, onclick });
 }
 
+/** @param {Api.ScheduledTask} task */
 function failures(task) {
   if (!task.failures) return "0";
   const onclick = () =>
@@ -107,6 +116,7 @@ function failures(task) {
   });
 }
 
+/** @param {Api.ScheduledTask[]} tasks @param {Api.ScheduledTask} autoscale */
 function diagnosis(tasks, autoscale) {
   const actions = button("Check health", { href: pageUrl("cluster") });
   if (tasks.some(isUnscheduled))
@@ -134,6 +144,7 @@ function diagnosis(tasks, autoscale) {
   );
 }
 
+/** @param {Api.ScheduledTask[]} tasks */
 function summary(tasks) {
   const autoscale = tasks.find((task) => task.name === AUTOSCALE_TASK);
   const count = (field) => tasks.filter((task) => task[field]).length;
@@ -168,6 +179,7 @@ const table = localTable(byId("tasks"), {
   label: "Periodic tasks",
   sort: "name",
   key: (task) => task.name,
+  /** @type {import("../kit/table.js").Column<Api.ScheduledTask>[]} */
   columns: [
     {
       label: "Task",

@@ -41,6 +41,7 @@ export function decisionDetails(explanation) {
   ];
 }
 
+/** @param {Api.Decision} decision */
 function openDecision({ atMs, explanation }) {
   const json = h(
     "details",
@@ -63,6 +64,7 @@ function openDecision({ atMs, explanation }) {
  *   & {criteria: () => object, editField?: (name: string) => void}} options
  */
 export function decisionTable(element, { criteria, editField, ...options }) {
+  /** @param {Api.TopicDecision} decision */
   function actions(decision) {
     const { field } = describeDecision(decision.explanation);
     const target = editField
@@ -90,6 +92,7 @@ export function decisionTable(element, { criteria, editField, ...options }) {
     return { ...page, rows: page.decisions };
   }
 
+  /** @type {import("../kit/table.js").Column<Api.TopicDecision>[]} */
   const columns = [
     !config.topic && topicColumn("autoscaling"),
     { label: "Decision", cell: ({ explanation }) => eventRow(describeDecision(explanation)) },

@@ -37,6 +37,7 @@ const TIMINGS = {
   NOTIFIED: "Reassigning consumers",
 };
 
+/** @param {Api.Operation} operation */
 function statusPill({ outcome, phase, attempts, error }) {
   if (outcome) return pill(...OUTCOMES[outcome]);
   if (error) return pill("Waiting to retry", "warning");
@@ -71,6 +72,7 @@ function actionButton(
   return button(label, { key: command, permission: "admin", scope, disabledReason, onclick });
 }
 
+/** @param {Api.Operation} operation */
 function actions(operation) {
   const { outcome, phase, operationId } = operation;
   const details = config.topic
@@ -103,6 +105,7 @@ function actions(operation) {
 export function openOperation(operationId) {
   const element = h("div", { class: "stack" });
   const dialog = openDialog({ title: "Operation", content: element });
+  /** @param {Api.Operation} operation */
   const show = (operation) =>
     render(
       element,
@@ -140,6 +143,7 @@ export function openOperation(operationId) {
  */
 export function mountOperations({ pageSize } = {}) {
   const filters = bindFilters(byId("operation-filters"));
+  /** @type {import("../kit/table.js").Column<Api.Operation>[]} */
   const columns = [
     !config.topic && topicColumn("activity"),
     {

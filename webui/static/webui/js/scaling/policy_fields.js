@@ -175,7 +175,10 @@ function describeSchedule({ name, cron, startsAt, timeZone = "UTC", durationSeco
   return `${name ? `${name}: ` : ""}${format.count(minSegments, "segment")} for ${format.duration(durationSeconds * 1000)} from ${cron ?? startsAt.replace("T", " ")} in ${timeZone}`;
 }
 
-/** Return a field of an effective policy and its source, such as "64 (default)". */
+/**
+ * Return a field of an effective policy and its source, such as "64 (default)".
+ * @param {string} name @param {Api.EffectivePolicy} row
+ */
 export function describeValue(name, { policy, sources }) {
   const value = policy[name];
   if (SCHEDULE_FIELDS.includes(name))

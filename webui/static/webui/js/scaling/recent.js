@@ -24,7 +24,10 @@ export function mountRecentScaling(element) {
       limit: MAX_TOPICS,
     };
     const { operations } = await api.get("scalable-operations", query);
-    /** @returns {Promise<[operationId: any, lineage: any]>} */
+    /**
+     * @returns {Promise<[operationId: any, lineage: any]>}
+     * @param {Api.Operation} operation
+     */
     const entry = async (operation) => [
       operation.operationId,
       lineages.get(operation.operationId) ?? (await loadLineage(operation)),
@@ -34,7 +37,9 @@ export function mountRecentScaling(element) {
   }
 
   function show(entries) {
-    const drawn = entries.filter(([, lineage]) => lineage).map((entry) => tile(...entry));
+    const drawn = entries
+      .filter(([, lineage]) => lineage)
+      .map(([operation, lineage]) => tile(operation, lineage));
     const text = "No topic has been split or merged yet.";
     render(element, drawn.length > 0 ? drawn : h("p", { class: "muted" }, text));
   }
@@ -42,7 +47,10 @@ export function mountRecentScaling(element) {
   poll({ element, load, show, intervalMs: INTERVAL_MS });
 }
 
-/** Return null if the topic has just been deleted. */
+/**
+ * Return null if the topic has just been deleted.
+ * @param {Api.Operation} operation
+ */
 async function loadLineage(operation) {
   try {
     return await api.get(api.path("scalable", topicName(operation), "lineage"), { pruned: PRUNED_SEGMENTS });
@@ -52,6 +60,7 @@ async function loadLineage(operation) {
   }
 }
 
+/** @param {Api.Operation} operation @param {Api.Lineage} lineage */
 function tile(operation, { epoch, nodes }) {
   const name = topicName(operation);
   const active = format.count(nodes.filter(({ state }) => state === "ACTIVE").length, "active segment");

@@ -56,7 +56,10 @@ function appearance({ action, summary, rejected = [] }) {
   return summary.guard ? { icon: "clock", tone: "accent" } : { icon: "check", tone: "success" };
 }
 
-/** "Split #7 into #12 and #13", or "Merge 5 segments into #14" */
+/**
+ * "Split #7 into #12 and #13", or "Merge 5 segments into #14"
+ * @param {Api.Operation} operation
+ */
 export function describeOperation({ kind, plan }) {
   const name = (ids) =>
     ids.length > 2 ? format.count(ids.length, "segment") : ids.map((id) => `#${id}`).join(" and ");

@@ -19,6 +19,7 @@ import { withLabels } from "./policy_fields.js";
 const EXAMPLE_CRON = "45 7 * * MON-FRI";
 
 const isTopic = (scope) => scope.split("/").length === 3;
+/** @param {Api.ScalingWindow} entry */
 const label = (entry) => entry.name || entry.cron || entry.startsAt;
 const path = (scope, ...rest) =>
   api.path(isTopic(scope) ? "scalable" : "namespaces", scope, "scalingWindows", ...rest);
@@ -114,7 +115,7 @@ function openEditor(existing, onSuccess) {
   const fixedScope = existing?.scope ?? config.topic;
   const entry = existing ?? { durationSeconds: 7200, minSegments: 4, timeZone: format.timeZone() };
 
-  /** @returns {import("../kit/api.js").Request} */
+  /** @returns {Api.Request} */
   const request = ({ scope = fixedScope, name, cron, startsAt, timeZone, durationSeconds, minSegments }) => ({
     method: "POST",
     path: path(scope),
@@ -141,12 +142,14 @@ function openEditor(existing, onSuccess) {
   if (!fixedScope) suggestScopes(dialog.querySelector("[name=scope]"));
 }
 
+/** @param {Api.ScalingWindow} window */
 function describeRemoval({ scope, cron, ended }) {
   if (ended) return "The window has ended, so nothing else changes.";
   const inheritance = cron ? " Without recurring windows of its own, it inherits them." : "";
   return `${scope} no longer scales ahead of this peak.${inheritance}`;
 }
 
+/** @param {Api.ScalingWindow} entry */
 function openRemoval(entry) {
   actionDialog({
     title: `Remove ${label(entry)}`,
@@ -172,6 +175,7 @@ export const addWindowButton = ({ variant, onSuccess } = {}) =>
     onclick: () => openEditor(null, onSuccess),
   });
 
+/** @param {Api.ScalingWindow} window */
 function scopeCell({ scope }) {
   if (!scope)
     return [h("b", {}, "Server default"), h("p", { class: "muted small" }, "Inherited by all topics")];
@@ -179,6 +183,7 @@ function scopeCell({ scope }) {
   return [h("a", { href: scopeUrl(scope) }, scope), h("p", { class: "muted small" }, "All its topics")];
 }
 
+/** @param {Api.ScalingWindow} entry */
 const windowCell = (entry) =>
   h(
     "div",
@@ -191,6 +196,7 @@ const windowCell = (entry) =>
     ),
   );
 
+/** @param {Api.ScalingWindow} window */
 function statusCell({ enabled, open, ended, startsAt }) {
   if (ended) return pill("Ended");
   if (!enabled) return pill("Autoscaling off", "warning");
@@ -208,6 +214,7 @@ const opening = (timeMs) =>
         h("p", { class: "muted small" }, format.relative(timeMs)),
       );
 
+/** @param {Api.ScalingWindow} entry */
 function actions(entry) {
   const action = (verb, open) =>
     button(`${verb}…`, {
@@ -234,6 +241,7 @@ export function mountWindows(element, empty) {
       const page = await api.get("scalable-windows", { ...selector, ...query });
       return { ...page, rows: page.windows };
     },
+    /** @type {import("../kit/table.js").Column<Api.ScalingWindow>[]} */
     columns: [
       { label: "Window", cell: windowCell },
       !config.topic && { label: "Applies to", cell: scopeCell },

@@ -14,7 +14,10 @@ const EXAMPLE = '{"type": "record", "name": "Order", "fields": [{"name": "id", "
 export function openCheck(latest) {
   // A KEY_VALUE schema names the types of its parts in its properties.
   const propertiesOf = (type) => (type === latest?.type ? latest.properties : {});
-  /** @param {"schema"|"version"|"compatibility"} resource */
+  /**
+   * @param {"schema"|"version"|"compatibility"} resource
+   * @returns {Api.Request}
+   */
   const request = (resource, { type, schema = "" }) => ({
     method: "POST",
     path: api.path("schemas", topic.name, resource),
@@ -91,6 +94,7 @@ export function openCheck(latest) {
   /** Throws ApiError for a refused version, which keeps the form from being submitted. */
   async function preview(values) {
     showChanges(values);
+    /** @type {Api.SchemaCompatibility} */
     const result = await api.send(request("compatibility", values));
     const strategy = result.schemaCompatibilityStrategy;
     if (!result.compatibility) {

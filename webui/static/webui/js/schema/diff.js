@@ -9,6 +9,7 @@ const CONTEXT_LINES = 5;
 const MAX_CHANGED_LINES = 2000;
 const TAGS = { "+": "ins", "-": "del" };
 
+/** @param {Api.PastSchema} schema */
 function comparedText(schema) {
   const properties = Object.entries(schema.properties).map(([name, value]) => `Property ${name}: ${value}`);
   return `${[`Type: ${schema.type}`, ...properties.sort(), readableText(schema)].join("\n")}\n`;

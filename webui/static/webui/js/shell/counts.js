@@ -14,7 +14,10 @@ const BADGES = {
   Cluster: { kinds: ["service"], word: "unhealthy" },
 };
 
-/** Count the predictions of the capacity report apart from the other quota problems. */
+/**
+ * Count the predictions of the capacity report apart from the other quota problems.
+ * @param {Api.Diagnosis} diagnosis
+ */
 function countByPage({ counts, problems }) {
   const outlook = problems.filter(({ details }) => details?.cause === "runs_out").length;
   return { ...counts, quota: (counts.quota ?? 0) - outlook, outlook };
@@ -42,6 +45,7 @@ export function watchCounts() {
     }
   }
 
+  /** @param {Api.ClusterStats} stats */
   function showSizes(stats) {
     sizes = stats;
     show();

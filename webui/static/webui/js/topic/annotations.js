@@ -23,6 +23,7 @@ export function swatch(kind) {
   return h("span", { class: `swatch ${shape}`, style: { color: `var(--${color})` } });
 }
 
+/** @param {Api.Annotation} annotation */
 function row({ kind, fromMs, toMs, text }) {
   const onclick = () => setTimeRange(fromMs - CONTEXT_MS, (toMs ?? fromMs) + CONTEXT_MS);
   const title = `Zoom to ${format.dateTime(fromMs)}`;

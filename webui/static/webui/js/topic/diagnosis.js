@@ -6,7 +6,10 @@ import { banner, button, config, format, h, icon, pageUrl } from "../kit/index.j
 import { hotKeyNote } from "../messages/hot_keys.js";
 import { topic } from "./store.js";
 
-/** `diagnosis` is undefined until it has loaded, and null if its request failed. */
+/**
+ * `diagnosis` is undefined until it has loaded, and null if its request failed.
+ * @param {{diagnosis?: Api.Diagnosis, stats?: Api.StatsSummary}} data
+ */
 export function topicBanners({ diagnosis, stats }) {
   const { services = [], own = [] } = Object.groupBy(diagnosis?.problems ?? [], ({ kind }) =>
     kind === "service" ? "services" : "own",
@@ -69,6 +72,7 @@ function shortName(problem) {
   return problemTitle(problem) + (remarks && ` (${remarks})`);
 }
 
+/** @param {Api.Problem} problem */
 const note = ({ kind, details }) => kind === "overload" && hotKeyNote(details.segmentId);
 
 function unused() {

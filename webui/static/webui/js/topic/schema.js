@@ -33,7 +33,10 @@ let shownData = null;
 /** The readable form of Protobuf definitions, by version. */
 const outlines = new Map();
 
-/** Return the latest version, the shown one, and the one that it is compared with. */
+/**
+ * Return the latest version, the shown one, and the one that it is compared with.
+ * @param {Api.PastSchema[]} versions
+ */
 function select(versions) {
   const numbered = (name) => versions.find(({ version }) => version === params.integer(name));
   const latest = versions.findLast(({ deleted }) => !deleted) ?? null;
@@ -71,10 +74,13 @@ async function load() {
   };
 }
 
+/** @param {Api.PastSchema} schema @param {Api.PastSchema} latest */
 const statePill = (schema, latest) =>
   schema.version === latest?.version ? pill("latest", "accent") : schema.deleted && pill("deleted");
 
+/** @param {{versions: Api.PastSchema[], shown: Api.PastSchema, latest: Api.PastSchema}} data */
 function versionList({ versions, shown, latest }) {
+  /** @param {Api.PastSchema} schema */
   const item = (schema) =>
     h(
       "li",
@@ -114,6 +120,7 @@ function strategyCard({ strategy, latest }) {
   ];
 }
 
+/** @param {{versions: Api.PastSchema[], shown: Api.PastSchema, compared: Api.PastSchema}} data */
 function changesView({ versions, shown, compared }) {
   const [before, after] = [shown, compared].sort((a, b) => a.version - b.version);
   const { summary, lines } = compareSchemas(before, after);

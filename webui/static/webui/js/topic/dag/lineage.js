@@ -4,7 +4,8 @@
 
 /**
  * A segment of the watch, or a pruned one.
- * @typedef {Omit<Api.SegmentFrame, "state"> & Pick<Api.SegmentNode, "state">} Segment
+ * @typedef {Api.HashRange & Pick<Api.SegmentNode, "segmentId"|"state">
+ *   & Partial<Omit<Api.SegmentFrame, "state">>} Segment
  */
 
 export const FULL_RANGE = { start: 0, end: 0xffff };

@@ -126,7 +126,9 @@ export class TopologyView {
         (stored(segment)?.blocking || stored(segment)?.msgBacklog > 0),
     );
     return backlogged.sort(
-      (a, b) => Number(stored(a).blocked) - Number(stored(b).blocked) || Number(stored(b).blocking) - Number(stored(a).blocking),
+      (a, b) =>
+        Number(stored(a).blocked) - Number(stored(b).blocked) ||
+        Number(stored(b).blocking) - Number(stored(a).blocking),
     );
   }
 
