@@ -6,7 +6,7 @@ import { format, svg } from "../../kit/index.js";
 export const SIZES = {
   regular: { leaf: 228, ancestor: 104, gap: 34, node: 42, row: 50, isOneLine: false },
   compact: { leaf: 300, ancestor: 104, gap: 34, node: 18, row: 21, isOneLine: true },
-  narrow: { leaf: 172, ancestor: 54, gap: 24, node: 26, row: 31, isOneLine: true },
+  narrow: { leaf: 168, ancestor: 54, gap: 24, node: 26, row: 31, isOneLine: true },
 };
 const PADDING = 10;
 const METER_WIDTH = 158;
@@ -14,7 +14,7 @@ const NOTE_WIDTH = 52;
 const CHARACTER_WIDTH = 6;
 const ARROW_LENGTH = 7;
 /** Room for the strokes, and for the second box of a group. */
-const MARGIN = 4;
+const MARGIN = 8;
 const columnWidth = (size) => size.ancestor + size.gap;
 const EXPORTED_STYLES = [
   "fill",
@@ -78,7 +78,7 @@ export function drawNode(node, reading, { highlighted, ...attributes }, size) {
       ...attributes,
     },
     svg("title", {}, describe(node, reading)),
-    node.kind === "group" && svg("rect", { ...box, class: "box", x: 3, y: size.isOneLine ? 1.5 : 3 }),
+    node.kind === "group" && svg("rect", { ...box, class: "box", x: 3, y: size.isOneLine ? 1 : 3 }),
     svg("rect", { ...box, class: "box" }),
     contents[isWide ? 0 : 1](node, reading, size),
   );
