@@ -16,6 +16,8 @@ class Page:
     """False if the page also works with SCALABLE_TOPICS_ENABLED=false."""
     needs_storage: bool = False
     """True for a tab that the topics of an attached Pulsar cluster do not have."""
+    section: str = ""
+    """The slug of the sidebar entry that leads to a page without an entry of its own."""
     views: tuple["Page", ...] = ()
     """The tabs of a sidebar page, which the `view` parameter selects. Each has its template and module."""
 
@@ -57,6 +59,7 @@ SIDEBAR = {
         Page("overview", "Overview", "layout-dashboard", has_time_range=True),
         Page("problems", "Problems", "triangle-alert", has_time_range=True, needs_topics=False),
         Page("topics", "Topics", "layers"),
+        Page("applications", "Applications", "boxes"),
         Page("subscriptions", "Subscriptions", "users"),
         Page("transactions", "Transactions", "git-commit-horizontal"),
         Page("scaling", "Scaling", "gauge", views=SCALING_VIEWS),
@@ -74,7 +77,8 @@ SIDEBAR = {
     ),
     "Develop": (Page("docs", "REST API", "braces", views=API_VIEWS),),
 }
-NAMESPACE = Page("namespace", "Namespace settings")
+NAMESPACE = Page("namespace", "Namespace settings", section="tenants")
+APPLICATION = Page("application", "Application", section="applications")
 TOPIC_TABS = (
     Page("overview", "Overview", has_time_range=True),
     Page("messages", "Messages", needs_storage=True),

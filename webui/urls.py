@@ -16,6 +16,8 @@ urlpatterns = [
     path("favicon.ico", views.favicon, name="favicon"),
     path("icons/<slug:name>.svg", views.icon, name="icon"),
     path("namespaces/<str:tenant>/<str:namespace>", views.page_view(pages.NAMESPACE), name="namespace"),
+    # The name is in the query, because it can contain slashes.
+    path("application", views.page_view(pages.APPLICATION), name="application"),
     *(
         path(page.slug, views.page_view(page), name=page.slug)
         for group in pages.SIDEBAR.values()

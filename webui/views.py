@@ -158,7 +158,7 @@ def _shell_context(request: HttpRequest, page: Page, path: dict[str, str]) -> di
         "namespace": namespace,
         "scope": scope,
         "scope_query": f"?{urlencode(query)}" if query else "",
-        "section": "topics" if topic else "tenants" if path else page.slug,
+        "section": "topics" if topic else page.section or page.slug,
         "sidebar": {
             heading: [(entry, links[entry]) for entry in entries if entry in links]
             for heading, entries in SIDEBAR.items()

@@ -35,6 +35,8 @@ ProblemKind = Literal[
 """Causes come before their symptoms. Problems of the same severity are listed in this order."""
 Severity = Literal["critical", "warning"]
 KINDS: tuple[ProblemKind, ...] = get_args(ProblemKind)
+StatusFilter = Literal["healthy", "unhealthy", ProblemKind]
+"""Selects the topics without a problem, those with any, or those whose most urgent one is of a kind."""
 
 # Thresholds
 

@@ -28,6 +28,7 @@ from scalable.domain.names import NamespaceName, TopicName
 from scalable.metadata.clock import ClockTimestamp, milliseconds, optional_milliseconds, seconds_from_now
 from scalable.metadata.clock_steps import read_last_step
 from scalable.metadata.identity import read_mappings
+from scalable.metadata.name_search import match_topic
 from scalable.models import LoginLink, Namespace, Topic
 from scalable.models.access import AccessStamp, Grant, ServiceToken, Tenant, TokenCutoff
 
@@ -645,7 +646,7 @@ def find_valid_logins(users: Mapping[str, str]) -> dict[str, LoginState]:
 
 @dataclass(frozen=True, slots=True)
 class TopicSelector:
-    """Selects one topic or else a namespace, and narrows the result to names that contain `search`."""
+    """Selects one topic or else a namespace, and narrows the result to names that match `search`."""
 
     topic: TopicName | None
     namespace: NamespaceName | None
@@ -657,7 +658,7 @@ class TopicSelector:
         else:
             namespace = NamespaceName(self.topic.tenant, self.topic.namespace)
             rows = visible_topics(scopes, namespace).filter(name=self.topic.name)
-        return rows.filter(name__icontains=self.search) if self.search else rows
+        return rows.filter(match_topic(self.search)) if self.search else rows
 
 
 def list_visible_namespaces(

@@ -6,7 +6,7 @@ from sys import maxsize
 from typing import Any, NamedTuple
 
 from django.db import connection
-from django.db.models import Case, Count, Exists, F, OuterRef, Q, QuerySet, Sum, When
+from django.db.models import Case, Count, Exists, F, OuterRef, Q, QuerySet, Subquery, Sum, When
 from django.db.models.functions import Coalesce
 
 from scalable.domain import replication
@@ -20,6 +20,7 @@ from scalable.domain.diagnosis import (
     ProblemKind,
     Resource,
     Severity,
+    StatusFilter,
     Thresholds,
 )
 from scalable.domain.quotas import Quota
@@ -135,6 +136,20 @@ def read_worst(names: Collection[str]) -> list[Problem]:
     scope = ("tenant", "namespace", "topic")
     rows = _current().filter(topic__in=[*names, ""]).exclude(tenant="").exclude(IS_OUTLOOK, topic="")
     return _to_problems(rows.order_by(*scope, *_ORDER).distinct(*scope))
+
+
+def filter_by_status(topics: QuerySet[Topic], status: StatusFilter) -> QuerySet[Topic]:
+    """Keep the topics to which `read_worst` gives this status."""
+    of_scopes = Q(incarnation=None, tenant=OuterRef("namespace__tenant")) & ~IS_OUTLOOK
+    of_scopes &= Q(namespace="") | Q(namespace=OuterRef("namespace__name"))
+    affecting = ProblemRow.objects.filter(Q(incarnation=OuterRef("pk")) | of_scopes, is_open=True)
+
+    if status == "healthy":
+        return topics.filter(~Exists(affecting))
+    if status == "unhealthy":
+        return topics.filter(Exists(affecting))
+    worst_kind = Subquery(affecting.order_by(*_ORDER).values("kind")[:1])
+    return topics.alias(worst_kind=worst_kind).filter(worst_kind=status)
 
 
 def read_for_subscriptions(topic_names: Collection[str], names: Collection[str]) -> list[Problem]:

@@ -1,7 +1,7 @@
 """Queries for the measured stats of topics and subscriptions, and their history."""
 
-from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, fields, replace
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, fields, replace
 from operator import attrgetter, sub
 from typing import Any, cast
 
@@ -53,6 +53,7 @@ from scalable.domain.subscriptions.pauses import Pause
 from scalable.domain.subscriptions.standby import Sharing
 from scalable.metadata import presence, subscriptions
 from scalable.metadata.clock import milliseconds, seconds_from_now
+from scalable.metadata.name_search import match_subscription
 from scalable.metadata.replication import standby
 from scalable.metadata.rows import update_rows
 from scalable.metadata.stats_schedule import next_due_ms
@@ -72,7 +73,7 @@ from scalable.models import (
 Topics = QuerySet[Topic] | list[int]
 """A query for topics, or their incarnations."""
 
-TRAFFIC_COLUMNS = tuple(field.name for field in fields(Traffic))
+TRAFFIC_COLUMNS = tuple(column.name for column in fields(Traffic))
 SUBSCRIPTION_LEVEL_COLUMNS = ("backlog", "lag_ms", "stalled_since_ms")
 MAX_EXPIRED_ROWS = 50_000
 _CURRENT = -1
@@ -217,12 +218,14 @@ _LAG_THRESHOLD_SECONDS = Coalesce(
 
 @dataclass(frozen=True, slots=True)
 class SubscriptionFilter:
-    """Filters and sort order. `search` is a case-insensitive substring of the subscription's name."""
+    """Filters and sort order. See `match_subscription` for `search`. `name` must match exactly."""
 
     search: str = ""
     lagging: bool = False
     sort: str = "name"
     descending: bool = False
+    name: str = ""
+    topic_properties: Mapping[str, str] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -351,8 +354,18 @@ def sum_topics(topics: QuerySet[Topic]) -> Totals:
 def _matching(topics: Topics, criteria: SubscriptionFilter) -> QuerySet[Subscription]:
     rows = Subscription.objects.filter(topic__in=topics)
     if criteria.search:
-        rows = rows.filter(name__icontains=criteria.search)
+        rows = rows.filter(match_subscription(criteria.search))
+    if criteria.name:
+        rows = rows.filter(name=criteria.name)
+    if criteria.topic_properties:
+        rows = rows.filter(topic__properties__contains=dict(criteria.topic_properties))
     return filter_lagging(rows) if criteria.lagging else rows
+
+
+def exclude_internal(rows: QuerySet[Subscription]) -> QuerySet[Subscription]:
+    for prefix in _INTERNAL_PREFIXES:
+        rows = rows.exclude(name__startswith=prefix)
+    return rows
 
 
 def filter_lagging(rows: QuerySet[Subscription]) -> QuerySet[Subscription]:
@@ -360,10 +373,7 @@ def filter_lagging(rows: QuerySet[Subscription]) -> QuerySet[Subscription]:
 
     The lag of a standby is that of its active peer, and counts only there. That of a pause is intended.
     """
-    rows = rows.filter(paused_at=None)
-    for prefix in _INTERNAL_PREFIXES:
-        rows = rows.exclude(name__startswith=prefix)
-    rows = rows.alias(threshold=_LAG_THRESHOLD_SECONDS)
+    rows = exclude_internal(rows).filter(paused_at=None).alias(threshold=_LAG_THRESHOLD_SECONDS)
     interval_ms = Case(
         When(job_finished=True, then=MAX_INTERVAL_MS),
         When(_HAS_RUNNING_JOB, "job_interval_ms"),
@@ -377,9 +387,7 @@ def filter_lagging(rows: QuerySet[Subscription]) -> QuerySet[Subscription]:
     return lagging.exclude(pk__in=[key for key, sharing in shared.items() if sharing.is_covered])
 
 
-def count_consumers(
-    subscription_ids: Collection[int], incarnations: Collection[int]
-) -> dict[int | None, int]:
+def count_consumers(subscription_ids: Iterable[int], incarnations: Iterable[int]) -> dict[int | None, int]:
     """Count the consumers of subscriptions of these topics, including those in their grace period."""
     registered = ConsumerRegistration.objects.filter(subscription__in=subscription_ids)
     connected = presence.live_connections().filter(incarnation__in=incarnations)

@@ -26,6 +26,7 @@ from scalable.domain.topics import Layout, Segment
 from scalable.metadata import autoscale
 from scalable.metadata.autoscale import DecisionRecord
 from scalable.metadata.clock import ClockTimestamp, milliseconds, optional_milliseconds, to_datetime
+from scalable.metadata.name_search import match_topic
 from scalable.metadata.retention import write_history
 from scalable.metadata.segments import (
     LAYOUT_SEGMENTS,
@@ -533,7 +534,7 @@ class TopicSummaryRecord:
 
 @dataclass(frozen=True, slots=True)
 class TopicFilter:
-    """Filters and sort order of a topic list. `search` is a case-insensitive substring of the name."""
+    """Filters and sort order of a topic list. See `match_topic` for `search`."""
 
     search: str = ""
     properties: Mapping[str, str] = field(default_factory=dict)
@@ -578,7 +579,7 @@ def summarize(rows: QuerySet[Topic], *, criteria: TopicFilter, limit: int, offse
 
 def _matching(rows: QuerySet[Topic], criteria: TopicFilter) -> QuerySet[Topic]:
     if criteria.search:
-        rows = rows.filter(name__icontains=criteria.search)
+        rows = rows.filter(match_topic(criteria.search))
     if criteria.properties:
         rows = rows.filter(properties__contains=dict(criteria.properties))
     if criteria.changing_layout is not None:

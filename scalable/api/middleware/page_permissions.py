@@ -32,6 +32,8 @@ PAGE_PERMISSIONS: Mapping[str, Permission] = {
     "overview": Permission.AUTHENTICATED,
     "problems": Permission.AUTHENTICATED,
     "topics": Permission.AUTHENTICATED,
+    "applications": Permission.AUTHENTICATED,
+    "application": Permission.AUTHENTICATED,
     "subscriptions": Permission.AUTHENTICATED,
     "transactions": Permission.AUTHENTICATED,
     "replication": Permission.AUTHENTICATED,

@@ -85,7 +85,7 @@ class PageQuery(Query):
 
 
 class TopicSelectorQuery(PageQuery):
-    """`topic` takes precedence over `namespace`. `search` matches part of a topic's name."""
+    """`topic` takes precedence over `namespace`. `search` matches part of a topic's name or full name."""
 
     topic: Annotated[str, Meta(max_length=1024)] = ""
     namespace: NamespaceText = ""

@@ -15,10 +15,16 @@ from scalable.api.rest.diagnosis import serialize_status
 from scalable.api.rest.pauses import serialize_pause
 from scalable.api.rest.router import Router
 from scalable.api.rest.subscriptions import serialize_readers, serialize_subscription_stats, session_lookup
-from scalable.api.rest.topics import serialize_range
+from scalable.api.rest.topics import parse_filters, serialize_range
 from scalable.domain.access import Permission, Subject
 from scalable.domain.annotations import Annotation
-from scalable.domain.errors import SegmentNotFound, SegmentStoreMissing, SubscriptionNotFound, TopicNotFound
+from scalable.domain.errors import (
+    InvalidFilter,
+    SegmentNotFound,
+    SegmentStoreMissing,
+    SubscriptionNotFound,
+    TopicNotFound,
+)
 from scalable.domain.load import LoadRecord
 from scalable.domain.names import NamespaceName, SegmentName, TopicName, strip_segment_suffix
 from scalable.domain.operations import Outcome
@@ -26,10 +32,11 @@ from scalable.domain.stats import Levels, Rates
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.backlog import NO_BLOCKERS
 from scalable.domain.subscriptions.jobs import StreamJob
+from scalable.metadata.applications import Surroundings
 from scalable.metadata.operations import NewestOperation
 from scalable.metadata.stats import SubscriptionFilter, SubscriptionSummary, Totals
 from scalable.node.forwarding import forward_to_leader
-from scalable.services import annotations
+from scalable.services import annotations, applications
 from scalable.services.diagnosis.reports import Status, read_subscription_statuses
 from scalable.services.stats import collector
 from scalable.services.stats import segments as segment_stats
@@ -362,29 +369,60 @@ def get_cluster_stats_history(query: ClusterHistoryQuery, subject: Subject) -> r
 
 
 class SearchSubscriptionsQuery(PageQuery):
-    """`search` matches part of the name, ignoring case. `sort=rate` uses the acknowledgement rate."""
+    """`search` matches part of the name, ignoring case. With a slash, it also matches the topic's full name.
+
+    `name` selects the subscriptions of one application. `property` is `key=value`, and filters by the
+    topic's properties. `sort=rate` uses the acknowledgement rate.
+    """
 
     namespace: NamespaceText = ""
     search: NamespaceText = ""
+    name: NamespaceText = ""
+    property: list[str] = []
     lagging: bool = False
     sort: Literal["name", "rate", "backlog", "lag"] = "name"
     descending: bool = False
 
 
-@api.get("admin/v2/scalable-subscriptions", Permission.AUTHENTICATED, tag="Subscriptions")
+@api.get(
+    "admin/v2/scalable-subscriptions", Permission.AUTHENTICATED, errors=[InvalidFilter], tag="Subscriptions"
+)
 def search_subscriptions(query: SearchSubscriptionsQuery, subject: Subject) -> rest.SubscriptionSummaryPage:
     """Search the subscriptions of the caller's topics in all namespaces."""
+    criteria = SubscriptionFilter(
+        search=query.search,
+        name=query.name,
+        topic_properties=parse_filters(query.property),
+        lagging=query.lagging,
+        sort=query.sort,
+        descending=query.descending,
+    )
     found, total = collector.search_subscriptions(
         subject=subject,
         namespace=_parse_namespace_filter(query.namespace),
-        criteria=SubscriptionFilter(query.search, query.lagging, query.sort, query.descending),
+        criteria=criteria,
         limit=query.fetch_limit,
         offset=query.offset,
     )
+
+    page = found[: query.limit]
+    ids = [summary.subscription_id for summary in page]
+    surroundings = applications.read_surroundings(subject=subject, subscription_ids=ids)
+    listed = [
+        _serialize_listed(summary, surroundings[key])
+        for key, summary in zip(ids, _serialize_subscriptions(page), strict=True)
+        if key in surroundings  # It may have been deleted since.
+    ]
+    return {"subscriptions": listed, "nextOffset": query.next_offset(found), "total": total}
+
+
+def _serialize_listed(summary: rest.SubscriptionSummary, around: Surroundings) -> rest.ListedSubscription:
+    namespace = summary["topic"].rpartition("/")[0]
     return {
-        "subscriptions": _serialize_subscriptions(found[: query.limit]),
-        "nextOffset": query.next_offset(found),
-        "total": total,
+        **summary,
+        "topicProperties": dict(around.topic_properties),
+        "deadLetterTopic": around.dead_letter_topic and f"{namespace}/{around.dead_letter_topic}",
+        "deadLetters": around.dead_letters,
     }
 
 

@@ -26,7 +26,7 @@ from scalable.api.rest.diagnosis import serialize_status
 from scalable.api.rest.router import Reply, Router
 from scalable.api.rest.waiting import retry_while_claimed, retry_while_in_use
 from scalable.domain.access import Permission, Subject
-from scalable.domain.diagnosis import Thresholds
+from scalable.domain.diagnosis import StatusFilter, Thresholds
 from scalable.domain.errors import (
     EpochMismatch,
     InvalidFilter,
@@ -108,7 +108,7 @@ def parse_filters(entries: Iterable[str]) -> dict[str, str]:
 
 
 class ListSummariesQuery(PageQuery):
-    """`search` matches part of the name, ignoring case.
+    """`search` matches part of the name, ignoring case. With a slash, it matches `tenant/namespace/topic`.
 
     `sort=rate` uses the last load report. `published` and `delivered` use the rates in `stats`.
     """
@@ -418,9 +418,13 @@ def list_pruned_segments(topic: TopicName, query: PageQuery) -> rest.PrunedSegme
 
 
 class SearchTopicsQuery(ListSummariesQuery):
-    """`namespace` is `tenant/namespace`. The default is all namespaces outside the system tenant."""
+    """`namespace` is `tenant/namespace`. The default is all namespaces outside the system tenant.
+
+    `status` is the kind of a topic's most urgent problem, `unhealthy` for any, or `healthy` for none.
+    """
 
     namespace: NamespaceText = ""
+    status: StatusFilter | None = None
 
 
 @api.get("admin/v2/scalable-topics", Permission.AUTHENTICATED, errors=[InvalidFilter])
@@ -430,6 +434,7 @@ def search_topics(query: SearchTopicsQuery, subject: Subject) -> rest.TopicSumma
         subject=subject,
         namespace=NamespaceName.parse(query.namespace) if query.namespace else None,
         criteria=parse_criteria(query),
+        status=query.status,
         limit=query.fetch_limit,
         offset=query.offset,
     )

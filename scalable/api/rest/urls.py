@@ -7,6 +7,7 @@ from django.urls import URLPattern
 from scalable.api.core.endpoint import Endpoint
 from scalable.api.rest import (
     access,
+    applications,
     attached,
     audit,
     autoscale,
@@ -47,6 +48,7 @@ SUBJECTS = (
     subscriptions,
     stats,
     pauses,
+    applications,
     messages,
     segments,
     load,

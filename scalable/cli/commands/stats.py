@@ -20,7 +20,7 @@ from scalable.cli.params import (
     window_option,
 )
 from scalable.client import Admin
-from scalable.client.admin.stats import SubscriptionSort
+from scalable.client.admin.stats import ApplicationSort, SubscriptionSort
 from scalable.domain.names import NamespaceName, TopicName
 from scalable.wire import rest
 
@@ -37,6 +37,16 @@ SUBSCRIPTION_COLUMNS = (
     "msgBacklog",
     "lagMs",
     "clearsInSeconds",
+)
+APPLICATION_COLUMNS = (
+    "name",
+    "topicCount",
+    "consumerCount",
+    "msgBacklog",
+    "lagMs",
+    "deadLetters",
+    "pausedCount",
+    "problemCount",
 )
 optional_target = click.argument("target", type=TARGET, required=False)
 
@@ -104,6 +114,7 @@ def list_annotations(
 @stats.command()
 @click.argument("namespace", type=NAMESPACE, required=False)
 @click.option("--search", default="", help="Text that the name must contain.")
+@click.option("--name", help="Only the subscriptions of this application.")
 @click.option("--lagging", is_flag=True, help="Only subscriptions whose lag has reached its threshold.")
 @click.option(
     "--sort",
@@ -125,7 +136,7 @@ def subscriptions(
 ) -> None:
     """List subscriptions across topics, with their backlog and lag."""
 
-    def fetch_page(size: int, offset: int) -> list[rest.SubscriptionSummary]:
+    def fetch_page(size: int, offset: int) -> list[rest.ListedSubscription]:
         page = admin.search_subscriptions(str(namespace or ""), limit=size, offset=offset, **criteria)
         return page["subscriptions"]
 
@@ -143,3 +154,33 @@ def subscriptions(
             )
     if estimated := [f"{row['topic']}/{row['name']}" for row in rows if not row["backlogExact"]]:
         invocation.output.note(f"These backlogs are estimates: {', '.join(estimated)}.")
+
+
+@stats.command()
+@click.argument("namespace", type=NAMESPACE, required=False)
+@click.option("--search", default="", help="Text that the name must contain.")
+@click.option(
+    "--sort",
+    type=click.Choice(get_args(ApplicationSort)),
+    default="name",
+    show_default=True,
+    help="Sort field.",
+)
+@click.option("--descending", is_flag=True, help="Reverse the sort order.")
+@limit_option
+@with_admin
+def applications(
+    invocation: Invocation,
+    admin: Admin,
+    /,
+    namespace: NamespaceName | None,
+    limit: int | None,
+    **criteria: Any,
+) -> None:
+    """List subscription names, each with its totals across topics."""
+
+    def fetch_page(size: int, offset: int) -> list[rest.Application]:
+        page = admin.list_applications(str(namespace or ""), limit=size, offset=offset, **criteria)
+        return page["applications"]
+
+    invocation.output.rows(fetch_all(fetch_page, limit), APPLICATION_COLUMNS, empty="No applications.")

@@ -97,6 +97,7 @@ class AsyncAdmin:
     get_stats_history = _to_async(Admin.get_stats_history)
     get_cluster_stats = _to_async(Admin.get_cluster_stats)
     get_cluster_stats_history = _to_async(Admin.get_cluster_stats_history)
+    list_applications = _to_async(Admin.list_applications)
     search_subscriptions = _to_async(Admin.search_subscriptions)
     get_installation = _to_async(Admin.get_installation)
     set_peer = _to_async(Admin.set_peer)

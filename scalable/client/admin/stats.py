@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Literal
 
-from scalable.client.admin.http import RestClient, time_range_params, topic_path
+from scalable.client.admin.http import Json, RestClient, time_range_params, topic_path
 from scalable.domain.names import TopicName
 from scalable.wire import rest
 
 STATS_ROOT = "/admin/v2/scalable-stats"
 SUBSCRIPTIONS_ROOT = "/admin/v2/scalable-subscriptions"
+APPLICATIONS_ROOT = "/admin/v2/scalable-applications"
 SubscriptionSort = Literal["name", "rate", "backlog", "lag"]
+ApplicationSort = Literal["name", "topics", "backlog", "lag", "deadLetters"]
 
 
 class StatsAdmin(RestClient):
@@ -83,6 +86,8 @@ class StatsAdmin(RestClient):
         namespace: str | None = None,
         *,
         search: str = "",
+        name: str | None = None,
+        properties: Mapping[str, str] | None = None,
         lagging: bool = False,
         sort: SubscriptionSort = "name",
         descending: bool = False,
@@ -93,14 +98,17 @@ class StatsAdmin(RestClient):
 
         Args:
             namespace: Include only this namespace, as `tenant/namespace`.
-            search: Include only subscriptions whose name contains this text.
+            search: Include only subscriptions whose name contains this text. A text with a slash is also
+                compared with the topic's full name.
+            name: Include only subscriptions with exactly this name.
+            properties: Include only subscriptions of topics that have all of these properties.
             lagging: Include only subscriptions whose lag has reached its threshold.
             sort: The field to sort by. `rate` is the acknowledgement rate.
             descending: Whether to reverse the order.
             limit: The page size.
             offset: The number of results to skip.
         """
-        params = {
+        params: Json = {
             "namespace": namespace or "",
             "search": search,
             "lagging": str(lagging).lower(),
@@ -109,4 +117,41 @@ class StatsAdmin(RestClient):
             "limit": limit,
             "offset": offset,
         }
+        # A node of 0.4 rejects these parameters, even if they are empty.
+        if name:
+            params["name"] = name
+        if properties:
+            params["property"] = [f"{key}={value}" for key, value in properties.items()]
         return self._result(rest.SubscriptionSummaryPage, "GET", SUBSCRIPTIONS_ROOT, params=params)
+
+    def list_applications(
+        self,
+        namespace: str | None = None,
+        *,
+        search: str = "",
+        sort: ApplicationSort = "name",
+        descending: bool = False,
+        limit: int = 100,
+        offset: int = 0,
+    ) -> rest.ApplicationPage:
+        """Return each subscription name with its totals over the topics that the caller can look up.
+
+        Pass a name to `search_subscriptions` for its subscriptions.
+
+        Args:
+            namespace: Include only this namespace, as `tenant/namespace`.
+            search: Include only names that contain this text.
+            sort: The field to sort by.
+            descending: Whether to reverse the order.
+            limit: The page size.
+            offset: The number of results to skip.
+        """
+        params = {
+            "namespace": namespace or "",
+            "search": search,
+            "sort": sort,
+            "descending": str(descending).lower(),
+            "limit": limit,
+            "offset": offset,
+        }
+        return self._result(rest.ApplicationPage, "GET", APPLICATIONS_ROOT, params=params)

@@ -127,7 +127,8 @@ class TenantAdmin(RestClient):
         Args:
             namespace: The namespace, as `tenant/namespace`. By default, search all topics that the caller
                 can look up, except system topics.
-            search: Include only topics whose name contains this text.
+            search: Include only topics whose name contains this text. A text with a slash is compared
+                with `tenant/namespace/topic`.
             properties: Include only topics that have all of these properties.
             state: Filter by state.
             sort: The field to sort by.

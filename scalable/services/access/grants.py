@@ -15,9 +15,11 @@ from scalable.domain.access import (
     implied,
     validate_role,
 )
+from scalable.domain.diagnosis import StatusFilter
 from scalable.domain.errors import AccessQuotaExceeded, InvalidParameter, NamespaceDeleting, TenantProtected
 from scalable.domain.names import NamespaceName, validate_part
 from scalable.metadata import access, namespaces, topics
+from scalable.metadata.diagnosis import filter_by_status
 from scalable.metadata.topics import Page, TopicFilter
 from scalable.services import audit, limits
 from scalable.services.access import authorization
@@ -238,11 +240,19 @@ def search_namespaces(*, subject: Subject, search: str = "", limit: int, offset:
 
 
 def search_topics(
-    *, subject: Subject, namespace: NamespaceName | None, criteria: TopicFilter, limit: int, offset: int = 0
+    *,
+    subject: Subject,
+    namespace: NamespaceName | None,
+    criteria: TopicFilter,
+    status: StatusFilter | None = None,
+    limit: int,
+    offset: int = 0,
 ) -> Page:
     """Return a page of the topics that the subject can look up.
 
     A missing namespace and a forbidden one both produce an empty page.
     """
     rows = access.visible_topics(visible_scopes(subject=subject), namespace)
+    if status is not None:
+        rows = filter_by_status(rows, status)
     return topics.summarize(rows, criteria=criteria, limit=limit, offset=offset)

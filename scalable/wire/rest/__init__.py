@@ -6,6 +6,7 @@ Keys that end in `AtMs` hold Unix time in milliseconds, and null is None. A newe
 # ruff: noqa: F403
 
 from scalable.wire.rest.access import *
+from scalable.wire.rest.applications import *
 from scalable.wire.rest.autoscaling import *
 from scalable.wire.rest.capacity import *
 from scalable.wire.rest.cluster import *

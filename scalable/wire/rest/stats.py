@@ -287,10 +287,22 @@ class SubscriptionSummary(Diagnosed):
     peers: NotRequired[list[str]]
 
 
+class ListedSubscription(SubscriptionSummary):
+    """A subscription in a list across topics.
+
+    `deadLetterTopic` is its default dead-letter topic, if that exists and the caller can look it up.
+    `deadLetters` counts that topic's unhandled messages. It is null unless they are a problem.
+    """
+
+    topicProperties: NotRequired[dict[str, str]]
+    deadLetterTopic: NotRequired[str | None]
+    deadLetters: NotRequired[int | None]
+
+
 class SubscriptionSummaryPage(Page):
     """A page of subscriptions, and the number of matches."""
 
-    subscriptions: list[SubscriptionSummary]
+    subscriptions: list[ListedSubscription]
     total: int
 
 

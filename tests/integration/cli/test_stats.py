@@ -15,6 +15,11 @@ def test_stats_cover_topic_namespace_and_cluster(transactional_db: None, command
         assert command("stats", "history", "--window", "5m", *target).out.split()[-1] == "3"
     assert "billing" in command("stats", "subscriptions", "--sort", "lag").out
     assert command("-o", "json", "stats", "subscriptions", "public/default", "--lagging").body == []
+    assert command("-o", "json", "stats", "subscriptions", "--name", "bill").body == []
+    assert command("stats", "applications", "--sort", "lag").out.splitlines()[-1].split()[:2] == [
+        "billing",
+        "1",
+    ]
 
 
 def test_pause_warns_and_is_listed_until_it_is_resumed(transactional_db: None, command: Command) -> None:

@@ -71,8 +71,8 @@ async def test_chart_history_and_find_lagging_subscription(console: Console) -> 
     await expect(page.get_by_role("columnheader", name="Suggested")).to_be_visible()
     await expect(page.locator("main")).to_contain_text("catch up in 5 minutes, at 80% load")
     await page.keyboard.press("Control+k")
-    await page.keyboard.type("bill")
-    await page.get_by_role("dialog").get_by_text("billing").click()
+    await page.keyboard.insert_text("billing of public/default/orders")
+    await page.keyboard.press("Enter")
     await expect(page.get_by_role("img", name=re.compile("Lag. billing: .* min"))).to_be_visible()
     await console.screenshot("topic-subscriptions")
 

@@ -1,8 +1,10 @@
-"""The topic list and the Create topic dialog."""
+"""The lists of topics and subscriptions, the application's page and the Create topic dialog."""
+
+import csv
 
 from playwright.async_api import expect
 
-from tests.support.console import Console
+from tests.support.console import PHONE, Console
 
 HOSTILE_NAME = "<img src=x onerror=alert(1)> é?#%"
 
@@ -31,8 +33,8 @@ async def test_create_topic_explains_errors_and_keeps_input(console: Console) ->
     await expect(page.get_by_role("row").filter(has_text=HOSTILE_NAME)).to_contain_text("team=a b")
 
 
-async def test_page_offset_is_kept_in_url(console: Console) -> None:
-    page, names = console.page, console.page.locator("tbody td:first-child")
+async def test_list_pages_selects_and_exports_all_matches(console: Console) -> None:
+    page, names = console.page, console.page.locator("tbody td:first-child a")
     for number in range(26):
         console.call("PUT", f"scalable/public/default/orders-{number:02}", {"team": "sales"})
     await console.open("/topics")
@@ -43,9 +45,29 @@ async def test_page_offset_is_kept_in_url(console: Console) -> None:
     await page.get_by_role("button", name="Next").click()
     await page.reload()
     await expect(names).to_have_text(["orders-00"])
-    await page.get_by_label("Filter by name").fill("07")
+
+    await page.get_by_role("button", name="Select all 26 matching").click()
+    await page.get_by_role("button", name="Set retention").click()
+    await page.get_by_label("Retention", exact=True).fill("2 d")
+    await page.keyboard.press("Enter")
+    await expect(page.get_by_text("Done for 26 topics.")).to_be_visible()
+    assert (
+        console.call("GET", "scalable/public/default/orders-13/retentionPolicy")["retentionSeconds"]
+        == 172_800
+    )
+
+    console.call("PUT", "scalable/public/default/=1+1")
+    async with page.expect_download() as download:
+        await page.get_by_role("button", name="Export CSV").click()
+    lines = (await (await download.value).path()).read_text().splitlines()
+    rows = list(csv.reader(lines[1:]))
+    assert sorted(row[1] for row in rows) == ["'=1+1", *(f"orders-{number:02}" for number in range(26))]
+
+    await page.get_by_label("Filter by name").fill(" topic://public/default/orders-07")
     await expect(names).to_have_text(["orders-07"])
     await console.check_accessibility()
+    await page.set_viewport_size(PHONE)
+    await expect(page.get_by_role("columnheader", name="Lag")).to_be_in_viewport(ratio=1)
 
 
 async def test_stale_list_shows_its_age(console: Console) -> None:
@@ -60,7 +82,7 @@ async def test_stale_list_shows_its_age(console: Console) -> None:
     await page.unroute_all()
     console.call("PUT", "scalable/public/default/carts")
     await console.refresh()
-    await expect(page.locator("tbody td:first-child")).to_have_text(["carts", "orders"])
+    await expect(page.locator("tbody td:first-child a")).to_have_text(["carts", "orders"])
     await expect(page.locator("#live")).to_have_text("Live")
     await expect(link).to_be_focused()
 
@@ -95,7 +117,7 @@ async def test_bulk_actions_report_each_topic(console: Console) -> None:
     await page.get_by_role("button", name="Delete").click()
     await dialog.get_by_label("to confirm").fill("2 topics")
     await page.keyboard.press("Enter")
-    await expect(page.locator("tbody td:first-child")).to_have_text(["carts", "orders", "orders-copy"])
+    await expect(page.locator("tbody td:first-child a")).to_have_text(["carts", "orders", "orders-copy"])
 
     await page.get_by_label("Select public/default/carts").check()
     await page.get_by_role("button", name="Set properties").click()
@@ -137,3 +159,48 @@ async def test_clear_and_delete_several_subscriptions(console: Console) -> None:
     await console.screenshot("subscriptions-long-names")
     await apply_to_all("Delete", "2 subscriptions")
     await expect(page.get_by_text("No subscriptions yet")).to_be_visible()
+
+
+async def test_application_is_paused_reset_and_resumed_in_production_only(console: Console) -> None:
+    page, dialog = console.page, console.page.get_by_role("dialog")
+    topics = ["public/shop-prod/orders", "public/shop-staging/orders", "public/default/refunds"]
+    paths = [f"scalable/{topic}/subscriptions/eu%2F%3Cb%3E" for topic in topics]
+    for namespace in ("shop-prod", "shop-staging"):
+        console.call("PUT", f"namespaces/public/{namespace}")
+    for topic, path in zip(topics, paths, strict=True):
+        console.call("PUT", f"scalable/{topic}", {"env": "production"} if "default" in topic else {})
+        console.call("POST", f"scalable/{topic}/messages", [{"value": "one"}] * 3)
+        console.call("PUT", f"{path}?initialPosition=latest")
+
+    def read_states() -> list[tuple[int, bool]]:
+        subscriptions = [console.call("GET", path) for path in paths]
+        return [(found["msgBacklog"], found["pause"] is not None) for found in subscriptions]
+
+    async def confirm() -> None:
+        await dialog.locator("[type=submit]").click()
+        await expect(dialog).to_be_hidden()
+
+    await console.open("/applications")
+    await page.get_by_role("link", name="eu/<b>").click()
+    await page.get_by_label("Select all on this page").check()
+    await page.get_by_role("button", name="Pause…").click()
+    await expect(dialog).to_contain_text("mixes environments: 2 in prod, 1 in staging")
+    await expect(dialog.get_by_label("to confirm")).to_be_visible()
+    await page.keyboard.press("Escape")
+
+    await page.get_by_role("button", name="Select prod (2)").click()
+    await page.get_by_role("button", name="Pause…").click()
+    await confirm()
+    await page.get_by_role("button", name="Reset…").click()
+    await dialog.get_by_label("Reset to").select_option("age")
+    await expect(dialog).to_contain_text("This replays 6 messages on 2 topics.")
+    await expect(dialog.get_by_role("listitem")).to_contain_text(["replays 3 · backlog 0 → 3"] * 2)
+    await console.check_accessibility()
+    await confirm()
+    assert read_states() == [(3, True), (0, False), (3, True)]
+
+    await page.get_by_role("button", name="Resume…").click()
+    await confirm()
+    assert read_states() == [(3, False), (0, False), (3, False)]
+    await page.get_by_role("button", name="2 of 2 done").click()
+    await expect(dialog.get_by_role("listitem")).to_contain_text(["Done"] * 2)

@@ -107,10 +107,14 @@ def diagnose(rest: Rest, *, measure_all: bool = True) -> list[dict[str, Any]]:
     problems: list[dict[str, Any]] = rest.json(PROBLEMS)["problems"]
     samples = [sample for metric in health_metrics() for sample in metric.samples]
     assert sum(each.value for each in samples if each.name == "scalable_problems") == len(problems)
-    for row in rest.json("/admin/v2/scalable-topics")["topics"]:
+    topics = rest.json("/admin/v2/scalable-topics")["topics"]
+    for row in topics:
         path = f"{row['namespace']}/{row['name']}/"
         worst = next((each for each in problems if path.startswith(each["resource"] + "/")), None)
         assert (row["status"], row["problem"]) == (worst["kind"] if worst else "healthy", worst)
+    for status in {row["status"] for row in topics}:
+        filtered = rest.json(f"/admin/v2/scalable-topics?status={status}")["topics"]
+        assert filtered == [row for row in topics if row["status"] == status]
     assert "secret-key" not in str(problems)
     return problems
 
@@ -122,6 +126,12 @@ def causes(rest: Rest) -> list[str]:
 def subscription_row(rest: Rest) -> tuple[str, bool]:
     (row,) = rest.json("/admin/v2/scalable-subscriptions")["subscriptions"]
     assert rest.json("/admin/v2/scalable-stats")["laggingCount"] == row["lagging"]
+    (application,) = rest.json("/admin/v2/scalable-applications")["applications"]
+    assert application["problemCount"] == (row["problem"] is not None)
+    assert (application["laggingCount"], application["consumerCount"]) == (
+        row["lagging"],
+        row["consumerCount"],
+    )
     return row["status"], row["lagging"]
 
 

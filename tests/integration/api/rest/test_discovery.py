@@ -1,7 +1,12 @@
 """The caller's identity and the searches across namespaces."""
 
+from urllib.parse import urlencode
+
 import pytest
 
+from scalable.domain.names import TopicName
+from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.services.subscriptions.lifecycle import create_subscription
 from tests.support.rest.client import Rest
 
 TOPICS = ["acme/shop/carts", "acme/shop/orders", "acme/web/orders", "public/default/orders"]
@@ -51,6 +56,40 @@ def test_results_follow_grants(
 def test_pages_do_not_repeat_topics_with_equal_names(rest: Rest) -> None:
     pages = [search(rest, f"search=ORD&limit=1&offset={offset}") for offset in range(3)]
     assert sorted(pages) == [([name], 3) for name in TOPICS[1:]]
+
+
+def test_search_finds_full_names(rest: Rest) -> None:
+    expected = {
+        "acme/shop/orders": ["acme/shop/orders"],
+        "topic://ACME/shop/ord": ["acme/shop/orders"],
+        "A subscription is lagging: billing of acme/web/orders": ["acme/web/orders"],
+        "acme/shop/": TOPICS[:2],
+        "acme/": TOPICS[:3],
+        "eb/ord": ["acme/web/orders"],
+        "me/shop/": [],
+        "shop": [],
+        "%/_": [],
+    }
+    for text, names in expected.items():
+        assert search(rest, urlencode({"search": text}))[0] == names, text
+
+
+def test_search_finds_subscriptions_by_their_topic(rest: Rest) -> None:
+    for topic in TOPICS[1:3]:
+        for name in ("billing", "eu/mail"):
+            create_subscription(
+                name=TopicName.resolve(topic), subscription=name, kind=SubscriptionType.STREAM
+            )
+
+    expected = {
+        "billing of acme/shop/orders": ["acme/shop/orders billing"],
+        "acme/web/orders/eu/mail": ["acme/web/orders eu/mail"],
+        "topic://acme/web/orders": ["acme/web/orders billing", "acme/web/orders eu/mail"],
+        "u/ma": ["acme/shop/orders eu/mail", "acme/web/orders eu/mail"],
+    }
+    for text, names in expected.items():
+        page = rest.json(f"/admin/v2/scalable-subscriptions?{urlencode({'search': text})}")
+        assert [f"{row['topic']} {row['name']}" for row in page["subscriptions"]] == names, text
 
 
 def test_filter_by_namespace(rest: Rest) -> None:

@@ -1,7 +1,7 @@
 /** The buttons that fix a problem, or lead to the page that does. */
 
 import { scopeUrl } from "../admin/scopes.js";
-import { actionDialog, api, button, can, format, pageUrl, toast, topicUrl } from "../kit/index.js";
+import { actionDialog, api, button, can, config, format, pageUrl, toast, topicUrl } from "../kit/index.js";
 import { openSkipLost } from "../messages/lost.js";
 import { lagFixes } from "./lag.js";
 
@@ -10,7 +10,9 @@ export const INLINE_CAUSES = ["small_batches", "large_batches"];
 
 const link = (label, href) => button(label, { href });
 const primaryLink = (label, href) => button(label, { variant: "primary", href });
-const replicationUrl = (topic) => pageUrl("replication", { namespace: topic.split("/", 2).join("/") });
+/** A scope that would hide the topic changes to the topic's namespace. */
+const replicationUrl = (topic) =>
+  pageUrl("replication", { namespace: config.namespace && topic.split("/", 2).join("/") });
 const change = (label, scope, onclick) =>
   button(label, { variant: "primary", permission: "admin", scope, onclick });
 

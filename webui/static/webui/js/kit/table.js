@@ -29,6 +29,7 @@
  * @property {import("./bulk.js").Bulk} [bulk] Lets the user select rows and act on all of them.
  * @property {{filename: string, fields: Record<string, (row: Row) => any>}} [csv] Lets the user save all
  *   matching rows. See `toCsv`.
+ * @property {() => void} [onSelect] Called when the selection has changed.
  * @property {Element} [tools] Receives the buttons that select and export all matching rows.
  * @property {string[]} [dependsOn] URL parameters that filter the rows. A change returns to the first page.
  * @property {string} [prefix] Prefix of the `sort` and `offset` parameters, for pages with several tables.
@@ -137,13 +138,14 @@ function createTable(
     bulk,
     csv,
     tools,
+    onSelect,
   },
   { reload, load },
 ) {
   const sortParam = `${prefix}sort`;
   const offsetParam = `${prefix}offset`;
   const goTo = (offset) => params.set({ [offsetParam]: offset > 0 ? offset : null });
-  const selection = bulk && createSelection(bulk, () => show(shownPage));
+  const selection = bulk && createSelection(bulk, showSelection);
   let shownPage;
   params.subscribe([offsetParam], reload);
   params.subscribe([sortParam, ...dependsOn], () => (params.get(offsetParam) ? goTo(0) : reload()));
@@ -195,6 +197,11 @@ function createTable(
     );
   }
 
+  function showSelection() {
+    show(shownPage);
+    onSelect?.();
+  }
+
   async function selectMatches() {
     const { rows, isComplete } = await loadMatches(load, MAX_SELECTED_ROWS);
     if (isComplete) selection?.replace(rows);
@@ -235,7 +242,7 @@ function createTable(
       {
         class: joinClasses([...columnClasses(column), !numeric && fullText && "truncate"]),
         title: fullText?.(row),
-        "data-note": phoneNote?.(row),
+        "data-note": phoneNote?.(row) || null,
       },
       index === 0 && selection
         ? h("div", { class: "selectable" }, selection.rowCheckbox(row), h("div", { class: "grow" }, content))

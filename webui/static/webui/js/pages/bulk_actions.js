@@ -2,9 +2,12 @@
 
 import { copySettings } from "../admin/settings.js";
 import { DURATION } from "../admin/units.js";
-import { api, parseName, parsePairs } from "../kit/index.js";
+import { api, mapLimited, parseName, parsePairs } from "../kit/index.js";
 import { bulkPeerWarning, readUnlessRefused } from "../replication/shared_progress.js";
-import { isReserved } from "../stats/subscriptions.js";
+import { describeMixture, environmentOf } from "../stats/environments.js";
+import { isReserved, subscriptionEnvironment, subscriptionNamespace } from "../stats/subscriptions.js";
+import { pauseAction, resumeAction } from "../subscriptions/pause.js";
+import { resetAction } from "../subscriptions/reset.js";
 
 const fullName = ({ namespace, name }) => `${namespace}/${name}`;
 const topicPath = (topic, ...parts) => api.path("scalable", fullName(topic), ...parts);
@@ -32,13 +35,13 @@ async function clearBacklogs(topic) {
 }
 
 async function warnOfTopicPeers(topics) {
-  const replicated = [];
-  for (const topic of topics) {
+  const replicated = await mapLimited(topics, async (topic) => {
     const { subscriptions = [] } = await readUnlessRefused(topicPath(topic, "subscriptions"));
-    for (const subscription of subscriptions)
-      if (subscription.replicated) replicated.push({ topic: fullName(topic), name: subscription.name });
-  }
-  return bulkPeerWarning(replicated);
+    return subscriptions
+      .filter((subscription) => subscription.replicated)
+      .map(({ name }) => ({ topic: fullName(topic), name }));
+  });
+  return bulkPeerWarning(replicated.flat());
 }
 
 const cloneOf = (topic, { suffix }) => ({ ...topic, name: topic.name + suffix });
@@ -75,6 +78,8 @@ const propertiesRequest = (topic, { properties }) => ({
 export const topicActions = {
   noun: "topic",
   name: fullName,
+  namespace: (topic) => topic.namespace,
+  doubt: (topics) => describeMixture(topics.map((topic) => environmentOf(topic.namespace, topic.properties))),
   actions: [
     {
       label: "Set properties",
@@ -158,7 +163,12 @@ export const topicActions = {
 export const subscriptionActions = {
   noun: "subscription",
   name: ({ topic, name }) => `${name} on ${topic}`,
+  namespace: subscriptionNamespace,
+  doubt: (subscriptions) => describeMixture(subscriptions.map(subscriptionEnvironment)),
   actions: [
+    pauseAction,
+    resetAction,
+    resumeAction,
     {
       label: "Clear backlog",
       icon: "eraser",

@@ -10,16 +10,16 @@ import {
   config,
   emptyState,
   format,
-  h,
   pageUrl,
   poll,
   remoteTable,
   render,
+  resourceName,
   topicUrl,
 } from "../kit/index.js";
 import { mountRecentScaling } from "../scaling/recent.js";
 import { HISTORY_INTERVAL_MS, mountHistoryCharts, statsTiles } from "../stats/history.js";
-import { subscriptionColumns, subscriptionKey } from "../stats/subscriptions.js";
+import { listColumns, subscriptionKey } from "../stats/subscriptions.js";
 import { createTopicButton } from "./create_topic.js";
 
 const TOP_COUNT = 5;
@@ -89,9 +89,9 @@ ranking(byId("busiest"), "topics", "published", {
     {
       label: "Topic",
       fullText: fullName,
-      cell: (topic) => h("a", { href: topicUrl(fullName(topic)) }, namespace ? topic.name : fullName(topic)),
+      cell: (topic) => resourceName(fullName(topic), topicUrl(fullName(topic))),
     },
-    { label: "Segments", numeric: true, cell: (topic) => format.number(topic.activeSegments) },
+    { label: "Segments", priority: 1, numeric: true, cell: (topic) => format.number(topic.activeSegments) },
     { label: "In", numeric: true, cell: (topic) => format.rate(topic.stats?.msgRateIn) },
     { label: "Out", numeric: true, cell: (topic) => format.rate(topic.stats?.msgRateOut) },
   ],
@@ -102,7 +102,7 @@ const slowest = ranking(byId("slowest"), "subscriptions", "lag", {
   label: "Subscriptions by lag",
   key: subscriptionKey,
   columns: ["name", "topic", "status", "backlog", "lag"].map((name) => ({
-    ...subscriptionColumns[name],
+    ...listColumns[name],
     sort: undefined,
   })),
   empty: () =>

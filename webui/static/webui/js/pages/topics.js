@@ -15,17 +15,17 @@ import {
   isAttached,
   onAction,
   pageUrl,
-  params,
   pill,
   propertyPills,
   remoteTable,
   render,
-  timestamp,
+  resourceName,
   topicUrl,
 } from "../kit/index.js";
 import { lagLabel } from "../stats/subscriptions.js";
 import { topicActions } from "./bulk_actions.js";
 import { createTopicButton, openCreateTopic } from "./create_topic.js";
+import { noMatches, readFilters } from "./filters.js";
 
 const filters = bindFilters(byId("filters"));
 const fullName = (topic) => `${topic.namespace}/${topic.name}`;
@@ -42,37 +42,36 @@ const columns = [
   {
     label: "Topic",
     sort: "name",
-    fullText: (topic) => topic.name,
-    cell: (topic) => h("a", { href: topicUrl(fullName(topic)) }, topic.name),
+    fullText: fullName,
+    cell: (topic) => resourceName(fullName(topic), topicUrl(fullName(topic))),
   },
-  { label: "Status", cell: statusCell },
-  {
-    label: "Namespace",
-    fullText: (topic) => topic.namespace,
-    cell: ({ namespace }) => h("a", { class: "muted", href: pageUrl("topics", { namespace }) }, namespace),
-  },
+  { label: "Status", priority: 1, cell: statusCell },
   {
     label: "Properties",
+    priority: 2,
     fullText: ({ properties }) =>
       Object.entries(properties)
         .map((pair) => pair.join("="))
         .join("\n"),
-    cell: (topic) => h("div", { class: "row nowrap" }, propertyPills(topic.properties, 1)),
+    cell: (topic) => h("div", { class: "row nowrap" }, propertyPills(topic.properties, 2)),
   },
   {
     label: "Segments",
+    priority: 2,
     sort: "segments",
     numeric: true,
     cell: (topic) => format.number(topic.activeSegments),
   },
   {
     label: "Messages in",
+    priority: 1,
     sort: "published",
     numeric: true,
     cell: ({ stats }) => format.rate(stats?.msgRateIn),
   },
   {
     label: "Messages out",
+    priority: 2,
     sort: "delivered",
     numeric: true,
     cell: ({ stats }) => format.rate(stats?.msgRateOut),
@@ -89,25 +88,37 @@ const columns = [
     numeric: true,
     cell: ({ namespace, stats }) => (isAttached(namespace) ? "–" : lagLabel(stats ?? {})),
   },
-  { label: "Storage", sort: "storage", numeric: true, cell: ({ stats }) => format.bytes(stats?.storageSize) },
-  { label: "Created", sort: "created", numeric: true, cell: (topic) => timestamp(topic.createdAtMs) },
+  {
+    label: "Storage",
+    priority: 1,
+    sort: "storage",
+    numeric: true,
+    cell: ({ stats }) => format.bytes(stats?.storageSize),
+  },
 ];
 
+/** @type {Record<string, (topic: Api.TopicSummary) => any>} */
+const csvFields = {
+  namespace: (topic) => topic.namespace,
+  topic: (topic) => topic.name,
+  status: (topic) => topic.status,
+  activeSegments: (topic) => topic.activeSegments,
+  msgRateIn: ({ stats }) => stats?.msgRateIn,
+  msgRateOut: ({ stats }) => stats?.msgRateOut,
+  msgBacklog: ({ stats }) => stats?.msgBacklog,
+  lagSeconds: ({ namespace, stats }) => (stats && !isAttached(namespace) ? stats.lagMs / 1000 : null),
+  storageSize: ({ stats }) => stats?.storageSize,
+  createdAt: (topic) => new Date(topic.createdAtMs).toISOString(),
+  properties: (topic) => JSON.stringify(topic.properties),
+};
+
 async function load(query) {
-  const criteria = Object.fromEntries(filters.map((name) => [name, params.get(name)]));
-  const page = await api.get("scalable-topics", { namespace: config.namespace, ...criteria, ...query });
+  const criteria = { namespace: config.namespace, ...readFilters(filters) };
+  const page = await api.get("scalable-topics", { ...criteria, ...query });
   return { ...page, rows: page.topics };
 }
 
 function empty() {
-  if (filters.some((name) => params.get(name))) {
-    const onclick = () => params.set(Object.fromEntries(filters.map((name) => [name, null])));
-    return emptyState({
-      icon: "search",
-      title: "No topics match these filters",
-      actions: button("Clear filters", { onclick }),
-    });
-  }
   if (!can("lookup")) {
     const text = `Switch to another namespace, or ask an administrator to grant access to ${config.identity.role}.`;
     return emptyState({ icon: "lock", title: "No topics that you can access", text });
@@ -133,7 +144,9 @@ remoteTable(byId("topics"), {
   sort: "name",
   dependsOn: filters,
   bulk: topicActions,
+  csv: { filename: "topics", fields: csvFields },
+  tools: byId("tools"),
   load,
-  empty,
+  empty: () => noMatches("topics", filters) ?? empty(),
 });
 onAction("create", openCreateTopic);

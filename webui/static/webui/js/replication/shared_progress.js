@@ -1,6 +1,6 @@
 /** Name the peers that an action on a replicated subscription also reaches. */
 
-import { api, banner } from "../kit/index.js";
+import { api, banner, mapLimited } from "../kit/index.js";
 
 const MAX_NAMED_SUBSCRIPTIONS = 10;
 
@@ -23,12 +23,11 @@ export async function peerWarning(topic, subscription) {
  * @param {Pick<Api.SubscriptionSummary, "topic"|"name">[]} subscriptions
  */
 export async function bulkPeerWarning(subscriptions) {
-  const shared = [];
-  for (const { topic, name } of subscriptions) {
-    const path = api.subscriptionPath(topic, name, "replication");
-    const { peers = [] } = await readUnlessRefused(path);
-    if (peers.length > 0) shared.push({ label: `${name} on ${topic}`, peers });
-  }
+  const found = await mapLimited(subscriptions, async ({ topic, name }) => {
+    const { peers = [] } = await readUnlessRefused(api.subscriptionPath(topic, name, "replication"));
+    return { label: `${name} on ${topic}`, peers };
+  });
+  const shared = found.filter(({ peers }) => peers.length > 0);
   if (shared.length === 0) return null;
 
   const names = new Set(shared.flatMap(({ peers }) => peers.map(({ name }) => name)));

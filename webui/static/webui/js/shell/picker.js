@@ -29,6 +29,7 @@ export function openPicker({ title, placeholder, shortcuts, search }) {
   let results = [];
   let selected = 0;
   let latestEdit = 0;
+  let opensFirstResult = false;
 
   function show() {
     render(
@@ -43,8 +44,12 @@ export function openPicker({ title, placeholder, shortcuts, search }) {
             onclick: () => location.assign(result.href),
           },
           icon(result.icon),
-          h("span", { class: "grow truncate" }, result.label),
-          h("span", { class: "muted small truncate" }, result.note),
+          h(
+            "div",
+            { class: "row grow" },
+            h("span", {}, result.label),
+            h("span", { class: "muted small" }, result.note),
+          ),
         ),
       ),
     );
@@ -59,6 +64,7 @@ export function openPicker({ title, placeholder, shortcuts, search }) {
       .filter(({ label }) => label.toLowerCase().includes(text.toLowerCase()))
       .slice(0, MAX_SHORTCUTS);
     selected = 0;
+    opensFirstResult = false;
     status.textContent = "Searching…";
     show();
     scheduleSearch(text, ++latestEdit);
@@ -69,6 +75,7 @@ export function openPicker({ title, placeholder, shortcuts, search }) {
       const found = await search(text);
       if (edit !== latestEdit) return;
       results.push(...found.results);
+      if (opensFirstResult && input.isConnected && results.length > 0) location.assign(results[0].href);
       if (found.hasMore) status.textContent = "There are more results. Keep typing to narrow them down.";
       else
         status.textContent = results.length
@@ -82,7 +89,10 @@ export function openPicker({ title, placeholder, shortcuts, search }) {
   }
 
   function onkeydown(event) {
-    if (results.length === 0 || event.isComposing) return;
+    if (event.isComposing) return;
+    // After a paste, Enter is faster than the search.
+    if (event.key === "Enter" && results.length === 0) opensFirstResult = true;
+    if (results.length === 0) return;
     if (event.key === "Enter") location.assign(results[selected].href);
     const step = { ArrowDown: 1, ArrowUp: -1 }[event.key];
     if (!step) return;

@@ -1,23 +1,24 @@
 /** The global search and the namespace switcher. */
 
-import { api, config, deniedReason, pageUrl, topicUrl } from "../kit/index.js";
-import { subscriptionUrl } from "../stats/subscriptions.js";
+import { api, config, deniedReason, format, isAttached, pageUrl, params, topicUrl } from "../kit/index.js";
+import { applicationUrl, subscriptionUrl } from "../stats/subscriptions.js";
 import { openPicker } from "./picker.js";
 
 const MAX_RESULTS = 8;
+const MAX_APPLICATIONS = 3;
+const MAX_NAMESPACES = 50;
+/** These parameters mean the same in every scope, so the switcher keeps them. */
+const KEPT_PARAMETERS = ["name", "view", "tab"];
 
 export function openSearch() {
   const links = (selector) => [...document.querySelectorAll(selector)];
   const actions = links("#actions a[href]").map((link) => ({ label: link.textContent, href: link.href }));
-  if (!config.attached && !deniedReason("admin", config.namespace)) {
-    actions.push({
-      label: "Create topic",
-      href: pageUrl("topics", { namespace: config.namespace, action: "create" }),
-    });
-  }
+  if (!isAttached(config.namespace ?? "") && !deniedReason("admin", config.namespace))
+    actions.push({ label: "Create topic", href: pageUrl("topics", { action: "create" }) });
+
   openPicker({
     title: "Search",
-    placeholder: "Topic, subscription, page or action",
+    placeholder: "Topic, application, subscription, page or action",
     shortcuts: [
       ...actions.map((action) => ({ ...action, icon: "zap", note: "Action" })),
       ...links("a[data-page]").map((link) => ({
@@ -27,29 +28,43 @@ export function openSearch() {
         note: "Page",
       })),
     ],
-    async search(search) {
-      const pages = await Promise.all([
-        api.get("scalable-topics", { search, limit: MAX_RESULTS }),
-        api.get("scalable-subscriptions", { search, limit: MAX_RESULTS }),
-      ]);
-      const [{ topics }, { subscriptions }] = pages;
-      const results = [
-        ...topics.map(({ name, namespace }) => ({
-          label: name,
-          note: namespace,
-          icon: "layers",
-          href: topicUrl(`${namespace}/${name}`),
-        })),
-        ...subscriptions.map((each) => ({
-          label: each.name,
-          note: each.topic,
-          icon: "users",
-          href: subscriptionUrl(each),
-        })),
-      ];
-      return { results, hasMore: pages.some((page) => page.nextOffset !== null) };
-    },
+    search: searchResources,
   });
+}
+
+async function searchResources(search) {
+  const pages = await Promise.all([
+    api.get("scalable-applications", { search, limit: MAX_APPLICATIONS }),
+    api.get("scalable-topics", { search, limit: MAX_RESULTS }),
+    api.get("scalable-subscriptions", { search, limit: MAX_RESULTS }),
+  ]);
+  const [{ applications }, { topics }, { subscriptions }] = pages;
+
+  const results = [
+    ...applications.map(({ name, topicCount }) => ({
+      label: name,
+      note: `Application on ${format.count(topicCount, "topic")}`,
+      icon: "boxes",
+      href: applicationUrl(name),
+    })),
+    ...topics.map(({ name, namespace }) => ({
+      label: name,
+      note: namespace,
+      icon: "layers",
+      href: topicUrl(`${namespace}/${name}`),
+    })),
+    ...subscriptions.map((subscription) => ({
+      label: subscription.name,
+      note: subscription.topic,
+      icon: "users",
+      href: subscriptionUrl(subscription),
+    })),
+  ];
+
+  // Enter opens the first result, which should be what the text names in full.
+  const isExact = ({ label, note }) => search === label || search.endsWith(`${label} of ${note}`);
+  results.sort((a, b) => Number(isExact(b)) - Number(isExact(a)));
+  return { results, hasMore: pages.some((page) => page.nextOffset !== null) };
 }
 
 export function openNamespaceSwitcher() {
@@ -58,24 +73,25 @@ export function openNamespaceSwitcher() {
     placeholder: "tenant/namespace",
     shortcuts: [namespaceResult(null)],
     async search(search) {
-      const { namespaces, nextOffset } = await api.get("namespaces", { search, limit: MAX_RESULTS });
+      const { namespaces, nextOffset } = await api.get("namespaces", { search, limit: MAX_NAMESPACES });
       return { results: namespaces.map(namespaceResult), hasMore: nextOffset !== null };
     },
   });
 }
 
+/** Return the URL of the current page in another scope. A page about one topic or namespace leads to its list. */
+function switchUrl(namespace) {
+  const section = /** @type {HTMLAnchorElement} */ (document.querySelector("#sidebar [aria-current]"));
+  const path = (config.pageNamespace ? section : location).pathname.slice(config.root.length);
+  const kept = config.pageNamespace ? [] : KEPT_PARAMETERS.map((name) => [name, params.get(name)]);
+  return pageUrl(path, { ...Object.fromEntries(kept), namespace });
+}
+
 function namespaceResult(namespace) {
-  const url = new URL(
-    /** @type {HTMLAnchorElement} */ (
-      document.querySelector("#views [aria-current]") ?? document.querySelector("#sidebar [aria-current]")
-    ).href,
-  );
-  if (namespace) url.searchParams.set("namespace", namespace);
-  else url.searchParams.delete("namespace");
   return {
     label: namespace ?? "All namespaces",
     note: namespace === config.namespace && "Current",
     icon: "folder",
-    href: url.href,
+    href: switchUrl(namespace),
   };
 }

@@ -1,12 +1,18 @@
 /** Table columns and labels for subscription summaries. */
 
 import { statusPill } from "../diagnosis/problems.js";
-import { format, h, pill, topicUrl } from "../kit/index.js";
+import { format, h, pageUrl, pill, resourceName, topicUrl } from "../kit/index.js";
+import { environmentOf } from "./environments.js";
 
 const ENGINES = { spark: "Spark", flink: "Flink", beam: "Beam" };
 const TYPES = { STREAM: "Stream", QUEUE: "Queue", CHECKPOINT: "Checkpoint" };
 
 export const subscriptionUrl = ({ topic, name }) => topicUrl(topic, "subscriptions", { subscription: name });
+export const applicationUrl = (name) => pageUrl("application", { name });
+export const subscriptionNamespace = ({ topic }) => topic.split("/", 2).join("/");
+/** @param {Api.ListedSubscription} row */
+export const subscriptionEnvironment = (row) =>
+  environmentOf(subscriptionNamespace(row), row.topicProperties);
 export const subscriptionKey = ({ topic, name }) => `${topic}/${name}`;
 /** Whether the subscription holds the backlog for a peer. */
 export const isReserved = (name) => name.startsWith("__replication.");
@@ -66,19 +72,14 @@ export const subscriptionColumns = {
   topic: {
     label: "Topic",
     fullText: (row) => row.topic,
-    cell({ topic }) {
-      const [tenant, namespace, name] = topic.split("/");
-      return [
-        h("a", { href: topicUrl(topic) }, name),
-        h("p", { class: "muted small truncate" }, `${tenant}/${namespace}`),
-      ];
-    },
+    cell: ({ topic }) => resourceName(topic, topicUrl(topic)),
   },
   status: { label: "Status", cell: status },
-  type: { label: "Type", cell: typeLabel },
-  consumers: { label: "Consumers", numeric: true, cell: readers },
+  type: { label: "Type", priority: 2, cell: typeLabel },
+  consumers: { label: "Consumers", priority: 1, numeric: true, cell: readers },
   suggested: {
     label: "Suggested",
+    priority: 2,
     numeric: true,
     cell: (row) =>
       row.lagMs === null || (row.job && row.consumerCount === 0)
@@ -87,6 +88,7 @@ export const subscriptionColumns = {
   },
   rate: {
     label: "Acknowledged",
+    priority: 2,
     sort: "rate",
     numeric: true,
     value: (row) => row.msgAckRate,
@@ -107,5 +109,32 @@ export const subscriptionColumns = {
         : format.number(msgBacklog),
   },
   lag: { label: "Lag", sort: "lag", numeric: true, value: (row) => row.lagMs, cell: lagLabel },
-  clears: { label: "Clears in", numeric: true, cell: clearsIn },
+  clears: { label: "Clears in", priority: 2, numeric: true, cell: clearsIn },
+};
+
+/** The columns of a list across topics. On a phone, the first column stands in for the topic and status. */
+export const listColumns = {
+  ...subscriptionColumns,
+  name: {
+    ...subscriptionColumns.name,
+    phoneNote: (row) => (row.pause ? `${row.topic} · Paused` : row.topic),
+  },
+  topic: { ...subscriptionColumns.topic, priority: 1 },
+  status: { ...subscriptionColumns.status, priority: 1 },
+};
+
+/** @type {Record<string, (row: Api.ListedSubscription) => any>} */
+export const subscriptionCsvFields = {
+  subscription: (row) => row.name,
+  namespace: subscriptionNamespace,
+  topic: (row) => row.topic.split("/")[2],
+  type: (row) => row.type,
+  status: (row) => row.status,
+  paused: (row) => Boolean(row.pause),
+  consumerCount: (row) => row.consumerCount,
+  suggestedConsumers: (row) => row.suggestedConsumers,
+  msgAckRate: (row) => row.msgAckRate,
+  msgBacklog: (row) => row.msgBacklog,
+  lagSeconds: (row) => row.lagSeconds,
+  deadLetters: (row) => row.deadLetters,
 };

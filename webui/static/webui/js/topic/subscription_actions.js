@@ -16,8 +16,9 @@ import {
   pill,
 } from "../kit/index.js";
 import { peerWarning } from "../replication/shared_progress.js";
-import { isReserved } from "../stats/subscriptions.js";
+import { applicationUrl, isInternal, isReserved } from "../stats/subscriptions.js";
 import { pauseButton } from "../subscriptions/pause.js";
+import { resetFields, resetTime, timeField } from "../subscriptions/reset.js";
 import { topic } from "./store.js";
 
 const MAX_PREVIEWED_SEGMENTS = 8;
@@ -30,20 +31,6 @@ const command = (verb, name, ...options) => [
   ...options,
 ];
 const isoTime = (timeMs) => new Date(timeMs).toISOString();
-const timeField = {
-  name: "timestamp",
-  label: "Time",
-  type: "datetime-local",
-  step: 1,
-  min: "1970-01-02T00:00",
-  max: "9999-01-01T00:00",
-  required: true,
-  get help() {
-    return `In the time zone ${format.timeZone()}.`;
-  },
-  when: ({ start }) => start === "time",
-  parse: (text) => format.parseInputTime(text),
-};
 
 const rolesField = {
   name: "roles",
@@ -155,6 +142,8 @@ export function subscriptionButtons(subscription, replication) {
     disabledReason: type === "CHECKPOINT" && "The application sets the position of a checkpoint group.",
   };
   return [
+    !isInternal(name) &&
+      button("Application", { icon: "boxes", variant: "quiet", href: applicationUrl(name) }),
     // These load later. Their own element keeps `render` from reusing the other buttons for them.
     h(
       "span",
@@ -278,36 +267,12 @@ function openReplication(
 }
 
 function openReset(name) {
-  const openedAtMs = Date.now(); // The preview and the reset must use the same time.
-  const target = ({ start, timestamp = 0, minutes }) =>
-    start === "age" ? Math.max(0, openedAtMs - minutes * 60_000) : timestamp;
   openMove(name, "seek", {
     title: "Reset subscription",
     description: `Subscription ${name} will receive all messages from this point on. Earlier messages count as acknowledged.`,
-    fields: [
-      {
-        name: "start",
-        label: "Reset to",
-        type: "select",
-        options: {
-          earliest: "The oldest retained message",
-          age: "Some minutes ago",
-          time: "A date and time",
-        },
-      },
-      {
-        name: "minutes",
-        label: "Minutes ago",
-        type: "number",
-        required: true,
-        min: 1,
-        value: 15,
-        when: ({ start }) => start === "age",
-      },
-      timeField,
-    ],
-    query: (values) => ({ timestamp: target(values) }),
-    cli: (values) => command("seek", name, "--time", isoTime(target(values))),
+    fields: resetFields(),
+    query: (values) => ({ timestamp: resetTime(values) }),
+    cli: (values) => command("seek", name, "--time", isoTime(resetTime(values))),
     successMessage: `Reset ${name}.`,
   });
 }

@@ -1,0 +1,159 @@
+"""Queries for applications. An application is all subscriptions of one name, and has no table."""
+
+from collections import Counter
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+from django.db.models import (
+    BigIntegerField,
+    Count,
+    Exists,
+    F,
+    Max,
+    OuterRef,
+    Q,
+    QuerySet,
+    Subquery,
+    Sum,
+    TextField,
+    Value,
+)
+from django.db.models.fields.json import KeyTextTransform
+from django.db.models.functions import Cast, Concat, Replace
+
+from scalable.domain.attached import TENANT_PREFIX
+from scalable.domain.diagnosis import SUBSCRIPTION_SUBJECT
+from scalable.domain.subscriptions.dead_letters import TOPIC_SUFFIX
+from scalable.metadata import stats
+from scalable.models import Problem, Subscription, Topic
+
+_SORT_COLUMNS = {
+    "name": "name",
+    "topics": "topic_count",
+    "backlog": "backlog",
+    "lag": "lag_ms",
+    "deadLetters": "dead_letters",
+}
+_DEAD_LETTER_TOPIC = Concat(
+    OuterRef("topic__name"),
+    Value("-"),
+    Replace(OuterRef("name"), Value("/"), Value("_"), output_field=TextField()),
+    Value(TOPIC_SUFFIX),
+    output_field=TextField(),
+)
+"""`dead_letters.default_topic` of the outer subscription."""
+
+
+class ApplicationFilter(NamedTuple):
+    """`search` is a case-insensitive substring of the name."""
+
+    search: str = ""
+    sort: str = "name"
+    descending: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Application:
+    """Sums over the subscriptions of one name. `backlog` and `lag_ms` are None until one is measured."""
+
+    name: str
+    topic_count: int
+    namespace_count: int
+    backlog: int | None
+    lag_ms: int | None
+    dead_letters: int | None
+    paused_count: int
+    problem_count: int
+    lagging_count: int
+    consumer_count: int
+
+
+class Surroundings(NamedTuple):
+    """The properties of a subscription's topic, and its default dead-letter topic if that is visible."""
+
+    topic_properties: Mapping[str, str]
+    dead_letter_topic: str | None
+    dead_letters: int | None
+
+
+def list_applications(
+    topics: QuerySet[Topic], criteria: ApplicationFilter, *, limit: int, offset: int
+) -> list[Application]:
+    """Return a page of the topics' applications, with a constant number of queries."""
+    column = F(_SORT_COLUMNS[criteria.sort])
+    order = column.desc(nulls_last=True) if criteria.descending else column.asc(nulls_first=True)
+    subscriptions = _matching(topics, criteria)
+    sums: Any = subscriptions.values("name").annotate(
+        topic_count=Count("pk"),
+        namespace_count=Count("topic__namespace", distinct=True),
+        backlog=Sum("stats__backlog"),
+        # Pulsar reports only the backlog.
+        lag_ms=Max("stats__lag_ms", filter=~Q(topic__namespace__tenant__startswith=TENANT_PREFIX)),
+        dead_letters=Sum(_count_dead_letters(topics)),
+        paused_count=Count("paused_at"),
+        problem_count=Count("pk", filter=_has_problem()),
+        pulsar_consumers=Sum("remote_consumers"),
+    )
+    page = list(sums.order_by(order, "name")[offset : offset + limit])
+
+    listed = subscriptions.filter(name__in=[row["name"] for row in page])
+    lagging = dict(stats.filter_lagging(listed).values_list("name").annotate(Count("pk")))
+    consumers = _count_consumers(listed)
+    for row in page:
+        row["lagging_count"] = lagging.get(row["name"], 0)
+        row["consumer_count"] = consumers[row["name"]] + row.pop("pulsar_consumers")
+    return [Application(**row) for row in page]
+
+
+def count_applications(topics: QuerySet[Topic], criteria: ApplicationFilter) -> int:
+    return _matching(topics, criteria).values("name").distinct().count()
+
+
+def read_surroundings(topics: QuerySet[Topic], subscription_ids: Collection[int]) -> dict[int, Surroundings]:
+    """Return them by subscription id. Only `topics` count as dead-letter topics."""
+    default_topic = topics.filter(namespace=OuterRef("topic__namespace"), name=_DEAD_LETTER_TOPIC)
+    rows = Subscription.objects.filter(pk__in=subscription_ids).values_list(
+        "pk", "topic__properties", Subquery(default_topic.values("name")), _count_dead_letters(topics)
+    )
+    return {key: Surroundings(*values) for key, *values in rows}
+
+
+def _matching(topics: QuerySet[Topic], criteria: ApplicationFilter) -> QuerySet[Subscription]:
+    return stats.exclude_internal(
+        Subscription.objects.filter(topic__in=topics, name__icontains=criteria.search)
+    )
+
+
+def _count_consumers(subscriptions: QuerySet[Subscription]) -> Counter[str]:
+    """Count the consumers by the name of their subscription. Only those with consumers leave the database."""
+    by_id = stats.count_consumers(
+        subscriptions.values_list("pk", flat=True), subscriptions.values_list("topic_id", flat=True)
+    )
+    by_name: Counter[str] = Counter()
+    for key, name in subscriptions.filter(pk__in=list(by_id)).values_list("pk", "name"):
+        by_name[name] += by_id[key]
+    return by_name
+
+
+def _count_dead_letters(topics: QuerySet[Topic]) -> Subquery:
+    """The diagnosis has already worked out which of the outer subscription's dead letters are unhandled."""
+    problems = Problem.objects.filter(
+        Exists(topics.filter(pk=OuterRef("incarnation"))),
+        kind="dead_letters",
+        is_open=True,
+        tenant=OuterRef("topic__namespace__tenant"),
+        namespace=OuterRef("topic__namespace__name"),
+        topic=_DEAD_LETTER_TOPIC,
+    )
+    return Subquery(problems.values_list(Cast(KeyTextTransform("messages", "details"), BigIntegerField())))
+
+
+def _has_problem() -> Q:
+    """Whether the outer subscription has one of the problems of `diagnosis.read_for_subscriptions`."""
+    replication_subject = Concat(Value(SUBSCRIPTION_SUBJECT), OuterRef("name"), output_field=TextField())
+    own = Q(kind="lag", subject=OuterRef("name")) | Q(kind="replication", subject=replication_subject)
+    problems = Problem.objects.filter(
+        own | Q(kind="transaction"), incarnation=OuterRef("topic_id"), is_open=True
+    )
+    return Q(Exists(problems))

@@ -1,0 +1,31 @@
+"""Responses about applications."""
+
+from typing import TypedDict
+
+from scalable.wire.rest.common import Page
+
+
+class Application(TypedDict):
+    """The subscriptions of one name, one for each topic. `lagMs` is their largest lag.
+
+    `laggingCount`, `pausedCount` and `problemCount` count subscriptions. The stats are null until the first
+    measurement. `deadLetters` sums those of the subscriptions, and is null if none has any.
+    """
+
+    name: str
+    topicCount: int
+    namespaceCount: int
+    consumerCount: int
+    msgBacklog: int | None
+    lagMs: int | None
+    laggingCount: int
+    pausedCount: int
+    problemCount: int
+    deadLetters: int | None
+
+
+class ApplicationPage(Page):
+    """A page of applications, and the number of matches."""
+
+    applications: list[Application]
+    total: int

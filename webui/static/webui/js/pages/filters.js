@@ -1,0 +1,26 @@
+/** What the lists of topics, applications and subscriptions do with their filters. */
+
+import { button, config, emptyState, params } from "../kit/index.js";
+
+/** Return the filters' values as query parameters. Pasted names often have spaces around them. */
+export const readFilters = (names) =>
+  Object.fromEntries(names.map((name) => [name, params.get(name)?.trim()]));
+
+/** A button that shows the same page for all namespaces, unless that is the scope already. */
+export function widenScopeButton() {
+  const url = new URL(location.href);
+  url.searchParams.delete("namespace");
+  return config.namespace && button("Switch to all namespaces", { href: url.href });
+}
+
+/** Return the empty state of a filtered list, or null if no filter is set. */
+export function noMatches(plural, names) {
+  if (!names.some((name) => params.get(name))) return null;
+  const onclick = () => params.set(Object.fromEntries(names.map((name) => [name, null])));
+  return emptyState({
+    icon: "search",
+    title: `No ${plural} match these filters`,
+    text: config.namespace && `This list covers only ${config.namespace}.`,
+    actions: [button("Clear filters", { onclick }), widenScopeButton()],
+  });
+}

@@ -1,0 +1,124 @@
+/** Reset subscriptions: the fields that choose the new position, and the action for several of them. */
+
+import { api, banner, format, h } from "../kit/index.js";
+import { bulkPeerWarning } from "../replication/shared_progress.js";
+import { isReserved } from "../stats/subscriptions.js";
+
+const MINUTE_MS = 60_000;
+
+export const timeField = {
+  name: "timestamp",
+  label: "Time",
+  type: "datetime-local",
+  step: 1,
+  min: "1970-01-02T00:00",
+  max: "9999-01-01T00:00",
+  required: true,
+  get help() {
+    return `In the time zone ${format.timeZone()}.`;
+  },
+  when: ({ start }) => start === "time",
+  parse: (text) => format.parseInputTime(text),
+};
+
+export const RESET_STARTS = {
+  earliest: "The oldest retained message",
+  age: "Some minutes ago",
+  time: "A date and time",
+};
+
+/** Return the fields of one dialog. `resetTime` reads their values. */
+export function resetFields(starts = RESET_STARTS, initial = "earliest") {
+  const openedAtMs = Date.now(); // The preview and the reset must use the same time.
+  return [
+    { name: "start", label: "Reset to", type: "select", options: starts, value: initial },
+    {
+      name: "earlierMs",
+      label: "Minutes ago",
+      type: "number",
+      required: true,
+      min: 1,
+      value: 15,
+      when: ({ start }) => start === "age",
+      parse: (minutes) => Math.max(0, openedAtMs - minutes * MINUTE_MS),
+    },
+    timeField,
+  ];
+}
+
+export const resetTime = (values) => values.earlierMs ?? values.timestamp ?? 0;
+
+/** @param {Api.SubscriptionSummary} subscription @returns {import("../kit/api.js").Request} */
+function resetRequest({ topic, name }, values, preview) {
+  if (values.start === "latest")
+    return { method: "POST", path: api.subscriptionPath(topic, name, "skip-all"), query: { preview } };
+  const query = { timestamp: resetTime(values), preview };
+  return { method: "POST", path: api.subscriptionPath(topic, name, "seek"), query };
+}
+
+const sum = (numbers) => numbers.reduce((total, number) => total + number, 0);
+
+/** @param {Api.SubscriptionSummary} subscription */
+async function previewReset(subscription, values) {
+  /** @type {Api.SeekPreview} */
+  const { segments, backlogBefore, backlogAfter } = await api.send(resetRequest(subscription, values, true));
+  const changes = segments.map((segment) => segment.backlogAfter - segment.backlogBefore);
+  const replayed = sum(changes.filter((change) => change > 0));
+  const skipped = sum(changes.filter((change) => change < 0).map(Math.abs));
+  const isForward = segments.some((segment) => segment.toPosition > segment.fromPosition);
+
+  const effects = [
+    replayed > 0 && `replays ${format.number(replayed)}`,
+    skipped > 0 && `skips ${format.number(skipped)}`,
+  ].filter(Boolean);
+  const backlog = `backlog ${format.number(backlogBefore)} → ${format.number(backlogAfter)}`;
+  const note = effects.length > 0 ? [...effects, backlog].join(" · ") : "no change";
+  return { note, replayed, skipped, isForward };
+}
+
+async function summarizeResets(subscriptions, values, previews) {
+  const moves = [...previews.values()];
+  const describe = (effect) => {
+    const counts = moves.map((move) => move[effect]).filter((count) => count > 0);
+    return `${format.count(sum(counts), "message")} on ${format.count(counts.length, "topic")}`;
+  };
+  const isSkipping = moves.some((move) => move.skipped > 0);
+  const isReplaying = moves.some((move) => move.replayed > 0);
+  const refused = subscriptions.length - moves.length;
+  // A replay applies only to this installation.
+  const reachingPeers = subscriptions.filter(
+    (row) => values.start === "latest" || previews.get(row)?.isForward,
+  );
+
+  return [
+    isReplaying && h("b", {}, `This replays ${describe("replayed")}.`),
+    isSkipping &&
+      banner({
+        tone: "warning",
+        title: `This skips ${describe("skipped")}.`,
+        text: "They count as acknowledged, and retention may then delete them.",
+      }),
+    !isReplaying && !isSkipping && h("b", {}, "No backlog changes."),
+    refused > 0 &&
+      h("p", {}, `The server will refuse ${format.count(refused, "subscription")}. See the list.`),
+    await bulkPeerWarning(reachingPeers),
+  ];
+}
+
+/** @type {import("../kit/bulk.js").BulkAction} */
+export const resetAction = {
+  label: "Reset",
+  icon: "rotate-ccw",
+  permission: "consume",
+  description:
+    "These subscriptions will receive all messages from this point on. Earlier messages count as acknowledged.",
+  get fields() {
+    return resetFields({ ...RESET_STARTS, latest: "The next new message" }, "time");
+  },
+  keepsSelection: true,
+  skipReason: ({ name, type }) =>
+    (isReserved(name) && "replication link") || (type === "CHECKPOINT" && "checkpoint group"),
+  request: (subscription, values) => resetRequest(subscription, values),
+  previewRow: previewReset,
+  preview: summarizeResets,
+};
