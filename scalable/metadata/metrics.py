@@ -6,7 +6,8 @@ from itertools import product
 from typing import Any, NamedTuple
 
 from django.db import connection
-from django.db.models import Count, F, Q
+from django.db.models import Count, F
+from django.db.models.lookups import IsNull
 
 from scalable.domain.access import SYSTEM_TENANT
 from scalable.domain.attached import is_attached
@@ -175,7 +176,7 @@ def most_lagging(*, limit: int) -> list[SubscriptionLag]:
         "stats__pending_messages",
         "stats__blocked_keys",
         "stats__failing_keys",
-        Q(paused_at__isnull=False),
+        IsNull(F("paused_at"), False),
         "pk",
         "replicated",
     )

@@ -84,7 +84,9 @@ def _is_of_present_resource() -> Q:
     namespaces = Namespace.objects.alias(**created).filter(
         was_there, tenant=OuterRef("tenant"), name=OuterRef("namespace")
     )
-    return Q(incarnation__isnull=False) | Q(tenant="") | Q(Exists(tenants), namespace="") | Exists(namespaces)
+
+    is_of_present_scope = Q(Exists(tenants), namespace="") | Q(Exists(namespaces))
+    return Q(incarnation__isnull=False) | Q(tenant="") | is_of_present_scope
 
 
 def delete_old(*, before_ms: int, keep: int) -> None:
