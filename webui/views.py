@@ -157,6 +157,7 @@ def _shell_context(request: HttpRequest, page: Page, path: dict[str, str]) -> di
         "tenant": path.get("tenant"),
         "namespace": namespace,
         "scope": scope,
+        "scope_parts": scope.split("/"),
         "scope_query": f"?{urlencode(query)}" if query else "",
         "section": "topics" if topic else page.section or page.slug,
         "sidebar": {
