@@ -3,9 +3,13 @@
 import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 
 from playwright.sync_api import BrowserContext, sync_playwright
 
+IMAGES = Path(__file__).resolve().parents[2] / "docs" / "images"
+BELOW = "selector => Math.round(document.querySelector(selector).getBoundingClientRect().bottom) + 12"
+DRAWN = "() => new Promise(done => requestAnimationFrame(() => requestAnimationFrame(done)))"
 PROGRAMS = ("chromium-headless-shell", "chromium", "chromium-browser", "google-chrome")
 
 

@@ -10,10 +10,9 @@ from datetime import timedelta
 
 from scalable.client import Admin
 from scalable.locations import HISTORY
-from tools.bench.browser import open_console
+from tools.bench.browser import BELOW, DRAWN, IMAGES, open_console
 from tools.bench.harness import Bench
 from tools.bench.runner import open_bench
-from tools.bench.screenshots import BELOW, DRAWN, IMAGES
 from tools.sandbox import LiveNode
 from tools.usage_history import TOPICS, write_month
 

@@ -24,14 +24,14 @@ LIMITED_TOPIC = "commerce/checkout-prod/payment-created.v1"
 """Its load needs more segments than its policy allows."""
 AVRO_TOPIC = "finance/billing-prod/invoice-archived.v1"
 RATES = {
-    ORDERS: 30,
+    ORDERS: 50,
     OLD_TOPIC: 12,
     LIMITED_TOPIC: 20,
     "commerce/checkout-staging/order-created.v1": 1,
     "commerce/catalog-prod/price-updated.v1": 8,
     "logistics/shipping-prod/parcel-updated.v1": 5,
 }
-"""The topics with live traffic, in messages per second."""
+"""The topics with live traffic, and their mean messages per second."""
 CUSTOMERS = 200
 
 

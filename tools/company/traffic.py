@@ -1,12 +1,17 @@
 """Run the company's producers and the consumers of its busy topics."""
 
 import asyncio
+import itertools
 import json
+import math
 import random
 
 from launch.data_directory import RunningServices
 from scalable.client import AsyncProducer, AsyncQueueConsumer, AsyncStreamConsumer
 from tools.company import plan
+
+WAVE_SECONDS = 600
+WAVE_HEIGHT = 0.8
 
 
 async def run(services: RunningServices) -> None:
@@ -24,8 +29,11 @@ async def run(services: RunningServices) -> None:
 
 async def _produce(services: RunningServices, topic: str, rate: int) -> None:
     async with AsyncProducer(services.url, topic, services.admin_token) as producer:
-        while True:
-            events = [plan.make_event(topic) for _ in range(round(rate * random.uniform(0.7, 1.3)))]
+        for second in itertools.count():
+            wave = 1 + math.sin(2 * math.pi * second / WAVE_SECONDS) * WAVE_HEIGHT
+            count = round(rate * wave * random.uniform(0.9, 1.1))
+
+            events = [plan.make_event(topic) for _ in range(count)]
             sends = [producer.send(key, json.dumps(value)) for key, value in events]
             await asyncio.gather(asyncio.sleep(1), *sends)
 

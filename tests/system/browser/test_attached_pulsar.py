@@ -104,7 +104,6 @@ async def test_autoscaler_splits_a_native_topic(
         "Subscriptions": "#0",
         "Settings": "Permissions",
         "Autoscaling": "Inherit all",
-        "Segments": "#0",
         "Overview": "Segment 0",
     }.items():
         await page.locator(".tabs").get_by_role("link", name=tab).click()

@@ -1,0 +1,77 @@
+"""Take the pictures of the README and the guides.
+
+Fill an instance that runs Spark with `tools.company`, and keep its traffic flowing. Then run:
+
+    .venv/bin/python -m tools.company.pictures --data-dir /tmp/company
+"""
+
+import argparse
+import json
+from pathlib import Path
+
+from playwright.sync_api import Page
+
+from tools.bench.browser import BELOW, DRAWN, IMAGES, open_console
+from tools.company import plan
+
+WIDTH = 1440
+HEIGHT = 900
+SCALING_TIMEOUT_MS = 900_000
+HAS_SCALED = """() =>
+  document.querySelectorAll('.dag-node:is(.leaf, .group) .fill:not([width="0"])').length >= 4
+  && document.querySelector('.dag-edge')
+  && document.querySelector('.sparkline')
+  && document.querySelector('.hot-keys')
+  && document.querySelector('#live').dataset.status === 'live'"""
+GUIDE_PAGES = {
+    "problems": ("/problems?range=7d", "#problems details"),
+    "application": ("/application?name=billing-service", "#subscriptions tbody tr"),
+    "old-topic": (f"/topics/{plan.OLD_TOPIC}", ".dag-edge"),
+    "dead-letters": (
+        f"/topics/{plan.ORDERS}-{plan.MAILER.name}-DLQ/messages?columns=data.customer.id,data.total",
+        "#messages tbody tr",
+    ),
+}
+"""By file name, the path of a page, and an element that shows that it has loaded."""
+
+
+def capture_scaling(page: Page, url: str) -> None:
+    """Wait until the load has split a topic into four segments, and capture it in both themes."""
+    page.goto(f"{url}/topics/{plan.ORDERS}?range=15m")
+
+    for scheme in ("light", "dark"):
+        page.emulate_media(color_scheme=scheme)
+        page.wait_for_function(HAS_SCALED, timeout=SCALING_TIMEOUT_MS, polling=500)
+        page.set_viewport_size({"width": WIDTH, "height": page.evaluate(BELOW, "#map-card")})
+        page.evaluate(DRAWN)
+        page.screenshot(path=IMAGES / f"console-{scheme}.png")
+
+
+def capture_guides(page: Page, url: str) -> None:
+    page.emulate_media(color_scheme="light")
+    page.set_viewport_size({"width": WIDTH, "height": HEIGHT})
+
+    for name, (path, selector) in GUIDE_PAGES.items():
+        page.goto(url + path)
+        page.wait_for_selector(selector, state="attached")
+        page.wait_for_load_state("networkidle")
+        page.screenshot(path=IMAGES / f"{name}.png")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser.add_argument("--data-dir", type=Path, required=True, help="that of the running instance")
+    directory = parser.parse_args().data_dir
+
+    url = json.loads((directory / "services.json").read_text())["url"]
+    password = (directory / "admin-password").read_text().strip()
+    with open_console(url, "admin", password) as context:
+        page = context.new_page()
+        page.emulate_media(reduced_motion="reduce")
+        page.set_viewport_size({"width": WIDTH, "height": HEIGHT})
+        capture_scaling(page, url)
+        capture_guides(page, url)
+
+
+if __name__ == "__main__":
+    main()
