@@ -52,18 +52,19 @@ type QueryNames<E> = E extends { parameters: { query?: infer Q } } ? { [Name in 
 /**
  * A function that appends its arguments to `Prefix`. A string literal stays in the type of the result, and
  * any other argument becomes `{}`. So pass a full name such as "acme/shop/orders" as one argument.
+ * Without `NoInfer`, TypeScript would try to infer the arguments from all paths, which is slow.
  */
 export type PathBuilder<Prefix extends string = ""> = <const Parts extends unknown[]>(
-  this: MustExist<Join<Prefix, Parts>>,
+  this: NoInfer<MustExist<Join<Prefix, Parts>>>,
   ...parts: Parts
-) => Known<Join<Prefix, Parts>>;
+) => NoInfer<Known<Join<Prefix, Parts>>>;
 
 /** Like `PathBuilder`, for a function whose first argument, such as a topic, is a part of `Prefix`. */
 export type ScopedPathBuilder<Prefix extends string> = <const Parts extends unknown[]>(
-  this: MustExist<Join<Prefix, Parts>>,
+  this: NoInfer<MustExist<Join<Prefix, Parts>>>,
   scope: unknown,
   ...parts: Parts
-) => Known<Join<Prefix, Parts>>;
+) => NoInfer<Known<Join<Prefix, Parts>>>;
 
 /** Keep the alternatives that exist. If none does, `any` prevents further errors after that of `MustExist`. */
 type Known<P> = [P & keyof paths] extends [never] ? any : P & keyof paths;

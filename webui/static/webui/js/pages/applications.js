@@ -41,6 +41,7 @@ function statusCell(application) {
   return application.consumerCount > 0 ? pill("Keeping up", "success") : pill("Not lagging");
 }
 
+/** @type {import("../kit/table.js").Column<Api.Application>[]} */
 const columns = [
   {
     label: "Application",

@@ -9,6 +9,7 @@ import { isReserved, subscriptionEnvironment, subscriptionNamespace } from "../s
 import { pauseAction, resumeAction } from "../subscriptions/pause.js";
 import { resetAction } from "../subscriptions/reset.js";
 
+/** @param {Pick<Api.TopicSummary, "namespace"|"name">} summary */
 const fullName = ({ namespace, name }) => `${namespace}/${name}`;
 const topicPath = (topic, ...parts) => api.path("scalable", fullName(topic), ...parts);
 const subscriptionPath = ({ topic, name }, ...parts) => api.subscriptionPath(topic, name, ...parts);
@@ -21,7 +22,10 @@ const forceField = (label) => ({
   help: "Without this, the server does not delete those that are in use.",
 });
 
-/** Clear every subscription that allows it, and then report those that failed. */
+/**
+ * Clear every subscription that allows it, and then report those that failed.
+ * @param {Api.TopicSummary} topic
+ */
 async function clearBacklogs(topic) {
   const { subscriptions } = await api.get(topicPath(topic, "subscriptions"));
   const failures = [];
@@ -34,6 +38,7 @@ async function clearBacklogs(topic) {
   if (failures.length > 0) throw new api.ApiError(409, { reason: failures.join(" ") });
 }
 
+/** @param {Api.TopicSummary[]} topics */
 async function warnOfTopicPeers(topics) {
   const replicated = await mapLimited(topics, async (topic) => {
     const { subscriptions = [] } = await readUnlessRefused(topicPath(topic, "subscriptions"));
@@ -44,6 +49,7 @@ async function warnOfTopicPeers(topics) {
   return bulkPeerWarning(replicated.flat());
 }
 
+/** @param {Api.TopicSummary} topic @param {any} data */
 const cloneOf = (topic, { suffix }) => ({ ...topic, name: topic.name + suffix });
 /** @returns {Api.Request} */
 const cloneRequest = (topic, values) => ({
@@ -52,6 +58,7 @@ const cloneRequest = (topic, values) => ({
   body: topic.properties,
 });
 
+/** @param {Api.TopicSummary} topic @param {any} values */
 async function clone(topic, values) {
   const copy = cloneOf(topic, values);
   const { properties, autoScalePolicy } = await api.get(topicPath(topic));

@@ -24,6 +24,7 @@ import { createTopicButton } from "./create_topic.js";
 
 const TOP_COUNT = 5;
 const { namespace } = config;
+/** @param {Api.TopicSummary} topic */
 const fullName = (topic) => `${topic.namespace}/${topic.name}`;
 let stats, history;
 

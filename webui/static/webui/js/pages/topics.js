@@ -28,8 +28,10 @@ import { createTopicButton, openCreateTopic } from "./create_topic.js";
 import { noMatches, readFilters } from "./filters.js";
 
 const filters = bindFilters(byId("filters"));
+/** @param {Api.TopicSummary} topic */
 const fullName = (topic) => `${topic.namespace}/${topic.name}`;
 
+/** @param {Api.TopicSummary} topic */
 function statusCell(topic) {
   const { problem, state, namespace, lastDecision } = topic;
   if (problem) return statusPill(topic);
@@ -38,6 +40,7 @@ function statusCell(topic) {
   return isAttached(namespace) ? pill("In Pulsar") : (statusPill(topic) ?? pill("Healthy", "success"));
 }
 
+/** @type {import("../kit/table.js").Column<Api.TopicSummary>[]} */
 const columns = [
   {
     label: "Topic",

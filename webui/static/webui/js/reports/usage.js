@@ -79,6 +79,7 @@ function ownerCell(row) {
   ];
 }
 
+/** @returns {import("../kit/table.js").Column<Awaited<ReturnType<typeof load>>["rows"][number]>} */
 const measureColumn = ([measure, { label, formatValue }]) => ({
   label,
   sort: measure,

@@ -19,13 +19,21 @@ const MIN_AXIS_MS = 300_000;
 
 export const loadHistory = (path, query) => api.get(path, { ...timeRangeQuery(), ...query });
 
-/** Pair values with the times of a history's points. */
+/**
+ * Pair values with the times of a history's points.
+ * @param {Api.StatsHistory} history @param {any} values
+ * @returns {[number, number][]}
+ */
 export const withTimes = (history, values) =>
   history.points.map((point, index) => [point.timeMs, values[index]]);
 
+/** @param {Api.StatsHistory} history @param {string} field */
 export const column = (history, field) => history?.points.map((point) => point[field]) ?? [];
 
-/** Fit a range that ends now to the data, so that a new topic's chart is not squeezed against the edge. */
+/**
+ * Fit a range that ends now to the data, so that a new topic's chart is not squeezed against the edge.
+ * @param {Api.StatsHistory} history
+ */
 export function timeAxis({ points }) {
   if (points.length === 0 || timeRange().isFixed) return timeRange();
   const toMs = points.at(-1).timeMs;
@@ -59,7 +67,9 @@ export function mountHistoryCharts(path, query, onHistory) {
     }),
   );
 
+  /** @param {Api.StatsHistory} history */
   function show(history) {
+    /** @param {string} label @param {string} field */
     const line = (label, field) => ({ label, points: withTimes(history, column(history, field)) });
     const bySubscription = Object.entries(history.subscriptions).map(([label, each]) => ({
       label,

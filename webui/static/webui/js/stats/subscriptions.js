@@ -18,18 +18,24 @@ export const subscriptionKey = ({ topic, name }) => `${topic}/${name}`;
 export const isReserved = (name) => name.startsWith("__replication.");
 /** Whether the subscription is one of the server's own, which belong to no application. */
 export const isInternal = (name) => isReserved(name) || name.startsWith("dlq-redrive-");
+/** @param {Pick<Api.Subscription, "type"|"exclusive">} subscription */
 export const typeLabel = ({ type, exclusive }) => (exclusive ? "Exclusive stream" : TYPES[type]);
+/** @param {Partial<Pick<Api.SubscriptionSummary, "lagMs"|"lagging">>} summary */
 export const lagLabel = ({ lagMs, lagging }) =>
   lagging ? pill(format.duration(lagMs), "warning") : format.duration(lagMs);
 
+/** @param {Api.StreamJob} job */
 export const jobLabel = ({ engine }) => `${ENGINES[engine]} job`;
+/** @param {Api.StreamJob} job */
 export const lastSeen = ({ lastSeenAtMs }) => `Seen ${format.relative(lastSeenAtMs)}`;
 
+/** @param {Api.SubscriptionSummary} summary */
 function readers({ job, consumerCount }) {
   if (!job || consumerCount > 0) return format.number(consumerCount);
   return [jobLabel(job), h("p", { class: "muted small" }, lastSeen(job))];
 }
 
+/** @param {Api.SubscriptionSummary} summary */
 function clearsIn({ lagging, clearsInSeconds }) {
   if (!lagging) return "–";
   return clearsInSeconds === null ? "No estimate" : `about ${format.duration(clearsInSeconds * 1000)}`;
@@ -49,6 +55,7 @@ function pauseStatus(row) {
   return [element, problem && problem.kind !== "lag" && [" ", statusPill(row)]];
 }
 
+/** @param {Api.SubscriptionSummary} row */
 function status(row) {
   if (row.pause) return pauseStatus(row);
   if (row.problem) return statusPill(row);
@@ -62,6 +69,7 @@ function status(row) {
   return statusPill(row) ?? pill(row.job ? "Job stopped" : "No consumers");
 }
 
+/** @type {Record<string, import("../kit/table.js").Column<Api.SubscriptionSummary>>} */
 export const subscriptionColumns = {
   name: {
     label: "Subscription",
@@ -112,7 +120,10 @@ export const subscriptionColumns = {
   clears: { label: "Clears in", priority: 2, numeric: true, cell: clearsIn },
 };
 
-/** The columns of a list across topics. On a phone, the first column stands in for the topic and status. */
+/**
+ * The columns of a list across topics. On a phone, the first column stands in for the topic and status.
+ * @type {Record<string, import("../kit/table.js").Column<Api.SubscriptionSummary>>}
+ */
 export const listColumns = {
   ...subscriptionColumns,
   name: {

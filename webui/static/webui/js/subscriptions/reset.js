@@ -48,7 +48,7 @@ export function resetFields(starts = RESET_STARTS, initial = "earliest") {
 
 export const resetTime = (values) => values.earlierMs ?? values.timestamp ?? 0;
 
-/** @param {Api.SubscriptionSummary} subscription @returns {import("../kit/api.js").Request} */
+/** @param {Api.SubscriptionSummary} subscription @returns {Api.Request} */
 function resetRequest({ topic, name }, values, preview) {
   if (values.start === "latest")
     return { method: "POST", path: api.subscriptionPath(topic, name, "skip-all"), query: { preview } };
