@@ -26,7 +26,9 @@ const TOP_COUNT = 5;
 const { namespace } = config;
 /** @param {Api.TopicSummary} topic */
 const fullName = (topic) => `${topic.namespace}/${topic.name}`;
-let stats, history;
+/** @type {Api.ClusterStats} */
+let stats;
+let history;
 
 function showNoAccess() {
   const text = `Switch to another namespace, or ask an administrator to grant access to ${config.identity.role}.`;
@@ -86,6 +88,7 @@ mountHistoryCharts("scalable-stats/history", { namespace }, (latest) => {
 ranking(byId("busiest"), "topics", "published", {
   label: "Busiest topics",
   key: fullName,
+  /** @type {import("../kit/table.js").Column<Api.TopicSummary>[]} */
   columns: [
     {
       label: "Topic",

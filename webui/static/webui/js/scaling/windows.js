@@ -241,15 +241,14 @@ export function mountWindows(element, empty) {
       const page = await api.get("scalable-windows", { ...selector, ...query });
       return { ...page, rows: page.windows };
     },
-    /** @type {import("../kit/table.js").Column<Api.ScalingWindow>[]} */
-    columns: [
+    columns: /** @type {import("../kit/table.js").Column<Api.ScalingWindow>[]} */ ([
       { label: "Window", cell: windowCell },
       !config.topic && { label: "Applies to", cell: scopeCell },
       { label: "Status", cell: statusCell },
       { label: "Last opening", priority: 2, cell: (entry) => opening(entry.lastOpeningMs) },
       { label: "Next opening", cell: (entry) => opening(entry.nextOpeningMs) },
       { label: "Actions", numeric: true, cell: actions },
-    ].filter(Boolean),
+    ]).filter(Boolean),
     empty,
   });
 }
