@@ -24,7 +24,7 @@ HAS_SCALED = """() =>
   && document.querySelector('.hot-keys')
   && document.querySelector('#live').dataset.status === 'live'"""
 GUIDE_PAGES = {
-    "problems": ("/problems?range=7d", "#problems details"),
+    "problems": ("/problems?range=7d", "#problems .problem-group"),
     "application": ("/application?name=billing-service", "#subscriptions tbody tr"),
     "old-topic": (f"/topics/{plan.OLD_TOPIC}", ".dag-edge"),
     "dead-letters": (
