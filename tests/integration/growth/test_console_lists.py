@@ -1,0 +1,62 @@
+"""The console's lists across topics, and the diagnosis behind them, take no statement per row."""
+
+from collections.abc import Callable
+from functools import partial
+
+import pytest
+
+from tests.support.growth import assert_flat, assert_not_grown, count_work, make_young_and_old
+from tests.support.problems import PROBLEMS, Runs, finding
+from tests.support.rest.client import NAMESPACE, ROOT, Rest
+
+pytestmark = [pytest.mark.django_db, pytest.mark.slow]
+
+FEW_TOPICS, MANY_TOPICS = 2, 20
+LISTS = {
+    "/admin/v2/scalable-applications": "applications",
+    PROBLEMS: "problems",
+    f"{PROBLEMS}/history": "problems",
+    f"{PROBLEMS}/changes": "changes",
+    f"{PROBLEMS}/silences": "silences",
+}
+
+
+def count_statements(action: Callable[[], object]) -> int:
+    return min(count_work(action)["statements"] for _ in range(2))
+
+
+def test_lists_take_no_statement_per_topic(monkeypatch: pytest.MonkeyPatch) -> None:
+    rest, runs = Rest(), Runs(monkeypatch, seconds_ago=1_800)
+    topics: list[str] = []
+    counts: list[dict[str, int]] = []
+
+    for round_number, size in enumerate((FEW_TOPICS, MANY_TOPICS)):
+        for number in range(len(topics), size):
+            topics.append(topic := f"public/default/t{number}")
+            rest.call("PUT", f"{ROOT}/{topic}")
+            rest.call("PUT", f"{ROOT}/{topic}/subscriptions/s{number}")
+            rest.call("POST", f"{ROOT}/{topic}/retentionPolicy", {"retentionSeconds": 60})
+        silence = {"resources": topics, "kind": "lag", "seconds": 3_600, "note": "Known"}
+        rest.call("POST", f"{PROBLEMS}/silences", silence)
+
+        # A change of the cause ends a period of each problem.
+        runs.find(*map(finding, topics), at_seconds=600 * round_number)
+        changed = [finding(topic, "catching_up") for topic in topics]
+        diagnosis = count_work(partial(runs.find, *changed, at_seconds=600 * round_number + 300))
+
+        assert all(len(rest.json(path)[key]) >= size for path, key in LISTS.items())
+        by_list = {path: count_statements(partial(rest.json, path)) for path in LISTS}
+        counts.append({**by_list, "diagnosis": diagnosis["statements"]})
+
+    few, many = counts
+    for name in few:
+        assert_not_grown({"statements": few[name]}, {"statements": many[name]}, factor=1)
+
+
+def test_explanation_takes_no_statement_per_segment() -> None:
+    rest = Rest()
+    assert_flat(
+        make_young_and_old(),
+        lambda old: rest.json(f"{NAMESPACE}/{old.name.name}/segments/0/explanation"),
+        counts=["statements"],
+    )
