@@ -56,14 +56,14 @@ def _serialize_ended(entry: EndedProblem) -> rest.EndedProblem:
 class ChangesQuery(Query):
     """The time range lasts `windowSeconds` and ends at `toMs`, or else now.
 
-    `topic` takes precedence over `namespace`. `limit` applies to each kind of change.
+    `topic` takes precedence over `namespace`. The newest `maxPerKind` changes of each kind are returned.
     """
 
     topic: FilterText = ""
     namespace: NamespaceText = ""
     window_seconds: WindowSeconds = 3_600
     to_ms: TimeMs | None = None
-    limit: PageSize = 100
+    max_per_kind: PageSize = 100
 
 
 @api.get(f"{PROBLEMS}/changes", Permission.AUTHENTICATED)
@@ -73,7 +73,7 @@ def list_changes(query: ChangesQuery, subject: Subject) -> rest.Changes:
         subject=subject,
         selector=TopicSelectorQuery(topic=query.topic, namespace=query.namespace).to_selector(),
         window=TimeRange(query.window_seconds * 1000, query.to_ms),
-        limit=query.limit,
+        limit=query.max_per_kind,
     )
     return {"changes": [_serialize_change(change) for change in found.items], "truncated": found.is_truncated}
 

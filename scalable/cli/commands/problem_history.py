@@ -83,7 +83,7 @@ def list_changes(
 ) -> None:
     """List the changes of the layouts and settings of a topic, a namespace or all topics."""
     found = admin.list_changes(
-        window_seconds=math.ceil(window), to_ms=until, limit=MAX_PAGE_SIZE, **select_topics(target)
+        window_seconds=math.ceil(window), to_ms=until, max_per_kind=MAX_PAGE_SIZE, **select_topics(target)
     )
     if invocation.output.as_json:
         invocation.output.document(found)

@@ -88,7 +88,7 @@ class DiagnosisAdmin(RestClient):
         topic: TopicName | str | None = None,
         window_seconds: int = 3_600,
         to_ms: int | None = None,
-        limit: int = 100,
+        max_per_kind: int = 100,
     ) -> rest.Changes:
         """Return the changes of the layouts and settings of the topics that the caller can look up.
 
@@ -97,12 +97,12 @@ class DiagnosisAdmin(RestClient):
             topic: Include only this topic and its namespace.
             window_seconds: How far to look back, up to 30 days.
             to_ms: The end of the time range in Unix milliseconds. Defaults to now.
-            limit: The number of layout changes, and that of configuration changes, up to 1,000 each.
+            max_per_kind: The number of layout changes, and that of configuration changes, up to 1,000.
         """
         params: Json = {
             "namespace": namespace or "",
             "topic": str(topic or ""),
-            "limit": limit,
+            "maxPerKind": max_per_kind,
             **time_range_params(window_seconds, to_ms),
         }
         return self._result(rest.Changes, "GET", f"{PROBLEMS}/changes", params=params)

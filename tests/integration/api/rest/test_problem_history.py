@@ -186,7 +186,7 @@ def test_changes_reveal_no_more_than_a_role_can_read(rest: Rest) -> None:
     assert [change[0] for change in list_changes(Rest("nina"), f"topic={CARTS}")] == [SHOP, CARTS]
     assert list_changes(Rest("nobody")) == list_changes(rest, "toMs=1000") == []
 
-    newest = rest.json(f"{PROBLEMS}/changes?limit=1")
+    newest = rest.json(f"{PROBLEMS}/changes?maxPerKind=1")
     assert [change["subscription"] for change in newest["changes"]] == [None, "billing"]
     assert newest["truncated"]
 

@@ -161,8 +161,8 @@ const historyPoll = poll({
 poll({
   load() {
     const { windowSeconds, toMs } = timeRangeQuery();
-    const query = { namespace, toMs, windowSeconds: windowSeconds + LEAD_MS / 1000, limit: MAX_CHANGES };
-    return api.get("scalable-problems/changes", query);
+    const range = { toMs, windowSeconds: windowSeconds + LEAD_MS / 1000 };
+    return api.get("scalable-problems/changes", { namespace, ...range, maxPerKind: MAX_CHANGES });
   },
   show(response) {
     log = response;
