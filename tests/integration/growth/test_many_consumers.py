@@ -177,7 +177,7 @@ def make_group(monkeypatch: pytest.MonkeyPatch) -> Iterator[MakeGroup]:
         groups.append(Group(runners.enter_context(runner).get_loop(), size, **options))
         return groups[-1]
 
-    monkeypatch.setattr(delivery, "node", SimpleNamespace(call=call))
+    monkeypatch.setattr(delivery, "node", SimpleNamespace(call=call, paused=()))
     monkeypatch.setattr(delivery, "sampler", Sampler())
     # The counts must not depend on the machine's speed.
     monkeypatch.setattr("scalable.utils.budget.Budget.is_spent", False)

@@ -259,9 +259,9 @@ async def _skip(*_: object, **__: object) -> None:
 
 
 class _Stages:
-    """Replaces `DeliveryStages`, without rate limits and statistics."""
+    """Replaces `DeliveryStages`, without pauses, rate limits and statistics."""
 
-    is_filtered = False
+    is_filtered = is_paused = False
     __init__ = record = _ignore
     wait_for_room = _skip
 

@@ -33,7 +33,7 @@ class Socket:
         topic = make_topic("orders", segments=len(SEGMENTS))
         sink = ConsumeSocket()
         self.incarnation, self.reads, self.queue = topic.incarnation, 0, sink.send_queue
-        subscription = SimpleNamespace(incarnation=topic.incarnation, replicated=False)
+        subscription = SimpleNamespace(subscription_id=1, incarnation=topic.incarnation, replicated=False)
         ownership: Any = SimpleNamespace(subscription=subscription, verify=self.verify)
         self.dispatcher = module.Dispatcher(
             topic.name, ownership, sink=sink, on_error=lambda _, error: pytest.fail(str(error))
@@ -60,7 +60,7 @@ class Socket:
 @pytest.fixture
 async def socket(transactional_db: None, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Socket]:
     socket = await run_sync(Socket)
-    monkeypatch.setattr(delivery, "node", socket)
+    monkeypatch.setattr(delivery, "node", SimpleNamespace(call=socket.call, paused=()))
     monkeypatch.setattr(delivery, "sampler", Sampler())
     dispatcher = socket.dispatcher
     for segment_id in SEGMENTS:
