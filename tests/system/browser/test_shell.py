@@ -86,7 +86,7 @@ async def test_watch_reconnects_pauses_and_ends_with_the_topic(console: Console)
     console.call("PUT", ORDERS)
     await console.open_topic("orders", "connect")
     await page.click("#pause")
-    await expect(page.locator("#live")).to_have_text("Paused")
+    await expect(page.locator("#live")).to_have_text("Updates paused")
     console.call("POST", f"{ORDERS}/autoScalePolicy", {"enabled": False})
     async with page.expect_websocket() as reconnection:
         await sockets[0].close(code=1011)

@@ -12,7 +12,8 @@ const STATUSES = {
   connecting: ["Connecting…", ""],
   reconnecting: ["Reconnecting…", "warning"],
   stale: ["Out of date", "warning"],
-  paused: ["Paused", "accent"],
+  // Beside an application's name, "Paused" alone would claim that its deliveries have stopped.
+  paused: ["Updates paused", "accent"],
   gone: ["Disconnected", "danger"],
 };
 
