@@ -1,6 +1,7 @@
 """The lists of topics and subscriptions, the application's page and the Create topic dialog."""
 
 import csv
+import re
 
 from playwright.async_api import expect
 
@@ -157,8 +158,12 @@ async def test_clear_and_delete_several_subscriptions(console: Console) -> None:
         assert read_backlogs() == [0, 0]
     await expect(page.get_by_role("columnheader", name="Lag")).to_be_in_viewport(ratio=1)
     await console.screenshot("subscriptions-long-names")
+
+    # Without the record of its redrives, a dead-letter topic would have them redriven again.
+    console.call("PUT", f"{paths[0]}/subscriptions/dlq-redrive-all")
+    await page.reload()
     await apply_to_all("Delete", "2 subscriptions")
-    await expect(page.get_by_text("No subscriptions yet")).to_be_visible()
+    await expect(page.locator("#subscriptions tbody tr")).to_have_text([re.compile("dlq-redrive-all")])
 
 
 async def test_application_is_paused_reset_and_resumed_in_production_only(console: Console) -> None:

@@ -140,6 +140,7 @@ EVENTS: list[events.Event] = [
     events.ProducerLeaseEnded(1),
     events.AccessChanged(),
     events.NodeStopped(),
+    events.PausesChanged(),
 ]
 
 

@@ -5,7 +5,12 @@ import { DURATION } from "../admin/units.js";
 import { api, mapLimited, parseName, parsePairs } from "../kit/index.js";
 import { bulkPeerWarning, readUnlessRefused } from "../replication/shared_progress.js";
 import { describeMixture, environmentOf } from "../stats/environments.js";
-import { isReserved, subscriptionEnvironment, subscriptionNamespace } from "../stats/subscriptions.js";
+import {
+  describeInternal,
+  isReserved,
+  subscriptionEnvironment,
+  subscriptionNamespace,
+} from "../stats/subscriptions.js";
 import { pauseAction, resumeAction } from "../subscriptions/pause.js";
 import { resetAction } from "../subscriptions/reset.js";
 
@@ -182,6 +187,7 @@ export const subscriptionActions = {
       permission: "consume",
       danger: true,
       description: "These subscriptions will skip all their unacknowledged messages.",
+      skipReason: ({ name }) => describeInternal(name),
       preview: bulkPeerWarning,
       request: clearRequest,
     },
@@ -193,6 +199,7 @@ export const subscriptionActions = {
       description:
         "The subscriptions lose their positions, and retention may then delete their backlogs. You cannot undo this.",
       fields: [forceField("Disconnect their consumers")],
+      skipReason: ({ name }) => describeInternal(name),
       request: (subscription, query) => ({ method: "DELETE", path: subscriptionPath(subscription), query }),
     },
   ],

@@ -18,6 +18,9 @@ export const subscriptionKey = ({ topic, name }) => `${topic}/${name}`;
 export const isReserved = (name) => name.startsWith("__replication.");
 /** Whether the subscription is one of the server's own, which belong to no application. */
 export const isInternal = (name) => isReserved(name) || name.startsWith("dlq-redrive-");
+/** Say why a bulk action must leave a subscription out. Moving it would lose or repeat messages unseen. */
+export const describeInternal = (name) =>
+  isInternal(name) && (isReserved(name) ? "replication link" : "record of redrives");
 /** @param {Pick<Api.Subscription, "type"|"exclusive">} subscription */
 export const typeLabel = ({ type, exclusive }) => (exclusive ? "Exclusive stream" : TYPES[type]);
 /** @param {Partial<Pick<Api.SubscriptionSummary, "lagMs"|"lagging">>} summary */

@@ -2,7 +2,7 @@
 
 import { api, banner, format, h } from "../kit/index.js";
 import { bulkPeerWarning } from "../replication/shared_progress.js";
-import { isReserved } from "../stats/subscriptions.js";
+import { describeInternal } from "../stats/subscriptions.js";
 
 const MINUTE_MS = 60_000;
 
@@ -116,8 +116,7 @@ export const resetAction = {
     return resetFields({ ...RESET_STARTS, latest: "The next new message" }, "time");
   },
   keepsSelection: true,
-  skipReason: ({ name, type }) =>
-    (isReserved(name) && "replication link") || (type === "CHECKPOINT" && "checkpoint group"),
+  skipReason: ({ name, type }) => describeInternal(name) || (type === "CHECKPOINT" && "checkpoint group"),
   request: (subscription, values) => resetRequest(subscription, values),
   previewRow: previewReset,
   preview: summarizeResets,
