@@ -1,6 +1,6 @@
 """Take the pictures of the README and the guides.
 
-Fill an instance that runs Spark with `tools.company`, and keep its traffic flowing. Then run:
+Fill an instance that runs Spark with `tools.company`, and let its traffic flow for 15 minutes. Then run:
 
     .venv/bin/python -m tools.company.pictures --data-dir /tmp/company
 """

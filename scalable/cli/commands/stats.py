@@ -183,4 +183,5 @@ def applications(
         page = admin.list_applications(str(namespace or ""), limit=size, offset=offset, **criteria)
         return page["applications"]
 
-    invocation.output.rows(fetch_all(fetch_page, limit), APPLICATION_COLUMNS, empty="No applications.")
+    applications = fetch_all(fetch_page, limit)
+    invocation.output.rows(applications, APPLICATION_COLUMNS, empty="No applications.")
