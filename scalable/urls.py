@@ -11,7 +11,6 @@ from django.views.decorators.csrf import csrf_exempt
 from scalable.admin.urls import routes as admin_routes
 from scalable.api.core import errors
 from scalable.api.middleware import page_permissions
-from scalable.api.rest.urls import is_topic_route
 from scalable.api.rest.urls import urlpatterns as api_urlpatterns
 from scalable.node import pubsub
 from scalable.node.runtime import node
@@ -67,7 +66,7 @@ handler500 = page_permissions.server_error
 urlpatterns: list[URLPattern | URLResolver] = [
     path("livez", livez, name="livez"),
     path("readyz", readyz, name="readyz"),
-    *(entry for entry in api_urlpatterns if settings.SCALABLE_TOPICS_ENABLED or not is_topic_route(entry)),
+    *api_urlpatterns,
     *(
         [path("oidc/", include("scalable.api.core.single_sign_on"))]
         if settings.SCALABLE_OIDC_CLIENT_ID

@@ -87,6 +87,8 @@ class Endpoint:
     """The action under which a rejected request is audited. Use the one that the service records."""
     attached: bool = False
     """True if it works in the tenants of attached Pulsar clusters, whose topics have no storage here."""
+    needs_topics: bool = True
+    """False if it is also served with SCALABLE_TOPICS_ENABLED=false."""
     url_name: str | None = None
     """The route's name for `reverse`."""
     query: type[Query] = NoQuery

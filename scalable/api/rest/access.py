@@ -41,7 +41,7 @@ from scalable.services.access import grants, tokens, users
 from scalable.services.access.tokens import IssuedToken
 from scalable.wire import rest
 
-api = Router("Access")
+api = Router("Access", needs_topics=False)
 
 USER = "admin/v2/users/<str:username>"
 
@@ -197,7 +197,13 @@ class TopicPermissionsQuery(Query):
     inherited: bool = True
 
 
-@api.get(f"{TOPIC}/permissions", Permission.ADMIN, errors=[TenantNotFound, NamespaceNotFound], attached=True)
+@api.get(
+    f"{TOPIC}/permissions",
+    Permission.ADMIN,
+    errors=[TenantNotFound, NamespaceNotFound],
+    attached=True,
+    needs_topics=True,
+)
 def get_topic_permissions(topic: TopicName, query: TopicPermissionsQuery) -> Permissions:
     """List the permissions on a topic, including inherited ones."""
     read = grants.effective_grants if query.inherited else grants.list_grants
@@ -210,6 +216,7 @@ def get_topic_permissions(topic: TopicName, query: TopicPermissionsQuery) -> Per
     errors=[*GRANT_ERRORS, TenantNotFound, NamespaceNotFound],
     audit="grant.set",
     attached=True,
+    needs_topics=True,
 )
 def grant_on_topic(topic: TopicName, role: str, body: Actions, subject: Subject) -> None:
     """Replace a role's permissions on a topic."""
@@ -222,6 +229,7 @@ def grant_on_topic(topic: TopicName, role: str, body: Actions, subject: Subject)
     errors=[TenantNotFound, NamespaceNotFound],
     audit="grant.remove",
     attached=True,
+    needs_topics=True,
 )
 def revoke_on_topic(topic: TopicName, role: str, subject: Subject) -> None:
     """Revoke a role's permissions on a topic."""

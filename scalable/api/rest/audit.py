@@ -7,7 +7,7 @@ from scalable.metadata.audit import AuditFilter, AuditRecord
 from scalable.services import audit as audit_service
 from scalable.wire import rest
 
-api = Router("Access")
+api = Router("Access", needs_topics=False)
 
 
 class AuditQuery(PageQuery):

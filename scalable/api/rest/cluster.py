@@ -25,7 +25,7 @@ from scalable.services.controller import sessions
 from scalable.wire import rest
 from scalable.wire.load import Name
 
-api = Router("Nodes")
+api = Router("Nodes", needs_topics=False)
 
 CLUSTER = "admin/v2/scalable-cluster"
 SCHEDULE = "admin/v2/schedules/<str:schedule>"

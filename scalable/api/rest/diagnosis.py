@@ -33,7 +33,7 @@ class ProblemsQuery(TopicSelectorQuery):
     kind: ProblemKind | None = None
 
 
-@api.get(PROBLEMS, Permission.AUTHENTICATED)
+@api.get(PROBLEMS, Permission.AUTHENTICATED, needs_topics=False)
 def get_diagnosis(query: ProblemsQuery, subject: Subject) -> rest.Diagnosis:
     """List failed services and the problems of the caller's topics, each with its fix."""
     found = reports.get_diagnosis(

@@ -26,7 +26,7 @@ from scalable.domain.identity import MappingKind, RoleMapping
 from scalable.services.access import mappings, users
 from scalable.wire import rest
 
-api = Router("Access")
+api = Router("Access", needs_topics=False)
 
 MAPPINGS = "admin/v2/roleMappings"
 

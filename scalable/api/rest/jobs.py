@@ -25,7 +25,7 @@ from scalable.metadata.jobs import JobRecord
 from scalable.services import jobs
 from scalable.wire import rest
 
-api = Router("Jobs")
+api = Router("Jobs", needs_topics=False)
 
 JOB = "admin/v2/jobs/<str:job_id>"
 

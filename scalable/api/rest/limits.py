@@ -11,7 +11,7 @@ from scalable.domain.names import NamespaceName
 from scalable.services import limits
 from scalable.wire import rest
 
-api = Router("Tenants and namespaces")
+api = Router("Tenants and namespaces", needs_topics=False)
 
 Changes = dict[str, int | None]
 

@@ -32,7 +32,7 @@ from scalable.services.access import grants, tenants
 from scalable.services.topics import namespaces
 from scalable.wire import rest
 
-api = Router("Tenants and namespaces")
+api = Router("Tenants and namespaces", needs_topics=False)
 
 TOTAL = {TOTAL_HEADER: "The number of items on all pages."}
 CLUSTER_NAME = "standalone"

@@ -16,7 +16,7 @@ from scalable.domain.stats import TimeRange
 from scalable.services.diagnosis import history
 from scalable.wire import rest
 
-api = Router("Problems")
+api = Router("Problems", needs_topics=False)
 
 WindowSeconds = Annotated[int, Meta(ge=1, le=RETENTION_MS // 1000)]
 

@@ -79,14 +79,14 @@ Pem = Annotated[str, Meta(max_length=32_768, pattern=r"^[^\x00]*$")]
 # Peers
 
 
-@api.get("admin/v2/installation", Permission.AUTHENTICATED)
+@api.get("admin/v2/installation", Permission.AUTHENTICATED, needs_topics=False)
 def get_installation() -> rest.Installation:
     """Get the identity of this installation."""
     found = peer_metadata.get_installation()
     return {"installationId": found.installation_id, "lineageId": found.lineage_id}
 
 
-@api.get("admin/v2/peers", Permission.AUTHENTICATED)
+@api.get("admin/v2/peers", Permission.AUTHENTICATED, needs_topics=False)
 def list_peers(subject: Subject) -> rest.PeerList:
     """List the peers with their state, rate and lag."""
     found = peers.list_peers(subject=subject)
@@ -113,7 +113,7 @@ def serialize_peer(peer: PeerRecord, status: PeerStatus) -> rest.Peer:
     }
 
 
-@api.get(PEER, Permission.SUPERUSER, errors=[PeerNotFound])
+@api.get(PEER, Permission.SUPERUSER, errors=[PeerNotFound], needs_topics=False)
 def get_peer(peer: str) -> rest.Peer:
     """Get a peer, without its credentials."""
     return serialize_peer(*peers.get_peer(name=validate_peer_name(peer)))
@@ -134,7 +134,9 @@ class SetPeerBody(Body):
         )
 
 
-@api.put(PEER, Permission.SUPERUSER, errors=[PeerInvalid, SecretKeyRequired], audit="peer.set")
+@api.put(
+    PEER, Permission.SUPERUSER, errors=[PeerInvalid, SecretKeyRequired], audit="peer.set", needs_topics=False
+)
 def set_peer(peer: str, body: SetPeerBody) -> None:
     """Verify and register a peer, or replace its address and credentials."""
     peers.set_peer(name=peer, connection=body.to_connection())
@@ -146,7 +148,9 @@ class DeletePeerQuery(Query):
     force: bool = False
 
 
-@api.delete(PEER, Permission.SUPERUSER, errors=[PeerNotFound, PeerInUse], audit="peer.delete")
+@api.delete(
+    PEER, Permission.SUPERUSER, errors=[PeerNotFound, PeerInUse], audit="peer.delete", needs_topics=False
+)
 def delete_peer(peer: str, query: DeletePeerQuery) -> None:
     """Delete a peer."""
     peers.delete_peer(name=validate_peer_name(peer), force=query.force)

@@ -175,6 +175,7 @@ class Options(TypedDict, total=False):
     errors: Sequence[type[ScalableError]]
     audit: str
     attached: bool
+    needs_topics: bool
     level: Level
     headers: Mapping[str, str]
     from_pipeline: bool
@@ -195,10 +196,13 @@ _declared: dict[Callable[..., Any], Endpoint] = {}
 
 
 class Router:
-    """Collects the endpoints of one subject. `tag` is their section in the OpenAPI schema."""
+    """Collects the endpoints of one subject.
 
-    def __init__(self, tag: str) -> None:
-        self.tag = tag
+    `tag` is their section in the OpenAPI schema. Both arguments are defaults for the endpoints' options.
+    """
+
+    def __init__(self, tag: str, *, needs_topics: bool = True) -> None:
+        self._defaults = Options(tag=tag, needs_topics=needs_topics)
         self.endpoints: list[Endpoint] = []
 
     def get(self, route: str, permission: Permission, **options: Unpack[Options]) -> Callable[[_F], _F]:
@@ -226,7 +230,7 @@ class Router:
     ) -> Callable[[_F], _F]:
         def register(function: _F) -> _F:
             namespace_too = options.pop("namespace_too", False)
-            endpoint = _build_endpoint(function, method, route, permission, {"tag": self.tag, **options})
+            endpoint = _build_endpoint(function, method, route, permission, {**self._defaults, **options})
             self.endpoints += [endpoint, _for_namespace(endpoint)] if namespace_too else [endpoint]
             _declared[function] = endpoint
             return function

@@ -271,7 +271,7 @@ def remove_namespace_quota(namespace: NamespaceName, subject: Subject) -> None:
 # Switches of a namespace, with Pulsar's paths
 
 AUTO_CREATION, DEDUPLICATION = f"{NAMESPACE}/autoTopicCreation", f"{NAMESPACE}/deduplication"
-_SWITCH: Options = {"errors": [NamespaceNotFound], "tag": "Tenants and namespaces"}
+_SWITCH: Options = {"errors": [NamespaceNotFound], "tag": "Tenants and namespaces", "needs_topics": False}
 _SET_AUTO_CREATION: Options = {**_SWITCH, "audit": "namespace.auto_create_topics"}
 _SET_DEDUPLICATION: Options = {**_SWITCH, "audit": "namespace.deduplication"}
 

@@ -32,7 +32,7 @@ from scalable.domain.silences import (
 from scalable.services.diagnosis import silences
 from scalable.wire import rest
 
-api = Router("Problems")
+api = Router("Problems", needs_topics=False)
 
 SILENCES = f"{PROBLEMS}/silences"
 MAX_ID_DIGITS = 18

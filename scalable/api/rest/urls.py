@@ -2,6 +2,7 @@
 
 from collections import defaultdict
 
+from django.conf import settings as django_settings
 from django.urls import URLPattern
 
 from scalable.api.core.endpoint import Endpoint
@@ -38,7 +39,6 @@ from scalable.api.rest import (
     transactions,
     webhooks,
 )
-from scalable.api.rest.common import NAMESPACE, TOPICS
 from scalable.api.rest.view import build_pattern
 
 # No path matches two routes. Django tries them in this order, so the busiest subjects come first.
@@ -81,27 +81,10 @@ ENDPOINTS: list[Endpoint] = [endpoint for subject in SUBJECTS for endpoint in su
 def _build_patterns() -> list[URLPattern]:
     by_route = defaultdict(list)
     for endpoint in ENDPOINTS:
-        by_route[endpoint.route].append(endpoint)
+        if django_settings.SCALABLE_TOPICS_ENABLED or not endpoint.needs_topics:
+            by_route[endpoint.route].append(endpoint)
+
     return [build_pattern(route, endpoints) for route, endpoints in by_route.items()]
 
 
 urlpatterns = _build_patterns()
-
-
-def is_topic_route(entry: URLPattern) -> bool:
-    """Return whether SCALABLE_TOPICS_ENABLED=false disables this route."""
-    route = str(entry.pattern)
-    has_topic_prefix = not route.startswith((cluster.CLUSTER, diagnosis.PROBLEMS)) and route.startswith(
-        (TOPICS, transactions.TRANSACTIONS, schemas.SCHEMAS, "admin/v2/segments")
-    )
-    return (
-        has_topic_prefix
-        or any(route == each.route for each in classic.api.endpoints)
-        or route.startswith(f"{NAMESPACE}/replication/peers/")
-        or "scalableTopic" in route
-        or "/schemaCompatibilityStrategy" in route
-        or "/scalingWindows" in route
-        or route.endswith(
-            ("/retention", "/retentionPolicy", "/sessionGrace", "/quota", "/storagePolicy", "/thresholds")
-        )
-    )

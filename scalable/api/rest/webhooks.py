@@ -23,7 +23,7 @@ from scalable.metadata.webhooks import DeliveryRecord, WebhookRecord
 from scalable.services.webhooks import lifecycle
 from scalable.wire import rest
 
-api = Router("Webhooks")
+api = Router("Webhooks", needs_topics=False)
 
 WEBHOOK = "admin/v2/webhooks/<str:webhook>"
 SETTING_ERRORS = (TenantNotFound, NamespaceNotFound, SecretKeyRequired)

@@ -16,6 +16,8 @@ from scalable.domain.errors import InvalidName
 from scalable.domain.names import NamespaceName
 from scalable.domain.subscriptions.checkpoint import Checkpoint
 
+pytestmark = pytest.mark.core
+
 NAMESPACE, TOPIC, SUBSCRIPTION = "t/n", "topic://t/n/x", "s"
 SCOPE = NamespaceName.parse(NAMESPACE)
 SEGMENT = "segment://t/n/x/0000-ffff-0"

@@ -40,6 +40,8 @@ async def test_disabling_topics_hides_endpoints_and_keeps_data(processes: Proces
         ("GET", "/admin/v2/persistent/public/default"),
         ("GET", "/admin/v2/namespaces/public/default/scalableTopicAutoScalePolicy"),
         ("POST", "/admin/v2/namespaces/public/default/retentionPolicy"),
+        ("DELETE", "/admin/v2/namespaces/public/default/replication/sources/1"),
+        ("GET", f"{TOPIC}/permissions"),
         ("POST", "/admin/v2/segments/public/default/kept/0000-ffff-0/terminate"),
     ):
         assert request(disabled, method, path) == (404, "unknown_path"), path
