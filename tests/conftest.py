@@ -23,6 +23,7 @@ from xdist.remote import Producer
 from launch.processes.process import ManagedProcess
 from tests.support import migrations, tiers
 from tests.support.chromium import NO_CHROMIUM
+from tests.support.databases import insert_seeded_rows
 from tests.support.passwords import use_fast_hashing
 from tests.support.processes import LiveNode, ProcessFactory
 from tests.support.pulsar import PulsarCluster, start_cluster
@@ -35,9 +36,7 @@ FAILED = pytest.StashKey[bool]()
 UNCAPTURED_STDERR = pytest.StashKey[int]()
 shared_servers = SharedServers()
 SMALL_TABLE_BYTES = 256 * 1024
-TABLE_SIZES = """
-SELECT name, pg_relation_size(name::regclass), pg_relation_size(('pristine.' || name)::regclass)
-FROM unnest(%s::text[]) AS name"""
+TABLE_SIZES = "SELECT name, pg_relation_size(name::regclass) FROM unnest(%s::text[]) AS name"
 IDLE_TIMEOUT_SETTING, IDLE_TIMEOUT_MS = "SCALABLE_IDLE_TRANSACTION_TIMEOUT_MS", "300000"
 
 # A property must not fail because the machine is busy.
@@ -281,17 +280,11 @@ def _restore_tables(cursor: CursorWrapper, tables: tuple[str, ...]) -> None:
     cursor.execute(TABLE_SIZES, [list(tables)])
     sizes = cursor.fetchall()
     small_bytes = _disable_triggers(cursor)
-    if large := [name for name, size, _ in sizes if size > small_bytes]:
+    if large := [name for name, size in sizes if size > small_bytes]:
         cursor.execute(f"TRUNCATE {', '.join(large)} CASCADE")
-    if small := [name for name, size, _ in sizes if 0 < size <= small_bytes]:
+    if small := [name for name, size in sizes if 0 < size <= small_bytes]:
         cursor.execute(";".join(f"DELETE FROM {name}" for name in small))
-    cursor.execute(
-        ";".join(
-            f"INSERT INTO {name} OVERRIDING SYSTEM VALUE SELECT * FROM pristine.{name}"
-            for name, _, pristine in sizes
-            if pristine
-        )
-    )
+    insert_seeded_rows(cursor, tables)
 
 
 def _disable_triggers(cursor: CursorWrapper) -> int:
@@ -301,6 +294,20 @@ def _disable_triggers(cursor: CursorWrapper) -> int:
         return 0
     cursor.execute("SET LOCAL session_replication_role = replica")
     return SMALL_TABLE_BYTES
+
+
+@pytest.fixture
+def without_autovacuum(sandbox: WarmSandbox) -> Iterator[None]:
+    """Stop autovacuum, which changes the plans and the work of queries at arbitrary times."""
+    sandbox.execute("ALTER SYSTEM SET autovacuum = off")
+    sandbox.execute("SELECT pg_reload_conf()")
+    sandbox.execute(
+        "SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity"
+        " WHERE backend_type = 'autovacuum worker'"
+    )
+    yield
+    sandbox.execute("ALTER SYSTEM RESET autovacuum")
+    sandbox.execute("SELECT pg_reload_conf()")
 
 
 @pytest.fixture

@@ -3,7 +3,7 @@
 import hashlib
 import os
 import subprocess
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from urllib.parse import urlsplit
@@ -11,6 +11,7 @@ from urllib.parse import urlsplit
 import django
 import psycopg
 from django.db import connection as django_connection
+from django.db.backends.utils import CursorWrapper
 
 from launch.embedded import copy_postgres, embedded_postgres, remove_postgres
 from launch.embedded.service import get_or_create_secret
@@ -43,6 +44,20 @@ def database_defaults(defaults: Mapping[str, str]) -> Iterator[None]:
             yield
         finally:
             cursor.execute(f"ALTER DATABASE {name} RESET ALL")
+
+
+def insert_seeded_rows(cursor: CursorWrapper, tables: Sequence[str]) -> None:
+    """Give empty tables the rows of the migrations again, from the copies that the fixture `tables` made."""
+    cursor.execute(
+        "SELECT name FROM unnest(%s::text[]) AS name"
+        " WHERE pg_relation_size(('pristine.' || name)::regclass) > 0",
+        [list(tables)],
+    )
+    inserts = [
+        f"INSERT INTO {name} OVERRIDING SYSTEM VALUE SELECT * FROM pristine.{name}"
+        for (name,) in cursor.fetchall()
+    ]
+    cursor.execute(";".join(inserts))
 
 
 class MigratedSandbox(Sandbox):

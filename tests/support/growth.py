@@ -1,4 +1,7 @@
-"""Compare the work of an action on a small and a large state, by counts instead of times."""
+"""Compare the work of an action on a small and a large state, by counts instead of times.
+
+Outside tests/integration/growth, a test that counts rows or buffers needs the fixture `without_autovacuum`.
+"""
 
 import cProfile
 from collections.abc import Callable, Mapping, Sequence
@@ -20,12 +23,13 @@ SLACK: dict[Count, int] = {"statements": 2, "rows": 20, "buffers": 50, "examined
 """Differences that are too small to mean growth."""
 ACTIVE_SEGMENTS, YOUNG_SEGMENTS, OLD_SEGMENTS = 16, 50, 1_000
 
-# PostgreSQL lists its own checks of deferred foreign keys as statements. It adds a connection's examined rows
-# to the shared statistics with a delay, during which only that connection can see them.
+# PostgreSQL lists its own checks of deferred foreign keys as statements. It keeps a connection's examined
+# rows apart until the transaction has ended, and adds them to the shared statistics up to ten seconds later.
 _COUNTERS = """
 SELECT coalesce(sum(calls) FILTER (WHERE query !~ 'FOR KEY SHARE OF x$'), 0), coalesce(sum(rows), 0),
        coalesce(sum(shared_blks_hit + shared_blks_read), 0),
-       (SELECT sum(pg_stat_get_tuples_returned(oid) + pg_stat_get_xact_tuples_returned(oid))
+       (SELECT sum(pg_stat_get_xact_tuples_returned(oid)
+                   + CASE WHEN %(with_shared)s THEN pg_stat_get_tuples_returned(oid) ELSE 0 END)
           FROM pg_class WHERE relnamespace = current_schema()::regnamespace)
   FROM pg_stat_statements JOIN pg_database ON oid = dbid
  WHERE datname = current_database() AND toplevel AND query !~ 'pg_stat_statements'
@@ -47,15 +51,19 @@ def make_young_and_old() -> tuple[OldTopic, OldTopic]:
 
 def count_work(action: Callable[[], object]) -> dict[Count, int]:
     """Run an action, and return what the database and this thread did meanwhile."""
+    # Within a transaction, the shared statistics could only add the late reports of other connections.
+    parameters = {"with_shared": not connection.in_atomic_block}
     with connection.cursor() as cursor:
         cursor.execute("CREATE EXTENSION IF NOT EXISTS pg_stat_statements")
         cursor.execute("SELECT pg_stat_statements_reset()")  # A full table would evict counts meanwhile.
-        cursor.execute(_COUNTERS)
+        cursor.execute(_COUNTERS, parameters)
         before = cursor.fetchone()
+
     with cProfile.Profile() as profile:
         action()
+
     with connection.cursor() as cursor:
-        cursor.execute(_COUNTERS)
+        cursor.execute(_COUNTERS, parameters)
         added = [int(after - earlier) for earlier, after in zip(before, cursor.fetchone(), strict=True)]
     calls = sum(entry.callcount for entry in profile.getstats())
     return dict(zip(IN_THIS_THREAD, [*added, calls], strict=True))

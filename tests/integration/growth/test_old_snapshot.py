@@ -1,7 +1,7 @@
 """Beside a dump, workers, queues and transactions do not pay for the work that they have finished.
 
 Nothing can remove the rows that an open transaction has deleted. A test's own transaction therefore has the
-effect of an old snapshot, without a second connection and whatever autovacuum does.
+effect of an old snapshot, without a second connection.
 """
 
 from collections.abc import Callable
@@ -68,11 +68,6 @@ DELETE FROM transaction_participant;
 def execute(statement: str, values: dict[str, Any] | None = None) -> None:
     with connection.cursor() as cursor:
         cursor.execute(statement, values)
-
-
-@pytest.fixture(autouse=True)
-def without_autovacuum(db: None) -> None:
-    execute(f"LOCK {TABLES} IN SHARE UPDATE EXCLUSIVE MODE")
 
 
 def measure(action: Callable[[], object]) -> dict[Count, int]:

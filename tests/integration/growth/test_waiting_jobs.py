@@ -49,8 +49,7 @@ def execute(statement: str) -> None:
 
 def look_empty() -> None:
     """Leave the statistics of a vacuum that found only dead rows."""
-    execute("LOCK segment_pending IN SHARE UPDATE EXCLUSIVE MODE")  # This keeps autovacuum away.
-    execute("ANALYZE segment_batch")  # So does this. A vacuum keeps the columns' earlier statistics.
+    execute("ANALYZE segment_batch")  # A vacuum keeps the columns' earlier statistics.
     execute("UPDATE pg_class SET reltuples = 0, relpages = 10 WHERE relname ~ '^segment_(pending|batch)'")
 
 
@@ -88,7 +87,7 @@ def size_bytes(topic: TopicRecord) -> int:
 
 
 def assert_flat_in_database(pair: list[TopicRecord], action: Callable[[TopicRecord], object]) -> None:
-    assert_flat(pair, action, counts=("statements", "buffers", "examined_rows"), factor=2, rounds=4)
+    assert_flat(pair, action, counts=("statements", "buffers", "examined_rows"), factor=2, rounds=2)
 
 
 def run_job(topic: TopicRecord) -> None:

@@ -135,6 +135,7 @@ def test_backlog_drains_if_the_clock_stood_still_or_went_back(
     assert sorted(backlog.received) == backlog.sent
 
 
+@pytest.mark.usefixtures("without_autovacuum")
 def test_work_of_a_shipment_does_not_grow_with_the_backlog(
     east: Site, backlog: Backlog, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -776,6 +776,7 @@ def test_work_at_the_tail_ignores_the_history_of_both_sides(east: Site, west: Si
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("without_autovacuum")
 def test_pruning_preserves_progress_without_reading_the_backlog(east: Site, west: Site) -> None:
     east.create_topic(segments=16)
     link = east.replicate_to(west)
