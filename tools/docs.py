@@ -13,7 +13,6 @@ import re
 import shlex
 from collections.abc import Callable, Iterator
 from itertools import groupby, pairwise
-from types import ModuleType
 from typing import TYPE_CHECKING
 
 import django
@@ -24,9 +23,10 @@ from scalable.cli import exit_codes
 from scalable.client.connection import RETRIABLE_ERRORS
 from scalable.domain.autoscale.decision import GuardCode
 from scalable.domain.autoscale.policy import ATTRIBUTES, AutoScalePolicy, resolve
-from scalable.domain.errors import BY_CODE
+from scalable.domain.errors import BY_CODE, ScalableError
 from scalable.domain.jobs import OPTIONS
 from tools import interface
+from tools.attributes import read_attributes, read_docstring
 
 if TYPE_CHECKING:
     from scalable.api.core.endpoint import Endpoint
@@ -70,25 +70,6 @@ def _code(*names: object) -> str:
     return ", ".join(f"`{name}`" for name in names)
 
 
-def _attribute_docstrings(owner: type | ModuleType) -> dict[str, str]:
-    """Return the docstrings of the owner's attributes, which Python does not keep at run time."""
-    body = ast.parse(inspect.getsource(owner)).body
-    found = {}
-    for statement, following in pairwise(body[0].body if isinstance(body[0], ast.ClassDef) else body):
-        match statement:
-            case ast.Assign(targets=[ast.Name(id=name)]) | ast.AnnAssign(target=ast.Name(id=name)):
-                if text := _docstring(following):
-                    found[name] = text
-    return found
-
-
-def _docstring(statement: ast.stmt) -> str | None:
-    match statement:
-        case ast.Expr(value=ast.Constant(value=str(text))):
-            return text
-    return None
-
-
 def _set_up_django() -> None:
     os.environ.setdefault("DJANGO_SETTINGS_MODULE", "scalable.settings")
     django.setup()
@@ -128,6 +109,18 @@ def stable_sdk() -> Rows:
 
 
 @table
+def exceptions() -> Rows:
+    """List the exported subclasses of `ScalableError`."""
+    yield "Exception", "Subclass of", "Code", "Fields", "Message"
+    for name, error in sorted(interface.read_exports().items()):
+        if inspect.isclass(error) and issubclass(error, ScalableError) and error is not ScalableError:
+            bases = _code(*(base.__name__ for base in error.__bases__))
+            code = _code(error.code) if error.code else ""
+            message = _show_placeholders(error.message_template) or (error.__doc__ or "").partition("\n")[0]
+            yield _code(name), bases, code, _code(*error.field_names()), message
+
+
+@table
 def stable_operations() -> Rows:
     yield "Section", "Stable operations"
     for section, names in interface.STABLE["operations"].items():
@@ -150,14 +143,14 @@ def endpoints(tag: str) -> Rows:
 def exit_statuses() -> Rows:
     yield "Status", "Meaning"
     yield 0, "Success."
-    for name, description in _attribute_docstrings(exit_codes).items():
+    for name, description in read_attributes(exit_codes).items():
         yield getattr(exit_codes, name), description
 
 
 @table
 def guards() -> Rows:
     yield "Guard", "Meaning"
-    descriptions = _attribute_docstrings(GuardCode)
+    descriptions = read_attributes(GuardCode)
     for guard in GuardCode:
         yield _code(guard), descriptions[guard.name]
 
@@ -189,7 +182,7 @@ def page_sizes() -> Rows:
 def policy_fields(group: str) -> Rows:
     """List the `pip-483` fields, or the `extensions`, which start at `entryBucketLane`."""
     yield "Field", "Default (`recommended`)", "`pip-483`", "Description"
-    descriptions = _attribute_docstrings(AutoScalePolicy)
+    descriptions = read_attributes(AutoScalePolicy)
     defaults = resolve().policy.to_json()
     specified = resolve({"profile": "pip-483"}).policy.to_json()
     names = [name for name in defaults if name != "profile"]
@@ -221,7 +214,7 @@ def settings(section: str) -> Rows:
                     func=ast.Attribute(value=ast.Name(id="env"), attr=reader),
                     args=[ast.Constant(value=str(name)), *default],
                 ):
-                    if not (text := _docstring(following)):
+                    if not (text := read_docstring(following)):
                         raise ValueError(f"Add a docstring below {name} in scalable/settings.py.")
                     names = (name, f"{name}_FILE") if reader in {"secret", "public_key"} else (name,)
                     yield _code(*names), _default(default[0]) if default else "", text
@@ -240,6 +233,9 @@ def errors() -> Rows:
     yield "Code", "HTTP", "Close", "Message", "What to do"
     for code, kind in sorted(BY_CODE.items()):
         texts = kind.message_template, f"{kind.hint_template} {kind.__doc__ or ''}"
-        # Drop conversions such as `!r`, and show each placeholder as code unless it is in a code span.
-        shown = (re.sub(r"(`.*?`)|{(\w+).*?}", lambda m: m[1] or f"`{{{m[2]}}}`", text) for text in texts)
-        yield _code(code), kind.http_status, kind.close_code, *shown
+        yield _code(code), kind.http_status, kind.close_code, *map(_show_placeholders, texts)
+
+
+def _show_placeholders(template: str) -> str:
+    """Drop conversions such as `!r`, and show each placeholder as code unless it is in a code span."""
+    return re.sub(r"(`.*?`)|{(\w+).*?}", lambda match: match[1] or f"`{{{match[2]}}}`", template)

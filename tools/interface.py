@@ -1,6 +1,5 @@
 """Describe the stable SDK and REST API, and find breaking changes. See docs/reference/stability.md."""
 
-import dis
 import inspect
 import json
 import re
@@ -8,13 +7,14 @@ import subprocess
 import tomllib
 from collections.abc import Callable, Collection, Iterator, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, is_typeddict
 
 import griffe
 import msgspec
 
 from scalable import client, outbox
 from scalable.domain.errors import BY_CODE
+from tools.attributes import read_attributes
 from tools.go import build_program
 
 STABLE_SINCE = "0.4.0"
@@ -85,14 +85,43 @@ def describe_sdk(exports: Mapping[str, Any], *, stable_only: bool = False) -> st
     return "\n".join(lines) + "\n"
 
 
-def _describe_members(owner: type[Any], only: Collection[str] | None) -> Iterator[str]:
+def list_members(owner: type[Any]) -> set[str]:
+    """Return the names that a class and our base classes define, including those that a constructor sets."""
     names: set[str] = set()
-    for base in owner.__mro__:
-        if base.__module__.partition(".")[0] == owner.__module__.partition(".")[0]:
-            names.update(vars(base), inspect.get_annotations(base))
-            if inspect.isfunction(constructor := vars(base).get("__init__")):
-                code = dis.get_instructions(constructor)
-                names.update(each.argval for each in code if each.opname == "STORE_ATTR")
+    for base in _list_own_bases(owner):
+        names.update(vars(base), inspect.get_annotations(base))
+        if inspect.isfunction(vars(base).get("__init__")):
+            names.update(read_attributes(base))
+    return names
+
+
+def _list_own_bases(owner: type[Any]) -> list[type[Any]]:
+    package = owner.__module__.partition(".")[0]
+    return [base for base in owner.__mro__ if base.__module__.partition(".")[0] == package]
+
+
+def is_documented(owner: type[Any], name: str) -> bool:
+    """Return whether the SDK reference describes a member: by its docstring, or under "Attributes"."""
+    member = getattr(owner, name, None)
+    if inspect.isroutine(member) or isinstance(member, property):
+        return bool(member.__doc__)
+
+    bases = _list_own_bases(owner)
+    if is_typeddict(owner):  # At run time, a TypedDict has the keys of its parents, but no link to them.
+        option_classes = filter(is_typeddict, read_exports().values())
+        bases = [
+            base for base in option_classes if base.__annotations__.keys() <= owner.__annotations__.keys()
+        ]
+
+    for base in bases:
+        listed = inspect.cleandoc(base.__doc__ or "").partition("Attributes:\n")[2].partition("\n\n")[0]
+        if read_attributes(base).get(name) or f"\n    {name}:" in f"\n{listed}":
+            return True
+    return False
+
+
+def _describe_members(owner: type[Any], only: Collection[str] | None) -> Iterator[str]:
+    names = list_members(owner)
     if only is not None:
         names = {name for name in names if name in only or name.startswith("__")}
     if issubclass(owner, client.ScalableError) and owner is not client.ScalableError:

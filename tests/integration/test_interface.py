@@ -1,16 +1,18 @@
 """The check for breaking changes to the stable SDK and REST API."""
 
 import copy
+import re
 from pathlib import Path
 
 import pytest
 
+from launch.processes.process import ROOT
 from launch.programs import programs_home
 from scalable import client
 from scalable.api.rest.openapi import openapi_schema
 from scalable.client.admin.webhooks import WebhookAdmin
 from scalable.client.blocking.consumers import BlockingConsumer
-from tools import interface
+from tools import docs, interface
 
 pytestmark = pytest.mark.core
 
@@ -20,6 +22,32 @@ TOPIC = "/admin/v2/scalable/{tenant}/{namespace}/{topic}"
 def test_stable_exports_and_operations_exist() -> None:
     assert not interface.STABLE_EXPORTS - interface.read_exports().keys()
     assert not interface.STABLE_OPERATIONS - interface.list_operations(openapi_schema())
+
+
+def test_stable_members_exist_and_are_documented() -> None:
+    exports = interface.read_exports()
+    missing, undocumented = [], []
+
+    for class_name, names in interface.STABLE["classes"].items():
+        variants = [exports[variant] for variant in (class_name, f"Async{class_name}") if variant in exports]
+        for name in names:
+            owners = [owner for owner in variants if name in interface.list_members(owner)]
+            if not owners:
+                missing.append(f"{class_name}.{name}")
+            undocumented += [
+                f"{owner.__name__}.{name}" for owner in owners if not interface.is_documented(owner, name)
+            ]
+
+    assert (missing, undocumented) == ([], [])
+
+
+def test_stable_exports_are_in_the_reference() -> None:
+    pages = [(ROOT / "docs/reference" / name).read_text() for name in ("sdk.md", "outbox.md")]
+    rendered = docs.on_page_markdown("\n".join(pages))
+
+    sections = re.findall(r"^::: scalable\.\w+\.(\w+)$", rendered, re.MULTILINE)
+    table_rows = re.findall(r"^\| `(\w+)` \|", rendered, re.MULTILINE)
+    assert not interface.STABLE_EXPORTS - {*sections, *table_rows}
 
 
 @pytest.mark.slow
