@@ -42,10 +42,12 @@ class LoopConnection:
         self._connection, self._libpq, self._timeline = connection, connection.pgconn, timeline
         self._rows = Transformer(connection)
         self._prepared: dict[str, bytes] = {}
+
         self._loop = asyncio.get_running_loop()
         self._waiter: asyncio.Future[None] | None = None
         self._failure: Exception | None = None
         self._closed = asyncio.Event()
+
         # Libpq closes its descriptor after an error, while the loop would still be watching it.
         self._socket = os.dup(connection.fileno())
         # Reading while idle too finds a closed connection before a message needs it.
@@ -75,6 +77,7 @@ class LoopConnection:
             self._loop.remove_writer(self._socket)
             os.close(self._socket)
             self._connection.close()
+
             self._closed.set()
             self._wake()
 
@@ -104,6 +107,7 @@ class LoopConnection:
         if self._connection.session is None:  # A pooler can switch servers between two statements.
             # PostgreSQL checks a condition without columns before it runs anything else.
             statement += f" WHERE (SELECT scalable_current_timeline()) = {self._timeline}"
+
         try:
             await self._send(statement, arguments)
             self._rows.set_pgresult(result := await self._receive())
@@ -120,9 +124,11 @@ class LoopConnection:
         self._require_open()
         values = [each.encode() if isinstance(each, str) else each for each in arguments]
         formats = [pq.Format.BINARY if isinstance(each, bytes) else pq.Format.TEXT for each in arguments]
+
         if self._connection.prepare_threshold is None:
             self._libpq.send_query_params(statement.encode(), values, None, formats, pq.Format.BINARY)
             return
+
         if (name := self._prepared.get(statement)) is None:
             name = self._prepared[statement] = b"loop_%d" % len(self._prepared)
             self._libpq.send_prepare(name, statement.encode())
@@ -133,6 +139,7 @@ class LoopConnection:
         """Finish sending the statement, and wait until the server is ready for the next one."""
         if self._libpq.flush():
             self._loop.add_writer(self._socket, self._write)
+
         started_at = monotonic()
         results: list[PGresult] = []
         while True:
@@ -155,9 +162,11 @@ class LoopConnection:
                 await self._waiter
             finally:
                 timer.cancel()
+
             self._require_open()
             if self._connection.heard_at != heard_at:
                 return
+
             silence = silence or Silence(self._connection, started_at)
             if silence.is_overdue():
                 await self._probe(silence)
@@ -166,7 +175,9 @@ class LoopConnection:
         """Lend the connection to a thread, because the probe blocks and looks for a late response."""
         self._loop.remove_reader(self._socket)
         self._loop.remove_writer(self._socket)
+
         await asyncio.to_thread(limit_statements(SHORT_STATEMENT_SECONDS)(silence.probe))
+
         self._require_open()
         self._loop.add_reader(self._socket, self._read)
         if self._libpq.flush():
@@ -214,6 +225,7 @@ class Connector:
                 )
             self._is_failing = True
             return None
+
         self._is_failing = False
         return database
 
@@ -221,6 +233,7 @@ class Connector:
 def _connect(timeline: int) -> WatchedConnection:
     parameters = connections[DEFAULT_DB_ALIAS].get_connection_params()
     connection = WatchedConnection.connect(**parameters, autocommit=True)
+
     try:
         ((actual, is_read_only),) = connection.execute(_DESCRIBE).fetchall()
         if actual != timeline:
@@ -230,6 +243,7 @@ def _connect(timeline: int) -> WatchedConnection:
     except BaseException:
         connection.close()
         raise
+
     return connection
 
 
