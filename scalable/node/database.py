@@ -39,7 +39,9 @@ class LoopConnection:
     """Runs one statement at a time on one timeline. Any error closes the connection."""
 
     def __init__(self, connection: WatchedConnection, timeline: int) -> None:
-        self._connection, self._libpq, self._timeline = connection, connection.pgconn, timeline
+        self._connection = connection
+        self._libpq = connection.pgconn
+        self._timeline = timeline
         self._rows = Transformer(connection)
         self._prepared: dict[str, bytes] = {}
 
@@ -89,8 +91,8 @@ class LoopConnection:
 
         Raises Django's database errors, or Unavailable after `close`.
         """
-        call = f"{function}({', '.join([f'${number + 1}' for number in range(len(arguments))])})"
-        rows = await self._run(f"SELECT {call}", arguments)
+        placeholders = ", ".join([f"${number + 1}" for number in range(len(arguments))])
+        rows = await self._run(f"SELECT {function}({placeholders})", arguments)
         if not rows:
             self._fail(_timeline_error(self._timeline))
         return rows[0][0]
@@ -101,7 +103,7 @@ class LoopConnection:
         If a pooler has switched to another timeline, it has no effect and no rows.
         """
         placeholders = {name: f"${number}" for number, name in enumerate(values, start=1)}
-        return await self._run(statement % placeholders, [str(each) for each in values.values()])
+        return await self._run(statement % placeholders, [str(value) for value in values.values()])
 
     async def _run(self, statement: str, arguments: Sequence[str | bytes | None]) -> list[Row]:
         if self._connection.session is None:  # A pooler can switch servers between two statements.
@@ -110,7 +112,8 @@ class LoopConnection:
 
         try:
             await self._send(statement, arguments)
-            self._rows.set_pgresult(result := await self._receive())
+            result = await self._receive()
+            self._rows.set_pgresult(result)
             return self._rows.load_rows(0, result.ntuples, tuple)
         except BaseException as error:
             self._fail(error)
@@ -122,15 +125,16 @@ class LoopConnection:
 
     async def _send(self, statement: str, arguments: Sequence[str | bytes | None]) -> None:
         self._require_open()
-        values = [each.encode() if isinstance(each, str) else each for each in arguments]
-        formats = [pq.Format.BINARY if isinstance(each, bytes) else pq.Format.TEXT for each in arguments]
+        values = [value.encode() if isinstance(value, str) else value for value in arguments]
+        formats = [pq.Format.BINARY if isinstance(value, bytes) else pq.Format.TEXT for value in arguments]
 
         if self._connection.prepare_threshold is None:
             self._libpq.send_query_params(statement.encode(), values, None, formats, pq.Format.BINARY)
             return
 
         if (name := self._prepared.get(statement)) is None:
-            name = self._prepared[statement] = b"loop_%d" % len(self._prepared)
+            name = b"loop_%d" % len(self._prepared)
+            self._prepared[statement] = name
             self._libpq.send_prepare(name, statement.encode())
             await self._receive()
         self._libpq.send_query_prepared(name, values, formats, pq.Format.BINARY)
@@ -154,7 +158,8 @@ class LoopConnection:
 
     async def _wait(self, started_at: float) -> None:
         """Wait until data moves. Raises ConnectionSilent, like any other connection of the process."""
-        heard_at, silence = self._connection.heard_at, None
+        heard_at = self._connection.heard_at
+        silence: Silence | None = None
         while True:
             self._waiter = self._loop.create_future()
             timer = self._loop.call_later(POLL_SECONDS, self._wake)
@@ -176,7 +181,8 @@ class LoopConnection:
         self._loop.remove_reader(self._socket)
         self._loop.remove_writer(self._socket)
 
-        await asyncio.to_thread(limit_statements(SHORT_STATEMENT_SECONDS)(silence.probe))
+        probe = limit_statements(SHORT_STATEMENT_SECONDS)(silence.probe)
+        await asyncio.to_thread(probe)
 
         self._require_open()
         self._loop.add_reader(self._socket, self._read)
@@ -213,7 +219,8 @@ class Connector:
     """Opens the connections of one lane, and logs only the first of consecutive failures."""
 
     def __init__(self, purpose: str) -> None:
-        self._purpose, self._is_failing = purpose, False
+        self._purpose = purpose
+        self._is_failing = False
 
     async def try_open(self, timeline: int) -> LoopConnection | None:
         try:
@@ -235,8 +242,8 @@ def _connect(timeline: int) -> WatchedConnection:
     connection = WatchedConnection.connect(**parameters, autocommit=True)
 
     try:
-        ((actual, is_read_only),) = connection.execute(_DESCRIBE).fetchall()
-        if actual != timeline:
+        ((actual_timeline, is_read_only),) = connection.execute(_DESCRIBE).fetchall()
+        if actual_timeline != timeline:
             raise _timeline_error(timeline)
         if is_read_only:  # Otherwise only the next message would find out, perhaps long after the failover.
             raise psycopg.OperationalError("The database is read-only.")
@@ -258,8 +265,9 @@ def _timeline_error(timeline: int) -> psycopg.Error:
 
 def _statement_error(result: PGresult) -> psycopg.Error:
     """An error without a code comes from libpq, which has lost the connection."""
-    code, message = result.error_field(pq.DiagnosticField.SQLSTATE), result.get_error_message()
+    code = result.error_field(pq.DiagnosticField.SQLSTATE) or b""
+    message = result.get_error_message()
     try:
-        return psycopg.errors.lookup((code or b"").decode())(message)
+        return psycopg.errors.lookup(code.decode())(message)
     except KeyError:
         return psycopg.OperationalError(message)
