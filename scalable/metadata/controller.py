@@ -95,6 +95,7 @@ def write_heartbeat(
     row = Node(id=node_id, url=url, started_at=ClockTimestamp(), heartbeat_at=ClockTimestamp(), version=BUILD)
     row.binary_url, row.binary_tls_url = binary_urls
     row.usage = _dump_usage(usage) if usage else None
+
     Node.objects.bulk_create(
         [row], update_conflicts=True, unique_fields=["id"], update_fields=["url", "heartbeat_at", "usage"]
     )
@@ -127,6 +128,7 @@ def list_nodes(*, limit: int, offset: int) -> tuple[list[NodeRecord], int]:
     leases = ControllerLease.objects.filter(node_id=OuterRef("pk")).order_by().values("node_id")
     led = Coalesce(Subquery(leases.values(number=Count("*"))), 0)
     rows = Node.objects.annotate(age=age, led=led).order_by("started_at", "pk")
+
     records = [
         NodeRecord(
             row.pk,

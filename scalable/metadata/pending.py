@@ -190,6 +190,7 @@ def read_blocked(
 ) -> BlockedKeys:
     values = {"id": subscription_id, "consumer": consumer, "ranges": _to_boxes(layout, ranges)}
     ((waiting, foreign, has_pending, is_awaited, count),) = prepared.execute(_BLOCKED, values, prepare=False)
+
     is_full = has_pending and count >= MAX_BLOCKED_KEYS
     return BlockedKeys(
         waiting=waiting,

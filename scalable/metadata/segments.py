@@ -176,6 +176,7 @@ def sealed_since(incarnations: Collection[int], since: datetime) -> dict[int, li
 def all_parents(incarnation: int, segments: Collection[Segment]) -> dict[int, set[int]]:
     """Return each segment's parent ids, including pruned parents, which the layout no longer lists."""
     parents = {segment.segment_id: set(segment.parent_ids) for segment in segments}
+
     earlier = PrunedSegment.objects.filter(topic_id=incarnation, child_ids__overlap=list(parents))
     for parent_id, child_ids in earlier.values_list("segment_id", "child_ids"):
         for child_id in parents.keys() & set(child_ids):

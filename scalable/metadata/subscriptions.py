@@ -381,6 +381,7 @@ def delete(subscription_id: int) -> None:
     rows = Subscription.objects.filter(pk=subscription_id)
     row = rows.select_for_update().first()
     rows.delete()
+
     if row is not None:
         if row.holds_pruning and not is_reserved(row.name):
             Topic.objects.filter(pk=row.topic_id).update(unsubscribed_at=ClockTimestamp())
@@ -983,6 +984,7 @@ def read_assignment(subscription_id: int, *, node_timeout_seconds: float) -> Ass
     [(rows, cursors, members, has_pending, urls, grace_seconds)] = lookups.look_up(_ASSIGNMENT, values)
     if not rows:
         raise SubscriptionNotFound(subscription=f"#{subscription_id}")
+
     term, node_id, incarnation, epoch, name, kind, generation, restored, exclusive = rows[0][:9]
     return AssignmentSnapshot(
         term=term,
@@ -1047,6 +1049,7 @@ def _to_consumers(rows: list[prepared.Row]) -> Mapping[int, tuple[AssignedConsum
     for key, segment_id, first, last, owner, next_owner in owners:
         owned.setdefault((key, owner), set()).add(KeyRange(segment_id, (first, last)))
         next_owners.add((key, next_owner))
+
     by_subscription: dict[int, list[AssignedConsumer]] = {}
     for key, name, created_at, _ in registrations:
         consumer_key = (key, name)
@@ -1156,10 +1159,12 @@ class SubscriptionGroup:
 def list_groups() -> list[SubscriptionGroup]:
     """Return a consistent snapshot of the groups that have consumers."""
     groups: dict[tuple[int, str], SubscriptionGroup] = defaultdict(SubscriptionGroup)
+
     with connection.cursor() as cursor:
         cursor.execute(_GROUP_COUNTS)
         for namespace_id, name, subscription_id, generation, consumer, count in cursor.fetchall():
             group = groups[namespace_id, name]
             group.generations[subscription_id] = generation
             group.counts.setdefault(subscription_id, {})[consumer] = count
+
     return list(groups.values())

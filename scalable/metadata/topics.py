@@ -254,6 +254,7 @@ def page(
     topics = TopicRow.objects.filter(namespace_id=namespace_id(tenant, namespace))
     if filters:
         topics = topics.filter(properties__contains=dict(filters))
+
     names = topics.order_by("name").values_list("name", flat=True)[offset : offset + limit]
     return [TopicName(tenant, namespace, name) for name in names], topics.count()
 
@@ -308,17 +309,20 @@ def insert(
         active_segments=len(layout.active),
         sealed_segments=len(layout.segments) - len(layout.active),
     )
+
     ((exists, source),) = prepared.execute(_NAME_USES, [name.tenant, name.namespace, name.name, str(name)])
     if exists:
         raise TopicExists(topic=str(name))
     if source is not None:
         raise TopicMigrating(topic=str(name), source=source)
+
     try:
         with transaction.atomic():
             row.save(force_insert=True)
     except IntegrityError as error:
         # A concurrent request created the topic after the check above.
         raise TopicExists(topic=str(name)) from error
+
     topic = read_incarnation(row.pk)  # Read first, so that a large layout is not loaded again.
     insert_segments(row.pk, layout.segments.values())
     return replace(topic, layout=layout)
@@ -335,6 +339,7 @@ def write_layout(topic: TopicRecord, layout: Layout, **columns: Any) -> int:
     Removed segments move to the pruned history. `columns` are extra updates to the topic row.
     """
     changed = _write_segments(topic.incarnation, topic.layout.segments, layout.segments, {})
+
     counters: dict[str, Any] = {
         "epoch": layout.epoch,
         "next_segment_id": layout.next_segment_id,
@@ -344,6 +349,7 @@ def write_layout(topic: TopicRecord, layout: Layout, **columns: Any) -> int:
     if any(not segment.is_active for segment in changed):
         # An idle topic is swept rarely, but now it has a segment to prune.
         counters["next_sweep_at"] = None
+
     autoscale.schedule(topic.incarnation)
     return increment_revision(topic.incarnation, **counters, **columns)
 
@@ -355,6 +361,7 @@ def prune(incarnation: int, layout: Layout, end_offsets: Mapping[int, int]) -> i
     """
     pruned = layout.prune(*sorted(end_offsets))
     _write_segments(incarnation, layout.segments, pruned.segments, end_offsets)
+
     TopicRow.objects.filter(pk=incarnation).update(sealed_segments=F("sealed_segments") - len(end_offsets))
     autoscale.schedule(incarnation)
     return increment_revision(incarnation, epoch=pruned.epoch)
@@ -371,8 +378,10 @@ def _write_segments(
     # Seal first, because the constraint against overlapping active ranges is not deferred.
     for segment in sorted(changed, key=lambda segment: segment.is_active):
         update_segment(incarnation, segment)
+
     added = after.keys() - before.keys()
     insert_segments(incarnation, (after[key] for key in added))
+
     removed = [segment for key, segment in before.items() if key not in after]
     if removed:
         write_history(incarnation, removed, end_offsets)
@@ -469,6 +478,7 @@ def _locking(statement: str, values: prepared.Values, *, topic: str) -> Iterator
 def _to_record(row: prepared.Row) -> TopicRecord:
     tenant, namespace, name, incarnation, revision, epoch, next_segment_id, segments, *rest = row
     properties, policy, namespace_policy, created_at, split_at, merge_at, rebucket_at = rest
+
     return TopicRecord(
         name=TopicName(tenant, namespace, name),
         incarnation=incarnation,
@@ -568,9 +578,11 @@ def summarize(rows: QuerySet[Topic], *, criteria: TopicFilter, limit: int, offse
     ordered = (
         _sorted(rows, criteria).select_related("namespace", "stats").annotate(changing_layout=_unfinished())
     )
+
     page_rows = list(ordered[offset : offset + limit])
     last_decisions = autoscale.latest_decision_by_topic([row.pk for row in page_rows])
     summaries = [_summary_record(row, last_decisions.get(row.pk)) for row in page_rows]
+
     if not criteria.is_filtered:
         return Page(summaries, rows.count(), exact=True)
     total = rows.order_by()[: MAX_EXACT_COUNT + 1].count()
@@ -596,6 +608,7 @@ def _sorted(rows: QuerySet[Topic], criteria: TopicFilter) -> QuerySet[Topic]:
         value = F(f"stats__{_STATS_SORT_COLUMNS[criteria.sort]}")
         order = value.desc(nulls_last=True) if criteria.descending else value.asc(nulls_first=True)
         return rows.order_by(order, "name", "namespace_id")
+
     columns = dict.fromkeys((_SORT_COLUMNS[criteria.sort], "name", "namespace_id"))
     sign = "-" if criteria.descending else ""
     return rows.order_by(*(f"{sign}{column}" for column in columns))

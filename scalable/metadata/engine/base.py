@@ -131,12 +131,14 @@ class DatabaseWrapper(base.DatabaseWrapper):
         server = get_server({"host": self.settings_dict["HOST"], "port": self.settings_dict["PORT"]})
         if server.is_verified:
             return
+
         try:
             self._verify_session_settings()
             self._verify_search_path()
         except Exception:
             self.close()
             raise
+
         server.is_verified = True
 
     def _verify_session_settings(self) -> None:
@@ -154,6 +156,7 @@ class DatabaseWrapper(base.DatabaseWrapper):
         statements = [
             f"ALTER ROLE CURRENT_USER SET {setting.name} = '{setting.value}';" for setting in unusable
         ]
+
         is_direct = isinstance(self.connection, WatchedConnection) and self.connection.is_direct
         if is_direct:
             remedy = "Remove the setting from the options of DATABASE_URL, the PG variables and the role."

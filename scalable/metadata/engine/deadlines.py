@@ -167,6 +167,7 @@ class _Probe(psycopg.Connection[Any]):
         except StopIteration as finished:
             result: T = finished.value
             return result
+
         self.close()
         raise ConnectionSilent("The database accepted a connection but did not respond.")
 
@@ -187,6 +188,7 @@ class WatchedConnection(PipelinedConnection):
     @classmethod
     def connect(cls, conninfo: str = "", **parameters: Any) -> Self:
         server = get_server(parameters)
+
         try:
             connect = partial(super().connect, conninfo, **parameters)
             hosts = list_candidates(parameters, server.primary)
@@ -200,6 +202,7 @@ class WatchedConnection(PipelinedConnection):
             server.connect_error = str(error)
             raise
         server.connect_error = None
+
         if host is not None:
             connection.reconnect = partial(cls.connect, conninfo, **parameters)
             connection._failovers = server.record_primary(host, server_start)
@@ -268,10 +271,13 @@ class Silence:
         connection = self._connection
         if self._sending.has_advanced():
             self._began_at = self._checked_at = connection.heard_at = monotonic()
+
         if connection.is_superseded:
             return True
+
         if connection.reconnect and monotonic() - self._began_at >= SEARCH_SECONDS:
             connection.server.search(connection.reconnect)
+
         is_hurried = connection.is_suspect and self._checked_at == self._began_at
         return monotonic() - self._checked_at >= (GRACE_SECONDS if is_hurried else self._period_seconds)
 
@@ -290,11 +296,13 @@ class Silence:
     def _find_problem(self) -> str | None:
         if self._connection.is_superseded:
             return "another host has become the primary"
+
         try:
             with _Probe.connect(**self._connection.parameters) as probe:
                 problem = self._ask(probe)
                 if problem is None or self._has_response():
                     return None
+
                 if self._connection.session:
                     # Release its locks, and keep a statement that is stuck in a proxy from running later.
                     with suppress(psycopg.Error):
@@ -315,6 +323,7 @@ class Silence:
         }
         query = _IS_WORKING + (_OWN_SESSION if session else _LIKELY_SESSIONS)
         ((is_working, timeout_seconds),) = _query(probe, query, session or ages)
+
         if not is_working:
             return "it is not working on the statement"
         if silent_seconds > max(_limit.statement_seconds, timeout_seconds + self._period_seconds):

@@ -28,6 +28,7 @@ def list_candidates(parameters: Mapping[str, Any], last_primary: Host | None) ->
     wanted = parameters.get("target_session_attrs", os.environ.get("PGTARGETSESSIONATTRS"))
     if wanted not in {"read-write", "primary"}:
         return []
+
     hosts: list[Host] = [
         {key: attempt[key] for key in ("host", "hostaddr", "port") if key in attempt}
         for attempt in conninfo_attempts(parameters)
@@ -45,12 +46,14 @@ def connect_to_any(hosts: Sequence[Host], connect: Callable[..., C]) -> tuple[Ho
     running = {_start(connect, hosts[0]): 0}
     errors: dict[int, psycopg.OperationalError] = {}
     due_at = monotonic() + HEAD_START_SECONDS
+
     try:
         while len(errors) < len(hosts):
             if not running or monotonic() >= due_at:
                 for index in set(range(len(hosts))) - set(running.values() if running else errors):
                     running[_start(connect, hosts[index])] = index
                 due_at = monotonic() + RETRY_SECONDS
+
             for attempt in wait(running, due_at - monotonic(), FIRST_COMPLETED).done:
                 index = running.pop(attempt)
                 try:
@@ -60,6 +63,7 @@ def connect_to_any(hosts: Sequence[Host], connect: Callable[..., C]) -> tuple[Ho
     finally:
         for attempt in running:
             attempt.add_done_callback(_discard)
+
     reasons = (f"{host.get('host')}: {errors[index]}" for index, host in enumerate(hosts))
     raise psycopg.OperationalError("\n- ".join(["No database host accepts writes.", *reasons]))
 
