@@ -126,19 +126,19 @@ def list_nodes(*, limit: int, offset: int) -> tuple[list[NodeRecord], int]:
     age = ExpressionWrapper(ClockTimestamp() - F("heartbeat_at"), output_field=DurationField())
     # Count in a subquery. A join would also group by the volatile age and return one row per lease.
     leases = ControllerLease.objects.filter(node_id=OuterRef("pk")).order_by().values("node_id")
-    led = Coalesce(Subquery(leases.values(number=Count("*"))), 0)
-    rows = Node.objects.annotate(age=age, led=led).order_by("started_at", "pk")
+    topics_led = Coalesce(Subquery(leases.values(number=Count("*"))), 0)
+    rows = Node.objects.annotate(age=age, led=topics_led).order_by("started_at", "pk")
 
     records = [
         NodeRecord(
-            row.pk,
-            row.url,
-            milliseconds(row.started_at),
-            row.age.total_seconds(),
-            row.led,
-            BinaryUrls(row.binary_url, row.binary_tls_url),
-            row.version,
-            _load_usage(row.usage) if row.usage else None,
+            node_id=row.pk,
+            url=row.url,
+            started_at_ms=milliseconds(row.started_at),
+            heartbeat_age_seconds=row.age.total_seconds(),
+            topics_led=row.led,
+            binary_urls=BinaryUrls(row.binary_url, row.binary_tls_url),
+            version=row.version,
+            usage=_load_usage(row.usage) if row.usage else None,
         )
         for row in rows[offset : offset + limit]
     ]
@@ -152,8 +152,8 @@ def read_nodes_at(url: str) -> dict[uuid.UUID, datetime]:
 
 def read_dead_nodes(*, timeout_seconds: float, limit: int) -> dict[uuid.UUID, datetime]:
     """Return the last heartbeat of up to `limit` nodes that have been silent for the timeout."""
-    dead = Node.objects.filter(heartbeat_at__lt=heartbeat_cutoff(timeout_seconds))
-    return dict(dead.values_list("pk", "heartbeat_at")[:limit])
+    dead_nodes = Node.objects.filter(heartbeat_at__lt=heartbeat_cutoff(timeout_seconds))
+    return dict(dead_nodes.values_list("pk", "heartbeat_at")[:limit])
 
 
 # Controller leases
@@ -225,18 +225,25 @@ def acquire_lease(
 
     Returns the topic's incarnation, its lease, and its new revision if the leader has changed.
     """
-    path, seconds = [name.tenant, name.namespace, name.name], float(timeout_seconds)
-    values, rows = [*path, node_id, seconds], []
+    path = [name.tenant, name.namespace, name.name]
+    node_timeout_seconds = float(timeout_seconds)
+    values = [*path, node_id, node_timeout_seconds]
+
+    # A group of replayed calls must not wait for a lock. Only if both of its statements find nothing does
+    # this call leave the group for the statement that waits.
+    rows = []
     if lookups.is_grouped():
-        rows = lookups.look_up(_LIVE_LEASE, [*path, seconds])
-        rows = rows or lookups.write_unless_locked(_TRY_ACQUIRE_LEASE, values)
-    for incarnation, term, holder, url, revision in rows or prepared.execute(_ACQUIRE_LEASE, values):
-        return (
-            incarnation,
-            ControllerLeaseRecord(term, holder, url, alive=True) if holder else NO_LEASE,
-            revision,
-        )
-    raise TopicNotFound(topic=str(name))
+        rows = lookups.look_up(_LIVE_LEASE, [*path, node_timeout_seconds])
+        if not rows:
+            rows = lookups.write_unless_locked(_TRY_ACQUIRE_LEASE, values)
+    if not rows:
+        rows = prepared.execute(_ACQUIRE_LEASE, values)
+    if not rows:
+        raise TopicNotFound(topic=str(name))
+
+    incarnation, term, holder, url, revision = rows[0]
+    lease = ControllerLeaseRecord(term, holder, url, alive=True) if holder else NO_LEASE
+    return incarnation, lease, revision
 
 
 def lock_lease(incarnation: int, *, node_id: uuid.UUID, term: int, topic: str) -> Callable[[], None]:
@@ -248,8 +255,10 @@ def lock_lease(incarnation: int, *, node_id: uuid.UUID, term: int, topic: str) -
 
     def require_held() -> None:
         if not fetch_held():
-            current = ControllerLease.objects.filter(topic_id=incarnation).values_list("term", flat=True)
-            raise TermSuperseded(topic=topic, term=term, current_term=current.first() or 0)
+            current_terms = ControllerLease.objects.filter(topic_id=incarnation).values_list(
+                "term", flat=True
+            )
+            raise TermSuperseded(topic=topic, term=term, current_term=current_terms.first() or 0)
 
     return require_held
 

@@ -44,7 +44,7 @@ WITH deleted AS (DELETE FROM scalable_pendingkey WHERE ctid = ANY (ARRAY(SELECT 
 INSERT INTO scalable_pendingkey AS stored (subscription_id, {_COLUMNS})
 SELECT %(id)s, {_COLUMNS} FROM json_populate_recordset(NULL::scalable_pendingkey, %(keys)s::text::json)
 ON CONFLICT (subscription_id, key_id) DO UPDATE
-SET {", ".join(f"{each} = excluded.{each}" for each in _FIELDS[1:])},
+SET {", ".join(f"{field} = excluded.{field}" for field in _FIELDS[1:])},
     scheduled_at = CASE WHEN stored.due_at_ms = excluded.due_at_ms THEN stored.scheduled_at
                         ELSE excluded.scheduled_at END
 """
@@ -99,7 +99,7 @@ _decode_keys = msgspec.json.Decoder(list[PendingKey]).decode
 
 
 class Member(NamedTuple):
-    """A consumer's epoch, the last request that it has stored in it, and the database's time."""
+    """A consumer's epoch, the id of the last request that was stored in that epoch, and the database's time."""
 
     epoch: int
     request_id: int
@@ -108,7 +108,8 @@ class Member(NamedTuple):
 
 def read_member(subscription_id: int, consumer: str) -> Member | None:
     statement = f"SELECT epoch, request_id, {_NOW_MS} FROM scalable_consumerregistration WHERE {_MEMBER}"
-    return next(map(Member._make, prepared.execute(statement, [subscription_id, consumer])), None)
+    rows = prepared.execute(statement, [subscription_id, consumer])
+    return Member(*rows[0]) if rows else None
 
 
 def has_member(subscription_id: int, *, session_prefix: str) -> bool:
@@ -130,7 +131,7 @@ def renew_epochs(subscription_id: int) -> None:
 
 
 def read_keys(subscription_id: int, key_ids: Collection[int], *, claimant: str = "") -> list[PendingKey]:
-    """Return these keys, and those that `claimant` has claimed without confirming it."""
+    """Return these keys, and also the keys that `claimant` has claimed but not yet confirmed."""
     return _select(
         f"SELECT {_COLUMNS} FROM {_EACH_KEY} UNION ALL "
         f"SELECT {_COLUMNS} FROM {_KEYS} AND holder = %(consumer)s AND held_until IS NULL",
@@ -152,7 +153,9 @@ def list_retrying_subscriptions(incarnation: int) -> list[int]:
         f"SELECT FROM scalable_pendingkey k WHERE k.subscription_id = s.id AND {_AWAITS_RETRY}"
         " AND k.due_at_ms >= (SELECT scalable_pending_floor(s.id)))"
     )
-    return [each for (each,) in prepared.execute(statement, [incarnation], prepare=False)]
+    return [
+        subscription_id for (subscription_id,) in prepared.execute(statement, [incarnation], prepare=False)
+    ]
 
 
 def list_claimable(
@@ -180,7 +183,10 @@ def list_claimable(
 
 
 def list_due(subscription_ids: Collection[int]) -> dict[int, list[PendingKey]]:
-    """Return the keys of each subscription that have been due longest, with a retry and without."""
+    """Return the keys that have been due longest, by subscription id.
+
+    A subscription gets up to `MAX_DUE_KEYS` keys without a retry, and as many with a retry.
+    """
     rows = prepared.execute(_DUE, [list(subscription_ids)], prepare=False)
     return {subscription_id: _decode_keys(keys) for subscription_id, keys in rows}
 
@@ -203,16 +209,27 @@ def read_blocked(
 
 def write_keys(subscription_id: int, keys: Sequence[PendingKey]) -> None:
     """Store keys, and delete those that have neither a holder nor waiting messages."""
-    if keys:
-        kept = [each for each in keys if each.holder or each.has_waiting]
-        finished = [each.key_id for each in keys if not (each.holder or each.has_waiting)]
-        values = {"id": subscription_id, "key_ids": finished, "keys": msgspec.json.encode(kept).decode()}
-        prepared.execute(_WRITE, values, prepare=False)
+    if not keys:
+        return
+
+    pending_keys = []
+    finished_ids = []
+    for key in keys:
+        if key.holder or key.has_waiting:
+            pending_keys.append(key)
+        else:
+            finished_ids.append(key.key_id)
+
+    keys_json = msgspec.json.encode(pending_keys).decode()
+    prepared.execute(
+        _WRITE, {"id": subscription_id, "key_ids": finished_ids, "keys": keys_json}, prepare=False
+    )
 
 
 def count_held(subscription_id: int) -> int:
     statement = f"SELECT count(*) FROM {_KEYS} AND holder IS NOT NULL"
-    return int(prepared.execute(statement, {"id": subscription_id}, prepare=False)[0][0])
+    ((count,),) = prepared.execute(statement, {"id": subscription_id}, prepare=False)
+    return int(count)
 
 
 def release_keys(subscription_id: int, holders: Collection[str], *, vanished: bool) -> None:
@@ -227,7 +244,8 @@ def raise_floor(subscription_id: int, now_ms: int) -> None:
 
 def has_keys(subscription_id: int) -> bool:
     statement = "SELECT scalable_earliest_pending(%s::bigint) IS NOT NULL"
-    return bool(prepared.execute(statement, [subscription_id])[0][0])
+    ((exists,),) = prepared.execute(statement, [subscription_id])
+    return bool(exists)
 
 
 def delete_keys(subscription_id: int) -> bool:
@@ -237,13 +255,24 @@ def delete_keys(subscription_id: int) -> bool:
 
 
 def _select(statement: str, **values: object) -> list[PendingKey]:
-    return _decode_keys(prepared.execute(_AS_JSON.format(statement), values, prepare=False)[0][0])
+    ((keys_json,),) = prepared.execute(_AS_JSON.format(statement), values, prepare=False)
+    return _decode_keys(keys_json)
 
 
 def _to_boxes(layout: Layout, ranges: Collection[KeyRange]) -> str:
-    """A range is a rectangle: the hashes of its segment by its bucket hashes."""
-    sides = ((layout.segments[key.segment_id].hash_range, key.hashes) for key in ranges)
-    return "{" + ";".join(f"({x.start},{y[0]}),({x.end},{y[1]})" for x, y in sides) + "}"
+    """Return key ranges as a literal of PostgreSQL's type `box[]`.
+
+    A key is a `_POINT`: its segment hash is x, and its bucket hash is y. A key range is thus a rectangle.
+    """
+    boxes = []
+    for key in ranges:
+        segment_hashes = layout.segments[key.segment_id].hash_range
+        first_bucket_hash, last_bucket_hash = key.hashes
+        boxes.append(
+            f"({segment_hashes.start},{first_bucket_hash}),({segment_hashes.end},{last_bucket_hash})"
+        )
+
+    return "{" + ";".join(boxes) + "}"
 
 
 # Blocked keys, for operators
@@ -303,7 +332,8 @@ def count_awaited(
     subscription_id: int, layout: Layout, ranges: Mapping[str, Collection[KeyRange]]
 ) -> dict[str, int]:
     """Count the blocked keys that each consumer holds outside its own `ranges`."""
-    owned = msgspec.json.encode({name: _to_boxes(layout, each) for name, each in ranges.items()}).decode()
+    boxes = {consumer: _to_boxes(layout, owned_ranges) for consumer, owned_ranges in ranges.items()}
+    owned = msgspec.json.encode(boxes).decode()
     return dict(prepared.execute(_AWAITED, {"id": subscription_id, "owned": owned}, prepare=False))
 
 
@@ -317,11 +347,12 @@ def retry_now(subscription_id: int, key_id: int | None) -> int:
 
 def write_suspects(subscription_id: int, end_offsets: Mapping[int, int]) -> None:
     """Store where segments ended when an owner vanished, by segment id."""
+    rows = [
+        SegmentSuspects(subscription_id=subscription_id, segment_id=segment_id, end_offset=end_offset)
+        for segment_id, end_offset in end_offsets.items()
+    ]
     SegmentSuspects.objects.bulk_create(
-        [
-            SegmentSuspects(subscription_id=subscription_id, segment_id=key, end_offset=end)
-            for key, end in end_offsets.items()
-        ],
+        rows,
         update_conflicts=True,
         unique_fields=["subscription", "segment_id"],
         update_fields=["end_offset"],

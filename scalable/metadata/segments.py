@@ -64,19 +64,19 @@ def parse_segments(rows: Iterable[Sequence[Any]]) -> dict[int, Segment]:
 
 
 def _segment(row: Sequence[Any]) -> Segment:
-    segment_id, start, end, state, parents, children, created, sealed, splits, created_ms, sealed_ms = row[
-        :_WIDTH
-    ]
+    segment_id, hash_start, hash_end, state, parent_ids, child_ids = row[:6]
+    created_epoch, sealed_epoch, splits, created_at_ms, sealed_at_ms = row[6:_WIDTH]
+
     return Segment(
         segment_id=segment_id,
-        hash_range=HashRange(start, end),
+        hash_range=HashRange(hash_start, hash_end),
         state=_STATES[state],
-        parent_ids=tuple(parents),
-        child_ids=tuple(children),
-        created_epoch=created,
-        sealed_epoch=sealed,
-        created_at_ms=created_ms,
-        sealed_at_ms=NOT_SEALED_MS if sealed_ms is None else sealed_ms,
+        parent_ids=tuple(parent_ids),
+        child_ids=tuple(child_ids),
+        created_epoch=created_epoch,
+        sealed_epoch=sealed_epoch,
+        created_at_ms=created_at_ms,
+        sealed_at_ms=NOT_SEALED_MS if sealed_at_ms is None else sealed_at_ms,
         entry_bucket_splits=tuple(splits),
     )
 
@@ -158,27 +158,28 @@ def pruned_ranges(refs: Collection[tuple[int, int]]) -> dict[tuple[int, int], Ha
     """Return the hash ranges of pruned segments, keyed by (incarnation, segment id)."""
     if not refs:
         return {}
-    rows = PrunedSegment.objects.filter(
-        topic_id__in={topic_id for topic_id, _ in refs}, segment_id__in={segment_id for _, segment_id in refs}
-    )
-    found = rows.values_list("topic_id", "segment_id", "hash_start", "hash_end")
-    return {(topic_id, segment_id): HashRange(start, end) for topic_id, segment_id, start, end in found}
+
+    incarnations = {incarnation for incarnation, _ in refs}
+    segment_ids = {segment_id for _, segment_id in refs}
+    rows = PrunedSegment.objects.filter(topic_id__in=incarnations, segment_id__in=segment_ids)
+    ranges = rows.values_list("topic_id", "segment_id", "hash_start", "hash_end")
+    return {(topic_id, segment_id): HashRange(start, end) for topic_id, segment_id, start, end in ranges}
 
 
 def sealed_since(incarnations: Collection[int], since: datetime) -> dict[int, list[PrunedSegmentRecord]]:
     """Return each topic's pruned segments that were sealed at or after `since`."""
-    found: dict[int, list[PrunedSegmentRecord]] = defaultdict(list)
+    by_topic: dict[int, list[PrunedSegmentRecord]] = defaultdict(list)
     for row in PrunedSegment.objects.filter(topic_id__in=incarnations, sealed_at__gte=since):
-        found[row.topic_id].append(_pruned_record(row))
-    return found
+        by_topic[row.topic_id].append(_pruned_record(row))
+    return by_topic
 
 
 def all_parents(incarnation: int, segments: Collection[Segment]) -> dict[int, set[int]]:
     """Return each segment's parent ids, including pruned parents, which the layout no longer lists."""
     parents = {segment.segment_id: set(segment.parent_ids) for segment in segments}
 
-    earlier = PrunedSegment.objects.filter(topic_id=incarnation, child_ids__overlap=list(parents))
-    for parent_id, child_ids in earlier.values_list("segment_id", "child_ids"):
+    pruned_parents = PrunedSegment.objects.filter(topic_id=incarnation, child_ids__overlap=list(parents))
+    for parent_id, child_ids in pruned_parents.values_list("segment_id", "child_ids"):
         for child_id in parents.keys() & set(child_ids):
             parents[child_id].add(parent_id)
     return parents
@@ -189,8 +190,8 @@ def owners(incarnation: int, segment_ids: Collection[int]) -> dict[tuple[int, in
     rows = Assignment.objects.filter(
         subscription__topic_id=incarnation, segment_id__in=segment_ids, owner__isnull=False
     )
-    found = rows.values_list("subscription_id", "segment_id", "hash_start", "owner")
-    return {(key, segment_id, first): str(owner) for key, segment_id, first, owner in found}
+    owned_ranges = rows.values_list("subscription_id", "segment_id", "hash_start", "owner")
+    return {(key, segment_id, first): str(owner) for key, segment_id, first, owner in owned_ranges}
 
 
 def _pruned_records(rows: QuerySet[PrunedSegment]) -> list[PrunedSegmentRecord]:

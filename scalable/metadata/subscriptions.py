@@ -170,8 +170,12 @@ class SubscriptionRecord:
         return self.type is SubscriptionType.STREAM and not self.exclusive
 
     def excludes(self, target: str | None) -> bool:
-        """Return whether its consumers pass a batch with this target. A checkpoint group gets every batch."""
-        return target is not None and target != self.name and self.type is not SubscriptionType.CHECKPOINT
+        """Return whether the consumers skip a batch that is addressed to the subscription named `target`.
+
+        A batch without a target is for all subscriptions, and a checkpoint group gets every batch.
+        """
+        is_for_another = target is not None and target != self.name
+        return is_for_another and self.type is not SubscriptionType.CHECKPOINT
 
 
 @dataclass(frozen=True, slots=True)
@@ -184,8 +188,9 @@ class Ownerships:
     @property
     def drained(self) -> frozenset[int]:
         """The segments whose ranges are all drained."""
-        undrained = {key.segment_id for key in self.owned.keys() - self.drained_ranges}
-        return frozenset(key.segment_id for key in self.drained_ranges) - undrained
+        undrained_ranges = self.owned.keys() - self.drained_ranges
+        undrained_segment_ids = {key.segment_id for key in undrained_ranges}
+        return frozenset(key.segment_id for key in self.drained_ranges) - undrained_segment_ids
 
 
 class ConsumerRecord(NamedTuple):
@@ -241,8 +246,8 @@ def read_layout(
 ) -> Layout:
     """Return a topic's layout without locking, or raise TopicNotFound.
 
-    With `segment_ids`, the layout is partial: it has those that exist, and all active segments if
-    `with_active` is set. Its edges can lead to absent segments, so never check or store it.
+    With `segment_ids`, the layout is partial: it has only these segments, and also all active segments if
+    `with_active` is set. Its edges can lead to absent segments, so never check or store a partial layout.
     """
     if segment_ids is None:
         return _to_layout(incarnation, prepared.execute(_LAYOUT, [incarnation]))
@@ -272,7 +277,7 @@ def find(incarnation: int, name: str) -> SubscriptionRecord | None:
 
 def find_by_name(topic: TopicName, name: str) -> SubscriptionRecord | None:
     rows = lookups.look_up(_BY_NAME, [topic.tenant, topic.namespace, topic.name, name])
-    return next(iter(_to_records(rows)), None)
+    return _to_first_record(rows)
 
 
 def find_with_session(
@@ -281,7 +286,9 @@ def find_with_session(
     """Like `find_by_name`, but also return the session id of a consumer, if it is registered."""
     path = [topic.tenant, topic.namespace, topic.name, name]
     rows, sessions = lookups.look_up_together((_BY_NAME, path), (_SESSION_BY_NAME, [*path, consumer]))
-    return next(iter(_to_records(rows)), None), next((session_id for (session_id,) in sessions), None)
+
+    session_id = next((session_id for (session_id,) in sessions), None)
+    return _to_first_record(rows), session_id
 
 
 def get(subscription_id: int) -> SubscriptionRecord:
@@ -302,7 +309,7 @@ def check_type(subscription: SubscriptionRecord, expected: SubscriptionType) -> 
 
 
 def confirm_type(subscription: SubscriptionRecord) -> None:
-    """Wait for a running change of the type. Raise SubscriptionTypeMismatch if there was one."""
+    """Wait until a concurrent change of the type has ended. Raise SubscriptionTypeMismatch if it changed."""
     for current in _select("id = %s FOR SHARE", subscription.subscription_id):
         check_type(current, subscription.type)
 
@@ -314,7 +321,7 @@ def lock(subscription_id: int) -> SubscriptionRecord:
 
 
 def defer_lock(subscription_id: int) -> Callable[[], SubscriptionRecord]:
-    """Like `lock`, together with the next statement. Return a function that gives the result."""
+    """Like `lock`, but in the round trip of the next statement. Return a function that gives the result."""
     fetch_rows = prepared.defer(f"{_SUBSCRIPTIONS} WHERE id = %s FOR NO KEY UPDATE", [subscription_id])
 
     def fetch_locked() -> SubscriptionRecord:
@@ -332,8 +339,9 @@ def lock_many(subscription_ids: Collection[int]) -> list[SubscriptionRecord]:
 
 def try_lock_sessions(subscription_ids: Collection[int]) -> set[tuple[int, str, str]]:
     """Lock the subscriptions that are free. Return (subscription id, name, session id) of their consumers."""
-    locked = [key for (key,) in prepared.execute(_TRY_LOCK, [list(subscription_ids)])]
-    return set(prepared.execute(_SESSIONS_OF_MANY, [locked]))  # It needs a snapshot from after the locks.
+    locked_ids = [key for (key,) in prepared.execute(_TRY_LOCK, [list(subscription_ids)])]
+    # A second statement, because the sessions must be read from a snapshot taken after the locks.
+    return set(prepared.execute(_SESSIONS_OF_MANY, [locked_ids]))
 
 
 def list_assignable_ids(incarnation: int) -> list[int]:
@@ -352,10 +360,12 @@ def list_for_topics(incarnations: Collection[int]) -> list[SubscriptionRecord]:
 
 
 def list_to_balance(consumer_counts: Mapping[int, int]) -> list[SubscriptionRecord]:
-    """Return those of these subscriptions, given by id, that have divided segments or could need them."""
-    return _select(
-        _NEEDS_BALANCING, list(consumer_counts), [key for key, count in consumer_counts.items() if count > 1]
-    )
+    """Return the subscriptions that have divided segments, or could share segments among several consumers.
+
+    `consumer_counts` has the subscriptions to consider, by id.
+    """
+    ids_with_several_consumers = [key for key, count in consumer_counts.items() if count > 1]
+    return _select(_NEEDS_BALANCING, list(consumer_counts), ids_with_several_consumers)
 
 
 def insert(
@@ -370,7 +380,7 @@ def insert(
     """Create a subscription. The caller must hold the topic lock and have checked that the name is free."""
     rows = prepared.execute(_INSERT, [incarnation, name, kind.value, exclusive, holds_pruning, list(roles)])
     schedule_measurement_on_commit(incarnation)
-    return _to_records(rows)[0]
+    return _to_record(rows[0])
 
 
 def delete(subscription_id: int) -> None:
@@ -447,8 +457,13 @@ def write_roles(subscription_id: int, roles: Collection[str]) -> None:
 
 def read_roles(paths: Collection[SubscriptionPath]) -> dict[SubscriptionPath, list[str]]:
     """Return the roles of those subscriptions that exist. The names need not be valid."""
-    paths = [path for path in paths if "\0" not in "".join(path)]
-    rows = prepared.execute(_ROLES, [list(column) for column in zip(*paths, strict=True)]) if paths else []
+    # PostgreSQL text cannot contain NUL.
+    storable_paths = [path for path in paths if "\0" not in "".join(path)]
+    if not storable_paths:
+        return {}
+
+    columns = [list(column) for column in zip(*storable_paths, strict=True)]
+    rows = prepared.execute(_ROLES, columns)
     return {SubscriptionPath(*path): roles for *path, roles in rows}
 
 
@@ -469,8 +484,8 @@ def consumers(subscription_id: int) -> list[str]:
 def consumer_records(subscription_id: int) -> list[ConsumerRecord]:
     """Return the registered consumers in name order."""
     rows = ConsumerRegistration.objects.filter(subscription_id=subscription_id).order_by("name")
-    found = rows.values_list("name", "created_at")
-    return [ConsumerRecord(name, milliseconds(created_at)) for name, created_at in found]
+    values = rows.values_list("name", "created_at")
+    return [ConsumerRecord(name, milliseconds(created_at)) for name, created_at in values]
 
 
 def registrations(incarnation: int) -> list[Registration]:
@@ -485,10 +500,14 @@ def session_ids(subscription_id: int, names: Collection[str]) -> dict[str, str]:
 
 
 def read_sessions(subscription_id: int, names: Collection[str]) -> tuple[dict[str, str], str | None, bool]:
-    """Return the `session_ids`, that of any one consumer, and whether that is a `sole_consumer`."""
+    """Return the `session_ids` of these consumers, and a sample of all registered consumers.
+
+    The sample is the session id of an arbitrary consumer, and whether that consumer is the `sole_consumer`.
+    """
     sessions, sample = lookups.look_up_together(
         (_SESSION_IDS, [subscription_id, list(names)]), (_ANY_SESSION, [subscription_id])
     )
+
     session_id, is_sole = sample[0] if sample else (None, False)
     return dict(sessions), session_id, is_sole
 
@@ -542,12 +561,20 @@ def ownerships_with_session(
         (_SEGMENT_OWNERSHIPS, [subscription_id, list(segment_ids)]),
         (_SESSION_IDS, [subscription_id, [consumer]]),
     )
-    return _to_ownerships(rows), next((session_id for _, session_id in sessions), None)
+
+    session_id = next((session_id for _, session_id in sessions), None)
+    return _to_ownerships(rows), session_id
 
 
 def ownerships_by_subscription(subscription_ids: Collection[int]) -> dict[int, Ownerships]:
-    rows = _by_subscription(subscription_ids, lookups.look_up(_OWNERSHIPS, [list(subscription_ids)]))
-    return {key: _to_ownerships(each) for key, each in rows.items()}
+    rows = lookups.look_up(_OWNERSHIPS, [list(subscription_ids)])
+
+    rows_by_subscription: dict[int, list[prepared.Row]] = {key: [] for key in subscription_ids}
+    for row in rows:
+        subscription_id = row[0]
+        rows_by_subscription[subscription_id].append(row)
+
+    return {key: _to_ownerships(range_rows) for key, range_rows in rows_by_subscription.items()}
 
 
 def current_ownerships(subscription_id: int, segment_ids: Collection[int] = ()) -> Ownerships:
@@ -566,28 +593,25 @@ def read_to_balance(
 ) -> dict[int, tuple[set[int], Ownerships]]:
     """Return segment ids and their key ranges, by subscription id.
 
-    These are the divided segments, the owned ones, and some `generations` of the latter's descendants.
+    The segments are those that are divided or owned, and some `generations` of descendants of the owned ones.
     """
     rows = prepared.execute(_TO_BALANCE, [generations, list(subscription_ids)])
-    found = {key: (set(segment_ids), _to_ownerships(ranges)) for key, segment_ids, ranges in rows}
-    return {key: found.get(key) or (set(), _to_ownerships([])) for key in subscription_ids}
+    stored = {key: (set(segment_ids), _to_ownerships(range_rows)) for key, segment_ids, range_rows in rows}
 
-
-def _by_subscription(keys: Collection[int], rows: list[prepared.Row]) -> dict[int, list[prepared.Row]]:
-    grouped: dict[int, list[prepared.Row]] = {key: [] for key in keys}
-    for row in rows:
-        grouped[row[0]].append(row)
-    return grouped
+    # A deleted subscription has no row.
+    return {key: stored.get(key) or (set(), _to_ownerships([])) for key in subscription_ids}
 
 
 def _to_ownerships(rows: list[prepared.Row]) -> Ownerships:
-    owned, drained = {}, []
-    for _, segment_id, first, last, is_drained, owner, next_owner, generation, skipped in rows:
-        key = KeyRange(segment_id, (first, last))
+    owned = {}
+    drained_ranges = []
+    for _, segment_id, first_hash, last_hash, is_drained, owner, next_owner, generation, skipped in rows:
+        key = KeyRange(segment_id, (first_hash, last_hash))
         owned[key] = Ownership(owner, next_owner, generation, _to_ranges(skipped))
         if is_drained:
-            drained.append(key)
-    return Ownerships(owned, frozenset(drained))
+            drained_ranges.append(key)
+
+    return Ownerships(owned, frozenset(drained_ranges))
 
 
 def _to_ranges(pairs: list[list[int]]) -> Ranges:
@@ -595,27 +619,31 @@ def _to_ranges(pairs: list[list[int]]) -> Ranges:
 
 
 def _to_array(ranges: Ranges) -> str:
-    """Return a literal, because `unnest` would flatten nested arrays."""
+    """Return an array literal as text, because `unnest` would flatten nested arrays."""
     return "{" + ",".join(f"{{{first},{end}}}" for first, end in ranges) + "}"
 
 
 def write_ownerships(changes: Mapping[int, Ownerships]) -> None:
     """Store assignments by subscription id, in a new generation. The subscriptions must be locked."""
-    rows = [
-        (
-            subscription_id,
-            key.segment_id,
-            *key.hashes,
-            each.owner,
-            each.next_owner,
-            each.generation,
-            key in changed.drained_ranges,
-            _to_array(each.skipped),
-        )
-        for subscription_id, changed in sorted(changes.items())
-        for key, each in sorted(changed.owned.items())
-    ]
-    prepared.defer(_WRITE_OWNERSHIPS, [list(changes), *map(list, zip(*rows, strict=True))])
+    rows = []
+    for subscription_id, changed in sorted(changes.items()):
+        for key, ownership in sorted(changed.owned.items()):
+            first_hash, last_hash = key.hashes
+            row = (
+                subscription_id,
+                key.segment_id,
+                first_hash,
+                last_hash,
+                ownership.owner,
+                ownership.next_owner,
+                ownership.generation,
+                key in changed.drained_ranges,
+                _to_array(ownership.skipped),
+            )
+            rows.append(row)
+
+    columns = [list(column) for column in zip(*rows, strict=True)]
+    prepared.defer(_WRITE_OWNERSHIPS, [list(changes), *columns])
 
 
 def delete_ownerships(subscription_id: int, within: KeyRange) -> None:
@@ -638,13 +666,14 @@ def read_last_delivery(subscription_id: int, segment_id: int) -> LastDelivery:
 
 
 def mark_delivered(subscription_id: int, segment_id: int, *, generation: int, reader: str) -> LastDelivery:
-    """Note that a segment is being delivered in a generation, and return the previous note."""
+    """Record that a segment is being delivered in a generation, and return the previous delivery."""
+    previous_delivery = read_last_delivery(subscription_id, segment_id)
+
     rows = Assignment.objects.filter(subscription_id=subscription_id, segment_id=segment_id, hash_start=0)
-    last = read_last_delivery(subscription_id, segment_id)
     rows.filter(delivered_generation__lte=generation).update(
         delivered_generation=generation, delivered_to=reader
     )
-    return last
+    return previous_delivery
 
 
 def list_delivered(subscription_id: int, segment_ids: Collection[int]) -> set[tuple[int, int]]:
@@ -697,18 +726,37 @@ def _select(condition: str, *values: object) -> list[SubscriptionRecord]:
 
 
 def _to_records(rows: list[prepared.Row]) -> list[SubscriptionRecord]:
-    return [
-        SubscriptionRecord(
-            key,
-            incarnation,
-            name,
-            SubscriptionType(kind),
-            generation,
-            milliseconds(at),
-            *(*rest, tuple(roles), to_pause(since, until, actor)),
-        )
-        for key, incarnation, name, kind, generation, at, *rest, roles, since, until, actor in rows
-    ]
+    return [_to_record(row) for row in rows]
+
+
+def _to_first_record(rows: list[prepared.Row]) -> SubscriptionRecord | None:
+    return _to_record(rows[0]) if rows else None
+
+
+def _to_record(row: prepared.Row) -> SubscriptionRecord:
+    """Convert a row of `_COLUMNS`."""
+    subscription_id, incarnation, name, kind, generation, created_at, *rest = row
+    exclusive, holds_pruning, restored_generation, multi_topic, replicated, *rest = rest
+    missed_messages, skipped_messages, has_deferred, roles, paused_at, paused_until, paused_by = rest
+
+    return SubscriptionRecord(
+        subscription_id=subscription_id,
+        incarnation=incarnation,
+        name=name,
+        type=SubscriptionType(kind),
+        generation=generation,
+        created_at_ms=milliseconds(created_at),
+        exclusive=exclusive,
+        holds_pruning=holds_pruning,
+        restored_generation=restored_generation,
+        multi_topic=multi_topic,
+        replicated=replicated,
+        missed_messages=missed_messages,
+        skipped_messages=skipped_messages,
+        has_deferred=has_deferred,
+        roles=tuple(roles),
+        pause=to_pause(paused_at, paused_until, paused_by),
+    )
 
 
 def to_pause(paused_at: datetime | None, paused_until: datetime | None, paused_by: str) -> Pause | None:
@@ -719,8 +767,7 @@ def to_pause(paused_at: datetime | None, paused_until: datetime | None, paused_b
 
 OF_TOPIC = prepared.Query(f"{_SUBSCRIPTIONS} WHERE topic_id = %(incarnation)s ORDER BY name", _to_records)
 NAMED = prepared.Query(
-    f"{_SUBSCRIPTIONS} WHERE topic_id = %(incarnation)s AND name = %(subscription)s",
-    lambda rows: next(iter(_to_records(rows)), None),
+    f"{_SUBSCRIPTIONS} WHERE topic_id = %(incarnation)s AND name = %(subscription)s", _to_first_record
 )
 
 
@@ -802,8 +849,8 @@ def read_windows(
 ) -> dict[int, Window]:
     """Return the windows of locked subscriptions by id, from one snapshot. Raises TopicNotFound.
 
-    A `named` sealed segment is no wall, and is included even if it is drained. `everything` widens the
-    windows to all retained segments.
+    A sealed segment in `named` is included even if it is drained, and does not count as a wall. `everything`
+    widens the windows to all retained segments.
     """
     values = {
         "incarnation": incarnation,
@@ -811,24 +858,36 @@ def read_windows(
         "named": list(named),
         "everything": everything,
     }
-    found = prepared.execute(_WINDOWS, values)
-    layout, windows = _to_layout(incarnation, [row[:-1] for row in found]), {}
-    for key, segment_ids, walls, assigned_epoch, divisions, ranges, members in found[0][-1]:
-        stored = _to_ownerships(ranges)
-        windows[key] = Window(
+    rows = prepared.execute(_WINDOWS, values)
+    if not rows:
+        raise TopicNotFound(topic=f"#{incarnation}")
+
+    [(epoch, next_segment_id, segments, window_rows)] = rows
+    layout = Layout(epoch, next_segment_id, parse_segments(segments))
+
+    windows = {}
+    for subscription_id, segment_ids, walls, assigned_epoch, divisions, range_rows, members in window_rows:
+        stored = _to_ownerships(range_rows)
+        # Each range of a segment but the first, which starts at hash 0, is one division.
+        divisions_inside = len([key for key in stored.owned if key.hashes[0] > 0])
+        windows[subscription_id] = Window(
             layout=layout,
             segment_ids=frozenset(segment_ids),
             stored=stored,
             consumers=dict(members),
             walls=frozenset(walls or ()),
-            other_divisions=divisions - sum(each.hashes[0] > 0 for each in stored.owned),
+            other_divisions=divisions - divisions_inside,
             has_new_segments=assigned_epoch < layout.epoch,
         )
+
     return windows
 
 
 def add_new_segments(generations: Mapping[int, int]) -> None:
-    """Store a range for each segment without one, given the first generation of each locked subscription."""
+    """Store a key range for each segment that has none yet. The subscriptions must be locked.
+
+    `generations` has the generation in which the new ranges start, by subscription id.
+    """
     prepared.defer(_ADD_NEW_SEGMENTS, {"ids": list(generations), "generations": list(generations.values())})
 
 
@@ -895,6 +954,8 @@ SELECT coalesce(lease.term, 0), lease.node_id, topic.id, topic.epoch,
  WHERE subscription.id = %(id)s
  ORDER BY owned.segment_id, owned.first_hash
 """
+_SNAPSHOT_COLUMN_COUNT = 9
+"""The first columns of `_ASSIGNED` are the same in every row. The others describe one key range."""
 _OWNED_CURSORS = """
 SELECT segment, first_hash, last_hash, cursor_position, passed, missed_from
   FROM scalable_subscription AS s,
@@ -981,11 +1042,23 @@ class AssignmentSnapshot:
 def read_assignment(subscription_id: int, *, node_timeout_seconds: float) -> AssignmentSnapshot:
     """Return a consistent snapshot of the assignments, or raise SubscriptionNotFound."""
     values = {"id": subscription_id, "node_timeout_seconds": node_timeout_seconds}
-    [(rows, cursors, members, has_pending, urls, grace_seconds)] = lookups.look_up(_ASSIGNMENT, values)
+    [(rows, cursor_rows, members, has_pending, urls, grace_seconds)] = lookups.look_up(_ASSIGNMENT, values)
     if not rows:
         raise SubscriptionNotFound(subscription=f"#{subscription_id}")
 
-    term, node_id, incarnation, epoch, name, kind, generation, restored, exclusive = rows[0][:9]
+    snapshot_columns = rows[0][:_SNAPSHOT_COLUMN_COUNT]
+    term, node_id, incarnation, epoch, name, kind, generation, restored_generation, exclusive = (
+        snapshot_columns
+    )
+
+    # If nothing is assigned, the only row has no segment id.
+    unit_rows = [row[_SNAPSHOT_COLUMN_COUNT:] for row in rows]
+    units = tuple(_to_unit(row) for row in unit_rows if row[0] is not None)
+    cursors = {
+        KeyRange(segment_id, (first_hash, last_hash)): CursorOffsets(*offsets)
+        for segment_id, first_hash, last_hash, *offsets in cursor_rows
+    }
+
     return AssignmentSnapshot(
         term=term,
         node_id=node_id,
@@ -994,12 +1067,9 @@ def read_assignment(subscription_id: int, *, node_timeout_seconds: float) -> Ass
         name=name,
         type=SubscriptionType(kind),
         generation=generation,
-        restored_generation=restored,
-        units=tuple(_unit(row[9:]) for row in rows if row[9] is not None),
-        cursors={
-            KeyRange(segment_id, (first, last)): CursorOffsets(*offsets)
-            for segment_id, first, last, *offsets in cursors
-        },
+        restored_generation=restored_generation,
+        units=units,
+        cursors=cursors,
         consumers=dict(members),
         exclusive=exclusive,
         has_pending=has_pending,
@@ -1008,15 +1078,16 @@ def read_assignment(subscription_id: int, *, node_timeout_seconds: float) -> Ass
     )
 
 
-def _unit(row: tuple[Any, ...]) -> AssignedUnit:
-    segment_id, first, last, owner, next_owner, generation = row[:6]
-    start, end, state, skipped, stopped_at, suspect_end = row[6:]
+def _to_unit(row: tuple[Any, ...]) -> AssignedUnit:
+    segment_id, first_hash, last_hash, owner, next_owner, generation, *rest = row
+    segment_start, segment_end, state, skipped, stopped_at, suspect_end = rest
+
     return AssignedUnit(
-        key=KeyRange(segment_id, (first, last)),
+        key=KeyRange(segment_id, (first_hash, last_hash)),
         owner=owner,
         next_owner=next_owner,
         generation=generation,
-        hash_range=HashRange(start, end),
+        hash_range=HashRange(segment_start, segment_end),
         state=SegmentState(state),
         skipped=_to_ranges(skipped),
         suspect_end=suspect_end or 0,
@@ -1043,23 +1114,27 @@ def list_consumers(incarnation: int) -> Mapping[int, tuple[AssignedConsumer, ...
 
 
 def _to_consumers(rows: list[prepared.Row]) -> Mapping[int, tuple[AssignedConsumer, ...]]:
-    ((owners, registrations),) = rows
+    ((owner_rows, registration_rows),) = rows
+
+    # A consumer is identified by its subscription's id and its name.
     owned: dict[tuple[int, str | None], set[KeyRange]] = {}
     next_owners: set[tuple[int, str | None]] = set()
-    for key, segment_id, first, last, owner, next_owner in owners:
-        owned.setdefault((key, owner), set()).add(KeyRange(segment_id, (first, last)))
-        next_owners.add((key, next_owner))
+    for subscription_id, segment_id, first_hash, last_hash, owner, next_owner in owner_rows:
+        key_range = KeyRange(segment_id, (first_hash, last_hash))
+        owned.setdefault((subscription_id, owner), set()).add(key_range)
+        next_owners.add((subscription_id, next_owner))
 
     by_subscription: dict[int, list[AssignedConsumer]] = {}
-    for key, name, created_at, _ in registrations:
-        consumer_key = (key, name)
+    for subscription_id, name, created_at, _ in registration_rows:
+        consumer_key = (subscription_id, name)
         consumer = AssignedConsumer(
             name,
             milliseconds(created_at),
             tuple(sorted(owned.get(consumer_key, ()))),
             standby=consumer_key not in owned and consumer_key not in next_owners,
         )
-        by_subscription.setdefault(key, []).append(consumer)
+        by_subscription.setdefault(subscription_id, []).append(consumer)
+
     return {key: tuple(consumers) for key, consumers in by_subscription.items()}
 
 
@@ -1115,18 +1190,21 @@ def record_restore(subscription_id: int) -> int:
 
 
 def has_pruned_after(incarnation: int, positions: Mapping[int, int]) -> bool:
-    """Return whether one of these segments was pruned, and ended after its position."""
+    """Return whether a pruned segment ended after the offset that `positions` gives for its id."""
+    if not positions:
+        return False
+
     statement = """
         SELECT 1 FROM scalable_prunedsegment
         WHERE topic_id = %s AND end_offset > (%s::jsonb ->> segment_id::text)::numeric LIMIT 1"""
-    return bool(positions and prepared.execute(statement, [incarnation, json.dumps(positions)]))
+    return bool(prepared.execute(statement, [incarnation, json.dumps(positions)]))
 
 
 def pruned_extents(incarnation: int) -> Mapping[int, PrunedExtent]:
     """Return the end offset and the children of each pruned segment."""
     rows = PrunedSegment.objects.filter(topic_id=incarnation)
-    found = rows.values_list("segment_id", "end_offset", "child_ids")
-    return {segment_id: PrunedExtent(end, tuple(child_ids)) for segment_id, end, child_ids in found}
+    extents = rows.values_list("segment_id", "end_offset", "child_ids")
+    return {segment_id: PrunedExtent(end, tuple(child_ids)) for segment_id, end, child_ids in extents}
 
 
 # Multi-topic subscriptions

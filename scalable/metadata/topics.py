@@ -121,11 +121,14 @@ class Unfinished(NamedTuple):
 
 
 def read_unfinished(incarnation: int, finished: Ranges, *, only_readable: bool = False) -> Unfinished:
-    """Return the segments outside some ranges of ids, or raise TopicNotFound.
+    """Return the segments whose ids lie outside the `finished` ranges, or raise TopicNotFound.
 
-    `only_readable` also leaves out those that share keys with an unfinished ancestor.
+    `only_readable` also leaves out the segments that share keys with an unfinished ancestor.
     """
-    values = [[first for first, _ in finished], [end for _, end in finished], only_readable, incarnation]
+    first_ids = [first for first, _ in finished]
+    end_ids = [end for _, end in finished]
+    values = [first_ids, end_ids, only_readable, incarnation]
+
     for epoch, next_segment_id, count, segments in prepared.execute(_READ_UNFINISHED, values):
         return Unfinished(Layout(epoch, next_segment_id, parse_segments(segments)), count)
     raise TopicNotFound(topic=f"#{incarnation}")
@@ -140,15 +143,16 @@ def read_with(
     """
     values |= {"tenant": name.tenant, "namespace": name.namespace, "topic": name.name}
     for row in prepared.execute(_build_read_with(queries), values):
-        return _to_record(row[len(queries) :]), prepared.Results(queries, row[: len(queries)])
+        query_columns = row[: len(queries)]
+        topic_columns = row[len(queries) :]
+        return _to_record(topic_columns), prepared.Results(queries, query_columns)
     raise TopicNotFound(topic=str(name))
 
 
 @functools.cache
 def _build_read_with(queries: tuple[prepared.Query[Any], ...]) -> str:
-    columns = prepared.as_columns(*(each.statement for each in queries)).replace(
-        "%(incarnation)s", "topic.id"
-    )
+    query_columns = prepared.as_columns(*(query.statement for query in queries))
+    columns = query_columns.replace("%(incarnation)s", "topic.id")
     has_name = _HAS_NAME % ("%(tenant)s", "%(namespace)s", "%(topic)s")
     return f"SELECT {columns}, {_COLUMNS} FROM {_TOPICS} WHERE {has_name}"
 
@@ -205,10 +209,10 @@ def lock_active(name: TopicName, *, including: Collection[int]) -> TopicRecord:
 
 def lock_many(incarnations: Collection[int], *, skip_locked: bool) -> list[TopicRecord]:
     """Lock and return topics in incarnation order, skipping deleted ones."""
-    rows = TopicRow.objects.filter(pk__in=incarnations).select_for_update(
-        no_key=True, skip_locked=skip_locked
-    )
-    return read_many(list(rows.order_by("pk").values_list("pk", flat=True)))
+    rows = TopicRow.objects.filter(pk__in=incarnations)
+    rows = rows.select_for_update(no_key=True, skip_locked=skip_locked)
+    locked_incarnations = list(rows.order_by("pk").values_list("pk", flat=True))
+    return read_many(locked_incarnations)
 
 
 def read_many(incarnations: Collection[int]) -> list[TopicRecord]:
@@ -233,7 +237,8 @@ def lock_to_delete(name: TopicName) -> TopicRecord:
     A cascading delete ignores the lock order. Without these locks it could deadlock, or miss rows that
     concurrent transactions add.
     """
-    # The holder of a later lock checks its foreign keys when it commits. The first round lets it do so.
+    # A transaction that holds one of the later locks checks its foreign keys when it commits. The weaker
+    # locks of the first round wait for that transaction without blocking the check.
     for strength in ("NO KEY UPDATE", "UPDATE"):
         topic = _lock(name, strength)
         for statement in (
@@ -310,8 +315,8 @@ def insert(
         sealed_segments=len(layout.segments) - len(layout.active),
     )
 
-    ((exists, source),) = prepared.execute(_NAME_USES, [name.tenant, name.namespace, name.name, str(name)])
-    if exists:
+    ((is_taken, source),) = prepared.execute(_NAME_USES, [name.tenant, name.namespace, name.name, str(name)])
+    if is_taken:
         raise TopicExists(topic=str(name))
     if source is not None:
         raise TopicMigrating(topic=str(name), source=source)
@@ -359,12 +364,12 @@ def prune(incarnation: int, layout: Layout, end_offsets: Mapping[int, int]) -> i
 
     `layout` needs only those segments and their children. Raises an error of `Layout.prune`.
     """
-    pruned = layout.prune(*sorted(end_offsets))
-    _write_segments(incarnation, layout.segments, pruned.segments, end_offsets)
+    pruned_layout = layout.prune(*sorted(end_offsets))
+    _write_segments(incarnation, layout.segments, pruned_layout.segments, end_offsets)
 
     TopicRow.objects.filter(pk=incarnation).update(sealed_segments=F("sealed_segments") - len(end_offsets))
     autoscale.schedule(incarnation)
-    return increment_revision(incarnation, epoch=pruned.epoch)
+    return increment_revision(incarnation, epoch=pruned_layout.epoch)
 
 
 def _write_segments(
@@ -374,19 +379,19 @@ def _write_segments(
     end_offsets: Mapping[int, int],
 ) -> list[Segment]:
     """Store the differences, and return the segments that were updated."""
-    changed = [segment for key, segment in after.items() if before.get(key) not in (None, segment)]
+    changed = [segment for key, segment in after.items() if key in before and before[key] != segment]
     # Seal first, because the constraint against overlapping active ranges is not deferred.
     for segment in sorted(changed, key=lambda segment: segment.is_active):
         update_segment(incarnation, segment)
 
-    added = after.keys() - before.keys()
-    insert_segments(incarnation, (after[key] for key in added))
+    added_ids = after.keys() - before.keys()
+    insert_segments(incarnation, (after[key] for key in added_ids))
 
     removed = [segment for key, segment in before.items() if key not in after]
     if removed:
         write_history(incarnation, removed, end_offsets)
-        ids = [segment.segment_id for segment in removed]
-        SegmentRow.objects.filter(topic_id=incarnation, segment_id__in=ids).delete()
+        removed_ids = [segment.segment_id for segment in removed]
+        SegmentRow.objects.filter(topic_id=incarnation, segment_id__in=removed_ids).delete()
     return changed
 
 
@@ -411,7 +416,8 @@ def touch(incarnation: int, **columns: Any) -> None:
 
 
 def _build_increment(columns: Collection[str]) -> str:
-    assignments = ", ".join(["revision = revision + 1", *(f"{column} = %({column})s" for column in columns)])
+    column_assignments = [f"{column} = %({column})s" for column in columns]
+    assignments = ", ".join(["revision = revision + 1", *column_assignments])
     return f"UPDATE scalable_topic SET {assignments} WHERE id = %(key)s RETURNING revision"
 
 
@@ -467,7 +473,8 @@ def _locking_name(name: TopicName, strength: str = "NO KEY UPDATE") -> AbstractC
 def _locking(statement: str, values: prepared.Values, *, topic: str) -> Iterator[None]:
     """Lock a topic in the round trip of the block's query, or raise TopicNotFound.
 
-    They must be two statements, because the snapshot of the first one predates any wait for the lock.
+    The lock and the query must be two statements, because a statement takes its snapshot before it waits for
+    a lock.
     """
     fetch_locked = prepared.defer(statement, values)
     yield
@@ -575,9 +582,8 @@ def list_summaries(*, tenant: str, namespace: str, criteria: TopicFilter, limit:
 def summarize(rows: QuerySet[Topic], *, criteria: TopicFilter, limit: int, offset: int) -> Page:
     """Return a page of the rows that match the criteria."""
     rows = _matching(rows, criteria)
-    ordered = (
-        _sorted(rows, criteria).select_related("namespace", "stats").annotate(changing_layout=_unfinished())
-    )
+    ordered = _sorted(rows, criteria).select_related("namespace", "stats")
+    ordered = ordered.annotate(changing_layout=_unfinished())
 
     page_rows = list(ordered[offset : offset + limit])
     last_decisions = autoscale.latest_decision_by_topic([row.pk for row in page_rows])
@@ -672,13 +678,16 @@ def delete_tombstone(name: TopicName) -> bool:
 
 
 def write_last_request(digest: str, request_id: int) -> None:
-    """Replace a consumer's record, and drop those that precede the last `MAX_KNOWN_CONSUMERS` requests."""
-    key = KnownConsumer.objects.create(digest=digest, request_id=request_id).pk
-    KnownConsumer.objects.filter(Q(digest=digest, pk__lt=key) | Q(pk__lte=key - MAX_KNOWN_CONSUMERS)).delete()
+    """Replace a consumer's record, and drop the records that precede the last `MAX_KNOWN_CONSUMERS`."""
+    new_id = KnownConsumer.objects.create(digest=digest, request_id=request_id).pk
+
+    is_replaced = Q(digest=digest, pk__lt=new_id)
+    is_too_old = Q(pk__lte=new_id - MAX_KNOWN_CONSUMERS)
+    KnownConsumer.objects.filter(is_replaced | is_too_old).delete()
 
 
 def write_known_member(digest: str, consumer_id: int, *, is_known: bool) -> None:
-    """Add or remove one of several records with the same digest."""
+    """Add or remove the record of a V5 consumer. Other consumers with the same digest keep their records."""
     KnownConsumer.objects.filter(digest=digest, request_id=consumer_id).delete()
     if is_known:
         KnownConsumer.objects.create(digest=digest, request_id=consumer_id)
@@ -703,7 +712,8 @@ def _delete_cascading(model: type[Model], key: int) -> None:
 
 @functools.cache
 def _build_cascade(model: type[Model]) -> str:
-    steps = (f"step_{number} AS ({each})" for number, each in enumerate(_delete_dependents(model, "%(key)s")))
+    statements = _delete_dependents(model, "%(key)s")
+    steps = [f"step_{number} AS ({statement})" for number, statement in enumerate(statements)]
     return f"WITH {', '.join(steps)} DELETE FROM {model._meta.db_table} WHERE id = %(key)s"
 
 

@@ -9,7 +9,6 @@ It also sends BEGIN and savepoints together with the next statement. See scalabl
 from __future__ import annotations
 
 from collections.abc import Iterable
-from math import inf
 from time import monotonic
 from typing import Any, Self
 
@@ -71,11 +70,13 @@ class DatabaseClient(client.DatabaseClient):
         cls, settings_dict: dict[str, Any], parameters: Iterable[str]
     ) -> tuple[list[str], dict[str, str] | None]:
         arguments, environment = super().settings_to_cmd_args_env(settings_dict, parameters)
-        variables = {
-            each.envvar.decode(): str(value)
-            for each in pq.Conninfo.get_defaults()
-            if each.envvar and (value := settings_dict["OPTIONS"].get(each.keyword.decode()))
-        }
+
+        variables = {}
+        for option in pq.Conninfo.get_defaults():
+            value = settings_dict["OPTIONS"].get(option.keyword.decode())
+            if option.envvar and value:
+                variables[option.envvar.decode()] = str(value)
+
         return arguments, variables | (environment or {})
 
 
@@ -99,7 +100,9 @@ class DatabaseWrapper(base.DatabaseWrapper):
 
     def get_new_connection(self, conn_params: dict[str, Any]) -> Any:
         """Return a connection, or raise PoolTimeout if the server is down or the pool stays exhausted."""
-        server, deadline = get_server(conn_params), monotonic() + ACQUIRE_TIMEOUT_SECONDS
+        server = get_server(conn_params)
+        deadline = monotonic() + ACQUIRE_TIMEOUT_SECONDS
+
         while True:
             self._drain_after_silence(server)
             attempted_at = monotonic()
@@ -108,8 +111,10 @@ class DatabaseWrapper(base.DatabaseWrapper):
             except PoolTimeout as error:
                 if _is_unreachable(server):
                     raise PoolTimeout(f"Cannot connect to the database: {server.connect_error}") from error
+                if attempted_at >= deadline:
+                    raise
                 # The pool's check of a silent connection can use up all the time. Try a new one as well.
-                if attempted_at >= deadline or (monotonic() >= deadline and server.silent_at < attempted_at):
+                if monotonic() >= deadline and not server.was_silent_after(attempted_at):
                     raise
             else:
                 server.acquired_at = monotonic()
@@ -118,7 +123,11 @@ class DatabaseWrapper(base.DatabaseWrapper):
 
     def _drain_after_silence(self, server: Server) -> None:
         """Replace all pooled connections, so that callers do not find them silent one by one."""
-        if self.pool and server.silent_at > _drained_at.get(self.alias, -inf):
+        if not self.pool or server.silent_at is None:
+            return
+
+        drained_at = _drained_at.get(self.alias)
+        if drained_at is None or server.silent_at > drained_at:
             _drained_at[self.alias] = server.silent_at
             self.pool.drain()
 
@@ -143,10 +152,12 @@ class DatabaseWrapper(base.DatabaseWrapper):
 
     def _verify_session_settings(self) -> None:
         """Raise SessionUnusable if a pooler or the URL has left a value that the server cannot use."""
-        wanted = self.settings_dict["SESSION_SETTINGS"]
+        required = self.settings_dict["SESSION_SETTINGS"]
+        names = [setting.name for setting in required]
         query = "SELECT name, setting FROM pg_settings WHERE name = ANY(%s)"
-        actual = dict(self.connection.execute(query, [[setting.name for setting in wanted]]).fetchall())
-        unusable = session_settings.find_unusable(wanted, actual)
+        actual = dict(self.connection.execute(query, [names]).fetchall())
+
+        unusable = session_settings.find_unusable(required, actual)
         if not unusable:
             return
 
@@ -171,8 +182,10 @@ class DatabaseWrapper(base.DatabaseWrapper):
         """Raise SessionUnusable if a pooler has dropped the schema that the URL selects."""
         if "search_path" not in self.settings_dict["OPTIONS"].get("options", ""):
             return
+
         query = "SELECT source FROM pg_settings WHERE name = 'search_path'"
-        if self.connection.execute(query).fetchone()[0] not in {"client", "session"}:
+        (source,) = self.connection.execute(query).fetchone()
+        if source not in {"client", "session"}:
             raise SessionUnusable(
                 "The pooler ignores the search_path in DATABASE_URL."
                 " Remove it there, and set it with ALTER ROLE ... SET search_path."
@@ -208,7 +221,7 @@ class DatabaseWrapper(base.DatabaseWrapper):
             cursor.execute(self.ops.savepoint_rollback_sql(sid))
 
     def chunked_cursor(self) -> Any:
-        """A server-side cursor takes no deferred statements along."""
+        """Send the deferred statements first, because a server-side cursor does not send them."""
         self.ensure_connection()
         with self.wrap_database_errors:
             pipeline.flush(self.connection)
@@ -223,4 +236,6 @@ class DatabaseWrapper(base.DatabaseWrapper):
 
 def _is_unreachable(server: Server) -> bool:
     """Distinguish a server that is down from one at `max_connections`, whose open connections still work."""
-    return server.connect_error is not None and monotonic() - server.acquired_at >= POLL_INTERVAL_SECONDS
+    if server.connect_error is None:
+        return False
+    return server.acquired_at is None or monotonic() - server.acquired_at >= POLL_INTERVAL_SECONDS

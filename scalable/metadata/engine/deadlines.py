@@ -15,7 +15,6 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from datetime import datetime
 from functools import partial
-from math import inf
 from time import monotonic
 from typing import Any, Self, TypeVar
 
@@ -73,27 +72,33 @@ class Server:
 
     connect_error: str | None = None
     is_verified: bool = False
-    acquired_at: float = -inf
-    silent_at: float = -inf
+    acquired_at: float | None = None
+    """When a caller last got a connection."""
+    silent_at: float | None = None
+    """When a connection was last found silent, or the server was found to have restarted."""
     primary: Host | None = None
     """The host that last accepted a connection, if the URL asks for the primary."""
     failovers: int = 0
     _primary_start: datetime | None = None
-    _search_at: float = -inf
-    _factor: int = 1
+    _is_searching: bool = False
+    _next_search_at: float | None = None
+    _deadline_factor: int = 1
     _lock: threading.Lock = field(default_factory=threading.Lock)
 
     @property
     def silence_seconds(self) -> float:
         """The deadline. It grows after each loss, in case a proxy was slowly forwarding a large statement."""
-        if monotonic() - self.silent_at > FORGET_SECONDS:
-            self._factor = 1
-        return self._factor * float(settings.SCALABLE_DATABASE_SILENCE_SECONDS)
+        if self.silent_at is None or monotonic() - self.silent_at > FORGET_SECONDS:
+            self._deadline_factor = 1
+        return self._deadline_factor * float(settings.SCALABLE_DATABASE_SILENCE_SECONDS)
+
+    def was_silent_after(self, time: float) -> bool:
+        return self.silent_at is not None and self.silent_at > time
 
     def record_silence(self, *, is_new: bool) -> None:
         self.silent_at = monotonic()
         if is_new:
-            self._factor = min(2 * self._factor, MAX_DEADLINE_FACTOR)
+            self._deadline_factor = min(2 * self._deadline_factor, MAX_DEADLINE_FACTOR)
 
     def record_primary(self, host: Host, server_start: datetime) -> int:
         """Note where a new connection has found the primary, and return the number of failovers."""
@@ -105,7 +110,9 @@ class Server:
                 if host != self.primary:
                     logger.warning("The database's primary is now %s. Replacing the connections", host)
                     self.failovers += 1
-            self.primary, self._primary_start = host, server_start
+
+            self.primary = host
+            self._primary_start = server_start
             return self.failovers
 
     def search(self, connect: Callable[[], WatchedConnection]) -> None:
@@ -117,11 +124,14 @@ class Server:
                 with suppress(psycopg.Error):  # It is kept in `connect_error`.
                     connect().close()
             finally:
-                self._search_at = next_at
+                self._next_search_at = next_at
+                self._is_searching = False
 
         with self._lock:
-            if monotonic() >= self._search_at:
-                self._search_at = inf
+            if self._is_searching:
+                return
+            if self._next_search_at is None or monotonic() >= self._next_search_at:
+                self._is_searching = True
                 threading.Thread(target=run, name="primary search", daemon=True).start()
 
 
@@ -129,7 +139,9 @@ _servers: dict[tuple[str, str], Server] = {}
 
 
 def get_server(parameters: Mapping[str, Any]) -> Server:
-    return _servers.setdefault((str(parameters.get("host", "")), str(parameters.get("port", ""))), Server())
+    host = str(parameters.get("host", ""))
+    port = str(parameters.get("port", ""))
+    return _servers.setdefault((host, port), Server())
 
 
 class _ThreadLimit(threading.local):
@@ -145,11 +157,12 @@ def limit_statements(seconds: float) -> Iterator[None]:
 
     A frozen server process is reported as running forever. A longer `statement_timeout` raises the limit.
     """
-    previous, _limit.statement_seconds = _limit.statement_seconds, seconds
+    previous_seconds = _limit.statement_seconds
+    _limit.statement_seconds = seconds
     try:
         yield
     finally:
-        _limit.statement_seconds = previous
+        _limit.statement_seconds = previous_seconds
 
 
 class _Probe(psycopg.Connection[Any]):
@@ -161,9 +174,12 @@ class _Probe(psycopg.Connection[Any]):
     def _watch(self, operation: PQGen[T]) -> PQGen[T]:
         deadline = monotonic() + max(PROBE_SECONDS, settings.SCALABLE_DATABASE_SILENCE_SECONDS)
         try:
-            wanted = next(operation)
-            while (ready := (yield wanted)) or monotonic() < deadline:
-                wanted = operation.send(ready)
+            awaited_events = next(operation)
+            while True:
+                ready = yield awaited_events
+                if not ready and monotonic() >= deadline:
+                    break
+                awaited_events = operation.send(ready)
         except StopIteration as finished:
             result: T = finished.value
             return result
@@ -180,10 +196,12 @@ class WatchedConnection(PipelinedConnection):
     """Connects to the same host, even if the URL lists several."""
     session: dict[str, Any] | None = None
     """The server process, or None behind a pooler."""
-    heard_at = inf
+    heard_at: float | None = None
+    """When data last moved, in monotonic seconds."""
     reconnect: Callable[[], WatchedConnection] | None = None
     """Connects to whichever host is the primary by then. None unless the URL asks for the primary."""
-    _failovers = inf
+    _failovers_at_start: int | None = None
+    """`Server.failovers` when this connection was opened. None unless the URL asks for the primary."""
 
     @classmethod
     def connect(cls, conninfo: str = "", **parameters: Any) -> Self:
@@ -193,9 +211,12 @@ class WatchedConnection(PipelinedConnection):
             connect = partial(super().connect, conninfo, **parameters)
             hosts = list_candidates(parameters, server.primary)
             host, connection = connect_to_any(hosts, connect) if hosts else (None, connect())
-            connection.server, info = server, connection.info
+
+            connection.server = server
+            info = connection.info
             address = {"host": info.host, "port": info.port, "hostaddr": info.hostaddr}
             connection.parameters = {**parameters, **address, "target_session_attrs": "any"}
+
             server_start = connection._identify()
             connection._lift_transaction_timeout()
         except psycopg.Error as error:
@@ -205,19 +226,21 @@ class WatchedConnection(PipelinedConnection):
 
         if host is not None:
             connection.reconnect = partial(cls.connect, conninfo, **parameters)
-            connection._failovers = server.record_primary(host, server_start)
+            connection._failovers_at_start = server.record_primary(host, server_start)
             connection.heard_at = monotonic()
         return connection
 
     @property
     def is_superseded(self) -> bool:
         """Whether another host has become the primary since this connection was opened."""
-        return self._failovers < self.server.failovers
+        return self._failovers_at_start is not None and self._failovers_at_start < self.server.failovers
 
     @property
     def is_suspect(self) -> bool:
         """Whether another connection was found silent since this one last responded, or it is superseded."""
-        return self.heard_at < self.server.silent_at or self.is_superseded
+        if self.heard_at is not None and self.server.was_silent_after(self.heard_at):
+            return True
+        return self.is_superseded
 
     def wait(self, gen: PQGen[T], *args: Any, **kwargs: Any) -> T:
         """Psycopg passes every exchange with the server through this method."""
@@ -233,24 +256,32 @@ class WatchedConnection(PipelinedConnection):
         return server_start
 
     def _lift_transaction_timeout(self) -> None:
-        """This cannot be a startup option, because the server's version is not known by then."""
+        """Use a statement, not a startup option, because the server's version is known only after the login."""
         if self.is_direct and self.info.server_version >= TRANSACTION_TIMEOUT_SINCE_VERSION:
             self.execute(f"SET {TRANSACTION_TIMEOUT.name} = {TRANSACTION_TIMEOUT.value}")
 
     def _watch(self, operation: PQGen[T]) -> PQGen[T]:
-        """Psycopg resumes this ten times per second. `ready` is false if nothing has happened."""
+        """Pass one of psycopg's operations through, and probe the server while the operation makes no progress.
+
+        The operation yields the socket events that it waits for. Psycopg resumes this generator at least ten
+        times per second, with the events that are `ready`, if any.
+        """
         silence: Silence | None = None
         try:
-            wanted = next(operation)
+            awaited_events = next(operation)
             started_at = monotonic()
+
             while True:
-                if ready := (yield wanted):
-                    self.heard_at, silence = monotonic(), None
+                ready = yield awaited_events
+                if ready:
+                    self.heard_at = monotonic()
+                    silence = None
                 else:
-                    silence = silence or Silence(self, started_at)
+                    if silence is None:
+                        silence = Silence(self, started_at)
                     if silence.is_overdue():
                         silence.probe()
-                wanted = operation.send(ready)
+                awaited_events = operation.send(ready)
         except StopIteration as finished:
             result: T = finished.value
             return result
@@ -260,7 +291,8 @@ class Silence:
     """A period in which a connection is waiting and has received nothing."""
 
     def __init__(self, connection: WatchedConnection, statement_started_at: float) -> None:
-        self._connection, self._statement_started_at = connection, statement_started_at
+        self._connection = connection
+        self._statement_started_at = statement_started_at
         self._period_seconds = connection.server.silence_seconds
         self._sending = SendMonitor(connection.fileno())
         self._began_at = self._checked_at = monotonic()
@@ -278,22 +310,30 @@ class Silence:
         if connection.reconnect and monotonic() - self._began_at >= SEARCH_SECONDS:
             connection.server.search(connection.reconnect)
 
+        # Connections usually go silent together, so the first probe of a suspect connection comes early.
         is_hurried = connection.is_suspect and self._checked_at == self._began_at
-        return monotonic() - self._checked_at >= (GRACE_SECONDS if is_hurried else self._period_seconds)
+        wait_seconds = GRACE_SECONDS if is_hurried else self._period_seconds
+        return monotonic() - self._checked_at >= wait_seconds
 
     def probe(self) -> None:
         """Close the connection and raise ConnectionSilent, unless there is a reason to keep waiting."""
+        problem = self._find_problem()
+        if problem is None:
+            self._checked_at = monotonic()
+            return
+
         connection = self._connection
-        if problem := self._find_problem():
-            connection.close()
-            if not connection.is_superseded:  # Otherwise this would discard those to the new primary.
-                connection.server.record_silence(is_new=not connection.is_suspect)
-            message = f"The database did not respond for {monotonic() - self._began_at:.0f} s, and {problem}."
-            logger.warning("%s Replacing the connections", message)
-            raise ConnectionSilent(f"{message} The statement may still have taken effect.")
-        self._checked_at = monotonic()
+        connection.close()
+        # After a failover, recording a silence would also discard the connections to the new primary.
+        if not connection.is_superseded:
+            connection.server.record_silence(is_new=not connection.is_suspect)
+
+        message = f"The database did not respond for {monotonic() - self._began_at:.0f} s, and {problem}."
+        logger.warning("%s Replacing the connections", message)
+        raise ConnectionSilent(f"{message} The statement may still have taken effect.")
 
     def _find_problem(self) -> str | None:
+        """Return the reason to give the connection up, or None to keep waiting."""
         if self._connection.is_superseded:
             return "another host has become the primary"
 
@@ -311,23 +351,32 @@ class Silence:
         except psycopg.Error as error:
             self._refusals += 1
             is_refusal = "FATAL" in str(error)  # The server's own errors have no code before the login.
-            if (is_refusal and self._refusals < MAX_REFUSED_PROBES) or self._has_response():
+            may_ask_again = is_refusal and self._refusals < MAX_REFUSED_PROBES
+            if may_ask_again or self._has_response():
                 return None
             return f"a new connection failed too ({error})"
 
     def _ask(self, probe: _Probe) -> str | None:
-        session, silent_seconds = self._connection.session, monotonic() - self._began_at
+        """Ask the server whether it is working on the statement. Return the problem, if there is one."""
+        session = self._connection.session
+        silent_seconds = monotonic() - self._began_at
         ages = {  # The statement may have waited in the pooler's queue.
             "min_age": max(silent_seconds - self._period_seconds, min(silent_seconds / 2, GRACE_SECONDS)),
             "max_age": monotonic() - self._statement_started_at + self._period_seconds,
         }
-        query = _IS_WORKING + (_OWN_SESSION if session else _LIKELY_SESSIONS)
-        ((is_working, timeout_seconds),) = _query(probe, query, session or ages)
+
+        if session:
+            rows = _query(probe, _IS_WORKING + _OWN_SESSION, session)
+        else:
+            rows = _query(probe, _IS_WORKING + _LIKELY_SESSIONS, ages)
+        ((is_working, timeout_seconds),) = rows
 
         if not is_working:
             return "it is not working on the statement"
-        if silent_seconds > max(_limit.statement_seconds, timeout_seconds + self._period_seconds):
+        limit_seconds = max(_limit.statement_seconds, timeout_seconds + self._period_seconds)
+        if silent_seconds > limit_seconds:
             return "the statement has exceeded its time limit (a longer statement_timeout raises it)"
+
         self._refusals = 0
         return None
 

@@ -25,8 +25,8 @@ RETRY_SECONDS = 0.5
 
 def list_candidates(parameters: Mapping[str, Any], last_primary: Host | None) -> list[Host]:
     """Return the hosts to try, in order. There are none unless the URL asks for the primary."""
-    wanted = parameters.get("target_session_attrs", os.environ.get("PGTARGETSESSIONATTRS"))
-    if wanted not in {"read-write", "primary"}:
+    target = parameters.get("target_session_attrs", os.environ.get("PGTARGETSESSIONATTRS"))
+    if target not in {"read-write", "primary"}:
         return []
 
     hosts: list[Host] = [
@@ -43,18 +43,21 @@ def connect_to_any(hosts: Sequence[Host], connect: Callable[..., C]) -> tuple[Ho
 
     Until then, the hosts that have refused are asked again, because one may have been promoted.
     """
-    running = {_start(connect, hosts[0]): 0}
+    running = {_start(connect, hosts[0]): 0}  # The index of each attempt's host.
     errors: dict[int, psycopg.OperationalError] = {}
     due_at = monotonic() + HEAD_START_SECONDS
 
     try:
         while len(errors) < len(hosts):
             if not running or monotonic() >= due_at:
-                for index in set(range(len(hosts))) - set(running.values() if running else errors):
+                # A host that has failed is tried again only while another host has yet to answer.
+                skipped_indexes = set(running.values()) if running else set(errors)
+                for index in set(range(len(hosts))) - skipped_indexes:
                     running[_start(connect, hosts[index])] = index
                 due_at = monotonic() + RETRY_SECONDS
 
-            for attempt in wait(running, due_at - monotonic(), FIRST_COMPLETED).done:
+            finished_attempts = wait(running, due_at - monotonic(), FIRST_COMPLETED).done
+            for attempt in finished_attempts:
                 index = running.pop(attempt)
                 try:
                     return hosts[index], attempt.result()
