@@ -84,6 +84,7 @@ def list_applications(
     column = F(_SORT_COLUMNS[criteria.sort])
     order = column.desc(nulls_last=True) if criteria.descending else column.asc(nulls_first=True)
     subscriptions = _matching(topics, criteria)
+
     sums: Any = subscriptions.values("name").annotate(
         topic_count=Count("pk"),
         namespace_count=Count("topic__namespace", distinct=True),
@@ -130,6 +131,7 @@ def _count_consumers(subscriptions: QuerySet[Subscription]) -> Counter[str]:
     by_id = stats.count_consumers(
         subscriptions.values_list("pk", flat=True), subscriptions.values_list("topic_id", flat=True)
     )
+
     by_name: Counter[str] = Counter()
     for key, name in subscriptions.filter(pk__in=list(by_id)).values_list("pk", "name"):
         by_name[name] += by_id[key]

@@ -121,6 +121,7 @@ class _Owners:
         ):
             self.ids[tenant, name] = key
             self.namespace_creation_ms[tenant, name] = milliseconds(created_at)
+
         for key, *path in Topic.objects.values_list("pk", "namespace__tenant", "namespace__name", "name"):
             self.ids[tuple(map(str, path))] = key
 
@@ -257,6 +258,7 @@ def add_up(report: ReportRecord, selection: Selection, *, search: str) -> tuple[
         unused_count=Count("pk", filter=is_topic & Q(activity="unused")),
         unread_count=Count("pk", filter=is_topic & Q(activity="unread")),
     )
+
     counts = Counts(*(totals[f"{name}_count"] for name in ("tenant", "namespace", "unused", "unread")))
     return _to_group(totals), counts
 

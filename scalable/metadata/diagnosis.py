@@ -105,6 +105,7 @@ def write(changed: Sequence[Stored]) -> None:
         )
         for problem, found_at_ms, is_open in changed
     ]
+
     changing = ["severity", "summary", "fix", "details", "is_open", "changed_at_ms", "silenced_until_ms"]
     update_rows([row for row in rows if row.pk], changing)
     ProblemRow.objects.bulk_create([row for row in rows if not row.pk], batch_size=ROWS_PER_STATEMENT)
@@ -338,6 +339,7 @@ def read_hot_segments(limits: Mapping[int, Sequence[float]]) -> list[HotSegment]
     """`limits` has each topic's split thresholds."""
     if not limits:
         return []
+
     with connection.cursor() as cursor:
         columns = ([float(limit) for limit in column] for column in zip(*limits.values(), strict=True))
         cursor.execute(_HOT_SEGMENTS, [list(limits), *columns])
@@ -350,6 +352,7 @@ def read_dead_letter_topics() -> list[tuple[Watched, dict[str, int | None]]]:
     rows = _user_topics().filter(
         marked | Q(name__endswith=dead_letters.TOPIC_SUFFIX), stats__storage_bytes__gt=0
     )
+
     found: dict[Resource, tuple[Watched, dict[str, int | None]]] = {}
     for *row, name, backlog in rows.values_list(
         *_TOPIC_COLUMNS, "subscriptions__name", "subscriptions__stats__backlog"
@@ -415,6 +418,7 @@ def list_most_sealed(scope: Resource, *, by_cursors: bool, limit: int) -> list[t
     rows = Topic.objects.filter(namespace__tenant=scope.tenant, sealed_segments__gt=0)
     if scope.namespace:
         rows = rows.filter(namespace__name=scope.namespace)
+
     used = rows.annotate(used=F("sealed_segments") * (Count("subscriptions") if by_cursors else 1))
     largest = used.filter(used__gt=0).order_by("-used", "pk")[:limit]
     return [(Resource(*row[:4]), row[6]) for row in largest.values_list(*_TOPIC_COLUMNS, "sealed_segments")]

@@ -88,6 +88,7 @@ def active_segments(*, above: int, limit: int) -> Iterator[SampledSegment]:
     rows = Segment.objects.filter(pk__gt=above, state=SegmentState.ACTIVE)
     rows = rows.exclude(topic__namespace__tenant=SYSTEM_TENANT).select_related("topic__namespace")
     rows = rows.exclude(topic__namespace__tenant__startswith=TENANT_PREFIX)  # The poller samples these.
+
     for row in rows.order_by("pk")[:limit]:
         values = row.segment_id, row.hash_start, row.hash_end, milliseconds(row.created_at)
         yield SampledSegment(row.pk, row.segment_id, _sampled_topic(row.topic, [values]))
@@ -410,6 +411,7 @@ def recent_rollups(
         "active_segments": [segment_id for _, segment_id in active],
         "parts_since": parts_since,
     }
+
     with connection.cursor() as cursor:
         cursor.execute(_RECENT_ROLLUPS, parameters)
         while rows := cursor.fetchmany(_FETCH_SIZE):
@@ -555,12 +557,14 @@ def read_layers(
     for layer in layers:
         inside = Q(span_minutes=layer.tier.minutes, minute__gte=to_datetime(layer.from_ms))
         condition |= inside if layer.to_ms is None else inside & Q(minute__lt=to_datetime(layer.to_ms))
+
     span = LoadRollup.objects.filter(
         topic_id=topic_id, minute__gte=to_datetime(from_ms), minute__lte=to_datetime(to_ms)
     )
     if segment_id is not None:
         condition &= Q(segment_id=segment_id)
     rows = span.filter(condition).order_by("-minute", "-segment_id")[:limit]
+
     return [
         RollupRecord(
             row.segment_id,
@@ -710,6 +714,7 @@ def claim_lease(holder: str, *, now: datetime, until: datetime) -> tuple[str, in
     row, created = ReporterLease.objects.select_for_update().get_or_create(
         pk=_LEASE_ID, defaults={"expires_at": now}
     )
+
     if row.holder == holder:
         leases.Lease(ReporterLease, _LEASE_ID, row.lease_token).update(expires_at=until)
     elif created or row.expires_at <= now:

@@ -120,6 +120,7 @@ def read_counters() -> ClusterCounters:
     with connection.cursor() as cursor:
         cursor.execute(_COUNTERS)
         counts = {name: int(count) for name, count in cursor.fetchall()}
+
     operations = {
         (kind.value, outcome.value): counts.get(f"operations.{kind.value}.{outcome.value}", 0)
         for kind, outcome in product(OperationKind, Outcome)
@@ -143,6 +144,7 @@ def topics(*, limit: int) -> list[TopicMetricsRecord]:
     """Return metrics for the `limit` busiest non-system topics. Older topics win ties."""
     rows = Topic.objects.filter(evaluation__isnull=False).select_related("namespace", "evaluation")
     now = database_now()
+
     return [
         TopicMetricsRecord(
             row.pk,
@@ -199,6 +201,7 @@ def segment_rates(
     keys = set(active.values_list("topic_id", "segment_id"))
     rows = SegmentLoad.objects.filter(topic_id__in=incarnations).order_by(F("msg_rate_in").desc(), "pk")
     fields = ("topic_id", "segment_id", "msg_rate_in", "bytes_rate_in", "msg_rate_out", "bytes_rate_out")
+
     count = 0
     for topic_id, segment_id, *rates in rows.values_list(*fields, "node_share"):
         if (topic_id, segment_id) in keys and count < limit:

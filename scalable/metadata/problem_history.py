@@ -47,6 +47,7 @@ def write(entries: Sequence[EndedProblem]) -> None:
         )
         for entry in entries
     ]
+
     changing = ["problem_id", "summary", "fix", "details", "silenced_until_ms", "ended_at_ms", "occurrences"]
     update_rows([row for row in rows if row.pk], changing)
     EndedRow.objects.bulk_create([row for row in rows if not row.pk], batch_size=ROWS_PER_STATEMENT)

@@ -53,6 +53,7 @@ def replace(report: ReportRecord, lines: Iterable[bytes]) -> None:
     """Store a day's report, without the topics that no longer exist. Raises msgspec.DecodeError."""
     DailyReport.objects.filter(day=report.day).delete()
     stored = DailyReport.objects.create(**report._asdict())
+
     existing = read_topic_names()
     rows = (
         TopicReport(
@@ -114,6 +115,7 @@ def add_up(topics: QuerySet[Topic], days: Iterable[date]) -> dict[date, Totals]:
         "peak_load": Max("peak_load"),
         **{name: Sum(name) for name in _SUMMED},
     }
+
     rows: Any = TopicReport.objects.filter(topic__in=topics, report__in=list(days)).values_list("report")
     totals = rows.annotate(**{f"total_{name}": aggregates[name] for name in Totals._fields})
     return {day: Totals(*values) for day, *values in totals}

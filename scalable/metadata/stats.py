@@ -130,12 +130,14 @@ def add_history(
     rows = [(key, *values) for key, values in deltas.items() if any(values)]
     if not rows:
         return
+
     statement = _ADD_HISTORY.format(
         owner=owner,
         columns=", ".join(columns),
         arrays=", ".join("%s::bigint[]" for _ in rows[0]),
         sums=", ".join(f"{column} = delta.{column} + added.{column}" for column in columns),
     )
+
     arrays = [list(column) for column in zip(*rows, strict=True)]
     with connection.cursor() as cursor:
         cursor.execute(statement, [at_ms, list(RETENTION_BY_STEP_MS), *arrays])
@@ -305,6 +307,7 @@ def list_subscriptions(
     rows = _matching(topics, criteria).select_related("topic__namespace", "topic__stats", "stats")
     rows = rows.order_by(order, "name", "pk").defer("stats__acknowledged")
     page = list(rows.annotate(is_running=_HAS_RUNNING_JOB)[offset : offset + limit])
+
     consumers = count_consumers([row.pk for row in page], {row.topic_id for row in page})
     shared = standby.read_sharing([row.pk for row in page if row.replicated])
     return [
@@ -341,6 +344,7 @@ def sum_topics(topics: QuerySet[Topic]) -> Totals:
         newest=Max("stats__measured_at_ms"),
         **{f"total_{name}": Sum(f"stats__{name}") for name in (*Rates._fields, *Levels._fields)},
     )
+
     return Totals(
         topics=sums["count"],
         subscriptions=count_subscriptions(topics, SubscriptionFilter()),
@@ -553,6 +557,7 @@ def _to_consumption(
         is_outage=levels.counts.is_outage(ack_rate),
         is_paused=levels.is_paused,
     )
+
     if row.type == SubscriptionType.QUEUE:  # Any consumer can take any message.
         behind = min(consumers, levels.backlog) if levels.lag_ms >= BEHIND_MS else 0
         return replace(consumption, behind=behind, is_divisible=True, shares_segments=True)

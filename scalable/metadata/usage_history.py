@@ -130,6 +130,7 @@ def list_topics() -> list[ExistingTopic]:
     rows = Topic.objects.exclude(namespace__tenant=SYSTEM_TENANT).values_list(
         "pk", "namespace__tenant", "namespace__name", "name", "quota", "namespace__quota"
     )
+
     return [
         ExistingTopic(
             incarnation, tenant, namespace, name, incarnation in replicated, Quota.resolve(own, inherited)

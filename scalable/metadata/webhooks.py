@@ -79,6 +79,7 @@ def _read(rows: QuerySet[Webhook], lock: bool) -> list[WebhookRecord]:
     found = list(rows.select_for_update() if lock else rows)
     if not found:
         return []
+
     now = database_now()
     return [_to_record(row, now) for row in found]
 
@@ -154,6 +155,7 @@ def enqueue_starts(webhook: WebhookRecord, *, limit: int) -> None:
         # But the outlook of a larger scope rests on topics that the receiver may not know.
         exactly_inside = Q(*zip(("namespace", "topic"), parts, strict=False), tenant=tenant)
         condition &= ~diagnosis.IS_OUTLOOK | exactly_inside
+
     _announce(webhook, "problem.started", diagnosis.list_matching(condition, limit=limit))
 
 
@@ -233,6 +235,7 @@ def record_attempt(
     state = "delivered" if error is None else "failed" if retry_seconds is None else "pending"
     counted = {} if state == "pending" else {state: F(state) + 1}
     lease.update(lease_expires_at=None, last_error=error, **counted)
+
     now = database_now()
     WebhookDelivery.objects.filter(pk=delivery_id).update(
         state=state,
