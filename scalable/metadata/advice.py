@@ -30,16 +30,16 @@ def list_topics() -> list[tuple[ExportedTopic, Overrides]]:
         *("auto_scale_policy", "namespace__auto_scale_policy"),
     )
 
-    found = []
-    for incarnation, tenant, namespace, name, segments, created_at, own, inherited in rows:
+    topics = []
+    for incarnation, tenant, namespace, name, segments, created_at, own_policy, inherited_policy in rows:
         topic = ExportedTopic(
             topic=str(TopicName(tenant, namespace, name)),
             incarnation=incarnation,
             segments=segments,
             created_at_ms=milliseconds(created_at),
         )
-        found.append((topic, Overrides(own, inherited)))
-    return found
+        topics.append((topic, Overrides(own_policy, inherited_policy)))
+    return topics
 
 
 def count_nodes() -> int:
@@ -50,7 +50,7 @@ def replace(day: date, lines: Iterable[bytes]) -> None:
     """Store a day's verdicts, without those of topics that no longer exist. Raises msgspec.DecodeError."""
     TopicVerdict.objects.filter(day=day).delete()
 
-    existing = read_topic_names()
+    topic_names = read_topic_names()
     rows = (
         TopicVerdict(
             day=day,
@@ -60,7 +60,7 @@ def replace(day: date, lines: Iterable[bytes]) -> None:
             content=msgspec.json.encode(verdict).decode(),
         )
         for verdict in map(_decode, lines)
-        if existing.get(verdict.incarnation) == verdict.topic
+        if topic_names.get(verdict.incarnation) == verdict.topic
     )
     while batch := list(islice(rows, ROWS_PER_STATEMENT)):
         TopicVerdict.objects.bulk_create(batch)
@@ -75,5 +75,5 @@ def list_verdicts(
 ) -> list[tuple[Verdict, Overrides]]:
     """Return the most urgent verdicts on these topics, each with the topic's present overrides."""
     rows = TopicVerdict.objects.filter(topic__in=topics, day=day, has_advice=has_advice).order_by("rank")
-    found = rows.values_list("content", "topic__auto_scale_policy", "topic__namespace__auto_scale_policy")
-    return [(_decode(content), Overrides(own, inherited)) for content, own, inherited in found[:limit]]
+    verdicts = rows.values_list("content", "topic__auto_scale_policy", "topic__namespace__auto_scale_policy")
+    return [(_decode(content), Overrides(own, inherited)) for content, own, inherited in verdicts[:limit]]

@@ -98,12 +98,14 @@ def list_applications(
     )
     page = list(sums.order_by(order, "name")[offset : offset + limit])
 
-    listed = subscriptions.filter(name__in=[row["name"] for row in page])
-    lagging = dict(stats.filter_lagging(listed).values_list("name").annotate(Count("pk")))
-    consumers = _count_consumers(listed)
+    listed_subscriptions = subscriptions.filter(name__in=[row["name"] for row in page])
+    lagging_counts = dict(
+        stats.filter_lagging(listed_subscriptions).values_list("name").annotate(Count("pk"))
+    )
+    consumer_counts = _count_consumers(listed_subscriptions)
     for row in page:
-        row["lagging_count"] = lagging.get(row["name"], 0)
-        row["consumer_count"] = consumers[row["name"]] + row.pop("pulsar_consumers")
+        row["lagging_count"] = lagging_counts.get(row["name"], 0)
+        row["consumer_count"] = consumer_counts[row["name"]] + row.pop("pulsar_consumers")
     return [Application(**row) for row in page]
 
 
@@ -112,7 +114,7 @@ def count_applications(topics: QuerySet[Topic], criteria: ApplicationFilter) -> 
 
 
 def read_surroundings(topics: QuerySet[Topic], subscription_ids: Collection[int]) -> dict[int, Surroundings]:
-    """Return them by subscription id. Only `topics` count as dead-letter topics."""
+    """Return the surroundings by subscription id. A dead-letter topic counts only if it is among `topics`."""
     default_topic = topics.filter(namespace=OuterRef("topic__namespace"), name=_DEAD_LETTER_TOPIC)
     rows = Subscription.objects.filter(pk__in=subscription_ids).values_list(
         "pk", "topic__properties", Subquery(default_topic.values("name")), _count_dead_letters(topics)
@@ -127,7 +129,7 @@ def _matching(topics: QuerySet[Topic], criteria: ApplicationFilter) -> QuerySet[
 
 
 def _count_consumers(subscriptions: QuerySet[Subscription]) -> Counter[str]:
-    """Count the consumers by the name of their subscription. Only those with consumers leave the database."""
+    """Count the consumers by the name of their subscription. Subscriptions without consumers are not loaded."""
     by_id = stats.count_consumers(
         subscriptions.values_list("pk", flat=True), subscriptions.values_list("topic_id", flat=True)
     )
@@ -154,8 +156,10 @@ def _count_dead_letters(topics: QuerySet[Topic]) -> Subquery:
 def _has_problem() -> Q:
     """Whether the outer subscription has one of the problems of `diagnosis.read_for_subscriptions`."""
     replication_subject = Concat(Value(SUBSCRIPTION_SUBJECT), OuterRef("name"), output_field=TextField())
-    own = Q(kind="lag", subject=OuterRef("name")) | Q(kind="replication", subject=replication_subject)
+    is_about_subscription = Q(kind="lag", subject=OuterRef("name")) | Q(
+        kind="replication", subject=replication_subject
+    )
     problems = Problem.objects.filter(
-        own | Q(kind="transaction"), incarnation=OuterRef("topic_id"), is_open=True
+        is_about_subscription | Q(kind="transaction"), incarnation=OuterRef("topic_id"), is_open=True
     )
     return Q(Exists(problems))

@@ -4,7 +4,6 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import date
 from itertools import islice
-from math import inf
 from typing import Any, NamedTuple
 
 import msgspec
@@ -103,22 +102,23 @@ def add(report: CapacityReport) -> None:
     while batch := list(islice(rows, ROWS_PER_STATEMENT)):
         CapacityUsage.objects.bulk_create(batch)
 
-    kept = models.CapacityReport.objects.order_by("-pk")[:KEPT_REPORTS]
-    models.CapacityReport.objects.exclude(pk__in=kept.values("pk")).delete()
+    newest_reports = models.CapacityReport.objects.order_by("-pk")[:KEPT_REPORTS]
+    models.CapacityReport.objects.exclude(pk__in=newest_reports.values("pk")).delete()
 
 
 class _Owners:
     """The tenants, namespaces and topics that exist now."""
 
     def __init__(self) -> None:
+        # By path: (tenant,), (tenant, namespace) or (tenant, namespace, topic).
         self.ids: dict[tuple[str, ...], int] = {}
         self.namespace_creation_ms: dict[tuple[str, ...], int] = {}
 
         for key, tenant in Tenant.objects.values_list("pk", "name"):
             self.ids[tenant,] = key
-        for key, tenant, name, created_at in Namespace.objects.values_list(
-            "pk", "tenant", "name", "created_at"
-        ):
+
+        namespaces = Namespace.objects.values_list("pk", "tenant", "name", "created_at")
+        for key, tenant, name, created_at in namespaces:
             self.ids[tenant, name] = key
             self.namespace_creation_ms[tenant, name] = milliseconds(created_at)
 
@@ -131,8 +131,10 @@ def _build_outlooks(
 ) -> Iterator[CapacityOutlook]:
     for rank, outlook in enumerate(outlooks):
         resource = outlook.resource
-        owner_id = owners.ids.get(tuple(filter(None, (resource.tenant, resource.namespace, resource.name))))
-        if resource.name and owner_id != resource.incarnation:
+        path = tuple(part for part in (resource.tenant, resource.namespace, resource.name) if part)
+        owner_id = owners.ids.get(path)
+        is_topic_gone = resource.name and owner_id != resource.incarnation
+        if is_topic_gone:
             continue
 
         yield CapacityOutlook(
@@ -153,9 +155,17 @@ def _build_usage(
     exists = topic.name is not None and owners.ids.get((*namespace, topic.name)) == topic.incarnation
 
     # A deleted topic that is older than its namespace belonged to an earlier namespace of the same name.
-    is_same_namespace = exists or owners.namespace_creation_ms.get(namespace, inf) <= topic.created_at_ms
+    namespace_created_at_ms = owners.namespace_creation_ms.get(namespace)
+    is_namespace_older = (
+        namespace_created_at_ms is not None and namespace_created_at_ms <= topic.created_at_ms
+    )
+    is_same_namespace = exists or is_namespace_older
 
     by_day: Mapping[date, Usage] = {usage.day: usage for usage in topic.days}
+    daily_values = []
+    for day in days:
+        daily_values += _to_values(by_day.get(day.day, Usage()))
+
     return CapacityUsage(
         report=report,
         tenant=topic.tenant,
@@ -166,7 +176,7 @@ def _build_usage(
         week=_to_values(topic.week),
         compared_week=_to_values(topic.compared_week),
         previous_week=_to_values(topic.previous_week),
-        days=[value for day in days for value in _to_values(by_day.get(day.day, Usage()))],
+        days=daily_values,
         activity=topic.activity or "",
         idle_days=topic.idle_days,
         unread_days=topic.unread_days,
@@ -241,7 +251,7 @@ def _whole_namespaces(selection: Selection) -> QuerySet[Namespace]:
 
 
 def _matching(**names: str) -> Q:
-    """Compare the columns with those of the names that are not empty."""
+    """Require each column to equal its name. An empty name matches everything."""
     return Q(*((column, name) for column, name in names.items() if name))
 
 
@@ -280,9 +290,12 @@ def list_usage(
     if activity:
         rows = rows.filter(activity=activity).exclude(topic="")
 
-    names = {"tenant": ["tenant"], "namespace": ["tenant", "namespace"]}.get(
-        group_by, ["tenant", "namespace", "topic"]
-    )
+    if group_by == "tenant":
+        names = ["tenant"]
+    elif group_by == "namespace":
+        names = ["tenant", "namespace"]
+    else:
+        names = ["tenant", "namespace", "topic"]
     groups = rows.values(*names).annotate(
         **_sums(),
         topic_activity=Max("activity"),
@@ -299,8 +312,11 @@ def list_usage(
 
 def add_up_days(report: ReportRecord, groups: Sequence[UsageGroup]) -> list[list[Usage]]:
     """Return each group's usage on each of the report's days."""
-    row_ids = [row_id for group in groups for row_id in group.row_ids]
-    group_indexes = [index for index, group in enumerate(groups) for _ in group.row_ids]
+    row_ids = []
+    group_indexes = []
+    for index, group in enumerate(groups):
+        row_ids += group.row_ids
+        group_indexes += [index] * len(group.row_ids)
 
     sums = [[[0.0] * len(MEASURES) for _ in report.days] for _ in groups]
     with connection.cursor() as cursor:
@@ -331,24 +347,28 @@ def _select_usage(report: ReportRecord, selection: Selection, search: str) -> An
 
 
 def _sums() -> dict[str, Any]:
-    sums = {
-        f"sum_{week}_{index}": Sum(f"{week}__{index}") for week in _WEEKS for index in range(len(MEASURES))
-    }
+    """Return the aggregates that `_to_group` reads."""
+    sums = {}
+    for week in _WEEKS:
+        for index in range(len(MEASURES)):
+            sums[f"sum_{week}_{index}"] = Sum(f"{week}__{index}")
+
     return {**sums, "topic_count": Count("pk", filter=~Q(topic="")), "row_ids": ArrayAgg("pk")}
 
 
+def _read_week(row: Mapping[str, Any], week: str) -> Usage:
+    return _to_usage([row[f"sum_{week}_{index}"] for index in range(len(MEASURES))])
+
+
 def _to_group(row: Mapping[str, Any]) -> UsageGroup:
-    week, compared_week, previous_week = (
-        _to_usage([row[f"sum_{name}_{index}"] for index in range(len(MEASURES))]) for name in _WEEKS
-    )
     group = UsageGroup(
         tenant=row.get("tenant", ""),
         namespace=row.get("namespace", ""),
         topic=row.get("topic", ""),
         topic_count=row["topic_count"],
-        week=week,
-        compared_week=compared_week,
-        previous_week=previous_week,
+        week=_read_week(row, "week"),
+        compared_week=_read_week(row, "compared_week"),
+        previous_week=_read_week(row, "previous_week"),
         row_ids=row["row_ids"] or [],
     )
     if not group.topic:

@@ -40,7 +40,7 @@ from scalable.utils import prepared
 # Stored problems
 
 ROWS_PER_STATEMENT = 1_000
-_COLUMNS = tuple(each.name for each in fields(Problem) if each.name != "problem_id")
+_COLUMNS = tuple(field.name for field in fields(Problem) if field.name != "problem_id")
 _ORDER = (
     "severity",
     Case(*(When(kind=kind, then=rank) for rank, kind in enumerate(KINDS))),
@@ -86,12 +86,13 @@ def read_stored(kinds: Collection[ProblemKind], *, tenants: Collection[str] | No
     if tenants is not None:
         rows = rows.filter(tenant__in=tenants)
 
-    found = []
+    stored_problems = []
     for row in rows.values("found_at_ms", "is_open", *_COLUMNS, problem_id=F("pk")):
         values: dict[str, Any] = dict(row)
-        found_at_ms, is_open = values.pop("found_at_ms"), values.pop("is_open")
-        found.append(Stored(_load(values), found_at_ms, is_open))
-    return found
+        found_at_ms = values.pop("found_at_ms")
+        is_open = values.pop("is_open")
+        stored_problems.append(Stored(_load(values), found_at_ms, is_open))
+    return stored_problems
 
 
 def write(changed: Sequence[Stored]) -> None:
@@ -106,8 +107,16 @@ def write(changed: Sequence[Stored]) -> None:
         for problem, found_at_ms, is_open in changed
     ]
 
-    changing = ["severity", "summary", "fix", "details", "is_open", "changed_at_ms", "silenced_until_ms"]
-    update_rows([row for row in rows if row.pk], changing)
+    changing_columns = [
+        "severity",
+        "summary",
+        "fix",
+        "details",
+        "is_open",
+        "changed_at_ms",
+        "silenced_until_ms",
+    ]
+    update_rows([row for row in rows if row.pk], changing_columns)
     ProblemRow.objects.bulk_create([row for row in rows if not row.pk], batch_size=ROWS_PER_STATEMENT)
 
 
@@ -156,8 +165,10 @@ def filter_by_status(topics: QuerySet[Topic], status: StatusFilter) -> QuerySet[
 def read_for_subscriptions(topic_names: Collection[str], names: Collection[str]) -> list[Problem]:
     """Return the problems that can affect subscriptions with these names, in topics with these names."""
     subjects = [SUBSCRIPTION_SUBJECT + name for name in names]
-    own = Q(kind="lag", subject__in=names) | Q(kind="replication", subject__in=subjects)
-    return _to_problems(_current().filter(Q(kind="transaction") | own, topic__in=topic_names))
+    is_about_subscription = Q(kind="lag", subject__in=names) | Q(kind="replication", subject__in=subjects)
+    return _to_problems(
+        _current().filter(Q(kind="transaction") | is_about_subscription, topic__in=topic_names)
+    )
 
 
 def _current() -> QuerySet[ProblemRow]:
@@ -170,7 +181,7 @@ def _affecting(audience: Audience) -> QuerySet[ProblemRow]:
 
 
 def affects(audience: Audience) -> Q:
-    """Select the current or ended problems of the audience. Those of services are not among them."""
+    """Select the current or ended problems of the audience. The problems of services are not included."""
     in_tenant = audience.topics.filter(namespace__tenant=OuterRef("tenant"))
     in_namespace = in_tenant.filter(namespace__name=OuterRef("namespace"))
     around_topics = Q(Exists(in_namespace), topic="") | Q(Exists(in_tenant), namespace="")
@@ -202,13 +213,15 @@ _STORED_PAUSED_DETAILS = {"cause": "no_consumers", "isPaused": True}
 
 def _dump(problem: Problem) -> dict[str, Any]:
     values = {name: getattr(problem, name) for name in _COLUMNS}
-    is_paused = problem.kind == "lag" and problem.details == _PAUSED_DETAILS
-    return values | {"details": _STORED_PAUSED_DETAILS} if is_paused else values
+    if problem.kind == "lag" and problem.details == _PAUSED_DETAILS:
+        values["details"] = _STORED_PAUSED_DETAILS
+    return values
 
 
 def _load(values: dict[str, Any]) -> Problem:
-    is_paused = values["details"] == _STORED_PAUSED_DETAILS
-    return Problem(**(values | {"details": _PAUSED_DETAILS} if is_paused else values))
+    if values["details"] == _STORED_PAUSED_DETAILS:
+        values = values | {"details": _PAUSED_DETAILS}
+    return Problem(**values)
 
 
 # Facts
@@ -279,46 +292,48 @@ class PausedSubscription(NamedTuple):
 
 
 def read_replicated_subscriptions() -> list[ReplicatedSubscription]:
-    topic = (f"topic__{column}" for column in _TOPIC_COLUMNS)
-    rows = list(
-        Subscription.objects.filter(replicated=True).values_list("pk", "name", "stats__lag_ms", *topic)
-    )
-    shared = standby.read_sharing([row[0] for row in rows])
+    topic_columns = (f"topic__{column}" for column in _TOPIC_COLUMNS)
+    subscriptions = Subscription.objects.filter(replicated=True)
+    rows = list(subscriptions.values_list("pk", "name", "stats__lag_ms", *topic_columns))
+
+    sharing_by_id = standby.read_sharing([subscription_id for subscription_id, *_ in rows])
     return [
-        ReplicatedSubscription(_to_watched(columns), name, lag_ms or 0, shared[key])
-        for key, name, lag_ms, *columns in rows
-        if key in shared
+        ReplicatedSubscription(_to_watched(topic), name, lag_ms or 0, sharing_by_id[subscription_id])
+        for subscription_id, name, lag_ms, *topic in rows
+        if subscription_id in sharing_by_id
     ]
 
 
 def read_topics(incarnations: Collection[int]) -> dict[int, Watched]:
     """Return those of the topics that exist outside the system tenant."""
-    return {
-        row[3]: _to_watched(row)
-        for row in _user_topics().filter(pk__in=incarnations).values_list(*_TOPIC_COLUMNS)
-    }
+    topics = {}
+    for row in _user_topics().filter(pk__in=incarnations).values_list(*_TOPIC_COLUMNS):
+        _, _, _, incarnation, *_ = row
+        topics[incarnation] = _to_watched(row)
+    return topics
 
 
 def read_lagging() -> Iterator[tuple[Resource, stats.SubscriptionSummary]]:
     """Yield each lagging subscription with its topic."""
-    for each in stats.list_subscriptions(
-        _user_topics(), stats.SubscriptionFilter(lagging=True), limit=maxsize
-    ):
-        tenant, namespace, name = each.topic.split("/", 2)
-        yield Resource(tenant, namespace, name, each.incarnation), each
+    lagging = stats.list_subscriptions(_user_topics(), stats.SubscriptionFilter(lagging=True), limit=maxsize)
+    for subscription in lagging:
+        tenant, namespace, name = subscription.topic.split("/", 2)
+        yield Resource(tenant, namespace, name, subscription.incarnation), subscription
 
 
 def read_paused_subscriptions() -> list[PausedSubscription]:
     columns = ("name", "paused_at", "paused_until", "paused_by", "stats__lag_ms")
-    topic = (f"topic__{column}" for column in ("quota", "namespace__quota", *_TOPIC_COLUMNS))
-    rows: Any = Subscription.objects.filter(paused_at__isnull=False).values_list(*columns, *topic)
+    topic_columns = (f"topic__{column}" for column in ("quota", "namespace__quota", *_TOPIC_COLUMNS))
+    rows: Any = Subscription.objects.filter(paused_at__isnull=False).values_list(*columns, *topic_columns)
 
-    found = []
-    for name, since, until, actor, lag_ms, own_quota, inherited_quota, *watched in rows:
-        pause = Pause(milliseconds(since), optional_milliseconds(until), actor)
+    paused_subscriptions = []
+    for name, paused_at, paused_until, actor, lag_ms, own_quota, inherited_quota, *watched in rows:
+        pause = Pause(milliseconds(paused_at), optional_milliseconds(paused_until), actor)
         ttl_seconds = Quota.resolve(own_quota, inherited_quota).message_ttl_seconds
-        found.append(PausedSubscription(_to_watched(watched), name, pause, lag_ms or 0, ttl_seconds))
-    return found
+        paused_subscriptions.append(
+            PausedSubscription(_to_watched(watched), name, pause, lag_ms or 0, ttl_seconds)
+        )
+    return paused_subscriptions
 
 
 def list_heavy_topics(thresholds: Mapping[int, float]) -> list[int]:
@@ -336,7 +351,7 @@ def group_by_policy() -> list[tuple[str | None, str | None, list[int]]]:
 
 
 def read_hot_segments(limits: Mapping[int, Sequence[float]]) -> list[HotSegment]:
-    """`limits` has each topic's split thresholds."""
+    """Return the segments that exceed their topic's split thresholds, which `limits` has by incarnation."""
     if not limits:
         return []
 
@@ -347,34 +362,35 @@ def read_hot_segments(limits: Mapping[int, Sequence[float]]) -> list[HotSegment]
 
 
 def read_dead_letter_topics() -> list[tuple[Watched, dict[str, int | None]]]:
-    """Return those that hold messages, each with the last measured backlogs of its subscriptions."""
-    marked = Q(properties__contains={dead_letters.TOPIC_PROPERTY: "true"})
+    """Return the dead-letter topics that hold messages, each with its subscriptions' last measured backlogs."""
+    is_marked = Q(properties__contains={dead_letters.TOPIC_PROPERTY: "true"})
     rows = _user_topics().filter(
-        marked | Q(name__endswith=dead_letters.TOPIC_SUFFIX), stats__storage_bytes__gt=0
+        is_marked | Q(name__endswith=dead_letters.TOPIC_SUFFIX), stats__storage_bytes__gt=0
     )
 
-    found: dict[Resource, tuple[Watched, dict[str, int | None]]] = {}
-    for *row, name, backlog in rows.values_list(
-        *_TOPIC_COLUMNS, "subscriptions__name", "subscriptions__stats__backlog"
-    ).order_by("pk"):
+    columns = (*_TOPIC_COLUMNS, "subscriptions__name", "subscriptions__stats__backlog")
+    by_topic: dict[Resource, tuple[Watched, dict[str, int | None]]] = {}
+    for *row, name, backlog in rows.values_list(*columns).order_by("pk"):
         topic = _to_watched(row)
-        _, backlogs = found.setdefault(topic.resource, (topic, {}))
+        _, backlogs = by_topic.setdefault(topic.resource, (topic, {}))
         # Copying a dead letter to a peer does not handle it.
         if name and not name.startswith(replication.SUBSCRIPTION_PREFIX):
             backlogs[name] = backlog
-    return list(found.values())
+    return list(by_topic.values())
 
 
 def read_limited_topics() -> list[tuple[Watched, Quota, bool, int]]:
     """Return each topic with a size limit, its quota, whether it has dropped messages, and its last size."""
     sizes = ["storage_bytes", "backlog_bytes"]
-    limited = Q(quota__has_any_keys=sizes) | Q(namespace__quota__has_any_keys=sizes)
-    rows = _user_topics().filter(limited, stats__storage_bytes__gt=0)
+    has_size_limit = Q(quota__has_any_keys=sizes) | Q(namespace__quota__has_any_keys=sizes)
+    topics = _user_topics().filter(has_size_limit, stats__storage_bytes__gt=0)
+
+    rows: Any = topics.values_list(
+        *_TOPIC_COLUMNS, "quota", "namespace__quota", "dropped_messages", "stats__storage_bytes"
+    )
     return [
-        (_to_watched(row), Quota.resolve(row[6], row[7]), row[8] > 0, row[9])
-        for row in rows.values_list(
-            *_TOPIC_COLUMNS, "quota", "namespace__quota", "dropped_messages", "stats__storage_bytes"
-        )
+        (_to_watched(topic), Quota.resolve(own_quota, inherited_quota), dropped_messages > 0, size_bytes)
+        for *topic, own_quota, inherited_quota, dropped_messages, size_bytes in rows
     ]
 
 
@@ -414,14 +430,23 @@ def read_namespace_sizes(tenants: Collection[str]) -> list[tuple[Watched, int | 
 
 
 def list_most_sealed(scope: Resource, *, by_cursors: bool, limit: int) -> list[tuple[Resource, int]]:
-    """Return the topics of a namespace or tenant that retain most, with their numbers of sealed segments."""
+    """Return the topics of a namespace or tenant that retain the most sealed segments, and their numbers.
+
+    With `by_cursors`, a segment counts once for each subscription.
+    """
     rows = Topic.objects.filter(namespace__tenant=scope.tenant, sealed_segments__gt=0)
     if scope.namespace:
         rows = rows.filter(namespace__name=scope.namespace)
 
-    used = rows.annotate(used=F("sealed_segments") * (Count("subscriptions") if by_cursors else 1))
-    largest = used.filter(used__gt=0).order_by("-used", "pk")[:limit]
-    return [(Resource(*row[:4]), row[6]) for row in largest.values_list(*_TOPIC_COLUMNS, "sealed_segments")]
+    weight = Count("subscriptions") if by_cursors else 1
+    weighted = rows.annotate(used=F("sealed_segments") * weight)
+    largest = weighted.filter(used__gt=0).order_by("-used", "pk")[:limit]
+
+    values: Any = largest.values_list(*_TOPIC_COLUMNS, "sealed_segments")
+    return [
+        (Resource(tenant, namespace, name, incarnation), sealed_segments)
+        for tenant, namespace, name, incarnation, *_, sealed_segments in values
+    ]
 
 
 def list_topics_in(tenants: Collection[str]) -> list[tuple[int, str, str]]:
@@ -438,13 +463,13 @@ def read_links() -> list[tuple[Watched, LinkFacts]]:
         *topic_columns, "peer__name", "lag_seconds", "backlog_bytes", "backlog_quota_bytes"
     ).annotate(status=LINK_STATE, missed=Sum("gaps__messages"))
 
-    found = []
+    topic_links = []
     for *topic, peer, lag_seconds, backlog_bytes, quota_bytes, state, missed in rows:
         link = LinkFacts(
             peer, LinkState(state), round(lag_seconds * 1000), backlog_bytes / quota_bytes, missed
         )
-        found.append((_to_watched(topic), link))
-    return found
+        topic_links.append((_to_watched(topic), link))
+    return topic_links
 
 
 def _user_topics() -> QuerySet[Topic]:
@@ -452,4 +477,7 @@ def _user_topics() -> QuerySet[Topic]:
 
 
 def _to_watched(row: Sequence[Any]) -> Watched:
-    return Watched(Resource(*row[:4]), Thresholds.resolve(row[4], row[5]))
+    """Convert the values of `_TOPIC_COLUMNS`."""
+    tenant, namespace, name, incarnation, own_thresholds, inherited_thresholds = row
+    resource = Resource(tenant, namespace, name, incarnation)
+    return Watched(resource, Thresholds.resolve(own_thresholds, inherited_thresholds))

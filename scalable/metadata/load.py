@@ -74,12 +74,14 @@ _SegmentValues = tuple[int, int, int, int]
 
 def read_sampled_topics(incarnations: Collection[int]) -> list[SampledTopic]:
     topics = list(Topic.objects.select_related("namespace").filter(pk__in=incarnations))
-    segments: dict[int, list[_SegmentValues]] = {key: [] for key in incarnations}
-    rows = Segment.objects.filter(topic_id__in=incarnations)
-    for row in rows.values_list(
+
+    rows = Segment.objects.filter(topic_id__in=incarnations).values_list(
         "topic_id", "segment_id", "hash_start", "hash_end", Milliseconds("created_at")
-    ):
-        segments[row[0]].append(row[1:])
+    )
+    segments: dict[int, list[_SegmentValues]] = {incarnation: [] for incarnation in incarnations}
+    for incarnation, segment_id, first_hash, last_hash, created_at_ms in rows:
+        segments[incarnation].append((segment_id, first_hash, last_hash, created_at_ms))
+
     return [_sampled_topic(topic, segments[topic.pk]) for topic in topics]
 
 
@@ -239,10 +241,10 @@ def lock_topics(incarnations: Collection[int]) -> set[int]:
 
 def find_changes(loads: Sequence[ReportedLoad], *, as_of_ms: int, threshold: float) -> tuple[int, list[int]]:
     """Return the number of loads of active segments, and the topics that `write_loads` would change."""
-    [(known, incarnations)] = _fetch(
+    [(active_count, incarnations)] = _fetch(
         _FIND_CHANGES, loads=_encode(loads), as_of_ms=as_of_ms, threshold=threshold
     )
-    return known, incarnations
+    return active_count, incarnations
 
 
 def write_loads(
@@ -374,14 +376,14 @@ def newest_watermark_ms() -> int | None:
 def read_active_periods(topic_id: int, segment_ids: Collection[int]) -> dict[int, tuple[int, int]]:
     """Return (created, sealed) times in Unix milliseconds for the segments that are sealed or pruned."""
     condition = Q(topic_id=topic_id, segment_id__in=segment_ids, sealed_at__isnull=False)
-    return {
-        segment_id: (milliseconds(created_at), milliseconds(sealed_at))
-        for model in (PrunedSegment, Segment)
-        for segment_id, created_at, sealed_at in model.objects.filter(condition).values_list(
-            "segment_id", "created_at", "sealed_at"
-        )
-        if sealed_at is not None
-    }
+
+    periods = {}
+    for model in (PrunedSegment, Segment):
+        rows = model.objects.filter(condition).values_list("segment_id", "created_at", "sealed_at")
+        for segment_id, created_at, sealed_at in rows:
+            if sealed_at is not None:
+                periods[segment_id] = (milliseconds(created_at), milliseconds(sealed_at))
+    return periods
 
 
 def read_rollups(topic_id: int, *, first: datetime, last: datetime, limit: int) -> Sequence[RollupRecord]:
@@ -517,17 +519,17 @@ def take_pending_rollups(*, until_ms: int, max_entries: int, limit: int) -> tupl
 def roll_up(incarnations: Collection[int], *, at_ms: int, tier: RollupTier, finer: RollupTier) -> None:
     """Recompute the topics' rollups of `tier` that contain `at_ms` from the `finer` tier."""
     start_ms = tier.block_ms(at_ms)
+    end_ms = min(start_ms + tier.width_ms, MAX_TIME_MS)
+    values: dict[str, Any] = {
+        "span": tier.minutes,
+        "finer": finer.minutes,
+        "topics": list(incarnations),
+        "block": to_datetime(start_ms),
+        "end": to_datetime(end_ms),
+    }
+
     with connection.cursor() as cursor:
-        cursor.execute(
-            _ROLL_UP,
-            {
-                "span": tier.minutes,
-                "finer": finer.minutes,
-                "topics": list(incarnations),
-                "block": to_datetime(start_ms),
-                "end": to_datetime(min(start_ms + tier.width_ms, MAX_TIME_MS)),
-            },
-        )
+        cursor.execute(_ROLL_UP, values)
 
 
 def trim_rollups(*, now_ms: int, limit: int) -> int:
@@ -553,10 +555,12 @@ def read_layers(
 
     Each layer selects the tier to read for one part of the period.
     """
-    condition = Q(pk=None)
+    condition = Q(pk=None)  # Without layers, nothing matches.
     for layer in layers:
-        inside = Q(span_minutes=layer.tier.minutes, minute__gte=to_datetime(layer.from_ms))
-        condition |= inside if layer.to_ms is None else inside & Q(minute__lt=to_datetime(layer.to_ms))
+        is_in_layer = Q(span_minutes=layer.tier.minutes, minute__gte=to_datetime(layer.from_ms))
+        if layer.to_ms is not None:
+            is_in_layer &= Q(minute__lt=to_datetime(layer.to_ms))
+        condition |= is_in_layer
 
     span = LoadRollup.objects.filter(
         topic_id=topic_id, minute__gte=to_datetime(from_ms), minute__lte=to_datetime(to_ms)
@@ -588,18 +592,17 @@ def read_totals(
 
     Segments in `with_parts` keep one rate for each 1/32 of their hash range. The others get only the sum.
     """
+    values: dict[str, Any] = {
+        "topic": topic_id,
+        "span": tier.minutes,
+        "since": to_datetime(from_ms),
+        "until": to_datetime(to_ms),
+        "with_parts": with_parts,
+        "limit": limit,
+    }
+
     with connection.cursor() as cursor:
-        cursor.execute(
-            _TOTALS,
-            {
-                "topic": topic_id,
-                "span": tier.minutes,
-                "since": to_datetime(from_ms),
-                "until": to_datetime(to_ms),
-                "with_parts": with_parts,
-                "limit": limit,
-            },
-        )
+        cursor.execute(_TOTALS, values)
         for segment_id, minute, mean, peak, *rest in cursor:
             yield RollupRecord(segment_id, milliseconds(minute), tuple(mean), tuple(peak), *rest)
 
@@ -718,7 +721,8 @@ def claim_lease(holder: str, *, now: datetime, until: datetime) -> tuple[str, in
     if row.holder == holder:
         leases.Lease(ReporterLease, _LEASE_ID, row.lease_token).update(expires_at=until)
     elif created or row.expires_at <= now:
-        return holder, leases.take(ReporterLease, _LEASE_ID, holder=holder, expires_at=until).token
+        lease = leases.take(ReporterLease, _LEASE_ID, holder=holder, expires_at=until)
+        return holder, lease.token
     return row.holder, row.lease_token
 
 

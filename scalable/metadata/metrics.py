@@ -111,8 +111,12 @@ def read_totals() -> Totals:
     with connection.cursor() as cursor:
         cursor.execute(_TOTALS)
         row: tuple[Any, ...] = cursor.fetchone()
-    ages = [None if value is None else float(value) for value in row[5:8]]
-    return Totals(*(int(value) for value in row[:5]), *ages, *row[8:])
+
+    counts = [int(value) for value in row[:5]]
+    ages_seconds = [None if value is None else float(value) for value in row[5:8]]
+    load_unknown_topics, failing_topics = row[8:]
+    columns: list[Any] = [*counts, *ages_seconds, load_unknown_topics, failing_topics]
+    return Totals(*columns)
 
 
 def read_counters() -> ClusterCounters:
@@ -145,18 +149,21 @@ def topics(*, limit: int) -> list[TopicMetricsRecord]:
     rows = Topic.objects.filter(evaluation__isnull=False).select_related("namespace", "evaluation")
     now = database_now()
 
-    return [
-        TopicMetricsRecord(
-            row.pk,
-            str(TopicName(row.namespace.tenant, row.namespace.name, row.name)),
-            row.active_segments,
-            (now - row.evaluation.evaluated_at).total_seconds() if row.evaluation.evaluated_at else None,
-            {name: getattr(row.evaluation, name) for name in COUNTERS},
-            row.evaluation.is_split_capped,
-            row.evaluation.is_merge_capped,
+    records = []
+    for row in rows.order_by("-msg_rate_in", "pk")[:limit]:
+        evaluation = row.evaluation
+        evaluated_at = evaluation.evaluated_at
+        record = TopicMetricsRecord(
+            incarnation=row.pk,
+            name=str(TopicName(row.namespace.tenant, row.namespace.name, row.name)),
+            active_segments=row.active_segments,
+            evaluated_seconds_ago=(now - evaluated_at).total_seconds() if evaluated_at else None,
+            counters={name: getattr(evaluation, name) for name in COUNTERS},
+            is_split_capped=evaluation.is_split_capped,
+            is_merge_capped=evaluation.is_merge_capped,
         )
-        for row in rows.order_by("-msg_rate_in", "pk")[:limit]
-    ]
+        records.append(record)
+    return records
 
 
 def count_registrations(subscription_ids: Collection[int]) -> dict[int, int]:
@@ -167,7 +174,7 @@ def count_registrations(subscription_ids: Collection[int]) -> dict[int, int]:
 def most_lagging(*, limit: int) -> list[SubscriptionLag]:
     """Return the subscriptions with the highest lag, excluding those of system and attached topics."""
     rows = Subscription.objects.filter(stats__isnull=False).exclude(topic__namespace__tenant=SYSTEM_TENANT)
-    columns = rows.order_by("-stats__lag_ms", "name", "pk").values_list(
+    columns: Any = rows.order_by("-stats__lag_ms", "name", "pk").values_list(
         "topic__namespace__tenant",
         "topic__namespace__name",
         "topic__name",
@@ -182,14 +189,17 @@ def most_lagging(*, limit: int) -> list[SubscriptionLag]:
         "pk",
         "replicated",
     )
-    page = [row for row in columns[:limit] if not is_attached(row[0])]
-    shared = standby.read_sharing([key for *_, key, replicated in page if replicated])
+
+    page = [(tenant, *rest) for tenant, *rest in columns[:limit] if not is_attached(tenant)]
+    sharing_by_id = standby.read_sharing([key for *_, key, replicated in page if replicated])
 
     lags = []
-    for row in page:
-        lag = SubscriptionLag(TOPIC_SCHEME + "/".join(row[:3]), *row[3:-2])
-        sharing = shared.get(row[-2])
-        lags.append(lag._replace(suggested_consumers=0) if sharing and not sharing.expects_consumers else lag)
+    for tenant, namespace, topic, *values, subscription_id, _ in page:
+        lag = SubscriptionLag(f"{TOPIC_SCHEME}{tenant}/{namespace}/{topic}", *values)
+        sharing = sharing_by_id.get(subscription_id)
+        if sharing and not sharing.expects_consumers:
+            lag = lag._replace(suggested_consumers=0)
+        lags.append(lag)
     return lags
 
 
@@ -197,13 +207,13 @@ def segment_rates(
     incarnations: Collection[int], *, limit: int
 ) -> Iterator[tuple[int, int, tuple[float | None, ...]]]:
     """Yield (incarnation, segment id, rates and node share) for the `limit` busiest active segments."""
-    active = Segment.objects.filter(topic_id__in=incarnations, state=SegmentState.ACTIVE)
-    keys = set(active.values_list("topic_id", "segment_id"))
+    active_segments = Segment.objects.filter(topic_id__in=incarnations, state=SegmentState.ACTIVE)
+    active_keys = set(active_segments.values_list("topic_id", "segment_id"))
     rows = SegmentLoad.objects.filter(topic_id__in=incarnations).order_by(F("msg_rate_in").desc(), "pk")
     fields = ("topic_id", "segment_id", "msg_rate_in", "bytes_rate_in", "msg_rate_out", "bytes_rate_out")
 
     count = 0
     for topic_id, segment_id, *rates in rows.values_list(*fields, "node_share"):
-        if (topic_id, segment_id) in keys and count < limit:
+        if (topic_id, segment_id) in active_keys and count < limit:
             count += 1
             yield topic_id, segment_id, tuple(rates)

@@ -48,8 +48,16 @@ def write(entries: Sequence[EndedProblem]) -> None:
         for entry in entries
     ]
 
-    changing = ["problem_id", "summary", "fix", "details", "silenced_until_ms", "ended_at_ms", "occurrences"]
-    update_rows([row for row in rows if row.pk], changing)
+    changing_columns = [
+        "problem_id",
+        "summary",
+        "fix",
+        "details",
+        "silenced_until_ms",
+        "ended_at_ms",
+        "occurrences",
+    ]
+    update_rows([row for row in rows if row.pk], changing_columns)
     EndedRow.objects.bulk_create([row for row in rows if not row.pk], batch_size=ROWS_PER_STATEMENT)
 
 
@@ -78,7 +86,10 @@ def list_ended(
 
 
 def _is_of_present_resource() -> Q:
-    """A topic's entry has its incarnation. That of a namespace or tenant must not be older than it."""
+    """Exclude the entries of an earlier tenant or namespace of the same name.
+
+    Such an entry is older than the present tenant or namespace. A topic's entry has its incarnation instead.
+    """
     created = {"created_at_ms": Milliseconds("created_at")}
     was_there = Q(created_at_ms__lte=OuterRef("started_at_ms"))
     tenants = Tenant.objects.alias(**created).filter(was_there, name=OuterRef("tenant"))
@@ -99,7 +110,9 @@ def delete_old(*, before_ms: int, keep: int) -> None:
 
 def _to_entries(rows: QuerySet[EndedRow]) -> list[EndedProblem]:
     values: Any = rows.values_list("ended_at_ms", "occurrences", "pk", *_COLUMNS)
-    return [
-        EndedProblem(Problem(**dict(zip(_COLUMNS, columns, strict=True))), ended_at_ms, occurrences, key)
-        for ended_at_ms, occurrences, key, *columns in values
-    ]
+
+    entries = []
+    for ended_at_ms, occurrences, entry_id, *columns in values:
+        problem = Problem(**dict(zip(_COLUMNS, columns, strict=True)))
+        entries.append(EndedProblem(problem, ended_at_ms, occurrences, entry_id))
+    return entries

@@ -54,7 +54,7 @@ def replace(report: ReportRecord, lines: Iterable[bytes]) -> None:
     DailyReport.objects.filter(day=report.day).delete()
     stored = DailyReport.objects.create(**report._asdict())
 
-    existing = read_topic_names()
+    topic_names = read_topic_names()
     rows = (
         TopicReport(
             report=stored,
@@ -64,7 +64,7 @@ def replace(report: ReportRecord, lines: Iterable[bytes]) -> None:
             **{name: getattr(day, name) for name in ("peak_load", *_SUMMED)},
         )
         for day in map(_decode, lines)
-        if existing.get(day.incarnation) == day.topic
+        if topic_names.get(day.incarnation) == day.topic
     )
     while batch := list(islice(rows, ROWS_PER_STATEMENT)):
         TopicReport.objects.bulk_create(batch)
@@ -81,14 +81,14 @@ def read_topic_names() -> dict[int, str]:
 
 def delete_old(*, keep: int) -> None:
     """Delete all but the most recently created reports."""
-    kept = DailyReport.objects.order_by("-created_at_ms")[:keep]
-    DailyReport.objects.exclude(day__in=kept.values("day")).delete()
+    newest_reports = DailyReport.objects.order_by("-created_at_ms")[:keep]
+    DailyReport.objects.exclude(day__in=newest_reports.values("day")).delete()
 
 
 def add_gap(*, first: date, last: date) -> None:
     """Record that these days lack samples, and forget very old gaps."""
     count = min((last - first).days + 1, KEPT_GAP_DAYS)
-    days = (last - timedelta(days=back) for back in range(count))
+    days = (last - timedelta(days=days_back) for days_back in range(count))
     LoadGap.objects.bulk_create((LoadGap(day=day) for day in days), ignore_conflicts=True)
     LoadGap.objects.filter(day__lte=last - timedelta(days=KEPT_GAP_DAYS)).delete()
 
@@ -124,7 +124,8 @@ def add_up(topics: QuerySet[Topic], days: Iterable[date]) -> dict[date, Totals]:
 def page(
     topics: QuerySet[Topic], day: date, *, sort: Order, descending: bool, limit: int, offset: int
 ) -> list[TopicDay]:
-    rows = _rows(topics, day).order_by(f"{'-' if descending else ''}{_ORDERS[sort]}", "topic_id")
+    sign = "-" if descending else ""
+    rows = _rows(topics, day).order_by(sign + _ORDERS[sort], "topic_id")
     return [_decode(content) for content in rows.values_list("content", flat=True)[offset : offset + limit]]
 
 

@@ -123,7 +123,8 @@ def _in_effect(now_ms: int) -> QuerySet[SilenceRow]:
 
 
 def _to_silence(row: SilenceRow) -> Silence:
-    kind, severity = cast("ProblemKind", row.kind), cast("Severity | None", row.severity)
+    kind = cast("ProblemKind", row.kind)
+    severity = cast("Severity | None", row.severity)
     return Silence(
         silence_id=row.pk,
         scope=Scope(row.tenant, row.namespace, row.topic),

@@ -2,7 +2,7 @@
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
-from operator import attrgetter, sub
+from operator import attrgetter
 from typing import Any, cast
 
 from django.db import connection, transaction
@@ -36,6 +36,7 @@ from scalable.domain.stats import (
     Levels,
     Measurement,
     Rates,
+    SubscriptionLevels,
     Traffic,
     rewind,
 )
@@ -77,6 +78,7 @@ TRAFFIC_COLUMNS = tuple(column.name for column in fields(Traffic))
 SUBSCRIPTION_LEVEL_COLUMNS = ("backlog", "lag_ms", "stalled_since_ms")
 MAX_EXPIRED_ROWS = 50_000
 _CURRENT = -1
+"""The `start_ms` that marks the current values among the deltas."""
 
 # ON CONFLICT would also log a lock for each row. The locks on the stats rows already exclude other writers.
 _ADD_HISTORY = """
@@ -116,7 +118,11 @@ def find_unmeasured(steps: range, now_ms: int) -> set[int]:
     """Return the steps that lie wholly in a gap between the collector's runs."""
     rows = StatsGap.objects.filter(to_ms__gt=steps.start, from_ms__lt=min(steps.stop, now_ms - MIN_GAP_MS))
     gaps = rows.filter(from_ms__lt=F("to_ms") - steps.step).values_list("from_ms", "to_ms")
-    return {start for from_ms, to_ms in gaps for start in steps if from_ms < start <= to_ms - steps.step}
+
+    unmeasured_steps: set[int] = set()
+    for from_ms, to_ms in gaps:
+        unmeasured_steps.update(start_ms for start_ms in steps if from_ms < start_ms <= to_ms - steps.step)
+    return unmeasured_steps
 
 
 def add_history(
@@ -158,12 +164,13 @@ def sum_traffic(topics: Topics, steps: range, *, by: str) -> dict[int, Traffic]:
         topic__in=topics, step_ms=steps.step, start_ms__gte=steps.start, start_ms__lt=steps.stop
     )
     sums = rows.values_list(by).annotate(*map(Sum, TRAFFIC_COLUMNS))
-    return {row[0]: Traffic(*row[1:]) for row in sums}
+    return {key: Traffic(*values) for key, *values in sums}
 
 
 def read_levels(topics: Topics, steps: range) -> list[Levels]:
     """Return the topics' total backlog, storage and segment count at the end of each time step."""
-    current, deltas = TopicStats.objects.filter(topic__in=topics), TopicDelta.objects.filter(topic__in=topics)
+    current = TopicStats.objects.filter(topic__in=topics)
+    deltas = TopicDelta.objects.filter(topic__in=topics)
     sums = {column: Sum(column) for column in Levels._fields}
     return [Levels(*values) for values in _rewind(current, deltas, sums, steps)]
 
@@ -173,29 +180,47 @@ def read_subscription_levels(subscription_id: int, steps: range) -> list[Sequenc
     current = SubscriptionStats.objects.filter(pk=subscription_id)
     deltas = SubscriptionDelta.objects.filter(subscription_id=subscription_id)
     sums = {column: Sum(column) for column in SUBSCRIPTION_LEVEL_COLUMNS}
-    levels = _rewind(current, deltas, sums | {"lag_ms": Sum("lag_ms", filter=Q(stalled_since_ms=0))}, steps)
+    # A stalled subscription's lag is not stored. It follows from the time at which the stall began.
+    sums["lag_ms"] = Sum("lag_ms", filter=Q(stalled_since_ms=0))
+    stored_levels = _rewind(current, deltas, sums, steps)
     measured_at_ms = current.values_list("subscription__topic__stats__measured_at_ms", flat=True).first() or 0
-    return [
-        (backlog, max(0, min(start_ms + steps.step, measured_at_ms) - since_ms) if since_ms else lag_ms)
-        for start_ms, (backlog, lag_ms, since_ms) in zip(steps, levels, strict=True)
-    ]
+
+    levels: list[Sequence[int]] = []
+    for start_ms, (backlog, lag_ms, stalled_since_ms) in zip(steps, stored_levels, strict=True):
+        if stalled_since_ms:
+            end_ms = min(start_ms + steps.step, measured_at_ms)
+            lag_ms = max(0, end_ms - stalled_since_ms)
+        levels.append((backlog, lag_ms))
+    return levels
 
 
 def _to_history(row: SubscriptionStats) -> tuple[int, int, int]:
-    return row.backlog, 0 if row.stalled_since_ms else row.lag_ms, row.stalled_since_ms
+    """Return the values of `SUBSCRIPTION_LEVEL_COLUMNS`. A stalled subscription's lag counts as 0."""
+    lag_ms = 0 if row.stalled_since_ms else row.lag_ms
+    return row.backlog, lag_ms, row.stalled_since_ms
 
 
 def _rewind(
     current: QuerySet[Any], deltas: QuerySet[Any], columns: Mapping[str, Sum], steps: range
 ) -> list[Sequence[int]]:
-    """`columns` maps each column of the deltas to its current value."""
-    current = current.annotate(start_ms=Value(_CURRENT, BigIntegerField()))
+    """Return the levels at the end of each step, by subtracting the later deltas from the current levels.
+
+    `columns` maps each column of `deltas` to the sum over `current` that gives the column's current level.
+    """
     deltas = deltas.filter(step_ms=steps.step, start_ms__gte=steps.start)
-    first = deltas.values_list("start_ms").annotate(*map(Sum, columns))
-    second = current.values_list("start_ms").annotate(**{f"sum_{key}": columns[key] for key in columns})
+    delta_sums = deltas.values_list("start_ms").annotate(*map(Sum, columns))
+
+    current = current.annotate(start_ms=Value(_CURRENT, BigIntegerField()))
+    aggregates = {f"sum_{column}": aggregate for column, aggregate in columns.items()}
+    current_sums = current.values_list("start_ms").annotate(**aggregates)
+
     # Read both tables in one statement, so that the last measurement and the deltas are consistent.
-    sums = {row[0]: [value or 0 for value in row[1:]] for row in first.union(second, all=True)}
-    return rewind(sums.pop(_CURRENT, [0] * len(columns)), sums, steps)
+    sums_by_start = {}
+    for start_ms, *sums in delta_sums.union(current_sums, all=True):
+        sums_by_start[start_ms] = [value or 0 for value in sums]
+
+    current_levels = sums_by_start.pop(_CURRENT, [0] * len(columns))
+    return rewind(current_levels, sums_by_start, steps)
 
 
 # Subscription lists and totals
@@ -274,15 +299,23 @@ class SubscriptionSummary:
 
     @property
     def _is_held_up(self) -> bool:
-        """Whether the oldest message stays while others pass it. Their rate says nothing about its end."""
+        """Whether the oldest message stays while newer ones pass it.
+
+        The acknowledgement rate then does not tell when the backlog will clear.
+        """
+        if not self.is_stalled:
+            return False
+
         newer_messages = self.msg_rate_in * min(self.lag_ms or 0, RATE_WINDOW_MS) / 1000
-        return self.is_stalled and (self.failing_keys > 0 or (self.backlog or 0) < newer_messages)
+        return self.failing_keys > 0 or (self.backlog or 0) < newer_messages
 
     @property
     def is_lagging(self) -> bool:
         if self.pause or (self.sharing and self.sharing.is_covered):
             return False
-        excess_ms = (self.lag_ms or 0) - (self.job.expected_lag_ms if self.job else 0)
+
+        expected_lag_ms = self.job.expected_lag_ms if self.job else 0
+        excess_ms = (self.lag_ms or 0) - expected_lag_ms
         return self.thresholds.is_lagging(excess_ms) and not self.name.startswith(_INTERNAL_PREFIXES)
 
 
@@ -308,14 +341,15 @@ def list_subscriptions(
     rows = rows.order_by(order, "name", "pk").defer("stats__acknowledged")
     page = list(rows.annotate(is_running=_HAS_RUNNING_JOB)[offset : offset + limit])
 
-    consumers = count_consumers([row.pk for row in page], {row.topic_id for row in page})
-    shared = standby.read_sharing([row.pk for row in page if row.replicated])
-    return [
-        _to_summary(
-            row, consumers.get(row.pk, row.remote_consumers), _to_job(row, row.is_running), shared.get(row.pk)
-        )
-        for row in page
-    ]
+    consumer_counts = count_consumers([row.pk for row in page], {row.topic_id for row in page})
+    sharing_by_id = standby.read_sharing([row.pk for row in page if row.replicated])
+
+    summaries = []
+    for row in page:
+        consumers = consumer_counts.get(row.pk, row.remote_consumers)
+        job = _to_job(row, row.is_running)
+        summaries.append(_to_summary(row, consumers, job, sharing_by_id.get(row.pk)))
+    return summaries
 
 
 def lagging_with_consumers(incarnations: list[int]) -> dict[int, dict[str, float]]:
@@ -326,12 +360,16 @@ def lagging_with_consumers(incarnations: list[int]) -> dict[int, dict[str, float
     """
     lagging = Subscription.objects.filter(topic__in=incarnations, stats__lag_ms__gte=LAGGING_MS)
     rows = list(lagging.values_list("pk", "topic_id", "name", "stats__lag_ms"))
-    consumers = count_consumers([row[0] for row in rows], {row[1] for row in rows})
-    found: dict[int, dict[str, float]] = {}
-    for key, incarnation, name, lag_ms in rows:
-        if key in consumers:
-            found.setdefault(incarnation, {})[name] = lag_ms / 1000
-    return found
+
+    lagging_ids = [subscription_id for subscription_id, *_ in rows]
+    lagging_incarnations = {incarnation for _, incarnation, *_ in rows}
+    consumer_counts = count_consumers(lagging_ids, lagging_incarnations)
+
+    lags_by_topic: dict[int, dict[str, float]] = {}
+    for subscription_id, incarnation, name, lag_ms in rows:
+        if subscription_id in consumer_counts:
+            lags_by_topic.setdefault(incarnation, {})[name] = lag_ms / 1000
+    return lags_by_topic
 
 
 def count_subscriptions(topics: Topics, criteria: SubscriptionFilter) -> int:
@@ -375,7 +413,7 @@ def exclude_internal(rows: QuerySet[Subscription]) -> QuerySet[Subscription]:
 def filter_lagging(rows: QuerySet[Subscription]) -> QuerySet[Subscription]:
     """Keep the subscriptions whose last measured lag has reached their topic's threshold.
 
-    The lag of a standby is that of its active peer, and counts only there. That of a pause is intended.
+    A standby's lag is that of its active peer, and counts only there. A paused subscription's lag is intended.
     """
     rows = exclude_internal(rows).filter(paused_at=None).alias(threshold=_LAG_THRESHOLD_SECONDS)
     interval_ms = Case(
@@ -387,8 +425,8 @@ def filter_lagging(rows: QuerySet[Subscription]) -> QuerySet[Subscription]:
     limit_ms = F("threshold") * 1000 + INTERVALS_BEHIND * interval_ms
     lagging = rows.filter(threshold__gt=0, stats__lag_ms__gte=limit_ms)
 
-    shared = standby.read_sharing(standby.list_replicated(lagging))
-    return lagging.exclude(pk__in=[key for key, sharing in shared.items() if sharing.is_covered])
+    sharing_by_id = standby.read_sharing(standby.list_replicated(lagging))
+    return lagging.exclude(pk__in=[key for key, sharing in sharing_by_id.items() if sharing.is_covered])
 
 
 def count_consumers(subscription_ids: Iterable[int], incarnations: Iterable[int]) -> dict[int | None, int]:
@@ -404,23 +442,25 @@ def count_consumers(subscription_ids: Iterable[int], incarnations: Iterable[int]
 def _to_job(row: Subscription, is_running: bool) -> StreamJob | None:
     if row.job_seen_at is None:
         return None
-    return StreamJob(
-        cast("Engine", row.job_engine),
-        milliseconds(row.job_seen_at),
-        row.job_interval_ms,
-        "finished" if row.job_finished else "running" if is_running else "stopped",
-    )
+
+    engine = cast("Engine", row.job_engine)
+    seen_at_ms = milliseconds(row.job_seen_at)
+    if row.job_finished:
+        return StreamJob(engine, seen_at_ms, row.job_interval_ms, "finished")
+    return StreamJob(engine, seen_at_ms, row.job_interval_ms, "running" if is_running else "stopped")
 
 
 def _to_summary(
     row: Subscription, consumers: int, job: StreamJob | None, sharing: Sharing | None
 ) -> SubscriptionSummary:
     stats: SubscriptionStats | None = getattr(row, "stats", None)
-    local = None if is_attached(row.topic.namespace.tenant) else stats  # Pulsar reports only the backlog.
+    local_stats = (
+        None if is_attached(row.topic.namespace.tenant) else stats
+    )  # Pulsar reports only the backlog.
 
     if sharing:  # The stored flag can be a few seconds old.
         sharing = replace(sharing, has_consumers=consumers > 0)
-    suggested = local.suggested_consumers if local else max(1, consumers)
+    suggested_consumers = local_stats.suggested_consumers if local_stats else max(1, consumers)
 
     return SubscriptionSummary(
         subscription_id=row.pk,
@@ -432,19 +472,19 @@ def _to_summary(
         consumers=consumers,
         backlog=stats.backlog if stats else None,
         backlog_exact=stats.backlog_exact if stats else True,
-        lag_ms=local.lag_ms if local else None,
-        ack_rate=local.ack_rate if local else None,
-        consumer_capacity=local.consumer_capacity if local else 0,
-        suggested_consumers=suggested if sharing is None or sharing.expects_consumers else 0,
+        lag_ms=local_stats.lag_ms if local_stats else None,
+        ack_rate=local_stats.ack_rate if local_stats else None,
+        consumer_capacity=local_stats.consumer_capacity if local_stats else 0,
+        suggested_consumers=suggested_consumers if sharing is None or sharing.expects_consumers else 0,
         msg_rate_in=row.topic.stats.msg_rate_in if hasattr(row.topic, "stats") else 0,
         active_segments=row.topic.active_segments,
         thresholds=Thresholds.resolve(row.topic.thresholds, row.topic.namespace.thresholds),
         job=job,
-        is_stalled=bool(local and local.stalled_since_ms),
-        failing_keys=local.failing_keys if local else 0,
+        is_stalled=bool(local_stats and local_stats.stalled_since_ms),
+        failing_keys=local_stats.failing_keys if local_stats else 0,
         sharing=sharing,
         pause=subscriptions.to_pause(row.paused_at, row.paused_until, row.paused_by),
-        consumers_seen_at_ms=local.consumers_seen_at_ms if local and not consumers else None,
+        consumers_seen_at_ms=local_stats.consumers_seen_at_ms if local_stats and not consumers else None,
     )
 
 
@@ -468,8 +508,15 @@ def count_segments(incarnations: Collection[int]) -> tuple[dict[int, int], dict[
     rows = list(
         Topic.objects.filter(pk__in=incarnations).values_list("pk", "active_segments", "namespace__tenant")
     )
-    local = {key: count for key, count, tenant in rows if not is_attached(tenant)}
-    return local, {key: count for key, count, _ in rows if key not in local}
+
+    local_counts = {}
+    attached_counts = {}
+    for incarnation, count, tenant in rows:
+        if is_attached(tenant):
+            attached_counts[incarnation] = count
+        else:
+            local_counts[incarnation] = count
+    return local_counts, attached_counts
 
 
 def read_tenants(incarnations: Collection[int]) -> dict[int, str]:
@@ -479,60 +526,119 @@ def read_tenants(incarnations: Collection[int]) -> dict[int, str]:
 @transaction.atomic
 def store_measurements(measurements: Mapping[int, Measurement], *, at_ms: int) -> None:
     """Store measurements by incarnation, unless a topic was deleted or has a newer measurement."""
-    locked = TopicStats.objects.select_for_update().filter(pk__in=_protect(Topic, measurements))
-    rows = [row for row in locked.order_by("pk") if (row.measured_at_ms or 0) < at_ms]
-    deltas, by_subscription = {}, {}
+    existing_incarnations = _protect(Topic, measurements)
+    locked_rows = TopicStats.objects.select_for_update().filter(pk__in=existing_incarnations).order_by("pk")
+    rows = [row for row in locked_rows if (row.measured_at_ms or 0) < at_ms]
+
+    deltas = {}
+    by_subscription = {}
     for row in rows:
-        measured = measurements[row.pk]
-        previous, elapsed_ms = attrgetter(*Levels._fields)(row), at_ms - (row.measured_at_ms or 0)
-        deltas[row.pk] = [new - old for new, old in zip(measured.levels, previous, strict=True)]
-        by_subscription.update(dict.fromkeys(measured.subscriptions, (measured, elapsed_ms)))
-        row.msg_rate_in, row.byte_rate_in, row.msg_rate_out, row.byte_rate_out = measured.rates
-        row.backlog, row.storage_bytes, row.active_segments = measured.levels
-        row.lag_ms, row.measured_at_ms = measured.lag_ms, at_ms
+        measurement = measurements[row.pk]
+        elapsed_ms = at_ms - (row.measured_at_ms or 0)
+        by_subscription.update(dict.fromkeys(measurement.subscriptions, (measurement, elapsed_ms)))
+
+        previous_levels = Levels(row.backlog, row.storage_bytes, row.active_segments)
+        deltas[row.pk] = _subtract(measurement.levels, previous_levels)
+
+        row.msg_rate_in, row.byte_rate_in, row.msg_rate_out, row.byte_rate_out = measurement.rates
+        row.backlog, row.storage_bytes, row.active_segments = measurement.levels
+        row.lag_ms = measurement.lag_ms
+        row.measured_at_ms = at_ms
         if any(deltas[row.pk]):
             row.active_at_ms = at_ms
         row.due_at_ms = next_due_ms(measured_at_ms=at_ms, active_at_ms=row.active_at_ms)
+
     columns = [*Rates._fields, *Levels._fields, "lag_ms", "measured_at_ms", "active_at_ms", "due_at_ms"]
     update_rows(rows, columns)
     add_history("topic", Levels._fields, deltas, at_ms=at_ms)
-    _store_subscriptions(by_subscription, count_consumers(list(by_subscription), list(measurements)), at_ms)
+
+    consumer_counts = count_consumers(list(by_subscription), list(measurements))
+    _store_subscriptions(by_subscription, consumer_counts, at_ms)
 
 
 def _store_subscriptions(
-    measurements: Mapping[int, tuple[Measurement, int]], consumers: Mapping[int | None, int], at_ms: int
+    measurements: Mapping[int, tuple[Measurement, int]], consumer_counts: Mapping[int | None, int], at_ms: int
 ) -> None:
-    """`measurements` has each subscription's topic, and the time since that was last measured."""
-    keys = _protect(Subscription, measurements)
-    levels = {key: measurements[key][0].subscriptions[key] for key in keys}
-    behind = [key for key in keys if levels[key].behind and key in consumers]
-    ownerships = subscriptions.ownerships_by_subscription(behind) if behind else {}
-    sole = Exists(ConsumerRegistration.objects.filter(subscription=OuterRef("pk"), is_sole=True))
-    created, changed, deltas = [], [], {}
-    for row in Subscription.objects.filter(pk__in=keys).select_related("stats").annotate(is_sole=sole):
-        (topic, elapsed_ms), new = measurements[row.pk], levels[row.pk]
-        old = getattr(row, "stats", None) or SubscriptionStats(acknowledged=new.acknowledged)
-        ack_rate = round(new.acknowledged_since(old.acknowledged) * 1000 / elapsed_ms, 3)
+    """Store the stats of subscriptions, and add the changes to their history.
+
+    `measurements` has, by subscription id, the measurement of the topic and the milliseconds since the
+    topic's previous measurement.
+    """
+    subscription_ids = _protect(Subscription, measurements)
+
+    # The owners are needed only to count the consumers that are behind.
+    behind_ids = []
+    for subscription_id in subscription_ids:
+        topic, _ = measurements[subscription_id]
+        if topic.subscriptions[subscription_id].behind and subscription_id in consumer_counts:
+            behind_ids.append(subscription_id)
+    ownerships = subscriptions.ownerships_by_subscription(behind_ids) if behind_ids else {}
+
+    is_sole = Exists(ConsumerRegistration.objects.filter(subscription=OuterRef("pk"), is_sole=True))
+    rows = (
+        Subscription.objects.filter(pk__in=subscription_ids).select_related("stats").annotate(is_sole=is_sole)
+    )
+
+    created_rows = []
+    changed_rows = []
+    deltas = {}
+    for row in rows:
+        topic, elapsed_ms = measurements[row.pk]
+        levels = topic.subscriptions[row.pk]
+        previous = getattr(row, "stats", None) or SubscriptionStats(acknowledged=levels.acknowledged)
+
+        ack_rate = round(levels.acknowledged_since(previous.acknowledged) * 1000 / elapsed_ms, 3)
         owned = ownerships[row.pk].owned if row.pk in ownerships else {}
-        consumption = _to_consumption(row, topic, owned, consumers.get(row.pk, 0), ack_rate)
-        if row.is_sole:  # Others would be refused, or only stand by.
+        consumption = _to_consumption(row, topic, owned, consumer_counts.get(row.pk, 0), ack_rate)
+        if row.is_sole:  # Other consumers would be refused, or only stand by.
             consumption = replace(consumption, limit=1)
-        sizing = update_sizing(Sizing(*attrgetter(*Sizing._fields)(old)), consumption, elapsed_ms=elapsed_ms)
-        values = {column: getattr(new, column) for column in _MEASURED_COLUMNS} | sizing._asdict()
-        values |= {column: getattr(new.counts, column) for column in _COUNTED_COLUMNS}
-        have_left = old.pk is not None and old.consumers and not sizing.consumers
-        values["consumers_seen_at_ms"] = at_ms - elapsed_ms if have_left else old.consumers_seen_at_ms
-        is_stalled = old.lag_ms > 0 and new.lag_ms == old.lag_ms + elapsed_ms
-        since_ms = at_ms - new.lag_ms if is_stalled else 0
-        stats = SubscriptionStats(pk=row.pk, ack_rate=ack_rate, stalled_since_ms=since_ms, **values)
-        if old.pk is None:
-            created.append(stats)
-        elif any(getattr(stats, column) != getattr(old, column) for column in _STORED_COLUMNS):
-            changed.append(stats)
-        deltas[row.pk] = list(map(sub, _to_history(stats), _to_history(old)))
-    SubscriptionStats.objects.bulk_create(created, batch_size=1_000)
-    update_rows(changed, _STORED_COLUMNS)
+
+        stats = _build_stats(row.pk, levels, consumption, previous, at_ms=at_ms, elapsed_ms=elapsed_ms)
+        if previous.pk is None:
+            created_rows.append(stats)
+        elif any(getattr(stats, column) != getattr(previous, column) for column in _STORED_COLUMNS):
+            changed_rows.append(stats)
+        deltas[row.pk] = _subtract(_to_history(stats), _to_history(previous))
+
+    SubscriptionStats.objects.bulk_create(created_rows, batch_size=1_000)
+    update_rows(changed_rows, _STORED_COLUMNS)
     add_history("subscription", SUBSCRIPTION_LEVEL_COLUMNS, deltas, at_ms=at_ms)
+
+
+def _build_stats(
+    subscription_id: int,
+    levels: SubscriptionLevels,
+    consumption: Consumption,
+    previous: SubscriptionStats,
+    *,
+    at_ms: int,
+    elapsed_ms: int,
+) -> SubscriptionStats:
+    """Return the row that replaces `previous`, which has no primary key at the first measurement."""
+    previous_sizing = Sizing(*attrgetter(*Sizing._fields)(previous))
+    sizing = update_sizing(previous_sizing, consumption, elapsed_ms=elapsed_ms)
+
+    have_consumers_left = previous.pk is not None and previous.consumers and not sizing.consumers
+    consumers_seen_at_ms = at_ms - elapsed_ms if have_consumers_left else previous.consumers_seen_at_ms
+
+    # If the lag has grown by exactly the elapsed time, the oldest message is still the same.
+    is_stalled = previous.lag_ms > 0 and levels.lag_ms == previous.lag_ms + elapsed_ms
+    stalled_since_ms = at_ms - levels.lag_ms if is_stalled else 0
+
+    values = {column: getattr(levels, column) for column in _MEASURED_COLUMNS}
+    values |= {column: getattr(levels.counts, column) for column in _COUNTED_COLUMNS}
+    values |= sizing._asdict()
+    return SubscriptionStats(
+        pk=subscription_id,
+        ack_rate=consumption.ack_rate,
+        stalled_since_ms=stalled_since_ms,
+        consumers_seen_at_ms=consumers_seen_at_ms,
+        **values,
+    )
+
+
+def _subtract(new_values: Sequence[int], old_values: Sequence[int]) -> list[int]:
+    return [new - old for new, old in zip(new_values, old_values, strict=True)]
 
 
 def _to_consumption(
@@ -543,12 +649,15 @@ def _to_consumption(
     ack_rate: float,
 ) -> Consumption:
     levels = topic.subscriptions[row.pk]
-    waiting = set(levels.behind)
-    owners = {key: each.owner for key, each in owned.items() if each.owner and key in waiting}
+    ranges_behind = set(levels.behind)
+    owners_behind = {
+        key: ownership.owner for key, ownership in owned.items() if ownership.owner and key in ranges_behind
+    }
+
     consumption = Consumption(
         consumers=consumers,
-        behind=len(set(owners.values())),
-        is_divisible=any(key.size > 1 for key in owners),
+        behind=len(set(owners_behind.values())),
+        is_divisible=any(key.size > 1 for key in owners_behind),
         backlog=max(0, levels.backlog - levels.counts.pending_messages) + levels.due_messages,
         lag_ms=levels.lag_ms,
         ack_rate=ack_rate,

@@ -73,24 +73,26 @@ def discover_topics() -> None:
 def list_due(*, now_ms: int) -> list[int]:
     """Return the due topics, most overdue first, and then some others that have a backlog or a problem.
 
-    Their lag can change without traffic: a delayed message becomes due, or a late acknowledgement arrives.
+    The lag of such a topic can change without traffic: a delayed message becomes due, or a late
+    acknowledgement arrives.
     """
+    values = {
+        "now_ms": now_ms,
+        "limit": MAX_UNSETTLED_TOPICS,
+        "step_ms": STEP_MS,
+        "cursors": SEALED_CURSORS_PER_STEP,
+    }
     with connection.cursor() as cursor:
-        cursor.execute(
-            _LIST_DUE,
-            {
-                "now_ms": now_ms,
-                "limit": MAX_UNSETTLED_TOPICS,
-                "step_ms": STEP_MS,
-                "cursors": SEALED_CURSORS_PER_STEP,
-            },
-        )
-        return list(cursor.fetchone()[0])
+        cursor.execute(_LIST_DUE, values)
+        (incarnations,) = cursor.fetchone()
+    return list(incarnations)
 
 
 def next_due_ms(*, measured_at_ms: int, active_at_ms: int) -> int:
     """Wait for a quarter of the time that the topic has been idle."""
-    return measured_at_ms + min(max((measured_at_ms - active_at_ms) // 4, 1), MAX_MEASUREMENT_INTERVAL_MS)
+    idle_ms = measured_at_ms - active_at_ms
+    wait_ms = min(max(idle_ms // 4, 1), MAX_MEASUREMENT_INTERVAL_MS)
+    return measured_at_ms + wait_ms
 
 
 def postpone(incarnations: Collection[int], *, until_ms: int) -> None:

@@ -105,7 +105,7 @@ def list_histories(*, since_ms: int, after: int, limit: int) -> list[TopicHistor
     rows = prepared.execute(
         _LIST_HISTORIES, {"since_ms": since_ms, "after": after, "limit": limit}, prepare=False
     )
-    return [TopicHistory._make((*row[:-1], list(map(Step._make, row[-1])))) for row in rows]
+    return [TopicHistory._make((*columns, [Step(*step) for step in steps])) for *columns, steps in rows]
 
 
 def read_last_polls() -> dict[int, int]:
@@ -123,7 +123,7 @@ def read_creation_times() -> dict[str, int]:
 
 
 def list_topics() -> list[ExistingTopic]:
-    replicated = {
+    replicated_incarnations = {
         *ReplicationLink.objects.values_list("topic_id", flat=True),
         *ReplicationSource.objects.values_list("topic_id", flat=True),
     }
@@ -133,7 +133,12 @@ def list_topics() -> list[ExistingTopic]:
 
     return [
         ExistingTopic(
-            incarnation, tenant, namespace, name, incarnation in replicated, Quota.resolve(own, inherited)
+            incarnation,
+            tenant,
+            namespace,
+            name,
+            incarnation in replicated_incarnations,
+            Quota.resolve(own, inherited),
         )
         for incarnation, tenant, namespace, name, own, inherited in rows
     ]

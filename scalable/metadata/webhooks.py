@@ -76,12 +76,12 @@ def read(name: str, *, lock: bool = False) -> WebhookRecord:
 
 
 def _read(rows: QuerySet[Webhook], lock: bool) -> list[WebhookRecord]:
-    found = list(rows.select_for_update() if lock else rows)
-    if not found:
+    webhooks = list(rows.select_for_update() if lock else rows)
+    if not webhooks:
         return []
 
     now = database_now()
-    return [_to_record(row, now) for row in found]
+    return [_to_record(row, now) for row in webhooks]
 
 
 def _to_record(row: Webhook, now: datetime) -> WebhookRecord:
@@ -117,7 +117,8 @@ def update(webhook_id: int, **columns: Any) -> None:
 
 
 def _encrypt(columns: dict[str, Any]) -> dict[str, Any]:
-    return columns | {name: Credential.encrypt(columns[name]) for name in columns.keys() & {"url", "secret"}}
+    encrypted = {name: Credential.encrypt(columns[name]) for name in columns.keys() & {"url", "secret"}}
+    return columns | encrypted
 
 
 def delete(webhook_id: int) -> None:
@@ -129,8 +130,8 @@ def delete(webhook_id: int) -> None:
 
 def mark_silenced() -> None:
     """Record which of the announced problems are silenced now. This needs the locks of all webhooks."""
-    silenced = ProblemRow.objects.filter(silenced_until_ms__isnull=False).values("pk")
-    AnnouncedProblem.objects.filter(problem_id__in=silenced, was_silenced=False).update(was_silenced=True)
+    silenced_ids = ProblemRow.objects.filter(silenced_until_ms__isnull=False).values("pk")
+    AnnouncedProblem.objects.filter(problem_id__in=silenced_ids, was_silenced=False).update(was_silenced=True)
 
 
 def enqueue_ends(webhook: WebhookRecord) -> None:
@@ -147,14 +148,17 @@ def enqueue_starts(webhook: WebhookRecord, *, limit: int) -> None:
     """Queue the matching problems that are new to the webhook or no longer silenced, most urgent first."""
     is_known = Exists(_find_announcement(webhook).filter(was_silenced=False))
     condition = Q(~is_known, kind__in=webhook.kinds or KINDS, silenced_until_ms=None)
+
     if webhook.scope:
         tenant, *parts = webhook.scope.split("/")
+        names = dict(zip(("namespace", "topic"), parts, strict=False))
+
         # A full tenant or namespace also rejects the producers of the scopes inside it.
-        inside = zip(("namespace__in", "topic__in"), ([part, ""] for part in parts), strict=False)
-        condition &= Q(*inside, tenant=tenant)
+        inside_or_around = {f"{column}__in": [name, ""] for column, name in names.items()}
+        condition &= Q(tenant=tenant, **inside_or_around)
+
         # But the outlook of a larger scope rests on topics that the receiver may not know.
-        exactly_inside = Q(*zip(("namespace", "topic"), parts, strict=False), tenant=tenant)
-        condition &= ~diagnosis.IS_OUTLOOK | exactly_inside
+        condition &= ~diagnosis.IS_OUTLOOK | Q(tenant=tenant, **names)
 
     _announce(webhook, "problem.started", diagnosis.list_matching(condition, limit=limit))
 
@@ -173,13 +177,16 @@ def _find_announcement(webhook: WebhookRecord) -> QuerySet[AnnouncedProblem]:
 def _announce(webhook: WebhookRecord, event: EventType, problems: Sequence[Problem]) -> None:
     if not problems:
         return
-    copies = [each.to_json() for each in problems]
+
+    copies = [problem.to_json() for problem in problems]
     enqueue(webhook.webhook_id, event, copies)
+
+    rows = [
+        AnnouncedProblem(webhook_id=webhook.webhook_id, problem_id=copy["id"], problem=copy)
+        for copy in copies
+    ]
     AnnouncedProblem.objects.bulk_create(
-        [
-            AnnouncedProblem(webhook_id=webhook.webhook_id, problem_id=each["id"], problem=each)
-            for each in copies
-        ],
+        rows,
         update_conflicts=True,
         unique_fields=["webhook", "problem_id"],
         update_fields=["problem", "was_silenced"],
@@ -192,8 +199,10 @@ def _announce(webhook: WebhookRecord, event: EventType, problems: Sequence[Probl
 def enqueue(webhook_id: int, event: EventType, problems: Sequence[Any]) -> list[DeliveryRecord]:
     now = database_now()
     rows = WebhookDelivery.objects.bulk_create(
-        WebhookDelivery(webhook_id=webhook_id, event=event, problem=each, created_at=now, next_attempt_at=now)
-        for each in problems
+        WebhookDelivery(
+            webhook_id=webhook_id, event=event, problem=problem, created_at=now, next_attempt_at=now
+        )
+        for problem in problems
     )
     return [_to_delivery(row) for row in rows]
 
@@ -210,11 +219,14 @@ def find_pending_test(webhook_id: int) -> DeliveryRecord | None:
 
 
 def find_due(webhook: WebhookRecord) -> DeliveryRecord | None:
-    """Return the delivery to send now. Only a test passes the oldest pending one, or ignores a mute."""
+    """Return the delivery to send now: the oldest pending one. A test goes first, even during a mute."""
     if webhook.is_leased:
         return None
-    if (test := find_pending_test(webhook.webhook_id)) or webhook.muted_until_ms:
+    if test := find_pending_test(webhook.webhook_id):
         return test
+    if webhook.muted_until_ms:
+        return None
+
     oldest = _pending(webhook.webhook_id).order_by("pk").values("pk")[:1]
     row = WebhookDelivery.objects.filter(pk__in=oldest, next_attempt_at__lte=ClockTimestamp()).first()
     return None if row is None else _to_delivery(row)
@@ -232,9 +244,16 @@ def record_attempt(
     lease: WebhookLease, delivery_id: int, *, status: int | None, error: str | None, retry_seconds: int | None
 ) -> None:
     """Lock the webhook, store an outcome and release the lease. Raises LeaseLost."""
-    state = "delivered" if error is None else "failed" if retry_seconds is None else "pending"
-    counted = {} if state == "pending" else {state: F(state) + 1}
-    lease.update(lease_expires_at=None, last_error=error, **counted)
+    if error is None:
+        state = "delivered"
+    elif retry_seconds is None:
+        state = "failed"
+    else:
+        state = "pending"
+
+    # The webhook's counters are named like the two final states.
+    increment = {} if state == "pending" else {state: F(state) + 1}
+    lease.update(lease_expires_at=None, last_error=error, **increment)
 
     now = database_now()
     WebhookDelivery.objects.filter(pk=delivery_id).update(
@@ -249,7 +268,8 @@ def record_attempt(
 
 def trim_log(webhook_id: int, *, keep: int) -> None:
     ended = WebhookDelivery.objects.filter(~Q(state="pending"), webhook_id=webhook_id)
-    WebhookDelivery.objects.filter(pk__in=ended.order_by("-last_attempt_at").values("pk")[keep:]).delete()
+    excess_ids = ended.order_by("-last_attempt_at").values("pk")[keep:]
+    WebhookDelivery.objects.filter(pk__in=excess_ids).delete()
 
 
 def list_deliveries(webhook_id: int, *, limit: int, offset: int) -> list[DeliveryRecord]:
