@@ -196,15 +196,18 @@ def read_rules() -> AccessRules:
     The version is read first, so a concurrent change makes the result look stale and it is reloaded.
     """
     version = read_rules_version()
+
     granted: defaultdict[str, dict[Scope, frozenset[Permission]]] = defaultdict(dict)
     for tenant, namespace, topic, role, actions in Grant.objects.values_list(
         "tenant", "namespace", "topic", "role", "actions"
     ).iterator():
         granted[role][Scope(tenant, namespace, topic)] = frozenset(map(Permission, actions))
+
     for tenant, roles in Tenant.objects.exclude(admin_roles=[]).values_list("name", "admin_roles"):
         for role in roles:
             scopes = granted[role]
             scopes[Scope(tenant)] = scopes.get(Scope(tenant), frozenset()) | {Permission.ADMIN}
+
     inactive = User.objects.filter(is_active=False).values_list("username", flat=True)
     return AccessRules(
         version,
@@ -236,6 +239,7 @@ def list_grants(*, search: str, limit: int, offset: int) -> tuple[list[GrantReco
         .filter(Q(role__icontains=search) | Q(path__icontains=search))
         .order_by("role", "tenant", "namespace", "topic")
     )
+
     records = [
         GrantRecord(
             Scope(row.tenant, row.namespace, row.topic), row.role, frozenset(map(Permission, row.actions))
@@ -307,6 +311,7 @@ def delete_grants_within(scope: Scope) -> bool:
         within &= Q(namespace=scope.namespace)
     if scope.topic:
         within &= Q(topic=scope.topic)
+
     # DELETE locks rows in an arbitrary order. Lock them by primary key first to avoid deadlocks.
     rows = Grant.objects.filter(within)
     return bool(list(rows.select_for_update().order_by("pk").values_list("pk"))) and bool(rows.delete()[0])
@@ -386,6 +391,7 @@ def revoke_token(token_id: str) -> tuple[TokenRecord, bool]:
     revoked = ServiceToken.objects.filter(token_id=token_id, revoked_at=None).update(
         revoked_at=ClockTimestamp()
     )
+
     row = ServiceToken.objects.filter(token_id=token_id).first()
     if row is None:
         raise TokenNotFound(token_id=token_id)
@@ -599,6 +605,7 @@ def take_login_link(digest: str) -> User | None:
     )
     if link is None:
         return None
+
     user = link.user
     link.delete()
     return user
@@ -619,6 +626,7 @@ class LoginState:
 def delete_logins(username: str) -> None:
     """Delete a user's sessions and login link. Django does not index sessions by user, so this reads all."""
     user_id = str(User.objects.get(username=username).pk)
+
     unexpired = Session.objects.filter(expire_date__gt=ClockTimestamp()).iterator()
     keys = [row.pk for row in unexpired if row.get_decoded().get(SESSION_KEY) == user_id]
     Session.objects.filter(pk__in=keys).delete()
@@ -690,12 +698,15 @@ def visible_topics(
         # With a single id, PostgreSQL can read a sorted page from the per-namespace indexes.
         selected = Namespace.objects.filter(tenant=namespace.tenant, name=namespace.namespace)
         rows = Topic.objects.filter(namespace=selected.values("pk")[:1])
+
     if scopes is None:
         return rows
+
     names = defaultdict(list)
     for scope in scopes:
         if scope.topic and not scope.is_system:
             names[scope.tenant, scope.namespace].append(scope.topic)
+
     by_topic = (
         Q(namespace__tenant=tenant, namespace__name=name, name__in=granted)
         for (tenant, name), granted in names.items()

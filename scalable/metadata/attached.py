@@ -73,6 +73,7 @@ def list_clusters() -> list[ClusterRecord]:
         managed=Count("topics", filter=Q(topics__override_saved=True)),
         recent=Count("pk", filter=Q(polled_at__gt=oldest)),
     )
+
     return [
         ClusterRecord(
             name=row.name,
@@ -115,6 +116,7 @@ def read_config(name: str, *, token: str | None = None) -> PulsarConfig:
     row = AttachedCluster.objects.filter(name=name).first()
     if row is None:
         raise AttachedClusterNotFound(cluster=name)
+
     if token is None:
         token = row.token.reveal() if row.token else ""
     hosts = tuple(settings.PULSAR_BROKER_HOSTS)
@@ -206,6 +208,7 @@ def list_managed_namesakes(remote_name: TopicName) -> list[Attachment]:
 def _select(**conditions: Any) -> list[Attachment]:
     rows = AttachedTopic.objects.filter(**conditions).select_related("cluster").order_by("pk")
     is_fresh = Q(error=None, polled_at__gt=seconds_from_now(-STALE_AFTER_SECONDS))
+
     return [
         Attachment(
             incarnation=row.pk,

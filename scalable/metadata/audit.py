@@ -98,6 +98,7 @@ def page(criteria: AuditFilter, *, limit: int, offset: int = 0) -> list[AuditRec
     rows = AuditEvent.objects.order_by("-id")
     exact = {"actor": criteria.actor, "action": criteria.action, "outcome": criteria.outcome}
     rows = rows.filter(**{name: value for name, value in exact.items() if value})
+
     if criteria.target:
         matches = Q()
         for prefix in (criteria.target, TOPIC_SCHEME + criteria.target):
@@ -105,12 +106,14 @@ def page(criteria: AuditFilter, *, limit: int, offset: int = 0) -> list[AuditRec
             if prefix.endswith("/"):  # Select a resource and its children, but not its siblings.
                 matches |= Q(target=prefix[:-1])
         rows = rows.filter(matches)
+
     if criteria.from_ms is not None:
         rows = rows.filter(at__gte=to_datetime(criteria.from_ms))
     if criteria.to_ms is not None:
         rows = rows.filter(at__lt=to_datetime(criteria.to_ms))
     if criteria.before_id is not None:
         rows = rows.filter(id__lt=criteria.before_id)
+
     return [_to_record(row) for row in rows[offset : offset + limit]]
 
 

@@ -351,6 +351,7 @@ def search_decisions(
         rows = ordered.filter(pk__in=topics.values(decision_id=last))
     else:
         rows = ordered.filter(topic__in=topics)
+
     if kind == "BLOCKED":
         rows = rows.filter(explanation__key__regex=BLOCKED_KEY_PATTERN)
     elif kind:
@@ -397,6 +398,7 @@ def _decision_row(entry: NewDecision) -> DecisionRow:
     }
     if entry.advisory:
         outcome["advisory"] = True
+
     return DecisionRow(
         topic_id=entry.incarnation,
         at=to_datetime(decision.at_ms),

@@ -125,6 +125,7 @@ def restart(wait: Wait) -> None:
         condition=wait.condition,
         assignments=", ".join(map(_move_back, wait.columns)),
     )
+
     while prepared.run(statement, prepare=False).rowcount == ROWS_PER_STATEMENT:
         pass
 

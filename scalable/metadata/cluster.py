@@ -210,6 +210,7 @@ def replace_schedules(entries: Sequence[ScheduleEntry]) -> None:
         )
         for entry in sorted(entries, key=lambda entry: entry.name)
     ]
+
     fields = ["description", "interval_seconds", "next_run_at"]
     Schedule.objects.bulk_create(rows, update_conflicts=True, unique_fields=["name"], update_fields=fields)
     Schedule.objects.exclude(name__in=[entry.name for entry in entries]).delete()

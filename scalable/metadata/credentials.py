@@ -15,6 +15,7 @@ def rotate() -> list[str]:
         for field in model._meta.fields:
             if not isinstance(field, CredentialField):
                 continue
+
             rows = model._default_manager.exclude(**{field.name: None})
             for row in rows.select_for_update(no_key=True).order_by("pk"):
                 try:
@@ -23,4 +24,5 @@ def rotate() -> list[str]:
                     unreadable.append(f"{field.verbose_name} of {model._meta.verbose_name} {row}")
                 else:
                     rows.filter(pk=row.pk).update(**{field.name: Credential.encrypt(secret)})
+
     return unreadable

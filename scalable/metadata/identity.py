@@ -75,6 +75,7 @@ def save_profile(user: User, *, display_name: str, groups: Sequence[str]) -> Non
     if ExternalProfile.objects.filter(user=user).exclude(groups=list(groups)).exists():
         user.set_unusable_password()  # The value is random, and each session holds a hash of it.
         user.save(update_fields=["password"])
+
     defaults = {"display_name": display_name, "groups": list(groups)}
     ExternalProfile.objects.update_or_create(user=user, defaults=defaults)
 

@@ -52,6 +52,7 @@ def insert(
             row.save(force_insert=True)
     except IntegrityError:
         return None
+
     row.refresh_from_db()
     return _to_record(row)
 
@@ -85,10 +86,12 @@ def claim(job_id: str, *, runner: str) -> bool:
     """Assign a job to a runner. Return False unless it is first in the queue and no job is running."""
     if next_queued() != str(_parse_id(job_id)):
         return False
+
     queued = SparkJob.objects.filter(pk=_parse_id(job_id), state=JobState.QUEUED)
     attempts = queued.values_list("attempts", flat=True).first()
     if attempts is None:
         return False
+
     try:
         with transaction.atomic():
             return bool(
@@ -152,6 +155,7 @@ def next_queued() -> str | None:
     """Return the id of the oldest queued job, or None if there is none or a job is running."""
     if SparkJob.objects.filter(state=JobState.RUNNING).exists():
         return None
+
     queued = SparkJob.objects.filter(state=JobState.QUEUED).order_by("created_at")
     key = queued.values_list("pk", flat=True).first()
     return None if key is None else str(key)

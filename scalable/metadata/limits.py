@@ -100,6 +100,7 @@ class LimitCache:
         rows = Namespace.objects.filter(Q(limits__isnull=False) | Q(quota__isnull=False))
         for tenant, name, values, quota in rows.values_list("tenant", "name", "limits", "quota"):
             own[f"{tenant}/{name}"], quotas[f"{tenant}/{name}"] = values or {}, quota or {}
+
         self.latest = LimitSettings(own, quotas)
         return self.latest
 
@@ -164,11 +165,13 @@ def count(names: Collection[Limit], *, tenant: str | None) -> Use:
         for name in names
         for amount, rows in _AMOUNTS[name]
     )
+
     use: Use = defaultdict(dict)
     for name, tenant_name, namespace, amount in prepared.execute(statement, {"tenant": tenant}):
         for path in limits.paths(tenant_name, namespace):
             amounts = use[path].get(name, 0), int(amount or 0)
             use[path][name] = max(amounts) if name in PER_TOPIC else sum(amounts)
+
     return use
 
 

@@ -95,6 +95,7 @@ def insert(*, namespace_id: int, topic: TopicName, source: TopicName, details: M
         due_at=ClockTimestamp(),
         created_at=ClockTimestamp(),
     )
+
     finished = TopicMigration.objects.filter(ended_at__isnull=False, due_at=None).order_by("-pk")
     reported = TopicMigration.objects.filter(_LACKS_SCHEMAS)
     TopicMigration.objects.filter(pk__in=finished.values("pk")[MAX_FINISHED:]).exclude(
@@ -205,6 +206,8 @@ def offsets_after(incarnation: int, partition: int, positions: Iterable[Position
     pages = MigrationPage.objects.filter(migration_id=incarnation, partition=partition)
     pending = sorted(set(positions))
     offsets = dict.fromkeys(pending, 0)
+
+    # Go backwards, and read each page once: the last page that starts at or before the last position left.
     while pending:
         ledger_id, entry_id = pending[-1]
         earlier = pages.filter(ledger_id__lte=ledger_id).exclude(

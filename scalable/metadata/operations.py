@@ -243,6 +243,7 @@ def find_claims(incarnation: int, segment_ids: Collection[int]) -> dict[int, Ope
     keys: dict[int, str] = dict(prepared.execute(_CLAIMS, [incarnation, list(segment_ids)]))
     if not keys:
         return {}
+
     rows = prepared.execute(f"{_READ} WHERE operation.id = ANY(%s::uuid[])", [list(keys.values())])
     operations = {operation.operation_id: operation for operation in map(_to_record, rows)}
     return {segment_id: operations[key] for segment_id, key in keys.items()}
@@ -430,6 +431,7 @@ def _get(operation_id: str, clause: str = "", *values: object) -> OperationRecor
 def _to_record(row: prepared.Row) -> OperationRecord:
     tenant, namespace, name, key, incarnation, kind, plan, phase, outcome, error, *rest = row
     actor, reason, epoch, attempts, timings, created_at, finished_at = rest
+
     return OperationRecord(
         operation_id=str(key),
         kind=OperationKind(kind),

@@ -52,6 +52,7 @@ def read(scope: SettingScope, column: Column) -> Overrides:
     """Raises TopicNotFound or NamespaceNotFound."""
     if isinstance(scope, TopicName):
         return read_incarnation(get_incarnation(scope), column)
+
     rows = Namespace.objects.filter(tenant=scope.tenant, name=scope.namespace)
     for key, value in rows.values_list("pk", column):
         return Overrides(column, "namespace", key, None, value)
@@ -69,6 +70,7 @@ def lock(scope: SettingScope, column: Column) -> Overrides:
     """Lock the topic or namespace, then read the setting. Raises TopicNotFound or NamespaceNotFound."""
     if isinstance(scope, TopicName):
         return read_incarnation(topics.lock(scope).incarnation, column)
+
     namespaces.lock(scope.tenant, scope.namespace)
     return read(scope, column)
 

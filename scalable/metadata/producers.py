@@ -38,6 +38,7 @@ def lock_overlapping(incarnation: int, hashes: HashRange) -> list[LeaseRecord]:
         topic_id=incarnation, hash_start__lte=hashes.end, hash_end__gte=hashes.start
     )
     now = database_now()
+
     return [
         LeaseRecord(
             row.pk,

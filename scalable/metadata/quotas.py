@@ -96,6 +96,7 @@ class QuotaCache:
     def confirm(self) -> None:
         started_at = monotonic()
         [(stamp,)] = prepared.execute("SELECT (SELECT stamp FROM scalable_quotastamp)")
+
         with self._lock:
             if stamp != self._stamp:
                 self.clear()
@@ -110,6 +111,8 @@ class QuotaCache:
         """Raises TopicNotFound, unless the deleted topic is still cached."""
         if monotonic() >= self._valid_until:
             self.confirm()
+
+        # If the cache is cleared during the read, the record goes into the old object. See `clear`.
         records = self._records
         if (topic := self.find(incarnation)) is None:
             topic = read(incarnation)

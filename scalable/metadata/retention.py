@@ -121,9 +121,11 @@ def delete_segment_state(incarnation: int, segment_ids: Collection[int]) -> list
     """
     rows = Subscription.objects.select_for_update(no_key=True).filter(topic_id=incarnation).order_by("pk")
     subscriptions = list(rows.values_list("pk", flat=True))
+
     assigned = Assignment.objects.filter(subscription_id__in=subscriptions, segment_id__in=segment_ids)
     affected = sorted(set(assigned.values_list("subscription_id", flat=True)))
     assigned.delete()
+
     SegmentSuspects.objects.filter(subscription_id__in=subscriptions, segment_id__in=segment_ids).delete()
     SegmentLoad.objects.filter(topic_id=incarnation, segment_id__in=segment_ids).delete()
     return affected
@@ -167,5 +169,6 @@ def write_history(incarnation: int, segments: Collection[Segment], end_offsets: 
         )
         for segment in sorted(segments, key=lambda segment: segment.segment_id)
     )
+
     with connection.cursor() as cursor:
         cursor.execute(_TRIM_HISTORY, {"topic": incarnation, "keep": MAX_PRUNED_SEGMENTS})

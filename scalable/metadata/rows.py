@@ -17,8 +17,10 @@ def update_rows(rows: Sequence[Model], columns: Sequence[str]) -> None:
     """Like `bulk_update`, which builds an expression for each value. An upsert would write more WAL."""
     if not rows:
         return
+
     table, key = rows[0]._meta.db_table, rows[0]._meta.pk.attname
     assignments = ", ".join(f"{column} = given.{column}" for column in columns)
     values = [{column: getattr(row, column) for column in (key, *columns)} for row in rows]
+
     statement = _UPDATE.format(table=table, key=key, assignments=assignments)
     prepared.run(statement, [msgspec.json.encode(values).decode()], prepare=False)

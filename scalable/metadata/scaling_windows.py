@@ -47,6 +47,7 @@ def _list_namespaces(
     rows = rows.filter(_HAS_SCHEDULES, name__icontains=selector.search).order_by("tenant", "name")
     if selector.namespace:
         rows = rows.filter(tenant=selector.namespace.tenant, name=selector.namespace.namespace)
+
     return [
         ScheduledScope(NamespaceName(tenant, name), None, policy)
         for tenant, name, policy in rows.values_list("tenant", "name", "auto_scale_policy")[:limit]

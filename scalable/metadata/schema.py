@@ -113,6 +113,7 @@ def check_schema(connection: BaseDatabaseWrapper) -> bool:
                 f"The search path ({search_path}) has no schema that exists and that this role may use."
                 " Create the schema, or correct the options of DATABASE_URL."
             )
+
         cursor.execute(_TABLES)
         tables = dict(cursor.fetchall())
         if "django_migrations" in tables:
@@ -124,14 +125,17 @@ def check_schema(connection: BaseDatabaseWrapper) -> bool:
                 f"The schema {schema} belongs to another application: it has tables such as {min(tables)}."
                 f" Sharing it could give that application's users access to the topics.\n{_REMEDY}"
             )
+
         cursor.execute(_OTHER_INSTALLATION)
         if other := cursor.fetchone():
             raise SchemaUnusable(
                 f"The search path ({search_path}) starts with the empty schema {schema}, but {other[0]}"
                 " has an installation. Keep only the schema that you want to use in the search path."
             )
+
         if problem := find_encoding_problem(connection):
             raise SchemaUnusable(problem)
+
     return True
 
 

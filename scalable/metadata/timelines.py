@@ -58,8 +58,10 @@ def _read_timeline(connection: BaseDatabaseWrapper, *, refresh: bool) -> int:
     raw = connection.connection
     if not refresh and raw in _direct_connections:
         return _direct_connections[raw]
+
     with connection.wrap_database_errors:
         timeline, pid = raw.execute("SELECT scalable_current_timeline(), pg_backend_pid()").fetchone()
+
     # A pooler such as PgBouncer reports a made-up process id, and can switch servers between transactions.
     if pid == raw.info.backend_pid:
         _direct_connections[raw] = timeline

@@ -88,6 +88,7 @@ def read_running(*, within_seconds: float) -> set[tuple[str, str]]:
 def is_applied(migration: str) -> bool:
     if not _has_table("django_migrations"):
         return False
+
     with connection.cursor() as cursor:
         cursor.execute("SELECT FROM django_migrations WHERE app = 'scalable' AND name = %s", [migration])
         return bool(cursor.rowcount)

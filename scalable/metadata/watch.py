@@ -201,6 +201,7 @@ def read_list(*, tenant: str, namespace: str, filters: Mapping[str, str]) -> Top
     rows = _fetch_all(_FILTERED if filters else _ALL, parameters)
     if not rows:
         return None
+
     snapshot, at, namespace_id, *_ = rows[0]
     topics = {name: incarnation for *_, name, incarnation in rows if incarnation is not None}
     return TopicList(Position(namespace_id, snapshot, at), topics)
@@ -224,6 +225,7 @@ def read_changes(since: Position) -> Changes | None:
     snapshot, at, exists, is_complete, *_ = rows[0]
     if not (exists and is_complete):
         return None
+
     changes = tuple(
         Change(name, incarnation, json.loads(properties) if properties else {})
         for *_, name, incarnation, properties in rows
