@@ -73,19 +73,18 @@ def lock_tenant(name: str) -> TenantRecord:
 
 def lock_tenants_for_roles(roles: Collection[str]) -> list[TenantRecord]:
     """Lock, in name order, the tenants in which any of these roles is an admin or has a grant."""
-    granted = Grant.objects.filter(role__in=list(roles)).values("tenant")
-    affected = Q(admin_roles__overlap=list(roles)) | Q(name__in=granted)
-    return [
-        _tenant_record(row) for row in Tenant.objects.select_for_update().filter(affected).order_by("name")
-    ]
+    granting_tenants = Grant.objects.filter(role__in=list(roles)).values("tenant")
+    is_affected = Q(admin_roles__overlap=list(roles)) | Q(name__in=granting_tenants)
+    rows = Tenant.objects.select_for_update().filter(is_affected).order_by("name")
+    return [_tenant_record(row) for row in rows]
 
 
 def prevent_tenant_deletion(*names: str) -> None:
     """Prevent these tenants from being deleted until the transaction ends, or raise TenantNotFound."""
     rows = Tenant.objects.select_for_update(no_key=True).filter(name__in=names).order_by("name")
-    found = set(rows.values_list("name", flat=True))
+    locked_names = set(rows.values_list("name", flat=True))
     for name in names:
-        if name not in found:
+        if name not in locked_names:
             raise TenantNotFound(tenant=name)
 
 
@@ -157,9 +156,10 @@ class _CombinedGrants(Grants):
         self._parts = parts
 
     def __getitem__(self, scope: Scope) -> frozenset[Permission]:
-        if found := [part[scope] for part in self._parts if scope in part]:
-            return frozenset().union(*found)
-        raise KeyError(scope)
+        permission_sets = [part[scope] for part in self._parts if scope in part]
+        if not permission_sets:
+            raise KeyError(scope)
+        return frozenset().union(*permission_sets)
 
     def __iter__(self) -> Iterator[Scope]:
         return iter(set[Scope]().union(*self._parts))
@@ -197,25 +197,24 @@ def read_rules() -> AccessRules:
     """
     version = read_rules_version()
 
-    granted: defaultdict[str, dict[Scope, frozenset[Permission]]] = defaultdict(dict)
-    for tenant, namespace, topic, role, actions in Grant.objects.values_list(
-        "tenant", "namespace", "topic", "role", "actions"
-    ).iterator():
-        granted[role][Scope(tenant, namespace, topic)] = frozenset(map(Permission, actions))
+    rows = Grant.objects.values_list("tenant", "namespace", "topic", "role", "actions")
+    grants_by_role: defaultdict[str, dict[Scope, frozenset[Permission]]] = defaultdict(dict)
+    for tenant, namespace, topic, role, actions in rows.iterator():
+        grants_by_role[role][Scope(tenant, namespace, topic)] = frozenset(map(Permission, actions))
 
     for tenant, roles in Tenant.objects.exclude(admin_roles=[]).values_list("name", "admin_roles"):
         for role in roles:
-            scopes = granted[role]
+            scopes = grants_by_role[role]
             scopes[Scope(tenant)] = scopes.get(Scope(tenant), frozenset()) | {Permission.ADMIN}
 
-    inactive = User.objects.filter(is_active=False).values_list("username", flat=True)
+    inactive_usernames = User.objects.filter(is_active=False).values_list("username", flat=True)
     return AccessRules(
-        version,
-        dict(granted),
-        _revoked_token_ids(),
-        inactive=frozenset(map(user_role, inactive)),
+        version=version,
+        grants=dict(grants_by_role),
+        revoked=_revoked_token_ids(),
+        inactive=frozenset(map(user_role, inactive_usernames)),
         mappings=read_mappings(),
-        worker_grants=index_worker_grants(granted),
+        worker_grants=index_worker_grants(grants_by_role),
         cutoffs={row.role: row.changed_at.timestamp() for row in TokenCutoff.objects.all()},
     )
 
@@ -287,7 +286,8 @@ def put_grant(scope: Scope, role: str, actions: Iterable[Permission]) -> None:
 
 def delete_grant(scope: Scope, role: str) -> bool:
     """Delete a role's grant on a scope. Return whether it existed."""
-    return bool(_filter_scope(scope).filter(role=role).delete()[0])
+    deleted, _ = _filter_scope(scope).filter(role=role).delete()
+    return bool(deleted)
 
 
 def rename_grant(scope: Scope, role: str, new_role: str) -> None:
@@ -314,7 +314,12 @@ def delete_grants_within(scope: Scope) -> bool:
 
     # DELETE locks rows in an arbitrary order. Lock them by primary key first to avoid deadlocks.
     rows = Grant.objects.filter(within)
-    return bool(list(rows.select_for_update().order_by("pk").values_list("pk"))) and bool(rows.delete()[0])
+    locked_ids = list(rows.select_for_update().order_by("pk").values_list("pk"))
+    if not locked_ids:
+        return False
+
+    deleted, _ = rows.delete()
+    return bool(deleted)
 
 
 def _filter_scope(scope: Scope) -> QuerySet[Grant]:
@@ -388,14 +393,13 @@ def revoke_token(token_id: str) -> tuple[TokenRecord, bool]:
 
     Return the token and whether this call revoked it.
     """
-    revoked = ServiceToken.objects.filter(token_id=token_id, revoked_at=None).update(
-        revoked_at=ClockTimestamp()
-    )
+    unrevoked = ServiceToken.objects.filter(token_id=token_id, revoked_at=None)
+    revoked_count = unrevoked.update(revoked_at=ClockTimestamp())
 
     row = ServiceToken.objects.filter(token_id=token_id).first()
     if row is None:
         raise TokenNotFound(token_id=token_id)
-    return _token_record(row), bool(revoked)
+    return _token_record(row), bool(revoked_count)
 
 
 def lock_tokens(
@@ -448,7 +452,7 @@ def bypass_token(token_id: str) -> None:
 
 
 def bypass_role_tokens(role: str) -> None:
-    """Like `bypass_token` for all tokens of a user. What they issued no longer ends with that user."""
+    """Like `bypass_token` for all tokens of a user. The tokens that they issued no longer end with the user."""
     _bypass(ServiceToken.objects.filter(role=role))
 
 
@@ -464,20 +468,31 @@ def _bypassable_tokens() -> QuerySet[ServiceToken]:
 
 
 def _bypass(rows: QuerySet[ServiceToken]) -> None:
-    origins = {each.token_id: (each.issuer, each.issuer_mappings) for each in _lock_tokens(rows)}
+    """Make the tokens that were issued by one of `rows` inherit the issuer and the mappings of that row.
+
+    For example, if A issued B and B issued C, bypassing B makes A the issuer of C.
+    """
+    origins = {token.token_id: (token.issuer, token.issuer_mappings) for token in _lock_tokens(rows)}
+    issued_tokens = _lock_tokens(ServiceToken.objects.filter(issuer__in=rows.values("token_id")))
+
     # A token is younger than its issuer, so one pass resolves a chain of bypassed tokens.
-    for token in _lock_tokens(ServiceToken.objects.filter(issuer__in=rows.values("token_id"))):
-        issuer, inherited = origins[token.issuer]
-        names = sorted({*inherited, *token.issuer_mappings})
+    for token in issued_tokens:
+        issuer, inherited_mappings = origins[token.issuer]
+        mappings = sorted({*inherited_mappings, *token.issuer_mappings})
         if token.token_id in origins:
-            origins[token.token_id] = issuer, tuple(names)
+            origins[token.token_id] = issuer, tuple(mappings)
         else:
-            ServiceToken.objects.filter(token_id=token.token_id).update(issuer=issuer, issuer_mappings=names)
+            row = ServiceToken.objects.filter(token_id=token.token_id)
+            row.update(issuer=issuer, issuer_mappings=mappings)
 
 
 def cut_off_tokens(role: str) -> None:
-    """Invalidate a user's tokens so far. The time is this process's, like that in the tokens it signs."""
-    times = [datetime.now(UTC), *TokenCutoff.objects.filter(role=role).values_list("changed_at", flat=True)]
+    """Invalidate the tokens that a user has been given so far.
+
+    The cutoff comes from this process's clock, like the time in the tokens that the process signs.
+    """
+    previous_cutoffs = TokenCutoff.objects.filter(role=role).values_list("changed_at", flat=True)
+    times = [datetime.now(UTC), *previous_cutoffs]
     # A token from before the clock was set back looks as if it were issued later.
     if step := read_last_step():
         times.append(step.from_time)
@@ -547,10 +562,10 @@ def find_user(username: str, *, lock: bool = False) -> UserRecord | None:
 
 def read_password_hash(username: str) -> str:
     """Return a user's password hash, or raise UserNotFound."""
-    found = User.objects.filter(username=username).values_list("password", flat=True).first()
-    if found is None:
+    password_hash = User.objects.filter(username=username).values_list("password", flat=True).first()
+    if password_hash is None:
         raise UserNotFound(username=username)
-    return found
+    return password_hash
 
 
 def update_user(user: UserRecord, *, password_hash: str | None) -> None:
@@ -600,9 +615,8 @@ def replace_login_link(user: User, digest: str, *, ttl_seconds: float) -> None:
 
 def take_login_link(digest: str) -> User | None:
     """Delete a valid link and return its user. The row lock lets only one concurrent transaction succeed."""
-    link = (
-        LoginLink.objects.select_for_update().filter(digest=digest, expires_at__gt=ClockTimestamp()).first()
-    )
+    unexpired = LoginLink.objects.filter(digest=digest, expires_at__gt=ClockTimestamp())
+    link = unexpired.select_for_update().first()
     if link is None:
         return None
 
@@ -635,16 +649,19 @@ def delete_logins(username: str) -> None:
 
 def find_valid_logins(users: Mapping[str, str]) -> dict[str, LoginState]:
     """Return the unexpired sessions of active users. `users` maps session keys to user ids."""
-    keys = Session.objects.filter(session_key__in=list(users), expire_date__gt=ClockTimestamp())
-    unexpired = set(keys.values_list("session_key", flat=True))
-    active = get_user_model()._default_manager.filter(pk__in=set(users.values()), is_active=True)
-    states = {
-        str(user.pk): LoginState(
-            user_role(user.get_username()), user.is_superuser, user.get_session_auth_hash()
-        )
-        for user in active
+    sessions = Session.objects.filter(session_key__in=list(users), expire_date__gt=ClockTimestamp())
+    unexpired_keys = set(sessions.values_list("session_key", flat=True))
+
+    states_by_user_id = {}
+    for user in get_user_model()._default_manager.filter(pk__in=set(users.values()), is_active=True):
+        role = user_role(user.get_username())
+        states_by_user_id[str(user.pk)] = LoginState(role, user.is_superuser, user.get_session_auth_hash())
+
+    return {
+        session_key: states_by_user_id[user_id]
+        for session_key, user_id in users.items()
+        if session_key in unexpired_keys and user_id in states_by_user_id
     }
-    return {key: states[user] for key, user in users.items() if key in unexpired and user in states}
 
 
 # Visible namespaces and topics
@@ -702,14 +719,14 @@ def visible_topics(
     if scopes is None:
         return rows
 
-    names = defaultdict(list)
+    topics_by_namespace = defaultdict(list)
     for scope in scopes:
         if scope.topic and not scope.is_system:
-            names[scope.tenant, scope.namespace].append(scope.topic)
+            topics_by_namespace[scope.tenant, scope.namespace].append(scope.topic)
 
     by_topic = (
-        Q(namespace__tenant=tenant, namespace__name=name, name__in=granted)
-        for (tenant, name), granted in names.items()
+        Q(namespace__tenant=tenant, namespace__name=namespace, name__in=topic_names)
+        for (tenant, namespace), topic_names in topics_by_namespace.items()
     )
     by_namespace = Q(namespace__in=_overlapping([scope for scope in scopes if not scope.topic]))
     return rows.filter(Q(by_namespace, *by_topic, _connector=Q.OR))

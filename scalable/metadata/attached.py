@@ -66,12 +66,12 @@ class PollLease(Lease[AttachedCluster]):
 
 def list_clusters() -> list[ClusterRecord]:
     """Return all clusters in name order."""
-    oldest = seconds_from_now(-STALE_AFTER_SECONDS)
+    stale_at = seconds_from_now(-STALE_AFTER_SECONDS)
     rows = AttachedCluster.objects.order_by("name").annotate(
         total=Count("topics"),
-        fresh=Count("topics", filter=Q(topics__error=None, topics__polled_at__gt=oldest)),
+        fresh=Count("topics", filter=Q(topics__error=None, topics__polled_at__gt=stale_at)),
         managed=Count("topics", filter=Q(topics__override_saved=True)),
-        recent=Count("pk", filter=Q(polled_at__gt=oldest)),
+        recent=Count("pk", filter=Q(polled_at__gt=stale_at)),
     )
 
     return [
@@ -157,7 +157,8 @@ def lease_due_cluster(*, interval_seconds: float) -> list[PollLease]:
 
 
 def _lease_cluster(row: AttachedCluster, interval_seconds: float) -> PollLease:
-    expires_at, next_poll_at = seconds_from_now(LEASE_SECONDS), seconds_from_now(interval_seconds)
+    expires_at = seconds_from_now(LEASE_SECONDS)
+    next_poll_at = seconds_from_now(interval_seconds)
     token = leases.take(AttachedCluster, row.pk, lease_expires_at=expires_at, next_poll_at=next_poll_at).token
     return PollLease(AttachedCluster, row.pk, token, row.name, row.namespaces, row.detaching, row.forced)
 
@@ -193,7 +194,9 @@ def read_mirror(incarnation: int) -> Attachment:
 
 def read_mirrors(incarnations: Collection[int]) -> dict[int, Attachment]:
     """Return attachments by incarnation. An empty collection needs no query."""
-    return {each.incarnation: each for each in _select(pk__in=incarnations)} if incarnations else {}
+    if not incarnations:
+        return {}
+    return {attachment.incarnation: attachment for attachment in _select(pk__in=incarnations)}
 
 
 def list_mirrors(cluster: str) -> list[Attachment]:
@@ -261,23 +264,25 @@ def write_observation(incarnation: int, observation: Observation) -> None:
 def write_subscriptions(incarnation: int, remote: Mapping[str, RemoteSubscription]) -> bool:
     """Make a mirror's subscriptions and consumer counts match Pulsar's. Return whether they changed."""
     rows = Subscription.objects.filter(topic_id=incarnation)
-    stored = set(rows.values_list("name", "type", "remote_consumers"))
-    wanted = {(name, each.type.value, len(each.consumers)) for name, each in remote.items()}
-    if stored == wanted:
+    stored_states = set(rows.values_list("name", "type", "remote_consumers"))
+    remote_states = {
+        (name, subscription.type.value, len(subscription.consumers)) for name, subscription in remote.items()
+    }
+    if stored_states == remote_states:
         return False
+
     # The lock makes the cascade see the rows that the stats collector is adding.
-    rows.filter(pk__in=[row.pk for row in rows.exclude(name__in=list(remote)).select_for_update()]).delete()
+    removed_ids = [row.pk for row in rows.exclude(name__in=list(remote)).select_for_update()]
+    rows.filter(pk__in=removed_ids).delete()
+
+    changed_rows = [
+        Subscription(
+            topic_id=incarnation, name=name, type=kind, remote_consumers=count, created_at=ClockTimestamp()
+        )
+        for name, kind, count in remote_states - stored_states
+    ]
     Subscription.objects.bulk_create(
-        (
-            Subscription(
-                topic_id=incarnation,
-                name=name,
-                type=kind,
-                remote_consumers=count,
-                created_at=ClockTimestamp(),
-            )
-            for name, kind, count in wanted - stored
-        ),
+        changed_rows,
         update_conflicts=True,
         unique_fields=["topic", "name"],
         update_fields=["type", "remote_consumers"],

@@ -88,16 +88,18 @@ def insert(
     """Append an event, truncating its texts to fit their columns."""
     target = target.replace("\x00", "%00")  # PostgreSQL text cannot contain NUL.
     target = target.encode(errors="replace")[:MAX_TARGET_BYTES].decode(errors="ignore")
-    values = (None if value is None else Jsonb(value) for value in (before, after))
-    columns = [actor[:300], action[:64], target[:1024], *values, request_id, outcome]
+
+    before_json = None if before is None else Jsonb(before)
+    after_json = None if after is None else Jsonb(after)
+    columns = [actor[:300], action[:64], target[:1024], before_json, after_json, request_id, outcome]
     prepared.defer(_INSERT, [*columns, address[:64], token_id[:64]])
 
 
 def page(criteria: AuditFilter, *, limit: int, offset: int = 0) -> list[AuditRecord]:
     """Return matching events, newest first."""
     rows = AuditEvent.objects.order_by("-id")
-    exact = {"actor": criteria.actor, "action": criteria.action, "outcome": criteria.outcome}
-    rows = rows.filter(**{name: value for name, value in exact.items() if value})
+    exact_filters = {"actor": criteria.actor, "action": criteria.action, "outcome": criteria.outcome}
+    rows = rows.filter(**{name: value for name, value in exact_filters.items() if value})
 
     if criteria.target:
         matches = Q()
@@ -137,7 +139,8 @@ def list_resource_changes(
 ) -> list[AuditRecord]:
     """Return the successful `actions` on these topics and namespaces, and any of `cluster_actions`.
 
-    The newest comes first. An event that is older than its target belongs to an earlier one of that name.
+    The newest comes first. An event that is older than its target is left out, because it belongs to an
+    earlier topic or namespace of the same name.
     """
     path = Replace("target", Value(TOPIC_SCHEME), Value(""))
     parts = {

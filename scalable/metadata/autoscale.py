@@ -158,11 +158,11 @@ def schedule_for_staleness(watermark_age_seconds: float, *, limit: int) -> None:
 
     Topics whose last evaluation failed are skipped. They would match every time, defeating their backoff.
     """
-    for changed in (
+    for has_changed in (
         "load_known AND stale_after_seconds < %s",
         "NOT load_known AND stale_after_seconds >= %s",
     ):
-        condition = f"{changed} AND failures = 0 AND due_at > clock_timestamp()"
+        condition = f"{has_changed} AND failures = 0 AND due_at > clock_timestamp()"
         _schedule(condition, [watermark_age_seconds], limit=f"LIMIT {limit}")
 
 
@@ -218,10 +218,12 @@ def finish_evaluation(results: Iterable[EvaluationResult]) -> None:
     A topic stays due if its inputs changed during the evaluation.
     """
     rows = list(results)
-    columns = {name: [getattr(row, name) for row in rows] for name in EvaluationResult.__dataclass_fields__}
+    columns_by_name = {
+        name: [getattr(row, name) for row in rows] for name in EvaluationResult.__dataclass_fields__
+    }
     if rows:
         with connection.cursor() as cursor:
-            cursor.execute(_FINISH, columns)
+            cursor.execute(_FINISH, columns_by_name)
 
 
 def postpone_evaluation(incarnation: int) -> None:
@@ -275,7 +277,10 @@ class DecisionRecord:
 
 @dataclass(frozen=True, slots=True)
 class ConsumerCounts:
-    """Consumer counts by subscription name. `sharing` has those of `assigned` that can share a segment."""
+    """Consumer counts by subscription name.
+
+    `sharing` repeats the counts of `assigned` for the subscriptions whose consumers can share a segment.
+    """
 
     assigned: dict[str, int] = field(default_factory=dict)
     sharing: dict[str, int] = field(default_factory=dict)
@@ -300,16 +305,21 @@ def count_consumers(incarnations: Collection[int]) -> dict[int, ConsumerCounts]:
     QUEUE consumers share segments, so they affect scaling only through their traffic (PIP-483).
     """
     rows = Subscription.objects.filter(topic_id__in=incarnations).exclude(type="QUEUE")
+    columns = rows.values_list("topic_id", "name", "type", "exclusive", "remote_consumers")
+    columns_with_joins = columns.annotate(joins=ArrayAgg("consumers__created_at"))
+
     by_topic: dict[int, ConsumerCounts] = {}
-    counted = rows.values_list("topic_id", "name", "type", "exclusive", "remote_consumers").annotate(
-        joins=ArrayAgg("consumers__created_at")
-    )
-    for topic_id, name, kind, exclusive, remote, joins in counted:
+    for topic_id, name, kind, exclusive, remote_consumers, join_times in columns_with_joins:
+        # For a subscription without consumers, the outer join gives a single None.
+        joined_at_ms = sorted(milliseconds(joined_at) for joined_at in join_times if joined_at)
+        count = len(joined_at_ms) + remote_consumers
+
         counts = by_topic.setdefault(topic_id, ConsumerCounts())
-        counts.joined_at_ms[name] = sorted(milliseconds(at) for at in joins if at)
-        counts.assigned[name] = count = len(counts.joined_at_ms[name]) + remote
+        counts.joined_at_ms[name] = joined_at_ms
+        counts.assigned[name] = count
         if kind == "STREAM" and not exclusive:
             counts.sharing[name] = count
+
     return by_topic
 
 
@@ -343,14 +353,14 @@ def search_decisions(
     offset: int,
 ) -> list[tuple[TopicName, DecisionRecord]]:
     """Return the decisions of these topics, newest first. `latest` considers only the last of each topic."""
-    ordered = DecisionRow.objects.order_by("-at", "-pk")
+    newest_first = DecisionRow.objects.order_by("-at", "-pk")
     if latest:
         if kind == "BLOCKED":  # Avoid a lookup in the log for every healthy topic.
             topics = topics.filter(evaluation__decision_key__regex=BLOCKED_KEY_PATTERN)
-        last = Subquery(ordered.filter(topic=OuterRef("pk")).values("pk")[:1])
-        rows = ordered.filter(pk__in=topics.values(decision_id=last))
+        last_decision_id = Subquery(newest_first.filter(topic=OuterRef("pk")).values("pk")[:1])
+        rows = newest_first.filter(pk__in=topics.values(decision_id=last_decision_id))
     else:
-        rows = ordered.filter(topic__in=topics)
+        rows = newest_first.filter(topic__in=topics)
 
     if kind == "BLOCKED":
         rows = rows.filter(explanation__key__regex=BLOCKED_KEY_PATTERN)
@@ -358,16 +368,13 @@ def search_decisions(
         rows = rows.filter(action=kind)
     if not with_outages:
         rows = rows.exclude(explanation__has_key="key", explanation__key__regex=OUTAGE_KEY_PATTERN)
-    rows = rows.filter(at__range=(to_datetime(from_ms), to_datetime(to_ms))).select_related(
-        "topic__namespace"
-    )
-    return [
-        (
-            TopicName(row.topic.namespace.tenant, row.topic.namespace.name, row.topic.name),
-            _decision_record(row),
-        )
-        for row in rows[offset : offset + limit]
-    ]
+    rows = rows.filter(at__range=(to_datetime(from_ms), to_datetime(to_ms)))
+
+    decisions = []
+    for row in rows.select_related("topic__namespace")[offset : offset + limit]:
+        topic = TopicName(row.topic.namespace.tenant, row.topic.namespace.name, row.topic.name)
+        decisions.append((topic, _decision_record(row)))
+    return decisions
 
 
 def list_decision_keys(incarnation: int) -> list[tuple[int, str]]:

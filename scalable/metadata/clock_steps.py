@@ -75,7 +75,7 @@ def claim_restart(*, interval_seconds: float) -> bool:
 
 
 def finish_restart(*, after_seconds: float) -> None:
-    """Record that the waits of the last step have been restarted, unless it is more recent than this."""
+    """Record that the waits of the last step have been restarted, once the step is `after_seconds` old."""
     Clock.objects.filter(set_back_to__lte=seconds_from_now(-after_seconds)).update(restart_at=None)
 
 

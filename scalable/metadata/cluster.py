@@ -4,7 +4,7 @@ import logging
 import time
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
-from typing import Literal, cast
+from typing import Any, Literal, cast
 
 from django.db import InternalError, NotSupportedError, ProgrammingError
 from django.db.models import F
@@ -79,7 +79,8 @@ class DatabaseStatistics:
 
     def read_counters(self) -> DatabaseCounters:
         """Return this database's commits and the whole server's WAL. Call this outside a transaction."""
-        commits, wal_bytes = self._read(_COMMITS), self._read(_WAL_BYTES)
+        commits = self._read(_COMMITS)
+        wal_bytes = self._read(_WAL_BYTES)
         return DatabaseCounters(time.monotonic(), commits, wal_bytes)
 
     def _read(self, query: str) -> int | None:
@@ -139,9 +140,8 @@ def write_cluster_start() -> None:
 
 
 def read_cluster_start_ms() -> int | None:
-    return optional_milliseconds(
-        Process.objects.filter(kind=CLUSTER).values_list("started_at", flat=True).first()
-    )
+    started_at = Process.objects.filter(kind=CLUSTER).values_list("started_at", flat=True).first()
+    return optional_milliseconds(started_at)
 
 
 def trim_processes(*, keep: int) -> None:
@@ -253,14 +253,16 @@ def set_run_requested(name: str, *, requested: bool) -> bool:
 
 
 def record_run(name: str, *, duration_ms: int, error: str) -> None:
-    failure = {"failures": F("failures") + 1, "last_failure_at": ClockTimestamp(), "last_error": error}
-    Schedule.objects.filter(name=name).update(
-        runs=F("runs") + 1,
-        last_run_at=ClockTimestamp(),
-        last_duration_ms=duration_ms,
-        consecutive_failures=F("consecutive_failures") + 1 if error else 0,
-        **(failure if error else {}),
-    )
+    columns: dict[str, Any] = {
+        "runs": F("runs") + 1,
+        "last_run_at": ClockTimestamp(),
+        "last_duration_ms": duration_ms,
+        "consecutive_failures": F("consecutive_failures") + 1 if error else 0,
+    }
+    if error:
+        columns |= {"failures": F("failures") + 1, "last_failure_at": ClockTimestamp(), "last_error": error}
+
+    Schedule.objects.filter(name=name).update(**columns)
 
 
 def _schedule_record(row: Schedule) -> ScheduleRecord:

@@ -10,7 +10,7 @@ from scalable.models.credentials import Credential, CredentialField
 @transaction.atomic
 def rotate() -> list[str]:
     """Encrypt every credential with the current key. Return the names of those that no key can decrypt."""
-    unreadable = []
+    unreadable_names = []
     for model in apps.get_models():
         for field in model._meta.fields:
             if not isinstance(field, CredentialField):
@@ -21,8 +21,8 @@ def rotate() -> list[str]:
                 try:
                     secret = getattr(row, field.name).reveal()
                 except CredentialUnreadable:
-                    unreadable.append(f"{field.verbose_name} of {model._meta.verbose_name} {row}")
+                    unreadable_names.append(f"{field.verbose_name} of {model._meta.verbose_name} {row}")
                 else:
                     rows.filter(pk=row.pk).update(**{field.name: Credential.encrypt(secret)})
 
-    return unreadable
+    return unreadable_names

@@ -16,7 +16,8 @@ from scalable.models.identity import ExternalProfile, MappedRole
 
 
 def read_mappings() -> dict[ExternalName, RoleMapping]:
-    return {(each.kind, each.name): each for each in map(_to_mapping, MappedRole.objects.all())}
+    mappings = [_to_mapping(row) for row in MappedRole.objects.all()]
+    return {(mapping.kind, mapping.name): mapping for mapping in mappings}
 
 
 def list_mappings(*, search: str, limit: int, offset: int) -> tuple[list[RoleMapping], int]:
@@ -88,8 +89,10 @@ def find_profile(user_id: int) -> tuple[User, str, list[str]] | None:
 
 def read_display_names(roles: Iterable[str]) -> dict[str, str]:
     """Return the names of the external users among these roles, by role."""
-    rows = ExternalProfile.objects.filter(user__username__in=set(filter(None, map(find_username, roles))))
-    return {user_role(key): name for key, name in rows.values_list("user__username", "display_name")}
+    usernames = {username for username in map(find_username, roles) if username}
+    rows = ExternalProfile.objects.filter(user__username__in=usernames)
+    names = rows.values_list("user__username", "display_name")
+    return {user_role(username): display_name for username, display_name in names}
 
 
 def delete_expired_sessions(*, limit: int) -> None:

@@ -44,9 +44,15 @@ def insert(
 ) -> JobRecord | None:
     """Queue a job. Return None if a job of this kind is already queued or running."""
     row = SparkJob(
-        id=uuid4(), kind=kind, state=JobState.QUEUED, options=dict(options), actor=actor[:300],
-        subject=msgspec.to_builtins(subject), created_at=ClockTimestamp(),
-    )  # fmt: skip
+        id=uuid4(),
+        kind=kind,
+        state=JobState.QUEUED,
+        options=dict(options),
+        actor=actor[:300],
+        subject=msgspec.to_builtins(subject),
+        created_at=ClockTimestamp(),
+    )
+
     try:
         with transaction.atomic():
             row.save(force_insert=True)
@@ -94,14 +100,17 @@ def claim(job_id: str, *, runner: str) -> bool:
 
     try:
         with transaction.atomic():
-            return bool(
-                queued.filter(attempts=attempts).update(
-                    state=JobState.RUNNING, runner=runner[:300], attempts=attempts + 1,
-                    started_at=ClockTimestamp(), seen_at=ClockTimestamp(), **_count_columns(Counts()),
-                )
-            )  # fmt: skip
+            claimed_count = queued.filter(attempts=attempts).update(
+                state=JobState.RUNNING,
+                runner=runner[:300],
+                attempts=attempts + 1,
+                started_at=ClockTimestamp(),
+                seen_at=ClockTimestamp(),
+                **_count_columns(Counts()),
+            )
     except IntegrityError:
         return False
+    return bool(claimed_count)
 
 
 def heartbeat(job_id: str, *, runner: str, counts: Counts) -> None:
@@ -164,8 +173,8 @@ def next_queued() -> str | None:
 def delete_finished(*, keep: int) -> int:
     """Delete up to 1,000 finished jobs, sparing the newest `keep`. Return the count."""
     finished = SparkJob.objects.exclude(state__in=UNFINISHED).order_by("-created_at", "id")
-    old = list(finished.values_list("pk", flat=True)[keep : keep + 1_000])
-    return SparkJob.objects.filter(Q(pk__in=old)).delete()[0]
+    old_ids = list(finished.values_list("pk", flat=True)[keep : keep + 1_000])
+    return SparkJob.objects.filter(Q(pk__in=old_ids)).delete()[0]
 
 
 def ids() -> set[str]:

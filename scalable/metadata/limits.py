@@ -38,12 +38,11 @@ class LimitSettings:
 
     def find_chosen(self, path: str, name: Limit) -> int | None:
         """Return the value that an operator chose, here or for the whole installation."""
-        server = (
-            settings.SCALABLE_NAMESPACE_LIMITS
-            if limits.is_namespace(path)
-            else settings.SCALABLE_TENANT_LIMITS
-        )
-        return self.own.get(path, {}).get(name) or server.get(name)
+        if limits.is_namespace(path):
+            server_limits = settings.SCALABLE_NAMESPACE_LIMITS
+        else:
+            server_limits = settings.SCALABLE_TENANT_LIMITS
+        return self.own.get(path, {}).get(name) or server_limits.get(name)
 
     def get(self, path: str, name: Limit) -> int:
         """Return the limit in effect, or `MAX_VALUE` if there is none."""
@@ -72,9 +71,12 @@ def read(tenant: str, namespace: str = "", *, lock: bool = False) -> tuple[Limit
     `lock` makes other transactions that lock this tenant wait until the commit.
     """
     rows = prepared.execute(_READ.format(lock=_LOCK if lock else ""), [namespace, tenant])
-    of_tenant, of_namespace, quota, policy = rows[0][:4] if rows else (None,) * 4
+    row = rows[0] if rows else (None, None, None, None)
+    tenant_limits, namespace_limits, quota, policy = row[:4]  # The lock adds a column.
+
     path = f"{tenant}/{namespace}"
-    return LimitSettings({tenant: of_tenant or {}, path: of_namespace or {}}, {path: quota or {}}), policy
+    own_limits = {tenant: tenant_limits or {}, path: namespace_limits or {}}
+    return LimitSettings(own_limits, {path: quota or {}}), policy
 
 
 def write(tenant: str, namespace: str, values: Values) -> None:
@@ -95,13 +97,17 @@ class LimitCache:
         self.latest = LimitSettings({}, {})
 
     def refresh(self) -> LimitSettings:
-        own: dict[str, Any] = dict(Tenant.objects.filter(limits__isnull=False).values_list("name", "limits"))
+        tenants = Tenant.objects.filter(limits__isnull=False)
+        own_limits: dict[str, Any] = dict(tenants.values_list("name", "limits"))
+
         quotas = {}
         rows = Namespace.objects.filter(Q(limits__isnull=False) | Q(quota__isnull=False))
         for tenant, name, values, quota in rows.values_list("tenant", "name", "limits", "quota"):
-            own[f"{tenant}/{name}"], quotas[f"{tenant}/{name}"] = values or {}, quota or {}
+            path = f"{tenant}/{name}"
+            own_limits[path] = values or {}
+            quotas[path] = quota or {}
 
-        self.latest = LimitSettings(own, quotas)
+        self.latest = LimitSettings(own_limits, quotas)
         return self.latest
 
 
@@ -158,19 +164,22 @@ COUNTED = tuple(_AMOUNTS)
 def count(names: Collection[Limit], *, tenant: str | None) -> Use:
     """Count the use of some of the `COUNTED` limits in one tenant and its namespaces, or in all tenants."""
     where = "" if tenant is None else "WHERE namespace.tenant = %(tenant)s"
-    functions = {name: "max" if name in PER_TOPIC else "sum" for name in names}
-    statement = " UNION ALL ".join(
-        f"SELECT '{name}', namespace.tenant, namespace.name, {functions[name]}({amount})"
-        f" FROM {rows} {where} GROUP BY 2, 3"
-        for name in names
-        for amount, rows in _AMOUNTS[name]
-    )
+    selects = []
+    for name in names:
+        function = "max" if name in PER_TOPIC else "sum"
+        for expression, rows in _AMOUNTS[name]:
+            selects.append(
+                f"SELECT '{name}', namespace.tenant, namespace.name, {function}({expression})"
+                f" FROM {rows} {where} GROUP BY 2, 3"
+            )
+    statement = " UNION ALL ".join(selects)
 
     use: Use = defaultdict(dict)
     for name, tenant_name, namespace, amount in prepared.execute(statement, {"tenant": tenant}):
         for path in limits.paths(tenant_name, namespace):
-            amounts = use[path].get(name, 0), int(amount or 0)
-            use[path][name] = max(amounts) if name in PER_TOPIC else sum(amounts)
+            so_far = use[path].get(name, 0)
+            added = int(amount or 0)
+            use[path][name] = max(so_far, added) if name in PER_TOPIC else so_far + added
 
     return use
 
@@ -186,8 +195,8 @@ def list_tenants() -> list[str]:
 def count_reserve(tenant: str, namespace: str) -> tuple[int, int]:
     """Count a namespace's topics created beyond a limit, and the subscriptions that may need one."""
     topics = Topic.objects.filter(namespace__tenant=tenant, namespace__name=namespace)
-    entitled = Subscription.objects.filter(topic__in=topics, type__in=["QUEUE", "STREAM"])
-    return topics.filter(uses_reserve=True).count(), entitled.count()
+    subscriptions = Subscription.objects.filter(topic__in=topics, type__in=["QUEUE", "STREAM"])
+    return topics.filter(uses_reserve=True).count(), subscriptions.count()
 
 
 def mark_reserve(incarnation: int) -> None:
@@ -201,9 +210,11 @@ def write_node_use(node_id: uuid.UUID, use: Use) -> None:
 def read_node_use() -> Use:
     """Return the use of the limits that apply per node, each from the node that has the highest."""
     use: Use = defaultdict(dict)
-    alive = Node.objects.filter(heartbeat_at__gte=heartbeat_cutoff(settings.SCALABLE_NODE_TIMEOUT_SECONDS))
-    for reported in alive.values_list("limit_use", flat=True):
-        for path, amounts in (reported or {}).items():
+    live_nodes = Node.objects.filter(
+        heartbeat_at__gte=heartbeat_cutoff(settings.SCALABLE_NODE_TIMEOUT_SECONDS)
+    )
+    for node_use in live_nodes.values_list("limit_use", flat=True):
+        for path, amounts in (node_use or {}).items():
             for name, amount in amounts.items():
                 use[path][name] = max(amount, use[path].get(name, 0))
     return use

@@ -13,24 +13,31 @@ MAX_LOSSES_PER_TOPIC = 50
 def read(incarnation: int, timeline: int) -> tuple[list[LostRange], bool]:
     """Return the known ranges, and whether they await an acknowledgement."""
     row = MessageLoss.objects.filter(topic_id=incarnation, timeline=timeline).first()
-    return ([LostRange(*each) for each in row.ranges], not row.is_acknowledged) if row else ([], False)
+    if row is None:
+        return [], False
+    return [LostRange(*values) for values in row.ranges], not row.is_acknowledged
 
 
 def write(incarnation: int, timeline: int, ranges: Sequence[LostRange]) -> None:
     MessageLoss.objects.update_or_create(
         topic_id=incarnation, timeline=timeline, defaults={"ranges": ranges, "is_acknowledged": False}
     )
+
     rows = MessageLoss.objects.filter(topic_id=incarnation)
-    rows.filter(timeline__in=rows.order_by("-timeline").values("timeline")[MAX_LOSSES_PER_TOPIC:]).delete()
+    excess_timelines = rows.order_by("-timeline").values("timeline")[MAX_LOSSES_PER_TOPIC:]
+    rows.filter(timeline__in=excess_timelines).delete()
 
 
 def read_unacknowledged(incarnation: int | None = None) -> dict[int, list[LostRange]]:
     """Return the ranges of one topic or of all by incarnation, the latest rollback first."""
     rows = MessageLoss.objects.filter(is_acknowledged=False).order_by("-timeline")
-    found: dict[int, list[LostRange]] = defaultdict(list)
-    for row in rows if incarnation is None else rows.filter(topic_id=incarnation):
-        found[row.topic_id] += [LostRange(*each) for each in row.ranges]
-    return dict(found)
+    if incarnation is not None:
+        rows = rows.filter(topic_id=incarnation)
+
+    ranges_by_topic: dict[int, list[LostRange]] = defaultdict(list)
+    for row in rows:
+        ranges_by_topic[row.topic_id] += [LostRange(*values) for values in row.ranges]
+    return dict(ranges_by_topic)
 
 
 def acknowledge(incarnation: int) -> None:

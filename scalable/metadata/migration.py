@@ -97,10 +97,10 @@ def insert(*, namespace_id: int, topic: TopicName, source: TopicName, details: M
     )
 
     finished = TopicMigration.objects.filter(ended_at__isnull=False, due_at=None).order_by("-pk")
-    reported = TopicMigration.objects.filter(_LACKS_SCHEMAS)
-    TopicMigration.objects.filter(pk__in=finished.values("pk")[MAX_FINISHED:]).exclude(
-        pk__in=reported
-    ).delete()
+    excess = TopicMigration.objects.filter(pk__in=finished.values("pk")[MAX_FINISHED:])
+    # These stay for `list_without_schemas`.
+    without_schemas = TopicMigration.objects.filter(_LACKS_SCHEMAS)
+    excess.exclude(pk__in=without_schemas).delete()
 
 
 def lock_creation() -> None:
@@ -151,11 +151,11 @@ def claim_due(*, lease_seconds: float) -> MigrationRecord | None:
     """Lease the migration that has been due the longest."""
     with transaction.atomic():
         due = TopicMigration.objects.filter(due_at__lte=ClockTimestamp()).order_by("due_at")
-        incarnation = (
-            due.select_for_update(no_key=True, skip_locked=True).values_list("pk", flat=True).first()
-        )
+        locked = due.select_for_update(no_key=True, skip_locked=True)
+        incarnation = locked.values_list("pk", flat=True).first()
         if incarnation is None:
             return None
+
         lease = leases.take(TopicMigration, incarnation, due_at=seconds_from_now(lease_seconds))
         return _to_record(lease.read())
 
@@ -204,24 +204,26 @@ def count_entries(incarnation: int, partition: int) -> dict[int, int]:
 def offsets_after(incarnation: int, partition: int, positions: Iterable[Position]) -> dict[Position, int]:
     """Map each position to the offset of the first message after that entry."""
     pages = MigrationPage.objects.filter(migration_id=incarnation, partition=partition)
-    pending = sorted(set(positions))
-    offsets = dict.fromkeys(pending, 0)
+    remaining = sorted(set(positions))
+    offsets = dict.fromkeys(remaining, 0)
 
     # Go backwards, and read each page once: the last page that starts at or before the last position left.
-    while pending:
-        ledger_id, entry_id = pending[-1]
-        earlier = pages.filter(ledger_id__lte=ledger_id).exclude(
+    while remaining:
+        ledger_id, entry_id = remaining[-1]
+        earlier_pages = pages.filter(ledger_id__lte=ledger_id).exclude(
             ledger_id=ledger_id, first_entry_id__gt=entry_id
         )
-        row = earlier.order_by("ledger_id", "first_entry_id").last()
+        row = earlier_pages.order_by("ledger_id", "first_entry_id").last()
         if row is None:
             break
-        ends = list(accumulate(row.message_counts))
-        while pending and pending[-1] >= (row.ledger_id, row.first_entry_id):
-            position = pending.pop()
+
+        messages_through_entry = list(accumulate(row.message_counts))
+        while remaining and remaining[-1] >= (row.ledger_id, row.first_entry_id):
+            position = remaining.pop()
             index = position.entry_id - row.first_entry_id
-            is_inside = position.ledger_id == row.ledger_id and index < len(ends)
-            offsets[position] = row.first_offset + ends[index if is_inside else -1]
+            is_in_page = position.ledger_id == row.ledger_id and index < len(messages_through_entry)
+            offsets[position] = row.first_offset + messages_through_entry[index if is_in_page else -1]
+
     return offsets
 
 

@@ -240,13 +240,13 @@ def unfinished(incarnations: Collection[int]) -> list[OperationRecord]:
 
 def find_claims(incarnation: int, segment_ids: Collection[int]) -> dict[int, OperationRecord]:
     """Map each of these segments that is claimed to the operation that claims it."""
-    keys: dict[int, str] = dict(prepared.execute(_CLAIMS, [incarnation, list(segment_ids)]))
-    if not keys:
+    operation_ids: dict[int, str] = dict(prepared.execute(_CLAIMS, [incarnation, list(segment_ids)]))
+    if not operation_ids:
         return {}
 
-    rows = prepared.execute(f"{_READ} WHERE operation.id = ANY(%s::uuid[])", [list(keys.values())])
+    rows = prepared.execute(f"{_READ} WHERE operation.id = ANY(%s::uuid[])", [list(operation_ids.values())])
     operations = {operation.operation_id: operation for operation in map(_to_record, rows)}
-    return {segment_id: operations[key] for segment_id, key in keys.items()}
+    return {segment_id: operations[key] for segment_id, key in operation_ids.items()}
 
 
 class Sealing(NamedTuple):
@@ -260,7 +260,10 @@ def find_sealing(incarnation: int, segment_id: int, *, unfinished_only: bool) ->
     rows = OperationRow.objects.filter(outcomes, topic_id=incarnation, plan__parentIds__contains=[segment_id])
 
     newest_row = rows.order_by("-created_at").values_list("explanation", *_NAME_FIELDS, *_COLUMNS).first()
-    return None if newest_row is None else Sealing(_to_record(newest_row[1:]), newest_row[0])
+    if newest_row is None:
+        return None
+    explanation, *columns = newest_row
+    return Sealing(_to_record(tuple(columns)), explanation)
 
 
 def backoffs(
@@ -270,8 +273,8 @@ def backoffs(
     by_topic: dict[int, dict[tuple[str, int], FailureBackoff]] = {}
     with connection.cursor() as cursor:
         cursor.execute(_RECENT_FAILURES, [list(incarnations), actor, FAILURE_WINDOW_SECONDS])
-        for topic_id, kind, segment_id, outcome, count, at in cursor.fetchall():
-            backoff = FailureBackoff(Outcome(outcome), count, milliseconds(at))
+        for topic_id, kind, segment_id, outcome, count, finished_at in cursor.fetchall():
+            backoff = FailureBackoff(Outcome(outcome), count, milliseconds(finished_at))
             by_topic.setdefault(topic_id, {})[kind, segment_id] = backoff
     return by_topic
 
@@ -283,15 +286,22 @@ class NewestOperation(NamedTuple):
     error: str | None
 
 
+def _to_newest(row: prepared.Row) -> NewestOperation:
+    plan, reason, outcome, error = row
+    return NewestOperation(
+        plan=LayoutChange.from_json(json.loads(plan)),
+        reason=reason,
+        outcome=None if outcome is None else Outcome(outcome),
+        error=error,
+    )
+
+
 NEWEST = prepared.Query(
     """
     SELECT plan::text, reason, outcome, error ->> 'reason' FROM scalable_operation
      WHERE topic_id = %(incarnation)s ORDER BY created_at DESC LIMIT 1
     """,
-    lambda rows: [
-        NewestOperation(LayoutChange.from_json(json.loads(plan)), reason, outcome and Outcome(outcome), error)
-        for plan, reason, outcome, error in rows
-    ],
+    lambda rows: [_to_newest(row) for row in rows],
 )
 """A list of the topic's newest operation, if it has one."""
 
@@ -302,10 +312,9 @@ def list_stalled(*, idle_seconds: float, limit: int) -> list[str]:
     An operation qualifies if its lease has expired, or if it has no lease and is older than
     `idle_seconds`.
     """
-    leasable = Q(lease_expires_at__lte=ClockTimestamp()) | Q(
-        lease_expires_at=None, created_at__lte=seconds_from_now(-idle_seconds)
-    )
-    rows = OperationRow.objects.filter(leasable, outcome=None).order_by("created_at")
+    has_expired_lease = Q(lease_expires_at__lte=ClockTimestamp())
+    is_idle = Q(lease_expires_at=None, created_at__lte=seconds_from_now(-idle_seconds))
+    rows = OperationRow.objects.filter(has_expired_lease | is_idle, outcome=None).order_by("created_at")
     return [str(key) for key in rows.values_list("pk", flat=True)[:limit]]
 
 
@@ -336,8 +345,8 @@ def insert(
 def take_lease(operation_id: str, *, runner: str, seconds: float) -> Leased | None:
     """Acquire the lease. Return None if the operation is finished, already leased or backing off."""
     values = {"key": _parse_id(operation_id), "runner": runner, "seconds": seconds}
-    for row in prepared.execute(_TAKE_LEASE, values):
-        return Leased(OperationLease(operation_id, token=row[0]), _to_record(row[1:]))
+    for token, *columns in prepared.execute(_TAKE_LEASE, values):
+        return Leased(OperationLease(operation_id, token), _to_record(tuple(columns)))
     return None
 
 
@@ -421,9 +430,8 @@ def _filter_topic(name: TopicName) -> QuerySet[OperationRow]:
 
 
 def _get(operation_id: str, clause: str = "", *values: object) -> OperationRecord:
-    for row in prepared.execute(
-        f"{_READ} WHERE operation.id = %s {clause}", [_parse_id(operation_id), *values]
-    ):
+    statement = f"{_READ} WHERE operation.id = %s {clause}"
+    for row in prepared.execute(statement, [_parse_id(operation_id), *values]):
         return _to_record(row)
     raise OperationNotFound(operation_id=operation_id)
 

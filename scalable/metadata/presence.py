@@ -76,7 +76,8 @@ def insert(node_id: uuid.UUID, connections: Collection[ConnectionRecord]) -> Non
     """Record connections, unless they are recorded already or the node is not registered."""
     prepared.execute(_INSERT, {"node_id": node_id, "rows": Json(msgspec.to_builtins(list(connections)))})
 
-    for subscription_id in {record.subscription_id for record in connections if record.subscription_id}:
+    subscription_ids = {record.subscription_id for record in connections if record.subscription_id}
+    for subscription_id in subscription_ids:
         subscriptions.mark_active(subscription_id)
 
 
@@ -96,7 +97,7 @@ def write_at_entry_limit(node_id: uuid.UUID, connection_ids: Collection[uuid.UUI
 
 
 def find_at_entry_limit(incarnation: int, subscription_id: int) -> str | None:
-    """Return the name of one such consumer."""
+    """Return the name of a consumer that is at its limit of unacknowledged entries, if there is one."""
     rows = _select(incarnation, subscription_id).filter(is_at_entry_limit=True)
     return rows.values_list("name", flat=True).first()
 
@@ -118,8 +119,8 @@ def count_clients(incarnation: int, *, subscription_id: int | None = None) -> Cl
 
 def _to_consumers(rows: list[prepared.Row]) -> dict[int, list[ConnectedClient]]:
     consumers: dict[int, list[ConnectedClient]] = {}
-    for key, *client in rows:
-        consumers.setdefault(key, []).append(ConnectedClient(*client))
+    for subscription_id, *client in rows:
+        consumers.setdefault(subscription_id, []).append(ConnectedClient(*client))
     return consumers
 
 
@@ -154,7 +155,11 @@ def list_consumers(
 def list_open_segments(incarnation: int, *, subscription_id: int, name: str) -> dict[int, bool]:
     """Return the segments that a V5 consumer has open on any node, and whether each is Key_Shared."""
     rows = _select(incarnation, subscription_id).filter(name=name).values_list("segment_ids", "is_key_shared")
-    return {segment_id: is_key_shared for segment_ids, is_key_shared in rows for segment_id in segment_ids}
+
+    open_segments: dict[int, bool] = {}
+    for segment_ids, is_key_shared in rows:
+        open_segments |= dict.fromkeys(segment_ids, is_key_shared)
+    return open_segments
 
 
 def _select(incarnation: int, subscription_id: int | None = None) -> QuerySet[ClientConnection]:

@@ -28,12 +28,13 @@ def find_last_expiry_ms(incarnation: int) -> int:
 
 def find_last_connection_ms(incarnation: int, *, ignored: Iterable[str] = ()) -> int:
     """Return when the newest producer connected, or 0 if there is none but the `ignored` names."""
-    connected = presence.live_connections().filter(incarnation=incarnation, subscription_id=None)
-    return connected.exclude(name__in=list(ignored)).aggregate(last=Max("connected_at_ms"))["last"] or 0
+    connections = presence.live_connections().filter(incarnation=incarnation, subscription_id=None)
+    counted_connections = connections.exclude(name__in=list(ignored))
+    return counted_connections.aggregate(last=Max("connected_at_ms"))["last"] or 0
 
 
 def lock_overlapping(incarnation: int, hashes: HashRange) -> list[LeaseRecord]:
-    """Return leases and places in the queue, oldest first."""
+    """Lock and return the leases and the places in the queue that overlap a range, oldest first."""
     rows = ProducerLease.objects.filter(
         topic_id=incarnation, hash_start__lte=hashes.end, hash_end__gte=hashes.start
     )

@@ -100,7 +100,8 @@ class QuotaCache:
         with self._lock:
             if stamp != self._stamp:
                 self.clear()
-            self._stamp, self._valid_until = stamp, started_at + self._max_age_seconds
+            self._stamp = stamp
+            self._valid_until = started_at + self._max_age_seconds
 
     def find(self, incarnation: int) -> QuotaRecord | None:
         """Return None if the record needs a query."""
@@ -204,9 +205,10 @@ def list_losses(limit: int) -> list[tuple[str, str, int, int]]:
     """Return (topic, subscription, missed, skipped) for the subscriptions that lost the most messages."""
     rows = Subscription.objects.alias(lost=F("missed_messages") + F("skipped_messages")).filter(lost__gt=0)
     names = "topic__namespace__tenant", "topic__namespace__name", "topic__name", "name"
+    losses = rows.order_by("-lost").values_list(*names, "missed_messages", "skipped_messages")
     return [
-        (str(TopicName(*row[:3])), row[3], row[4], row[5])
-        for row in rows.order_by("-lost").values_list(*names, "missed_messages", "skipped_messages")[:limit]
+        (str(TopicName(tenant, namespace, topic)), subscription, missed, skipped)
+        for tenant, namespace, topic, subscription, missed, skipped in losses[:limit]
     ]
 
 

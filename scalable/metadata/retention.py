@@ -120,15 +120,15 @@ def delete_segment_state(incarnation: int, segment_ids: Collection[int]) -> list
     Load rollups remain as history until they expire. The caller must hold the topic lock.
     """
     rows = Subscription.objects.select_for_update(no_key=True).filter(topic_id=incarnation).order_by("pk")
-    subscriptions = list(rows.values_list("pk", flat=True))
+    subscription_ids = list(rows.values_list("pk", flat=True))
 
-    assigned = Assignment.objects.filter(subscription_id__in=subscriptions, segment_id__in=segment_ids)
-    affected = sorted(set(assigned.values_list("subscription_id", flat=True)))
-    assigned.delete()
+    assignments = Assignment.objects.filter(subscription_id__in=subscription_ids, segment_id__in=segment_ids)
+    affected_ids = sorted(set(assignments.values_list("subscription_id", flat=True)))
+    assignments.delete()
 
-    SegmentSuspects.objects.filter(subscription_id__in=subscriptions, segment_id__in=segment_ids).delete()
+    SegmentSuspects.objects.filter(subscription_id__in=subscription_ids, segment_id__in=segment_ids).delete()
     SegmentLoad.objects.filter(topic_id=incarnation, segment_id__in=segment_ids).delete()
-    return affected
+    return affected_ids
 
 
 def trim_operations(incarnation: int) -> int:
@@ -142,11 +142,11 @@ def trim_operations(incarnation: int) -> int:
     }
     with connection.cursor() as cursor:
         cursor.execute(_EXPIRED_OPERATIONS, values)
-        old = [operation_id for (operation_id,) in cursor.fetchall()]
+        expired_ids = [operation_id for (operation_id,) in cursor.fetchall()]
 
-    if old:
-        Operation.objects.filter(pk__in=old).delete()
-    return len(old)
+    if expired_ids:
+        Operation.objects.filter(pk__in=expired_ids).delete()
+    return len(expired_ids)
 
 
 def write_history(incarnation: int, segments: Collection[Segment], end_offsets: Mapping[int, int]) -> None:

@@ -18,7 +18,8 @@ def update_rows(rows: Sequence[Model], columns: Sequence[str]) -> None:
     if not rows:
         return
 
-    table, key = rows[0]._meta.db_table, rows[0]._meta.pk.attname
+    table = rows[0]._meta.db_table
+    key = rows[0]._meta.pk.attname
     assignments = ", ".join(f"{column} = given.{column}" for column in columns)
     values = [{column: getattr(row, column) for column in (key, *columns)} for row in rows]
 

@@ -33,10 +33,13 @@ def list_scopes(
     topics = selector.select(scopes).filter(_HAS_SCHEDULES)
     path = ("namespace__tenant", "namespace__name", "name")
     rows = topics.order_by(*path).values_list(*path, "auto_scale_policy", "namespace__auto_scale_policy")
-    return [
-        *([] if selector.topic else _list_namespaces(scopes, selector, limit)),
-        *(ScheduledScope(TopicName(*row[:3]), *row[3:]) for row in rows[:limit]),
+
+    namespace_scopes = [] if selector.topic else _list_namespaces(scopes, selector, limit)
+    topic_scopes = [
+        ScheduledScope(TopicName(tenant, namespace, name), topic_policy, namespace_policy)
+        for tenant, namespace, name, topic_policy, namespace_policy in rows[:limit]
     ]
+    return namespace_scopes + topic_scopes
 
 
 def _list_namespaces(

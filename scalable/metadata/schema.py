@@ -7,11 +7,13 @@ belong in migrations. Migrations run before the installation, so they must not c
 
 import hashlib
 import re
+from collections.abc import Collection
 from pathlib import Path
 from typing import NamedTuple
 
 from django.db import transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.backends.utils import CursorWrapper
 from django.db.migrations.recorder import MigrationRecorder
 
 from scalable.domain.versions import OLDEST_COMPATIBLE_VERSION, VERSION, is_older
@@ -127,9 +129,10 @@ def check_schema(connection: BaseDatabaseWrapper) -> bool:
             )
 
         cursor.execute(_OTHER_INSTALLATION)
-        if other := cursor.fetchone():
+        if other_installation := cursor.fetchone():
+            (other_schema,) = other_installation
             raise SchemaUnusable(
-                f"The search path ({search_path}) starts with the empty schema {schema}, but {other[0]}"
+                f"The search path ({search_path}) starts with the empty schema {schema}, but {other_schema}"
                 " has an installation. Keep only the schema that you want to use in the search path."
             )
 
@@ -152,41 +155,73 @@ def read_source() -> str:
 
 def list_signatures(source: str) -> dict[str, str]:
     """Return the arguments and the result type of each function, by name."""
-    found = _FUNCTION.findall(re.sub("--.*", "", source))
-    return {name: " ".join(signature.split()) for name, signature in found}
+    source_without_comments = re.sub("--.*", "", source)
+    functions = _FUNCTION.findall(source_without_comments)
+    return {name: " ".join(signature.split()) for name, signature in functions}
 
 
 def install_functions(connection: BaseDatabaseWrapper) -> bool:
     """Atomically replace the functions and triggers if they are out of date. Return whether they were."""
     source = read_source()
     labels = _build_labels(source)
+
     with transaction.atomic(using=connection.alias), connection.cursor() as cursor:
         cursor.execute("SELECT pg_advisory_xact_lock(%s)", [_INSTALL_LOCK])
-        cursor.execute(_INSTALLED, [list(labels), _COMMENT_PREFIX])
-        found = {name: _Label(*(comment or "").split()[1:4]) for name, comment in cursor.fetchall()}
-        installed = {name: label for name, label in found.items() if name in labels or not _is_in_use(label)}
-        if installed == labels:
+        installed_labels = _read_installed_labels(cursor, labels)
+        if installed_labels == labels:
             return False
+
         # Running processes may be calling the functions, so replace them in place wherever that is possible.
-        kept = {
-            name for name in labels if installed.get(name, _Label()).declaration == labels[name].declaration
-        }
-        for name in installed.keys() - kept:
-            cursor.execute(f"DROP FUNCTION {connection.ops.quote_name(name)} CASCADE")  # With its triggers.
-        cursor.execute("SELECT tgname, tgrelid::regclass::text FROM pg_trigger")
-        existing = set(cursor.fetchall())  # Creating a trigger would lock its table.
-        source = _TRIGGER.sub(lambda each: "" if each.group("name", "table") in existing else each[0], source)
+        for name, installed_label in installed_labels.items():
+            is_replaceable = name in labels and installed_label.declaration == labels[name].declaration
+            if not is_replaceable:
+                cursor.execute(
+                    f"DROP FUNCTION {connection.ops.quote_name(name)} CASCADE"
+                )  # With its triggers.
+
+        # Creating a trigger would lock its table.
+        source = _remove_existing_triggers(cursor, source)
         cursor.execute(re.sub("^CREATE FUNCTION", "CREATE OR REPLACE FUNCTION", source, flags=re.MULTILINE))
+
         for name, label in labels.items():
             cursor.execute(f"COMMENT ON FUNCTION {name} IS '{_COMMENT_PREFIX}{' '.join(label)}'")
         cursor.execute("SELECT scalable_current_timeline()")
+
     return True
 
 
+def _read_installed_labels(cursor: CursorWrapper, current_names: Collection[str]) -> dict[str, _Label]:
+    """Return the labels of our functions in the database, except for those that an earlier version needs."""
+    cursor.execute(_INSTALLED, [list(current_names), _COMMENT_PREFIX])
+
+    labels = {}
+    for name, comment in cursor.fetchall():
+        words_after_prefix = (comment or "").split()[1:4]
+        label = _Label(*words_after_prefix)
+        if name in current_names or not _is_in_use(label):
+            labels[name] = label
+    return labels
+
+
+def _remove_existing_triggers(cursor: CursorWrapper, source: str) -> str:
+    """Return `source` without the definitions of the triggers that the database already has."""
+    cursor.execute("SELECT tgname, tgrelid::regclass::text FROM pg_trigger")
+    existing_triggers = set(cursor.fetchall())
+
+    def keep_if_new(trigger: re.Match[str]) -> str:
+        return "" if trigger.group("name", "table") in existing_triggers else trigger[0]
+
+    return _TRIGGER.sub(keep_if_new, source)
+
+
 def _build_labels(source: str) -> dict[str, _Label]:
-    declarations, checksum = list_signatures(source), _checksum(source)
+    checksum = _checksum(source)
+
+    # A trigger counts as part of its function's declaration, so that a changed trigger is dropped with it.
+    declarations = list_signatures(source)
     for trigger in _TRIGGER.finditer(source):
         declarations[trigger["function"]] += trigger[0]
+
     return {name: _Label(checksum, VERSION, _checksum(text)) for name, text in declarations.items()}
 
 

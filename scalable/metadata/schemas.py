@@ -20,16 +20,17 @@ def find_version(incarnation: int, schema: Schema, *, deleted_too: bool = False)
 
 
 def find(incarnation: int, version: int | None) -> SchemaVersion | None:
-    """Return a version even if it is deleted, or for None the latest one that is not."""
-    row = (_current(incarnation) if version is None else _all(incarnation).filter(version=version)).last()
+    """Return a version, even if it is deleted. If `version` is None, return the latest undeleted version."""
+    rows = _current(incarnation) if version is None else _all(incarnation).filter(version=version)
+    row = rows.last()
     return None if row is None else _to_version(row)
 
 
 def find_version_at(incarnation: int, time_ms: int) -> int | None:
     """Return the version of a message that was stored without one at this time."""
     statement = "SELECT segment_schema_at(%s::bigint, to_timestamp(%s::bigint / 1000.0))"
-    version: int | None = prepared.run(statement, [incarnation, time_ms], prepare=False).fetchall()[0][0]
-    return version
+    ((version,),) = prepared.run(statement, [incarnation, time_ms], prepare=False).fetchall()
+    return None if version is None else int(version)
 
 
 def history(incarnation: int) -> list[SchemaVersion]:

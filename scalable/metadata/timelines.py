@@ -55,16 +55,18 @@ def handle_connection_created(connection: BaseDatabaseWrapper, **_: object) -> N
 
 
 def _read_timeline(connection: BaseDatabaseWrapper, *, refresh: bool) -> int:
-    raw = connection.connection
-    if not refresh and raw in _direct_connections:
-        return _direct_connections[raw]
+    raw_connection = connection.connection
+    if not refresh and raw_connection in _direct_connections:
+        return _direct_connections[raw_connection]
 
     with connection.wrap_database_errors:
-        timeline, pid = raw.execute("SELECT scalable_current_timeline(), pg_backend_pid()").fetchone()
+        timeline, pid = raw_connection.execute(
+            "SELECT scalable_current_timeline(), pg_backend_pid()"
+        ).fetchone()
 
     # A pooler such as PgBouncer reports a made-up process id, and can switch servers between transactions.
-    if pid == raw.info.backend_pid:
-        _direct_connections[raw] = timeline
+    if pid == raw_connection.info.backend_pid:
+        _direct_connections[raw_connection] = timeline
     return int(timeline)
 
 
@@ -73,9 +75,11 @@ def read_end(timeline: int, incarnation: int) -> TimelineEnd | None:
     with connections[DEFAULT_DB_ALIAS].cursor() as cursor:
         cursor.execute(_END, [incarnation, timeline])
         row = cursor.fetchone()
-    return (
-        None if row is None else TimelineEnd(row[0], json.loads(row[1] or "{}"), json.loads(row[2] or "{}"))
-    )
+    if row is None:
+        return None
+
+    is_recorded, kept_json, current_json = row
+    return TimelineEnd(is_recorded, json.loads(kept_json or "{}"), json.loads(current_json or "{}"))
 
 
 def read_common_end(timeline: int, incarnation: int) -> TimelineEnd | None:

@@ -39,7 +39,8 @@ def hash_schema() -> str:
 
 def name_build() -> str:
     """Return the version. Unless the schema is that of its release, append `+` and the schema's checksum."""
-    released, checksum = json.loads(LAST_RELEASE.read_text()), hash_schema()
+    released = json.loads(LAST_RELEASE.read_text())
+    checksum = hash_schema()
     is_released = released["version"] == VERSION and released["checksum"] == checksum
     return VERSION if is_released else f"{VERSION}+{checksum}"
 
@@ -55,11 +56,13 @@ class ReleaseRecord(NamedTuple):
 
 def read_release() -> ReleaseRecord | None:
     """Return the newest version that has migrated the database."""
+    if not _has_table(Release._meta.db_table):
+        return None
+
     newest = None
-    if _has_table(Release._meta.db_table):
-        for row in Release.objects.values_list("version", "oldest_compatible_version"):
-            if newest is None or is_older(newest.version, row[0]):
-                newest = ReleaseRecord(*row)
+    for version, oldest_compatible in Release.objects.values_list("version", "oldest_compatible_version"):
+        if newest is None or is_older(newest.version, version):
+            newest = ReleaseRecord(version, oldest_compatible)
     return newest
 
 
@@ -76,13 +79,13 @@ def delete_release() -> None:
 
 def read_running(*, within_seconds: float) -> set[tuple[str, str]]:
     """Return the name and build of each process that has a recent heartbeat or leases a replication link."""
-    found: set[tuple[str, str]] = set()
+    processes: set[tuple[str, str]] = set()
     with connection.cursor() as cursor:
         for table, query in _RUNNING.items():
             if _has_table(table):
                 cursor.execute(query.format(table), {"seconds": within_seconds})
-                found.update((name, build or "") for name, build in cursor.fetchall())
-    return found
+                processes.update((name, build or "") for name, build in cursor.fetchall())
+    return processes
 
 
 def is_applied(migration: str) -> bool:

@@ -139,9 +139,19 @@ def read_head(incarnation: int, *, since_epoch: int, node_timeout_seconds: float
     if not rows:
         return None
 
-    tenant, namespace, name, *columns, segment_rows = rows[0]
-    segments = [segment for _, segment in sorted(parse_segments(segment_rows).items())]
-    return TopicHead(TopicName(tenant, namespace, name), *(*columns, segments))
+    tenant, namespace, name, epoch, revision, next_segment_id, term, *rest = rows[0]
+    controller_url, segment_count, node_urls, segment_rows = rest
+    return TopicHead(
+        name=TopicName(tenant, namespace, name),
+        epoch=epoch,
+        revision=revision,
+        next_segment_id=next_segment_id,
+        term=term,
+        controller_url=controller_url,
+        segment_count=segment_count,
+        node_urls=node_urls,
+        segments=[segment for _, segment in sorted(parse_segments(segment_rows).items())],
+    )
 
 
 def read_descendants(incarnation: int, segment_id: int, *, limit: int) -> tuple[int, list[Segment]]:
@@ -151,8 +161,12 @@ def read_descendants(incarnation: int, segment_id: int, *, limit: int) -> tuple[
     """
     descendants = RawSQL(_DESCENDANTS, (incarnation, segment_id, incarnation))
     rows = SegmentRow.objects.filter(topic_id=incarnation, segment_id__in=descendants).order_by("segment_id")
-    found = read_segments(rows[:limit], "topic__epoch")
-    return found[0][1][0] if found else 0, [segment for segment, _ in found]
+    segments_with_epoch = read_segments(rows[:limit], "topic__epoch")
+    if not segments_with_epoch:
+        return 0, []
+
+    _, (epoch,) = segments_with_epoch[0]
+    return epoch, [segment for segment, _ in segments_with_epoch]
 
 
 def read_policies(incarnation: int) -> tuple[dict[str, Any] | None, dict[str, Any] | None]:
@@ -213,15 +227,15 @@ def read_changes(since: Position) -> Changes | None:
     A reload is needed if the namespace was deleted, the position is too old, or the database was restored
     to an earlier state.
     """
-    rows = _fetch_all(
-        _CHANGES,
-        {
-            "namespace_id": since.namespace_id,
-            "snapshot": since.snapshot,
-            "at": since.at,
-            "max_age_seconds": CHANGE_RETENTION_SECONDS / 2,
-        },
-    )
+    parameters = {
+        "namespace_id": since.namespace_id,
+        "snapshot": since.snapshot,
+        "at": since.at,
+        "max_age_seconds": CHANGE_RETENTION_SECONDS / 2,
+    }
+    rows = _fetch_all(_CHANGES, parameters)
+
+    # There is always a row. If nothing has changed, it has no name.
     snapshot, at, exists, is_complete, *_ = rows[0]
     if not (exists and is_complete):
         return None
