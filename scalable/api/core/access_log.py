@@ -125,6 +125,7 @@ class _SocketObserver:
         if self._open:
             metrics.SOCKETS.labels(self._kind).dec()
         metrics.SOCKET_CLOSES.labels(self._kind, str(self._code)).inc()
+
         seconds = time.perf_counter() - self._started_at
         logger.info(
             "WebSocket %s closed with %s after %.1f s", escape_path(self._scope["path"]), self._code, seconds

@@ -64,6 +64,7 @@ class BearerAuthentication(BaseAuthentication):
         parts = get_authorization_header(request).split()
         if not parts or parts[0].lower() != SCHEME:
             return None
+
         try:
             if (rejection := getattr(request._request, "scope", {}).get(REJECTION_KEY)) is not None:
                 raise rejection
@@ -90,6 +91,7 @@ class CertificateAuthentication(BaseAuthentication):
         certificate = get_certificate(getattr(request._request, "scope", {}))
         if certificate is None:
             return None
+
         try:
             return TokenUser(authorization.accept(identity.read_certificate(certificate))), certificate
         except Unauthenticated:
@@ -131,12 +133,15 @@ class HasPermission(BasePermission):
         subject = user_to_subject(request.user)
         if subject is None:
             raise Unauthenticated(problem="no token was provided")
+
         endpoints: Mapping[str, Endpoint] = getattr(view, "endpoints", {})
         endpoint = endpoints.get("GET" if request.method == "HEAD" else str(request.method))
         if endpoint is None:
             raise MethodNotAllowed(str(request.method))
+
         log_context.set_actor(subject.role, subject.token_id)
         getattr(request._request, "scope", {})[ACTOR_KEY] = subject.role
+
         authorization.require(
             subject=subject,
             permission=endpoint.permission,
@@ -190,11 +195,14 @@ def is_unauthenticated(scope: MutableMapping[str, Any]) -> bool:
     """
     if not scope["path"].startswith(API_PREFIXES):
         return False
+
     if not has_bearer_token(scope):
         cookies = parse_cookie(_get_header(scope, b"cookie").decode("latin-1"))
         return settings.SESSION_COOKIE_NAME not in cookies and get_certificate(scope) is None
+
     if (token := get_bearer_token(scope)) is None:
         return True
+
     try:
         claims = identity.read_token(token)
         authorization.check_revoked(

@@ -52,6 +52,7 @@ def internal_error(error: BaseException) -> Internal | Unavailable:
         state = "has no disk space" if disk.detect_full(error) else "is unavailable or timed out"
         logger.warning("The database %s, reference %s: %s", state, reference, error)
         return Unavailable(reference=reference)
+
     logger.error("Unexpected error, reference %s", reference, exc_info=error)
     return Internal(reference=reference)
 
@@ -72,11 +73,13 @@ def exception_handler(error: Exception, context: dict[str, Any]) -> Response:
     """Convert any exception from a view to an error response (DRF's EXCEPTION_HANDLER)."""
     if isinstance(error, ScalableError):
         return _build_response(error)
+
     translated = _translate_error(error, context)
     if translated is not None:
         return _build_response(
             translated, status=error.status_code if isinstance(error, exceptions.APIException) else None
         )
+
     if isinstance(error, exceptions.APIException):
         return Response(_plain_body(str(error.default_code), str(error.detail)), error.status_code)
     return _build_response(internal_error(error))

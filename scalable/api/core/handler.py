@@ -88,6 +88,7 @@ class HttpHandler(ASGIHandler):
     def __init__(self) -> None:
         self.load_middleware(is_async=False)
         self._token_handler = TokenHandler()
+
         threads = settings.SCALABLE_REQUEST_CONNECTIONS
         self._running = FairPool(
             "request threads", total=threads, per_busy_tenant=1, waiting_per_role=threads * WAITING_PER_THREAD
@@ -100,6 +101,7 @@ class HttpHandler(ASGIHandler):
             total=4 * BROWSING_REQUESTS_PER_TENANT,
             per_tenant=BROWSING_REQUESTS_PER_TENANT,
         )
+
         self._pool = ThreadPoolExecutor(threads + SLEEPING_THREADS, thread_name_prefix="http")
         # The allocator keeps freed memory for each thread, so large responses stay on as few as possible.
         self._browsing_pool = ThreadPoolExecutor(self._browsing.total, thread_name_prefix="browse")
@@ -111,12 +113,14 @@ class HttpHandler(ASGIHandler):
         if is_probe(scope):
             await self.send_response(await self._prober.call(self._get_response_to, scope, BytesIO()), send)
             return
+
         try:
             body = await self.read_body(receive) if has_body(scope) else BytesIO()
         except RequestAborted:
             return
         with body:
             response = await self._run(scope, body)
+
         with memory.outgoing.reservation() as unsent:
             unsent.resize(len(response.content))
             await self.send_response(response, send)
@@ -138,6 +142,7 @@ class HttpHandler(ASGIHandler):
                 running.release()
                 await memory.outgoing.wait_for_room()
                 await running.acquire()
+
             return await self._run_on_pool(scope, body, running, sleeping)
 
     def _suits_reader(self, scope: Any) -> bool:
@@ -158,6 +163,7 @@ class HttpHandler(ASGIHandler):
         context.run(on_release.set, partial(asyncio.get_running_loop().call_soon_threadsafe, release))
         pool = self._browsing_pool if _is_browsing(scope) else self._pool
         respond = sync_to_async(self._respond, thread_sensitive=False, executor=pool, context=context)
+
         response, cpu_seconds = await respond(scope, body)
         running.caller.allocation.charge(cpu_seconds)
         return response
@@ -176,9 +182,11 @@ class HttpHandler(ASGIHandler):
     def _get_response_to(self, scope: Any, body: IO[bytes]) -> HttpResponse:
         set_script_prefix(settings.FORCE_SCRIPT_NAME or scope.get("root_path", ""))
         request, rejection = self.create_request(scope, body)
+
         handler = self._token_handler if _is_token_request(scope) or is_probe(scope) else self
         response = rejection if request is None else handler.get_response(request)
         assert response is not None
+
         if request is not None:
             vars(request).pop("_body", None)  # See `_detach`.
         return _detach(response)
@@ -203,9 +211,11 @@ def _detach(response: HttpResponseBase) -> HttpResponse:
     """
     if isinstance(response, HttpResponse) and len(response.content) <= SMALL_RESPONSE_BYTES:
         return response
+
     assert isinstance(response, HttpResponse | StreamingHttpResponse)
     whole = HttpResponse(response.getvalue(), status=response.status_code)
     whole.headers, whole.cookies = response.headers, response.cookies
+
     if isinstance(response, HttpResponse):
         response.content = b""
         vars(response).pop("data", None)

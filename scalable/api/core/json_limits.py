@@ -41,6 +41,7 @@ def check_limit(data: bytes, limit: JsonLimit) -> None:
     """Raise TooManyValues, judging by the punctuation outside strings. The JSON may be invalid."""
     if len(data) <= limit.keys:
         return
+
     data = mask_backslashes(data).replace(b'\\"', b"__")
     values = keys = quotes = 0
     for start in range(0, len(data), CHUNK_BYTES):

@@ -83,6 +83,7 @@ def read_query(parameters: QueryDict, shape: type[_Query]) -> _Query:
         if name not in lists and len(occurrences) > 1:
             raise InvalidParameter(parameter=name, value=occurrences[:10], problem="it must not be repeated")
         values[name] = occurrences if name in lists else occurrences[0]
+
     _reject_coercions(values, shape)
     try:
         return msgspec.convert(values, shape, strict=False)
@@ -102,6 +103,7 @@ def _reject_coercions(values: Mapping[str, Any], shape: type[Query]) -> None:
         value = values.get(field.encode_name)
         if not isinstance(value, str):
             continue
+
         if value.lower() == "null" and type(None) in get_args(field.type):
             raise InvalidParameter(parameter=field.encode_name, value=value, problem="it cannot be null")
         if _is_integer(field.type) and not _INTEGER.fullmatch(value):

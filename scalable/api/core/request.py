@@ -40,6 +40,7 @@ def find_routing_path(scope: Mapping[str, Any]) -> str:
     """Return the decoded path, except that a slash in a name stays encoded and so cannot change the route."""
     if not _has_encoded_slash(scope):
         return str(scope["path"])
+
     names = map(unquote, scope["raw_path"].split(b"/"))
     return "/".join(name.replace("%", "%25").replace("/", "%2F") for name in names)
 
@@ -55,6 +56,7 @@ def check_path(scope: Mapping[str, Any], parameters: Mapping[str, str]) -> None:
     for field, value in parameters.items():
         if "/" in value and field not in FIELDS_WITH_SLASHES:
             raise InvalidName(field=field, value=value[:MAX_EXCERPT_LENGTH], problem="it contains '/'")
+
     raw: bytes = scope.get("raw_path") or b""
     excerpt = raw.decode("latin-1")[:MAX_EXCERPT_LENGTH]
     try:
@@ -89,6 +91,7 @@ class Utf8Request(ASGIRequest):
         """Parse the form. Raises BadRequest or MultiPartParserError."""
         if self.method == "POST" and self.content_type in FORM_TYPES and not is_utf8(self):
             raise BadRequest("Forms must be encoded as UTF-8.")
+
         try:
             super()._load_post_and_files()
         except _HEADER_PARSE_ERRORS as error:

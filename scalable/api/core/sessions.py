@@ -37,6 +37,7 @@ def read_login(*, session_key: str) -> tuple[Subject, Login] | None:
     """Return a session's user and login, or None if nobody is logged in."""
     request = HttpRequest()
     request.session = SessionStore(session_key)
+
     user = get_user(request)
     subject = user_to_subject(user)
     if subject is None or user.is_anonymous:

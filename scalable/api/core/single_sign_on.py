@@ -52,6 +52,7 @@ def _get_setting(name: str, *default: Any) -> Any:
         "OIDC_TIMEOUT": TIMEOUT_SECONDS,
         "OIDC_VERIFY_SSL": settings.SCALABLE_OIDC_TLS_CA or True,
     }
+
     return values[name] if name in values else getattr(settings, name, *default)
 
 
@@ -60,6 +61,7 @@ def _waiting_for_provider() -> Iterator[None]:
     """Limit the threads that wait, because anyone can start a login. Raises ProviderUnavailable."""
     if not _waiting_logins.acquire(blocking=False):
         raise ProviderUnavailable
+
     try:
         release_before_waiting()
         if provider.metadata is None:
@@ -78,6 +80,7 @@ class ProviderBackend(OIDCAuthenticationBackend):  # type: ignore[misc]
         """Exchange the code in the request. Raises ScalableError, so that the user learns the reason."""
         if not credentials.get("nonce"):  # Django also calls this backend for a wrong password.
             return None
+
         try:
             release_before_waiting()  # The library has taken a database connection to save the session.
             user: User | None = super().authenticate(request, **credentials)
@@ -94,6 +97,7 @@ class ProviderBackend(OIDCAuthenticationBackend):  # type: ignore[misc]
             payload = identity.decode_from_provider(token or "", provider.keys, self.OIDC_RP_CLIENT_ID)
         except (jwt.InvalidTokenError, identity.UnknownKeyError) as error:
             raise Unauthenticated(problem=f"the ID token is invalid ({error!r})") from error
+
         is_ours = payload.get("azp", self.OIDC_RP_CLIENT_ID) == self.OIDC_RP_CLIENT_ID
         if not is_ours or ("nonce" in expected and payload.get("nonce") != expected["nonce"]):
             raise Unauthenticated(problem="the ID token belongs to another login")
@@ -106,6 +110,7 @@ class ProviderBackend(OIDCAuthenticationBackend):  # type: ignore[misc]
             if not isinstance(details, dict) or details.get("sub") != payload["sub"]:
                 raise Unauthenticated(problem="the identity provider described another user")
             payload = details | payload
+
         username = identity.read_username(payload)
         return external_users.log_in(
             username=username,
@@ -131,6 +136,7 @@ class StartView(OIDCAuthenticationRequestView):  # type: ignore[misc]
     def get(self, request: HttpRequest) -> HttpResponse:
         if request.headers.get("Sec-Fetch-Site") in {"cross-site", "same-site"}:
             return redirect(settings.LOGIN_URL)  # Another site must not use up the visitor's attempts.
+
         address = address_key(request.META.get("REMOTE_ADDR", ""))
         try:
             count_attempt(f"provider:{address}", allowed=settings.SCALABLE_LOGIN_ATTEMPTS_PER_ADDRESS)
@@ -138,6 +144,7 @@ class StartView(OIDCAuthenticationRequestView):  # type: ignore[misc]
                 self.OIDC_OP_AUTH_ENDPOINT = _get_setting("OIDC_OP_AUTHORIZATION_ENDPOINT")
         except ScalableError as error:
             return _show_error(request, error)
+
         if not request.user.is_authenticated:
             external_users.delete_expired_sessions()
             request.session.set_expiry(UNFINISHED_LOGIN_SECONDS)
@@ -154,6 +161,7 @@ class CallbackView(OIDCAuthenticationCallbackView):  # type: ignore[misc]
         # Without this check, any site could log the user out, and anyone could fill the audit log.
         if request.GET.get("state") not in request.session.get("oidc_states", {}):
             return self.login_failure()
+
         try:
             with _waiting_for_provider():
                 response: HttpResponse = super().get(request)

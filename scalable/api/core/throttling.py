@@ -23,6 +23,7 @@ def address_key(address: str) -> str:
         parsed = ip_address(address)
     except ValueError:
         return address
+
     if isinstance(parsed, IPv4Address):
         return str(parsed)
     if parsed.ipv4_mapped is not None:
@@ -43,6 +44,7 @@ class RequestLimiter:
         per_second = settings.SCALABLE_REQUESTS_PER_SECOND
         if per_second <= 0:
             return
+
         capacity = max(1.0, per_second * BURST_SECONDS)
         with self._lock:
             now, meter = (

@@ -91,6 +91,7 @@ class AdmissionMiddleware:
             with memory.unread.reservation() as waiting:
                 waiting.resize_or_refuse(_estimate_bytes(scope))
                 await refresh_provider_keys()
+
         try:
             if token is not None:
                 return _accept(identity.read_token(token))
@@ -98,6 +99,7 @@ class AdmissionMiddleware:
                 return _accept(identity.read_certificate(certificate))
         except ScalableError:
             return None
+
         key = get_session_key(scope)
         return None if key is None else await self._find_user(scope, key)
 
@@ -108,6 +110,7 @@ class AdmissionMiddleware:
             if monotonic() - read_at < SESSION_SECONDS:
                 return subject
             fairness.bind(callers.of(subject))
+
         try:
             with memory.unread.reservation() as waiting:
                 waiting.resize_or_refuse(_estimate_bytes(scope))
@@ -116,6 +119,7 @@ class AdmissionMiddleware:
             if body_size_bytes(scope) > ANONYMOUS_BODY_BYTES:
                 raise internal_error(error) from error
             return subject  # Static files and error pages need no database.
+
         self._sessions.pop(key, None)
         if found is None:
             return None

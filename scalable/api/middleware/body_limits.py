@@ -80,6 +80,7 @@ class _LimitedBody:
         self._receive = receive
         self._content_length, self._reservation = content_length, reservation
         self._limit_bytes = limit_bytes
+
         self._size_bytes = 0
         self._started_at = time.monotonic()
         self._complete = False
@@ -92,19 +93,23 @@ class _LimitedBody:
             return self._abort(
                 MessageTooLarge(size_bytes=self._content_length, limit_bytes=self._limit_bytes)
             )
+
         if not self._reservation.amount and max(self._content_length, self._size_bytes) > memory.FREE_BYTES:
             waiting_since = time.monotonic()
             await self._reservation.acquire(self._content_length or self._limit_bytes)
             self._started_at += time.monotonic() - waiting_since
+
         try:
             async with asyncio.timeout(self._limit_seconds - (time.monotonic() - self._started_at)):
                 message = await self._receive()
         except TimeoutError:
             limit_seconds = round(self._limit_seconds, 1)
             return self._abort(BodyTooSlow(size_bytes=self._size_bytes, limit_seconds=limit_seconds))
+
         self._size_bytes += len(message.get("body", b""))
         if self._size_bytes > self._limit_bytes:
             return self._abort(MessageTooLarge(size_bytes=self._size_bytes, limit_bytes=self._limit_bytes))
+
         self._complete = not message.get("more_body", False)
         if self._complete:
             self._reservation.resize(self._size_bytes)
@@ -161,6 +166,7 @@ async def send_error(scope: Any, send: Send, error: ScalableError) -> None:
             for name, value in headers_for(error, error.http_status).items()
         ),
     ]
+
     response = "http.response" if scope["type"] == "http" else "websocket.http.response"
     await send({"type": f"{response}.start", "status": error.http_status, "headers": headers})
     await send({"type": f"{response}.body", "body": body})

@@ -38,6 +38,7 @@ class LoginThrottleMiddleware:
     def __call__(self, request: HttpRequest) -> HttpResponseBase:
         if request.method != "POST" or request.path != resolve_url(settings.LOGIN_URL):
             return self._get_response(request)
+
         username = request.POST.get("username", "")
         address = address_key(str(request.META.get("REMOTE_ADDR", "")))
         try:
@@ -45,6 +46,7 @@ class LoginThrottleMiddleware:
                 return _throttled_response(request, wait_seconds)
         except StorageError as error:
             logger.warning("Could not count a login attempt: %s", error.storage_error)
+
         response = self._get_response(request)
         if response.status_code == 302 and _is_logged_in_as(request, username):
             try:
@@ -53,6 +55,7 @@ class LoginThrottleMiddleware:
                 )
             except StorageError as error:
                 logger.warning("Could not reset a login counter: %s", error.storage_error)
+
         return response
 
     def _count_attempt(self, username: str, address: str) -> int:
@@ -64,9 +67,11 @@ class LoginThrottleMiddleware:
         exceeded = {key: limit for limit, key in counters if not self._limiter.hit(limit, key)}
         if not exceeded:
             return 0
+
         # Audit once per window. The address comes first, so trying more usernames cannot flood the log.
         if self._limiter.hit(per_window(1), "audit", next(iter(exceeded))):
             _record_denied(username, TooManyRequests.code)
+
         reset_at = max(
             self._limiter.get_window_stats(limit, key).reset_time for key, limit in exceeded.items()
         )
@@ -112,5 +117,6 @@ def _throttled_response(request: HttpRequest, wait_seconds: int) -> HttpResponse
     else:
         text = f"Too many attempts to log in. Try again in {wait_seconds} seconds.\n"
         response = HttpResponse(text, status=429, content_type="text/plain")
+
     response["Retry-After"] = str(wait_seconds)
     return response

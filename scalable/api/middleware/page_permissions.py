@@ -83,9 +83,11 @@ class PagePermissionMiddleware:
             _reject_nul(request)
         if match is None or match.app_name != CONSOLE_APP or match.url_name in PUBLIC_PAGES:
             return
+
         subject = user_to_subject(request.user)
         if subject is None:
             return
+
         permission, scope = PAGE_PERMISSIONS.get(str(match.url_name)), Scope.from_path(path)
         if permission is None:
             raise PermissionDenied
@@ -93,6 +95,7 @@ class PagePermissionMiddleware:
             authorization.require(subject=subject, permission=permission, scope=scope)
         except Forbidden as error:
             raise PermissionDenied from error
+
         request.viewer = Viewer(subject)  # type: ignore[attr-defined]
 
 
@@ -124,6 +127,7 @@ def server_error(request: HttpRequest) -> HttpResponse:
     headers = {"Retry-After": str(errors.RETRY_AFTER_SECONDS)} if status == 503 else {}
     if "text/html" not in request.headers.get("Accept", ""):
         return JsonResponse(body, status=status, headers=headers)
+
     page = render_to_string(
         "webui/errors/server_error.html", {"unavailable": status == 503, "reason": body["reason"]}
     )
@@ -135,6 +139,7 @@ def not_found(request: HttpRequest, exception: Exception) -> HttpResponse:
     response = errors.unknown_path(request, exception)
     if "text/html" not in request.headers.get("Accept", ""):
         return response
+
     reason = json.loads(response.content)["reason"]
     return render(request, "webui/errors/not_found.html", {"reason": reason}, status=response.status_code)
 

@@ -48,8 +48,10 @@ class UnstartedHeads:
         if size_bytes <= memory.FREE_BYTES:
             self._total_bytes -= self._sizes.pop(connection, 0)
             return
+
         self._total_bytes += size_bytes - self._sizes.get(connection, 0)
         self._sizes[connection] = size_bytes
+
         while self._total_bytes > MAX_UNSTARTED_HEADS_BYTES:
             oldest = next(iter(self._sizes))
             self._total_bytes -= self._sizes.pop(oldest)
@@ -110,6 +112,7 @@ class BoundedHttp(HttpToolsProtocol):
         if (tls := transport.get_extra_info("ssl_object")) is not None:
             # Uvicorn copies this into the scope of each request and WebSocket on the connection.
             self.app_state = {**self.app_state, CERTIFICATE_KEY: tls.getpeercert(binary_form=True)}
+
         self._fair = FairTransport(transport, self.loop, self._parse, on_overflow=self.refuse)
         super().connection_made(cast(asyncio.Transport, self._fair))
         self._start_header_timer()
@@ -118,8 +121,10 @@ class BoundedHttp(HttpToolsProtocol):
         self._fair.release()
         _unstarted_heads.record(self, 0)
         _idle_connections.discard(self)
+
         self._cancel_header_timer()
         self._cancel_response_timer()
+
         self.pipeline.clear()
         if self._active_cycle is not None:  # Uvicorn only notifies the last pipelined request.
             self._active_cycle.disconnected = True
@@ -151,6 +156,7 @@ class BoundedHttp(HttpToolsProtocol):
         self._leave_idle()
         self._header_bytes += len(data)
         super().data_received(data)
+
         if self._header_bytes > MAX_HEADER_BYTES and not self.transport.is_closing():
             self.send_400_response("The request headers are too large.")
         self._count_heads()
@@ -168,6 +174,7 @@ class BoundedHttp(HttpToolsProtocol):
             headers = f"content-type: application/json\r\ncontent-length: {len(body)}\r\nretry-after: 1"
             response = f"HTTP/1.1 429 Too Many Requests\r\n{headers}\r\nconnection: close\r\n\r\n{body}"
             self.transport.write(response.encode())
+
         if cycle is not None:
             cycle.disconnected = True
         self._close_now()
@@ -186,6 +193,7 @@ class BoundedHttp(HttpToolsProtocol):
         self._header_bytes = self._late_chunks = 0
         self._is_reading_body = True
         self._cancel_header_timer()
+
         cast("dict[str, Any]", self.scope)["extensions"] = {CALLER_EXTENSION: self._fair.attribute}
         super().on_headers_complete()
 
@@ -201,6 +209,7 @@ class BoundedHttp(HttpToolsProtocol):
         self._header_bytes, self._is_reading_body = 0, False
         self._is_reading_request = False
         super().on_message_complete()
+
         self._forget_caller()
         if self._header_timer is not None:  # The response was sent before the body had arrived.
             self._keep_alive()

@@ -179,11 +179,14 @@ class FairTransport:
             if self.raw.is_closing():
                 self._buffer.clear()
                 break
+
             piece = bytes(memoryview(self._buffer)[: self.opaque_bytes + SLICE_BYTES])
             del self._buffer[: len(piece)]
             self._on_data(piece)
+
             if monotonic() - started_at >= TIME_SLICE_SECONDS:
                 break
+
         allocation.charge_loop(started_at)
 
     def _update_flow_control(self) -> None:

@@ -76,16 +76,20 @@ class BoundedSocket(WebSocketsSansIOProtocol):
         self._fair = FairTransport(
             raw, self.loop, self._parse, close_timeout_seconds=limit_seconds, on_overflow=self._refuse
         )
+
         self._unsent = memory.outgoing.reservation()
         self._queued: list[Reservation] = []
         self._handled: list[Reservation] = []
+
         super().connection_made(cast(asyncio.Transport, self._fair))
 
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
+
         self._cancel_message_timer()
         if self._heartbeat_timer is not None:
             self._heartbeat_timer.cancel()
+
         self._fair.release()
         self._end_stall()
         self._discard_message()
@@ -124,9 +128,11 @@ class BoundedSocket(WebSocketsSansIOProtocol):
         self._heartbeat_timer = None
         if self.close_sent or self.transport.is_closing():
             return
+
         if self.conn.state is State.OPEN and self.writable.is_set():
             self.conn.send_pong(b"")
             self.transport.write(b"".join(self.conn.data_to_send()))
+
         if self._fair.has_unread:
             self._heartbeat_timer = self.loop.call_later(HEARTBEAT_SECONDS, self._send_heartbeat)
 
@@ -136,6 +142,7 @@ class BoundedSocket(WebSocketsSansIOProtocol):
         # Uvicorn keeps the handshake, which would be a tenth of an idle socket's memory.
         self.request.headers.clear()
         self.response.headers.clear()
+
         self._unsent = memory.outgoing.reservation()
         self._fair.attribute(fairness.current())
         self._fair.resume_reading()
@@ -146,6 +153,7 @@ class BoundedSocket(WebSocketsSansIOProtocol):
             self.last_ping_rtt = 0.0
             self.schedule_ping()
             return
+
         self._has_received, self._has_sent = False, self._fair.watch_sending()
         super().send_keepalive_ping()
 
@@ -159,9 +167,11 @@ class BoundedSocket(WebSocketsSansIOProtocol):
     async def receive(self) -> ASGIReceiveEvent:
         """Return the next message in a time slice. The application has finished with the last one."""
         _release_all(self._handled)
+
         message = await super().receive()
         if self.queue.empty():
             self._handled, self._queued = self._queued, self._handled
+
         if message["type"] == "websocket.receive":
             await self._fair.caller.wait_for_time_slice()
         return message
@@ -213,6 +223,7 @@ class BoundedSocket(WebSocketsSansIOProtocol):
         """Send a pong. If the client is not reading, keep only the latest (RFC 6455, section 5.5.3)."""
         if self._exceeds_control_rate():
             return
+
         replies = self.conn.data_to_send()  # May hold several pongs, followed by a close frame.
         if self.writable.is_set():
             self.transport.write(b"".join(replies))
@@ -236,6 +247,7 @@ class BoundedSocket(WebSocketsSansIOProtocol):
         if self._arriving is not None and not self.close_sent:
             self._queued.append(self._arriving)
             self._arriving = None
+
         if self.curr_msg_data_type == "text" and not self.close_sent and not _is_utf8(self.frames):
             self.frames.clear()
             self._fail(CloseCode.INVALID_DATA, "invalid UTF-8")
@@ -276,12 +288,14 @@ class BoundedSocket(WebSocketsSansIOProtocol):
         if self._is_idle_ping(data):  # The parser would be most of the cost of an idle client.
             self._answer_idle_ping()
             return
+
         self._partial_header, self._fair.opaque_bytes = skip_frames(
             self._partial_header + data, self._fair.opaque_bytes
         )
         if self._is_refused:
             self._hang_up_between_frames()
             return
+
         super().data_received(data)
         if self.frames or self.conn.reader.buffer or self._fair.opaque_bytes:
             self._message_bytes += len(data)
@@ -303,6 +317,7 @@ class BoundedSocket(WebSocketsSansIOProtocol):
         size_bytes = (self.conn.current_size or 0) + len(self.conn.reader.buffer) + self._fair.opaque_bytes
         if size_bytes > settings.SCALABLE_MAX_FRAME_BYTES + MASK_BYTES:  # The application checks exactly.
             raise FrameTooLarge(size_bytes=size_bytes, limit_bytes=settings.SCALABLE_MAX_FRAME_BYTES)
+
         if self._arriving is not None:
             self._arriving.resize_or_refuse(max(size_bytes, self._arriving.amount))
         elif size_bytes > memory.FREE_BYTES and not self.disconnected:
@@ -315,12 +330,15 @@ class BoundedSocket(WebSocketsSansIOProtocol):
         self._is_refused = True
         self._cancel_message_timer()
         self._discard_message()
+
         if self.close_sent or self.transport.is_closing():
             self.transport.close()
             return
+
         self.conn.send_text(encode(ErrorFrame(**error.to_json())).encode())
         self.conn.send_close(error.close_code, error.code)
         self.transport.write(b"".join(self.conn.data_to_send()))
+
         self.queue.put_nowait(
             {"type": "websocket.disconnect", "code": error.close_code, "reason": error.code}
         )
@@ -358,6 +376,7 @@ class BoundedSocket(WebSocketsSansIOProtocol):
     def _exceeds_control_rate(self) -> bool:
         if not self.frames:
             self._begin_message()
+
         now = self.loop.time()
         self._controls.add(1, now)
         if is_exceeded := self._controls.wait_seconds(now) > 0:
