@@ -64,32 +64,33 @@ class _RequestObserver:
     """Tracks the status and duration of a request, and adds its id to the response."""
 
     def __init__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        self._scope, self.receive, self._send = scope, receive, send
+        self._scope = scope
+        self.receive = receive
+        self._send = send
         self._started_at = time.perf_counter()
         self._status = 0
 
     async def send(self, message: Message) -> None:
         if message["type"] == "http.response.start":
             self._status = int(message["status"])
-            headers = [
-                *message.get("headers", ()),
-                (REQUEST_ID_HEADER, log_context.current().request_id.encode()),
-            ]
-            message = {**message, "headers": headers}
+            request_id_header = (REQUEST_ID_HEADER, log_context.current().request_id.encode())
+            message = {**message, "headers": [*message.get("headers", ()), request_id_header]}
         await self._send(message)
 
     def finish(self) -> None:
         """Update the metrics and log the request. Successful reads are logged at DEBUG."""
         method = self._scope["method"] if self._scope["method"] in _METHODS else OTHER
-        route, seconds = str(self._scope.get(ROUTE_KEY, OTHER)), time.perf_counter() - self._started_at
+        route = str(self._scope.get(ROUTE_KEY, OTHER))
+        seconds = time.perf_counter() - self._started_at
+
         metrics.REQUESTS.labels(method, route, str(self._status)).inc()
         metrics.REQUEST_SECONDS.labels(method, route).observe(seconds)
-        quiet = method in {"GET", "HEAD"} and self._status < 400
-        text = "%s %s %s in %.1f ms"
+
+        is_successful_read = method in {"GET", "HEAD"} and self._status < 400
         with log_context.bind(actor=str(self._scope.get(ACTOR_KEY, ""))):
             logger.log(
-                logging.DEBUG if quiet else logging.INFO,
-                text,
+                logging.DEBUG if is_successful_read else logging.INFO,
+                "%s %s %s in %.1f ms",
                 self._scope["method"],
                 escape_path(self._scope["path"]),
                 self._status,
@@ -101,9 +102,15 @@ class _SocketObserver:
     """Tracks the duration and close code of a WebSocket."""
 
     def __init__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        self._scope, self._receive, self._send = scope, receive, send
+        self._scope = scope
+        self._receive = receive
+        self._send = send
         self._started_at = time.perf_counter()
-        self._kind, self._code, self._open = _socket_kind(scope["path"]), 0, False
+
+        self._kind = _socket_kind(scope["path"])
+        self._is_accepted = False
+        self._code = 0
+        """The first close code, or the HTTP status of a rejected handshake. It is 0 until then."""
 
     async def receive(self) -> Message:
         message = await self._receive()
@@ -113,7 +120,7 @@ class _SocketObserver:
 
     async def send(self, message: Message) -> None:
         if message["type"] == "websocket.accept":
-            self._open = True
+            self._is_accepted = True
             metrics.SOCKETS.labels(self._kind).inc()
         elif message["type"] == "websocket.close" and not self._code:
             self._code = int(message.get("code") or 1000)
@@ -122,7 +129,7 @@ class _SocketObserver:
         await self._send(message)
 
     def finish(self) -> None:
-        if self._open:
+        if self._is_accepted:
             metrics.SOCKETS.labels(self._kind).dec()
         metrics.SOCKET_CLOSES.labels(self._kind, str(self._code)).inc()
 

@@ -66,7 +66,9 @@ class BearerAuthentication(BaseAuthentication):
             return None
 
         try:
-            if (rejection := getattr(request._request, "scope", {}).get(REJECTION_KEY)) is not None:
+            # `is_unauthenticated` may have rejected the token already, and that decision is final.
+            rejection = getattr(request._request, "scope", {}).get(REJECTION_KEY)
+            if rejection is not None:
                 raise rejection
             return _authenticate_header(parts)
         except (Unauthenticated, ProviderUnavailable):
@@ -135,7 +137,8 @@ class HasPermission(BasePermission):
             raise Unauthenticated(problem="no token was provided")
 
         endpoints: Mapping[str, Endpoint] = getattr(view, "endpoints", {})
-        endpoint = endpoints.get("GET" if request.method == "HEAD" else str(request.method))
+        method = "GET" if request.method == "HEAD" else str(request.method)
+        endpoint = endpoints.get(method)
         if endpoint is None:
             raise MethodNotAllowed(str(request.method))
 
@@ -172,7 +175,11 @@ def has_bearer_token(scope: Mapping[str, Any]) -> bool:
 def get_bearer_token(scope: Mapping[str, Any]) -> str | None:
     """Return the token of a well-formed Authorization header."""
     parts = _get_header(scope, b"authorization").split()
-    return parts[1].decode("latin-1") if len(parts) == 2 and parts[0].lower() == SCHEME else None
+    if len(parts) != 2:
+        return None
+
+    scheme, token = parts
+    return token.decode("latin-1") if scheme.lower() == SCHEME else None
 
 
 def get_certificate(scope: Mapping[str, Any]) -> bytes | None:

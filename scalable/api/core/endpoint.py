@@ -114,5 +114,5 @@ class Endpoint:
 
     def changes(self, query: Query | None = None) -> bool:
         """Return whether a request changes user data. Previews and load reports do not."""
-        reads = self.method == "GET" or self.read_only or getattr(query, "preview", False)
-        return not reads and not self.from_pipeline
+        is_read = self.method == "GET" or self.read_only or getattr(query, "preview", False)
+        return not is_read and not self.from_pipeline

@@ -63,10 +63,9 @@ def is_transient(error: BaseException | None) -> bool:
     psycopg classes an idle-in-transaction timeout as an internal error, but an overloaded node can cause
     it.
     """
-    timed_out = isinstance(error, InternalError) and isinstance(
-        error.__cause__, IdleInTransactionSessionTimeout
-    )
-    return timed_out or isinstance(error, OperationalError)
+    if isinstance(error, InternalError) and isinstance(error.__cause__, IdleInTransactionSessionTimeout):
+        return True
+    return isinstance(error, OperationalError)
 
 
 def exception_handler(error: Exception, context: dict[str, Any]) -> Response:
@@ -76,9 +75,8 @@ def exception_handler(error: Exception, context: dict[str, Any]) -> Response:
 
     translated = _translate_error(error, context)
     if translated is not None:
-        return _build_response(
-            translated, status=error.status_code if isinstance(error, exceptions.APIException) else None
-        )
+        status = error.status_code if isinstance(error, exceptions.APIException) else None
+        return _build_response(translated, status=status)
 
     if isinstance(error, exceptions.APIException):
         return Response(_plain_body(str(error.default_code), str(error.detail)), error.status_code)

@@ -89,9 +89,12 @@ class HttpHandler(ASGIHandler):
         self.load_middleware(is_async=False)
         self._token_handler = TokenHandler()
 
-        threads = settings.SCALABLE_REQUEST_CONNECTIONS
+        thread_count = settings.SCALABLE_REQUEST_CONNECTIONS
         self._running = FairPool(
-            "request threads", total=threads, per_busy_tenant=1, waiting_per_role=threads * WAITING_PER_THREAD
+            "request threads",
+            total=thread_count,
+            per_busy_tenant=1,
+            waiting_per_role=thread_count * WAITING_PER_THREAD,
         )
         self._sleeping = FairPool(
             "sleeping requests", total=SLEEPING_THREADS, per_tenant=SLEEPING_THREADS_PER_TENANT
@@ -102,7 +105,7 @@ class HttpHandler(ASGIHandler):
             per_tenant=BROWSING_REQUESTS_PER_TENANT,
         )
 
-        self._pool = ThreadPoolExecutor(threads + SLEEPING_THREADS, thread_name_prefix="http")
+        self._pool = ThreadPoolExecutor(thread_count + SLEEPING_THREADS, thread_name_prefix="http")
         # The allocator keeps freed memory for each thread, so large responses stay on as few as possible.
         self._browsing_pool = ThreadPoolExecutor(self._browsing.total, thread_name_prefix="browse")
         self._reader = ServiceExecutor(threads=1, name="reader threads")
@@ -111,7 +114,8 @@ class HttpHandler(ASGIHandler):
     async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
         """Raises TooManyRequests before the request has started."""
         if is_probe(scope):
-            await self.send_response(await self._prober.call(self._get_response_to, scope, BytesIO()), send)
+            probe_response = await self._prober.call(self._get_response_to, scope, BytesIO())
+            await self.send_response(probe_response, send)
             return
 
         try:
@@ -154,13 +158,16 @@ class HttpHandler(ASGIHandler):
         self, scope: Any, body: IO[bytes], running: Reservation, sleeping: Reservation
     ) -> HttpResponse:
         def release() -> None:
+            """Give up the place of a request that is about to wait, unless too many are sleeping already."""
             if running.amount and self._sleeping.has_room(sleeping.caller):
                 sleeping.resize(1)
                 running.release()
 
         # With its own context, a request cannot pass its actor to the next one on the same connection.
         context = copy_context()
-        context.run(on_release.set, partial(asyncio.get_running_loop().call_soon_threadsafe, release))
+        loop = asyncio.get_running_loop()
+        context.run(on_release.set, partial(loop.call_soon_threadsafe, release))
+
         pool = self._browsing_pool if _is_browsing(scope) else self._pool
         respond = sync_to_async(self._respond, thread_sensitive=False, executor=pool, context=context)
 
@@ -194,9 +201,8 @@ class HttpHandler(ASGIHandler):
 
 def _is_browsing(scope: Any) -> bool:
     path: str = scope["path"]
-    return (
-        scope["method"] in {"GET", "HEAD"} and path.startswith(API_PREFIXES) and path.endswith(BROWSING_PATHS)
-    )
+    is_read = scope["method"] in {"GET", "HEAD"}
+    return is_read and path.startswith(API_PREFIXES) and path.endswith(BROWSING_PATHS)
 
 
 def _is_token_request(scope: Any) -> bool:
@@ -213,12 +219,13 @@ def _detach(response: HttpResponseBase) -> HttpResponse:
         return response
 
     assert isinstance(response, HttpResponse | StreamingHttpResponse)
-    whole = HttpResponse(response.getvalue(), status=response.status_code)
-    whole.headers, whole.cookies = response.headers, response.cookies
+    detached = HttpResponse(response.getvalue(), status=response.status_code)
+    detached.headers = response.headers
+    detached.cookies = response.cookies
 
     if isinstance(response, HttpResponse):
         response.content = b""
         vars(response).pop("data", None)
     else:
         response.close()
-    return whole
+    return detached

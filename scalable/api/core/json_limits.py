@@ -42,14 +42,19 @@ def check_limit(data: bytes, limit: JsonLimit) -> None:
     if len(data) <= limit.keys:
         return
 
+    # Mask the escaped quotes, so that each remaining quote starts or ends a string.
     data = mask_backslashes(data).replace(b'\\"', b"__")
+
     values = keys = quotes = 0
     for start in range(0, len(data), CHUNK_BYTES):
+        # The parts lie outside and inside strings in turn. After an odd number of quotes, the first is inside.
         parts = data[start : start + CHUNK_BYTES].split(b'"')
-        outside = b"".join(parts[quotes % 2 :: 2])
+        outside_strings = b"".join(parts[quotes % 2 :: 2])
+
         quotes += len(parts) - 1
-        values += sum(map(outside.count, b",[{"))
-        keys += outside.count(b":")
+        values += sum(map(outside_strings.count, b",[{"))
+        keys += outside_strings.count(b":")
+
         if max(values, quotes // 4) > limit.values:  # A value and its key have at most four quotes.
             raise TooManyValues(limit.values, "values")
         if keys > limit.keys:
@@ -63,13 +68,20 @@ def mask_backslashes(data: bytes) -> bytes:
 
 def strip_message_values(data: bytes) -> bytes:
     """Replace the array or object of each `value` field with 0, up to the first invalid one."""
-    parts, start = [], 0
+    parts = []
+    start = 0
     for _ in range(MAX_MESSAGES):
         match = _NESTED_VALUE.search(data, start)
-        if match is None or not (size := _measure_value(memoryview(data)[match.end() :])):
+        if match is None:
             break
+
+        size_bytes = _measure_value(memoryview(data)[match.end() :])
+        if not size_bytes:
+            break
+
         parts.append(data[start : match.end()])
-        start = match.end() + size
+        start = match.end() + size_bytes
+
     return b"0".join([*parts, data[start:]])
 
 

@@ -36,7 +36,8 @@ def audit_logins() -> None:
 
 
 def _on_login(*, request: HttpRequest, user: User, **_: Any) -> None:
-    method = METHODS.get(request.session[BACKEND_SESSION_KEY].rpartition(".")[2])
+    _, _, backend_name = request.session[BACKEND_SESSION_KEY].rpartition(".")
+    method = METHODS.get(backend_name)
     if method and _is_from_client(request):
         audit.record("login", f"users/{user}", actor=user_role(user.username), after={"method": method})
 
@@ -79,10 +80,12 @@ def per_window(attempts: int) -> RateLimitItem:
 
 def count_attempt(key: str, *, allowed: int) -> None:
     """Raise TooManyRequests after `allowed` attempts in one window, unless Redis is down."""
-    limiter, limit = get_limiter(), per_window(allowed)
+    limiter = get_limiter()
+    limit = per_window(allowed)
     try:
         if not limiter.hit(limit, key):
-            wait_seconds = math.ceil(limiter.get_window_stats(limit, key).reset_time - time.time())
+            reset_at = limiter.get_window_stats(limit, key).reset_time
+            wait_seconds = math.ceil(reset_at - time.time())
             raise TooManyRequests(limit=allowed, retry_after_seconds=max(1, wait_seconds))
     except StorageError as error:
         logger.warning("Could not count an attempt: %s", error.storage_error)

@@ -42,7 +42,7 @@ def read_body(data: bytes, shape: Any, limit: JsonLimit = ORDINARY) -> Any:
         parsed_part = strip_message_values(data) if limit.has_messages else data
         check_limit(parsed_part, limit)
         body = msgspec.json.decode(data, type=shape)
-        _KEY_CHECKER.decode(parsed_part.decode())
+        _KEY_CHECKER.decode(parsed_part.decode())  # Raises DuplicateKey.
         return body
 
 
@@ -77,18 +77,19 @@ _KEY_CHECKER = json.JSONDecoder(
 
 def read_query(parameters: QueryDict, shape: type[_Query]) -> _Query:
     """Convert query parameters into `shape`. Raises InvalidParameter or UnknownField."""
-    lists = {field.encode_name for field in _list_fields(shape) if field.type == list[str]}
+    list_names = {field.encode_name for field in _list_fields(shape) if field.type == list[str]}
     values: dict[str, Any] = {}
     for name, occurrences in parameters.lists():
-        if name not in lists and len(occurrences) > 1:
+        if name not in list_names and len(occurrences) > 1:
             raise InvalidParameter(parameter=name, value=occurrences[:10], problem="it must not be repeated")
-        values[name] = occurrences if name in lists else occurrences[0]
+        values[name] = occurrences if name in list_names else occurrences[0]
 
     _reject_coercions(values, shape)
     try:
         return msgspec.convert(values, shape, strict=False)
     except msgspec.ValidationError as error:
         _raise_unknown_field(error, shape)
+        # The message ends like "at `$.name`".
         name = str(error).rpartition("$.")[2].rstrip("`")
         value = str(values.get(name, ""))[:100]
         raise InvalidParameter(parameter=name, value=value, problem=str(error)) from error
@@ -117,7 +118,9 @@ def _is_integer(kind: Any) -> bool:
 
 
 def _raise_unknown_field(error: msgspec.ValidationError, shape: Any) -> None:
-    if str(error).startswith(_UNKNOWN_FIELD):
-        field = str(error).split("`")[1][:100]
-        known = [known.encode_name for known in msgspec.structs.fields(shape)]
-        raise UnknownField(field=field, known=known) from error
+    if not str(error).startswith(_UNKNOWN_FIELD):
+        return
+
+    unknown_name = str(error).split("`")[1][:100]
+    known_names = [field.encode_name for field in msgspec.structs.fields(shape)]
+    raise UnknownField(field=unknown_name, known=known_names) from error

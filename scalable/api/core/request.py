@@ -57,10 +57,10 @@ def check_path(scope: Mapping[str, Any], parameters: Mapping[str, str]) -> None:
         if "/" in value and field not in FIELDS_WITH_SLASHES:
             raise InvalidName(field=field, value=value[:MAX_EXCERPT_LENGTH], problem="it contains '/'")
 
-    raw: bytes = scope.get("raw_path") or b""
-    excerpt = raw.decode("latin-1")[:MAX_EXCERPT_LENGTH]
+    raw_path: bytes = scope.get("raw_path") or b""
+    excerpt = raw_path.decode("latin-1")[:MAX_EXCERPT_LENGTH]
     try:
-        unquote_to_bytes(raw).decode()
+        unquote_to_bytes(raw_path).decode()
     except UnicodeDecodeError as error:
         raise InvalidName(field="path", value=excerpt, problem="it is not UTF-8") from error
 
@@ -85,7 +85,8 @@ class Utf8Request(ASGIRequest):
         try:
             self.content_type, self.content_params = parse_header_parameters(meta.get("CONTENT_TYPE", ""))
         except _HEADER_PARSE_ERRORS:
-            self.content_type, self.content_params = FALLBACK_CONTENT_TYPE, {}
+            self.content_type = FALLBACK_CONTENT_TYPE
+            self.content_params = {}
 
     def _load_post_and_files(self) -> None:
         """Parse the form. Raises BadRequest or MultiPartParserError."""

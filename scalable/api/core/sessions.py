@@ -42,4 +42,6 @@ def read_login(*, session_key: str) -> tuple[Subject, Login] | None:
     subject = user_to_subject(user)
     if subject is None or user.is_anonymous:
         return None
-    return subject, Login(session_key, str(request.session[SESSION_KEY]), user.get_session_auth_hash())
+
+    user_id = str(request.session[SESSION_KEY])
+    return subject, Login(session_key, user_id, user.get_session_auth_hash())

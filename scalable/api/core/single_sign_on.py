@@ -37,17 +37,18 @@ _waiting_logins = threading.BoundedSemaphore(16)
 
 def _get_setting(name: str, *default: Any) -> Any:
     """Return a setting of the library. This never waits, because each request creates the backend."""
-    known = provider.metadata or Metadata(issuer="", jwks_uri="")
+    metadata = provider.metadata or Metadata(issuer="", jwks_uri="")
     values = {
-        "OIDC_OP_AUTHORIZATION_ENDPOINT": known.authorization_endpoint,
-        "OIDC_OP_TOKEN_ENDPOINT": known.token_endpoint,
-        "OIDC_OP_USER_ENDPOINT": known.userinfo_endpoint,
+        "OIDC_OP_AUTHORIZATION_ENDPOINT": metadata.authorization_endpoint,
+        "OIDC_OP_TOKEN_ENDPOINT": metadata.token_endpoint,
+        "OIDC_OP_USER_ENDPOINT": metadata.userinfo_endpoint,
         "OIDC_RP_CLIENT_ID": settings.SCALABLE_OIDC_CLIENT_ID,
         "OIDC_RP_CLIENT_SECRET": settings.SCALABLE_OIDC_CLIENT_SECRET,
         "OIDC_RP_SCOPES": " ".join(dict.fromkeys(["openid", *settings.SCALABLE_OIDC_SCOPES])),
         "OIDC_AUTHENTICATION_CALLBACK_URL": "oidc:callback",
         # The library does not encode the secret for Basic authentication, so prefer the form.
-        "OIDC_TOKEN_USE_BASIC_AUTH": "client_secret_post" not in known.token_endpoint_auth_methods_supported,
+        "OIDC_TOKEN_USE_BASIC_AUTH": "client_secret_post"
+        not in metadata.token_endpoint_auth_methods_supported,
         "OIDC_USE_PKCE": True,
         "OIDC_TIMEOUT": TIMEOUT_SECONDS,
         "OIDC_VERIFY_SSL": settings.SCALABLE_OIDC_TLS_CA or True,
@@ -98,34 +99,37 @@ class ProviderBackend(OIDCAuthenticationBackend):  # type: ignore[misc]
         except (jwt.InvalidTokenError, identity.UnknownKeyError) as error:
             raise Unauthenticated(problem=f"the ID token is invalid ({error!r})") from error
 
-        is_ours = payload.get("azp", self.OIDC_RP_CLIENT_ID) == self.OIDC_RP_CLIENT_ID
-        if not is_ours or ("nonce" in expected and payload.get("nonce") != expected["nonce"]):
+        is_for_this_client = payload.get("azp", self.OIDC_RP_CLIENT_ID) == self.OIDC_RP_CLIENT_ID
+        has_wrong_nonce = "nonce" in expected and payload.get("nonce") != expected["nonce"]
+        if not is_for_this_client or has_wrong_nonce:
             raise Unauthenticated(problem="the ID token belongs to another login")
         return payload
 
     def get_or_create_user(self, access_token: str, id_token: str, payload: dict[str, Any]) -> User:
-        needed = (settings.SCALABLE_OIDC_USER_CLAIM, settings.SCALABLE_OIDC_GROUPS_CLAIM)
-        if self.OIDC_OP_USER_ENDPOINT and any(identity.find_claim(payload, name) is None for name in needed):
+        needed_claims = (settings.SCALABLE_OIDC_USER_CLAIM, settings.SCALABLE_OIDC_GROUPS_CLAIM)
+        lacks_claim = any(identity.find_claim(payload, name) is None for name in needed_claims)
+        if self.OIDC_OP_USER_ENDPOINT and lacks_claim:
             details = self.get_userinfo(access_token, id_token, payload)
             if not isinstance(details, dict) or details.get("sub") != payload["sub"]:
                 raise Unauthenticated(problem="the identity provider described another user")
             payload = details | payload
 
         username = identity.read_username(payload)
+        display_names = [payload.get(claim) for claim in DISPLAY_CLAIMS]
+        display_name = next(filter(is_external_name, display_names), None) or username
         return external_users.log_in(
-            username=username,
-            display_name=next(filter(is_external_name, map(payload.get, DISPLAY_CLAIMS)), None) or username,
-            groups=identity.read_groups(payload),
+            username=username, display_name=display_name, groups=identity.read_groups(payload)
         )
 
     def get_user(self, user_id: int) -> User | None:
         """Return the session's user with the attributes `subject` and `display_name`."""
-        found = external_users.find_logged_in(user_id=user_id)
-        if found is None:
+        login = external_users.find_logged_in(user_id=user_id)
+        if login is None:
             return None
-        user: Any
-        user, user.subject, user.display_name = found
-        return found[0]
+
+        user, subject, display_name = login
+        vars(user).update(subject=subject, display_name=display_name)
+        return user
 
 
 class StartView(OIDCAuthenticationRequestView):  # type: ignore[misc]

@@ -47,11 +47,11 @@ class RequestLimiter:
 
         capacity = max(1.0, per_second * BURST_SECONDS)
         with self._lock:
-            now, meter = (
-                self._clock(),
-                self._meters.setdefault(caller, Meter(capacity, capacity / per_second)),
-            )
-            if (excess := meter.level(now) + 1 - capacity) > 0:
+            now = self._clock()
+            meter = self._meters.setdefault(caller, Meter(capacity, capacity / per_second))
+
+            excess = meter.level(now) + 1 - capacity
+            if excess > 0:
                 raise TooManyRequests(
                     limit=round(per_second),
                     limit_name="requests per second",

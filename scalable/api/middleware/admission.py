@@ -59,14 +59,16 @@ class AdmissionMiddleware:
     def __init__(self, application: Application) -> None:
         self._application = application
         self._sessions: OrderedDict[str, tuple[Subject, float]] = OrderedDict()
+        """By session key, the user and when it was read, in monotonic seconds. The oldest comes first."""
 
     async def __call__(self, scope: Any, receive: Receive, send: Send) -> None:
         try:
             caller = await self._identify(scope)
             with memory.unread.reservation(caller) as waiting:
                 waiting.resize_or_refuse(_estimate_bytes(scope))
-                if attribute := scope.get("extensions", {}).get(CALLER_EXTENSION):
-                    attribute(caller)
+                if attribute_connection := scope.get("extensions", {}).get(CALLER_EXTENSION):
+                    attribute_connection(caller)
+
                 await caller.wait_for_time_slice()
                 if scope["type"] == "http":
                     await self._application(scope, receive, send)
@@ -77,11 +79,17 @@ class AdmissionMiddleware:
                 await self._application(scope, receive, send)
 
     async def _identify(self, scope: Any) -> Caller:
+        """Bind and return the caller. Finding out who that is counts as the work of an anonymous caller."""
         address = address_key(scope["client"][0]) if scope.get("client") else ""
-        caller = callers.anonymous(address, callers.PROBES if is_probe(scope) else callers.ANONYMOUS)
+        allocation = callers.PROBES if is_probe(scope) else callers.ANONYMOUS
+        caller = callers.anonymous(address, allocation)
         fairness.bind(caller)
-        if caller.allocation is callers.ANONYMOUS and (subject := await self._find_subject(scope)):
-            fairness.bind(caller := callers.of(subject))
+        if caller.allocation is not callers.ANONYMOUS:
+            return caller
+
+        if subject := await self._find_subject(scope):
+            caller = callers.of(subject)
+            fairness.bind(caller)
         return caller
 
     async def _find_subject(self, scope: Any) -> Subject | None:
@@ -100,11 +108,14 @@ class AdmissionMiddleware:
         except ScalableError:
             return None
 
-        key = get_session_key(scope)
-        return None if key is None else await self._find_user(scope, key)
+        session_key = get_session_key(scope)
+        return None if session_key is None else await self._find_user(scope, session_key)
 
     async def _find_user(self, scope: Any, key: str) -> Subject | None:
-        """Look a console session up now and then. Its user pays for that once it is known."""
+        """Return the user of a console session, from a cache that lasts `SESSION_SECONDS`.
+
+        The first lookup is charged to the anonymous caller, and each later lookup to the session's user.
+        """
         subject, read_at = self._sessions.get(key, (None, 0.0))
         if subject is not None:
             if monotonic() - read_at < SESSION_SECONDS:
@@ -114,19 +125,21 @@ class AdmissionMiddleware:
         try:
             with memory.unread.reservation() as waiting:
                 waiting.resize_or_refuse(_estimate_bytes(scope))
-                found = await node.call(read_login, session_key=key)
+                login = await node.call(read_login, session_key=key)
         except Error as error:
             if body_size_bytes(scope) > ANONYMOUS_BODY_BYTES:
                 raise internal_error(error) from error
             return subject  # Static files and error pages need no database.
 
         self._sessions.pop(key, None)
-        if found is None:
+        if login is None:
             return None
-        self._sessions[key] = found[0], monotonic()
+
+        subject, _ = login
+        self._sessions[key] = subject, monotonic()
         if len(self._sessions) > MAX_SESSIONS:
             self._sessions.popitem(last=False)
-        return found[0]
+        return subject
 
 
 def _accept(claims: identity.Claims) -> Subject:

@@ -46,7 +46,9 @@ class BodyLimitMiddleware:
 
     async def __call__(self, scope: Any, receive: Receive, send: Send) -> None:
         limit_bytes: int = settings.DATA_UPLOAD_MAX_MEMORY_SIZE
-        if (content_length := _content_length(scope)) > limit_bytes:
+        content_length = _content_length(scope)
+
+        if content_length > limit_bytes:
             await send_error(scope, send, MessageTooLarge(size_bytes=content_length, limit_bytes=limit_bytes))
         elif not has_body(scope):
             await self._application(scope, receive, send)
@@ -58,17 +60,20 @@ class BodyLimitMiddleware:
                     limit_bytes = ANONYMOUS_BODY_BYTES
                 body = _LimitedBody(receive, limit_bytes, content_length, reservation)
                 await self._run_with_body(scope, body.receive, send, memory.Movable(reservation))
+
             if body.error is not None:
                 await send_error(scope, send, body.error)
 
-    async def _run_with_body(self, scope: Any, receive: Receive, send: Send, held: memory.Movable) -> None:
+    async def _run_with_body(
+        self, scope: Any, receive: Receive, send: Send, body_memory: memory.Movable
+    ) -> None:
         loop = asyncio.get_running_loop()
-        token = on_upload.set(lambda change: loop.call_soon_threadsafe(held.count_uploads, change))
+        token = on_upload.set(lambda change: loop.call_soon_threadsafe(body_memory.count_uploads, change))
         try:
             await self._application(scope, receive, send)
         finally:
             on_upload.reset(token)
-            held.release()
+            body_memory.release()
 
 
 class _LimitedBody:
@@ -78,7 +83,8 @@ class _LimitedBody:
         self, receive: Receive, limit_bytes: int, content_length: int, reservation: Reservation
     ) -> None:
         self._receive = receive
-        self._content_length, self._reservation = content_length, reservation
+        self._content_length = content_length
+        self._reservation = reservation
         self._limit_bytes = limit_bytes
 
         self._size_bytes = 0
@@ -94,13 +100,16 @@ class _LimitedBody:
                 MessageTooLarge(size_bytes=self._content_length, limit_bytes=self._limit_bytes)
             )
 
-        if not self._reservation.amount and max(self._content_length, self._size_bytes) > memory.FREE_BYTES:
+        is_large = max(self._content_length, self._size_bytes) > memory.FREE_BYTES
+        if is_large and not self._reservation.amount:
             waiting_since = time.monotonic()
             await self._reservation.acquire(self._content_length or self._limit_bytes)
+            # The wait for memory does not count against the client's time limit.
             self._started_at += time.monotonic() - waiting_since
 
+        remaining_seconds = self._limit_seconds - (time.monotonic() - self._started_at)
         try:
-            async with asyncio.timeout(self._limit_seconds - (time.monotonic() - self._started_at)):
+            async with asyncio.timeout(remaining_seconds):
                 message = await self._receive()
         except TimeoutError:
             limit_seconds = round(self._limit_seconds, 1)
@@ -136,9 +145,11 @@ class _DiscardedBody:
         if not self._delivered:
             self._delivered = True
             return {"type": "http.request"}
-        while (message := await self._receive())["type"] != "http.disconnect":
-            pass
-        return message
+
+        while True:
+            message = await self._receive()
+            if message["type"] == "http.disconnect":
+                return message
 
 
 def _content_length(scope: Any) -> int:
@@ -161,15 +172,13 @@ async def send_error(scope: Any, send: Send, error: ScalableError) -> None:
         (b"content-type", b"application/json"),
         (b"content-length", str(len(body)).encode()),
         (b"connection", b"close"),
-        *(
-            (name.lower().encode(), value.encode())
-            for name, value in headers_for(error, error.http_status).items()
-        ),
     ]
+    for name, value in headers_for(error, error.http_status).items():
+        headers.append((name.lower().encode(), value.encode()))
 
-    response = "http.response" if scope["type"] == "http" else "websocket.http.response"
-    await send({"type": f"{response}.start", "status": error.http_status, "headers": headers})
-    await send({"type": f"{response}.body", "body": body})
+    message_type = "http.response" if scope["type"] == "http" else "websocket.http.response"
+    await send({"type": f"{message_type}.start", "status": error.http_status, "headers": headers})
+    await send({"type": f"{message_type}.body", "body": body})
 
 
 class IgnoreDisconnectMiddleware:

@@ -64,16 +64,17 @@ class LoginThrottleMiddleware:
             (per_window(settings.SCALABLE_LOGIN_ATTEMPTS_PER_ADDRESS), f"address:{address}"),
             (per_window(settings.SCALABLE_LOGIN_ATTEMPTS), _user_key(username, address)),
         )
-        exceeded = {key: limit for limit, key in counters if not self._limiter.hit(limit, key)}
-        if not exceeded:
+        exceeded_limits = {key: limit for limit, key in counters if not self._limiter.hit(limit, key)}
+        if not exceeded_limits:
             return 0
 
         # Audit once per window. The address comes first, so trying more usernames cannot flood the log.
-        if self._limiter.hit(per_window(1), "audit", next(iter(exceeded))):
+        first_key = next(iter(exceeded_limits))
+        if self._limiter.hit(per_window(1), "audit", first_key):
             _record_denied(username, TooManyRequests.code)
 
         reset_at = max(
-            self._limiter.get_window_stats(limit, key).reset_time for key, limit in exceeded.items()
+            self._limiter.get_window_stats(limit, key).reset_time for key, limit in exceeded_limits.items()
         )
         return max(1, math.ceil(reset_at - time.time()))
 
@@ -93,7 +94,8 @@ def _record_denied(username: str, outcome: str) -> None:
 
 
 def _user_key(username: str, address: str) -> str:
-    return f"user:{hashlib.sha256(_normalize(username).encode()).hexdigest()}:{address}"
+    digest = hashlib.sha256(_normalize(username).encode()).hexdigest()
+    return f"user:{digest}:{address}"
 
 
 def _is_logged_in_as(request: HttpRequest, username: str) -> bool:

@@ -88,7 +88,8 @@ class PagePermissionMiddleware:
         if subject is None:
             return
 
-        permission, scope = PAGE_PERMISSIONS.get(str(match.url_name)), Scope.from_path(path)
+        permission = PAGE_PERMISSIONS.get(str(match.url_name))
+        scope = Scope.from_path(path)
         if permission is None:
             raise PermissionDenied
         try:
@@ -146,12 +147,14 @@ def not_found(request: HttpRequest, exception: Exception) -> HttpResponse:
 
 def service_error(request: HttpRequest, error: ScalableError) -> HttpResponse:
     """Report a service error as HTML to browsers and as JSON to other clients."""
-    status, body = error.http_status, error.to_json()
+    status = error.http_status
+    body = error.to_json()
     if "text/html" not in request.headers.get("Accept", ""):
         return JsonResponse(body, status=status)
     return render(request, "webui/errors/rejected.html", body, status=status)
 
 
 def _reject_nul(request: HttpRequest) -> None:
-    if any("\x00" in value for values in request.GET.lists() for value in (values[0], *values[1])):
-        raise BadRequest("The query string must not contain NUL.")
+    for name, values in request.GET.lists():
+        if any("\x00" in text for text in (name, *values)):
+            raise BadRequest("The query string must not contain NUL.")

@@ -27,7 +27,7 @@ MAX_HEADERS = 256
 PIPELINED_REQUEST_BYTES = 4_096
 """The estimated memory of a request that waits behind another on its connection."""
 MAX_UNSTARTED_HEADS_BYTES = 8 * 1024 * 1024
-"""For all connections together. Their clients are not known yet, so the oldest gives way."""
+"""For all connections together. Their clients are not known yet, so the oldest connection is closed first."""
 
 MAX_LATE_CHUNKS = 4_096
 """Body chunks tolerated after the response. A rejected client may already have sent them."""
@@ -45,6 +45,7 @@ class UnstartedHeads:
         self._total_bytes = 0
 
     def record(self, connection: "BoundedHttp", size_bytes: int) -> None:
+        """Note how much a connection buffers, and close the oldest connections while the total is too high."""
         if size_bytes <= memory.FREE_BYTES:
             self._total_bytes -= self._sizes.pop(connection, 0)
             return
@@ -56,9 +57,8 @@ class UnstartedHeads:
             oldest = next(iter(self._sizes))
             self._total_bytes -= self._sizes.pop(oldest)
             name = "header bytes"
-            oldest.refuse(
-                fairness.refusal(fairness.NODE, name, f"{name} per node", MAX_UNSTARTED_HEADS_BYTES)
-            )
+            error = fairness.refusal(fairness.NODE, name, f"{name} per node", MAX_UNSTARTED_HEADS_BYTES)
+            oldest.refuse(error)
 
 
 class IdleConnections:
@@ -169,7 +169,8 @@ class BoundedHttp(HttpToolsProtocol):
         """Close the connection. Respond with the error if no request can be running."""
         cycle = self._active_cycle
         is_idle = cycle is None or (cycle.response_complete and not self._is_reading_body)
-        if is_idle or (cycle is not None and cycle.more_body and not cycle.response_started):
+        awaits_body = cycle is not None and cycle.more_body and not cycle.response_started
+        if is_idle or awaits_body:
             body = json.dumps(error.to_json())
             headers = f"content-type: application/json\r\ncontent-length: {len(body)}\r\nretry-after: 1"
             response = f"HTTP/1.1 429 Too Many Requests\r\n{headers}\r\nconnection: close\r\n\r\n{body}"
@@ -206,7 +207,8 @@ class BoundedHttp(HttpToolsProtocol):
                 self.transport.abort()
 
     def on_message_complete(self) -> None:
-        self._header_bytes, self._is_reading_body = 0, False
+        self._header_bytes = 0
+        self._is_reading_body = False
         self._is_reading_request = False
         super().on_message_complete()
 
@@ -244,7 +246,7 @@ class BoundedHttp(HttpToolsProtocol):
         self._start_header_timer(idle_seconds=idle_seconds)
 
     def _forget_caller(self) -> None:
-        """Behind a proxy, the next request may be anyone's."""
+        """Stop charging the last request's caller. Behind a proxy, the next request may be anyone's."""
         if not self._is_reading_body and self._active_cycle is not None and self.cycle.response_complete:
             self._fair.attribute(fairness.NODE)
 
@@ -288,10 +290,17 @@ class BoundedHttp(HttpToolsProtocol):
             self.transport.close()
 
     def _start_response_timer(self) -> None:
+        """Abort the connection unless the client accepts some of the response in each period."""
         has_sent = self._fair.watch_sending()
+
+        def check_progress() -> None:
+            if has_sent():
+                self._start_response_timer()
+            else:
+                self.transport.abort()
+
         self._response_timer = self.loop.call_later(
-            settings.SCALABLE_RESPONSE_TIMEOUT_SECONDS,
-            lambda: self._start_response_timer() if has_sent() else self.transport.abort(),
+            settings.SCALABLE_RESPONSE_TIMEOUT_SECONDS, check_progress
         )
 
     def _cancel_response_timer(self) -> None:

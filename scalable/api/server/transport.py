@@ -40,15 +40,29 @@ class FairTransport:
     ) -> None:
         self.raw = transport
         self.write = transport.write  # Avoid `__getattr__` on the hot path.
-        self.resumed_at = loop.time()
+        self._loop = loop
+        self._on_data = on_data
+        self._on_overflow = on_overflow or (lambda _: transport.abort())
+
+        self._buffer = bytearray()
+        self._unread = memory.unread.reservation(fairness.NODE)
+        """The memory of `_buffer`, reserved for the connection's caller."""
         self.opaque_bytes = 0
         """How many of the next bytes the callback only has to copy. They do not count towards a slice."""
-        self._loop, self._on_data, self._close_timeout_seconds = loop, on_data, close_timeout_seconds
-        self._buffer = bytearray()
-        self._on_overflow = on_overflow or (lambda _: transport.abort())
-        self._unread = memory.unread.reservation(fairness.NODE)
-        self._is_paused = self._is_raw_paused = self._is_held = self._is_scheduled = False
+
+        self._is_paused = False
+        """Whether the protocol has called `pause_reading`."""
+        self._is_held = False
+        """Whether the protocol has called `hold`, to wait for memory."""
+        self._is_scheduled = False
+        """Whether the connection is queued for its tenant's next time slice."""
+        self._is_raw_paused = False
+        """Whether reading from the network has stopped."""
+        self.resumed_at = loop.time()
+        """When parsing last continued after a pause or a wait, on the event loop's clock."""
         self._next_read: asyncio.Handle | None = None
+
+        self._close_timeout_seconds = close_timeout_seconds
         self._abort_timer: asyncio.TimerHandle | None = None
 
     def __getattr__(self, name: str) -> Any:
@@ -79,21 +93,23 @@ class FairTransport:
 
     def receive(self, data: bytes) -> None:
         allocation = self.caller.allocation
-        if (
+        must_buffer = (
             self._buffer
             or self.is_paused
             or len(data) > self.opaque_bytes + SLICE_BYTES
             or allocation.must_wait
-        ):
-            self._buffer += data
-            if self._next_read is None:
-                self._read()
-            else:
-                self._update_flow_control()
-        else:
+        )
+        if not must_buffer:
             started_at = monotonic()
             self._on_data(data)
             allocation.charge_loop(started_at)
+            return
+
+        self._buffer += data
+        if self._next_read is None:
+            self._read()
+        else:
+            self._update_flow_control()
 
     def hold(self) -> None:
         """Pause parsing until `proceed`, whatever `pause_reading` and `resume_reading` ask for."""
@@ -147,7 +163,7 @@ class FairTransport:
         """Return a function that tells whether the client has accepted waiting data since the last call."""
         raw_socket = self.raw.get_extra_info("socket")
         monitor = SendMonitor(-1 if raw_socket is None else raw_socket.fileno())
-        monitor.has_advanced()
+        monitor.has_advanced()  # The first call takes the reading that later calls compare with.
         return monitor.has_advanced
 
     def release(self) -> None:
@@ -169,12 +185,15 @@ class FairTransport:
         self._update_flow_control()
 
     def _run_time_slice(self) -> None:
-        self._is_scheduled, self.resumed_at = False, self._loop.time()
+        self._is_scheduled = False
+        self.resumed_at = self._loop.time()
         self._parse_slices()
         self._update_flow_control()
 
     def _parse_slices(self) -> None:
-        allocation, started_at = self.caller.allocation, monotonic()
+        allocation = self.caller.allocation
+        started_at = monotonic()
+
         while self._buffer and not self.is_paused:
             if self.raw.is_closing():
                 self._buffer.clear()

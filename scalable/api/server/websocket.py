@@ -7,7 +7,6 @@ invalid frame.
 
 import asyncio
 from collections.abc import Callable
-from math import inf
 from time import monotonic
 from typing import Any, cast
 
@@ -55,23 +54,32 @@ class BoundedSocket(WebSocketsSansIOProtocol):
     """Limits fragments, control frames, and the memory and time that a message takes."""
 
     _fair: FairTransport
+    _controls: Meter
+    """The rate of the client's pings and pongs."""
+
     _message_timer: asyncio.TimerHandle | None = None
     _stall_timer: asyncio.TimerHandle | None = None
     _heartbeat_timer: asyncio.TimerHandle | None = None
+
     _arriving: Reservation | None = None
     """The memory of the incomplete message."""
-    _is_refused = False
-    _pong = b""
     _partial_header = b""
+    """The start of a frame header whose length has yet to arrive."""
     _message_bytes = 0
     _message_since = 0.0
-    _controls: Meter
+    _is_refused = False
+
+    _pong = b""
+    """The latest pong for a client that is not reading. It is sent when writing resumes."""
+    _answered_at: float | None = None
+    """When an idle ping was last answered, on the event loop's clock."""
     _has_received = False
-    _answered_at = -inf
+    """Whether any data has arrived since the node's last ping."""
     _has_sent: Callable[[], bool]
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        raw, limit_seconds = cast(asyncio.Transport, transport), settings.SCALABLE_SOCKET_SEND_SECONDS
+        raw = cast(asyncio.Transport, transport)
+        limit_seconds = settings.SCALABLE_SOCKET_SEND_SECONDS
         self._controls = Meter(CONTROLS_PER_SECOND_MAX)
         self._fair = FairTransport(
             raw, self.loop, self._parse, close_timeout_seconds=limit_seconds, on_overflow=self._refuse
@@ -79,7 +87,9 @@ class BoundedSocket(WebSocketsSansIOProtocol):
 
         self._unsent = memory.outgoing.reservation()
         self._queued: list[Reservation] = []
+        """The memory of the complete messages that the application has yet to receive."""
         self._handled: list[Reservation] = []
+        """The memory of the messages that the application has received, and is still working on."""
 
         super().connection_made(cast(asyncio.Transport, self._fair))
 
@@ -118,6 +128,7 @@ class BoundedSocket(WebSocketsSansIOProtocol):
             self._fair.caller.allocation.charge_loop(started_at)
         elif self.handshake_initiated:
             self._fair.receive(data)
+            # The client's pings may be waiting behind an incomplete message or unread input.
             if self._heartbeat_timer is None and (self._message_timer is not None or self._fair.has_unread):
                 self._heartbeat_timer = self.loop.call_later(HEARTBEAT_SECONDS, self._send_heartbeat)
         else:
@@ -149,12 +160,13 @@ class BoundedSocket(WebSocketsSansIOProtocol):
 
     def send_keepalive_ping(self) -> None:
         """Ping, unless the client's own ping has just shown both ends that the connection is alive."""
-        if self.pending_ping_payload is None and self.loop.time() - self._answered_at < RECENT_PING_SECONDS:
+        if self.pending_ping_payload is None and self._has_answered_within(RECENT_PING_SECONDS):
             self.last_ping_rtt = 0.0
             self.schedule_ping()
             return
 
-        self._has_received, self._has_sent = False, self._fair.watch_sending()
+        self._has_received = False
+        self._has_sent = self._fair.watch_sending()
         super().send_keepalive_ping()
 
     def keepalive_timeout(self) -> None:
@@ -190,6 +202,7 @@ class BoundedSocket(WebSocketsSansIOProtocol):
         )
 
     def _check_stall(self, has_sent: Callable[[], bool]) -> None:
+        """Reset the connection if the client reads nothing while its caller has no room for more output."""
         if has_sent() or memory.outgoing.has_room(self._unsent.caller):
             self._stall_timer = self.loop.call_later(memory.STALL_SECONDS, self._check_stall, has_sent)
         else:
@@ -230,7 +243,8 @@ class BoundedSocket(WebSocketsSansIOProtocol):
         elif self.conn.close_sent is None and replies:
             self._pong = replies[-1]
         elif replies:
-            self.transport.write(replies[-1] or replies[-2])  # The close frame.
+            # The close frame is last, unless the empty marker for the end of the stream follows it.
+            self.transport.write(replies[-1] or replies[-2])
 
     def handle_pong(self, event: Frame) -> None:
         if not self._exceeds_control_rate():
@@ -277,7 +291,10 @@ class BoundedSocket(WebSocketsSansIOProtocol):
 
     def _may_answer_promptly(self) -> bool:
         is_next = not (self._fair.has_unread or self._fair.is_paused)
-        return is_next and self.loop.time() - self._answered_at >= PROMPT_PONG_SECONDS
+        return is_next and not self._has_answered_within(PROMPT_PONG_SECONDS)
+
+    def _has_answered_within(self, seconds: float) -> bool:
+        return self._answered_at is not None and self.loop.time() - self._answered_at < seconds
 
     def _answer_idle_ping(self) -> None:
         if not self._exceeds_control_rate():
@@ -297,17 +314,21 @@ class BoundedSocket(WebSocketsSansIOProtocol):
             return
 
         super().data_received(data)
-        if self.frames or self.conn.reader.buffer or self._fair.opaque_bytes:
-            self._message_bytes += len(data)
-            if self._message_timer is None:
-                self._begin_message()
-                self._check_message_timeout()
-            try:
-                self._reserve_message()
-            except (FrameTooLarge, TooManyRequests) as error:
-                self._refuse(error)
-        elif self._message_timer is not None:
-            self._cancel_message_timer()
+        is_message_incomplete = self.frames or self.conn.reader.buffer or self._fair.opaque_bytes
+        if not is_message_incomplete:
+            if self._message_timer is not None:
+                self._cancel_message_timer()
+            return
+
+        self._message_bytes += len(data)
+        if self._message_timer is None:
+            self._begin_message()
+            self._check_message_timeout()
+
+        try:
+            self._reserve_message()
+        except (FrameTooLarge, TooManyRequests) as error:
+            self._refuse(error)
 
     def _reserve_message(self) -> None:
         """Read no more of a message until its announced size is reserved.
@@ -342,8 +363,10 @@ class BoundedSocket(WebSocketsSansIOProtocol):
         self.queue.put_nowait(
             {"type": "websocket.disconnect", "code": error.close_code, "reason": error.code}
         )
-        self.close_sent, self.read_paused = True, False
+        self.close_sent = True
         self.close_timer = self.loop.call_later(self.close_timeout, self.transport.close)
+
+        self.read_paused = False
         self._fair.resume_reading()
         self._fair.proceed()
 
@@ -352,17 +375,18 @@ class BoundedSocket(WebSocketsSansIOProtocol):
             self.transport.write_eof()
 
     def _begin_message(self) -> None:
-        self._message_bytes, self._message_since = 0, self.loop.time()
+        self._message_bytes = 0
+        self._message_since = self.loop.time()
 
     def _check_message_timeout(self) -> None:
         """Close the connection if a message arrives too slowly. Time spent paused does not count."""
         started_at = max(self._message_since, self._fair.resumed_at)
         limit_seconds = body_limit_seconds(self._message_bytes)
-        remaining_seconds = (
-            limit_seconds
-            if self._fair.is_paused or self._fair.is_waiting
-            else started_at + limit_seconds - self.loop.time()
-        )
+        if self._fair.is_paused or self._fair.is_waiting:
+            remaining_seconds = limit_seconds
+        else:
+            remaining_seconds = started_at + limit_seconds - self.loop.time()
+
         if remaining_seconds > 0:
             self._message_timer = self.loop.call_later(remaining_seconds, self._check_message_timeout)
         else:
@@ -374,12 +398,15 @@ class BoundedSocket(WebSocketsSansIOProtocol):
             self._message_timer = None
 
     def _exceeds_control_rate(self) -> bool:
+        """Count a ping or pong. If there have been too many, close the connection and return True."""
         if not self.frames:
             self._begin_message()
 
         now = self.loop.time()
         self._controls.add(1, now)
-        if is_exceeded := self._controls.wait_seconds(now) > 0:
+
+        is_exceeded = self._controls.wait_seconds(now) > 0
+        if is_exceeded:
             self._fail(CloseCode.POLICY_VIOLATION, "too many pings and pongs")
         return is_exceeded
 
@@ -394,13 +421,17 @@ def skip_frames(data: bytes, position: int) -> tuple[bytes, int]:
     Return the start of a header whose length has yet to arrive, and the missing bytes of the last frame.
     """
     while position + 2 <= len(data):
+        # A header's second byte has the mask bit, and then the payload's size or a code for a longer size.
         is_masked, size_bytes = divmod(data[position + 1], 128)
-        end = position + 2 + EXTENDED_LENGTH_BYTES.get(size_bytes, 0)
-        if end > len(data):
+        length_end = position + 2 + EXTENDED_LENGTH_BYTES.get(size_bytes, 0)
+        if length_end > len(data):
             break
+
         if size_bytes in EXTENDED_LENGTH_BYTES:
-            size_bytes = int.from_bytes(data[position + 2 : end], "big")
-        position = end + MASK_BYTES * is_masked + size_bytes
+            size_bytes = int.from_bytes(data[position + 2 : length_end], "big")
+        mask_bytes = MASK_BYTES if is_masked else 0
+        position = length_end + mask_bytes + size_bytes
+
     return data[position:], max(0, position - len(data))
 
 
