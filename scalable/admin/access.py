@@ -187,6 +187,7 @@ def save_grant(row: Grant, cleaned: dict[str, Any], *, actor: str) -> None:
     scope = Scope(cleaned["tenant"], cleaned["namespace"], cleaned["topic"])
     before = Grant.objects.filter(pk=row.pk).first()
     role, actions = cleaned["role"], cleaned["actions"]
+
     if before is None or (_get_scope(before), before.role) == (scope, role):
         grants.grant(scope=scope, role=role, actions=actions, actor=actor)
     else:

@@ -86,6 +86,7 @@ class SuperuserSite(AdminSite):
         def wrapper(request: HttpRequest, *arguments: Any, **path: Any) -> HttpResponseBase:
             if not request.user.is_authenticated:
                 return redirect_to_login(request.get_full_path())
+
             response: HttpResponseBase
             try:
                 with _audit_denials(request), _reject_unstorable_values():

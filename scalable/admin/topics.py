@@ -63,6 +63,7 @@ def _apply(
     if len(rows) > MAX_SELECTED_ROWS:
         messages.error(request, f"Select at most {MAX_SELECTED_ROWS} rows. Nothing was changed.")
         return
+
     actor, accepted = get_actor(request), 0
     for row in rows:
         name = _topic_name(row.topic)
@@ -72,6 +73,7 @@ def _apply(
         except ScalableError as error:
             audit.record_denied(action=f"operation.{verb}", target=str(name), outcome=error.code, actor=actor)
             messages.error(request, format_html("{}: {} {}", name.path, error.reason, error.hint))
+
     if accepted:
         messages.success(request, f"{verb.capitalize()} requested for {accepted} of {len(rows)} selected.")
 

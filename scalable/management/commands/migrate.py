@@ -52,6 +52,7 @@ class Command(migrate.Command):
             is_empty = check_schema(connection)
         except (SchemaUnusable, OperationalError) as error:
             raise CommandError(error) from error
+
         is_read_only = options["plan"] or options["check_unapplied"] or options["prune"]
         if is_empty and not is_read_only:
             claim_schema(connection)
@@ -60,6 +61,7 @@ class Command(migrate.Command):
         }
         if applied and FIRST_MIGRATION not in applied:
             raise CommandError(INCOMPATIBLE_DATABASE)
+
         if is_read_only:
             super().handle(*args, **options)
         elif is_empty:
@@ -76,6 +78,7 @@ class Command(migrate.Command):
         if names := versions.list_incompatible_processes():
             self.stdout.write(f"Checking whether these processes have stopped: {', '.join(names)}.")
             clock_steps.restart_heartbeats()
+
         while names := versions.list_incompatible_processes():
             if time.monotonic() > deadline:
                 raise CommandError(
@@ -99,6 +102,7 @@ class Command(migrate.Command):
                     raise
                 if time.monotonic() > deadline:
                     raise CommandError(TABLE_BUSY) from error
+
             self.stdout.write("\nA table is in use. Trying again.")
             time.sleep(RETRY_SECONDS)
 
@@ -106,10 +110,12 @@ class Command(migrate.Command):
         super().handle(**options)
         if disk.is_monitored():
             disk.install_extension()
+
         # The functions are written for the latest tables.
         if not version_metadata.is_applied(version_metadata.find_last_migration()):
             version_metadata.delete_release()
             return
+
         if install_functions(connection) and options["verbosity"]:
             self.stdout.write("Installed SQL functions and triggers.")
         version_metadata.write_release()

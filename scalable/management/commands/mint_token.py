@@ -35,16 +35,20 @@ class Command(BaseCommand):
     def handle(self, *args: Any, **options: Any) -> str:
         if not settings.SCALABLE_TOKEN_SECRET_CONFIGURED:
             raise CommandError("SCALABLE_TOKEN_SECRET is not set. Set it to the secret that the nodes use.")
+
         role, ttl_seconds = options["role"], options["ttl_seconds"]
+
         if options["shared"]:
             if not options["file"]:
                 raise CommandError("--shared needs --file.")
             issued = tokens.reuse_token(role=role, actor=f"{ACTOR} --shared")
             write_private_file(options["file"], issued.token + "\n")
             return ""
+
         if options["file"]:
             write_token(options["file"], role=role, actor=ACTOR)
             return ""
+
         if not settings.SCALABLE_DATABASE_CONFIGURED:
             return authorization.mint_token(role=role, ttl_seconds=ttl_seconds)
         return tokens.issue_token(role=role, ttl_seconds=ttl_seconds, actor=ACTOR).token

@@ -40,6 +40,7 @@ def ensure_superuser(directory: Path) -> None:
     users = get_user_model()._default_manager
     if users.filter(is_superuser=True).exists():
         return
+
     password = secrets.token_urlsafe(12)
     users.create_superuser(username=SUPERUSER, email="", password=password)
     write_private_file(directory / PASSWORD_FILE, password + "\n")
@@ -71,10 +72,12 @@ class Command(BaseCommand):
     def handle(self, *args: Any, directory: Path, login_link: bool, **options: Any) -> None:
         if not settings.SCALABLE_TOKEN_SECRET_CONFIGURED:
             raise CommandError("SCALABLE_TOKEN_SECRET is not set. Set it to the secret that the nodes use.")
+
         try:
             call_command("migrate", interactive=False, verbosity=1)
         except CommandError as error:
             sys.exit(str(error))
+
         write_tokens(directory)
         ensure_superuser(directory)
         if login_link:

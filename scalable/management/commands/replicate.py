@@ -22,6 +22,7 @@ class Command(BaseCommand):
     def handle(self, *args: Any, **options: Any) -> None:
         logging.getLogger("httpx").setLevel(logging.WARNING)  # It would log every shipment.
         prepare_process(needs_valkey=False)
+
         replicator = Replicator(process_name=options["name"])
         for number in (signal.SIGTERM, signal.SIGINT):
             signal.signal(number, lambda *_: replicator.stop())

@@ -29,16 +29,19 @@ class Command(BaseCommand):
         address = re.fullmatch(r"(?:\[?(.+?)\]?:)?(\d+)", addrport)
         if address is None:
             raise CommandError(f"{addrport} is not a port or HOST:PORT.")
+
         check_database(settings.DATABASES["default"])
         executor = MigrationExecutor(connection)
         if executor.migration_plan(executor.loader.graph.leaf_nodes()):
             raise CommandError("The database has unapplied migrations. Run the command `migrate` first.")
         self.stderr.write("Splits, merges and cleanup also need the commands `worker` and `beat`.")
         connection.close()
+
         host = "0.0.0.0" if address[1] == "0" else address[1] or serve.DEFAULT_HOST
         argv = serve.node_argv(host=host, port=int(address[2]))
         if noreload:
             os.execv(argv[0], argv)
+
         # Django's reloader ends the process abruptly, so the node would not release its topics.
         watchfiles.run_process(
             *(settings.BASE_DIR / package for package in PACKAGES),

@@ -57,7 +57,9 @@ def run_node(*, host: str, port: int, options: Sequence[str], environment: Mappi
         os.execve(
             sys.executable, node_argv(host=host, port=port, options=options), {**os.environ, **environment}
         )
+
     _prepare_process()
+
     arguments = uvicorn_arguments("scalable.asgi:application", host=host, port=port)
     arguments += ("--app-dir", str(settings.BASE_DIR))  # The default imports from the working directory.
     arguments += ("--timeout-keep-alive", str(settings.SCALABLE_KEEP_ALIVE_SECONDS))
@@ -89,6 +91,7 @@ def find_urls(urls: Sequence[str], *, processes: int, port: int) -> list[str]:
     if not urls and first.port == port:
         host = first.netloc.rpartition(":")[0]
         return [first._replace(netloc=f"{host}:{port + number}").geturl() for number in range(processes)]
+
     for url in urls:
         try:
             validate_node_url(url)
@@ -171,20 +174,24 @@ class Command(BaseCommand):
             raise CommandError(f"--processes must be between 1 and {MAX_PROCESSES}.")
         if not 1 <= port <= MAX_PORT + 1 - processes:
             raise CommandError(f"The ports of all nodes must be between 1 and {MAX_PORT}.")
+
         has_keys = settings.SCALABLE_SECRET_KEY_CONFIGURED and settings.SCALABLE_TOKEN_SECRET_CONFIGURED
         if processes > 1 and not has_keys:
             raise CommandError(
                 "Set SCALABLE_SECRET_KEY and SCALABLE_TOKEN_SECRET. The nodes must share them."
             )
+
         host, extra, given = options["host"], options["uvicorn_options"], options["url"]
         if processes == 1 and not given and not os.environ.get("SCALABLE_NODE_URL"):
             given = [find_default_url(host=host, port=port, options=extra)]
         urls = find_urls(given, processes=processes, port=port)
         listeners = find_listeners(processes=processes, host=host, port=port)
         nodes = [{"SCALABLE_NODE_URL": url, **each} for url, each in zip(urls, listeners, strict=True)]
+
         if processes == 1:  # The service manager can supervise a single node itself.
             run_node(host=host, port=port, options=extra, environment=nodes[0])
             return
+
         _prepare_process()  # Otherwise each node would fail and be restarted.
         _supervise(
             [
@@ -199,6 +206,7 @@ def _supervise(commands: Sequence[tuple[Sequence[str], Mapping[str, str]]]) -> N
     signals: list[int] = []
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
         signal.signal(number, lambda received, _: signals.append(received))
+
     nodes: list[NodeProcess] = []
     try:
         nodes.extend(NodeProcess(argv, environment) for argv, environment in commands)
@@ -209,6 +217,7 @@ def _supervise(commands: Sequence[tuple[Sequence[str], Mapping[str, str]]]) -> N
     finally:
         for node in nodes:
             node.process.terminate()
+
         deadline = time.monotonic() + STOP_SECONDS
         for node in nodes:
             node.wait_or_kill(deadline)
