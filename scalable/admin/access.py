@@ -32,7 +32,8 @@ if TYPE_CHECKING:  # These classes are generic only in the type stubs.
     ModelForm = forms.ModelForm[Model]
     BaseUserAdmin = UserAdmin[User]
 else:
-    ModelForm, BaseUserAdmin = forms.ModelForm, UserAdmin
+    ModelForm = forms.ModelForm
+    BaseUserAdmin = UserAdmin
 
 MAX_FILTER_VALUES = 200
 
@@ -53,15 +54,16 @@ class MergingForm(ModelForm):
             field.show_hidden_initial = self.instance.pk is not None and not (field.disabled or is_omitted)
 
     def full_clean(self) -> None:
-        untouched = [
+        untouched_fields = [
             field
             for name, field in self.fields.items()
             if self.is_bound and field.show_hidden_initial and name not in self.changed_data
         ]
-        for field in untouched:  # Django takes a disabled field's value from the row.
+
+        for field in untouched_fields:  # Django takes a disabled field's value from the row.
             field.disabled = True
         super().full_clean()
-        for field in untouched:
+        for field in untouched_fields:
             field.disabled = False
 
 
@@ -104,12 +106,16 @@ def _changed_fields(message: Any) -> list[str]:
     """Return the field names from an admin change message, or the message itself if it is plain text."""
     if not isinstance(message, list):
         return [str(message)]
-    return [str(field) for entry in message for field in entry.get("changed", {}).get("fields", ())]
+
+    names = []
+    for entry in message:
+        names += [str(field) for field in entry.get("changed", {}).get("fields", ())]
+    return names
 
 
 @admin.register(User, site=site)
 class AuditedUserAdmin(AuditedAdmin, BaseUserAdmin):
-    """Keeps a user's grants in sync and tokens in sync when the user is renamed, deactivated or deleted."""
+    """Keeps a user's grants and tokens in sync when the user is renamed, deactivated or deleted."""
 
     # Only grants give access, so Django's groups and permissions would have no effect.
     fieldsets = (
@@ -130,22 +136,26 @@ class AuditedUserAdmin(AuditedAdmin, BaseUserAdmin):
         return not is_external and super().has_change_permission(request, obj)
 
     def save_model(self, request: HttpRequest, obj: User, form: Any, change: bool) -> None:
-        previous = _lock_roles(User.objects.filter(pk=obj.pk))
-        before = find_user(str(find_username(previous[0]))) if previous else None
+        previous_roles = _lock_roles(User.objects.filter(pk=obj.pk))
+        previous_role = previous_roles[0] if previous_roles else None
+        before = None if previous_role is None else find_user(str(find_username(previous_role)))
+
         super().save_model(request, obj, form, change)
-        if before is not None:
-            after = lock_user(obj.get_username())
-            if after.username != before.username:
-                users.rename_role(role=previous[0], to=user_role(after.username), actor=get_actor(request))
-            users.apply_status(before=before, after=after, actor=get_actor(request))
+        if previous_role is None or before is None:  # The user is new.
+            return
+
+        after = lock_user(obj.get_username())
+        if after.username != before.username:
+            users.rename_role(role=previous_role, to=user_role(after.username), actor=get_actor(request))
+        users.apply_status(before=before, after=after, actor=get_actor(request))
 
     def delete_model(self, request: HttpRequest, obj: User) -> None:
         self.delete_queryset(request, User.objects.filter(pk=obj.pk))
 
     def delete_queryset(self, request: HttpRequest, queryset: QuerySet[User]) -> None:
-        previous = _lock_roles(queryset)
+        roles = _lock_roles(queryset)
         super().delete_queryset(request, queryset)
-        users.delete_role(roles=previous, actor=get_actor(request))
+        users.delete_role(roles=roles, actor=get_actor(request))
 
 
 def _lock_roles(users: QuerySet[User]) -> list[str]:
@@ -186,14 +196,15 @@ def save_grant(row: Grant, cleaned: dict[str, Any], *, actor: str) -> None:
     """Save the grant from a form. If its role or scope changed, revoke the old grant."""
     scope = Scope(cleaned["tenant"], cleaned["namespace"], cleaned["topic"])
     before = Grant.objects.filter(pk=row.pk).first()
-    role, actions = cleaned["role"], cleaned["actions"]
+    role = cleaned["role"]
+    actions = cleaned["actions"]
 
     if before is None or (_get_scope(before), before.role) == (scope, role):
         grants.grant(scope=scope, role=role, actions=actions, actor=actor)
     else:
-        previous = _get_scope(before)
+        old_scope = _get_scope(before)
         grants.move(
-            scope=previous, role=before.role, to_scope=scope, to_role=role, actions=actions, actor=actor
+            scope=old_scope, role=before.role, to_scope=scope, to_role=role, actions=actions, actor=actor
         )
 
 
@@ -210,9 +221,8 @@ class GrantAdmin(StrictModelAdmin):
 
     def save_model(self, request: HttpRequest, obj: Grant, form: Any, change: bool) -> None:
         save_grant(obj, form.cleaned_data, actor=get_actor(request))
-        obj.pk = Grant.objects.get(
-            tenant=obj.tenant, namespace=obj.namespace, topic=obj.topic, role=obj.role
-        ).pk
+        saved = Grant.objects.get(tenant=obj.tenant, namespace=obj.namespace, topic=obj.topic, role=obj.role)
+        obj.pk = saved.pk
 
     def delete_model(self, request: HttpRequest, obj: Grant) -> None:
         grants.revoke(scope=_get_scope(obj), role=obj.role, actor=get_actor(request))
@@ -231,9 +241,11 @@ class TenantForm(MergingForm):
         cleaned = super().clean() or {}
         if not self.errors:
             row: Any = self.instance
-            chosen = cleaned["admin_roles"]
+            admin_roles = cleaned["admin_roles"]
             _validate_by_dry_run(
-                lambda: tenants.update_tenant(tenant=row.name, admin_roles=chosen, actor="form validation")
+                lambda: tenants.update_tenant(
+                    tenant=row.name, admin_roles=admin_roles, actor="form validation"
+                )
             )
         return cleaned
 
@@ -249,8 +261,8 @@ class TenantAdmin(NoAddAdmin):
         return False
 
     def save_model(self, request: HttpRequest, obj: Tenant, form: Any, change: bool) -> None:
-        chosen = form.cleaned_data["admin_roles"]
-        tenants.update_tenant(tenant=obj.name, admin_roles=chosen, actor=get_actor(request))
+        admin_roles = form.cleaned_data["admin_roles"]
+        tenants.update_tenant(tenant=obj.name, admin_roles=admin_roles, actor=get_actor(request))
 
 
 @admin.register(ServiceToken, site=site)

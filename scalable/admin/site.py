@@ -81,7 +81,7 @@ class SuperuserSite(AdminSite):
 
     def admin_view(self, view: Any, cacheable: bool = False) -> Any:
         """Add the access checks, auditing and service error handling to an admin view."""
-        guarded = csp_update(THEME_CSP)(super().admin_view(view, cacheable))
+        guarded_view = csp_update(THEME_CSP)(super().admin_view(view, cacheable))
 
         def wrapper(request: HttpRequest, *arguments: Any, **path: Any) -> HttpResponseBase:
             if not request.user.is_authenticated:
@@ -91,7 +91,7 @@ class SuperuserSite(AdminSite):
             try:
                 with _audit_denials(request), _reject_unstorable_values():
                     self._check(request)
-                    response = guarded(request, *arguments, **path)
+                    response = guarded_view(request, *arguments, **path)
             except ScalableError as error:  # The view's transaction has been rolled back.
                 response = page_permissions.service_error(request, error)
             return response

@@ -64,18 +64,21 @@ def _apply(
         messages.error(request, f"Select at most {MAX_SELECTED_ROWS} rows. Nothing was changed.")
         return
 
-    actor, accepted = get_actor(request), 0
+    actor = get_actor(request)
+    accepted_count = 0
     for row in rows:
         name = _topic_name(row.topic)
         try:
             service(name=name, actor=actor, **arguments(row))
-            accepted += 1
+            accepted_count += 1
         except ScalableError as error:
             audit.record_denied(action=f"operation.{verb}", target=str(name), outcome=error.code, actor=actor)
             messages.error(request, format_html("{}: {} {}", name.path, error.reason, error.hint))
 
-    if accepted:
-        messages.success(request, f"{verb.capitalize()} requested for {accepted} of {len(rows)} selected.")
+    if accepted_count:
+        messages.success(
+            request, f"{verb.capitalize()} requested for {accepted_count} of {len(rows)} selected."
+        )
 
 
 @admin.register(Topic, site=site)

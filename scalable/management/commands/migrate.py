@@ -56,9 +56,9 @@ class Command(migrate.Command):
         is_read_only = options["plan"] or options["check_unapplied"] or options["prune"]
         if is_empty and not is_read_only:
             claim_schema(connection)
-        applied = {
-            name for app, name in MigrationRecorder(connection).applied_migrations() if app == "scalable"
-        }
+
+        recorded_migrations = MigrationRecorder(connection).applied_migrations()
+        applied = {name for app, name in recorded_migrations if app == "scalable"}
         if applied and FIRST_MIGRATION not in applied:
             raise CommandError(INCOMPATIBLE_DATABASE)
 
@@ -121,12 +121,11 @@ class Command(migrate.Command):
         version_metadata.write_release()
 
 
-def _limit_lock_wait(execute: Callable[..., Any], *statement: Any) -> Any:
+def _limit_lock_wait(execute: Callable[..., Any], sql: str, params: Any, many: bool, context: Any) -> Any:
     """Set the limit per transaction, so that it stays out of a pooler's sessions and of concurrent builds."""
-    connection = statement[-1]["connection"]
-    if (
-        connection.connection.info.transaction_status != TransactionStatus.INERROR
-        and connection.in_atomic_block
-    ):
+    connection = context["connection"]
+    has_failed = connection.connection.info.transaction_status == TransactionStatus.INERROR
+    if connection.in_atomic_block and not has_failed:
         connection.connection.execute(f"SET LOCAL lock_timeout = {LOCK_TIMEOUT_MS}")
-    return execute(*statement)
+
+    return execute(sql, params, many, context)

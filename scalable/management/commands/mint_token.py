@@ -36,7 +36,8 @@ class Command(BaseCommand):
         if not settings.SCALABLE_TOKEN_SECRET_CONFIGURED:
             raise CommandError("SCALABLE_TOKEN_SECRET is not set. Set it to the secret that the nodes use.")
 
-        role, ttl_seconds = options["role"], options["ttl_seconds"]
+        role = options["role"]
+        ttl_seconds = options["ttl_seconds"]
 
         if options["shared"]:
             if not options["file"]:

@@ -24,6 +24,6 @@ class Command(BaseCommand):
         prepare_process(needs_valkey=False)
 
         replicator = Replicator(process_name=options["name"])
-        for number in (signal.SIGTERM, signal.SIGINT):
-            signal.signal(number, lambda *_: replicator.stop())
+        for signal_number in (signal.SIGTERM, signal.SIGINT):
+            signal.signal(signal_number, lambda *_: replicator.stop())
         replicator.run()

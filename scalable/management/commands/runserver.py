@@ -37,8 +37,12 @@ class Command(BaseCommand):
         self.stderr.write("Splits, merges and cleanup also need the commands `worker` and `beat`.")
         connection.close()
 
-        host = "0.0.0.0" if address[1] == "0" else address[1] or serve.DEFAULT_HOST
-        argv = serve.node_argv(host=host, port=int(address[2]))
+        given_host, port = address.groups()
+        host = given_host or serve.DEFAULT_HOST
+        if host == "0":  # Django's shortcut for all addresses.
+            host = "0.0.0.0"
+
+        argv = serve.node_argv(host=host, port=int(port))
         if noreload:
             os.execv(argv[0], argv)
 

@@ -25,7 +25,8 @@ logger = logging.getLogger(__name__)
 
 MAX_PROCESSES = 64
 MAX_PORT = 65_535
-DEFAULT_HOST, DEFAULT_PORT = "127.0.0.1", 8080
+DEFAULT_HOST = "127.0.0.1"
+DEFAULT_PORT = 8080
 CHECK_SECONDS = 1.0
 """How often the command looks for failed nodes. This is also the pause before it restarts one."""
 STOP_SECONDS = 12.0
@@ -79,30 +80,36 @@ def _prepare_process() -> None:
 def find_default_url(*, host: str, port: int, options: Sequence[str]) -> str:
     """Return the URL of a single node without SCALABLE_NODE_URL."""
     scheme = "https" if any(option.startswith("--ssl-certfile") for option in options) else "http"
-    name = DEFAULT_HOST if host in {"0.0.0.0", "::", "*"} else f"[{host}]" if ":" in host else host
-    return f"{scheme}://{name}:{port}"
+    if host in {"0.0.0.0", "::", "*"}:
+        host = DEFAULT_HOST
+    elif ":" in host:
+        host = f"[{host}]"
+    return f"{scheme}://{host}:{port}"
 
 
 def find_urls(urls: Sequence[str], *, processes: int, port: int) -> list[str]:
     """Return each node's URL. By default, they count up from the port of SCALABLE_NODE_URL."""
-    first = urlsplit(settings.SCALABLE_NODE_URL)
+    first_url = urlsplit(settings.SCALABLE_NODE_URL)
     if not urls and processes == 1:
         return [settings.SCALABLE_NODE_URL]
-    if not urls and first.port == port:
-        host = first.netloc.rpartition(":")[0]
-        return [first._replace(netloc=f"{host}:{port + number}").geturl() for number in range(processes)]
+    if not urls and first_url.port == port:
+        host = first_url.netloc.rpartition(":")[0]
+        return [first_url._replace(netloc=f"{host}:{port + number}").geturl() for number in range(processes)]
 
     for url in urls:
         try:
             validate_node_url(url)
         except ValidationError as error:
             raise CommandError(f"Invalid --url {url}: {error}") from None
-    if not len(urls) == len({url.rstrip("/") for url in urls}) == processes:
+
+    normalized_urls = [url.rstrip("/") for url in urls]
+    are_distinct = len(set(normalized_urls)) == len(urls)
+    if len(urls) != processes or not are_distinct:
         raise CommandError(
             f"Each of the {processes} nodes needs its own URL. Pass --url once for each,"
             f" or use the port {port} in SCALABLE_NODE_URL."
         )
-    return [url.rstrip("/") for url in urls]
+    return normalized_urls
 
 
 def listener_settings(configured: Mapping[str, Any], number: int) -> dict[str, str]:
@@ -121,20 +128,26 @@ def find_listeners(*, processes: int, host: str, port: int) -> list[dict[str, st
     configured = {
         name: getattr(settings, name) for name in dir(settings) if name.startswith("SCALABLE_BINARY")
     }
-    nodes = [listener_settings(configured, number) for number in range(processes)]
-    ports = [int(value) for each in nodes for name, value in each.items() if name.endswith("_PORT")]
+    listeners = [listener_settings(configured, number) for number in range(processes)]
+
+    ports = []
+    for listener in listeners:
+        ports += [int(value) for name, value in listener.items() if name.endswith("_PORT")]
     ports += range(port, port + processes)
     if len(set(ports)) < len(ports) or max(ports) > MAX_PORT:
         raise CommandError(
             "The nodes' ports overlap. Choose adjacent ports for the two binary URLs, away from --port."
         )
+
     host = os.environ.get("SCALABLE_BINARY_HOST") or host
-    return [each and {"SCALABLE_BINARY_HOST": host, **each} for each in nodes]
+    return [{"SCALABLE_BINARY_HOST": host, **listener} if listener else {} for listener in listeners]
 
 
 class NodeProcess:
     def __init__(self, argv: Sequence[str], environment: Mapping[str, str]) -> None:
-        self._argv, self._environment, self._url = argv, environment, environment["SCALABLE_NODE_URL"]
+        self._argv = argv
+        self._environment = environment
+        self._url = environment["SCALABLE_NODE_URL"]
         self.process = self._start(settings.SCALABLE_PREVIOUS_FAILURE)
 
     def restart_if_failed(self) -> None:
@@ -143,8 +156,8 @@ class NodeProcess:
             self.process = self._start(f"The process exited with status {status}.")
 
     def _start(self, failure: str) -> subprocess.Popen[bytes]:
-        own = {**self._environment, "SCALABLE_PREVIOUS_FAILURE": failure}
-        return subprocess.Popen(self._argv, env={**os.environ, **own})
+        environment = {**os.environ, **self._environment, "SCALABLE_PREVIOUS_FAILURE": failure}
+        return subprocess.Popen(self._argv, env=environment)
 
     def wait_or_kill(self, deadline: float) -> None:
         try:
@@ -181,36 +194,40 @@ class Command(BaseCommand):
                 "Set SCALABLE_SECRET_KEY and SCALABLE_TOKEN_SECRET. The nodes must share them."
             )
 
-        host, extra, given = options["host"], options["uvicorn_options"], options["url"]
-        if processes == 1 and not given and not os.environ.get("SCALABLE_NODE_URL"):
-            given = [find_default_url(host=host, port=port, options=extra)]
-        urls = find_urls(given, processes=processes, port=port)
+        host = options["host"]
+        uvicorn_options = options["uvicorn_options"]
+        given_urls = options["url"]
+        if processes == 1 and not given_urls and not os.environ.get("SCALABLE_NODE_URL"):
+            given_urls = [find_default_url(host=host, port=port, options=uvicorn_options)]
+
+        urls = find_urls(given_urls, processes=processes, port=port)
         listeners = find_listeners(processes=processes, host=host, port=port)
-        nodes = [{"SCALABLE_NODE_URL": url, **each} for url, each in zip(urls, listeners, strict=True)]
+        environments = [
+            {"SCALABLE_NODE_URL": url, **listener} for url, listener in zip(urls, listeners, strict=True)
+        ]
 
         if processes == 1:  # The service manager can supervise a single node itself.
-            run_node(host=host, port=port, options=extra, environment=nodes[0])
+            run_node(host=host, port=port, options=uvicorn_options, environment=environments[0])
             return
 
         _prepare_process()  # Otherwise each node would fail and be restarted.
-        _supervise(
-            [
-                (node_argv(host=host, port=port + number, options=extra), environment)
-                for number, environment in enumerate(nodes)
-            ]
-        )
+        commands = [
+            (node_argv(host=host, port=port + number, options=uvicorn_options), environment)
+            for number, environment in enumerate(environments)
+        ]
+        _supervise(commands)
 
 
 def _supervise(commands: Sequence[tuple[Sequence[str], Mapping[str, str]]]) -> None:
     """Run the nodes until a stop signal. The others keep serving while a failed one restarts."""
-    signals: list[int] = []
-    for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
-        signal.signal(number, lambda received, _: signals.append(received))
+    received_signals: list[int] = []
+    for signal_number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
+        signal.signal(signal_number, lambda received, _: received_signals.append(received))
 
     nodes: list[NodeProcess] = []
     try:
         nodes.extend(NodeProcess(argv, environment) for argv, environment in commands)
-        while not signals:
+        while not received_signals:
             for node in nodes:
                 node.restart_if_failed()
             time.sleep(CHECK_SECONDS)
