@@ -452,7 +452,7 @@ def bypass_token(token_id: str) -> None:
 
 
 def bypass_role_tokens(role: str) -> None:
-    """Like `bypass_token` for all tokens of a user. The tokens that they issued no longer end with the user."""
+    """Like `bypass_token` for all tokens of a user. Tokens issued by them then outlive the user."""
     _bypass(ServiceToken.objects.filter(role=role))
 
 

@@ -99,10 +99,10 @@ def list_applications(
     page = list(sums.order_by(order, "name")[offset : offset + limit])
 
     listed_subscriptions = subscriptions.filter(name__in=[row["name"] for row in page])
-    lagging_counts = dict(
-        stats.filter_lagging(listed_subscriptions).values_list("name").annotate(Count("pk"))
-    )
+    lagging_subscriptions = stats.filter_lagging(listed_subscriptions)
+    lagging_counts = dict(lagging_subscriptions.values_list("name").annotate(Count("pk")))
     consumer_counts = _count_consumers(listed_subscriptions)
+
     for row in page:
         row["lagging_count"] = lagging_counts.get(row["name"], 0)
         row["consumer_count"] = consumer_counts[row["name"]] + row.pop("pulsar_consumers")
@@ -129,7 +129,7 @@ def _matching(topics: QuerySet[Topic], criteria: ApplicationFilter) -> QuerySet[
 
 
 def _count_consumers(subscriptions: QuerySet[Subscription]) -> Counter[str]:
-    """Count the consumers by the name of their subscription. Subscriptions without consumers are not loaded."""
+    """Count the consumers by subscription name, without loading the subscriptions that have none."""
     by_id = stats.count_consumers(
         subscriptions.values_list("pk", flat=True), subscriptions.values_list("topic_id", flat=True)
     )
@@ -156,10 +156,10 @@ def _count_dead_letters(topics: QuerySet[Topic]) -> Subquery:
 def _has_problem() -> Q:
     """Whether the outer subscription has one of the problems of `diagnosis.read_for_subscriptions`."""
     replication_subject = Concat(Value(SUBSCRIPTION_SUBJECT), OuterRef("name"), output_field=TextField())
-    is_about_subscription = Q(kind="lag", subject=OuterRef("name")) | Q(
-        kind="replication", subject=replication_subject
-    )
+    is_lag = Q(kind="lag", subject=OuterRef("name"))
+    is_replication = Q(kind="replication", subject=replication_subject)
+
     problems = Problem.objects.filter(
-        is_about_subscription | Q(kind="transaction"), incarnation=OuterRef("topic_id"), is_open=True
+        is_lag | is_replication | Q(kind="transaction"), incarnation=OuterRef("topic_id"), is_open=True
     )
     return Q(Exists(problems))

@@ -229,8 +229,8 @@ def acquire_lease(
     node_timeout_seconds = float(timeout_seconds)
     values = [*path, node_id, node_timeout_seconds]
 
-    # A group of replayed calls must not wait for a lock. Only if both of its statements find nothing does
-    # this call leave the group for the statement that waits.
+    # A group of replayed calls must not wait for a lock. If the group's two statements find nothing, this
+    # call leaves the group and runs `_ACQUIRE_LEASE`, which can wait.
     rows = []
     if lookups.is_grouped():
         rows = lookups.look_up(_LIVE_LEASE, [*path, node_timeout_seconds])
@@ -255,10 +255,9 @@ def lock_lease(incarnation: int, *, node_id: uuid.UUID, term: int, topic: str) -
 
     def require_held() -> None:
         if not fetch_held():
-            current_terms = ControllerLease.objects.filter(topic_id=incarnation).values_list(
-                "term", flat=True
-            )
-            raise TermSuperseded(topic=topic, term=term, current_term=current_terms.first() or 0)
+            rows = ControllerLease.objects.filter(topic_id=incarnation)
+            current_term = rows.values_list("term", flat=True).first() or 0
+            raise TermSuperseded(topic=topic, term=term, current_term=current_term)
 
     return require_held
 

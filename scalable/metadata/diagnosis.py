@@ -166,9 +166,8 @@ def read_for_subscriptions(topic_names: Collection[str], names: Collection[str])
     """Return the problems that can affect subscriptions with these names, in topics with these names."""
     subjects = [SUBSCRIPTION_SUBJECT + name for name in names]
     is_about_subscription = Q(kind="lag", subject__in=names) | Q(kind="replication", subject__in=subjects)
-    return _to_problems(
-        _current().filter(Q(kind="transaction") | is_about_subscription, topic__in=topic_names)
-    )
+    rows = _current().filter(Q(kind="transaction") | is_about_subscription, topic__in=topic_names)
+    return _to_problems(rows)
 
 
 def _current() -> QuerySet[ProblemRow]:
@@ -306,11 +305,9 @@ def read_replicated_subscriptions() -> list[ReplicatedSubscription]:
 
 def read_topics(incarnations: Collection[int]) -> dict[int, Watched]:
     """Return those of the topics that exist outside the system tenant."""
-    topics = {}
-    for row in _user_topics().filter(pk__in=incarnations).values_list(*_TOPIC_COLUMNS):
-        _, _, _, incarnation, *_ = row
-        topics[incarnation] = _to_watched(row)
-    return topics
+    rows = _user_topics().filter(pk__in=incarnations).values_list(*_TOPIC_COLUMNS)
+    incarnation_index = _TOPIC_COLUMNS.index("pk")
+    return {row[incarnation_index]: _to_watched(row) for row in rows}
 
 
 def read_lagging() -> Iterator[tuple[Resource, stats.SubscriptionSummary]]:
@@ -362,7 +359,7 @@ def read_hot_segments(limits: Mapping[int, Sequence[float]]) -> list[HotSegment]
 
 
 def read_dead_letter_topics() -> list[tuple[Watched, dict[str, int | None]]]:
-    """Return the dead-letter topics that hold messages, each with its subscriptions' last measured backlogs."""
+    """Return the dead-letter topics that hold messages, each with the backlogs of its subscriptions."""
     is_marked = Q(properties__contains={dead_letters.TOPIC_PROPERTY: "true"})
     rows = _user_topics().filter(
         is_marked | Q(name__endswith=dead_letters.TOPIC_SUFFIX), stats__storage_bytes__gt=0

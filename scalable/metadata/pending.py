@@ -99,7 +99,7 @@ _decode_keys = msgspec.json.Decoder(list[PendingKey]).decode
 
 
 class Member(NamedTuple):
-    """A consumer's epoch, the id of the last request that was stored in that epoch, and the database's time."""
+    """A consumer's epoch, the id of the last request stored in that epoch, and the database's time."""
 
     epoch: int
     request_id: int

@@ -413,7 +413,7 @@ def exclude_internal(rows: QuerySet[Subscription]) -> QuerySet[Subscription]:
 def filter_lagging(rows: QuerySet[Subscription]) -> QuerySet[Subscription]:
     """Keep the subscriptions whose last measured lag has reached their topic's threshold.
 
-    A standby's lag is that of its active peer, and counts only there. A paused subscription's lag is intended.
+    A standby's lag counts only at its active peer. The lag of a paused subscription is intended.
     """
     rows = exclude_internal(rows).filter(paused_at=None).alias(threshold=_LAG_THRESHOLD_SECONDS)
     interval_ms = Case(
@@ -575,14 +575,12 @@ def _store_subscriptions(
     ownerships = subscriptions.ownerships_by_subscription(behind_ids) if behind_ids else {}
 
     is_sole = Exists(ConsumerRegistration.objects.filter(subscription=OuterRef("pk"), is_sole=True))
-    rows = (
-        Subscription.objects.filter(pk__in=subscription_ids).select_related("stats").annotate(is_sole=is_sole)
-    )
+    rows = Subscription.objects.filter(pk__in=subscription_ids).select_related("stats")
 
     created_rows = []
     changed_rows = []
     deltas = {}
-    for row in rows:
+    for row in rows.annotate(is_sole=is_sole):
         topic, elapsed_ms = measurements[row.pk]
         levels = topic.subscriptions[row.pk]
         previous = getattr(row, "stats", None) or SubscriptionStats(acknowledged=levels.acknowledged)

@@ -1047,9 +1047,8 @@ def read_assignment(subscription_id: int, *, node_timeout_seconds: float) -> Ass
         raise SubscriptionNotFound(subscription=f"#{subscription_id}")
 
     snapshot_columns = rows[0][:_SNAPSHOT_COLUMN_COUNT]
-    term, node_id, incarnation, epoch, name, kind, generation, restored_generation, exclusive = (
-        snapshot_columns
-    )
+    term, node_id, incarnation, epoch, *subscription_columns = snapshot_columns
+    name, kind, generation, restored_generation, exclusive = subscription_columns
 
     # If nothing is assigned, the only row has no segment id.
     unit_rows = [row[_SNAPSHOT_COLUMN_COUNT:] for row in rows]

@@ -154,11 +154,12 @@ def enqueue_starts(webhook: WebhookRecord, *, limit: int) -> None:
         names = dict(zip(("namespace", "topic"), parts, strict=False))
 
         # A full tenant or namespace also rejects the producers of the scopes inside it.
-        inside_or_around = {f"{column}__in": [name, ""] for column, name in names.items()}
-        condition &= Q(tenant=tenant, **inside_or_around)
+        inside_or_around = [(f"{column}__in", [name, ""]) for column, name in names.items()]
+        condition &= Q(*inside_or_around, tenant=tenant)
 
         # But the outlook of a larger scope rests on topics that the receiver may not know.
-        condition &= ~diagnosis.IS_OUTLOOK | Q(tenant=tenant, **names)
+        exactly_inside = Q(*names.items(), tenant=tenant)
+        condition &= ~diagnosis.IS_OUTLOOK | exactly_inside
 
     _announce(webhook, "problem.started", diagnosis.list_matching(condition, limit=limit))
 

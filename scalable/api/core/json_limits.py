@@ -47,7 +47,7 @@ def check_limit(data: bytes, limit: JsonLimit) -> None:
 
     values = keys = quotes = 0
     for start in range(0, len(data), CHUNK_BYTES):
-        # The parts lie outside and inside strings in turn. After an odd number of quotes, the first is inside.
+        # Every other part is in a string. After an odd number of quotes, the chunk begins in one.
         parts = data[start : start + CHUNK_BYTES].split(b'"')
         outside_strings = b"".join(parts[quotes % 2 :: 2])
 

@@ -45,7 +45,7 @@ class UnstartedHeads:
         self._total_bytes = 0
 
     def record(self, connection: "BoundedHttp", size_bytes: int) -> None:
-        """Note how much a connection buffers, and close the oldest connections while the total is too high."""
+        """Note how much a connection buffers. Close the oldest connections while the total is too high."""
         if size_bytes <= memory.FREE_BYTES:
             self._total_bytes -= self._sizes.pop(connection, 0)
             return

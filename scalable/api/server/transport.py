@@ -163,7 +163,7 @@ class FairTransport:
         """Return a function that tells whether the client has accepted waiting data since the last call."""
         raw_socket = self.raw.get_extra_info("socket")
         monitor = SendMonitor(-1 if raw_socket is None else raw_socket.fileno())
-        monitor.has_advanced()  # The first call takes the reading that later calls compare with.
+        monitor.has_advanced()  # This takes the reading that the first real call compares with.
         return monitor.has_advanced
 
     def release(self) -> None:

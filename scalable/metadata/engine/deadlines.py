@@ -256,12 +256,12 @@ class WatchedConnection(PipelinedConnection):
         return server_start
 
     def _lift_transaction_timeout(self) -> None:
-        """Use a statement, not a startup option, because the server's version is known only after the login."""
+        """A startup option cannot do this, because the server's version is known only after the login."""
         if self.is_direct and self.info.server_version >= TRANSACTION_TIMEOUT_SINCE_VERSION:
             self.execute(f"SET {TRANSACTION_TIMEOUT.name} = {TRANSACTION_TIMEOUT.value}")
 
     def _watch(self, operation: PQGen[T]) -> PQGen[T]:
-        """Pass one of psycopg's operations through, and probe the server while the operation makes no progress.
+        """Run one of psycopg's operations, and probe the server while the operation makes no progress.
 
         The operation yields the socket events that it waits for. Psycopg resumes this generator at least ten
         times per second, with the events that are `ready`, if any.
