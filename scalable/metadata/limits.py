@@ -209,10 +209,10 @@ def write_node_use(node_id: uuid.UUID, use: Use) -> None:
 
 def read_node_use() -> Use:
     """Return the use of the limits that apply per node, each from the node that has the highest."""
+    cutoff = heartbeat_cutoff(settings.SCALABLE_NODE_TIMEOUT_SECONDS)
+    live_nodes = Node.objects.filter(heartbeat_at__gte=cutoff)
+
     use: Use = defaultdict(dict)
-    live_nodes = Node.objects.filter(
-        heartbeat_at__gte=heartbeat_cutoff(settings.SCALABLE_NODE_TIMEOUT_SECONDS)
-    )
     for node_use in live_nodes.values_list("limit_use", flat=True):
         for path, amounts in (node_use or {}).items():
             for name, amount in amounts.items():

@@ -207,7 +207,7 @@ def offsets_after(incarnation: int, partition: int, positions: Iterable[Position
     remaining = sorted(set(positions))
     offsets = dict.fromkeys(remaining, 0)
 
-    # Go backwards, and read each page once: the last page that starts at or before the last position left.
+    # Start at the highest position. Each round reads its page, and resolves all positions from that page on.
     while remaining:
         ledger_id, entry_id = remaining[-1]
         earlier_pages = pages.filter(ledger_id__lte=ledger_id).exclude(

@@ -153,9 +153,8 @@ def list_retrying_subscriptions(incarnation: int) -> list[int]:
         f"SELECT FROM scalable_pendingkey k WHERE k.subscription_id = s.id AND {_AWAITS_RETRY}"
         " AND k.due_at_ms >= (SELECT scalable_pending_floor(s.id)))"
     )
-    return [
-        subscription_id for (subscription_id,) in prepared.execute(statement, [incarnation], prepare=False)
-    ]
+    rows = prepared.execute(statement, [incarnation], prepare=False)
+    return [subscription_id for (subscription_id,) in rows]
 
 
 def list_claimable(
@@ -221,9 +220,8 @@ def write_keys(subscription_id: int, keys: Sequence[PendingKey]) -> None:
             finished_ids.append(key.key_id)
 
     keys_json = msgspec.json.encode(pending_keys).decode()
-    prepared.execute(
-        _WRITE, {"id": subscription_id, "key_ids": finished_ids, "keys": keys_json}, prepare=False
-    )
+    values = {"id": subscription_id, "key_ids": finished_ids, "keys": keys_json}
+    prepared.execute(_WRITE, values, prepare=False)
 
 
 def count_held(subscription_id: int) -> int:

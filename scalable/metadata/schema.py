@@ -175,9 +175,8 @@ def install_functions(connection: BaseDatabaseWrapper) -> bool:
         for name, installed_label in installed_labels.items():
             is_replaceable = name in labels and installed_label.declaration == labels[name].declaration
             if not is_replaceable:
-                cursor.execute(
-                    f"DROP FUNCTION {connection.ops.quote_name(name)} CASCADE"
-                )  # With its triggers.
+                # CASCADE also drops the function's triggers.
+                cursor.execute(f"DROP FUNCTION {connection.ops.quote_name(name)} CASCADE")
 
         # Creating a trigger would lock its table.
         source = _remove_existing_triggers(cursor, source)

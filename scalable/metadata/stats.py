@@ -454,9 +454,8 @@ def _to_summary(
     row: Subscription, consumers: int, job: StreamJob | None, sharing: Sharing | None
 ) -> SubscriptionSummary:
     stats: SubscriptionStats | None = getattr(row, "stats", None)
-    local_stats = (
-        None if is_attached(row.topic.namespace.tenant) else stats
-    )  # Pulsar reports only the backlog.
+    # For an attached topic, Pulsar reports only the backlog.
+    local_stats = None if is_attached(row.topic.namespace.tenant) else stats
 
     if sharing:  # The stored flag can be a few seconds old.
         sharing = replace(sharing, has_consumers=consumers > 0)

@@ -59,10 +59,9 @@ def _read_timeline(connection: BaseDatabaseWrapper, *, refresh: bool) -> int:
     if not refresh and raw_connection in _direct_connections:
         return _direct_connections[raw_connection]
 
+    statement = "SELECT scalable_current_timeline(), pg_backend_pid()"
     with connection.wrap_database_errors:
-        timeline, pid = raw_connection.execute(
-            "SELECT scalable_current_timeline(), pg_backend_pid()"
-        ).fetchone()
+        timeline, pid = raw_connection.execute(statement).fetchone()
 
     # A pooler such as PgBouncer reports a made-up process id, and can switch servers between transactions.
     if pid == raw_connection.info.backend_pid:

@@ -38,6 +38,8 @@ _waiting_logins = threading.BoundedSemaphore(16)
 def _get_setting(name: str, *default: Any) -> Any:
     """Return a setting of the library. This never waits, because each request creates the backend."""
     metadata = provider.metadata or Metadata(issuer="", jwks_uri="")
+    auth_methods = metadata.token_endpoint_auth_methods_supported
+
     values = {
         "OIDC_OP_AUTHORIZATION_ENDPOINT": metadata.authorization_endpoint,
         "OIDC_OP_TOKEN_ENDPOINT": metadata.token_endpoint,
@@ -47,8 +49,7 @@ def _get_setting(name: str, *default: Any) -> Any:
         "OIDC_RP_SCOPES": " ".join(dict.fromkeys(["openid", *settings.SCALABLE_OIDC_SCOPES])),
         "OIDC_AUTHENTICATION_CALLBACK_URL": "oidc:callback",
         # The library does not encode the secret for Basic authentication, so prefer the form.
-        "OIDC_TOKEN_USE_BASIC_AUTH": "client_secret_post"
-        not in metadata.token_endpoint_auth_methods_supported,
+        "OIDC_TOKEN_USE_BASIC_AUTH": "client_secret_post" not in auth_methods,
         "OIDC_USE_PKCE": True,
         "OIDC_TIMEOUT": TIMEOUT_SECONDS,
         "OIDC_VERIFY_SSL": settings.SCALABLE_OIDC_TLS_CA or True,

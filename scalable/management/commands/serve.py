@@ -226,6 +226,7 @@ def _supervise(commands: Sequence[tuple[Sequence[str], Mapping[str, str]]]) -> N
 
     nodes: list[NodeProcess] = []
     try:
+        # With a generator, the nodes that have started are in the list even if a later one fails to start.
         nodes.extend(NodeProcess(argv, environment) for argv, environment in commands)
         while not received_signals:
             for node in nodes:
