@@ -111,12 +111,14 @@ class Member(Lifetime):
         with node.leader.expect(self.topic, self.name):
             async with take_turn():
                 led = await node.leader.lead(self.topic, node_id=node.id)
+
         self._key = led.leader.incarnation, self.group_name(), self.name
         previous = _by_name.get(self._key)
         # Two clients with one name would take the session from each other for ever.
         if previous is not None and not previous.is_leaving and not previous.connection.is_closed:
             raise ConsumerBusy(subscription=self.command.subscription)
         _by_name[self._key] = self
+
         await self.record(is_member=True)
         await self.serve(led.leader)
         self._start_closing()
@@ -142,6 +144,7 @@ class Member(Lifetime):
             self.connection.send(
                 commands.ScalableTopicAssignmentUpdate(consumer_id=consumer_id, assignment=assignment)
             )
+
         self._sent = assignment
 
     def describe_segment(
@@ -149,6 +152,7 @@ class Member(Lifetime):
     ) -> commands.AssignedSegment:
         # The client does not filter by bucket, but subscribes again whenever the list changes.
         buckets = [ALL_HASHES] if is_shared else []
+
         return commands.AssignedSegment(
             segment_id=segment_id,
             hash_start=start,
@@ -209,6 +213,7 @@ class Member(Lifetime):
     async def closed(self) -> None:
         if not self._answer.done():
             self._answer.set_result(ConsumerClosed(consumer_id=self.command.consumer_id))
+
         if self._key and _by_name.get(self._key) is self:
             del _by_name[self._key]
         if not self._has_lost_topic:  # Otherwise, the client is still to leave.
@@ -230,6 +235,7 @@ class GroupMember(Member):
         name = validate_part(self.command.subscription, "subscription")
         graces = await node.call(session_graces, incarnations=[leader.incarnation])
         group = join_group(GroupKey(leader, self.subject.role, name), self.name, self)
+
         try:
             while True:
                 await self.changed.wait()
@@ -251,6 +257,7 @@ class GroupMember(Member):
         if segment_ids != self._segment_ids:
             self._segment_ids = segment_ids
             self.changed.set()
+
         self.send_assignment(
             epoch, [self.describe_segment(each.segmentId, each.start, each.end) for each in segments]
         )
@@ -468,6 +475,7 @@ def join(connection: Connection, command: commands.ScalableTopicSubscribe) -> Co
     if command.consumer_id in table:  # The client has given up on a request, and missed its response.
         connection.fail(FrameInvalid(problem=f"consumer id {command.consumer_id} is in use"))
         return None
+
     kind = GroupMember if command.consumer_type == commands.ConsumerType.CHECKPOINT else StreamMember
     member = table[command.consumer_id] = kind(connection, command)
     return member.open()
