@@ -1,9 +1,46 @@
-"""The V5 client's sessions with a topic's leader, which assigns segments to the members of a group."""
+"""The V5 client's sessions with a topic's leader, which assigns segments to the members of a group.
+
+A V5 consumer first joins its group, and becomes a `Member` here. It then opens one Pulsar consumer for each
+segment of its assignment, on that segment's node. The member only sends assignments, and sees no message.
+
+The controller expects a consumer to release a range when it is asked to, but Pulsar's protocol has no such
+command. The segment's consumer, in `scalable.api.binary.consumers.segment`, therefore releases the range once
+the client has acknowledged everything. A `StreamMember` releases the ranges that have no such consumer.
+
+Terms:
+
+* A segment is *open* while the client has a consumer of it on any node. The presence table shows that.
+* A segment's *mode* says whether the client reads the whole segment, or shares it with other members.
+* A *reset* empties the client's queue after an abort or a reconnect has left outdated messages in it. The
+  member assigns nothing until the client has closed all segments, and then assigns them again.
+* A member is *stalled* if its client has ignored an assignment or a reset for too long. The member then
+  leaves the group, so that the others get its keys, and joins again when all its segments are closed.
+
+Invariants:
+
+* A name has at most one connected member in a group.
+* In a handover, a segment stays in the client's assignment until its release is stored. Apache's client
+  applies no other assignment while it drains a segment, and in version 5.0.1, a long drain never ends.
+* A member releases no range of an open segment, because the application may still be working on it.
+
+Example: the controller moves segment 3 from member A to member B.
+
+1. A's `push` gets an assignment in which segment 3 is releasing. A's client is told nothing yet.
+2. The consumer of segment 3 stops sending. After the last acknowledgement, it releases the segment.
+3. A's `push` gets an assignment without segment 3. Now the client is told, and closes the segment at once.
+
+If A's client does not have segment 3 open, nobody takes step 2. After a minute, `_release_closed` does.
+
+See docs/design/pulsar-consumers.md.
+"""
 
 import asyncio
 import time
 from collections.abc import Sequence
 from contextlib import suppress
+from datetime import timedelta
+from enum import Enum, auto
+from typing import NamedTuple
 
 from django.conf import settings
 
@@ -79,16 +116,25 @@ class Member(Lifetime):
 
     def __init__(self, connection: Connection, command: commands.ScalableTopicSubscribe) -> None:
         super().__init__()
-        self.connection, self.command, self.subject = connection, command, connection.subject
+        self.connection = connection
+        self.command = command
+        self.subject = connection.subject
         self.topic: TopicName = parse_topic(command.topic).topic
         self.name = validate_part(command.consumer_name, "consumer")
-        self.is_leaving = self._has_lost_topic = False
+        self._key: tuple[int, str, str] | None = None
+        """The member's key in `_by_name`, once the topic's incarnation is known."""
+
+        self.is_leaving = False
+        """Whether the client has asked to leave the group."""
+        self._has_lost_topic = False
         self.changed = asyncio.Event()
-        self._sent: commands.ConsumerAssignment | None = None
+        """Wakes `serve` after a change to the assignment or to the member's state."""
+
+        self._last_assignment: commands.ConsumerAssignment | None = None
         self._answer: asyncio.Future[ScalableError | None] = asyncio.get_running_loop().create_future()
+        """The result of the client's request: None with the first assignment, or else the error."""
         self._serving: asyncio.Task[None] | None = None
         self._closing: asyncio.Task[None] | None = None
-        self._key: tuple[int, str, str] | None = None
 
     def credentials(self) -> Credentials:
         raise NotImplementedError
@@ -114,8 +160,9 @@ class Member(Lifetime):
 
         self._key = led.leader.incarnation, self.group_name(), self.name
         previous = _by_name.get(self._key)
+        is_name_taken = previous is not None and not previous.is_leaving and not previous.connection.is_closed
         # Two clients with one name would take the session from each other for ever.
-        if previous is not None and not previous.is_leaving and not previous.connection.is_closed:
+        if is_name_taken:
             raise ConsumerBusy(subscription=self.command.subscription)
         _by_name[self._key] = self
 
@@ -124,7 +171,7 @@ class Member(Lifetime):
         self._start_closing()
 
     async def record(self, *, is_member: bool) -> None:
-        """Keep the client from creating the topic again after a deletion, or stop that."""
+        """Store whether the client is a member. The client of a member cannot recreate a deleted topic."""
         if client := identify_client(self.connection, self.command.request_id):
             consumer_id = self.command.consumer_id
             await node.call(
@@ -132,20 +179,22 @@ class Member(Lifetime):
             )
 
     def send_assignment(self, epoch: int, segments: Sequence[commands.AssignedSegment]) -> None:
+        """Send the first assignment as the response to the client's request, and later changes as updates."""
         assignment = commands.ConsumerAssignment(layout_epoch=epoch, segments=segments)
+
         if not self._answer.done():
             self._answer.set_result(None)
             request_id = self.command.request_id
             self.connection.send(
                 commands.ScalableTopicSubscribeResponse(request_id=request_id, assignment=assignment)
             )
-        elif assignment != self._sent and not self.is_leaving and self._closing is None:
+        elif assignment != self._last_assignment and not self.is_leaving and self._closing is None:
             consumer_id = self.command.consumer_id
             self.connection.send(
                 commands.ScalableTopicAssignmentUpdate(consumer_id=consumer_id, assignment=assignment)
             )
 
-        self._sent = assignment
+        self._last_assignment = assignment
 
     def describe_segment(
         self, segment_id: int, start: int, end: int, is_shared: bool = False
@@ -189,15 +238,16 @@ class Member(Lifetime):
             del self.connection.table(Member)[self.command.consumer_id]
 
     def fail(self, error: BaseException) -> None:
-        known = known_error(error)
+        client_error = known_error(error)
+
         if not self._answer.done():
-            self._answer.set_result(known)
-        elif self.is_leaving or self._closing:
-            pass
-        elif isinstance(known, TopicDeleted | TopicNotFound):  # The connection's other topics go on.
-            self._has_lost_topic = True
-        else:
-            self.connection.fail(known)
+            self._answer.set_result(client_error)
+        elif not self.is_leaving and self._closing is None:
+            if isinstance(client_error, TopicDeleted | TopicNotFound):
+                self._has_lost_topic = True  # The connection's other topics go on.
+            else:
+                self.connection.fail(client_error)
+
         self._start_closing()
 
     def _start_closing(self) -> asyncio.Task[None]:
@@ -253,14 +303,31 @@ class GroupMember(Member):
             group.leave(self.name, self, grace_seconds=grace_seconds)
 
     def assign_segments(self, epoch: int, segments: Sequence[SegmentFrame]) -> None:
-        segment_ids = [each.segmentId for each in segments]
+        segment_ids = [segment.segmentId for segment in segments]
         if segment_ids != self._segment_ids:
             self._segment_ids = segment_ids
             self.changed.set()
 
-        self.send_assignment(
-            epoch, [self.describe_segment(each.segmentId, each.start, each.end) for each in segments]
-        )
+        assigned = [
+            self.describe_segment(segment.segmentId, segment.start, segment.end) for segment in segments
+        ]
+        self.send_assignment(epoch, assigned)
+
+
+class _SessionEnd(Enum):
+    """Why a stream member's session with the controller is over, unless it has failed."""
+
+    LEFT = auto()
+    """The client has asked to leave."""
+    STALLED = auto()
+    """The client has ignored an assignment or a reset."""
+    INTERRUPTED = auto()
+    """The session has ended by itself, as it does when the subscription is deleted."""
+
+
+class _SegmentMode(NamedTuple):
+    segment_id: int
+    is_shared: bool
 
 
 class StreamMember(Member):
@@ -272,122 +339,43 @@ class StreamMember(Member):
 
     def __init__(self, connection: Connection, command: commands.ScalableTopicSubscribe) -> None:
         super().__init__(connection, command)
-        self.is_ended = self._is_stalled = self._is_resetting = False
-        self._was_assigned = asyncio.Event()
-        self._error: ScalableError | None = None
-        self._open, self._epoch = OpenSegments(), 0
+        self.is_ended = False
+        """Whether the current controller session has ended."""
+        self._session_error: ScalableError | None = None
+
+        self._epoch = 0
+        self._open = OpenSegments()
+        """The segments that the client should have open."""
         self._releases: list[Released] = []
-        self._missed_checks: dict[tuple[int, bool], int] = {}
-        """The assigned segments that have not been seen open yet, each with whether it is shared."""
+        """The ranges that the controller's last assignment asks the member to release."""
+        self._was_assigned = asyncio.Event()
+
+        self._is_resetting = False
+        self._is_stalled = False
+        self._missed_checks: dict[_SegmentMode, int] = {}
+        """The assigned segments that have not been seen open yet, and how many checks have missed them."""
 
     def credentials(self) -> Credentials:
         scope = topic_scope(self.topic)
         return Credentials(self.subject, Permission.CONSUME, scope, subscription=self.command.subscription)
 
     async def serve(self, leader: Leader) -> None:
+        """Keep the member in the group until the client leaves, with a new session whenever one ends."""
         while subscription := await self._wait_for_subscription(leader.incarnation):
-            self.is_ended = False
-            session = ControllerSession(self, self.subject, self.topic, subscription.name)
-            session.is_follow_up = True
-            checking = self.spawn(self._check_segments(subscription))
-            resetting = self.spawn(self._reset_when_needed(subscription))
-            try:
-                await session.open(
-                    Hello(
-                        protocol=PROTOCOL_VERSION,
-                        consumer=self.name,
-                        session_id=SESSION_ID,
-                        incarnation=subscription.incarnation,
-                        subscription_id=subscription.subscription_id,
-                    )
-                )
-                self._open = OpenSegments(await node.call(list_earlier_reads, subscription, self.name))
-                await session.receive(Register())
-                await self.announce(subscription.incarnation, subscription.subscription_id)
-                await self._hand_over(session, subscription)
-            finally:
-                checking.cancel()
-                resetting.cancel()
-                self._is_resetting = False
-                await session.release()
-            # As in Pulsar, the consumers of a deleted subscription create it again.
-            error, self._error = self._error, None
-            if error is not None and not isinstance(error, SubscriptionNotFound):
-                raise error
-            if self._is_stalled:
-                await self._wait_until_closed(subscription)
-
-    async def _reset_when_needed(self, subscription: SubscriptionRecord) -> None:
-        while await self._was_assigned.wait():
-            self._was_assigned.clear()
-            while (
-                wait := await node.call(read_reset_wait, subscription.subscription_id, self.name)
-            ) is not None:
-                if wait.total_seconds() > 0:
-                    await asyncio.sleep(wait.total_seconds())
-                else:
-                    await self._reset(subscription)
-
-    async def _reset(self, subscription: SubscriptionRecord) -> None:
-        """Assign nothing until the client has closed its segments, which proves that its queue is empty."""
-        self._is_resetting = True
-        self._send_segments()
-        deadline, empty_polls = time.monotonic() + settings.SCALABLE_BINARY_OVERDUE_SECONDS, 0
-        while empty_polls < 2:  # A segment that is reconnecting is absent for a moment.
-            self._is_stalled |= time.monotonic() >= deadline
-            await asyncio.sleep(RESET_POLL_SECONDS)
-            empty_polls = 0 if await self._list_open_segments(subscription) else empty_polls + 1
-        self._open = OpenSegments()
-        with suppress(SubscriptionNotFound):
-            await node.call(plan_reset, subscription, self.name, None)
-        self._is_resetting = False
-        self._send_segments()
-
-    # Apache's client applies no assignment while it drains a segment. In 5.0.1, a long drain never ends.
-
-    async def _check_segments(self, subscription: SubscriptionRecord) -> None:
-        while not self._is_stalled:
-            await asyncio.sleep(settings.SCALABLE_BINARY_OVERDUE_SECONDS)
-            if self._missed_checks:
-                opened = (await self._list_open_segments(subscription)).items()
-                self._missed_checks = {
-                    key: count + 1 for key, count in self._missed_checks.items() if key not in opened
-                }
-                self._is_stalled |= MAX_MISSED_CHECKS in self._missed_checks.values()
-        CONSUMER_STALLS.inc()
-        self.changed.set()
-
-    async def _wait_until_closed(self, subscription: SubscriptionRecord) -> None:
-        """Keep a stalled member out of the group until it follows an assignment again."""
-        self.send_assignment(self._sent.layout_epoch if self._sent else 0, [])
-        error = AssignmentIgnored(topic=str(self.topic), subscription=subscription.name, consumer=self.name)
-        while self._is_stalled and not self.is_leaving:
-            self.connection.report(error)
-            self.changed.clear()
-            with suppress(TimeoutError):
-                async with asyncio.timeout(settings.SCALABLE_BINARY_OVERDUE_SECONDS):
-                    await self.changed.wait()
-            self._is_stalled = bool(await self._list_open_segments(subscription))
-
-    async def _list_open_segments(self, subscription: SubscriptionRecord) -> dict[int, bool]:
-        return await node.call(
-            presence.list_open_segments,
-            subscription.incarnation,
-            subscription_id=subscription.subscription_id,
-            name=self.name,
-        )
-
-    def send_assignment(self, epoch: int, segments: Sequence[commands.AssignedSegment]) -> None:
-        sent = _list_modes(self._sent.segments if self._sent else ())
-        opened = sent - self._missed_checks.keys()
-        self._missed_checks = {key: self._missed_checks.get(key, 0) for key in _list_modes(segments) - opened}
-        super().send_assignment(epoch, segments)
+            match await self._run_session(subscription):
+                case _SessionEnd.LEFT:
+                    return
+                case _SessionEnd.STALLED:
+                    await self._wait_until_closed(subscription)
+                case _SessionEnd.INTERRUPTED:
+                    continue  # As in Pulsar, the consumers of a deleted subscription create it again.
 
     async def _wait_for_subscription(self, incarnation: int) -> SubscriptionRecord | None:
         """Return the subscription, or None if the member leaves first.
 
-        Only a segment's SUBSCRIBE has the start position, so it must create the subscription. To get one,
-        assign the active segments for now. Their consumers stay idle until the real assignment.
+        Only a segment's SUBSCRIBE has the start position, so that command must create the subscription. To
+        make the client send one, the member assigns all active segments for now. Their consumers stay idle
+        until the real assignment.
         """
         delay_seconds = FIRST_POLL_SECONDS
         with notifier.watch(creation_key(incarnation, self.command.subscription)) as watch:
@@ -401,72 +389,248 @@ class StreamMember(Member):
                         incarnation=incarnation,
                         subject=self.subject,
                     )
-                layout = await node.call(read_layout, incarnation, (), with_active=True)
-                active = [
-                    (each.segment_id, each.hash_range.start, each.hash_range.end) for each in layout.active
-                ]
-                self.send_assignment(layout.epoch, [self.describe_segment(*each) for each in active])
+
+                await self._assign_active_segments(incarnation)
                 await watch.wait(delay_seconds)
                 delay_seconds = min(2 * delay_seconds, MAX_POLL_SECONDS)
         return None
 
-    async def _hand_over(self, session: ControllerSession, subscription: SubscriptionRecord) -> None:
-        """Release the segments that the client does not have open, and leave when it has closed all of them.
+    async def _assign_active_segments(self, incarnation: int) -> None:
+        layout = await node.call(read_layout, incarnation, (), with_active=True)
+        segments = [
+            self.describe_segment(segment.segment_id, segment.hash_range.start, segment.hash_range.end)
+            for segment in layout.active
+        ]
+        self.send_assignment(layout.epoch, segments)
 
-        An assigned segment is probably reconnecting, so it gets time for that. The client asks to leave
-        before it sends its last acknowledgements.
+    # The controller session
+
+    async def _run_session(self, subscription: SubscriptionRecord) -> _SessionEnd:
+        """Register with the controller, and follow its assignments. Raises the error of a failed session."""
+        self.is_ended = False
+        session = ControllerSession(self, self.subject, self.topic, subscription.name)
+        session.is_follow_up = True
+
+        stall_detection = self.spawn(self._detect_stall(subscription))
+        resets = self.spawn(self._reset_when_needed(subscription))
+        try:
+            await self._register(session, subscription)
+            await self._release_and_leave(session, subscription)
+        finally:
+            stall_detection.cancel()
+            resets.cancel()
+            self._is_resetting = False
+            await session.release()
+
+        error = self._session_error
+        self._session_error = None
+        if error is not None and not isinstance(error, SubscriptionNotFound):
+            raise error
+
+        if self._is_stalled:
+            return _SessionEnd.STALLED
+        return _SessionEnd.LEFT if self.is_leaving else _SessionEnd.INTERRUPTED
+
+    async def _register(self, session: ControllerSession, subscription: SubscriptionRecord) -> None:
+        hello = Hello(
+            protocol=PROTOCOL_VERSION,
+            consumer=self.name,
+            session_id=SESSION_ID,
+            incarnation=subscription.incarnation,
+            subscription_id=subscription.subscription_id,
+        )
+        await session.open(hello)
+
+        # The application's queue survives a reconnect, so the client keeps the segments that it had.
+        earlier_reads = await node.call(list_earlier_reads, subscription, self.name)
+        self._open = OpenSegments(earlier_reads)
+
+        await session.receive(Register())
+        await self.announce(subscription.incarnation, subscription.subscription_id)
+
+    async def _release_and_leave(self, session: ControllerSession, subscription: SubscriptionRecord) -> None:
+        """Release the ranges of closed segments until the member leaves or the session ends.
+
+        A release and a leave both wait for the client to close segments, which only a poll can show.
         """
-        delay_seconds, leave_by, absent_since = FIRST_POLL_SECONDS, None, dict[int, float]()
+        delay_seconds = FIRST_POLL_SECONDS
+        closed_since: dict[int, float] = {}
+        leave_deadline: float | None = None
+
         while not self.is_ended:
             self.changed.clear()
             if self._is_stalled:
                 await session.receive(Leave())
                 return
+
             if not self._releases and not self.is_leaving:
                 await self.changed.wait()
-                delay_seconds, absent_since = FIRST_POLL_SECONDS, {}
+                delay_seconds = FIRST_POLL_SECONDS
+                closed_since = {}
                 continue
-            releases = self._releases
-            in_use, now = set(await self._list_open_segments(subscription)), time.monotonic()
+
+            releases_before_poll = self._releases
+            open_ids = set(await self._list_open_segments(subscription))
+            now = time.monotonic()
+
             if self.is_leaving:
-                leave_by = leave_by or now + CLOSE_SECONDS
-                if not in_use or now >= leave_by:
+                # The client asks to leave before it sends its last acknowledgements and closes its segments.
+                if leave_deadline is None:
+                    leave_deadline = now + CLOSE_SECONDS
+                if not open_ids or now >= leave_deadline:
                     await session.receive(Leave())
                     return
-            elif releases is self._releases:
-                absent_since = {key: absent_since.get(key, now) for key in self._open.by_id.keys() - in_use}
-                limit_seconds = settings.SCALABLE_BINARY_OVERDUE_SECONDS
-                in_use.update(key for key, since in absent_since.items() if now < since + limit_seconds)
-                self._releases = [each for each in releases if each.segment_id in in_use]
-                for release in releases:
-                    if release.segment_id not in in_use:
-                        await session.receive(release)
+            elif self._releases is releases_before_poll:  # No newer assignment has arrived during the poll.
+                closed_ids = self._open.by_id.keys() - open_ids
+                closed_since = {segment_id: closed_since.get(segment_id, now) for segment_id in closed_ids}
+                await self._release_closed(session, open_ids, closed_since, now)
+
             await asyncio.sleep(delay_seconds)
             delay_seconds = min(1.2 * delay_seconds, MAX_POLL_SECONDS)
+
+    async def _release_closed(
+        self, session: ControllerSession, open_ids: set[int], closed_since: dict[int, float], now: float
+    ) -> None:
+        """Make the requested releases of the segments that the client does not have open.
+
+        `closed_since` has the segments that the client should have open, but has not. The client is probably
+        reconnecting to their nodes, so it gets time for that.
+        """
+        limit_seconds = settings.SCALABLE_BINARY_OVERDUE_SECONDS
+        reconnecting_ids = {
+            segment_id for segment_id, since in closed_since.items() if now < since + limit_seconds
+        }
+        used_ids = open_ids | reconnecting_ids
+
+        due_releases = [release for release in self._releases if release.segment_id not in used_ids]
+        self._releases = [release for release in self._releases if release.segment_id in used_ids]
+        for release in due_releases:
+            await session.receive(release)
+
+    async def _list_open_segments(self, subscription: SubscriptionRecord) -> dict[int, bool]:
+        """Return the ids of the client's open segments, each with whether it is open as a shared one."""
+        return await node.call(
+            presence.list_open_segments,
+            subscription.incarnation,
+            subscription_id=subscription.subscription_id,
+            name=self.name,
+        )
+
+    # Resets
+
+    async def _reset_when_needed(self, subscription: SubscriptionRecord) -> None:
+        """Carry out the resets that the segments' consumers plan. A new plan comes with an assignment."""
+        while True:
+            await self._was_assigned.wait()
+            self._was_assigned.clear()
+
+            # A consumer can postpone the reset, so the plan is read again after each sleep.
+            while (wait := await self._read_reset_wait(subscription)) is not None:
+                if wait.total_seconds() > 0:
+                    await asyncio.sleep(wait.total_seconds())
+                else:
+                    await self._reset(subscription)
+
+    async def _read_reset_wait(self, subscription: SubscriptionRecord) -> timedelta | None:
+        return await node.call(read_reset_wait, subscription.subscription_id, self.name)
+
+    async def _reset(self, subscription: SubscriptionRecord) -> None:
+        """Assign nothing until the client has closed its segments, which proves that its queue is empty."""
+        self._is_resetting = True
+        self._send_segments()
+
+        deadline = time.monotonic() + settings.SCALABLE_BINARY_OVERDUE_SECONDS
+        empty_polls = 0
+        while empty_polls < 2:  # A segment that is reconnecting is absent for a moment.
+            if time.monotonic() >= deadline:
+                self._is_stalled = True
+            await asyncio.sleep(RESET_POLL_SECONDS)
+            open_segments = await self._list_open_segments(subscription)
+            empty_polls = 0 if open_segments else empty_polls + 1
+
+        self._open = OpenSegments()
+        with suppress(SubscriptionNotFound):
+            await node.call(plan_reset, subscription, self.name, None)  # None ends the reset.
+
+        self._is_resetting = False
+        self._send_segments()
+
+    # Stalls
+
+    async def _detect_stall(self, subscription: SubscriptionRecord) -> None:
+        """Check that the client opens its assigned segments. Wake the session when the member has stalled."""
+        while not self._is_stalled:
+            await asyncio.sleep(settings.SCALABLE_BINARY_OVERDUE_SECONDS)
+            if not self._missed_checks:
+                continue
+
+            open_segments = await self._list_open_segments(subscription)
+            self._missed_checks = {
+                mode: count + 1
+                for mode, count in self._missed_checks.items()
+                if open_segments.get(mode.segment_id) != mode.is_shared
+            }
+            if MAX_MISSED_CHECKS in self._missed_checks.values():
+                self._is_stalled = True
+
+        CONSUMER_STALLS.inc()
+        self.changed.set()
+
+    def send_assignment(self, epoch: int, segments: Sequence[commands.AssignedSegment]) -> None:
+        """Send an assignment, and note the segments that the client has yet to open."""
+        previous_modes = _list_modes(self._last_assignment.segments if self._last_assignment else ())
+        opened_modes = previous_modes - self._missed_checks.keys()
+        awaited_modes = _list_modes(segments) - opened_modes
+        self._missed_checks = {mode: self._missed_checks.get(mode, 0) for mode in awaited_modes}
+
+        super().send_assignment(epoch, segments)
+
+    async def _wait_until_closed(self, subscription: SubscriptionRecord) -> None:
+        """Keep a stalled member out of the group until its client has followed an empty assignment."""
+        epoch = self._last_assignment.layout_epoch if self._last_assignment else 0
+        self.send_assignment(epoch, [])
+
+        error = AssignmentIgnored(topic=str(self.topic), subscription=subscription.name, consumer=self.name)
+        while self._is_stalled and not self.is_leaving:
+            self.connection.report(error)
+
+            self.changed.clear()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(settings.SCALABLE_BINARY_OVERDUE_SECONDS):
+                    await self.changed.wait()
+
+            open_segments = await self._list_open_segments(subscription)
+            self._is_stalled = bool(open_segments)
 
     # Sink
 
     def push(self, frame: Frame) -> None:
         if not isinstance(frame, Assignment):
             return
+
         self._releases = self._open.update(frame.segments)
         self._epoch = frame.epoch
         self._send_segments()
+
         self._was_assigned.set()
         self.changed.set()
 
     def _send_segments(self) -> None:
         segments = () if self._is_resetting else sorted(self._open.by_id.values())
-        self.send_assignment(self._epoch, [self.describe_segment(*each) for each in segments])
+        self.send_assignment(self._epoch, [self.describe_segment(*segment) for segment in segments])
 
     def end(self, error: ScalableError | None = None) -> None:
-        if not self.is_ended:
-            self.is_ended, self._error, self._releases = True, error, []
-            self.changed.set()
+        if self.is_ended:
+            return
+
+        self.is_ended = True
+        self._session_error = error
+        self._releases = []
+        self.changed.set()
 
 
-def _list_modes(segments: Sequence[commands.AssignedSegment]) -> set[tuple[int, bool]]:
-    return {(each.segment_id, bool(each.bucket_ranges)) for each in segments}
+def _list_modes(segments: Sequence[commands.AssignedSegment]) -> set[_SegmentMode]:
+    return {_SegmentMode(segment.segment_id, is_shared=bool(segment.bucket_ranges)) for segment in segments}
 
 
 @handles(commands.ScalableTopicSubscribe)
@@ -476,8 +640,9 @@ def join(connection: Connection, command: commands.ScalableTopicSubscribe) -> Co
         connection.fail(FrameInvalid(problem=f"consumer id {command.consumer_id} is in use"))
         return None
 
-    kind = GroupMember if command.consumer_type == commands.ConsumerType.CHECKPOINT else StreamMember
-    member = table[command.consumer_id] = kind(connection, command)
+    is_checkpoint = command.consumer_type == commands.ConsumerType.CHECKPOINT
+    member = GroupMember(connection, command) if is_checkpoint else StreamMember(connection, command)
+    table[command.consumer_id] = member
     return member.open()
 
 
