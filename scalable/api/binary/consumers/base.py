@@ -47,11 +47,13 @@ class Consumer(Lifetime):
         super().__init__()
         self.connection, self.command, self.subject = connection, command, connection.subject
         self.topic, self.segment_id = target.topic, target.segment_id
+
         if target.segment_id is not None:
             self.is_follow_up = True
             self.segment_connection = SegmentConnection(
                 (connection, self.topic, self.subject.role), target.segment_id
             )
+
         self.name = command.consumer_name or f"consumer-{secrets.token_hex(4)}"
         self.permits = 0
         """Entries are sent whole, so this can be negative."""
@@ -59,6 +61,7 @@ class Consumer(Lifetime):
         self.error: ScalableError | None = None
         self.start_window = LogWindow()
         """Where the search for a reader's first message, or the first unacknowledged one, has last ended."""
+
         self._opening = asyncio.Lock()
         self._is_open = False
         self._closing: asyncio.Task[None] | None = None
@@ -135,6 +138,7 @@ class Consumer(Lifetime):
         head = self._build_head(entry_id, ack_set)
         if redeliveries:
             head.command.redelivery_count = redeliveries
+
         self.permits -= messages if unacknowledged is None else unacknowledged.bit_count()
         self.connection.send_encoded((head.encode(len(data)), data), is_delivery=True)
 
@@ -142,10 +146,12 @@ class Consumer(Lifetime):
         """Send whole entries of a batch, and charge their permits."""
         head, parts = self._build_head(batch_id), list[bytes]()
         message_id = head.command.message_id
+
         for start, _, messages, data in entries:
             message_id.entry_id = batch_id[1] + start
             parts += head.encode(len(data)), data
             self.permits -= messages
+
         self.connection.send_encoded(parts, is_delivery=True)
 
     def _build_head(self, entry_id: Id, ack_set: Sequence[int] = ()) -> Head[commands.Deliver]:
@@ -167,6 +173,7 @@ class Consumer(Lifetime):
                     await previous.close()
                 if self.command.read_compacted:
                     raise FeatureUnsupported(feature="compaction", remedy="Do not set readCompacted.")
+
                 async with take_turn(
                     is_abandoned=lambda: self.is_closing or self.connection.is_closed,
                     is_follow_up=self.is_follow_up,
@@ -175,6 +182,7 @@ class Consumer(Lifetime):
                     await self.open()
                 if self.error is not None:
                     raise self.error
+
                 self._is_open = True
                 self.connection.send(commands.Success(request_id=self.command.request_id))
         except Exception:
@@ -210,6 +218,7 @@ class Consumer(Lifetime):
                     await step()
                 except Exception as error:
                     logger.info("Could not close %r cleanly: %s", self.name, known_error(error).reason)
+
         table, consumer_id = self.connection.table(Consumer), self.command.consumer_id
         if table.get(consumer_id) is self:
             del table[consumer_id]
@@ -227,6 +236,7 @@ def decode_ack_set(words: Sequence[int]) -> int:
     """Return an ack set as one bit mask. A set bit marks a message that is *not* acknowledged."""
     if len(words) > MAX_ACK_SET_WORDS:
         raise FrameInvalid(problem=f"an ack set has more than {MAX_ACK_SET_WORDS} words")
+
     return sum((word & _WORD) << 64 * index for index, word in enumerate(words))
 
 

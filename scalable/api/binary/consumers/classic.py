@@ -70,6 +70,7 @@ async def open_topic(consumer: Consumer, permission: Permission) -> int:
     """Return the topic's incarnation. For a consumer of all segments, start its commit timestamps."""
     is_whole = consumer.segment_id is None
     connection, command, topic = consumer.connection, consumer.command, consumer.topic
+
     if is_whole and command.force_topic_creation:
         await authorize(connection, permission, topic_scope(topic))
         client = consumer.subject.role, connection.host, connection.client_version
@@ -79,6 +80,7 @@ async def open_topic(consumer: Consumer, permission: Permission) -> int:
         )
     else:
         incarnation = await find_topic(connection, topic, permission, create=False)
+
     await schemas.admit_consumer(connection, topic, command)
     if is_whole:
         await node.call(commit_order.start_commit_timestamps, name=topic)
@@ -133,11 +135,13 @@ class KeySharedConsumer(StreamConsumer):
         """Join the stream subscription on the client's behalf, and start reading the assigned ranges."""
         if self.command.key_shared_meta.key_shared_mode == commands.KeySharedMode.STICKY:
             raise FeatureUnsupported(feature="sticky hash ranges", remedy="Use the auto-split policy.")
+
         await self.session.authorize()
         incarnation = await open_topic(self, Permission.CONSUME)
         await node.leader.lead(self.topic, node_id=node.id)
         await adopt_subscription(self, SubscriptionType.STREAM)
         tail_cache.evict_without_timestamps(incarnation)
+
         subscription = await node.call(
             sessions.find_or_create,
             name=self.topic,
@@ -147,9 +151,11 @@ class KeySharedConsumer(StreamConsumer):
             incarnation=incarnation,
             subject=self.subject,
         )
+
         self._member = Member(self.topic, subscription, choose_member_name(self), self.fail)
         await self._member.join()
         await node.call(subscriptions.mark_shared, subscription.subscription_id)
+
         self._pending = PendingEntries(self, subscription, self.member_name)
         self._pending_session = PendingSession(self.topic, subscription, self.member_name)
         await self.follow(subscription)
@@ -192,6 +198,7 @@ class KeySharedConsumer(StreamConsumer):
         while cursors := [each for each in self.cursors.values() if each.is_draining and each.entries]:
             await asyncio.sleep(HOLD_AFTER_SECONDS)
             subscription = await node.call(subscriptions.get, self.session.subscription.subscription_id)
+
             # A reservation that is being stored names its entries by their range, so they must stay in it.
             async with self.storing_reservation:
                 for cursor in cursors:
@@ -213,6 +220,7 @@ class KeySharedConsumer(StreamConsumer):
         if entry.is_held:
             self._pending.on_held_sent()
             return super().prepare(entry)
+
         cursor = self.cursors[entry.key]
         verdict = self._pending.admit(entry, cursor)
         if verdict is Verdict.WAIT:
@@ -223,6 +231,7 @@ class KeySharedConsumer(StreamConsumer):
             self.clear(entry, entry.unacknowledged)
             self._set_aside_ends[cursor] = entry.offsets[0] + 1
             cursor.extra_permits = min(cursor.extra_permits + 1, MAX_EXTRA_PERMITS)
+
         return verdict is Verdict.DELIVER and super().prepare(entry)
 
     def refill(self) -> None:
@@ -281,6 +290,7 @@ class KeySharedConsumer(StreamConsumer):
         """Store a request and read its claimed messages. Any failure closes the consumer."""
         try:
             await super().flush()  # A key's earlier acknowledgements must precede its records.
+
             response, deliveries = await self._pending_session.sync(request)
             if response.is_fenced or response.lost:
                 raise ConsumerClosed(consumer_id=self.command.consumer_id)
@@ -298,9 +308,11 @@ class KeySharedConsumer(StreamConsumer):
         """Retry the acknowledgements and the parked entries that waited for the leader's response."""
         for ack in postponed:
             self.request(ack)
+
         for cursor in self.cursors.values():
             if cursor.parked and cursor.state is State.READING:
                 self.resume(cursor)
+
         self._give_back_moved()
 
     # Transactions
@@ -320,10 +332,12 @@ class KeySharedConsumer(StreamConsumer):
     async def _check_and_reserve(self, transaction: UUID, command: commands.Ack) -> None:
         """Reserve messages after catching up with ended transactions and with postponed divisions."""
         await self.outcomes.check()
+
         if self._must_divide(transaction):  # Overlapping transactions could postpone the division forever.
             self._is_dividing = True
             self.follow_ownership()
             self._is_dividing = False
+
         await self.reserve(transaction, self.select_all(transaction, command.message_ids))
 
     def _must_divide(self, transaction: UUID) -> bool:
@@ -363,10 +377,12 @@ class KeySharedConsumer(StreamConsumer):
     def on_outcomes(self, committed: Selection, aborted: Selection) -> None:
         """Send only the aborted messages again, as Pulsar does."""
         super().on_outcomes(committed, aborted)
+
         for entry, bits in aborted:
             entry.reserved &= ~bits
         if aborted:
             super().redeliver([entry.id for entry, _ in aborted])
+
         if committed or aborted:
             self._pass_foreign_reservations([*committed, *aborted])
             self.follow_ownership()

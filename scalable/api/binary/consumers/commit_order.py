@@ -99,6 +99,7 @@ class CommitOrderConsumer(Consumer):
             logger.warning("Cannot deliver the next batch of %s: %s", self.topic, error.reason)
             await asyncio.sleep(RETRY_SECONDS)
             raise
+
         self.connection.send(commands.ReachedEndOfTopic(consumer_id=self.command.consumer_id))
 
     async def wait_for_permits(self) -> int:
@@ -112,6 +113,7 @@ class CommitOrderConsumer(Consumer):
         entries = await batch_entries(batch.stored.payload)
         if self.is_active:
             await self.send_batch(batch, entries)
+
         if not self.connection.has_capacity:
             with suppress(TimeoutError):
                 async with asyncio.timeout(SLOW_CLIENT_SECONDS):
@@ -143,14 +145,17 @@ class Reader(CommitOrderConsumer):
         if self.command.sub_type != commands.SubType.EXCLUSIVE or self.command.key_shared_meta.hash_ranges:
             remedy = "Use a durable subscription, or a reader of all keys."
             raise FeatureUnsupported(feature="readers that share a topic's messages", remedy=remedy)
+
         await self.load_and_admit(Credentials(self.subject, Permission.READ, topic_scope(self.topic)))
         incarnation = await open_topic(self, Permission.READ)
         self.reader = CommitOrderReader(self.topic, incarnation, segment_id=self.segment_id)
+
         sought = self.connection.table(SoughtPosition).pop(self.command.consumer_id, None)
         if sought is not None and sought.incarnation == incarnation:
             self.start = sought.offsets
         else:
             self.start = await positions.locate_start(self.reader, self.command, self.connection)
+
         self.start_window, _ = await self.reader.settle(LogWindow(self.start))
         await self.announce(incarnation)
         self.start_reading()
@@ -165,6 +170,7 @@ class Reader(CommitOrderConsumer):
     async def find_start(self) -> LogWindow:
         if self._acknowledged is None:
             return self.start_window
+
         offsets = await positions.locate_id(self.reader, self._acknowledged)
         offsets = {key: max(offset, self.start.get(key, 0)) for key, offset in offsets.items()}
         window, _ = await self.reader.settle(LogWindow(offsets))
@@ -180,6 +186,7 @@ class Reader(CommitOrderConsumer):
         if command.HasField("txnid_least_bits"):
             remedy = "Use a durable subscription."
             raise FeatureUnsupported(feature="transactions of non-durable subscriptions", remedy=remedy)
+
         if command.cumulative and command.message_ids:
             self._acknowledged = positions.parse_id(command.message_ids[0])
         return None
@@ -246,6 +253,7 @@ class SoleConsumer(CommitOrderConsumer):
         scope, name = topic_scope(self.topic), self.command.subscription
         await self.load_and_admit(Credentials(self.subject, Permission.CONSUME, scope, subscription=name))
         incarnation = await open_topic(self, Permission.CONSUME)
+
         await node.leader.lead(self.topic, node_id=node.id)
         await adopt_subscription(self, SubscriptionType.STREAM)
         self.subscription = await node.call(
@@ -257,6 +265,7 @@ class SoleConsumer(CommitOrderConsumer):
             incarnation=incarnation,
             subject=self.subject,
         )
+
         self.reader = CommitOrderReader(self.topic, incarnation, subscription=self.subscription)
         member = self._member = SoleMember(
             self.topic,
@@ -265,10 +274,12 @@ class SoleConsumer(CommitOrderConsumer):
             self.fail,
             accepts_standbys=self._is_failover,
         )
+
         if member.is_standby:
             self.spawn(self._take_over(member))
         else:
             await self._take_over(member)
+
         await self.announce(incarnation, self.subscription.subscription_id)
         self.spawn(self._write_acks())
 
@@ -297,6 +308,7 @@ class SoleConsumer(CommitOrderConsumer):
     async def unsubscribe(self, *, force: bool) -> None:
         if not force and self._member is not None and not self._member.is_alone:
             raise ConsumerBusy(subscription=self.subscription.name)
+
         await self.close()
         await node.call(
             subscriptions.delete_subscription,
@@ -311,6 +323,7 @@ class SoleConsumer(CommitOrderConsumer):
     async def find_start(self) -> LogWindow:
         assert self._member is not None
         await self._member.wait_for_reservations()
+
         await self._flush()
         await self._read_reservations()
         return await self.reader.find_unacknowledged()
@@ -371,16 +384,20 @@ class SoleConsumer(CommitOrderConsumer):
     def acknowledge(self, command: commands.Ack) -> Continuation:
         if len(self._acks) >= MAX_WAITING_ACKS:
             raise TooManyRequests(limit=MAX_WAITING_ACKS, retry_after_seconds=RETRY_SECONDS)
+
         acks = [
             (EntryAck(positions.parse_id(each), decode_ack_set(each.ack_set)), command.cumulative)
             for each in command.message_ids
         ]
+
         if any(ack.excluded for ack, _ in acks):
             _use_ack_sets[self.subscription.subscription_id] = None
         if len(_use_ack_sets) > MAX_REMEMBERED:
             _use_ack_sets.popitem(last=False)
+
         if command.HasField("txnid_least_bits"):
             return self._reserve(transaction_id(command), acks)
+
         self._acks += acks
         self._has_acks.set()
         return self._confirm() if command.HasField("request_id") else None
@@ -413,6 +430,7 @@ class SoleConsumer(CommitOrderConsumer):
                     known = known_error(error)
                     self.fail(known)
                     raise known from None
+
                 del self._acks[: len(acks)]  # Only now, because a redelivery can cancel this task.
                 remaining -= len(acks)
 
@@ -435,6 +453,7 @@ class SoleConsumer(CommitOrderConsumer):
 
     async def _write(self, acks: Sequence[tuple[EntryAck, bool]]) -> None:
         request = await self._build_request(acks)
+
         stored = await node.cursors.try_write(
             Lane.COMMIT_ORDER, commit_order.try_acknowledge, request, rows=len(acks)
         )
@@ -466,6 +485,7 @@ class SoleConsumer(CommitOrderConsumer):
     async def _reserve(self, transaction: UUID, acks: Sequence[tuple[EntryAck, bool]]) -> None:
         async with self._reserving:
             await self._flush()
+
             request = await self._build_request(acks)
             await node.call(commit_order.reserve, request, subject=self.subject, transaction_id=transaction)
             if request.entries and transaction not in self._outcomes.reserved:
@@ -475,6 +495,7 @@ class SoleConsumer(CommitOrderConsumer):
         """Also forget the ended transactions, so that an abort does not repeat this redelivery."""
         async with self._reserving:
             reservations = await node.call(commit_order.list_reservations, self.subscription)
+
             self._outcomes.reserved.clear()
             self._reserved.clear()
             for transaction, key, is_cumulative, offsets in reservations:

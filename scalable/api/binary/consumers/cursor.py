@@ -118,12 +118,15 @@ class Cursor:
             )
             for key in keys
         ]
+
         starts = [key.hashes[0] for key in keys]
         for entry in self.entries.values():
             assert entry.hash16 is not None
             parts[bisect_right(starts, entry.hash16) - 1].add(entry)
+
         reserved = self.foreign_reservations | {at for at, each in self.entries.items() if each.reserved}
         for part in parts:
             part.foreign_reservations = reserved.difference(part.entries)
+
         self.entries.clear()
         return parts

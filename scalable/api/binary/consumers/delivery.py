@@ -184,6 +184,7 @@ class SessionConsumer(Consumer, Generic[S]):
         """
         if self.segment_id is not None:
             return EntryId.of(0, delivery.segment_id, offset)
+
         entry_id = EntryId.of(delivery.timestamp_us, delivery.segment_id, offset)
         is_within = offset > delivery.base_offset or (isinstance(delivery, Delivery) and delivery.is_cut)
         return entry_id.as_part() if is_within and not peek_is_unbatched(delivery.batch) else entry_id
@@ -197,6 +198,7 @@ class SessionConsumer(Consumer, Generic[S]):
         )
         await self.session.open(self._hello)
         await self.announce(incarnation, subscription_id)
+
         self.spawn(self._send_entries())
         self.spawn(self._follow_resumes())
         self.spawn(self._pass_requests())
@@ -265,6 +267,7 @@ class SessionConsumer(Consumer, Generic[S]):
                 except BaseException:
                     self._reservations = None
                     raise
+
             request = Hold(transaction_id=str(transaction), cursors=cursors)
             await self._reservations.submit(request, done.set_result)
 
@@ -282,6 +285,7 @@ class SessionConsumer(Consumer, Generic[S]):
         if command.cumulative:
             remedy = "Acknowledge each message of a shared subscription."
             raise FeatureUnsupported(feature="cumulative acknowledgements here", remedy=remedy)
+
         self.settle(self.select(command.message_ids))
         return self.confirm() if command.HasField("request_id") else None
 
@@ -297,6 +301,7 @@ class SessionConsumer(Consumer, Generic[S]):
     async def closed(self) -> None:
         self._ready.set()
         self._memory.release()
+
         async with self._reserving:
             if self._reservations is not None:
                 await self._reservations.release()
@@ -306,6 +311,7 @@ class SessionConsumer(Consumer, Generic[S]):
         subscription = self.session.subscription
         if not force and (others := await node.call(self._describe_others)):
             raise SubscriptionInUse(subscription=subscription.name, clients=others)
+
         await self.close()
         await node.call(
             subscriptions.delete_subscription,
@@ -398,6 +404,7 @@ class SessionConsumer(Consumer, Generic[S]):
     def _send(self, entry: DeliveredEntry) -> None:
         if not entry.unacknowledged or not self.prepare(entry):
             return
+
         entry.is_sent = True
         self.send_entry(
             entry.id,
@@ -406,6 +413,7 @@ class SessionConsumer(Consumer, Generic[S]):
             unacknowledged=entry.unacknowledged,
             redeliveries=entry.redeliveries,
         )
+
         if not self.keeps_data or self._buffered_bytes > MAX_KEPT_BYTES:
             self._drop_data(entry)
 
@@ -425,6 +433,7 @@ class SessionConsumer(Consumer, Generic[S]):
                     self._drop_data(entry)
             if self._buffered_bytes and self.permits <= 0:
                 self.fail(ReaderTooSlow(limit=len(self.outbox)))
+
         self._changed.set()
 
     async def _pass_requests(self) -> None:

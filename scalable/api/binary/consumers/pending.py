@@ -96,6 +96,7 @@ class PendingEntries:
             self.rule.reset(member.epoch)
         if member is None or member.epoch != self.rule.member_epoch:
             return False
+
         segment_ids = {key.segment_id for key in keys}
         if not self._segments or not segment_ids <= self._segments.keys():
             layout = await node.call(
@@ -110,6 +111,7 @@ class PendingEntries:
         """Judge the next entry of a range. If it is set aside, record it as a waiting message."""
         is_delayed = entry.deliver_at_ms > 0 and entry.deliver_at_ms > time.time() * 1_000
         verdict = self._decide(cursor, entry, is_delayed=is_delayed)
+
         if verdict is Verdict.DELIVER:
             self.rule.on_delivered()
             self._has_new_messages = True
@@ -126,6 +128,7 @@ class PendingEntries:
         knows_blocked_keys = self.rule.confirmed_id >= cursor.keys_sync_id
         if cursor.parked or cursor.state is not State.READING or not knows_blocked_keys:
             return Verdict.WAIT
+
         if is_delayed:
             return Verdict.SET_ASIDE if self.rule.can_record else Verdict.WAIT
         if entry.hash16 is None and self.rule.blocked:  # An encrypted batch can have any key.
@@ -146,11 +149,13 @@ class PendingEntries:
         encrypted batch, if they are too many, or if a transaction has reserved one during a handover.
         """
         entries = [each for each in cursor.entries.values() if each.sending]
+
         # The next owner would wait for a transaction anyway, but the segment's children need not.
         is_handover = cursor.state is State.RELEASING
         must_wait = any(each.hash16 is None or (is_handover and each.reserved) for each in entries)
         if not entries or must_wait or self.rule.held_count + len(entries) > MAX_HELD_MESSAGES:
             return []
+
         for entry in entries:
             self.rule.hold(Record(entry.location, cursor.generation, entry.key_id))
         # A merge moves keys although nobody asked for them, so they can stay until the client reacts.
@@ -181,6 +186,7 @@ class PendingEntries:
         # The latest location of each key that the client has, or that a transaction has reserved.
         last = dict(sorted((each.key_id, each.location) for each in entries if each.is_sent or each.reserved))
         given_back = [each for each in moved if each.location >= last.get(each.key_id, each.location)]
+
         firsts: dict[int, Location] = {}
         for entry in given_back:
             firsts.setdefault(entry.key_id, entry.location)
@@ -249,6 +255,7 @@ class PendingEntries:
             for each in self._postponed
         ]
         self._postponed = []
+
         max_messages = self._measure_room()
         if max_messages and self._has_new_messages:  # The ranges fill that room once per turn.
             max_messages, self._has_new_messages = max(1, max_messages // NEW_PER_CLAIMED), False

@@ -43,6 +43,7 @@ async def find_entries(reader: CommitOrderReader, target: EntryId) -> list[Store
     """Return the entries of the batch that an id points into, or none if there is no such batch."""
     if (batch := await reader.find_batch(target)) is None:
         return []
+
     base = batch.stored.base_offset
     return [
         StoredEntry(
@@ -58,6 +59,7 @@ async def resolve_part(reader: CommitOrderReader, target: EntryId) -> EntryId:
     """Undo `EntryId.as_part`. Return any other id, or one whose batch is gone, as it is."""
     if not target.is_part or reader.segment_id is not None:
         return target
+
     timestamps = range(target.timestamp_us, LATEST.timestamp_us)[1 : MAX_PART_STEPS + 1]
     candidates = [EntryId(each, target.entry ^ PART_BIT) for each in timestamps]
     stored = await node.call(commit_order.filter_stored, candidates, incarnation=reader.incarnation)
@@ -89,6 +91,7 @@ async def locate_id(reader: CommitOrderReader, target: EntryId, *, unread: int =
         raise FeatureUnsupported(
             feature="starting at a message id from Apache Pulsar or from a V5 client", remedy="Seek by time."
         )
+
     if (part := await resolve_part(reader, target)) != target:
         whole = (each.id for each in await find_entries(reader, part) if part.offset in each.offsets)
         target, unread = next(whole, part), 0
@@ -167,6 +170,7 @@ async def locate_start(
         return await locate_time(
             reader, round((time.time() - command.start_message_rollback_duration_sec) * 1_000)
         )
+
     if command.HasField("start_message_id"):  # The client drops the messages that it has seen.
         start_id = command.start_message_id
         target = parse_id(start_id)
@@ -176,6 +180,7 @@ async def locate_start(
         if has_index or not (connection.is_java or connection.is_cpp):
             await refuse_remainder(reader, target)
         return await locate_id(reader, target)
+
     return await locate_id(
         reader, EARLIEST if command.initial_position == commands.InitialPosition.EARLIEST else LATEST
     )
@@ -187,8 +192,10 @@ async def find_last_id(reader: CommitOrderReader) -> commands.MessageId:
         commit_order.last_entry, incarnation=reader.incarnation, segment_id=reader.segment_id
     )
     entries = [] if last is None else await find_entries(reader, last)
+
     if not entries:
         return _to_message_id(reader, EARLIEST)
+
     message_id = _to_message_id(reader, entries[-1].id)
     if entries[-1].messages > 1:
         message_id.batch_index = entries[-1].messages - 1
@@ -204,5 +211,6 @@ async def find_id_before(
 
 
 def _to_message_id(reader: CommitOrderReader, entry_id: EntryId) -> commands.MessageId:
+    # The ids of one segment have the ledger id 0. Only `EARLIEST` keeps its negative one.
     ledger_id = entry_id.timestamp_us if reader.segment_id is None else min(entry_id.timestamp_us, 0)
     return commands.MessageId(ledger_id=ledger_id, entry_id=entry_id.entry)

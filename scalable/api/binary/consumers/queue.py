@@ -67,10 +67,12 @@ class QueueConsumer(SessionConsumer[QueueSession]):
         )
         if self.segment_id is not None:
             self.join_group = connection, self.topic, command.subscription
+
         self.session.is_listed = False
         self.session.max_attached = maxsize  # The node attaches only segments that exist.
         self.session.priority = command.priority_level
         self.session.counts_on_release = False  # In Pulsar, a disconnect does not count as a redelivery.
+
         self._feed: TopicFeed | None = None
         self._segment_ids: set[int] = set()
         """Those that the session has attached, or knows to be drained."""
@@ -81,6 +83,7 @@ class QueueConsumer(SessionConsumer[QueueSession]):
         await self.session.authorize()
         if self.segment_id is not None:  # `open_topic` has checked a classic consumer.
             await schemas.admit_consumer(self.connection, self.topic, self.command)
+
         may_create = self.segment_id is None and self.command.force_topic_creation
         incarnation = await find_topic(self.connection, self.topic, Permission.CONSUME, create=may_create)
         subscription = await node.coalesced.call(
@@ -94,10 +97,12 @@ class QueueConsumer(SessionConsumer[QueueSession]):
             subject=self.subject,
             joining=True,
         )
+
         await self.start_session(subscription.subscription_id, incarnation)
         await self.session.confirm_type()
         self.refill()
         self.spawn(self._renew_claims())
+
         self._segment_ids = expand_ranges(self.session.drained_at_start)
         self.session.watch_drained()
         if self.segment_id is None:
@@ -160,6 +165,7 @@ class QueueConsumer(SessionConsumer[QueueSession]):
                 NegativeAck(segment_id=segment_id, ranges=ranges, delay_ms=delay_ms, count_delivery=False)
             )
             return
+
         for (first, _, deliveries, unreported), entries in zip(delivery.ranges, converted, strict=True):
             for start, end, messages, data in entries:
                 ledger_id, entry_id = self.make_id(delivery, fence, first + start)

@@ -31,6 +31,7 @@ async def seek(connection: Connection, command: commands.Seek) -> None:
         start = await _find_start(consumer, command)
     else:
         raise FeatureUnsupported(feature="seeks in one segment of a subscription", remedy="Seek over REST.")
+
     await consumer.close()
     try:
         if start is not None:
@@ -48,6 +49,7 @@ async def seek(connection: Connection, command: commands.Seek) -> None:
 async def _locate(reader: CommitOrderReader, command: commands.Seek) -> dict[int, int]:
     if not command.HasField("message_id"):
         return await positions.locate_time(reader, command.message_publish_time)
+
     target = positions.parse_id(command.message_id)
     if reader.segment_id is None and (whole := await positions.resolve_remainder(reader, target)) != target:
         return await positions.locate_id(reader, whole)
@@ -60,11 +62,13 @@ async def _find_start(consumer: Consumer, command: commands.Seek) -> Start:
         time_ms = min(max(command.message_publish_time, 0), MAX_TIME_MS)
         _, corrections = await positions.compare_clocks(reader, time_ms)
         return AtTime(time_ms, corrections)
+
     # From then on, Go drops and acknowledges each id below the target, or below its last one at a reconnect.
     if is_shared and consumer.connection.is_go:
         raise FeatureUnsupported(
             feature="seeks by id of the Go client's Shared and Key_Shared consumers", remedy="Seek by time."
         )
+
     target = positions.parse_id(command.message_id)
     if target.timestamp_us == LATEST.timestamp_us:
         return "latest"
@@ -93,6 +97,7 @@ async def get_last_message_id(connection: Connection, command: commands.GetLastM
     last = await positions.find_last_id(reader)
     consumer.start_window, logs = await reader.settle(consumer.start_window)
     before = await positions.find_id_before(reader, logs)
+
     connection.send(
         commands.GetLastMessageIdResponse(
             request_id=command.request_id,

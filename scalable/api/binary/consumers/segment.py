@@ -88,8 +88,10 @@ class SegmentConsumer(StreamConsumer):
         if self.name == self.member_name or self.command.sub_type == commands.SubType.FAILOVER:
             remedy = "Use a V5 consumer, or subscribe to the topic's persistent:// name."
             raise FeatureUnsupported(feature="classic subscriptions to one segment", remedy=remedy)
+
         await self.session.authorize()
         await schemas.admit_consumer(self.connection, self.topic, self.command)
+
         # Only this command has the start position, so the controller session waits for it.
         subscription = await node.call(
             subscriptions.create_subscription,
@@ -102,17 +104,20 @@ class SegmentConsumer(StreamConsumer):
             joining=True,
         )
         notifier.fire(creation_key(subscription.incarnation, subscription.name))
+
         while previous := _by_name.get(self._key):
             if not previous.is_closing and not previous.connection.is_closed:
                 raise ConsumerBusy(subscription=subscription.name)
             await previous.close()  # It stores its last acknowledgements.
         _by_name[self._key] = self
+
         self._opened_at = time.monotonic()
         if not self.is_key_shared:
             self._earlier_delivery = await node.call(
                 read_last_delivery, subscription.subscription_id, self.segment_id or 0
             )
             self._resumed_generation = await self._find_interrupted_division(subscription)
+
         await self.follow(subscription)
         self.spawn(self._end_reopening())
 
@@ -140,6 +145,7 @@ class SegmentConsumer(StreamConsumer):
         if (generation := self._resumed_generation) is not None:
             self._resumed_generation = None
             self.acquire(KeyRange(self.segment_id or 0), generation)
+
         super().follow_ownership()
         if self._list_unreadable():
             self.call_later("unreadable", RESUBSCRIBE_SECONDS, self._release_unreadable)
@@ -189,6 +195,7 @@ class SegmentConsumer(StreamConsumer):
     def prepare(self, entry: DeliveredEntry) -> bool:
         if not super().prepare(entry):
             return False
+
         if self.is_key_shared:
             self._assign_next_id(entry)
         return True
@@ -234,6 +241,7 @@ class SegmentConsumer(StreamConsumer):
             await asyncio.sleep(REOPENING_SECONDS)
             if not self.is_paused:
                 break
+
         self._reopened.clear()
         self.follow_ownership()
 
@@ -271,9 +279,11 @@ class SegmentConsumer(StreamConsumer):
     async def before_first_delivery(self, cursor: Cursor) -> None:
         """Record the delivery, and reset a transactional client that may already have these messages."""
         is_first, self._ledger_id = not self._ledger_id, max(each.generation for each in self.owned.values())
+
         subscription_id = self.session.subscription.subscription_id
         if is_first and await node.call(read_reset_wait, subscription_id, self.member_name) is not None:
             await self._request_reset()
+
         if self.is_key_shared:
             return
         key = subscription_id, cursor.key.segment_id
@@ -281,6 +291,7 @@ class SegmentConsumer(StreamConsumer):
         is_repeated = last.generation >= cursor.generation
         if last.is_transactional and (is_repeated or (is_first and last.reader == self._reader)):
             await self._request_reset()
+
         if not is_repeated:
             return
         self._repeated_generation = cursor.generation
@@ -292,11 +303,13 @@ class SegmentConsumer(StreamConsumer):
         """Send nothing more, and have the member reset the client, no sooner than after `quiet_seconds`."""
         if (now := time.monotonic()) + quiet_seconds <= self._reset_at:
             return
+
         wait = timedelta(seconds=2 * quiet_seconds)  # The margin saves most writes.
         self._reset_at = now + wait.total_seconds()
         # If the client misses the reset, its next consumer asks again.
         error = ConsumerClosed(consumer_id=self.command.consumer_id)
         self.call_later("reset", wait.total_seconds() + RESET_SECONDS, partial(self.fail, error))
+
         await node.call(transactions.plan_reset, self.session.subscription, self.member_name, wait)
 
     def may_send(self) -> bool:
@@ -319,6 +332,7 @@ class SegmentConsumer(StreamConsumer):
         while self.keeps_data and self.is_current(cursor):
             was_draining = cursor.is_draining
             await asyncio.sleep(LOST_ACK_SECONDS)
+
             is_stalled = was_draining and cursor.is_draining and cursor.is_awaited and not self.outbox
             if is_stalled and self._last_cumulative is None and self.permits > 0 and not self.is_paused:
                 await self._repeat_last_entry(cursor)
@@ -327,6 +341,7 @@ class SegmentConsumer(StreamConsumer):
         """Provoke a cumulative ACK with a new id. Without the entry's data, restart the range instead."""
         self.keeps_data = False
         entry = next(each for each in reversed(cursor.entries.values()) if each.is_sent)
+
         if entry.data:
             if cursor.state is State.RELEASING:  # The client would drop all further ids of this generation.
                 self._ended = cursor
@@ -342,12 +357,14 @@ class SegmentConsumer(StreamConsumer):
         if self.is_key_shared:
             self._is_transactional = True
             return
+
         reserved = cursors[0]
         if not self._is_transactional:
             await node.call(
                 mark_transactional, self.session.subscription.subscription_id, reserved.segment_id
             )
             self._is_transactional = True
+
         if reserved.fence == self._repeated_generation:
             await self._refuse_outdated(transaction)
 
@@ -369,15 +386,18 @@ class SegmentConsumer(StreamConsumer):
                 if is_current
                 else self._refuse_outdated(transaction)
             )
+
         if not command.cumulative or len(command.message_ids) != 1:
             remedy = "Acknowledge cumulatively."
             raise FeatureUnsupported(feature="individual acknowledgements of a stream", remedy=remedy)
+
         last, cursor = command.message_ids[0], self._cursor
         named = last.ledger_id, last.entry_id, decode_ack_set(last.ack_set)
         is_known = (last.ledger_id, last.entry_id) in self.entries
         if cursor and is_known and (chosen := _select_through(cursor, last)):
             self._last_cumulative = named
             return self.reserve(transaction, chosen)
+
         # Each ACK of the client names the last message of every segment, also of those with nothing new.
         if named == self._last_cumulative:
             return self.store_reservation(transaction, [])
@@ -389,6 +409,7 @@ class SegmentConsumer(StreamConsumer):
         if cursor is not None and cursor.start is None:  # An empty acknowledgement returns the position.
             self.request(Ack(segment_id=cursor.key.segment_id, generation=cursor.generation, position=0))
             await self.flush()
+
         start = -1 if cursor is None else cursor.stored if cursor.start is None else cursor.start
         if last.entry_id >= FIRST_SHARED_ENTRY_ID or _acknowledged_end(last) > start:
             await self._refuse_outdated(transaction)

@@ -135,6 +135,7 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         """Start the session, and follow the changes of ownership."""
         await self.start_session(subscription.subscription_id, subscription.incarnation)
         await self._read_ownership()
+
         self.session.spawn(self.session.run_unless_deleted(self._watch_ownership()))
         self.session.spawn(self.session.run_unless_deleted(self._release_finished()))
         self.spawn(self._report_waits())
@@ -197,10 +198,12 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         """Bring the cursors in line with `owned`: divide them, release or drop them, and add new ones."""
         if self.is_closing:
             return
+
         for key in self.cursors.keys() - self.owned.keys():
             self._follow_division(self.cursors[key])
         for cursor in list(self.cursors.values()):
             self._follow_owner(cursor)
+
         # These cursors still have their old bounds. Acquiring their parts would deliver messages twice.
         undivided = self.cursors.keys() - self.owned.keys()
         for key, each in self.owned.items():
@@ -208,6 +211,7 @@ class StreamConsumer(SessionConsumer[StreamSession]):
             # Nobody else releases a range while this consumer is open, even if it cannot read it.
             if is_new and (self.can_read(key) or each.in_hand_over) and not any(map(key.overlaps, undivided)):
                 self.acquire(key, each.generation)
+
         self._follow_skips()
 
     def acquire(self, key: KeyRange, generation: int) -> None:
@@ -281,6 +285,7 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         """Have the session read a range, after what the cursor has already. `refill` grants the permits."""
         self.cursors[cursor.key] = cursor
         self._needing_permits.add(cursor)
+
         self.request(
             Attach(
                 segment_id=cursor.key.segment_id,
@@ -295,6 +300,7 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         """Stop reading a range, and forget its entries without acknowledging them."""
         for entry in list(cursor.entries.values()):
             self.clear(entry, entry.unacknowledged)
+
         del self.cursors[cursor.key]
         self._needing_permits.discard(cursor)
         self._releasable.discard(cursor)
@@ -442,8 +448,10 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         """Turn a delivery into entries, and add them to their cursor and to the outbox."""
         if not self.is_current(cursor):
             return
+
         if cursor.start is None:
             await self.before_first_delivery(cursor)
+
         try:
             entries = await self.build_entries(cursor, delivery)
         except (BatchInvalid, EntryIdOverflow, MessageTooLarge) as error:
@@ -451,16 +459,21 @@ class StreamConsumer(SessionConsumer[StreamSession]):
             logger.warning("Cannot deliver the batch at %s: %s", where, error.reason)
             await asyncio.sleep(RETRY_SECONDS)
             raise
+
         if not self.is_current(cursor):
             return
+
         if cursor.start is None:
             cursor.start = delivery.first_offset
+
         for entry in entries:
             cursor.add(entry)
             self.add(entry)
+
         last_offset = entries[-1].offsets[-1] if entries else 0
         cursor.end = max(cursor.end, delivery.base_offset + delivery.stored_count, last_offset + 1)
         self._needing_permits.add(cursor)
+
         # The client will never acknowledge the offsets before the first entry.
         if cursor.position > max(delivery.first_offset, cursor.requested):
             self.store(cursor)
@@ -512,6 +525,7 @@ class StreamConsumer(SessionConsumer[StreamSession]):
             cursor.parked.append(entry)
             return False
         entry.sending = self.allowance.on_sent(entry.unacknowledged.bit_count(), time.monotonic())
+
         return True
 
     # Acknowledgements
@@ -527,6 +541,7 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         for entry, bits in chosen:
             self.clear(entry, bits)
         self._update_allowance(chosen)
+
         for key, fence in dict.fromkeys((entry.key, entry.fence) for entry, _ in chosen):
             if cursor := self.find_cursor(*key, fence):
                 ranges = grouped.get((key, fence), [])
@@ -569,6 +584,7 @@ class StreamConsumer(SessionConsumer[StreamSession]):
     async def confirm(self) -> None:
         """Wait until the acknowledgements so far are stored. Raise the error of any that fails meanwhile."""
         await self.outcomes.check()
+
         before = self.session.ack_error
         await super().confirm()
         if self.session.ack_error is not None and self.session.ack_error is not before:
@@ -583,6 +599,7 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         if not all(entry.data for entry in again):
             self.fail(ConsumerClosed(consumer_id=self.command.consumer_id))
             return
+
         for entry in again:
             entry.is_sent, entry.redeliveries = False, entry.redeliveries + 1
         self.requeue(again)
@@ -604,6 +621,7 @@ class StreamConsumer(SessionConsumer[StreamSession]):
             entry.reserved |= bits
         self.outcomes.add(transaction, ())
         self._update_allowance(chosen)
+
         if self._next_reservation is None or self._next_reservation.transaction != transaction:
             self._next_reservation = _Reservation(transaction)
         self._next_reservation.chosen += chosen
@@ -621,6 +639,7 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         async with self.storing_reservation:
             if self._next_reservation is reservation:
                 self._next_reservation = None
+
             try:
                 cursors = build_reservations(reservation.chosen, cumulative=not self.is_key_shared)
                 await self.flush()  # An abort must not undo the ordinary acknowledgements.
@@ -629,6 +648,7 @@ class StreamConsumer(SessionConsumer[StreamSession]):
             except Exception as error:
                 self.fail(error)  # Start again at the cursor, or a later ACK would skip these messages.
                 raise
+
             self.outcomes.add(reservation.transaction, reservation.chosen)
 
     def on_outcomes(self, committed: Selection, aborted: Selection) -> None:

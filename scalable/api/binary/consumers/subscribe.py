@@ -22,12 +22,14 @@ CLASSIC_CONSUMERS: dict[int, type[Consumer]] = {
 def _choose(command: commands.Subscribe, target: Target) -> type[Consumer]:
     if not command.durable:
         return Reader
+
     if target.segment_id is None:
         if command.sub_type not in CLASSIC_CONSUMERS:
             raise FeatureUnsupported(
                 feature=f"subscriptions of type {command.sub_type}", remedy="Use another."
             )
         return CLASSIC_CONSUMERS[command.sub_type]
+
     return QueueConsumer if command.sub_type == commands.SubType.SHARED else SegmentConsumer
 
 
@@ -62,6 +64,7 @@ def acknowledge(connection: Connection, command: commands.Ack) -> Continuation:
     if command.HasField("request_id"):
         storing = require_consumer(connection, command.consumer_id).acknowledge(command)
         return _confirm(connection, command, storing)
+
     consumer = find_consumer(connection, command.consumer_id)
     try:
         return None if consumer is None else consumer.acknowledge(command)
