@@ -13,13 +13,19 @@ DOUBLING_SECONDS = 5.0
 class Sending(NamedTuple):
     """When an entry was sent, and how many messages had been `sent` and were `queued`, including its own."""
 
+    """When an entry was sent. `sent` counts all messages so far, and `queued` those in the client's queue.
+
+    Both counts include the entry's own messages.
+    """
     at_seconds: float
     sent: int
     queued: int
 
     def without(self, messages: int) -> "Sending":
         """Return the sending of the entry without its last messages."""
-        return Sending(self.at_seconds, self.sent - messages, self.queued - messages) if messages else self
+        if not messages:
+            return self
+        return Sending(self.at_seconds, self.sent - messages, self.queued - messages)
 
 
 class Allowance:
@@ -33,27 +39,41 @@ class Allowance:
         self.latency_seconds = 0.0
         """How long the client takes to acknowledge a message that did not wait in its queue."""
         self._first_doubling_seconds = first_doubling_seconds
-        self._sent = self._taken = self._taken_at_permits = 0
-        self._changed_at = self._acknowledged_at = 0.0
+
+        self._sent = 0
+        self._taken = 0
+        """The number of sent messages up to the last acknowledged one. The application has taken them."""
+        self._taken_at_permits = 0
+        """The value of `_taken` when the client last returned permits."""
+
+        self._changed_at = 0.0
+        """The time of the last sending, acknowledgement or doubling."""
+        self._acknowledged_at = 0.0
 
     def wait_seconds(self, now_seconds: float) -> float:
         """Return 0 if an entry may be sent, or else when to ask again unless an acknowledgement comes."""
-        seconds = min(self._first_doubling_seconds + 2 * self.latency_seconds, DOUBLING_SECONDS)
-        if self._is_spent and now_seconds >= self._changed_at + seconds:
-            self.limit, self._changed_at = 2 * self.limit, now_seconds
-        return self._changed_at + seconds - now_seconds if self._is_spent else 0.0
+        doubling_seconds = min(self._first_doubling_seconds + 2 * self.latency_seconds, DOUBLING_SECONDS)
+        if self._is_spent and now_seconds >= self._changed_at + doubling_seconds:
+            self.limit *= 2
+            self._changed_at = now_seconds
+
+        if not self._is_spent:
+            return 0.0
+        return self._changed_at + doubling_seconds - now_seconds
 
     @property
     def _is_spent(self) -> bool:
         return self._sent - self._taken >= self.limit
 
     def on_sent(self, messages: int, now_seconds: float) -> Sending:
-        self._sent, self._changed_at = self._sent + messages, now_seconds
+        self._sent += messages
+        self._changed_at = now_seconds
         return Sending(now_seconds, self._sent, self._sent - self._taken)
 
     def on_permits_returned(self) -> None:
         """Lift the limit if the application has emptied half its queue without acknowledging anything."""
-        if self._taken_at_permits == self._taken < self._sent:
+        has_acknowledged = self._taken != self._taken_at_permits
+        if not has_acknowledged and self._taken < self._sent:
             self.limit = MAX_MESSAGES
         self._taken_at_permits = self._taken
 
@@ -63,13 +83,24 @@ class Allowance:
         If an entry was sent as the 100th in the queue and acknowledged two seconds later, the client handles
         50 messages a second. The limit shrinks only if the entry took longer than that target.
         """
-        if (covered := sending.sent - self._taken) <= 0:
+        newly_taken = sending.sent - self._taken
+        if newly_taken <= 0:
             return
-        seconds = max(now_seconds - sending.at_seconds, 0.001)
-        gap_seconds = min(now_seconds - self._acknowledged_at, DOUBLING_SECONDS)
-        has_waited = sending.queued > MIN_MESSAGES
-        self.latency_seconds = min(seconds, max(self.latency_seconds, gap_seconds)) if has_waited else seconds
-        self._taken, self._changed_at, self._acknowledged_at = sending.sent, now_seconds, now_seconds
+
+        elapsed_seconds = max(now_seconds - sending.at_seconds, 0.001)
+        has_waited_in_queue = sending.queued > MIN_MESSAGES
+        if has_waited_in_queue:
+            # The elapsed time includes that wait, so the gap between acknowledgements serves as an estimate.
+            gap_seconds = min(now_seconds - self._acknowledged_at, DOUBLING_SECONDS)
+            self.latency_seconds = min(elapsed_seconds, max(self.latency_seconds, gap_seconds))
+        else:
+            self.latency_seconds = elapsed_seconds
+
+        self._taken = sending.sent
+        self._changed_at = now_seconds
+        self._acknowledged_at = now_seconds
+
         target_seconds = QUEUE_SECONDS + 2 * self.latency_seconds
-        fitting = min(round(sending.queued * target_seconds / seconds), MAX_MESSAGES)
-        self.limit = max(fitting, covered, MIN_MESSAGES if seconds > target_seconds else self.limit)
+        scaled_limit = min(round(sending.queued * target_seconds / elapsed_seconds), MAX_MESSAGES)
+        lowest_limit = MIN_MESSAGES if elapsed_seconds > target_seconds else self.limit
+        self.limit = max(scaled_limit, newly_taken, lowest_limit)

@@ -26,7 +26,8 @@ logger = logging.getLogger(__name__)
 MAX_NAME_LENGTH = 255
 MAX_PERMITS = 2**31 - 1
 MAX_ACK_SET_WORDS = 1_024
-_WORD = (1 << 64) - 1
+_WORD_BITS = 64
+_WORD_MASK = (1 << _WORD_BITS) - 1
 
 Id = tuple[int, int]
 """An entry's ledger id and entry id."""
@@ -45,8 +46,11 @@ class Consumer(Lifetime):
 
     def __init__(self, connection: Connection, command: commands.Subscribe, target: Target) -> None:
         super().__init__()
-        self.connection, self.command, self.subject = connection, command, connection.subject
-        self.topic, self.segment_id = target.topic, target.segment_id
+        self.connection = connection
+        self.command = command
+        self.subject = connection.subject
+        self.topic = target.topic
+        self.segment_id = target.segment_id
 
         if target.segment_id is not None:
             self.is_follow_up = True
@@ -95,9 +99,9 @@ class Consumer(Lifetime):
     @property
     def member_name(self) -> str:
         """The application's name for the consumer. The V5 client adds the segment to it."""
-        return (
-            self.name if self.segment_id is None else self.name.removesuffix(segment_suffix(self.segment_id))
-        )
+        if self.segment_id is None:
+            return self.name
+        return self.name.removesuffix(segment_suffix(self.segment_id))
 
     async def announce(self, incarnation: int, subscription_id: int = NO_SUBSCRIPTION) -> None:
         """List the consumer, or a reader without a subscription, in the statistics until it closes."""
@@ -134,7 +138,8 @@ class Consumer(Lifetime):
         redeliveries: int = 0,
     ) -> None:
         """Send an entry and charge its permits. The mask `unacknowledged` selects its messages."""
-        ack_set = () if unacknowledged in {None, (1 << messages) - 1} else encode_ack_set(unacknowledged or 0)
+        is_whole = unacknowledged is None or unacknowledged == (1 << messages) - 1
+        ack_set = () if is_whole else encode_ack_set(unacknowledged or 0)
         head = self._build_head(entry_id, ack_set)
         if redeliveries:
             head.command.redelivery_count = redeliveries
@@ -144,18 +149,21 @@ class Consumer(Lifetime):
 
     def send_entries(self, batch_id: Id, entries: Iterable[Entry]) -> None:
         """Send whole entries of a batch, and charge their permits."""
-        head, parts = self._build_head(batch_id), list[bytes]()
+        head = self._build_head(batch_id)
         message_id = head.command.message_id
+        _, first_entry_id = batch_id
 
+        parts: list[bytes] = []
         for start, _, messages, data in entries:
-            message_id.entry_id = batch_id[1] + start
+            message_id.entry_id = first_entry_id + start
             parts += head.encode(len(data)), data
             self.permits -= messages
 
         self.connection.send_encoded(parts, is_delivery=True)
 
     def _build_head(self, entry_id: Id, ack_set: Sequence[int] = ()) -> Head[commands.Deliver]:
-        message_id = commands.MessageId(ledger_id=entry_id[0], entry_id=entry_id[1])
+        ledger_id, entry = entry_id
+        message_id = commands.MessageId(ledger_id=ledger_id, entry_id=entry)
         deliver = commands.Deliver(
             consumer_id=self.command.consumer_id, message_id=message_id, ack_set=ack_set
         )
@@ -199,10 +207,10 @@ class Consumer(Lifetime):
         return self._is_open and self._closing is None
 
     def fail(self, error: BaseException) -> None:
-        known = known_error(error)
+        client_error = known_error(error)
         if self._closing is None:
-            self.connection.log(f"Closing the consumer {self.name} ({self.topic})", known)
-            self.error = known
+            self.connection.log(f"Closing the consumer {self.name} ({self.topic})", client_error)
+            self.error = client_error
             self._closing = asyncio.create_task(self._close())
 
     async def close(self) -> None:
@@ -213,19 +221,23 @@ class Consumer(Lifetime):
 
     async def _close(self) -> None:
         async with self._opening:
-            for step in (self.finish, self.release) if self._is_open else (self.release,):
+            steps = [self.finish, self.release] if self._is_open else [self.release]
+            for step in steps:
                 try:
                     await step()
                 except Exception as error:
                     logger.info("Could not close %r cleanly: %s", self.name, known_error(error).reason)
 
-        table, consumer_id = self.connection.table(Consumer), self.command.consumer_id
-        if table.get(consumer_id) is self:
-            del table[consumer_id]
-            if self.error is not None and self._is_open:
-                self.connection.send(
-                    commands.CloseConsumer(consumer_id=consumer_id, request_id=commands.NO_REQUEST)
-                )
+        table = self.connection.table(Consumer)
+        consumer_id = self.command.consumer_id
+        if table.get(consumer_id) is not self:  # A later SUBSCRIBE has taken the id.
+            return
+
+        del table[consumer_id]
+        if self.error is not None and self._is_open:
+            self.connection.send(
+                commands.CloseConsumer(consumer_id=consumer_id, request_id=commands.NO_REQUEST)
+            )
 
 
 def _printable(name: str) -> str:
@@ -237,10 +249,17 @@ def decode_ack_set(words: Sequence[int]) -> int:
     if len(words) > MAX_ACK_SET_WORDS:
         raise FrameInvalid(problem=f"an ack set has more than {MAX_ACK_SET_WORDS} words")
 
-    return sum((word & _WORD) << 64 * index for index, word in enumerate(words))
+    mask = 0
+    for index, word in enumerate(words):
+        mask |= (word & _WORD_MASK) << (_WORD_BITS * index)
+    return mask
 
 
 def encode_ack_set(bits: int) -> list[int]:
     """Return the signed 64-bit words of a bit mask."""
-    words = (bits >> shift & _WORD for shift in range(0, bits.bit_length(), 64))
-    return [word - (word >> 63 << 64) for word in words]
+    words = []
+    for shift in range(0, bits.bit_length(), _WORD_BITS):
+        word = (bits >> shift) & _WORD_MASK
+        is_negative = word >= 1 << (_WORD_BITS - 1)
+        words.append(word - (1 << _WORD_BITS) if is_negative else word)
+    return words

@@ -69,7 +69,9 @@ MAX_EXTRA_PERMITS = 256
 async def open_topic(consumer: Consumer, permission: Permission) -> int:
     """Return the topic's incarnation. For a consumer of all segments, start its commit timestamps."""
     is_whole = consumer.segment_id is None
-    connection, command, topic = consumer.connection, consumer.command, consumer.topic
+    connection = consumer.connection
+    command = consumer.command
+    topic = consumer.topic
 
     if is_whole and command.force_topic_creation:
         await authorize(connection, permission, topic_scope(topic))
@@ -121,11 +123,16 @@ class KeySharedConsumer(StreamConsumer):
         super().__init__(connection, command, target)
         self.session.load_source = "classic"
         self._member: Member | None = None
+
         self._set_aside_ends: dict[Cursor, int] = {}
         """The offset after the last entry that each range has set aside since `report_ranges`."""
-        self._outcome_checks = 0
-        self._is_dividing = False
         self._leaving: asyncio.Task[None] | None = None
+        """The task of `_leave_ranges`."""
+
+        self._outcome_checks = 0
+        """How many calls of `_send_aborted_first` are running. Nothing is sent meanwhile."""
+        self._is_dividing = False
+        """Whether open transactions must not postpone a division. See `_check_and_reserve`."""
 
     @property
     def member_name(self) -> str:
@@ -195,7 +202,9 @@ class KeySharedConsumer(StreamConsumer):
 
     async def _leave_ranges(self) -> None:
         """Record what the client has not finished, so that no range waits for it."""
-        while cursors := [each for each in self.cursors.values() if each.is_draining and each.entries]:
+        while cursors := [
+            cursor for cursor in self.cursors.values() if cursor.is_draining and cursor.entries
+        ]:
             await asyncio.sleep(HOLD_AFTER_SECONDS)
             subscription = await node.call(subscriptions.get, self.session.subscription.subscription_id)
 
@@ -208,12 +217,16 @@ class KeySharedConsumer(StreamConsumer):
 
     def _hold_received(self, cursor: Cursor) -> None:
         """Make the entries that the client has received pending, and move their range past them."""
-        if entries := self._pending.hold_received(cursor):
-            for entry in entries:
-                cursor.remove_held(entry)
-            self.store(cursor, passed=entries[-1].offsets[0] + 1)
-            self.resume(cursor)
-            self._give_back_moved()
+        entries = self._pending.hold_received(cursor)
+        if not entries:
+            return
+
+        for entry in entries:
+            cursor.remove_held(entry)
+        self.store(cursor, passed=entries[-1].offsets[0] + 1)
+
+        self.resume(cursor)
+        self._give_back_moved()
 
     def prepare(self, entry: DeliveredEntry) -> bool:
         """Return whether the rule allows sending an entry. If not, park it or set it aside."""
@@ -223,6 +236,9 @@ class KeySharedConsumer(StreamConsumer):
 
         cursor = self.cursors[entry.key]
         verdict = self._pending.admit(entry, cursor)
+        if verdict is Verdict.DELIVER:
+            return super().prepare(entry)
+
         if verdict is Verdict.WAIT:
             cursor.parked.append(entry)
         elif verdict is Verdict.SET_ASIDE:
@@ -231,8 +247,7 @@ class KeySharedConsumer(StreamConsumer):
             self.clear(entry, entry.unacknowledged)
             self._set_aside_ends[cursor] = entry.offsets[0] + 1
             cursor.extra_permits = min(cursor.extra_permits + 1, MAX_EXTRA_PERMITS)
-
-        return verdict is Verdict.DELIVER and super().prepare(entry)
+        return False
 
     def refill(self) -> None:
         super().refill()
@@ -256,7 +271,8 @@ class KeySharedConsumer(StreamConsumer):
 
     def request(self, frame: Frame) -> None:
         """Pass a frame to the session, unless it could overtake the record of a pending message."""
-        if not (isinstance(frame, Ack) and self._pending.postpone_progress(frame)):
+        is_postponed = isinstance(frame, Ack) and self._pending.postpone_progress(frame)
+        if not is_postponed:
             super().request(frame)
 
     async def flush(self) -> None:
@@ -266,9 +282,8 @@ class KeySharedConsumer(StreamConsumer):
     async def store_reservation(self, transaction: UUID, cursors: list[ReservedMessages]) -> None:
         """Store a reservation. A pending message has no generation, so the member epoch fences it."""
         as_pending = partial(msgspec.structs.replace, fence=self._pending.rule.member_epoch, is_pending=True)
-        await super().store_reservation(
-            transaction, [as_pending(each) if each.fence == NO_RANGE else each for each in cursors]
-        )
+        fenced = [as_pending(reserved) if reserved.fence == NO_RANGE else reserved for reserved in cursors]
+        await super().store_reservation(transaction, fenced)
 
     # The `Claimant` of `PendingEntries`
 
@@ -277,13 +292,17 @@ class KeySharedConsumer(StreamConsumer):
         for cursor in filter(self.is_current, self._set_aside_ends):
             self.store(cursor, passed=self._set_aside_ends[cursor])
         self._set_aside_ends.clear()
-        return [RangeProgress(*key, each.generation) for key, each in self.cursors.items()]
+
+        return [RangeProgress(*key, cursor.generation) for key, cursor in self.cursors.items()]
 
     def measure_room(self, *, is_turn_of_ranges: bool) -> int:
         """Claim nothing until the last claim is sent, and the ranges have had their share or are idle."""
-        if self.is_closing or (is_turn_of_ranges and (self.has_unsent or self.has_unread)):
+        if self.is_closing:
             return 0
-        has_unsent_claim = any(each.is_held and each.unacknowledged for each in self.outbox)
+        if is_turn_of_ranges and (self.has_unsent or self.has_unread):
+            return 0
+
+        has_unsent_claim = any(entry.is_held and entry.unacknowledged for entry in self.outbox)
         return 0 if has_unsent_claim else self.allowance.limit
 
     async def exchange(self, request: SyncRequest) -> tuple[SyncResponse, list[DeliveredEntry]]:
@@ -294,7 +313,11 @@ class KeySharedConsumer(StreamConsumer):
             response, deliveries = await self._pending_session.sync(request)
             if response.is_fenced or response.lost:
                 raise ConsumerClosed(consumer_id=self.command.consumer_id)
-            return response, [entry for each in deliveries for entry in await self.build_single_entries(each)]
+
+            entries = []
+            for delivery in deliveries:
+                entries += await self.build_single_entries(delivery)
+            return response, entries
         except Exception as error:
             self.fail(error)
             raise
@@ -322,10 +345,11 @@ class KeySharedConsumer(StreamConsumer):
     def acknowledge_in_transaction(self, transaction: UUID, command: commands.Ack) -> Continuation:
         """Reserve messages for a transaction.
 
-        One that still seems reserved may belong to a transaction that has just aborted. The outcomes are then
-        checked first, to avoid a false conflict.
+        A message that still seems reserved may belong to a transaction that has just aborted. The outcomes are
+        then checked first, to avoid a false conflict.
         """
-        if all(self.select([each]) for each in command.message_ids) and not self._must_divide(transaction):
+        are_outstanding = all(self.select([message_id]) for message_id in command.message_ids)
+        if are_outstanding and not self._must_divide(transaction):
             return super().acknowledge_in_transaction(transaction, command)
         return self._check_and_reserve(transaction, command)
 
@@ -342,11 +366,13 @@ class KeySharedConsumer(StreamConsumer):
 
     def _must_divide(self, transaction: UUID) -> bool:
         """Return whether a new transaction begins while a cursor has yet to follow its range's division."""
-        return transaction not in self.outcomes.reserved and not self.cursors.keys() <= self.owned.keys()
+        if transaction in self.outcomes.reserved:
+            return False
+        return not self.cursors.keys() <= self.owned.keys()
 
     def can_divide(self, cursor: Cursor) -> bool:
         """Return whether all entries have a known hash. Reserved ones do not prevent a division here."""
-        return all(each.hash16 is not None for each in cursor.entries.values())
+        return all(entry.hash16 is not None for entry in cursor.entries.values())
 
     def postpones_division(self, cursor: Cursor) -> bool:
         """Return whether to keep reading a divided range as a whole, because of an open transaction.
@@ -355,7 +381,7 @@ class KeySharedConsumer(StreamConsumer):
         commits.
         """
         may_wait = cursor.state is State.READING and not self._is_dividing
-        return may_wait and any(each.reserved for each in cursor.entries.values())
+        return may_wait and any(entry.reserved for entry in cursor.entries.values())
 
     def redeliver(self, ids: Sequence[Id]) -> None:
         """Send rejected entries again. The client may be reacting to an abort that is not yet known here."""
@@ -392,10 +418,12 @@ class KeySharedConsumer(StreamConsumer):
 
         Every part inherits a reservation, and would have failed the commit by passing its offsets earlier.
         """
-        for cursor in [each for each in self.cursors.values() if each.foreign_reservations]:
-            offsets = cursor.foreign_reservations.intersection(
-                entry.offsets[0] for entry, _ in ended if entry.key.segment_id == cursor.key.segment_id
-            )
+        waiting_cursors = [cursor for cursor in self.cursors.values() if cursor.foreign_reservations]
+        for cursor in waiting_cursors:
+            segment_id = cursor.key.segment_id
+            ended_offsets = (entry.offsets[0] for entry, _ in ended if entry.key.segment_id == segment_id)
+            offsets = cursor.foreign_reservations.intersection(ended_offsets)
+
             cursor.foreign_reservations -= offsets
             self.store(cursor, [(offset, offset + 1) for offset in offsets])
             self.check_release(cursor)

@@ -10,6 +10,7 @@ from collections import OrderedDict
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from typing import NamedTuple
 from uuid import UUID
 
 from scalable.api.binary.connection import Connection
@@ -164,7 +165,8 @@ class Reader(CommitOrderConsumer):
         """Make the next consumer with this id start at these offsets."""
         table = self.connection.table(SoughtPosition)
         if len(table) >= MAX_REMEMBERED:
-            del table[next(iter(table))]
+            oldest_id = next(iter(table))
+            del table[oldest_id]
         table[self.command.consumer_id] = SoughtPosition(self.reader.incarnation, offsets)
 
     async def find_start(self) -> LogWindow:
@@ -172,15 +174,20 @@ class Reader(CommitOrderConsumer):
             return self.start_window
 
         offsets = await positions.locate_id(self.reader, self._acknowledged)
-        offsets = {key: max(offset, self.start.get(key, 0)) for key, offset in offsets.items()}
+        offsets = {
+            segment_id: max(offset, self.start.get(segment_id, 0)) for segment_id, offset in offsets.items()
+        }
         window, _ = await self.reader.settle(LogWindow(offsets))
         return window
 
     async def send_batch(self, batch: CommitOrderBatch, entries: Sequence[Entry]) -> None:
-        base, first, end = batch.stored.base_offset, batch.unread[0][0], batch.unread[-1][1]
+        base_offset = batch.stored.base_offset
+        first, _ = batch.unread[0]
+        _, end = batch.unread[-1]
+        unread = [entry for entry in entries if first < base_offset + entry.end <= end]
+
         timestamp_us = batch.stored.timestamp_us if self.segment_id is None else 0
-        unread = [each for each in entries if first < base + each.end <= end]
-        self.send_entries(EntryId.of(timestamp_us, batch.segment_id, base), unread)
+        self.send_entries(EntryId.of(timestamp_us, batch.segment_id, base_offset), unread)
 
     def acknowledge(self, command: commands.Ack) -> Continuation:
         if command.HasField("txnid_least_bits"):
@@ -198,34 +205,49 @@ _use_ack_sets: OrderedDict[int, None] = OrderedDict()
 """The ids of the subscriptions whose clients have acknowledged a part of an entry."""
 
 
+class _Span(NamedTuple):
+    """The first and last id of a stretch in which every entry is one record."""
+
+    first: EntryId
+    last: EntryId
+
+
 class EntrySizes:
     """Remembers enough about delivered batches to resolve most acknowledgements without their payloads."""
 
     def __init__(self) -> None:
         self._last_unknown = self._last_read = EARLIEST
         """Between these ids, every entry is a whole batch, or else in one of the spans."""
-        self._spans: list[tuple[EntryId, EntryId]] = []
-        """The first and last ids of the stretches in which every entry is one record."""
+        self._spans: list[_Span] = []
 
     def add_singles(self, first: EntryId, last: EntryId) -> None:
-        if last > self._last_read:
-            if self._spans and self._spans[-1][1] == self._last_read:
-                first, _ = self._spans.pop()
-            elif len(self._spans) >= MAX_SPANS:
-                self._last_unknown = max(self._last_unknown, self._spans.pop(0)[1])
-            self._spans.append((first, last))
-            self._last_read = last
+        """Note a batch in which every record is an entry of its own."""
+        if last <= self._last_read:
+            return
+
+        if self._spans and self._spans[-1].last == self._last_read:
+            first = self._spans.pop().first
+        elif len(self._spans) >= MAX_SPANS:
+            oldest_span = self._spans.pop(0)
+            self._last_unknown = max(self._last_unknown, oldest_span.last)
+
+        self._spans.append(_Span(first, last))
+        self._last_read = last
 
     def add_batch(self, last: EntryId, *, is_divided: bool) -> None:
+        """Note any other batch. If it `is_divided` into several entries, their sizes are not remembered."""
         self._last_read = max(self._last_read, last)
         if is_divided:
             self._last_unknown = max(self._last_unknown, last)
 
     def measure(self, ack: EntryAck) -> EntryAck | None:
+        """Return the acknowledgement with its entry's size, or None if only the batch's payload can tell."""
         index = bisect_right(self._spans, (ack.id, LATEST))
-        if index and ack.id <= self._spans[index - 1][1]:
+        if index and ack.id <= self._spans[index - 1].last:
             return EntryAck(ack.id, ack.excluded, records=1)
-        return ack if self._last_unknown < ack.id <= self._last_read else None
+
+        is_whole_batch = self._last_unknown < ack.id <= self._last_read
+        return ack if is_whole_batch else None
 
 
 class SoleConsumer(CommitOrderConsumer):
@@ -237,10 +259,17 @@ class SoleConsumer(CommitOrderConsumer):
         super().__init__(connection, command, target)
         self._is_failover = command.sub_type == commands.SubType.FAILOVER
         self._member: SoleMember | None = None
-        self._knows_role = self._was_shared = False
+        self._knows_role = False
+        """Whether the client has been told if this Failover consumer is the active one or a standby."""
+        self._was_shared = False
         self._sizes = EntrySizes()
+
         self._acks: list[tuple[EntryAck, bool]] = []
-        self._has_acks, self._writing, self._reserving = asyncio.Event(), asyncio.Lock(), asyncio.Lock()
+        """The acknowledgements that wait to be stored, each with whether it is cumulative."""
+        self._has_acks = asyncio.Event()
+        self._writing = asyncio.Lock()
+
+        self._reserving = asyncio.Lock()
         self._outcomes = OutcomeWatcher[UUID](self, self._on_outcomes)
         self._reserved: dict[int, Ranges] = {}
         """By segment, the offsets that transactions had reserved individually when the reading started."""
@@ -250,7 +279,8 @@ class SoleConsumer(CommitOrderConsumer):
         return self._member.name if self._member else self.name
 
     async def open(self) -> None:
-        scope, name = topic_scope(self.topic), self.command.subscription
+        scope = topic_scope(self.topic)
+        name = self.command.subscription
         await self.load_and_admit(Credentials(self.subject, Permission.CONSUME, scope, subscription=name))
         incarnation = await open_topic(self, Permission.CONSUME)
 
@@ -296,7 +326,8 @@ class SoleConsumer(CommitOrderConsumer):
             self._report_role()
 
     def _report_role(self) -> None:
-        self._knows_role, is_active = True, self._reading is not None
+        self._knows_role = True
+        is_active = self._reading is not None
         self.connection.send(
             commands.ActiveConsumerChange(consumer_id=self.command.consumer_id, is_active=is_active)
         )
@@ -331,22 +362,45 @@ class SoleConsumer(CommitOrderConsumer):
     async def send_batch(self, batch: CommitOrderBatch, entries: Sequence[Entry]) -> None:
         if reserved := self._reserved.get(batch.segment_id):
             batch = batch._replace(unread=subtract_ranges(batch.unread, reserved))
-        timestamp_us, base = batch.stored.timestamp_us, batch.stored.base_offset
-        last = EntryId.of(timestamp_us, batch.segment_id, base + batch.stored.count - 1)
-        if len(entries) == batch.stored.count and entries[0].messages == 1:
-            batch_id = EntryId.of(timestamp_us, batch.segment_id, base)
-            self._sizes.add_singles(batch_id, last)
-            for first, end in batch.unread:
-                self.send_entries(batch_id, entries[first - base : end - base])
-            return
-        unread = sum((1 << end - base) - (1 << first - base) for first, end in batch.unread)
-        is_reduced = unread.bit_count() < batch.stored.count and self._gets_remainders
-        self._sizes.add_batch(last, is_divided=len(entries) > 1 or is_reduced)
+
+        stored = batch.stored
+        last_id = EntryId.of(stored.timestamp_us, batch.segment_id, stored.base_offset + stored.count - 1)
+
+        has_entry_per_message = len(entries) == stored.count and entries[0].messages == 1
+        if has_entry_per_message:
+            self._send_singles(batch, entries, last_id)
+        else:
+            await self._send_batched(batch, entries, last_id)
+
+    def _send_singles(self, batch: CommitOrderBatch, entries: Sequence[Entry], last_id: EntryId) -> None:
+        base_offset = batch.stored.base_offset
+        first_id = EntryId.of(batch.stored.timestamp_us, batch.segment_id, base_offset)
+        self._sizes.add_singles(first_id, last_id)
+
+        for first, end in batch.unread:
+            self.send_entries(first_id, entries[first - base_offset : end - base_offset])
+
+    async def _send_batched(
+        self, batch: CommitOrderBatch, entries: Sequence[Entry], last_id: EntryId
+    ) -> None:
+        """Send entries of several messages, some of which may be acknowledged already."""
+        timestamp_us = batch.stored.timestamp_us
+        base_offset = batch.stored.base_offset
+
+        unread = 0  # Bit i is set if the batch's record i is to be delivered.
+        for first, end in batch.unread:
+            unread |= ((1 << (end - first)) - 1) << (first - base_offset)
+
+        has_remainders = unread.bit_count() < batch.stored.count and self._gets_remainders
+        self._sizes.add_batch(last_id, is_divided=len(entries) > 1 or has_remainders)
+
         for entry in entries:
             start, end, messages, data = entry
-            unacknowledged = unread >> start & (1 << end - start) - 1
-            entry_id = EntryId.of(timestamp_us, batch.segment_id, base + start)
-            if unacknowledged.bit_count() == end - start:
+            record_count = end - start
+            unacknowledged = (unread >> start) & ((1 << record_count) - 1)
+            entry_id = EntryId.of(timestamp_us, batch.segment_id, base_offset + start)
+
+            if unacknowledged.bit_count() == record_count:
                 self.send_entry(entry_id, data, messages=messages)
             elif unacknowledged and not self._gets_remainders:
                 ack_set = unacknowledged if self._understands_ack_sets else None
@@ -355,7 +409,7 @@ class SoleConsumer(CommitOrderConsumer):
                 remainder = await encode_remainder(batch.stored.payload, entry, unacknowledged)
                 if not self.is_active:
                     return
-                remainder_id = EntryId.of(timestamp_us, batch.segment_id, base + end - 1)
+                remainder_id = EntryId.of(timestamp_us, batch.segment_id, base_offset + end - 1)
                 self.send_entry(remainder_id, remainder.data, messages=remainder.messages)
 
     @property
@@ -367,7 +421,7 @@ class SoleConsumer(CommitOrderConsumer):
         """Whether a partly acknowledged entry is reduced to its other messages, under a higher id.
 
         This must not change when the client sends an ack set. After a cumulative acknowledgement within the
-        remainder, it would drop the original entry as a duplicate.
+        remainder, the client would drop the original entry as a duplicate.
         """
         return (self.subscription.replicated or self._was_shared) and not self._is_java
 
@@ -386,8 +440,8 @@ class SoleConsumer(CommitOrderConsumer):
             raise TooManyRequests(limit=MAX_WAITING_ACKS, retry_after_seconds=RETRY_SECONDS)
 
         acks = [
-            (EntryAck(positions.parse_id(each), decode_ack_set(each.ack_set)), command.cumulative)
-            for each in command.message_ids
+            (EntryAck(positions.parse_id(message_id), decode_ack_set(message_id.ack_set)), command.cumulative)
+            for message_id in command.message_ids
         ]
 
         if any(ack.excluded for ack, _ in acks):
@@ -427,28 +481,32 @@ class SoleConsumer(CommitOrderConsumer):
                     await self._write(acks)
                 except Exception as error:
                     self._acks.clear()
-                    known = known_error(error)
-                    self.fail(known)
-                    raise known from None
+                    client_error = known_error(error)
+                    self.fail(client_error)
+                    raise client_error from None
 
                 del self._acks[: len(acks)]  # Only now, because a redelivery can cancel this task.
                 remaining -= len(acks)
 
     async def _build_request(self, acks: Sequence[tuple[EntryAck, bool]]) -> commit_order.AckRequest:
-        last = max((ack.id for ack, is_cumulative in acks if is_cumulative), default=None)
+        last_id = max((ack.id for ack, is_cumulative in acks if is_cumulative), default=None)
         individual = [await self._measure(ack) for ack, is_cumulative in acks if not is_cumulative]
+
+        owner = self._member.session if self._member else None
+        cursor_incarnations = self.reader.cursor_incarnations
+
+        # The highest cumulative acknowledgement covers the others, but can come with several ack sets.
+        unacknowledged = await self.reader.prepare_cumulative(last_id) if last_id else LogWindow()
+        last_acks = dict.fromkeys(ack for ack, is_cumulative in acks if is_cumulative and ack.id == last_id)
+        cumulative = [await self._measure(ack) for ack in last_acks]
+
         return commit_order.AckRequest(
             subscription=self.subscription,
-            owner=self._member.session if self._member else None,
-            cursor_incarnations=self.reader.cursor_incarnations,
-            unacknowledged=await self.reader.prepare_cumulative(last) if last else LogWindow(),
+            owner=owner,
+            cursor_incarnations=cursor_incarnations,
+            unacknowledged=unacknowledged,
             entries=individual,
-            cumulative=[
-                await self._measure(ack)
-                for ack in dict.fromkeys(
-                    ack for ack, is_cumulative in acks if is_cumulative and ack.id == last
-                )
-            ],
+            cumulative=cumulative,
         )
 
     async def _write(self, acks: Sequence[tuple[EntryAck, bool]]) -> None:
@@ -464,18 +522,24 @@ class SoleConsumer(CommitOrderConsumer):
 
     async def _measure(self, ack: EntryAck) -> EntryAck:
         """Add the entry's size if its batch may have others, which the acknowledgement must not cover."""
-        if known := self._sizes.measure(ack):
-            return known
-        entries = [each for each in await positions.find_entries(self.reader, ack.id) if each.id <= ack.id]
-        if not entries:
+        if measured_ack := self._sizes.measure(ack):
+            return measured_ack
+
+        stored_entries = await positions.find_entries(self.reader, ack.id)
+        entries_up_to_ack = [entry for entry in stored_entries if entry.id <= ack.id]
+        if not entries_up_to_ack:
             return ack
-        entry_id, offsets, _ = entries[-1]
+
+        entry_id, offsets, _ = entries_up_to_ack[-1]
         if entry_id == ack.id:
             return ack._replace(records=len(offsets))
-        # The last offset names the entry's remainder. Its ack sets count other positions, so they cover
-        # nothing. Clients also reach that offset when they subtract 1 from the id of the next entry.
+
+        # An id with the entry's last offset names its remainder. Clients also reach that offset when they
+        # subtract 1 from the id of the next entry. An ack set of the remainder counts other positions than
+        # the entry's, so an acknowledgement with one covers nothing.
         is_complete = ack.id.offset == offsets[-1] and not ack.excluded
-        return EntryAck(entry_id, 0 if is_complete else (1 << len(offsets)) - 1, len(offsets))
+        excluded = 0 if is_complete else (1 << len(offsets)) - 1
+        return EntryAck(entry_id, excluded, len(offsets))
 
     # Transactions
     #
@@ -492,15 +556,18 @@ class SoleConsumer(CommitOrderConsumer):
                 self._outcomes.add(transaction, [transaction])
 
     async def _read_reservations(self) -> None:
-        """Also forget the ended transactions, so that an abort does not repeat this redelivery."""
+        """Load the offsets that open transactions have reserved, which the reading must leave out.
+
+        The ended transactions are forgotten, so that their aborts do not cause another redelivery.
+        """
         async with self._reserving:
             reservations = await node.call(commit_order.list_reservations, self.subscription)
 
             self._outcomes.reserved.clear()
             self._reserved.clear()
-            for transaction, key, is_cumulative, offsets in reservations:
+            for transaction, segment_id, is_cumulative, offsets in reservations:
                 if not is_cumulative:
-                    self._reserved[key] = merge_ranges([*self._reserved.get(key, ()), *offsets])
+                    self._reserved[segment_id] = merge_ranges([*self._reserved.get(segment_id, ()), *offsets])
                     self._outcomes.add(transaction, [transaction])
 
     def _on_outcomes(self, committed: list[UUID], aborted: list[UUID]) -> None:

@@ -30,8 +30,9 @@ class Cursor:
         is_at_end: Whether `end` is the end of a sealed segment.
         requested: The highest position that was passed to the session.
         stored: The position after the last commit.
-        through: The entry id and ack set of the last cumulative ACK. After a reconnect, it can name an entry
+        last_ack_entry_id: The entry id of the last cumulative ACK. After a reconnect, it can name an entry
             that has not been delivered again. The client would drop that entry without another ACK.
+        last_ack_set: The messages of that entry which the ACK has left unacknowledged, as a bit mask.
         parked: The entries that are kept back during a handover, or until more is known of their keys.
         foreign_reservations: The offsets of other ranges that transactions had reserved at a division. Every
             part inherits such a reservation, and would fail its commit by passing them.
@@ -48,21 +49,23 @@ class Cursor:
     is_at_end: bool = False
     requested: int = 0
     stored: int = 0
-    through: tuple[int, int] = (-1, 0)
+    last_ack_entry_id: int = -1
+    last_ack_set: int = 0
     parked: list[DeliveredEntry] = field(default_factory=list)
     foreign_reservations: frozenset[int] = frozenset()
     extra_permits: int = 0
     keys_sync_id: int = 0
     _passed: int = 0
+    """The offset at which the last call of `pass_to` ended."""
     _ahead: deque[DeliveredEntry] = field(default_factory=deque)
+    """The entries that `pass_to` has not reached yet, including the acknowledged ones."""
 
     @property
     def position(self) -> int:
         """The first unacknowledged offset. It passes the aborted offsets and those of other ranges."""
-        first = next(iter(self.entries.values()), None)
-        return min(
-            [self.end if first is None else first.first_unacknowledged_offset, *self.foreign_reservations]
-        )
+        first_entry = next(iter(self.entries.values()), None)
+        offset = self.end if first_entry is None else first_entry.first_unacknowledged_offset
+        return min([offset, *self.foreign_reservations])
 
     @property
     def is_in_use(self) -> bool:
@@ -83,8 +86,8 @@ class Cursor:
     def is_divisible(self) -> bool:
         """Whether each entry can go to one part of the range: its hash is known, and it is not reserved."""
         return all(
-            each.hash16 is not None and not each.reserved & each.unacknowledged
-            for each in self.entries.values()
+            entry.hash16 is not None and not (entry.reserved & entry.unacknowledged)
+            for entry in self.entries.values()
         )
 
     def add(self, entry: DeliveredEntry) -> None:
@@ -95,7 +98,8 @@ class Cursor:
     def remove_held(self, entry: DeliveredEntry) -> None:
         """Let go of an entry that has become a pending message, so that the range can pass it."""
         del self.entries[entry.offsets[0]]
-        entry.key, entry.fence = KeyRange(self.key.segment_id), NO_RANGE  # Now it `is_held`.
+        entry.key = KeyRange(self.key.segment_id)
+        entry.fence = NO_RANGE  # Now it `is_held`.
 
     def pass_to(self, offset: int) -> Ranges:
         """Move on to the first entry at or after an offset. Return the finished offsets on the way.
@@ -103,12 +107,15 @@ class Cursor:
         Each call continues where the last one ended. An offset is finished if it is acknowledged, pending or
         in another range. With entries at 0, 3 and 5, of which 3 is acknowledged, `pass_to(4)` returns 1 to 4.
         """
-        unacknowledged = [(each, each + 1) for each in self.foreign_reservations]
+        unacknowledged = [(reserved, reserved + 1) for reserved in self.foreign_reservations]
         while self._ahead and self._ahead[0].offsets[0] < offset:
-            if (entry := self._ahead.popleft()).unacknowledged and not entry.is_held:
+            entry = self._ahead.popleft()
+            if entry.unacknowledged and not entry.is_held:
                 unacknowledged += entry.ranges(entry.unacknowledged)
-        first, self._passed = self._passed, self._ahead[0].offsets[0] if self._ahead else self.end
-        return subtract_ranges([(first, self._passed)], merge_ranges(unacknowledged))
+
+        start = self._passed
+        self._passed = self._ahead[0].offsets[0] if self._ahead else self.end
+        return subtract_ranges([(start, self._passed)], merge_ranges(unacknowledged))
 
     def divide(self, keys: Sequence[KeyRange]) -> list[Cursor]:
         """Pass the entries to cursors for the sorted parts of the range."""
@@ -119,14 +126,16 @@ class Cursor:
             for key in keys
         ]
 
-        starts = [key.hashes[0] for key in keys]
+        first_hashes = [key.hashes[0] for key in keys]
         for entry in self.entries.values():
             assert entry.hash16 is not None
-            parts[bisect_right(starts, entry.hash16) - 1].add(entry)
+            part_index = bisect_right(first_hashes, entry.hash16) - 1
+            parts[part_index].add(entry)
 
-        reserved = self.foreign_reservations | {at for at, each in self.entries.items() if each.reserved}
+        own_reservations = {offset for offset, entry in self.entries.items() if entry.reserved}
+        reserved_offsets = self.foreign_reservations | own_reservations
         for part in parts:
-            part.foreign_reservations = reserved.difference(part.entries)
+            part.foreign_reservations = reserved_offsets.difference(part.entries)
 
         self.entries.clear()
         return parts

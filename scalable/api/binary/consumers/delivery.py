@@ -53,7 +53,9 @@ class DeliveredEntry:
     """An entry that is sent or about to be sent.
 
     Attributes:
+        key: The key range in which the entry was read. For a queue, that is the whole segment.
         fence: The generation of a stream's delivery, or the cursor incarnation of a queue's.
+        offsets: The offset of each message. An encrypted batch has one offset for all its `messages`.
         unacknowledged: Bit i is set until message i is acknowledged.
         reserved: Bit i is set while an open transaction has acknowledged message i.
         is_skipped: Whether an operator has acknowledged the entry after it was sent.
@@ -91,9 +93,9 @@ class DeliveredEntry:
     @property
     def first_unacknowledged_offset(self) -> int:
         """The offset for the lowest bit that is set. An encrypted batch has one offset for all its bits."""
-        return self.offsets[
-            min((self.unacknowledged & -self.unacknowledged).bit_length(), len(self.offsets)) - 1
-        ]
+        lowest_bit = self.unacknowledged & -self.unacknowledged
+        index = min(lowest_bit.bit_length(), len(self.offsets)) - 1
+        return self.offsets[index]
 
     @property
     def outstanding(self) -> int:
@@ -103,18 +105,22 @@ class DeliveredEntry:
     def find_bits(self, offsets: Ranges) -> int:
         """Return the bits of the unacknowledged messages at these offsets."""
         bits = sum(1 << index for index, offset in enumerate(self.offsets) if has_offset(offsets, offset))
-        return (
-            self.unacknowledged if bits and len(self.offsets) != self.messages else bits & self.unacknowledged
-        )
+        is_encrypted_batch = len(self.offsets) != self.messages
+        if bits and is_encrypted_batch:
+            return self.unacknowledged
+        return bits & self.unacknowledged
 
     def ranges(self, bits: int) -> list[Range]:
         """Return the offsets of these messages. An encrypted batch has one offset for all of them."""
         offsets = self.offsets
         if len(offsets) != self.messages:
-            return [(offsets[0], offsets[0] + 1)] if bits and bits == self.unacknowledged else []
+            covers_batch = bits != 0 and bits == self.unacknowledged
+            return [(offsets[0], offsets[0] + 1)] if covers_batch else []
+
         ranges: list[Range] = []
         for first, end in bit_ranges(bits, self.messages):
-            if offsets[end - 1] - offsets[first] == end - 1 - first:
+            is_consecutive = offsets[end - 1] - offsets[first] == end - 1 - first
+            if is_consecutive:
                 ranges.append((offsets[first], offsets[end - 1] + 1))
             else:
                 ranges += [(offset, offset + 1) for offset in offsets[first:end]]
@@ -139,14 +145,25 @@ class SessionConsumer(Consumer, Generic[S]):
     def __init__(self, connection: Connection, command: commands.Subscribe, target: Target) -> None:
         super().__init__(connection, command, target)
         self.entries: dict[Id, DeliveredEntry] = {}
+        """All unacknowledged entries, whether they are sent or not."""
         self.outbox: deque[DeliveredEntry] = deque()
         self._inbox: deque[tuple[Callable[[], Awaitable[None]], int]] = deque()
+        """The steps that convert the session's output, each with the size of its data in bytes."""
+        self._changed = asyncio.Event()
+        """Wakes `_send_entries`."""
+        self._ready = asyncio.Event()
+        """Wakes the session when the consumer has capacity again."""
+
         self._buffered_bytes = 0
         self._memory = memory.outgoing.reservation()
+
         self._requests: deque[Frame] = deque()
+        """The frames that wait to be passed to the session."""
+        self._has_requests = asyncio.Event()
+        self._requesting = asyncio.Lock()
+
         self._reservations: ReservationSession | None = None
-        self._changed, self._ready, self._has_requests = asyncio.Event(), asyncio.Event(), asyncio.Event()
-        self._requesting, self._reserving = asyncio.Lock(), asyncio.Lock()
+        self._reserving = asyncio.Lock()
 
     # For subclasses
 
@@ -186,8 +203,11 @@ class SessionConsumer(Consumer, Generic[S]):
             return EntryId.of(0, delivery.segment_id, offset)
 
         entry_id = EntryId.of(delivery.timestamp_us, delivery.segment_id, offset)
-        is_within = offset > delivery.base_offset or (isinstance(delivery, Delivery) and delivery.is_cut)
-        return entry_id.as_part() if is_within and not peek_is_unbatched(delivery.batch) else entry_id
+        is_cut = isinstance(delivery, Delivery) and delivery.is_cut
+        is_later_part = offset > delivery.base_offset or is_cut
+        if is_later_part and not peek_is_unbatched(delivery.batch):
+            return entry_id.as_part()
+        return entry_id
 
     async def start_session(self, subscription_id: int, incarnation: int) -> None:
         self._hello = Hello(
@@ -235,22 +255,28 @@ class SessionConsumer(Consumer, Generic[S]):
 
     def select(self, ids: Iterable[commands.MessageId]) -> Selection:
         """Return the messages that an individual ACK covers. Unknown entries will be delivered again."""
-        covered: dict[DeliveredEntry, int] = {}
-        for each in ids:
-            if entry := self.entries.get((each.ledger_id, each.entry_id)):
-                covered[entry] = covered.get(entry, 0) | ~decode_ack_set(each.ack_set)
-        return [
-            (entry, bits)
-            for entry, mask in covered.items()
-            if (bits := mask & entry.unacknowledged & ~entry.reserved)
-        ]
+        masks: dict[DeliveredEntry, int] = {}
+        for message_id in ids:
+            if entry := self.entries.get((message_id.ledger_id, message_id.entry_id)):
+                masks[entry] = masks.get(entry, 0) | ~decode_ack_set(message_id.ack_set)
+
+        chosen: Selection = []
+        for entry, mask in masks.items():
+            if bits := mask & entry.unacknowledged & ~entry.reserved:
+                chosen.append((entry, bits))
+        return chosen
 
     def select_all(self, transaction: UUID, ids: Sequence[commands.MessageId]) -> Selection:
         """Like `select`, but raise TransactionConflict unless every id names an outstanding message."""
-        if not all(self.select([each]) for each in ids):
+        if not all(self.select([message_id]) for message_id in ids):
             raise conflict_error(transaction, self.segment_id or 0, "superseded")
-        if len({(each.ledger_id, each.entry_id, tuple(each.ack_set)) for each in ids}) < len(ids):
+
+        distinct_ids = {
+            (message_id.ledger_id, message_id.entry_id, tuple(message_id.ack_set)) for message_id in ids
+        }
+        if len(distinct_ids) < len(ids):
             raise conflict_error(transaction, self.segment_id or 0, "repeated")
+
         return self.select(ids)
 
     async def store_reservation(self, transaction: UUID, cursors: list[ReservedMessages]) -> None:
@@ -309,8 +335,10 @@ class SessionConsumer(Consumer, Generic[S]):
 
     async def unsubscribe(self, *, force: bool) -> None:
         subscription = self.session.subscription
-        if not force and (others := await node.call(self._describe_others)):
-            raise SubscriptionInUse(subscription=subscription.name, clients=others)
+        if not force:
+            other_clients = await node.call(self._describe_others)
+            if other_clients:
+                raise SubscriptionInUse(subscription=subscription.name, clients=other_clients)
 
         await self.close()
         await node.call(
@@ -367,8 +395,11 @@ class SessionConsumer(Consumer, Generic[S]):
     # Tasks
 
     async def _send_entries(self) -> None:
-        """Send the outbox, then convert the inbox's next item, and ask for more when both are empty."""
-        slice_ends_at = 0.0
+        """Send the outbox, then convert the inbox's next item, and ask for more when both are empty.
+
+        The loop seldom has to wait, so it yields to the node's other tasks at the end of each time slice.
+        """
+        slice_ends_at = time.monotonic()
         while not self.is_closing:
             # A pause also holds back the entries that the session has delivered, and those to be repeated.
             if self.outbox and not self.is_paused and self.may_send():
@@ -377,23 +408,37 @@ class SessionConsumer(Consumer, Generic[S]):
                 else:
                     self._count_memory()
                     await self.connection.wait_until_ready()
-                    slice_ends_at = 0.0
+                    slice_ends_at = time.monotonic()
             elif self._inbox and not self.outbox:
-                await self._inbox[0][0]()
-                self._buffered_bytes -= self._inbox.popleft()[1]
+                await self._run_next_step()
             else:
-                self._changed.clear()
-                if self.has_capacity:
-                    self._ready.set()
-                    self.refill()
-                self._count_memory()
-                if self._buffered_bytes:
-                    self.call_later("idle", IDLE_SECONDS, self._free_memory)
-                await self._changed.wait()
+                await self._wait_for_work()
                 slice_ends_at = time.monotonic() + TIME_SLICE_SECONDS
+
             if time.monotonic() >= slice_ends_at:
                 await asyncio.sleep(0)
                 slice_ends_at = time.monotonic() + TIME_SLICE_SECONDS
+
+    async def _run_next_step(self) -> None:
+        # The step stays in the inbox while it runs, so that `has_capacity` remains False.
+        step, size_bytes = self._inbox[0]
+        await step()
+
+        self._inbox.popleft()
+        self._buffered_bytes -= size_bytes
+
+    async def _wait_for_work(self) -> None:
+        """Ask the session for more if everything has been sent. Then wait for any change."""
+        self._changed.clear()
+        if self.has_capacity:
+            self._ready.set()
+            self.refill()
+
+        self._count_memory()
+        if self._buffered_bytes:
+            self.call_later("idle", IDLE_SECONDS, self._free_memory)
+
+        await self._changed.wait()
 
     async def _follow_resumes(self) -> None:
         with notifier.watch(resume_key(self.session.subscription.subscription_id)) as watch:
@@ -426,7 +471,7 @@ class SessionConsumer(Consumer, Generic[S]):
             self._memory.resize(self._buffered_bytes)
 
     def _free_memory(self) -> None:
-        """If memory is short, drop the data of sent entries, and close a client that takes no others."""
+        """If memory is short, drop the data of sent entries. Close a client that does not take the rest."""
         if not memory.outgoing.has_room(self._memory.caller):
             for entry in self.entries.values():
                 if entry.is_sent:
@@ -464,8 +509,9 @@ def require_whole_records(chosen: Selection) -> None:
 
 
 def build_reservations(chosen: Selection, *, cumulative: bool = False) -> list[ReservedMessages]:
-    """Raises the error of `require_whole_records`."""
+    """Return the messages as a transaction reserves them. Raises the error of `require_whole_records`."""
     require_whole_records(chosen)
+
     return [
         ReservedMessages(
             segment_id=key.segment_id,

@@ -18,7 +18,8 @@ class OutcomeWatcher(Generic[T]):
     """Polls, because a transaction can end on any node. `on_end` gets the committed and the aborted items."""
 
     def __init__(self, consumer: Lifetime, on_end: Callable[[list[T], list[T]], None]) -> None:
-        self._consumer, self._on_end = consumer, on_end
+        self._consumer = consumer
+        self._on_end = on_end
         self.reserved: dict[UUID, list[T]] = {}
         self._polling: asyncio.Task[None] | None = None
 
@@ -31,11 +32,17 @@ class OutcomeWatcher(Generic[T]):
         """Report the transactions that have ended by now."""
         if not self.reserved:
             return
+
+        states = await node.call(transactions.read_states, list(self.reserved))
+
         committed: list[T] = []
         aborted: list[T] = []
-        for transaction, state in (await node.call(transactions.read_states, list(self.reserved))).items():
-            if state != "OPEN":
-                (committed if state == "COMMITTED" else aborted).extend(self.reserved.pop(transaction, ()))
+        for transaction, state in states.items():
+            if state == "COMMITTED":
+                committed += self.reserved.pop(transaction, ())
+            elif state != "OPEN":
+                aborted += self.reserved.pop(transaction, ())
+
         self._on_end(committed, aborted)
 
     async def _poll(self) -> None:

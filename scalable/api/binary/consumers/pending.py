@@ -81,10 +81,16 @@ class PendingEntries:
     """
 
     def __init__(self, consumer: Claimant, subscription: SubscriptionRecord, member_name: str) -> None:
-        self._consumer, self._subscription, self._member_name = consumer, subscription, member_name
-        self._changed, self._syncing = asyncio.Event(), asyncio.Lock()
+        self._consumer = consumer
+        self._subscription = subscription
+        self._member_name = member_name
+
+        self._changed = asyncio.Event()
+        self._syncing = asyncio.Lock()
         self.rule = PendingMessages(self._changed.set)
+
         self._segments: Mapping[int, HashRange] = {}
+        """The hash ranges of the consumer's segments and of the active ones, by segment id."""
         self._postponed: list[Ack] = []
         self._has_new_messages = False
         """Whether a range has delivered anything since the last claim."""
@@ -102,7 +108,9 @@ class PendingEntries:
             layout = await node.call(
                 read_layout, self._subscription.incarnation, segment_ids, with_active=True
             )
-            self._segments = {key: each.hash_range for key, each in layout.segments.items()}
+            self._segments = {
+                segment_id: segment.hash_range for segment_id, segment in layout.segments.items()
+            }
         return True
 
     # Entries
@@ -116,10 +124,11 @@ class PendingEntries:
             self.rule.on_delivered()
             self._has_new_messages = True
         elif verdict is Verdict.SET_ASIDE:
-            record = Record(entry.location, cursor.generation, entry.key_id)
             if is_delayed:
                 key_id = identify_delayed(entry.key_id, entry.location)
                 record = Record(entry.location, cursor.generation, key_id, entry.deliver_at_ms, entry.hash32)
+            else:
+                record = Record(entry.location, cursor.generation, entry.key_id)
             self.rule.set_aside(record)
         return verdict
 
@@ -148,18 +157,20 @@ class PendingEntries:
         They become pending with this consumer as their holder, all or none. The range waits if one is an
         encrypted batch, if they are too many, or if a transaction has reserved one during a handover.
         """
-        entries = [each for each in cursor.entries.values() if each.sending]
+        entries = [entry for entry in cursor.entries.values() if entry.sending]
 
         # The next owner would wait for a transaction anyway, but the segment's children need not.
         is_handover = cursor.state is State.RELEASING
-        must_wait = any(each.hash16 is None or (is_handover and each.reserved) for each in entries)
-        if not entries or must_wait or self.rule.held_count + len(entries) > MAX_HELD_MESSAGES:
+        must_wait = any(entry.hash16 is None or (is_handover and entry.reserved) for entry in entries)
+        is_over_limit = self.rule.held_count + len(entries) > MAX_HELD_MESSAGES
+        if not entries or must_wait or is_over_limit:
             return []
 
         for entry in entries:
             self.rule.hold(Record(entry.location, cursor.generation, entry.key_id))
         # A merge moves keys although nobody asked for them, so they can stay until the client reacts.
-        self.rule.keeps_keys |= not is_handover
+        if not is_handover:
+            self.rule.keeps_keys = True
         return entries
 
     def on_acknowledged(self, entries: Iterable[DeliveredEntry]) -> None:
@@ -179,38 +190,55 @@ class PendingEntries:
         `entries` are all that the consumer has. Returns those of the `outbox` that it must now forget.
         """
         moved = [
-            each for each in outbox if each.is_held and each.unacknowledged and self._has_moved(each, cursors)
+            entry
+            for entry in outbox
+            if entry.is_held and entry.unacknowledged and self._has_moved(entry, cursors)
         ]
         if not moved or self.rule.keeps_keys:
             return []
-        # The latest location of each key that the client has, or that a transaction has reserved.
-        last = dict(sorted((each.key_id, each.location) for each in entries if each.is_sent or each.reserved))
-        given_back = [each for each in moved if each.location >= last.get(each.key_id, each.location)]
 
-        firsts: dict[int, Location] = {}
+        # The latest location of each key that the client has, or that a transaction has reserved.
+        last_in_use: dict[int, Location] = {}
+        for entry in entries:
+            if entry.is_sent or entry.reserved:
+                location = entry.location
+                last_in_use[entry.key_id] = max(location, last_in_use.get(entry.key_id, location))
+
+        given_back = [
+            entry
+            for entry in moved
+            if entry.key_id not in last_in_use or entry.location >= last_in_use[entry.key_id]
+        ]
+
+        first_given_back: dict[int, Location] = {}
         for entry in given_back:
-            firsts.setdefault(entry.key_id, entry.location)
-        for key_id, first in firsts.items():
-            self.rule.give_back(key_id, first)
+            first_given_back.setdefault(entry.key_id, entry.location)
+        for key_id, location in first_given_back.items():
+            self.rule.give_back(key_id, location)
         return given_back
 
     def _has_moved(self, entry: DeliveredEntry, cursors: Iterable[Cursor]) -> bool:
         """Return whether an entry has a key that is in none of the ranges that the consumer is reading."""
-        reading = (each.key for each in cursors if each.state is State.READING)
-        return entry.hash32 is not None and not any(
-            key.has_hash(bucket_hash(entry.hash32))
-            and key.segment_id in self._segments
-            and self._segments[key.segment_id].contains(segment_hash(entry.hash32))
-            for key in reading
-        )
+        if entry.hash32 is None:
+            return False
+
+        for cursor in cursors:
+            if cursor.state is not State.READING or not cursor.key.has_hash(bucket_hash(entry.hash32)):
+                continue
+            segment_hashes = self._segments.get(cursor.key.segment_id)
+            if segment_hashes is not None and segment_hashes.contains(segment_hash(entry.hash32)):
+                return False
+        return True
 
     # Requests
 
     def postpone_progress(self, ack: Ack) -> bool:
         """Keep a range's progress for the next request, if it may pass a message that is not recorded yet."""
-        if not self.rule.is_confirmed:
-            self._postponed.append(ack)
-        return not self.rule.is_confirmed
+        if self.rule.is_confirmed:
+            return False
+
+        self._postponed.append(ack)
+        return True
 
     async def run(self) -> None:
         """Make requests until cancelled."""
@@ -229,46 +257,57 @@ class PendingEntries:
 
     async def flush(self) -> None:
         """Store the changes so far, and the progress that waits for them."""
-        if not self.rule.is_confirmed:
-            async with self._syncing:
-                if self.rule.request is not None:  # Its caller was cancelled.
-                    await self._sync()
-                if not self.rule.is_confirmed:
-                    await self._sync()
+        if self.rule.is_confirmed:
+            return
+
+        async with self._syncing:
+            if self.rule.request is not None:  # The task that made this request was cancelled.
+                await self._sync()
+            if not self.rule.is_confirmed:
+                await self._sync()
 
     def _measure_room(self) -> int:
         return self._consumer.measure_room(is_turn_of_ranges=self.rule.owed_messages > 0)
 
     async def _sync(self) -> None:
         """Make one request, or repeat an unanswered one. Then retry all that waited for the response."""
-        response, entries = await self._consumer.exchange(self.rule.request or self._start_request())
+        request = self.rule.request or self._start_request()
+        response, entries = await self._consumer.exchange(request)
+
         if claims := self.rule.on_response(response, time.monotonic()):
             self._consumer.add_claimed(self._match_claims(claims, entries))
-        postponed, self._postponed = self._postponed, []
+
+        postponed = self._postponed
+        self._postponed = []
         self._consumer.on_synced(postponed)
 
     def _start_request(self) -> SyncRequest:
         """Build a request with the owned ranges, their postponed progress, and the size of the next claim."""
         ranges = self._consumer.report_ranges()  # Its acknowledgements come back through `postpone_progress`.
         ranges += [
-            RangeProgress(each.segment_id, each.hashes, each.generation, each.position, each.ranges)
-            for each in self._postponed
+            RangeProgress(ack.segment_id, ack.hashes, ack.generation, ack.position, ack.ranges)
+            for ack in self._postponed
         ]
         self._postponed = []
 
         max_messages = self._measure_room()
-        if max_messages and self._has_new_messages:  # The ranges fill that room once per turn.
-            max_messages, self._has_new_messages = max(1, max_messages // NEW_PER_CLAIMED), False
+        if max_messages and self._has_new_messages:
+            # The ranges fill that room once per turn, so the claim gets only its share of it.
+            max_messages = max(1, max_messages // NEW_PER_CLAIMED)
+            self._has_new_messages = False
+
         return self.rule.start_request(ranges, max_messages=max_messages, now=time.monotonic())
 
     def _match_claims(
         self, claims: Sequence[Claim], entries: Sequence[DeliveredEntry]
     ) -> list[DeliveredEntry]:
         """Return the entries of the accepted claims, and acknowledge the messages that have none."""
-        found, claimed = {each.location: each for each in entries}, []
+        entries_by_location = {entry.location: entry for entry in entries}
+
+        claimed = []
         for claim in claims:
             for location in claim.locations:
-                if entry := found.get(location):
+                if entry := entries_by_location.get(location):
                     entry.key_id = claim.key_id  # A delayed message is not recorded under its key's id.
                     claimed.append(entry)
                 else:  # It was deleted, or acknowledged on a peer.

@@ -44,11 +44,11 @@ async def find_entries(reader: CommitOrderReader, target: EntryId) -> list[Store
     if (batch := await reader.find_batch(target)) is None:
         return []
 
-    base = batch.stored.base_offset
+    base_offset = batch.stored.base_offset
     return [
         StoredEntry(
-            EntryId.of(target.timestamp_us, batch.segment_id, base + start),
-            range(base + start, base + end),
+            EntryId.of(target.timestamp_us, batch.segment_id, base_offset + start),
+            range(base_offset + start, base_offset + end),
             messages,
         )
         for start, end, messages, _ in await batch_entries(batch.stored.payload)
@@ -60,8 +60,9 @@ async def resolve_part(reader: CommitOrderReader, target: EntryId) -> EntryId:
     if not target.is_part or reader.segment_id is not None:
         return target
 
-    timestamps = range(target.timestamp_us, LATEST.timestamp_us)[1 : MAX_PART_STEPS + 1]
-    candidates = [EntryId(each, target.entry ^ PART_BIT) for each in timestamps]
+    # Each use of `as_part` has lowered the timestamp by one.
+    later_timestamps = range(target.timestamp_us + 1, LATEST.timestamp_us)[:MAX_PART_STEPS]
+    candidates = [EntryId(timestamp_us, target.entry ^ PART_BIT) for timestamp_us in later_timestamps]
     stored = await node.call(commit_order.filter_stored, candidates, incarnation=reader.incarnation)
     return stored[0] if stored else target
 
@@ -69,7 +70,7 @@ async def resolve_part(reader: CommitOrderReader, target: EntryId) -> EntryId:
 async def resolve_remainder(reader: CommitOrderReader, target: EntryId) -> EntryId:
     """Return the id of the original entry if `target` names the remainder of a partly acknowledged one."""
     entries = await find_entries(reader, target)
-    return next((each.id for each in entries if each.offsets[-1] == target.offset), target)
+    return next((entry.id for entry in entries if entry.offsets[-1] == target.offset), target)
 
 
 async def refuse_remainder(reader: CommitOrderReader, target: EntryId) -> None:
@@ -92,16 +93,26 @@ async def locate_id(reader: CommitOrderReader, target: EntryId, *, unread: int =
             feature="starting at a message id from Apache Pulsar or from a V5 client", remedy="Seek by time."
         )
 
-    if (part := await resolve_part(reader, target)) != target:
-        whole = (each.id for each in await find_entries(reader, part) if part.offset in each.offsets)
-        target, unread = next(whole, part), 0
+    part = await resolve_part(reader, target)
+    if part != target:
+        entries = await find_entries(reader, part)
+        target = next((entry.id for entry in entries if part.offset in entry.offsets), part)
+        unread = 0
+
     is_edge = target.timestamp_us in {EARLIEST.timestamp_us, LATEST.timestamp_us}
     offsets = await reader.locate(target, by_timestamp=is_edge or reader.segment_id is None)
-    entries = [] if is_edge else await find_entries(reader, target)
-    entry = next((each for each in entries if each.id >= target), None)
-    if entry is not None and target.segment_id in offsets:
-        is_within = entry.id == target and 0 < unread.bit_length() <= len(entry.offsets)
-        offsets[target.segment_id] = entry.offsets[(unread & -unread).bit_length() - 1 if is_within else 0]
+    if is_edge:
+        return offsets
+
+    # The id can point into a batch of several entries.
+    entries = await find_entries(reader, target)
+    first_entry = next((entry for entry in entries if entry.id >= target), None)
+    if first_entry is not None and target.segment_id in offsets:
+        index = 0
+        if first_entry.id == target and 0 < unread.bit_length() <= len(first_entry.offsets):
+            lowest_bit = unread & -unread
+            index = lowest_bit.bit_length() - 1
+        offsets[target.segment_id] = first_entry.offsets[index]
     return offsets
 
 
@@ -118,31 +129,45 @@ async def compare_clocks(reader: CommitOrderReader, time_ms: int) -> tuple[dict[
     forward through the descendants until every hash has a later one. It reads no payload beyond those.
     """
     stored = await reader.locate(EntryId(time_ms * 1_000, -1), by_timestamp=True)
-    starts, ends = [await reader.locate(edge, by_timestamp=True) for edge in (EARLIEST, LATEST)]
+    starts = await reader.locate(EARLIEST, by_timestamp=True)
+    ends = await reader.locate(LATEST, by_timestamp=True)
     layout = await node.call(read_layout, reader.incarnation, stored.keys() & ends.keys())
+
     published: dict[int, int] = {}
     for edges, is_backward in (starts, True), (ends, False):
-        bounded: Ranges = ()
-        for key, segment in sorted(layout.segments.items(), reverse=is_backward):
+        bounded_hashes: Ranges = ()  # The search in this direction has ended for these hashes.
+        for segment_id, segment in sorted(layout.segments.items(), reverse=is_backward):
+            if stored[segment_id] == edges[segment_id]:
+                continue
+
             hashes = segment.hash_range.start, segment.hash_range.end + 1
             # Migrated partitions have no parents, and overlap each other.
-            if stored[key] == edges[key] or (segment.parent_ids and not subtract_ranges([hashes], bounded)):
+            if segment.parent_ids and not subtract_ranges([hashes], bounded_hashes):
                 continue
+
             # A seek must still get past a damaged batch, and retention may have pruned the segment.
             with suppress(BatchInvalid, SegmentNotFound, StoredBatchLost):
-                if key not in published:
-                    published[key] = await _search_published(
-                        reader, key, time_ms, start=starts[key], guess=stored[key]
+                if segment_id not in published:
+                    published[segment_id] = await _search_published(
+                        reader, segment_id, time_ms, start=starts[segment_id], guess=stored[segment_id]
                     )
-                if published[key] != edges[key]:
-                    bounded = merge_ranges([*bounded, hashes])
-    return stored, {key: offset for key, offset in published.items() if offset != stored[key]}
+                if published[segment_id] != edges[segment_id]:
+                    bounded_hashes = merge_ranges([*bounded_hashes, hashes])
+
+    corrections = {
+        segment_id: offset for segment_id, offset in published.items() if offset != stored[segment_id]
+    }
+    return stored, corrections
 
 
 async def _search_published(
     reader: CommitOrderReader, segment_id: int, time_ms: int, *, start: int, guess: int
 ) -> int:
-    """Search outwards from a guess in growing steps, and then bisect. Only payloads have publish times."""
+    """Return the offset of a segment's first batch that was published at or after a time.
+
+    Only payloads have publish times. The search therefore goes outwards from a guess in growing steps, until
+    the offset is between `low` and `high`, and then bisects.
+    """
 
     async def pass_earlier(offset: int) -> int | None:
         """Return the end of the batch at an offset if it was published before the time."""
@@ -153,23 +178,33 @@ async def _search_published(
 
     low = high = guess
     while low > start and not await pass_earlier(low - 1):
-        low, high = max(2 * low - guess - 1, start), low - 1
-    passed = 0
+        high = low - 1
+        step = guess - low + 1
+        low = max(low - step, start)
+
+    passed_batches = 0
     while end := await pass_earlier(high):
-        low, high, passed = end, end + (1 << passed >> SCANNED_BATCHES), passed + 1
+        leap = 0 if passed_batches < SCANNED_BATCHES else 2 ** (passed_batches - SCANNED_BATCHES)
+        low = end
+        high = end + leap
+        passed_batches += 1
+
     while low < high:
         middle = (low + high) // 2
-        low, high = (end, high) if (end := await pass_earlier(middle)) else (low, middle)
+        if end := await pass_earlier(middle):
+            low = end
+        else:
+            high = middle
     return low
 
 
 async def locate_start(
     reader: CommitOrderReader, command: commands.Subscribe, connection: Connection
 ) -> dict[int, int]:
+    """Return the offsets at which a reader starts, by segment id."""
     if command.start_message_rollback_duration_sec > 0:
-        return await locate_time(
-            reader, round((time.time() - command.start_message_rollback_duration_sec) * 1_000)
-        )
+        start_seconds = time.time() - command.start_message_rollback_duration_sec
+        return await locate_time(reader, round(start_seconds * 1_000))
 
     if command.HasField("start_message_id"):  # The client drops the messages that it has seen.
         start_id = command.start_message_id
@@ -181,9 +216,8 @@ async def locate_start(
             await refuse_remainder(reader, target)
         return await locate_id(reader, target)
 
-    return await locate_id(
-        reader, EARLIEST if command.initial_position == commands.InitialPosition.EARLIEST else LATEST
-    )
+    is_earliest = command.initial_position == commands.InitialPosition.EARLIEST
+    return await locate_id(reader, EARLIEST if is_earliest else LATEST)
 
 
 async def find_last_id(reader: CommitOrderReader) -> commands.MessageId:
@@ -196,9 +230,10 @@ async def find_last_id(reader: CommitOrderReader) -> commands.MessageId:
     if not entries:
         return _to_message_id(reader, EARLIEST)
 
-    message_id = _to_message_id(reader, entries[-1].id)
-    if entries[-1].messages > 1:
-        message_id.batch_index = entries[-1].messages - 1
+    last_entry = entries[-1]
+    message_id = _to_message_id(reader, last_entry.id)
+    if last_entry.messages > 1:
+        message_id.batch_index = last_entry.messages - 1
     return message_id
 
 

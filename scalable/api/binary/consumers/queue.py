@@ -61,10 +61,8 @@ class QueueConsumer(SessionConsumer[QueueSession]):
     def __init__(self, connection: Connection, command: commands.Subscribe, target: Target) -> None:
         super().__init__(connection, command, target)
         self.session = QueueSession(self, self.subject, self.topic, command.subscription)
-        self.session.is_follow_up, self.session.segment_connection = (
-            self.is_follow_up,
-            self.segment_connection,
-        )
+        self.session.is_follow_up = self.is_follow_up
+        self.session.segment_connection = self.segment_connection
         if self.segment_id is not None:
             self.join_group = connection, self.topic, command.subscription
 
@@ -75,7 +73,7 @@ class QueueConsumer(SessionConsumer[QueueSession]):
 
         self._feed: TopicFeed | None = None
         self._segment_ids: set[int] = set()
-        """Those that the session has attached, or knows to be drained."""
+        """The segments that the session has attached, or knows to be drained."""
         self._claimed: dict[int, Range] = {}
         """By segment, a range of offsets that includes all claims."""
 
@@ -116,8 +114,9 @@ class QueueConsumer(SessionConsumer[QueueSession]):
         await super().closed()
 
     def topic_changed(self, update: TopicUpdate) -> None:
-        known, self._segment_ids = self._segment_ids, set(update.state.segments)
-        self._attach(sorted(self._segment_ids - known))
+        known_ids = self._segment_ids
+        self._segment_ids = set(update.state.segments)
+        self._attach(sorted(self._segment_ids - known_ids))
 
     def topic_deleted(self, incarnation: int) -> None:
         self.session.end_with_topic()
@@ -152,34 +151,34 @@ class QueueConsumer(SessionConsumer[QueueSession]):
         self._claimed[segment_id] = min(first, known_first), max(end, known_end)
 
     async def _convert(self, delivery: QueueDelivery) -> None:
-        segment_id, fence = delivery.segment_id, delivery.incarnation
+        """Turn claimed ranges into entries. If that fails, return the claims, to be tried again later."""
         try:
-            self.make_id(delivery, fence, max(claimed.end for claimed in delivery.ranges) - 1)  # It must fit.
-            converted = await _to_entries(delivery)
+            last_offset = max(claimed.end for claimed in delivery.ranges) - 1
+            self.make_id(delivery, delivery.incarnation, last_offset)  # Raises EntryIdOverflow.
+            entries_by_range = await _to_entries(delivery)
         except (BatchInvalid, EntryIdOverflow, MessageTooLarge) as error:
-            where = f"offset {delivery.base_offset} of segment {segment_id} of {self.topic}"
+            where = f"offset {delivery.base_offset} of segment {delivery.segment_id} of {self.topic}"
             logger.warning("Cannot deliver the batch at %s: %s", where, error.reason)
-            ranges = [(claimed.first, claimed.end) for claimed in delivery.ranges]
-            delay_ms = round(LOST_RETRY_SECONDS * 1_000)
-            self.request(
-                NegativeAck(segment_id=segment_id, ranges=ranges, delay_ms=delay_ms, count_delivery=False)
-            )
+            self._return_claims(delivery)
             return
 
-        for (first, _, deliveries, unreported), entries in zip(delivery.ranges, converted, strict=True):
+        for (first, _, deliveries, unreported), entries in zip(
+            delivery.ranges, entries_by_range, strict=True
+        ):
             for start, end, messages, data in entries:
-                ledger_id, entry_id = self.make_id(delivery, fence, first + start)
+                ledger_id, entry_id = self.make_id(delivery, delivery.incarnation, first + start)
                 # Part of an entry can return while the rest is in use. One ACK must not cover both.
                 while (ledger_id, entry_id) in self.entries:
                     if self.segment_id is None:
                         ledger_id, entry_id = EntryId(ledger_id, entry_id).as_part()
                     else:
                         ledger_id += 1
+
                 self.add(
                     DeliveredEntry(
                         id=(ledger_id, entry_id),
-                        key=KeyRange(segment_id),
-                        fence=fence,
+                        key=KeyRange(delivery.segment_id),
+                        fence=delivery.incarnation,
                         offsets=range(first + start, first + end),
                         messages=messages,
                         data=data,
@@ -187,6 +186,16 @@ class QueueConsumer(SessionConsumer[QueueSession]):
                         redeliveries=max(deliveries - unreported - 1, 0),
                     )
                 )
+
+    def _return_claims(self, delivery: QueueDelivery) -> None:
+        self.request(
+            NegativeAck(
+                segment_id=delivery.segment_id,
+                ranges=[(claimed.first, claimed.end) for claimed in delivery.ranges],
+                delay_ms=round(LOST_RETRY_SECONDS * 1_000),
+                count_delivery=False,
+            )
+        )
 
     async def _renew_claims(self) -> None:
         while True:
@@ -207,12 +216,16 @@ class QueueConsumer(SessionConsumer[QueueSession]):
             self.request(QueueAck(segment_id=key.segment_id, incarnation=fence, ranges=ranges))
 
     def redeliver(self, ids: Sequence[Id]) -> None:
-        found = [self.entries[each] for each in ids if each in self.entries] if ids else self.entries.values()
-        chosen = [(entry, entry.unacknowledged) for entry in found if entry.is_sent]
+        entries: Iterable[DeliveredEntry] = self.entries.values()
+        if ids:
+            entries = [self.entries[entry_id] for entry_id in ids if entry_id in self.entries]
+
+        chosen = [(entry, entry.unacknowledged) for entry in entries if entry.is_sent]
         for (key, _), ranges in self._take(chosen).items():
             self.request(NegativeAck(segment_id=key.segment_id, ranges=ranges))
 
     def _take(self, chosen: Selection) -> dict[tuple[KeyRange, int], list[Range]]:
+        """Forget these messages, and return their offsets by segment and fence."""
         grouped = group_ranges(chosen)
         for entry, bits in chosen:
             self.clear(entry, bits)
@@ -237,16 +250,23 @@ class QueueConsumer(SessionConsumer[QueueSession]):
 async def _to_entries(delivery: QueueDelivery) -> Sequence[Sequence[Entry]]:
     """Return the entries of each claimed range."""
     header = decode_header(delivery.batch)
-    if [claimed.end - claimed.first for claimed in delivery.ranges] == [header.count]:
+    range_sizes = [claimed.end - claimed.first for claimed in delivery.ranges]
+    if range_sizes == [header.count]:
         return [await batch_entries(delivery.batch)]
     return await transcode(transcoding_cost(header), _encode_ranges, delivery, header)
 
 
 def _encode_ranges(delivery: QueueDelivery, header: BatchHeader) -> list[list[Entry]]:
-    records, converted, start = decode_batch(delivery.batch), [], 0
+    records = decode_batch(delivery.batch)
+    # The batch has either all its stored records, or just the claimed ones, without gaps between the ranges.
     is_cut = len(records) == sum(claimed.end - claimed.first for claimed in delivery.ranges)
-    for first, end, *_ in delivery.ranges:
-        start = start if is_cut else first - delivery.base_offset
-        converted.append(encode_entries(header, records[start : start + end - first]))
-        start += end - first
-    return converted
+
+    entries_by_range = []
+    start = 0
+    for claimed in delivery.ranges:
+        if not is_cut:
+            start = claimed.first - delivery.base_offset
+        end = start + claimed.end - claimed.first
+        entries_by_range.append(encode_entries(header, records[start:end]))
+        start = end
+    return entries_by_range

@@ -51,13 +51,18 @@ async def _locate(reader: CommitOrderReader, command: commands.Seek) -> dict[int
         return await positions.locate_time(reader, command.message_publish_time)
 
     target = positions.parse_id(command.message_id)
-    if reader.segment_id is None and (whole := await positions.resolve_remainder(reader, target)) != target:
-        return await positions.locate_id(reader, whole)
+    if reader.segment_id is None:
+        original_id = await positions.resolve_remainder(reader, target)
+        if original_id != target:
+            return await positions.locate_id(reader, original_id)
+
     return await positions.locate_id(reader, target, unread=decode_ack_set(command.message_id.ack_set))
 
 
 async def _find_start(consumer: Consumer, command: commands.Seek) -> Start:
-    reader, is_shared = _open_reader(consumer), isinstance(consumer, SessionConsumer)
+    """Return where a seek moves the subscription of a classic consumer."""
+    reader = _open_reader(consumer)
+    is_shared = isinstance(consumer, SessionConsumer)
     if not command.HasField("message_id"):
         time_ms = min(max(command.message_publish_time, 0), MAX_TIME_MS)
         _, corrections = await positions.compare_clocks(reader, time_ms)
@@ -74,19 +79,35 @@ async def _find_start(consumer: Consumer, command: commands.Seek) -> Start:
         return "latest"
     if not (consumer.connection.is_java or consumer.connection.is_cpp):
         await positions.refuse_remainder(reader, target)
-    # Flink resumes at its last entry id plus one, even from the middle of a batch (FLINK-36180).
-    previous = target._replace(entry=target.entry - 1)
-    entries = await positions.find_entries(reader, previous)
-    if any(entry.id == previous and entry.messages > 1 for entry in entries):
-        offsets = await positions.locate_id(reader, previous)
-    else:
-        offsets = await _locate(reader, command)
-    if is_shared and (part := await positions.resolve_part(reader, target)) != target:
-        offsets[part.segment_id] = part.offset
-    earliest = await positions.locate_id(reader, EARLIEST)
+
+    offsets = await _locate_resumption(reader, command)
+    if is_shared:
+        part = await positions.resolve_part(reader, target)
+        if part != target:  # These consumers receive parts of batches, so they can start at one.
+            offsets[part.segment_id] = part.offset
+
     # A segment that is left out starts at its beginning, which for a queue includes its kept batches.
-    later = {key: offset for key, offset in offsets.items() if offset > earliest.get(key, offset)}
-    return AtPositions(later, reader.incarnation)
+    earliest = await positions.locate_id(reader, EARLIEST)
+    later_offsets = {
+        segment_id: offset
+        for segment_id, offset in offsets.items()
+        if offset > earliest.get(segment_id, offset)
+    }
+    return AtPositions(later_offsets, reader.incarnation)
+
+
+async def _locate_resumption(reader: CommitOrderReader, command: commands.Seek) -> dict[int, int]:
+    """Like `_locate`, but repeat a batch if the sought id is just above the id of that batch.
+
+    Flink resumes at its last entry id plus one, even from the middle of a batch (FLINK-36180).
+    """
+    target = positions.parse_id(command.message_id)
+    previous_id = target._replace(entry=target.entry - 1)
+
+    entries = await positions.find_entries(reader, previous_id)
+    if any(entry.id == previous_id and entry.messages > 1 for entry in entries):
+        return await positions.locate_id(reader, previous_id)
+    return await _locate(reader, command)
 
 
 @handles(commands.GetLastMessageId)

@@ -1,10 +1,42 @@
-"""A V5 stream consumer's reader of one segment."""
+"""A V5 stream consumer's reader of one segment.
+
+Apache's V5 client opens one Pulsar consumer for each segment that its member is assigned, in
+`scalable.api.binary.controller`. `StreamConsumer` reads what the member owns of that segment, and hands it
+over. This module adds what the V5 client needs because of two of its habits:
+
+* It compares ids. It drops a message whose id is below its last cumulative acknowledgement, and tells nobody.
+* Its application's queue survives a reconnect. A new consumer cannot know which messages are still in there.
+
+Terms:
+
+* The client subscribes as Exclusive to a *whole* segment, and acknowledges cumulatively. It subscribes as
+  Key_Shared to a *divided* segment, and acknowledges each message.
+* A *reopened* range is one that the client was reading before it reconnected.
+* A message in the client's queue is *outdated* if an abort or a reconnect has made the node send it again.
+* A *reset* rids the client of outdated messages. This consumer plans it, and the member carries it out.
+
+Invariants:
+
+* A member has at most one consumer per segment.
+* Ids ascend, also from one consumer to the next, unless a reconnect repeats an entry in its generation.
+* A reopened range sends its unacknowledged messages again before it is released.
+* A transaction cannot acknowledge an outdated message. After planning a reset, the consumer sends nothing.
+
+Example: the client has received offsets 0 to 2 of a whole segment in generation 5. It reconnects, while the
+controller moves the segment to another member.
+
+1. `on_acquired` finds that generation 5 has been delivered before, so the range is reopened.
+2. `set_releasing` postpones the handover, and the consumer sends 0 to 2 again, with the same ids.
+3. The application acknowledges 2, whichever copy it has. `acknowledge` settles all three messages.
+4. The client has nothing left, so the consumer releases the range.
+
+See docs/design/pulsar-consumers.md.
+"""
 
 import asyncio
 import time
 from datetime import timedelta
 from functools import partial
-from itertools import takewhile
 from uuid import UUID
 
 from scalable.api.binary import schemas
@@ -71,21 +103,37 @@ class SegmentConsumer(StreamConsumer):
     def __init__(self, connection: Connection, command: commands.Subscribe, target: Target) -> None:
         super().__init__(connection, command, target)
         self.is_key_shared = command.sub_type == commands.SubType.KEY_SHARED
+        self.allowance = Allowance(FIRST_DOUBLING_SECONDS)
         self._key = self.topic, command.subscription, self.name
         self._reader = repr((identify_client(connection, command.request_id), self.name, command.consumer_id))
-        self._earlier_delivery = LastDelivery()
-        self._ledger_id = self._last_sent_us = 0
+        """Identifies the client's consumer object, which stays the same when it reconnects."""
+
+        self._ledger_id = 0
+        """The segment's highest generation, from the first delivery on."""
+        self._last_sent_us = 0
         self._last_cumulative: tuple[int, int, int] | None = None
-        self._repeated_generation: int | None = None
-        self._is_transactional = False
-        self._opened_at = self._refused_at = self._reset_at = 0.0
+        """The ledger id, entry id and ack set of the last cumulative ACK."""
+
+        self._opened_at = 0.0
+        self._earlier_delivery = LastDelivery()
+        """The last delivery of the whole segment before this consumer opened."""
         self._reopened: set[Cursor] = set()
         self._resumed_generation: int | None = None
+        """The generation in which to read the whole segment once more, although it has been divided."""
+        self._repeated_generation: int | None = None
+        """The generation whose messages an earlier consumer has delivered too."""
         self._ended: Cursor | None = None
-        self.allowance = Allowance(FIRST_DOUBLING_SECONDS)
+        """A cursor whose handover can no longer be cancelled, because its last entry was repeated."""
+
+        self._is_transactional = False
+        self._refused_at = 0.0
+        """When a transaction last tried to acknowledge an outdated message."""
+        self._reset_at: float | None = None
+        """When the planned reset is due."""
 
     async def open(self) -> None:
-        if self.name == self.member_name or self.command.sub_type == commands.SubType.FAILOVER:
+        has_segment_suffix = self.name != self.member_name  # Only the V5 client adds one.
+        if not has_segment_suffix or self.command.sub_type == commands.SubType.FAILOVER:
             remedy = "Use a V5 consumer, or subscribe to the topic's persistent:// name."
             raise FeatureUnsupported(feature="classic subscriptions to one segment", remedy=remedy)
 
@@ -123,13 +171,21 @@ class SegmentConsumer(StreamConsumer):
 
     async def finish(self) -> None:
         await super().finish()
+
+        reserved_generations: dict[KeyRange, int] = {}
+        for chosen in self.outcomes.reserved.values():
+            for entry, _ in chosen:
+                reserved_generations[entry.key] = entry.fence
         # In a new generation, the next consumer waits for the transactions instead of repeating messages.
-        if reserved := {
-            entry.key: entry.fence for chosen in self.outcomes.reserved.values() for entry, _ in chosen
-        }:
-            await self._start_new_generation(reserved)
-        if self.error and self._is_transactional and any(each.is_awaited for each in self.cursors.values()):
-            await self._request_reset(QUIET_SECONDS + min(2 * self.allowance.latency_seconds, RESET_SECONDS))
+        if reserved_generations:
+            await self._start_new_generation(reserved_generations)
+
+        # After an error, the client subscribes again, and the messages that it still has become outdated.
+        if self.error and self._is_transactional:
+            has_messages = any(cursor.is_awaited for cursor in self.cursors.values())
+            if has_messages:
+                working_seconds = min(2 * self.allowance.latency_seconds, RESET_SECONDS)
+                await self._request_reset(QUIET_SECONDS + working_seconds)
 
     async def closed(self) -> None:
         try:
@@ -152,39 +208,49 @@ class SegmentConsumer(StreamConsumer):
 
     def _list_unreadable(self) -> list[Cursor]:
         """Return the owned parts of a divided segment, if the client has subscribed to the whole of it."""
+        if self.is_key_shared or self.cursors:
+            return []
+
         return [
-            Cursor(key, each.generation)
-            for key, each in self.owned.items()
-            if each.owner == self.member_name and not self.is_key_shared and not self.cursors
+            Cursor(key, ownership.generation)
+            for key, ownership in self.owned.items()
+            if ownership.owner == self.member_name
         ]
 
     def _release_unreadable(self) -> None:
-        """The client learns of a division only after a release, even if it has received nothing."""
+        """Release the parts that the client cannot read. Only then does its member tell it of the division."""
         for cursor in self._list_unreadable():
             self.release_range(cursor)
 
     async def build_entries(self, cursor: Cursor, delivery: Delivery) -> list[DeliveredEntry]:
         if self.is_key_shared:
             return await super().build_entries(cursor, delivery)
-        # The client skips the acknowledged messages. Cutting them out would change the ids.
-        base, entries = delivery.base_offset, []
-        wanted = -1 << max(delivery.first_offset, cursor.end, base) - base
-        if delivery.positions:
-            wanted &= sum(1 << each for each in delivery.positions) | -1 << delivery.stored_count
+
+        # The entries stay whole, because cutting messages out would change their ids. The client skips the
+        # messages that their ack sets exclude.
+        base_offset = delivery.base_offset
+        unread = _mask_unread(cursor, delivery)
+
+        entries = []
         for start, end, messages, data in await batch_entries(delivery.stored_batch or delivery.batch):
-            entry_id, offsets = (
-                self.make_id(delivery, cursor.generation, base + start),
-                range(base + start, base + end),
-            )
-            unacknowledged = wanted >> start & (1 << len(offsets)) - 1
+            message_id = self.make_id(delivery, cursor.generation, base_offset + start)
+            offsets = range(base_offset + start, base_offset + end)
+
+            unacknowledged = (unread >> start) & ((1 << len(offsets)) - 1)
             if unacknowledged and messages > len(offsets):  # An encrypted batch
                 unacknowledged = (1 << messages) - 1
-            if entry_id[1] <= cursor.through[0]:
-                unacknowledged &= cursor.through[1] if entry_id[1] == cursor.through[0] else 0
+
+            # After a reconnect, the client can acknowledge an entry before the node has read it again.
+            _, entry_id = message_id
+            if entry_id < cursor.last_ack_entry_id:
+                unacknowledged = 0
+            elif entry_id == cursor.last_ack_entry_id:
+                unacknowledged &= cursor.last_ack_set
+
             if unacknowledged:
                 entries.append(
                     DeliveredEntry(
-                        entry_id, cursor.key, cursor.generation, offsets, messages, data, unacknowledged
+                        message_id, cursor.key, cursor.generation, offsets, messages, data, unacknowledged
                     )
                 )
         return entries
@@ -215,26 +281,38 @@ class SegmentConsumer(StreamConsumer):
     async def _find_interrupted_division(self, subscription: SubscriptionRecord) -> int | None:
         """Return the generation in which the client was reading the whole segment when it was divided."""
         owned = await node.coalesced.owned(subscription, self.list_used_segments())
+
         generation = self._earlier_delivery.generation
-        parts = [
-            each for key, each in owned.items() if key.segment_id == self.segment_id and not key.is_whole
-        ]
-        return generation if {each.generation for each in parts} == {generation} else None
+        part_generations = {
+            ownership.generation
+            for key, ownership in owned.items()
+            if key.segment_id == self.segment_id and not key.is_whole
+        }
+        return generation if part_generations == {generation} else None
 
     def set_releasing(self, cursor: Cursor, is_releasing: bool) -> None:
         """Like the base method, but a reopened range first sends its messages again."""
-        is_early = cursor in self._reopened and cursor.start is None
-        super().set_releasing(cursor, (is_releasing and not is_early) or cursor is self._ended)
+        if cursor is self._ended:
+            is_releasing = True
+        elif cursor in self._reopened and cursor.start is None:
+            is_releasing = False
+        super().set_releasing(cursor, is_releasing)
 
     def on_acquired(self, cursor: Cursor) -> None:
         """Note a range of which the client may still have messages from before it reconnected."""
         earlier = self._earlier_delivery  # Only deliveries of whole segments are recorded.
         was_delivered = earlier.generation == cursor.generation or earlier.reader == self._reader
-        if not self.is_active and self.can_read(cursor.key) and (self.is_key_shared or was_delivered):
+        may_have_messages = self.is_key_shared or was_delivered
+
+        # A range that is acquired after the consumer has opened is new to the client.
+        if not self.is_active and self.can_read(cursor.key) and may_have_messages:
             self._reopened.add(cursor)
 
     async def _end_reopening(self) -> None:
-        """A paused subscription sends nothing again, so the reopening starts anew when it is resumed."""
+        """Stop waiting for the reopened ranges to deliver something, after `REOPENING_SECONDS`.
+
+        A paused subscription sends nothing, so that time starts again when the subscription is resumed.
+        """
         while True:
             await self.wait_until_resumed()
             self._opened_at = time.monotonic()
@@ -250,25 +328,40 @@ class SegmentConsumer(StreamConsumer):
     def acknowledge(self, command: commands.Ack) -> Continuation:
         if not command.cumulative or self.is_key_shared or command.HasField("txnid_least_bits"):
             return super().acknowledge(command)
-        for each in command.message_ids:
-            cursor, named = self._cursor, EntryId(each.ledger_id, each.entry_id)
-            if cursor is None or cursor.generation != each.ledger_id:
-                continue
-            if each.entry_id >= FIRST_SHARED_ENTRY_ID:  # The last entry was repeated.
-                if (each.ledger_id, each.entry_id) in self.entries:
-                    self.settle(_select_through(cursor, each))
-            elif cursor.key.segment_id == named.segment_id:
-                kept, self.keeps_data = decode_ack_set(each.ack_set), False
-                self._last_cumulative = each.ledger_id, each.entry_id, kept
-                if each.entry_id >= cursor.through[0]:
-                    cursor.through = each.entry_id, kept
-                self.settle(_select_through(cursor, each))
-                if not cursor.entries:
-                    self.store(cursor, at_least=named.offset)
+
+        for message_id in command.message_ids:
+            self._acknowledge_through(message_id)
         return self.confirm() if command.HasField("request_id") else None
+
+    def _acknowledge_through(self, last: commands.MessageId) -> None:
+        """Apply a cumulative ACK, unless it belongs to the delivery of an earlier generation."""
+        cursor = self._cursor
+        if cursor is None or cursor.generation != last.ledger_id:
+            return
+
+        if last.entry_id >= FIRST_SHARED_ENTRY_ID:  # `_repeat_last_entry` has given the entry this id.
+            if (last.ledger_id, last.entry_id) in self.entries:
+                self.settle(_select_through(cursor, last))
+            return
+
+        last_id = EntryId(last.ledger_id, last.entry_id)
+        if last_id.segment_id != cursor.key.segment_id:
+            return
+
+        ack_set = decode_ack_set(last.ack_set)
+        self.keeps_data = False  # This ACK also covers a lost one, so no entry needs to be repeated.
+        self._last_cumulative = last.ledger_id, last.entry_id, ack_set
+        if last.entry_id >= cursor.last_ack_entry_id:
+            cursor.last_ack_entry_id = last.entry_id
+            cursor.last_ack_set = ack_set
+
+        self.settle(_select_through(cursor, last))
+        if not cursor.entries:  # After a reconnect, the ACK can be ahead of the deliveries.
+            self.store(cursor, at_least=last_id.offset)
 
     @property
     def _cursor(self) -> Cursor | None:
+        """The cursor of the whole segment, if the consumer is reading it."""
         return self.cursors.get(KeyRange(self.segment_id or 0))
 
     # Repeated deliveries
@@ -278,22 +371,33 @@ class SegmentConsumer(StreamConsumer):
 
     async def before_first_delivery(self, cursor: Cursor) -> None:
         """Record the delivery, and reset a transactional client that may already have these messages."""
-        is_first, self._ledger_id = not self._ledger_id, max(each.generation for each in self.owned.values())
+        is_first_range = self._ledger_id == 0
+        self._ledger_id = max(ownership.generation for ownership in self.owned.values())
 
         subscription_id = self.session.subscription.subscription_id
-        if is_first and await node.call(read_reset_wait, subscription_id, self.member_name) is not None:
-            await self._request_reset()
+        if is_first_range:
+            planned_wait = await node.call(read_reset_wait, subscription_id, self.member_name)
+            if planned_wait is not None:  # Another consumer of the member has planned a reset.
+                await self._request_reset()
 
         if self.is_key_shared:
             return
-        key = subscription_id, cursor.key.segment_id
-        last = await node.call(mark_delivered, *key, generation=cursor.generation, reader=self._reader)
-        is_repeated = last.generation >= cursor.generation
-        if last.is_transactional and (is_repeated or (is_first and last.reader == self._reader)):
+
+        previous = await node.call(
+            mark_delivered,
+            subscription_id,
+            cursor.key.segment_id,
+            generation=cursor.generation,
+            reader=self._reader,
+        )
+        is_repeated = previous.generation >= cursor.generation
+        has_reconnected = is_first_range and previous.reader == self._reader
+        if previous.is_transactional and (is_repeated or has_reconnected):
             await self._request_reset()
 
         if not is_repeated:
             return
+
         self._repeated_generation = cursor.generation
         is_resuming = time.monotonic() - self._opened_at < RESUME_SECONDS
         self.keeps_data = is_resuming and self._last_cumulative is None
@@ -301,11 +405,13 @@ class SegmentConsumer(StreamConsumer):
 
     async def _request_reset(self, quiet_seconds: float = 0.0) -> None:
         """Send nothing more, and have the member reset the client, no sooner than after `quiet_seconds`."""
-        if (now := time.monotonic()) + quiet_seconds <= self._reset_at:
+        now = time.monotonic()
+        if self._reset_at is not None and now + quiet_seconds <= self._reset_at:
             return
 
-        wait = timedelta(seconds=2 * quiet_seconds)  # The margin saves most writes.
+        wait = timedelta(seconds=2 * quiet_seconds)  # With this margin, most further calls need no write.
         self._reset_at = now + wait.total_seconds()
+
         # If the client misses the reset, its next consumer asks again.
         error = ConsumerClosed(consumer_id=self.command.consumer_id)
         self.call_later("reset", wait.total_seconds() + RESET_SECONDS, partial(self.fail, error))
@@ -313,44 +419,54 @@ class SegmentConsumer(StreamConsumer):
         await node.call(transactions.plan_reset, self.session.subscription, self.member_name, wait)
 
     def may_send(self) -> bool:
-        return not self._reset_at and super().may_send()
+        return self._reset_at is None and super().may_send()
 
     async def _refuse_outdated(self, transaction: UUID) -> None:
-        """Let the application work off such messages before the reset, during which a slow one would hang."""
-        last_at, self._refused_at = (
-            max(self._refused_at, self.acknowledged_at, self._opened_at),
-            time.monotonic(),
-        )
-        await self._request_reset(QUIET_SECONDS + min(self._refused_at - last_at, RESET_SECONDS))
+        """Raise TransactionConflict for the ACK of an outdated message, and plan or postpone the reset.
+
+        The application should first work off its other outdated messages, because a slow application would
+        hang during the reset. The reset therefore waits for as long as the last message took.
+        """
+        previous_at = max(self._refused_at, self.acknowledged_at, self._opened_at)
+        self._refused_at = time.monotonic()
+        working_seconds = min(self._refused_at - previous_at, RESET_SECONDS)
+
+        await self._request_reset(QUIET_SECONDS + working_seconds)
         raise conflict_error(transaction, self.segment_id or 0, "superseded")
 
     async def _repair_lost_ack(self, cursor: Cursor) -> None:
-        """If an ACK was lost, the client drops its messages as duplicates, and never sends it again.
+        """Repeat the last entry if a draining range hears nothing from a client that has reconnected.
 
-        A later ACK covers them, but none follows while the segment drains, unless an entry has a higher id.
+        If the last ACK before the reconnect was lost, the client drops the repeated messages as duplicates, and
+        never sends that ACK again. A later ACK would cover them, but a draining range has no later messages.
         """
         while self.keeps_data and self.is_current(cursor):
             was_draining = cursor.is_draining
             await asyncio.sleep(LOST_ACK_SECONDS)
 
             is_stalled = was_draining and cursor.is_draining and cursor.is_awaited and not self.outbox
-            if is_stalled and self._last_cumulative is None and self.permits > 0 and not self.is_paused:
+            can_send = self.permits > 0 and not self.is_paused
+            if is_stalled and self._last_cumulative is None and can_send:
                 await self._repeat_last_entry(cursor)
 
     async def _repeat_last_entry(self, cursor: Cursor) -> None:
         """Provoke a cumulative ACK with a new id. Without the entry's data, restart the range instead."""
         self.keeps_data = False
-        entry = next(each for each in reversed(cursor.entries.values()) if each.is_sent)
-
-        if entry.data:
-            if cursor.state is State.RELEASING:  # The client would drop all further ids of this generation.
-                self._ended = cursor
-            self._assign_next_id(entry)
-            self.send_entry(
-                entry.id, entry.data, messages=entry.messages, unacknowledged=entry.unacknowledged
-            )
-        else:
+        last_entry = next(entry for entry in reversed(cursor.entries.values()) if entry.is_sent)
+        if not last_entry.data:
             await self._start_new_generation({cursor.key: cursor.generation})
+            return
+
+        if cursor.state is State.RELEASING:  # The client would drop all further ids of this generation.
+            self._ended = cursor
+
+        self._assign_next_id(last_entry)
+        self.send_entry(
+            last_entry.id,
+            last_entry.data,
+            messages=last_entry.messages,
+            unacknowledged=last_entry.unacknowledged,
+        )
 
     async def before_reservation(self, transaction: UUID, cursors: list[ReservedMessages]) -> None:
         """Raise TransactionConflict if the segment's first transaction comes after a repeated delivery."""
@@ -358,14 +474,14 @@ class SegmentConsumer(StreamConsumer):
             self._is_transactional = True
             return
 
-        reserved = cursors[0]
+        reservation = cursors[0]
         if not self._is_transactional:
             await node.call(
-                mark_transactional, self.session.subscription.subscription_id, reserved.segment_id
+                mark_transactional, self.session.subscription.subscription_id, reservation.segment_id
             )
             self._is_transactional = True
 
-        if reserved.fence == self._repeated_generation:
+        if reservation.fence == self._repeated_generation:
             await self._refuse_outdated(transaction)
 
     async def _start_new_generation(self, generations: dict[KeyRange, int]) -> None:
@@ -380,26 +496,26 @@ class SegmentConsumer(StreamConsumer):
 
     def acknowledge_in_transaction(self, transaction: UUID, command: commands.Ack) -> Continuation:
         if self.is_key_shared:
-            is_current = all(self.select([each]) for each in command.message_ids)
-            return (
-                super().acknowledge_in_transaction(transaction, command)
-                if is_current
-                else self._refuse_outdated(transaction)
-            )
+            is_current = all(self.select([message_id]) for message_id in command.message_ids)
+            if not is_current:
+                return self._refuse_outdated(transaction)
+            return super().acknowledge_in_transaction(transaction, command)
 
         if not command.cumulative or len(command.message_ids) != 1:
             remedy = "Acknowledge cumulatively."
             raise FeatureUnsupported(feature="individual acknowledgements of a stream", remedy=remedy)
 
-        last, cursor = command.message_ids[0], self._cursor
-        named = last.ledger_id, last.entry_id, decode_ack_set(last.ack_set)
-        is_known = (last.ledger_id, last.entry_id) in self.entries
-        if cursor and is_known and (chosen := _select_through(cursor, last)):
-            self._last_cumulative = named
-            return self.reserve(transaction, chosen)
+        last = command.message_ids[0]
+        ack = last.ledger_id, last.entry_id, decode_ack_set(last.ack_set)
+        cursor = self._cursor
+        if cursor is not None and (last.ledger_id, last.entry_id) in self.entries:
+            chosen = _select_through(cursor, last)
+            if chosen:
+                self._last_cumulative = ack
+                return self.reserve(transaction, chosen)
 
         # Each ACK of the client names the last message of every segment, also of those with nothing new.
-        if named == self._last_cumulative:
+        if ack == self._last_cumulative:
             return self.store_reservation(transaction, [])
         return self._require_earlier(transaction, last)
 
@@ -410,26 +526,58 @@ class SegmentConsumer(StreamConsumer):
             self.request(Ack(segment_id=cursor.key.segment_id, generation=cursor.generation, position=0))
             await self.flush()
 
-        start = -1 if cursor is None else cursor.stored if cursor.start is None else cursor.start
-        if last.entry_id >= FIRST_SHARED_ENTRY_ID or _acknowledged_end(last) > start:
+        if cursor is None:
+            acknowledged_below = -1
+        elif cursor.start is None:
+            acknowledged_below = cursor.stored
+        else:
+            acknowledged_below = cursor.start
+
+        if last.entry_id >= FIRST_SHARED_ENTRY_ID or _acknowledged_end(last) > acknowledged_below:
             await self._refuse_outdated(transaction)
+
+
+def _mask_unread(cursor: Cursor, delivery: Delivery) -> int:
+    """Return a mask whose bit i is set if record i of the stored batch is still to be delivered.
+
+    The mask is negative, so all its bits beyond the batch are set too.
+    """
+    first_offset = max(delivery.first_offset, cursor.end, delivery.base_offset)
+    mask = -1 << (first_offset - delivery.base_offset)
+
+    if delivery.positions:
+        selected = sum(1 << position for position in delivery.positions)
+        mask &= selected | (-1 << delivery.stored_count)
+    return mask
 
 
 def _select_through(cursor: Cursor, last: commands.MessageId) -> Selection:
     """Return the messages up to and including `last` that are neither acknowledged nor reserved."""
-    entries = takewhile(lambda entry: entry.id[1] <= last.entry_id, cursor.entries.values())
-    if last.entry_id >= FIRST_SHARED_ENTRY_ID:  # The id of a repeated entry is also above the unsent ones.
-        entries = takewhile(lambda entry: entry.is_sent, entries)
-    kept = {last.entry_id: decode_ack_set(last.ack_set)}
-    return [
-        (each, bits)
-        for each in entries
-        if (bits := each.unacknowledged & ~each.reserved & ~kept.get(each.id[1], 0))
-    ]
+    last_entry_id = last.entry_id
+    last_ack_set = decode_ack_set(last.ack_set)
+    is_repeated_entry = last_entry_id >= FIRST_SHARED_ENTRY_ID
+
+    chosen: Selection = []
+    for entry in cursor.entries.values():
+        _, entry_id = entry.id
+        # The id of a repeated entry is also above those of the unsent entries, which it must not cover.
+        if entry_id > last_entry_id or (is_repeated_entry and not entry.is_sent):
+            break
+
+        bits = entry.unacknowledged & ~entry.reserved
+        if entry_id == last_entry_id:
+            bits &= ~last_ack_set
+        if bits:
+            chosen.append((entry, bits))
+    return chosen
 
 
 def _acknowledged_end(last: commands.MessageId) -> int:
     """Return the offset after the last message that a cumulative ACK covers."""
-    kept = decode_ack_set(last.ack_set)
-    count = (kept & -kept).bit_length() - 1 if kept else last.batch_size or 1
-    return EntryId(last.ledger_id, last.entry_id).offset + count
+    if unacknowledged := decode_ack_set(last.ack_set):
+        lowest_bit = unacknowledged & -unacknowledged
+        acknowledged_count = lowest_bit.bit_length() - 1
+    else:
+        acknowledged_count = last.batch_size or 1
+
+    return EntryId(last.ledger_id, last.entry_id).offset + acknowledged_count

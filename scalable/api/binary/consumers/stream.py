@@ -58,6 +58,7 @@ from scalable.domain.errors import (
     EntryIdOverflow,
     GenerationSuperseded,
     MessageTooLarge,
+    ScalableError,
     SegmentNotOwned,
 )
 from scalable.domain.keyspace import bucket_hash
@@ -113,23 +114,28 @@ class StreamConsumer(SessionConsumer[StreamSession]):
     def __init__(self, connection: Connection, command: commands.Subscribe, target: Target) -> None:
         super().__init__(connection, command, target)
         self.session = StreamSession(self, self.subject, self.topic, command.subscription)
-        self.session.is_follow_up, self.session.segment_connection = (
-            self.is_follow_up,
-            self.segment_connection,
-        )
+        self.session.is_follow_up = self.is_follow_up
+        self.session.segment_connection = self.segment_connection
+
         self.cursors: dict[KeyRange, Cursor] = {}
         self.owned: Owned = {}
         """The owners of all ranges of the consumer's segments."""
-        self.outcomes = OutcomeWatcher(self, self.on_outcomes)
-        self.acknowledged_at = 0.0
-        self.allowance = Allowance()
-        self._releasing, self.storing_reservation = asyncio.Lock(), asyncio.Lock()
-        self._next_reservation: _Reservation | None = None
         self._skipped: dict[KeyRange, Ranges] = {}
+        """The offsets that an operator has skipped, according to the last assignment."""
+
+        self.allowance = Allowance()
+        self.acknowledged_at = 0.0
         self._needing_permits: set[Cursor] = set()
         """The cursors whose readers are due for permits in `refill`."""
+
         self._releasable: set[Cursor] = set()
+        """The released cursors that `_release_finished` has yet to store."""
         self._has_releasable = asyncio.Event()
+        self._releasing = asyncio.Lock()
+
+        self.outcomes = OutcomeWatcher(self, self.on_outcomes)
+        self.storing_reservation = asyncio.Lock()
+        self._next_reservation: _Reservation | None = None
 
     async def follow(self, subscription: SubscriptionRecord) -> None:
         """Start the session, and follow the changes of ownership."""
@@ -178,10 +184,10 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         """Return the segments whose generations and skips matter here, even once they have no owner."""
         if self.segment_id is not None:
             return {self.segment_id}
-        own = (key for key, each in self.owned.items() if each.owner == self.member_name)
-        return {
-            key.segment_id for key in (*own, *self.cursors, *(each.key for each in self.entries.values()))
-        }
+
+        owned_keys = [key for key, ownership in self.owned.items() if ownership.owner == self.member_name]
+        entry_keys = [entry.key for entry in self.entries.values()]
+        return {key.segment_id for key in (*owned_keys, *self.cursors, *entry_keys)}
 
     async def _watch_ownership(self) -> None:
         with notifier.watch(subscription_key(self.session.subscription.subscription_id)) as watch:
@@ -191,7 +197,9 @@ class StreamConsumer(SessionConsumer[StreamSession]):
 
     async def _read_ownership(self) -> None:
         owned = await self.read_owners()
-        self.owned = {key: each for key, each in owned.items() if self.segment_id in {None, key.segment_id}}
+        self.owned = {
+            key: ownership for key, ownership in owned.items() if self.segment_id in {None, key.segment_id}
+        }
         self.follow_ownership()
 
     def follow_ownership(self) -> None:
@@ -205,24 +213,27 @@ class StreamConsumer(SessionConsumer[StreamSession]):
             self._follow_owner(cursor)
 
         # These cursors still have their old bounds. Acquiring their parts would deliver messages twice.
-        undivided = self.cursors.keys() - self.owned.keys()
-        for key, each in self.owned.items():
-            is_new = each.owner == self.member_name and key not in self.cursors
+        undivided_keys = self.cursors.keys() - self.owned.keys()
+        for key, ownership in self.owned.items():
+            if ownership.owner != self.member_name or key in self.cursors:
+                continue
             # Nobody else releases a range while this consumer is open, even if it cannot read it.
-            if is_new and (self.can_read(key) or each.in_hand_over) and not any(map(key.overlaps, undivided)):
-                self.acquire(key, each.generation)
+            needs_cursor = self.can_read(key) or ownership.in_hand_over
+            if needs_cursor and not any(map(key.overlaps, undivided_keys)):
+                self.acquire(key, ownership.generation)
 
         self._follow_skips()
 
     def acquire(self, key: KeyRange, generation: int) -> None:
         """Start reading a range in a new generation. It may already be in a handover."""
-        self.on_acquired(cursor := Cursor(key, generation))
+        cursor = Cursor(key, generation)
+        self.on_acquired(cursor)
         self._attach(cursor)
         self._follow_owner(cursor)
 
     def _follow_skips(self) -> None:
         """Drop the entries that an operator has skipped since the last assignment."""
-        skipped = {key: each.skipped for key, each in self.owned.items() if each.skipped}
+        skipped = {key: ownership.skipped for key, ownership in self.owned.items() if ownership.skipped}
         if skipped != self._skipped:
             self._skipped = skipped
             self._drop_skipped(list(self.entries.values()))
@@ -234,52 +245,65 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         marks it, so that it is not sent again. A skip that names just that message drops it anyway.
         """
         for key, runs in self._skipped.items():
-            offsets, named = merge_ranges(runs), merge_ranges(run for run in runs if run[1] - run[0] == 1)
+            skipped = merge_ranges(runs)
+            skipped_singly = merge_ranges((first, end) for first, end in runs if end - first == 1)
+            _, skipped_end = skipped[-1]
+
             for entry in entries:
-                if entry.offsets[0] < offsets[-1][1] and entry.key.overlaps(key):
-                    entry.is_skipped |= entry.find_bits(offsets) == entry.unacknowledged
-                    if bits := entry.find_bits(named if entry.is_sent else offsets) & ~entry.reserved:
-                        self.settle([(entry, bits)])
+                if entry.offsets[0] >= skipped_end or not entry.key.overlaps(key):
+                    continue
+
+                if entry.find_bits(skipped) == entry.unacknowledged:
+                    entry.is_skipped = True
+                dropped_offsets = skipped_singly if entry.is_sent else skipped
+                if bits := entry.find_bits(dropped_offsets) & ~entry.reserved:
+                    self.settle([(entry, bits)])
 
     def _follow_division(self, cursor: Cursor) -> None:
         """Replace a cursor by one for each part, if its range was divided and its entries allow that now."""
         keys = sorted(filter(cursor.key.contains, self.owned))
         is_divided = sum(key.size for key in keys) == cursor.key.size
         is_ready = self.can_divide(cursor) and not self.postpones_division(cursor)
-        if is_divided and is_ready and cursor.state is not State.RELEASED:
-            parts = cursor.divide(keys)
-            self._unpark(cursor)
-            self._detach(cursor)
-            for part in parts:
-                self._attach(part)
-                if self.owned[part.key].generation == part.generation:
-                    self.store(part, passed=part.end)
+        if not is_divided or not is_ready or cursor.state is State.RELEASED:
+            return
+
+        parts = cursor.divide(keys)
+        self._unpark(cursor)
+        self._detach(cursor)
+
+        for part in parts:
+            self._attach(part)
+            if self.owned[part.key].generation == part.generation:
+                self.store(part, passed=part.end)
 
     def _find_parts(self, key: KeyRange) -> Owned:
         """Return the ownership of a range, or of the ranges that have replaced it."""
-        keys = [key] if key in self.owned else filter(key.overlaps, self.owned)
-        return {each: self.owned[each] for each in keys}
-
-    def _find_own_parts(self, cursor: Cursor) -> Owned:
-        """Return what the consumer still owns of a range, which may have been divided."""
-        own, parts = (self.member_name, cursor.generation), self._find_parts(cursor.key)
-        return {key: each for key, each in parts.items() if (each.owner, each.generation) == own}
+        if key in self.owned:
+            return {key: self.owned[key]}
+        return {part: ownership for part, ownership in self.owned.items() if key.overlaps(part)}
 
     def _follow_owner(self, cursor: Cursor) -> None:
         """Start or cancel a cursor's handover, or drop it if it is lost. Raises GenerationSuperseded."""
-        key, generation = cursor.key, cursor.generation
-        parts, own = list(self._find_parts(key).values()), self._find_own_parts(cursor)
-        newest = max((each.generation for each in parts), default=generation)
-        if newest > generation and cursor.is_in_use:
+        parts = list(self._find_parts(cursor.key).values())
+
+        newest_generation = max((part.generation for part in parts), default=cursor.generation)
+        if newest_generation > cursor.generation and cursor.is_in_use:
             raise GenerationSuperseded(
-                segment_id=key.segment_id, generation=generation, current_generation=newest
+                segment_id=cursor.key.segment_id,
+                generation=cursor.generation,
+                current_generation=newest_generation,
             )
-        if own:
-            # A cursor that could not follow a division releases all parts, and gets its own ones back.
-            is_releasing = not self.postpones_division(cursor) if len(parts) > 1 else parts[0].in_hand_over
-            self.set_releasing(cursor, is_releasing)
-        else:
+
+        owns_any_part = any(
+            part.owner == self.member_name and part.generation == cursor.generation for part in parts
+        )
+        if not owns_any_part:
             self._detach(cursor)
+        elif len(parts) > 1:
+            # A cursor that could not follow a division releases all parts, and gets its own ones back.
+            self.set_releasing(cursor, not self.postpones_division(cursor))
+        else:
+            self.set_releasing(cursor, parts[0].in_hand_over)
 
     def _attach(self, cursor: Cursor) -> None:
         """Have the session read a range, after what the cursor has already. `refill` grants the permits."""
@@ -345,29 +369,39 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         while True:
             await self._has_releasable.wait()
             self._has_releasable.clear()
-            finished, self._releasable = self._releasable, set()
+            cursors = self._releasable
+            self._releasable = set()
+
             async with self._releasing:
                 await self.flush()
-                if finished and not self.is_closing:
+                if cursors and not self.is_closing:
+                    releases = [
+                        Release(self.member_name, cursor.key, cursor.generation) for cursor in cursors
+                    ]
                     await node.call(
                         release_owned,
                         subscription_id=self.session.subscription.subscription_id,
-                        releases=[Release(self.member_name, each.key, each.generation) for each in finished],
+                        releases=releases,
                     )
 
     async def _report_waits(self) -> None:
-        """Tell a client that delays a range. It may be waiting for just the messages that it delays."""
+        """Warn if a handover or a child segment has long been waiting for the client's acknowledgements.
+
+        The application may itself be waiting for more messages, which cannot come until it acknowledges.
+        """
         while True:
-            since, draining = time.monotonic(), [each for each in self.cursors.values() if each.is_draining]
+            started_at = time.monotonic()
+            draining = [cursor for cursor in self.cursors.values() if cursor.is_draining]
             await asyncio.sleep(settings.SCALABLE_BINARY_OVERDUE_SECONDS)
-            keys = [each.key for each in draining if each.is_draining and each.is_awaited]
-            if keys and self.acknowledged_at < since:
+
+            waiting_keys = [cursor.key for cursor in draining if cursor.is_draining and cursor.is_awaited]
+            if waiting_keys and self.acknowledged_at < started_at:
                 self.connection.report(
                     AcknowledgementAwaited(
                         topic=str(self.topic),
                         subscription=self.command.subscription,
                         consumer=self.member_name,
-                        segment_id=min(keys).segment_id,
+                        segment_id=min(waiting_keys).segment_id,
                     )
                 )
 
@@ -384,24 +418,29 @@ class StreamConsumer(SessionConsumer[StreamSession]):
                 for acked in frame.frames:
                     if cursor := self.find_cursor(acked.segment_id, acked.hashes, acked.generation):
                         cursor.stored = acked.position
-            case Skipped() if cursor := self.find_cursor(frame.segment_id, frame.hashes, frame.generation):
-                self.enqueue(partial(self._pass_unseen, cursor, frame.position))
-            case EndOfSegment() if cursor := self.find_cursor(
-                frame.segment_id, frame.hashes, frame.generation
-            ):
-                self.enqueue(partial(self._pass_unseen, cursor, frame.end_offset, is_at_end=True))
+            case Skipped():
+                if cursor := self.find_cursor(frame.segment_id, frame.hashes, frame.generation):
+                    self.enqueue(partial(self._pass_unseen, cursor, frame.position))
+            case EndOfSegment():
+                if cursor := self.find_cursor(frame.segment_id, frame.hashes, frame.generation):
+                    self.enqueue(partial(self._pass_unseen, cursor, frame.end_offset, is_at_end=True))
             case ErrorFrame() if frame.segment_id is not None:
-                error = error_from_frame(frame)
-                if not isinstance(error, GenerationSuperseded | SegmentNotOwned):
-                    self.call_later("retry", RETRY_SECONDS, partial(self.fail, error))
+                self._fail_later(error_from_frame(frame))
+
+    def _fail_later(self, error: ScalableError) -> None:
+        if not isinstance(error, GenerationSuperseded | SegmentNotOwned):
+            self.call_later("retry", RETRY_SECONDS, partial(self.fail, error))
 
     async def _pass_unseen(self, cursor: Cursor, end: int, *, is_at_end: bool = False) -> None:
         """Acknowledge the offsets that the client never sees, or the segment would not drain."""
-        if self.is_current(cursor):
-            cursor.end, cursor.is_at_end = max(cursor.end, end), is_at_end
-            self.store(cursor, passed=end)
-            if is_at_end:
-                self.on_draining(cursor)
+        if not self.is_current(cursor):
+            return
+
+        cursor.end = max(cursor.end, end)
+        cursor.is_at_end = is_at_end
+        self.store(cursor, passed=end)
+        if is_at_end:
+            self.on_draining(cursor)
 
     def is_current(self, cursor: Cursor) -> bool:
         """Return whether a cursor has been neither replaced nor released, as can happen during any wait."""
@@ -410,13 +449,16 @@ class StreamConsumer(SessionConsumer[StreamSession]):
     @property
     def has_unread(self) -> bool:
         """Whether a range is behind its log, and waits only for the client's permits or for a read."""
-        return any(
-            not reader.is_caught_up and (cursor in self._needing_permits or not reader.is_idle)
-            for key, cursor in self.cursors.items()
-            if cursor.state is State.READING
-            and not cursor.parked
-            and (reader := self.session.readers.get(key))
-        )
+        for key, cursor in self.cursors.items():
+            if cursor.state is not State.READING or cursor.parked:
+                continue
+
+            reader = self.session.readers.get(key)
+            if reader is None or reader.is_caught_up:
+                continue
+            if cursor in self._needing_permits or not reader.is_idle:
+                return True
+        return False
 
     def refill(self) -> None:
         """Pass the client's permits on to the readers of the ranges, now that the outbox is empty.
@@ -428,13 +470,19 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         permits = min(self.permits, settings.SCALABLE_CONSUME_MAX_PERMITS)
         if self.is_key_shared and self._needing_permits:  # Busy ranges take short turns.
             permits = min(permits, self.allowance.limit // len(self._needing_permits) + 1)
-        for cursor in list(self._needing_permits) if permits > 0 else ():
+        if permits <= 0:
+            return
+
+        for cursor in list(self._needing_permits):
             reader = self.session.readers.get(cursor.key)
-            if reader is not None and reader.generation == cursor.generation and not cursor.parked:
-                self._needing_permits.remove(cursor)
-                if cursor.state is State.READING:
-                    reader.grant(max(permits + cursor.extra_permits - reader.permits, 0))
-                    cursor.extra_permits = 0
+            if reader is None or reader.generation != cursor.generation or cursor.parked:
+                continue
+
+            self._needing_permits.remove(cursor)
+            if cursor.state is State.READING:
+                missing_permits = permits + cursor.extra_permits - reader.permits
+                reader.grant(max(missing_permits, 0))
+                cursor.extra_permits = 0
 
     def deliver(self, deliveries: Sequence[Delivery]) -> None:
         for delivery in deliveries:
@@ -489,41 +537,52 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         it has no hashes. A keyless message has only `hash16`, which places it in a key range. It needs no
         `hash32`, which finds a key's owner in other segments.
         """
-        header, base = decode_header(delivery.batch), delivery.base_offset
-        offsets = [base + position for position in delivery.positions or range(header.count)]
-        entries = await transcode(
+        header = decode_header(delivery.batch)
+        positions = delivery.positions or range(header.count)
+        offsets = [delivery.base_offset + position for position in positions]
+        encoded = await transcode(
             transcoding_cost(header), encode_singly, header, delivery.batch, offsets, delivery.first_offset
         )
-        return [
-            DeliveredEntry(
-                id=self.make_id(delivery, delivery.generation, offset),
-                key=KeyRange(delivery.segment_id, delivery.hashes),
-                fence=delivery.generation,
-                offsets=[offset],
-                messages=messages,
-                data=data,
-                unacknowledged=(1 << messages) - 1,
-                key_id=(key_id := identify_key(key, (delivery.segment_id, offset))),
-                deliver_at_ms=header.deliver_at_ms,
-                hash16=bucket_hash(key_id) if messages == 1 else None,
-                hash32=key_id if messages == 1 and key is not None else None,
+
+        entries = []
+        for offset, (_, _, messages, data), message_key in encoded:
+            key_id = identify_key(message_key, (delivery.segment_id, offset))
+            is_single = messages == 1
+            entries.append(
+                DeliveredEntry(
+                    id=self.make_id(delivery, delivery.generation, offset),
+                    key=KeyRange(delivery.segment_id, delivery.hashes),
+                    fence=delivery.generation,
+                    offsets=[offset],
+                    messages=messages,
+                    data=data,
+                    unacknowledged=(1 << messages) - 1,
+                    key_id=key_id,
+                    deliver_at_ms=header.deliver_at_ms,
+                    hash16=bucket_hash(key_id) if is_single else None,
+                    hash32=key_id if is_single and message_key is not None else None,
+                )
             )
-            for offset, (_, _, messages, data), key in entries
-        ]
+        return entries
 
     def may_send(self) -> bool:
         """Also respect the allowance, which keeps the client's queue short so that keys can move quickly."""
         if not super().may_send():
             return False
-        if seconds := self.allowance.wait_seconds(time.monotonic()):
-            self.call_later("allowance", seconds, self.granted)
-        return not seconds
+
+        if wait_seconds := self.allowance.wait_seconds(time.monotonic()):
+            self.call_later("allowance", wait_seconds, self.granted)
+            return False
+        return True
 
     def prepare(self, entry: DeliveredEntry) -> bool:
         """Return whether to send an entry now. Park it if its range is being handed over."""
-        if not entry.is_held and (cursor := self.cursors[entry.key]).state is not State.READING:
-            cursor.parked.append(entry)
-            return False
+        if not entry.is_held:
+            cursor = self.cursors[entry.key]
+            if cursor.state is not State.READING:
+                cursor.parked.append(entry)
+                return False
+
         entry.sending = self.allowance.on_sent(entry.unacknowledged.bit_count(), time.monotonic())
 
         return True
@@ -532,20 +591,25 @@ class StreamConsumer(SessionConsumer[StreamSession]):
 
     def clear(self, entry: DeliveredEntry, bits: int) -> None:
         super().clear(entry, bits)
-        if not entry.unacknowledged and (cursor := self.find_cursor(*entry.key, entry.fence)):
+        if entry.unacknowledged:
+            return
+
+        if cursor := self.find_cursor(*entry.key, entry.fence):
             cursor.entries.pop(entry.offsets[0], None)
 
     def settle(self, chosen: Selection) -> None:
         """Acknowledge messages: forget them, store their ranges' progress, and finish waiting handovers."""
-        grouped = group_ranges(chosen) if self.is_key_shared else {}
+        offsets_by_range = group_ranges(chosen) if self.is_key_shared else {}
         for entry, bits in chosen:
             self.clear(entry, bits)
         self._update_allowance(chosen)
 
-        for key, fence in dict.fromkeys((entry.key, entry.fence) for entry, _ in chosen):
+        affected_ranges = dict.fromkeys((entry.key, entry.fence) for entry, _ in chosen)
+        for key, fence in affected_ranges:
             if cursor := self.find_cursor(*key, fence):
-                ranges = grouped.get((key, fence), [])
-                self.store(cursor, ranges, passed=ranges[-1][1] if ranges else 0)
+                offsets = offsets_by_range.get((key, fence), [])
+                end = offsets[-1][1] if offsets else 0
+                self.store(cursor, offsets, passed=end)
                 self.check_release(cursor)
 
     def _update_allowance(self, chosen: Selection) -> None:
@@ -553,9 +617,9 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         sendings = (
             entry.sending.without(entry.outstanding.bit_count()) for entry, _ in chosen if entry.sending
         )
-        if last := max(sendings, default=None):
+        if last_sending := max(sendings, default=None):
             self.acknowledged_at = time.monotonic()
-            self.allowance.on_acknowledged(last, self.acknowledged_at)
+            self.allowance.on_acknowledged(last_sending, self.acknowledged_at)
             self.granted()
 
     def store(
@@ -568,16 +632,19 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         """
         position = max(cursor.position, cursor.requested, at_least)
         finished = merge_ranges([*ranges, *cursor.pass_to(max(position, passed))])
-        ahead = [bounds for bounds in finished if bounds[1] > position] if self.is_key_shared else []
-        if position > cursor.requested or ahead:
-            cursor.requested, (segment_id, hashes) = position, cursor.key
+        finished_ahead = []
+        if self.is_key_shared:
+            finished_ahead = [(first, end) for first, end in finished if end > position]
+
+        if position > cursor.requested or finished_ahead:
+            cursor.requested = position
             self.request(
                 Ack(
-                    segment_id=segment_id,
-                    hashes=hashes,
+                    segment_id=cursor.key.segment_id,
+                    hashes=cursor.key.hashes,
                     generation=cursor.generation,
                     position=position,
-                    ranges=ahead,
+                    ranges=finished_ahead,
                 )
             )
 
@@ -585,25 +652,35 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         """Wait until the acknowledgements so far are stored. Raise the error of any that fails meanwhile."""
         await self.outcomes.check()
 
-        before = self.session.ack_error
+        earlier_error = self.session.ack_error
         await super().confirm()
-        if self.session.ack_error is not None and self.session.ack_error is not before:
+        if self.session.ack_error is not None and self.session.ack_error is not earlier_error:
             raise self.session.ack_error
 
     def redeliver(self, ids: Sequence[Id]) -> None:
         """Send entries again. If their data was not kept, the client must start again at the cursors."""
-        wanted = set(ids)
-        again = [each for each in self.entries.values() if each.is_sent and (not ids or each.id in wanted)]
-        self.settle([(each, each.unacknowledged) for each in again if each.is_skipped and not each.reserved])
-        again = [each for each in again if each.unacknowledged & ~each.reserved]
-        if not all(entry.data for entry in again):
+        rejected_ids = set(ids)
+        rejected = [
+            entry
+            for entry in self.entries.values()
+            if entry.is_sent and (not ids or entry.id in rejected_ids)
+        ]
+
+        skipped = [entry for entry in rejected if entry.is_skipped and not entry.reserved]
+        self.settle([(entry, entry.unacknowledged) for entry in skipped])
+
+        repeated = [entry for entry in rejected if entry.unacknowledged & ~entry.reserved]
+        if not all(entry.data for entry in repeated):
             self.fail(ConsumerClosed(consumer_id=self.command.consumer_id))
             return
 
-        for entry in again:
-            entry.is_sent, entry.redeliveries = False, entry.redeliveries + 1
-        self.requeue(again)
-        for key in {entry.key for entry in again if not entry.is_held}:
+        for entry in repeated:
+            entry.is_sent = False
+            entry.redeliveries += 1
+        self.requeue(repeated)
+
+        # A handover may have been waiting for just these entries.
+        for key in {entry.key for entry in repeated if not entry.is_held}:
             self.check_release(self.cursors[key])
 
     # Transactions
@@ -629,9 +706,8 @@ class StreamConsumer(SessionConsumer[StreamSession]):
 
     async def _wait_for_reservation(self, reservation: _Reservation) -> None:
         """Wait for a shared write. The first command that waits starts it."""
-        reservation.storing = reservation.storing or asyncio.create_task(
-            Metered(self._write_reservation(reservation))
-        )
+        if reservation.storing is None:
+            reservation.storing = asyncio.create_task(Metered(self._write_reservation(reservation)))
         await reservation.storing
 
     async def _write_reservation(self, reservation: _Reservation) -> None:

@@ -35,9 +35,13 @@ def _choose(command: commands.Subscribe, target: Target) -> type[Consumer]:
 
 @handles(commands.Subscribe)
 def subscribe(connection: Connection, command: commands.Subscribe) -> Continuation:
-    target, table = parse_topic(command.topic), connection.table(Consumer)
-    consumer = _choose(command, target)(connection, command, target)
-    previous, table[command.consumer_id] = table.get(command.consumer_id), consumer
+    target = parse_topic(command.topic)
+    consumer_class = _choose(command, target)
+    consumer = consumer_class(connection, command, target)
+
+    table = connection.table(Consumer)
+    previous = table.get(command.consumer_id)
+    table[command.consumer_id] = consumer
     return consumer.subscribe(previous)
 
 
@@ -91,7 +95,9 @@ def redeliver(connection: Connection, command: commands.Redeliver) -> None:
     if consumer := find_consumer(connection, command.consumer_id):
         if command.HasField("consumer_epoch"):
             consumer.epoch = command.consumer_epoch
-        consumer.redeliver([(each.ledger_id, each.entry_id) for each in command.message_ids])
+        consumer.redeliver(
+            [(message_id.ledger_id, message_id.entry_id) for message_id in command.message_ids]
+        )
 
 
 @handles(commands.CloseConsumer)
