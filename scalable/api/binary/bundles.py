@@ -35,6 +35,7 @@ class Bundle:
             return False
         if (cost_bytes := self._cost_bytes + entry.cost_bytes) > MAX_BUNDLE_BYTES:
             return False
+
         self._cost_bytes = cost_bytes
         self._entries.append(entry)
         self._marks.append(mark)
@@ -58,16 +59,19 @@ class Bundle:
             if result.base_offset < 0:
                 ids += [EARLIEST] * count  # Pulsar confirms a duplicate with this id.
                 continue
+
             timestamp_us = result.timestamp_us if has_timestamps else 0
             try:
                 first = EntryId.of(timestamp_us, accepted.batch.segment_id, result.base_offset).entry
             except EntryIdOverflow:  # The batch is stored, so an error would make the client repeat it.
                 ids += [EARLIEST] * count
                 continue
+
             # The client adds each message's index in the whole entry. A reader would skip that many
             # messages of the first part, so a divided entry gets the id just before it.
             first -= has_timestamps and len(self.batches) > len(self._entries)
             ids += [(timestamp_us, entry) for entry in range(first, first + count)]
+
         return ids[: len(self._entries)] or [EARLIEST]
 
 

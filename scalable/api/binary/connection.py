@@ -152,9 +152,11 @@ class Connection(Lifetime):
         known = known_error(error)
         if self.is_closed:
             return
+
         self.log("Closing the connection", known)
         metrics.BINARY_DISCONNECTS.labels(known.code).inc()
         self._ended.set()
+
         # Clients retry after a plain disconnect, but give up after most errors.
         if not self._is_authenticated and (code := server_error(known)) is not ServerError.SERVICE_NOT_READY:
             self.send(commands.Error(request_id=commands.NO_REQUEST, error=code, message=describe(known)))
@@ -168,6 +170,7 @@ class Connection(Lifetime):
         self.call_later("alive", seconds, lambda: self.fail(HelloMissing(limit_seconds=seconds)))
         with log_context.bind(address=self.host):
             self.spawn(self._read_commands())
+
         try:
             await self._ended.wait()
         finally:
@@ -186,6 +189,7 @@ class Connection(Lifetime):
             for task in late:
                 task.cancel()
             await asyncio.gather(*late, return_exceptions=True)
+
         resources = [resource for table in self._tables.values() for resource in table.values()]
         for outcome in await asyncio.gather(*(each.close() for each in resources), return_exceptions=True):
             if isinstance(outcome, Exception):
@@ -200,6 +204,7 @@ class Connection(Lifetime):
             if (frame := await self._read_frame(MAX_ANONYMOUS_FRAME_BYTES)) is None:
                 return
             await self._connect(frames.decode_frame(frame)[0])
+
             limit_bytes = frames.MAX_ENTRY_BYTES + frames.PADDING_BYTES
             while (frame := await self._read_frame(limit_bytes)) is not None:
                 await self._dispatch(*frames.decode_frame(frame))
@@ -211,6 +216,7 @@ class Connection(Lifetime):
         """Return the next frame without its size, or None after a disconnect."""
         self._frame_memory.release()
         self._waiting_since = time.monotonic()
+
         try:
             size = int.from_bytes(await self._reader.readexactly(frames.SIZE.size))
             if size > limit_bytes:
@@ -221,6 +227,7 @@ class Connection(Lifetime):
         except (asyncio.IncompleteReadError, OSError):
             self.disconnect()
             return None
+
         self._waiting_since = None
         await fairness.current().wait_for_time_slice()
         return None if self.is_closed else frame
@@ -231,19 +238,23 @@ class Connection(Lifetime):
         with memory.unread.reservation() as unread:
             unread.resize_or_refuse(min(size_bytes, READ_AHEAD_BYTES))
             await self._frame_memory.acquire(size_bytes)
+
         self._waiting_since = time.monotonic()
 
     async def _dispatch(self, command: Message, entry: bytes) -> None:
         kind = type(command)
         if kind not in HANDLERS:
             raise FrameUnknownType(problem=f"command {commands.COMMAND_NUMBERS[kind]}")
+
         if kind is commands.Send:
             if work := HANDLERS[kind](self, command, entry):
                 await work
             return
+
         while len(self._requests) >= MAX_REQUESTS:
             self._request_ended.clear()
             await self._request_ended.wait()
+
         try:
             work = HANDLERS[kind](self, command)
         except Exception as error:
@@ -274,6 +285,7 @@ class Connection(Lifetime):
         if waited_seconds >= SILENCE_SECONDS:
             self.fail(FrameInvalid(problem=f"no complete frame arrived within {SILENCE_SECONDS:g} seconds"))
             return
+
         # Also ping a busy client. While its frames are not read, its own pings get no answer.
         self.send(commands.Ping())
         self.call_later("alive", PING_SECONDS, self._keep_alive)
@@ -285,21 +297,25 @@ class Connection(Lifetime):
             raise FrameInvalid(problem="the first command must be CONNECT")
         if command.proxy_to_broker_url or command.original_principal or command.original_auth_data:
             raise Unauthenticated(problem="Pulsar's proxy is not supported; connect to the nodes directly")
+
         require_settled_timeline()
         self._can_refresh = command.feature_flags.supports_auth_refresh
         self.client_version = "".join(
             filter(str.isprintable, command.client_version[:MAX_CLIENT_VERSION_LENGTH])
         )
+
         try:
             await self._admit(await self._identify(command.auth_method_name, command.auth_data))
         except Unauthenticated as error:
             if self.is_cpp:
                 await self._refuse_first_request(error)
             raise
+
         log_context.set_actor(self.subject.role, self.subject.token_id)
         self._is_authenticated = True
         self._writer.reservation = memory.outgoing.reservation()
         self.call_later("alive", PING_SECONDS, self._keep_alive)
+
         self.send(
             commands.Connected(
                 server_version=SERVER_VERSION,
@@ -325,6 +341,7 @@ class Connection(Lifetime):
             return await identify(call=node.call, token=credential.decode(errors="replace").strip())
         if method not in {"", "none", "tls"}:
             raise Unauthenticated(problem=f"the method {method!r} is not supported; use a token or tls")
+
         if method != "tls" and settings.SCALABLE_BINARY_ANONYMOUS_ROLE:
             return authorization.build_subject(Claims(settings.SCALABLE_BINARY_ANONYMOUS_ROLE))
         certificate = self._tls and self._tls.getpeercert(binary_form=True)

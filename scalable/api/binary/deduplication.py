@@ -77,6 +77,7 @@ class _MarkingDeduplicator(Deduplicator):
             return False
         if use.is_exact:
             return True
+
         reader = CommitOrderReader(self._session.topic, self._session.incarnation, segment_id=use.segment_id)
         batch = await reader.find_batch(EntryId.of(0, use.segment_id, use.base_offset))
         if batch is None or entry.is_batch or not peek_is_unbatched(payload := batch.stored.payload):
@@ -97,6 +98,7 @@ class SequenceDeduplicator(_MarkingDeduplicator):
         if sequence_id > max(self.stored, self._seen):
             self._seen = sequence_id
             return sequence_id
+
         use = await self._find(sequence_id, transaction_id)
         if use.is_hidden and not await self._is_stored(use, entry):  # A receipt would lose the messages.
             raise TransactionSequenceUsed(producer=self._session.producer, sequence=sequence_id)
@@ -118,9 +120,11 @@ class ResendDeduplicator(_MarkingDeduplicator):
         mark = sequence_id << CHECKSUM_BITS | entry.checksum % (1 << CHECKSUM_BITS)
         if not self._seen < mark < 1 << 63:
             return NO_SEQUENCE
+
         self._seen = mark
         if mark > self.stored:
             return mark
+
         return None if await self._is_stored(await self._find(mark, transaction_id), entry) else NO_SEQUENCE
 
 

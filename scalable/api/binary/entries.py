@@ -81,6 +81,7 @@ def _encode_batch(
     """Return None unless at least `minimum` records can share the entry."""
     if len(records) - start < minimum:
         return None
+
     parts: list[bytes] = []
     free_bytes, end, pack = BATCH_ENTRY_BYTES, start, SIZE.pack
     for index in range(start, len(records)):
@@ -89,13 +90,16 @@ def _encode_batch(
         fields = SingleMessageMetadata(payload_size=len(value))
         _describe(fields, record)
         head = fields.SerializeToString()
+
         free_bytes -= SIZE.size + len(head) + len(value)
         if free_bytes < 0 or reserved.ENCRYPTION in record.properties:
             break
         parts += pack(len(head)), head, value
         end += 1
+
     if end - start < minimum:
         return None
+
     metadata, payload = _start_metadata(header), b"".join(parts)
     metadata.sequence_id = max(records[start].sequence, 0)
     metadata.num_messages_in_batch, metadata.uncompressed_size = end - start, len(payload)
@@ -106,6 +110,7 @@ def _encode_single(header: BatchHeader, metadata: MessageMetadata, record: Recor
     payload = record.value or b""
     _describe(metadata, record)
     metadata.uncompressed_size = len(payload)
+
     if header.deliver_at_ms:
         metadata.deliver_at_time = header.deliver_at_ms
     if encryption := read_encryption(record.properties):
@@ -135,6 +140,7 @@ def _describe(fields: MessageMetadata | SingleMessageMetadata, record: Record) -
             key, fields.ordering_key = reserved.split_keys(key, properties)
         if reserved.KEY_IS_BASE64 in properties:
             fields.partition_key_b64_encoded = True
+
     if key is not None:
         fields.partition_key = key
     if record.event_time_ms > 0:
@@ -196,8 +202,10 @@ async def batch_entries(batch: bytes) -> Sequence[Entry]:
     """Return the entries of a whole batch. Raises BatchInvalid or MessageTooLarge."""
     if cached := _cache.get(batch):
         return cached.entries
+
     header = decode_header(batch)
     entries = await transcode(transcoding_cost(header), lambda: encode_entries(header, decode_batch(batch)))
+
     size_bytes = len(batch) + sum(len(entry.data) + CACHE_OVERHEAD_BYTES for entry in entries)
     if size_bytes <= CACHE_BYTES // 2:
         _cache[batch] = _Cached(entries, size_bytes)

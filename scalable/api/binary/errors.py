@@ -109,6 +109,7 @@ def error_reply(request: Message, error: ScalableError) -> Message | None:
     }
     if not ids.keys() & {"request_id", "session_id", "watch_id"}:
         return None
+
     kind = _RESPONSES.get(type(request), commands.Error)
     code = server_error(error)
     if kind is commands.EndTxnResponse and code in _TEMPORARY:

@@ -27,15 +27,19 @@ class ExclusiveAccess:
     ) -> None:
         if (mode := command.producer_access_mode) not in set(AccessMode):
             raise FeatureUnsupported(feature=f"the access mode {mode}", remedy="Use another.")
+
         segment_id = parse_topic(command.topic).segment_id
+        # Only the same application gets the segment's children. Its name identifies it, or else its host.
         if segment_id is not None and command.producer_name and command.user_provided_producer_name:
             application = name.removesuffix(segment_suffix(segment_id))
         else:
             application = connection.address.rpartition(":")[0]
+
         epoch = command.topic_epoch if command.HasField("topic_epoch") else None
         self._applicant = Applicant(
             AccessMode(mode), segment_id, connection.subject.role, name, application, epoch
         )
+
         self._connection, self._request_id, self._incarnation = connection, command.request_id, incarnation
         self._watch = notifier.watch(producers_key(incarnation))
         self._ticket: Ticket | None = None
@@ -50,6 +54,7 @@ class ExclusiveAccess:
                 )
                 if epoch is not None:
                     return lease_id, epoch
+
                 if place is None:  # This stops the client's timeout.
                     self._connection.send(
                         commands.ProducerSuccess(
@@ -76,6 +81,7 @@ class ExclusiveAccess:
     async def release(self) -> None:
         if self._ticket is None:
             return
+
         try:
             await node.call(
                 producers.release,

@@ -39,6 +39,7 @@ class Listener:
         """Listen on the configured ports, if any. Raises OSError if one is taken."""
         if not settings.SCALABLE_TOPICS_ENABLED:
             return
+
         if settings.SCALABLE_BINARY_URL:
             await self._listen(settings.SCALABLE_BINARY_PORT, None)
         if settings.SCALABLE_BINARY_TLS_URL:
@@ -48,6 +49,7 @@ class Listener:
         """Disconnect all clients, and wait until their resources are released."""
         while self._servers:
             self._servers.pop().close()
+
         while self._connections:
             for connection in self._connections:
                 connection.disconnect()
@@ -69,6 +71,7 @@ class Listener:
     def _accept(self, reader: asyncio.StreamReader, stream: asyncio.StreamWriter) -> None:
         if stream.transport.is_closing():
             return
+
         connection = Connection(reader, stream)
         task = asyncio.create_task(connection.serve(), name="binary", context=contextvars.Context())
         self._connections[connection] = task

@@ -31,6 +31,7 @@ async def count_partitions(connection: Connection, command: commands.Partitioned
             await node.call(watch.expect_client, name=target.topic)
         else:
             await find_topic(connection, target.topic, Permission.LOOKUP, create=False)
+
     connection.send(
         commands.PartitionedMetadataResponse(
             request_id=command.request_id, partitions=partitions, failed=False
@@ -58,6 +59,7 @@ async def look_up(connection: Connection, command: commands.Lookup) -> None:
             )
             remember_lookup(connection, name, command.request_id)
         urls = choose_listener(found, needs_tls=connection.is_encrypted)
+
     response = commands.LookupResponse(
         request_id=command.request_id,
         response=commands.LookupType.CONNECT,
@@ -84,10 +86,12 @@ async def list_topics(connection: Connection, command: commands.GetTopicsOfNames
     """List all topics. The client applies its pattern."""
     name = NamespaceName.parse(command.namespace)
     await authorize(connection, Permission.LOOKUP, Scope(name.tenant, name.namespace))
+
     topics: list[str] = []
     if command.mode != commands.TopicsMode.NON_PERSISTENT:
         found = await node.call(watch.topic_list, tenant=name.tenant, namespace=name.namespace, filters={})
         topics = sorted(f"{CLASSIC_SCHEME}{name}/{each}" for each in found.topics)
+
     connection.send(commands.GetTopicsOfNamespaceResponse(request_id=command.request_id, topics=topics))
 
 

@@ -37,6 +37,7 @@ def parse_topic(text: str) -> Target:
         return Target(segment.topic, segment.segment_id)
     if text.startswith(TOPIC_SCHEME):
         return Target(TopicName.parse(text))
+
     if text.startswith("non-persistent://"):
         raise FeatureUnsupported(feature="non-persistent topics", remedy="Use a persistent:// name.")
     reject_partition(text)
@@ -51,6 +52,7 @@ def choose_stored_name(producer: str, segment_id: int | None) -> str:
     if len(producer.encode()) > MAX_PRODUCER_NAME_BYTES:
         problem = f"it has more than {MAX_PRODUCER_NAME_BYTES} bytes"
         raise InvalidName(field="producer", value=producer[:MAX_NAME_LENGTH], problem=problem)
+
     # Each segment's producer counts on its own, so it must not share the sequence ids of another.
     suffix = "" if segment_id is None else segment_suffix(segment_id)
     name = producer.removesuffix(suffix)

@@ -43,8 +43,10 @@ class TopicPattern:
     def __init__(self, pattern: str) -> None:
         if len(pattern) > MAX_PATTERN_LENGTH:
             raise _refusal()
+
         options = re2.Options()
         options.max_mem, options.never_capture, options.log_errors = MAX_PATTERN_MEMORY_BYTES, True, False
+
         self._pattern = _SCHEME.sub(r"\1", pattern)
         self._matches: Callable[[str], object] | None = None
         with suppress(re2.error):
@@ -53,6 +55,7 @@ class TopicPattern:
     async def select(self, names: Sequence[str]) -> list[str]:
         if self._matches is None:
             return await self._backtrack(names)
+
         selected: list[str] = []
         for start in range(0, len(names), NAMES_PER_STEP):
             await fairness.current().wait_for_time_slice()
@@ -84,9 +87,11 @@ class PatternWatch(Watch):
         name = NamespaceName.parse(self._request.namespace)
         scope = Scope(name.tenant, name.namespace)
         await self.load_and_admit(Credentials(self._connection.subject, Permission.LOOKUP, scope))
+
         self._pattern = TopicPattern(self._request.topics_pattern)
         self._topics: set[str] = set()
         self._updates: asyncio.Queue[Sequence[NumberedFrame]] = asyncio.Queue()
+
         self._feed = namespace_feeds.join(self, name=name, filters={}, known_hash=None)
         self.spawn(self._send_updates())
 
@@ -104,6 +109,7 @@ class PatternWatch(Watch):
                     await self._send_diff(frame)
                 else:
                     self._topics.update(await self._select(frame.topics))
+
             if not self._is_answered:
                 topics = _to_classic(self._topics)
                 self._send(

@@ -98,6 +98,7 @@ def _select_leading(queue: Iterable[Waiting], limit: int) -> list[Waiting]:
     selected: list[Waiting] = []
     transaction_ids: set[UUID | None] = set()
     highest_sequence_id = -1
+
     for waiting in islice(queue, limit):
         transaction_ids.add(waiting.transaction_id)
         if len(transaction_ids) > 1 and waiting.sequence_id <= highest_sequence_id:
@@ -138,6 +139,7 @@ class Producer:
                 await previous.close()
                 if previous.fenced_by is not None:
                     raise errors.ProducerFenced(problem=describe(previous.fenced_by))
+
             async with AsyncExitStack() as turn:
                 await turn.enter_async_context(take_turn(is_abandoned=self._is_abandoned))
                 reply = await self._open(command, turn)
@@ -148,6 +150,7 @@ class Producer:
             raise
         finally:
             self._opened.set()
+
         self._is_ready = True
         self._session.spawn(self._store_entries())
         self._connection.send(reply)
@@ -233,6 +236,7 @@ class Producer:
     async def finish(self) -> None:
         """Answer the waiting entries, then close for good."""
         await self._wait_until(0)
+
         try:
             if self._is_ready and not await self._continues_in_children():
                 await self._session.finish()
@@ -264,6 +268,7 @@ class Producer:
     async def _release(self) -> None:
         if self._access is not None:
             self._access.wake()
+
         await self._opened.wait()
         try:
             await self._session.release()
@@ -293,6 +298,7 @@ class Producer:
         """Queue an entry. Return a coroutine that waits until there is room for more."""
         if not self._is_ready:
             return None
+
         self._waiting.append(waiting)
         self._session.count_queued(waiting.size_bytes)
         self._arrived.set()
@@ -362,6 +368,7 @@ class Producer:
         """Refuse a batch whose hidden keys can belong to different segments, now or after a split."""
         if self._route.segment_id is not None or self._route.layout.epoch == self._single_segment_epoch:
             return
+
         record = await node.call(topics.read_active, self._session.topic)
         effective = policies.resolve_auto_scale_policy(
             topic=record.auto_scale_policy, namespace=record.namespace_policy
@@ -371,11 +378,13 @@ class Producer:
                 feature="encrypted batches on a topic that can have several segments",
                 remedy="Turn off the producer's batching, or use a topic with one segment and maxSegments 1.",
             )
+
         self._single_segment_epoch = record.layout.epoch
 
     async def _recover(self, error: ScalableError) -> None:
         """Prepare another attempt or fail an entry. Raise the error if the client must reconnect."""
         session, route = self._session, self._route
+
         if isinstance(error, errors.SegmentTerminated) and route.segment_id is not None:
             # The client has all earlier receipts, so it sends exactly the rest to the children.
             for waiting in self._pop(len(self._waiting)):
@@ -430,6 +439,7 @@ class Producer:
         """Fail one send in the only way that keeps this kind of client from sending it forever."""
         request = f"a message of the producer {self._session.producer} ({self._target.topic})"
         self._connection.record_refusal(request, error)
+
         if self._connection.is_java:
             self._send_error(waiting, ServerError.NOT_ALLOWED, error)
         elif self._connection.is_cpp:

@@ -53,6 +53,7 @@ def to_batches(entry: SentEntry, route: Route, transaction_id: bytes | None) -> 
     size_bytes, limit_bytes = len(entry.payload), settings.SCALABLE_MAX_MESSAGE_BYTES
     if size_bytes > limit_bytes + METADATA_BYTES:  # Clients are told a higher limit.
         raise MessageTooLarge(size_bytes=size_bytes, limit_bytes=limit_bytes)
+
     records = to_records(entry, routes=route.segment_id is None)
     runs = [
         (segment, run) for segment, routed in _route(records, route) for run in _runs(routed, route.layout)
@@ -97,12 +98,15 @@ def _encode(
 def _route(records: list[Record], route: Route) -> list[tuple[Segment, list[Record]]]:
     if route.segment_id is not None:
         return [(route.layout.get(route.segment_id), records)]
+
     active = route.layout.active
     if len(active) == 1:
         return [(active[0], records)]
+
     hashes = _hash_keys(records, route.keyless_hash or 0)
     if len(records) == 1:
         return [(route.layout.find_active(hashes[0]), records)]
+
     groups = group_positions(hashes, [segment.hash_range.start for segment in active])
     return [(segment, list(pick(records, at))) for segment, at in zip(active, groups, strict=True) if at]
 
@@ -117,9 +121,11 @@ def _hash_keys(records: Sequence[Record], keyless_hash: int = 0) -> list[int]:
 def _runs(records: list[Record], layout: Layout) -> list[list[Record]]:
     if [record.key for record in records].count(None) in {0, len(records)}:
         return [records]
+
     runs = [list(run) for _, run in groupby(records, _is_keyless)]
     if len(runs) > MAX_RUNS and len(layout.active) > 1:
         return [list(run) for _, run in groupby(sorted(records, key=_is_keyless), _is_keyless)]
+
     if len(runs) > MAX_ALTERNATING_RUNS:
         feature = (
             f"batches in which keyed and keyless messages alternate more than {MAX_ALTERNATING_RUNS} times"
@@ -135,6 +141,7 @@ def _is_keyless(record: Record) -> bool:
 def _count_parts(segment: Segment, run: Sequence[Record]) -> tuple[int, ...] | None:
     if len(run) == 1 or _is_keyless(run[0]):  # The header's hashes say as much.
         return None
+
     hashes = _hash_keys(run)
     if not (segment.hash_range.contains(min(hashes)) and segment.hash_range.contains(max(hashes))):
         raise BatchInvalid(problem=f"a key does not belong to segment {segment.segment_id}")

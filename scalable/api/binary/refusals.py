@@ -44,9 +44,11 @@ class RefusalLog:
         if (caller, event, reason) in self._recent or any(meter.wait_seconds(now) for meter in meters):
             self._omitted += 1
             return
+
         self._recent[caller, event, reason] = None
         for meter in meters:
             meter.add(1, now)
+
         line = f"{event} of the Pulsar client {caller} at {address}: {reason}"
         if self._omitted:
             line += f" (Omitted before this line: {self._omitted})"

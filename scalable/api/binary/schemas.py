@@ -22,6 +22,7 @@ def _parse(schema: commands.Schema) -> Schema | None:
         return None
     if schema.type == SchemaType.EXTERNAL:
         raise FeatureUnsupported(feature="external schema registries", remedy="Use a built-in schema type.")
+
     properties = {pair.key: pair.value for pair in schema.properties}
     return Schema(parse_type(schema.type), schema.schema_data, properties)
 
@@ -30,6 +31,7 @@ async def admit_consumer(connection: Connection, topic: TopicName, command: comm
     """Check an authorized consumer's schema before it can create a subscription or take over any keys."""
     if (schema := _parse(command.schema)) is None:
         return
+
     await node.coalesced.call(
         schemas.admit_consumer,
         topic=topic,
@@ -43,6 +45,7 @@ async def register(connection: Connection, topic: TopicName, schema: commands.Sc
     """Return the version of a producer's schema, which is empty for plain bytes."""
     if (parsed := _parse(schema)) is None:
         return b""
+
     version = await node.call(
         schemas.register_schema, topic=topic, schema=parsed, role=connection.subject.role
     )
@@ -61,8 +64,10 @@ async def get_or_create_schema(connection: Connection, command: commands.GetOrCr
 async def get_schema(connection: Connection, command: commands.GetSchema) -> None:
     topic = parse_topic(command.topic).topic
     await authorize(connection, Permission.LOOKUP, topic_scope(topic))
+
     wanted = int.from_bytes(command.schema_version[:SCHEMA_VERSION_BYTES]) if command.schema_version else None
     found = await node.call(schemas.get_schema, topic=topic, version=wanted)
+
     schema = commands.Schema(
         name=topic.name,
         type=found.schema.type,

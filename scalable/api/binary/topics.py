@@ -26,6 +26,7 @@ async def authorize(connection: Connection, permission: Permission, scope: Scope
     await load_rules(Credentials(connection.subject, permission, scope), node.call)
     known = authorization.rules.latest
     authorization.require(subject=connection.subject, permission=permission, scope=scope, known=known)
+
     if settings.SCALABLE_READ_ONLY and permission is not Permission.LOOKUP:
         raise ReadOnly
     require_local(scope.tenant)
@@ -72,5 +73,6 @@ async def find_watched_topic(
     client = identify_client(connection, _lookups.get((connection.host, connection.subject.role, name), 0))
     if client is None or not create:
         return await find_topic(connection, name, Permission.LOOKUP, create=create, recreate=True)
+
     await authorize(connection, Permission.LOOKUP, topic_scope(name))
     return await node.call(find_for_watch, name=name, client=client, session_id=session_id)

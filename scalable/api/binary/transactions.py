@@ -22,6 +22,7 @@ def watch_coordinators(connection: Connection, command: commands.WatchTcAssignme
         coordinator.broker_service_url = node.binary_urls.plain
     if node.binary_urls.tls:
         coordinator.broker_service_url_tls = node.binary_urls.tls
+
     snapshot = commands.TcAssignmentsSnapshot(parallelism=1, assignments=[coordinator])
     connection.send(commands.WatchTcAssignmentsUpdate(watch_id=command.watch_id, snapshot=snapshot))
 
@@ -45,6 +46,7 @@ async def begin(connection: Connection, command: commands.NewTxn) -> None:
         timeout_seconds=command.txn_ttl_millis / 1_000 or None,
         transaction_id=UUID(int=COORDINATOR << 64 | low_bits),
     )
+
     connection.send(
         commands.NewTxnResponse(
             request_id=command.request_id, txnid_least_bits=low_bits, txnid_most_bits=COORDINATOR

@@ -50,6 +50,7 @@ class Watch(Lifetime):
         if previous := table.get(self._id):
             previous.end()
         table[self._id] = self
+
         self._running = self._connection.spawn_detached(self._release_at_end())
         return _wait_for(self.spawn(self.open()))
 
@@ -70,6 +71,7 @@ class Watch(Lifetime):
         known = known_error(error)
         if self._ended.is_set():
             return
+
         if self.needs_reconnect(known):
             self._connection.fail(known)  # A client ignores a late error, and would keep an outdated state.
         else:
@@ -101,12 +103,15 @@ class DagWatch(Watch):
         connection, topic = self._connection, parse_topic(self._request.topic).topic
         self._changed = asyncio.Event()
         await self.load_and_admit(Credentials(connection.subject, Permission.LOOKUP, topic_scope(topic)))
+
         create = self._request.create_if_missing
         incarnation = await find_watched_topic(connection, topic, session_id=self._id, create=create)
+
         # A new consumer does not follow a redirect, so all clients must learn of the same leader first.
         if not settings.SCALABLE_READ_ONLY:
             with suppress(NoLeader):
                 self._elected = await node.call(acquire_leadership, name=topic, node_id=node.id)
+
         self._feed = feeds.join_incarnation(self, incarnation)
         self.spawn(self._send_changes())
 
@@ -119,9 +124,11 @@ class DagWatch(Watch):
             await self._changed.wait()
             await self._connection.wait_until_ready()
             self._changed.clear()
+
             state, elected = self._state, self._elected
             if elected is not None and elected.term > state.term:  # The feed has not seen the election yet.
                 state = replace(state, controller_url=elected.url, node_urls=state.node_urls | {elected.url})
+
             listeners = await node.call(read_listeners) if len(state.node_urls) > 1 else {}
             dag = self._build_dag(state, listeners)
             self._send(
@@ -179,6 +186,7 @@ def _describe(segment: SegmentFrame) -> commands.SegmentInfo:
         created_at_ms=segment.createdAtMs,
         entry_bucket_splits=segment.entryBucketSplits,
     )
+
     if info.sealed:
         info.sealed_at_epoch, info.sealed_at_ms = segment.sealedAtEpoch, segment.sealedAtMs
     return info
@@ -193,8 +201,10 @@ class NamespaceWatch(Watch):
         filters = {pair.key: pair.value for pair in self._request.property_filters}
         if (size := filter_size_bytes(filters)) > MAX_FILTER_BYTES:
             raise FrameInvalid(problem=f"the filters take {size} bytes but the limit is {MAX_FILTER_BYTES}")
+
         scope = Scope(name.tenant, name.namespace)
         await self.load_and_admit(Credentials(self._connection.subject, Permission.LOOKUP, scope))
+
         known_hash = self._request.current_hash or None
         self._is_answered = known_hash is not None  # The client has reconnected, and may get no snapshot.
         self._feed = namespace_feeds.join(self, name=name, filters=filters, known_hash=known_hash)
@@ -206,6 +216,7 @@ class NamespaceWatch(Watch):
                 diff = commands.ScalableTopicsDiff(added=frame.added, removed=frame.removed)
                 self._send(commands.WatchScalableTopicsUpdate(watch_id=self._id, diff=diff))
                 continue
+
             names += frame.topics
             if not frame.remaining:
                 snapshot = commands.ScalableTopicsSnapshot(topics=names)

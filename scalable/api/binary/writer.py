@@ -45,6 +45,7 @@ class FrameWriter:
     def write(self, parts: Sequence[bytes], *, is_delivery: bool) -> None:
         if self.is_closed or not parts:
             return
+
         if not self._parts:
             self._loop.call_soon(self._flush)
         size_bytes = sum(map(len, parts))
@@ -52,6 +53,7 @@ class FrameWriter:
         self._queued_bytes += size_bytes
         if self._queued_bytes > memory.FREE_BYTES:
             self.reservation.resize(self._queued_bytes + self._unsent_bytes)
+
         if self.has_capacity:
             self._backlog_bytes = self._backlog_frames = 0
         elif not is_delivery:
@@ -72,9 +74,11 @@ class FrameWriter:
         self._flush()
         self.is_closed = True
         self.reservation.release()
+
         for timer in (self._timer, self._recount):
             if timer is not None:
                 timer.cancel()
+
         if self._unsent_bytes:
             self._transport.abort()
         else:
@@ -82,12 +86,14 @@ class FrameWriter:
 
     def _flush(self) -> None:
         parts, self._parts, self._queued_bytes = self._parts, [], 0
+
         if parts and not self._transport.is_closing():
             data = b"".join(parts)
             self._transport.write(data)
             self._written_bytes += len(data)
             if self._timer is None:
                 self._watch(None)
+
         self._count_unsent()
 
     def _count_unsent(self) -> None:
@@ -111,12 +117,14 @@ class FrameWriter:
         self._timer = None
         if not self._unsent_bytes:
             return
+
         if monitor is None:
             monitor = SendMonitor(self._transport.get_extra_info("socket").fileno())
             monitor.has_advanced()
         elif not monitor.has_advanced() and self._written_bytes - self._unsent_bytes <= sent_bytes:
             self._drop()
             return
+
         self._watch(monitor)
 
     def _drop(self) -> None:
