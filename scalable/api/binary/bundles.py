@@ -21,19 +21,26 @@ class Bundle:
     """
 
     def __init__(self, entry: SentEntry, mark: int | None, transaction_id: UUID | None) -> None:
-        self._entries, self._marks = [entry], [] if mark is None else [mark]
+        self._entries = [entry]
+        self._marks = [] if mark is None else [mark]
         self._transaction_id = transaction_id
         self._cost_bytes = entry.cost_bytes
+        self.batches: Sequence[Accepted] = ()
+
         self._kind = None if mark is None or transaction_id else _classify(entry, mark, position=0)
+        """What an entry must have in common with the first one to join it."""
         self.is_open = self._kind is not None and self._cost_bytes < MAX_BUNDLE_BYTES
         """Whether the first entry allows others to join it."""
-        self.batches: Sequence[Accepted] = ()
 
     def add(self, entry: SentEntry, mark: int | None) -> bool:
         """Add the producer's next entry, and return whether that was possible."""
-        if mark is None or not self.is_open or _classify(entry, mark, len(self._entries)) != self._kind:
+        if mark is None or not self.is_open:
             return False
-        if (cost_bytes := self._cost_bytes + entry.cost_bytes) > MAX_BUNDLE_BYTES:
+        if _classify(entry, mark, position=len(self._entries)) != self._kind:
+            return False
+
+        cost_bytes = self._cost_bytes + entry.cost_bytes
+        if cost_bytes > MAX_BUNDLE_BYTES:
             return False
 
         self._cost_bytes = cost_bytes
@@ -55,23 +62,25 @@ class Bundle:
         """Take a result for each batch, and return the id for each entry's receipt."""
         ids: list[tuple[int, int]] = []
         for accepted, result in zip(self.batches, results, strict=False):
-            count = accepted.batch.header.count if len(self._entries) > 1 else 1
+            entry_count = accepted.batch.header.count if len(self._entries) > 1 else 1
             if result.base_offset < 0:
-                ids += [EARLIEST] * count  # Pulsar confirms a duplicate with this id.
+                ids += [EARLIEST] * entry_count  # Pulsar confirms a duplicate with this id.
                 continue
 
             timestamp_us = result.timestamp_us if has_timestamps else 0
             try:
-                first = EntryId.of(timestamp_us, accepted.batch.segment_id, result.base_offset).entry
+                first_id = EntryId.of(timestamp_us, accepted.batch.segment_id, result.base_offset).entry
             except EntryIdOverflow:  # The batch is stored, so an error would make the client repeat it.
-                ids += [EARLIEST] * count
+                ids += [EARLIEST] * entry_count
                 continue
 
             # The client adds each message's index in the whole entry. A reader would skip that many
             # messages of the first part, so a divided entry gets the id just before it.
-            first -= has_timestamps and len(self.batches) > len(self._entries)
-            ids += [(timestamp_us, entry) for entry in range(first, first + count)]
+            if has_timestamps and len(self.batches) > len(self._entries):
+                first_id -= 1
+            ids += [(timestamp_us, entry_id) for entry_id in range(first_id, first_id + entry_count)]
 
+        # A divided entry has several batches, and a duplicate has none.
         return ids[: len(self._entries)] or [EARLIEST]
 
 

@@ -66,17 +66,24 @@ class Connection(Lifetime):
     def __init__(self, reader: asyncio.StreamReader, stream: asyncio.StreamWriter) -> None:
         super().__init__()
         host, port, *_ = stream.get_extra_info("peername") or ("", 0)
+        self.host = host
         self.address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
         self.client_version = ""
-        self.host, self._tls = host, stream.get_extra_info("ssl_object")
-        self._reader, self._writer = reader, FrameWriter(stream, self.fail)
+
+        self._tls = stream.get_extra_info("ssl_object")
+        self._reader = reader
+        self._writer = FrameWriter(stream, self.fail)
+        self._frame_memory = memory.incoming.reservation()
+        self._waiting_since: float | None = None
+        """Since when the connection has been waiting for the client's next frame, if it is."""
+        self._ended = asyncio.Event()
+
+        self._is_authenticated = False
+        self._can_refresh = False
+
         self._tables: dict[type, dict[int, Any]] = {}
         self._requests: set[asyncio.Task[None]] = set()
         self._request_ended = asyncio.Event()
-        self._ended = asyncio.Event()
-        self._is_authenticated = self._can_refresh = False
-        self._waiting_since: float | None = None
-        self._frame_memory = memory.incoming.reservation()
 
     # For handlers
 
@@ -132,11 +139,11 @@ class Connection(Lifetime):
 
     def refuse(self, command: Message, error: Exception) -> None:
         """Send a command's error reply, or disconnect if it has none."""
-        known = known_error(error)
-        if (reply := error_reply(command, known)) is None:
-            self.fail(known)
+        client_error = known_error(error)
+        if (reply := error_reply(command, client_error)) is None:
+            self.fail(client_error)
         else:
-            self.record_refusal(describe_request(command), known)
+            self.record_refusal(describe_request(command), client_error)
             self.send(reply)
 
     def report(self, error: ScalableError) -> None:
@@ -149,17 +156,20 @@ class Connection(Lifetime):
 
     def fail(self, error: BaseException) -> None:
         """Disconnect. The client connects again, and opens its resources anew."""
-        known = known_error(error)
+        client_error = known_error(error)
         if self.is_closed:
             return
 
-        self.log("Closing the connection", known)
-        metrics.BINARY_DISCONNECTS.labels(known.code).inc()
+        self.log("Closing the connection", client_error)
+        metrics.BINARY_DISCONNECTS.labels(client_error.code).inc()
         self._ended.set()
 
         # Clients retry after a plain disconnect, but give up after most errors.
-        if not self._is_authenticated and (code := server_error(known)) is not ServerError.SERVICE_NOT_READY:
-            self.send(commands.Error(request_id=commands.NO_REQUEST, error=code, message=describe(known)))
+        code = server_error(client_error)
+        if not self._is_authenticated and code is not ServerError.SERVICE_NOT_READY:
+            self.send(
+                commands.Error(request_id=commands.NO_REQUEST, error=code, message=describe(client_error))
+            )
         self._writer.close()
 
     # Lifecycle
@@ -185,13 +195,14 @@ class Connection(Lifetime):
     async def closed(self) -> None:
         # A cancelled request could leave a resource half open, or lose its last acknowledgements.
         if self._requests:
-            _, late = await asyncio.wait(self._requests, timeout=FINISH_SECONDS)
-            for task in late:
+            _, late_tasks = await asyncio.wait(self._requests, timeout=FINISH_SECONDS)
+            for task in late_tasks:
                 task.cancel()
-            await asyncio.gather(*late, return_exceptions=True)
+            await asyncio.gather(*late_tasks, return_exceptions=True)
 
         resources = [resource for table in self._tables.values() for resource in table.values()]
-        for outcome in await asyncio.gather(*(each.close() for each in resources), return_exceptions=True):
+        outcomes = await asyncio.gather(*(resource.close() for resource in resources), return_exceptions=True)
+        for outcome in outcomes:
             if isinstance(outcome, Exception):
                 self.fail(outcome)
         self._tables.clear()
@@ -203,7 +214,7 @@ class Connection(Lifetime):
         try:
             if (frame := await self._read_frame(MAX_ANONYMOUS_FRAME_BYTES)) is None:
                 return
-            await self._connect(frames.decode_frame(frame)[0])
+            await self._connect(_decode_command(frame))
 
             limit_bytes = frames.MAX_ENTRY_BYTES + frames.PADDING_BYTES
             while (frame := await self._read_frame(limit_bytes)) is not None:
@@ -218,12 +229,12 @@ class Connection(Lifetime):
         self._waiting_since = time.monotonic()
 
         try:
-            size = int.from_bytes(await self._reader.readexactly(frames.SIZE.size))
-            if size > limit_bytes:
-                raise FrameTooLarge(size_bytes=size, limit_bytes=limit_bytes)
-            if size > memory.FREE_BYTES:
-                await self._reserve_frame(size)
-            frame = await self._reader.readexactly(size)
+            size_bytes = int.from_bytes(await self._reader.readexactly(frames.SIZE.size))
+            if size_bytes > limit_bytes:
+                raise FrameTooLarge(size_bytes=size_bytes, limit_bytes=limit_bytes)
+            if size_bytes > memory.FREE_BYTES:
+                await self._reserve_frame(size_bytes)
+            frame = await self._reader.readexactly(size_bytes)
         except (asyncio.IncompleteReadError, OSError):
             self.disconnect()
             return None
@@ -234,7 +245,9 @@ class Connection(Lifetime):
 
     async def _reserve_frame(self, size_bytes: int) -> None:
         """Wait for the memory of a frame. Raises TooManyRequests if too many connections are waiting."""
-        self._waiting_since, self._frame_memory = None, memory.incoming.reservation()
+        self._waiting_since = None  # The node is the one that waits now, so the client is not silent.
+        self._frame_memory = memory.incoming.reservation()
+
         with memory.unread.reservation() as unread:
             unread.resize_or_refuse(min(size_bytes, READ_AHEAD_BYTES))
             await self._frame_memory.acquire(size_bytes)
@@ -261,12 +274,18 @@ class Connection(Lifetime):
             self.refuse(command, error)
         else:
             if work is not None:
-                task = self.spawn_detached(self._run_request(command, work))
-                self._requests.add(task)
-                task.add_done_callback(self._end_request)
-                if self._frame_memory.amount:  # The request keeps its command.
-                    kept, self._frame_memory = self._frame_memory, memory.incoming.reservation()
-                    task.add_done_callback(lambda _: kept.release())
+                self._start_request(command, work)
+
+    def _start_request(self, command: Message, work: Coroutine[Any, Any, None]) -> None:
+        task = self.spawn_detached(self._run_request(command, work))
+        self._requests.add(task)
+        task.add_done_callback(self._end_request)
+
+        # The request keeps its command, so it takes over the reservation of the frame's memory.
+        if self._frame_memory.amount:
+            command_memory = self._frame_memory
+            self._frame_memory = memory.incoming.reservation()
+            task.add_done_callback(lambda _: command_memory.release())
 
     def _end_request(self, task: asyncio.Task[None]) -> None:
         self._requests.discard(task)
@@ -334,7 +353,7 @@ class Connection(Lifetime):
         """The C++ client ignores an error in reply to CONNECT, and would retry until its timeout."""
         self.send(commands.Connected(server_version=SERVER_VERSION, protocol_version=PROTOCOL_VERSION))
         if (frame := await self._read_frame(MAX_ANONYMOUS_FRAME_BYTES)) is not None:
-            self.refuse(frames.decode_frame(frame)[0], error)
+            self.refuse(_decode_command(frame), error)
 
     async def _identify(self, method: str, credential: bytes) -> Subject:
         if method == "token":
@@ -344,7 +363,7 @@ class Connection(Lifetime):
 
         if method != "tls" and settings.SCALABLE_BINARY_ANONYMOUS_ROLE:
             return authorization.build_subject(Claims(settings.SCALABLE_BINARY_ANONYMOUS_ROLE))
-        certificate = self._tls and self._tls.getpeercert(binary_form=True)
+        certificate = self._tls.getpeercert(binary_form=True) if self._tls else None
         return await identify(call=node.call, certificate=certificate)
 
     async def _admit(self, subject: Subject) -> None:
@@ -354,7 +373,7 @@ class Connection(Lifetime):
             self._plan_challenge()
 
     def _plan_challenge(self) -> None:
-        """Ask for a new token with growing frequency, because the client may have only the old one yet."""
+        """Ask for a new token, more often as the old one expires. The client may not have a new one yet."""
         if self._can_refresh and self.subject.expires_at_seconds is not None:
             remaining_seconds = self.subject.expires_at_seconds - time.time()
             seconds = max(remaining_seconds - REFRESH_SECONDS, remaining_seconds / 2, 0.5)
@@ -366,10 +385,17 @@ class Connection(Lifetime):
 
     async def refresh(self, response: commands.AuthData) -> None:
         """Replace the token. Refuse another identity, because resources keep theirs."""
-        old, new = self.subject, await self._identify(response.auth_method_name, response.auth_data)
-        if new.identity != old.identity:
+        old_subject = self.subject
+        new_subject = await self._identify(response.auth_method_name, response.auth_data)
+        if new_subject.identity != old_subject.identity:
             raise Unauthenticated(problem="the new token has another identity")
-        await self._admit(new)
+
+        await self._admit(new_subject)
+
+
+def _decode_command(frame: bytes) -> Message:
+    command, _ = frames.decode_frame(frame)
+    return command
 
 
 @handles(commands.AuthResponse)

@@ -23,6 +23,7 @@ from scalable.wire.records.header import NO_SEQUENCE, decode_header, peek_is_unb
 
 UNNAMED_PREFIX = "unnamed-"
 CHECKSUM_BITS = 24
+MAX_MARK = 2**63 - 1
 
 
 def generate_name(*, has_policy: bool) -> str:
@@ -34,7 +35,9 @@ class Deduplicator:
     """Stores every entry, as Pulsar does by default. `stored` is the highest mark at the last read."""
 
     def __init__(self, session: AtomicProducerSession, stored: int, *, routes: bool) -> None:
-        self._session, self.stored, self._routes = session, stored, routes
+        self._session = session
+        self.stored = stored
+        self._routes = routes
 
     @property
     def last_sequence_id(self) -> int:
@@ -53,7 +56,10 @@ class Deduplicator:
 
 
 class _MarkingDeduplicator(Deduplicator):
-    _seen = _committed = NO_SEQUENCE
+    _seen = NO_SEQUENCE
+    """The highest mark that an entry has got, whether that entry is stored yet or not."""
+    _committed = NO_SEQUENCE
+    """The value of `_seen` at the last `commit`."""
 
     def rewind(self) -> None:
         self._seen = self._committed
@@ -72,7 +78,10 @@ class _MarkingDeduplicator(Deduplicator):
         )
 
     async def _is_stored(self, use: SequenceUse, entry: SentEntry) -> bool:
-        """A batch keeps only its first and last mark. Between them, compare the message itself."""
+        """Return whether exactly this entry is stored.
+
+        A batch keeps only its first and last mark. For a mark between them, the message itself is compared.
+        """
         if use.segment_id is None or use.base_offset is None:
             return False
         if use.is_exact:
@@ -80,10 +89,17 @@ class _MarkingDeduplicator(Deduplicator):
 
         reader = CommitOrderReader(self._session.topic, self._session.incarnation, segment_id=use.segment_id)
         batch = await reader.find_batch(EntryId.of(0, use.segment_id, use.base_offset))
-        if batch is None or entry.is_batch or not peek_is_unbatched(payload := batch.stored.payload):
+        if batch is None or entry.is_batch:
+            return False
+
+        payload = batch.stored.payload
+        if not peek_is_unbatched(payload):
             return False
         header = decode_header(payload)
-        return header.published_at_ms == entry.metadata.publish_time and await transcode(
+        if header.published_at_ms != entry.metadata.publish_time:
+            return False
+
+        return await transcode(
             entry.cost_bytes + transcoding_cost(header),
             lambda: to_records(entry, routes=self._routes)[0] in decode_batch(payload),
         )
@@ -117,15 +133,17 @@ class ResendDeduplicator(_MarkingDeduplicator):
         return NO_SEQUENCE
 
     async def mark(self, sequence_id: int, entry: SentEntry, transaction_id: uuid.UUID | None) -> int | None:
-        mark = sequence_id << CHECKSUM_BITS | entry.checksum % (1 << CHECKSUM_BITS)
-        if not self._seen < mark < 1 << 63:
+        mark = (sequence_id << CHECKSUM_BITS) | (entry.checksum % (1 << CHECKSUM_BITS))
+        if not self._seen < mark <= MAX_MARK:  # Stored marks must ascend.
             return NO_SEQUENCE
 
         self._seen = mark
         if mark > self.stored:
             return mark
 
-        return None if await self._is_stored(await self._find(mark, transaction_id), entry) else NO_SEQUENCE
+        use = await self._find(mark, transaction_id)
+        is_duplicate = await self._is_stored(use, entry)
+        return None if is_duplicate else NO_SEQUENCE
 
 
 def choose_deduplicator(name: str, *, has_policy: bool) -> type[Deduplicator]:
@@ -148,9 +166,11 @@ def apply_mark(batches: Sequence[Accepted], mark: int) -> list[Accepted]:
 
 def apply_marks(batches: Sequence[Accepted], marks: Sequence[int]) -> list[Accepted]:
     """Mark batches in which each record is an entry."""
-    marked, end = [], 0
+    marked = []
+    end = 0
     for accepted in batches:
-        start, end = end, end + accepted.batch.header.count
+        start = end
+        end = start + accepted.batch.header.count
         header = replace(accepted.batch.header, first_sequence=marks[start], last_sequence=marks[end - 1])
         marked.append(Accepted(accepted.publish, replace(accepted.batch, header=header)))
     return marked

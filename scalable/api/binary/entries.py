@@ -63,13 +63,17 @@ def encode_entries(header: BatchHeader, records: Sequence[Record]) -> list[Entry
     That is one entry, except that it ends at `BATCH_ENTRY_BYTES`, and an encrypted or unbatched record has
     its own. Raises MessageTooLarge for a record that no message limit allows, as a client would discard it.
     """
+    shared_metadata = _start_metadata(header).SerializeToString()
+
     entries: list[Entry] = []
-    shared, start = _start_metadata(header).SerializeToString(), 0
+    start = 0
     while start < len(records):
         entry = None if header.attributes.is_unbatched else _encode_batch(header, records, start)
-        entry = entry or _encode_single(header, MessageMetadata.FromString(shared), records[start], start)
+        if entry is None:
+            entry = _encode_single(header, MessageMetadata.FromString(shared_metadata), records[start], start)
         if len(entry.data) > MAX_ENTRY_BYTES:
             raise MessageTooLarge(size_bytes=len(entry.data), limit_bytes=MAX_ENTRY_BYTES)
+
         entries.append(entry)
         start = entry.end
     return entries
@@ -78,12 +82,14 @@ def encode_entries(header: BatchHeader, records: Sequence[Record]) -> list[Entry
 def _encode_batch(
     header: BatchHeader, records: Sequence[Record], start: int, *, minimum: int = 2
 ) -> Entry | None:
-    """Return None unless at least `minimum` records can share the entry."""
+    """Return one entry with as many records from `start` on as fit, or None if those are below `minimum`."""
     if len(records) - start < minimum:
         return None
 
     parts: list[bytes] = []
-    free_bytes, end, pack = BATCH_ENTRY_BYTES, start, SIZE.pack
+    free_bytes = BATCH_ENTRY_BYTES
+    end = start
+    pack = SIZE.pack
     for index in range(start, len(records)):
         record = records[index]
         value = record.value or b""
@@ -100,9 +106,11 @@ def _encode_batch(
     if end - start < minimum:
         return None
 
-    metadata, payload = _start_metadata(header), b"".join(parts)
+    metadata = _start_metadata(header)
+    payload = b"".join(parts)
     metadata.sequence_id = max(records[start].sequence, 0)
-    metadata.num_messages_in_batch, metadata.uncompressed_size = end - start, len(payload)
+    metadata.num_messages_in_batch = end - start
+    metadata.uncompressed_size = len(payload)
     return Entry(start, end, end - start, join_entry(metadata, payload))
 
 
@@ -137,7 +145,8 @@ def _describe(fields: MessageMetadata | SingleMessageMetadata, record: Record) -
         ]
         fields.properties.extend(pairs)  # type: ignore[attr-defined]  # It is declared for reading.
         if reserved.ORDERING_KEY in properties:
-            key, fields.ordering_key = reserved.split_keys(key, properties)
+            key, ordering_key = reserved.split_keys(key, properties)
+            fields.ordering_key = ordering_key
         if reserved.KEY_IS_BASE64 in properties:
             fields.partition_key_b64_encoded = True
 
@@ -154,19 +163,20 @@ def _describe(fields: MessageMetadata | SingleMessageMetadata, record: Record) -
 def join_entry(metadata: MessageMetadata, payload: bytes) -> bytes:
     encoded = metadata.SerializeToString()
     head = SIZE.pack(len(encoded)) + encoded
-    return b"".join((CHECKSUM_MARK, SIZE.pack(crc32c(payload, crc32c(head))), head, payload))
+    checksum = crc32c(payload, crc32c(head))
+    return b"".join((CHECKSUM_MARK, SIZE.pack(checksum), head, payload))
 
 
 def encode_singly(
     header: BatchHeader, batch: bytes, offsets: Sequence[int], first_offset: int
 ) -> list[tuple[int, Entry, str | None]]:
     """Convert each record from an offset on. Return its offset, its entry and its key."""
-    return [
-        (offset, entry, record.key)
-        for offset, record in zip(offsets, decode_batch(batch), strict=True)
-        if offset >= first_offset
-        for entry in encode_entries(header, [record])
-    ]
+    encoded = []
+    for offset, record in zip(offsets, decode_batch(batch), strict=True):
+        if offset >= first_offset:
+            [entry] = encode_entries(header, [record])
+            encoded.append((offset, entry, record.key))
+    return encoded
 
 
 async def encode_remainder(batch: bytes, entry: Entry, unacknowledged: int) -> Entry:
@@ -175,11 +185,12 @@ async def encode_remainder(batch: bytes, entry: Entry, unacknowledged: int) -> E
 
     def encode() -> Entry:
         records = decode_batch(batch)[entry.start : entry.end]
-        kept = [
-            each for first, end in bit_ranges(unacknowledged, len(records)) for each in records[first:end]
-        ]
+        remaining: list[Record] = []
+        for first, end in bit_ranges(unacknowledged, len(records)):
+            remaining += records[first:end]
+
         # Even one message stays a batch, so that its id has a batch index. See `positions.locate_start`.
-        return _encode_batch(header, kept, 0, minimum=1) or entry
+        return _encode_batch(header, remaining, 0, minimum=1) or entry
 
     return await transcode(transcoding_cost(header), encode)
 

@@ -115,9 +115,11 @@ def error_reply(request: Message, error: ScalableError) -> Message | None:
     if kind is commands.EndTxnResponse and code in _TEMPORARY:
         # Java repeats the request only after this code. Flink would give up, and lose the messages.
         code = ServerError.COORDINATOR_NOT_FOUND
-    fields = ids | {"error": code, "message": describe(error)}
-    fields |= {"failed": True, "response": commands.LookupType.FAILED}
-    reply: Message = kind(
-        **{name: value for name, value in fields.items() if name in kind.DESCRIPTOR.fields_by_name}
-    )
+
+    # The responses report a failure in different fields, and each takes those that it has.
+    values = ids | {"error": code, "message": describe(error)}
+    values |= {"failed": True, "response": commands.LookupType.FAILED}
+    fields = {name: value for name, value in values.items() if name in kind.DESCRIPTOR.fields_by_name}
+
+    reply: Message = kind(**fields)
     return reply if reply.IsInitialized() else None

@@ -22,6 +22,8 @@ logger = logging.getLogger(__name__)
 
 
 class ExclusiveAccess:
+    """One producer's lease, or its place in the queue for one. See docs/design/binary-protocol.md."""
+
     def __init__(
         self, connection: Connection, command: commands.Producer, incarnation: int, name: str
     ) -> None:
@@ -33,14 +35,16 @@ class ExclusiveAccess:
         if segment_id is not None and command.producer_name and command.user_provided_producer_name:
             application = name.removesuffix(segment_suffix(segment_id))
         else:
-            application = connection.address.rpartition(":")[0]
+            application, _, _ = connection.address.rpartition(":")
 
         epoch = command.topic_epoch if command.HasField("topic_epoch") else None
         self._applicant = Applicant(
             AccessMode(mode), segment_id, connection.subject.role, name, application, epoch
         )
 
-        self._connection, self._request_id, self._incarnation = connection, command.request_id, incarnation
+        self._connection = connection
+        self._request_id = command.request_id
+        self._incarnation = incarnation
         self._watch = notifier.watch(producers_key(incarnation))
         self._ticket: Ticket | None = None
 
@@ -49,9 +53,10 @@ class ExclusiveAccess:
         with self._watch as watch:
             while not is_abandoned():
                 place = self._ticket
-                lease_id, epoch, _ = self._ticket = await node.call(
+                self._ticket = await node.call(
                     producers.acquire, incarnation=self._incarnation, applicant=self._applicant, place=place
                 )
+                lease_id, epoch, _ = self._ticket
                 if epoch is not None:
                     return lease_id, epoch
 

@@ -8,6 +8,7 @@ from scalable.domain.access import Permission, Scope
 from scalable.domain.errors import FeatureUnsupported, InvalidName
 from scalable.domain.names import NamespaceName
 from scalable.domain.partitions import COORDINATOR_PARTITION, COORDINATORS_TOPIC
+from scalable.metadata.controller import BinaryUrls
 from scalable.node.connections import Credentials, connection_registry
 from scalable.node.listeners import (
     choose_listener,
@@ -25,7 +26,8 @@ async def count_partitions(connection: Connection, command: commands.Partitioned
     if command.topic == COORDINATORS_TOPIC:
         partitions = 1
     else:
-        partitions, target = 0, parse_topic(command.topic)
+        partitions = 0
+        target = parse_topic(command.topic)
         if command.metadata_auto_creation_enabled and target.segment_id is None:
             await authorize(connection, Permission.LOOKUP, topic_scope(target.topic))
             await node.call(watch.expect_client, name=target.topic)
@@ -45,20 +47,7 @@ async def look_up(connection: Connection, command: commands.Lookup) -> None:
     if command.topic == COORDINATOR_PARTITION or _is_pattern(command.topic):
         urls = node.binary_urls
     else:
-        target = parse_topic(command.topic)
-        name = target.topic
-        await authorize(connection, Permission.LOOKUP, topic_scope(name))
-        found = None
-        if target.segment_id is not None:
-            found = (await node.coalesced.call(find_segment_listeners, name)).get(target.segment_id)
-        elif target.is_classic:
-            found = await node.call(find_listener, name)
-        else:  # A watch follows, which can be refused only by dropping the connection.
-            connection_registry.require_room(
-                Credentials(connection.subject, Permission.LOOKUP, topic_scope(name))
-            )
-            remember_lookup(connection, name, command.request_id)
-        urls = choose_listener(found, needs_tls=connection.is_encrypted)
+        urls = await _find_urls(connection, command)
 
     response = commands.LookupResponse(
         request_id=command.request_id,
@@ -70,6 +59,27 @@ async def look_up(connection: Connection, command: commands.Lookup) -> None:
     if urls.tls:
         response.broker_service_url_tls = urls.tls
     connection.send(response)
+
+
+async def _find_urls(connection: Connection, command: commands.Lookup) -> BinaryUrls:
+    """Return the listener of a segment's node or of a classic topic's leader, and otherwise this node's."""
+    target = parse_topic(command.topic)
+    topic = target.topic
+    await authorize(connection, Permission.LOOKUP, topic_scope(topic))
+
+    listener = None
+    if target.segment_id is not None:
+        segment_listeners = await node.coalesced.call(find_segment_listeners, topic)
+        listener = segment_listeners.get(target.segment_id)
+    elif target.is_classic:
+        listener = await node.call(find_listener, topic)
+    else:  # A watch follows, which can be refused only by dropping the connection.
+        connection_registry.require_room(
+            Credentials(connection.subject, Permission.LOOKUP, topic_scope(topic))
+        )
+        remember_lookup(connection, topic, command.request_id)
+
+    return choose_listener(listener, needs_tls=connection.is_encrypted)
 
 
 def _is_pattern(text: str) -> bool:
@@ -89,8 +99,8 @@ async def list_topics(connection: Connection, command: commands.GetTopicsOfNames
 
     topics: list[str] = []
     if command.mode != commands.TopicsMode.NON_PERSISTENT:
-        found = await node.call(watch.topic_list, tenant=name.tenant, namespace=name.namespace, filters={})
-        topics = sorted(f"{CLASSIC_SCHEME}{name}/{each}" for each in found.topics)
+        listing = await node.call(watch.topic_list, tenant=name.tenant, namespace=name.namespace, filters={})
+        topics = sorted(f"{CLASSIC_SCHEME}{name}/{topic}" for topic in listing.topics)
 
     connection.send(commands.GetTopicsOfNamespaceResponse(request_id=command.request_id, topics=topics))
 

@@ -67,4 +67,6 @@ class InTransaction(Protocol):
 
 
 def transaction_id(command: InTransaction) -> UUID:
-    return UUID(int=(command.txnid_most_bits & _HALF) << 64 | command.txnid_least_bits & _HALF)
+    high_half = command.txnid_most_bits & _HALF
+    low_half = command.txnid_least_bits & _HALF
+    return UUID(int=(high_half << 64) | low_half)

@@ -45,7 +45,9 @@ class TopicPattern:
             raise _refusal()
 
         options = re2.Options()
-        options.max_mem, options.never_capture, options.log_errors = MAX_PATTERN_MEMORY_BYTES, True, False
+        options.max_mem = MAX_PATTERN_MEMORY_BYTES
+        options.never_capture = True
+        options.log_errors = False
 
         self._pattern = _SCHEME.sub(r"\1", pattern)
         self._matches: Callable[[str], object] | None = None
@@ -65,10 +67,10 @@ class TopicPattern:
     async def _backtrack(self, names: Sequence[str]) -> list[str]:
         selected: list[str] = []
         for start in range(0, len(names) or 1, NAMES_PER_CALL):  # Check the syntax even without names.
-            found = await node.call(select_matching, self._pattern, names[start : start + NAMES_PER_CALL])
-            if found is None:
+            matching = await node.call(select_matching, self._pattern, names[start : start + NAMES_PER_CALL])
+            if matching is None:
                 raise _refusal()
-            selected += found
+            selected += matching
         return selected
 
 
@@ -103,9 +105,10 @@ class PatternWatch(Watch):
 
     async def _send_updates(self) -> None:
         while True:
-            for each in await self._updates.get():
+            for numbered in await self._updates.get():
                 await self._connection.wait_until_ready()
-                if isinstance(frame := each.frame, TopicsDiff):
+                frame = numbered.frame
+                if isinstance(frame, TopicsDiff):
                     await self._send_diff(frame)
                 else:
                     self._topics.update(await self._select(frame.topics))
@@ -122,18 +125,22 @@ class PatternWatch(Watch):
                 )
 
     async def _send_diff(self, diff: TopicsDiff) -> None:
-        removed, added = self._topics.intersection(diff.removed), await self._select(diff.added)
-        if removed or added:
-            self._topics -= removed
-            self._topics.update(added)
-            self._send(
-                commands.WatchTopicUpdate(
-                    watcher_id=self._id,
-                    new_topics=_to_classic(added),
-                    deleted_topics=_to_classic(removed),
-                    topics_hash=hash_topic_list(_to_classic(self._topics)),
-                )
+        removed = self._topics.intersection(diff.removed)
+        added = await self._select(diff.added)
+        if not removed and not added:
+            return
+
+        self._topics -= removed
+        self._topics.update(added)
+
+        self._send(
+            commands.WatchTopicUpdate(
+                watcher_id=self._id,
+                new_topics=_to_classic(added),
+                deleted_topics=_to_classic(removed),
+                topics_hash=hash_topic_list(_to_classic(self._topics)),
             )
+        )
 
     async def _select(self, names: Sequence[str]) -> list[str]:
         paths = await self._pattern.select([name.removeprefix(TOPIC_SCHEME) for name in names])

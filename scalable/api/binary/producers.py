@@ -72,6 +72,8 @@ _by_name: dict[tuple[int, str], "Producer"] = {}
 
 
 class Waiting(NamedTuple):
+    """A SEND that has no answer yet."""
+
     command: commands.Send
     entry: bytes
 
@@ -115,17 +117,27 @@ class Producer:
     _deduplicator: Deduplicator
 
     def __init__(self, connection: Connection, command: commands.Producer) -> None:
-        self._connection, self._id = connection, command.producer_id
+        self._connection = connection
+        self._id = command.producer_id
         self._target = parse_topic(command.topic)
         self._session = AtomicProducerSession(self.end_producer, connection.subject, self._target.topic)
         if self._target.segment_id is None:
             self._session.load_source = "classic"
+
         self._waiting: deque[Waiting] = deque()
-        self._attempted = self._retry_singly = 0
+        self._arrived = asyncio.Event()
+        self._answered = asyncio.Event()
+        self._attempted = 0
+        """How many of the waiting entries are in the current request."""
+        self._retry_singly = 0
+        """How many entries get a request each, to find out which of them made a shared request fail."""
         self._single_segment_epoch: int | None = None
-        self._arrived, self._answered, self._opened = asyncio.Event(), asyncio.Event(), asyncio.Event()
+        """The layout's epoch in which `_check_encrypted_batch` last passed."""
+
+        self._opened = asyncio.Event()
         self._is_ready = False
         self._key: tuple[int, str] | None = None
+        """The producer's key in `_by_name`, once it has its name."""
         self._access: ExclusiveAccess | None = None
         self._closing: asyncio.Task[None] | None = None
         self.fenced_by: ScalableError | None = None
@@ -159,32 +171,39 @@ class Producer:
         return self._closing is not None or self._connection.is_closed
 
     async def _open(self, command: commands.Producer, turn: AsyncExitStack) -> commands.ProducerSuccess:
-        connection, session, (topic, segment_id, _) = self._connection, self._session, self._target
+        connection = self._connection
+        session = self._session
+        topic, segment_id, _ = self._target
         is_shared = command.producer_access_mode == AccessMode.SHARED
+
         await session.authorize()
         incarnation = await find_topic(
             connection, topic, Permission.PRODUCE, create=segment_id is None, recreate=command.epoch == 0
         )
         record, has_policy = await node.call(self._prepare_topic, is_shared=is_shared)
+
         name = command.producer_name or generate_name(has_policy=has_policy)
         is_named = bool(command.producer_name) and command.user_provided_producer_name
         stored_name = choose_stored_name(name, segment_id)
-        kind = choose_deduplicator(name, has_policy=has_policy)
-        version = await schemas.register(connection, topic, command.schema)
+        deduplicator_class = choose_deduplicator(name, has_policy=has_policy)
+
+        schema_version = await schemas.register(connection, topic, command.schema)
         reply = commands.ProducerSuccess(
-            request_id=command.request_id, producer_name=name, schema_version=version
+            request_id=command.request_id, producer_name=name, schema_version=schema_version
         )
+
         if not is_shared:
-            await turn.aclose()  # It may wait for other clients.
+            await turn.aclose()  # The lease may take long, and other clients must not wait for that.
             access = self._access = ExclusiveAccess(connection, command, incarnation, stored_name)
             session.lease_id, reply.topic_epoch = await access.acquire(is_abandoned=self._is_abandoned)
             session.spawn(access.keep(session.lease_id, is_storing=lambda: bool(self._waiting)))
-        await self._claim(
-            incarnation, stored_name, is_named=is_named, everywhere=is_shared and kind is SequenceDeduplicator
-        )
+
+        needs_unique_name = is_shared and deduplicator_class is SequenceDeduplicator
+        await self._claim(incarnation, stored_name, is_named=is_named, everywhere=needs_unique_name)
         if command.initial_subscription_name:
             await self._create_subscription(command.initial_subscription_name)
-        stored = await session.open(
+
+        stored_mark = await session.open(
             stored_name,
             incarnation,
             "idle" if is_named else "close",
@@ -192,7 +211,7 @@ class Producer:
             address=connection.address,
         )
         self._route = Route(record.layout, segment_id, name)
-        self._deduplicator = kind(session, stored, routes=segment_id is None)
+        self._deduplicator = deduplicator_class(session, stored_mark, routes=segment_id is None)
         reply.last_sequence_id = self._deduplicator.last_sequence_id
         return reply
 
@@ -204,32 +223,46 @@ class Producer:
             raise errors.SegmentTerminated(segment_id=segment_id, epoch=record.epoch)
         if is_shared and is_leased(record.incarnation):
             raise errors.TopicLeased
-        quotas.admit(
-            record.incarnation, [b"", bytes(TOAST_THRESHOLD_BYTES + 1)]
-        )  # They can be on different disks.
+
+        # Small and large payloads can be on different disks, so the check tries one of each.
+        quotas.admit(record.incarnation, [b"", bytes(TOAST_THRESHOLD_BYTES + 1)])
+
         if segment_id is None:
             commit_order.start_commit_timestamps(name=name)
-        return record, bool(
-            policies.get_switch(name=NamespaceName(name.tenant, name.namespace), switch="deduplication")
-        )
+
+        namespace = NamespaceName(name.tenant, name.namespace)
+        has_policy = bool(policies.get_switch(name=namespace, switch="deduplication"))
+        return record, has_policy
 
     async def _claim(self, incarnation: int, name: str, *, is_named: bool, everywhere: bool) -> None:
-        """Take the name on this node. Check `everywhere` if two producers would drop each other's entries."""
-        while (other := _by_name.get((incarnation, name))) is not None:
-            is_own = not is_named and other._connection.subject.role == self._connection.subject.role
-            if not (is_own or self._access or other._is_abandoned()):
+        """Take the name on this node, or raise ProducerBusy.
+
+        With `everywhere`, the name must be free on the other nodes too, because two producers that share it
+        would drop each other's entries as duplicates.
+        """
+        while (holder := _by_name.get((incarnation, name))) is not None:
+            # A generated name comes back only when its client has reconnected.
+            has_reconnected = (
+                not is_named and holder._connection.subject.role == self._connection.subject.role
+            )
+            may_replace = has_reconnected or self._access is not None or holder._is_abandoned()
+            if not may_replace:
                 raise errors.ProducerBusy(producer=name)
-            other.end_producer(errors.ProducerBusy(producer=name))
-            await other.close()
+
+            holder.end_producer(errors.ProducerBusy(producer=name))
+            await holder.close()
+
         _by_name[incarnation, name] = self
         self._key = incarnation, name
+
         if everywhere and is_named:
             connected = await node.call(presence.list_producers, incarnation)
-            if any(each.name == name for each in connected):
+            if any(producer.name == name for producer in connected):
                 raise errors.ProducerBusy(producer=name)
 
     async def _create_subscription(self, subscription: str) -> None:
-        topic, subject = self._target.topic, self._connection.subject
+        topic = self._target.topic
+        subject = self._connection.subject
         await find_topic(self._connection, topic, Permission.CONSUME, create=False)
         await node.call(create_initial_subscription, name=topic, subscription=subscription, subject=subject)
 
@@ -245,10 +278,11 @@ class Producer:
 
     async def _continues_in_children(self) -> bool:
         """A V5 client closes a sealed segment's producer. Watermarks must still wait for its messages."""
-        incarnation, segment_id = self._session.incarnation, self._target.segment_id
-        return segment_id is not None and await node.call(
-            streams.is_terminated, incarnation=incarnation, segment_id=segment_id
-        )
+        incarnation = self._session.incarnation
+        segment_id = self._target.segment_id
+        if segment_id is None:
+            return False
+        return await node.call(streams.is_terminated, incarnation=incarnation, segment_id=segment_id)
 
     async def close(self) -> None:
         await wait_for_result(self._start_closing())
@@ -338,26 +372,39 @@ class Producer:
         """Convert as many leading entries as one request can take, and count them in `_attempted`."""
         self._attempted = 0
         free_messages, free_bytes = await self._session.wait_for_room()
-        free_batches, bundles = MAX_REQUEST_BATCHES, list[Bundle]()
-        for waiting in _select_leading(self._waiting, 1 if self._retry_singly else MAX_REQUEST_BATCHES):
+        free_batches = MAX_REQUEST_BATCHES
+        max_entries = 1 if self._retry_singly else MAX_REQUEST_BATCHES
+
+        bundles: list[Bundle] = []
+        for waiting in _select_leading(self._waiting, max_entries):
             if min(free_batches, free_messages, free_bytes) <= 0:
                 break
             self._attempted += 1
-            entry, transaction = split_entry(waiting.entry), waiting.transaction_id
+
+            entry = split_entry(waiting.entry)
+            transaction = waiting.transaction_id
             if entry.metadata.encryption_keys and entry.metadata.num_messages_in_batch > 1:
                 await self._check_encrypted_batch()
             mark = await self._deduplicator.mark(waiting.sequence_id, entry, transaction)
-            if transaction or not (bundles and bundles[-1].add(entry, mark)):
+
+            has_joined = False
+            if bundles and not transaction:
+                has_joined = bundles[-1].add(entry, mark)
+            if not has_joined:
                 await fairness.current().wait_for_time_slice()
                 bundles.append(Bundle(entry, mark, transaction))
-            if bundles[-1].is_open:
-                free_batches, free_messages = free_batches - 1, free_messages - 1
+
+            bundle = bundles[-1]
+            if bundle.is_open:  # It is converted at the end. At worst, each of its entries becomes a batch.
+                free_batches -= 1
+                free_messages -= 1
                 free_bytes -= len(waiting.entry)
             else:
-                batches = await bundles[-1].convert(self._route)
+                batches = await bundle.convert(self._route)
                 free_batches -= len(batches)
-                free_messages -= sum(each.batch.header.count for each in batches)
-                free_bytes -= sum(len(each.publish.batch) for each in batches)
+                free_messages -= sum(accepted.batch.header.count for accepted in batches)
+                free_bytes -= sum(len(accepted.publish.batch) for accepted in batches)
+
         for bundle in bundles:
             if bundle.is_open:
                 await fairness.current().wait_for_time_slice()
@@ -383,55 +430,68 @@ class Producer:
 
     async def _recover(self, error: ScalableError) -> None:
         """Prepare another attempt or fail an entry. Raise the error if the client must reconnect."""
-        session, route = self._session, self._route
-
-        if isinstance(error, errors.SegmentTerminated) and route.segment_id is not None:
+        if isinstance(error, errors.SegmentTerminated) and self._route.segment_id is not None:
             # The client has all earlier receipts, so it sends exactly the rest to the children.
             for waiting in self._pop(len(self._waiting)):
                 self._send_error(waiting, ServerError.TOPIC_TERMINATED, error)
         elif isinstance(error, errors.SegmentTerminated | errors.SegmentNotFound):
-            record = await node.call(_read_writable, session.topic, route.segment_id)
-            if record.incarnation != session.incarnation or record.layout.epoch == route.layout.epoch:
-                raise error
-            self._route = route._replace(layout=record.layout)
+            await self._update_route(error)
         elif isinstance(error, errors.BatchPartlyDuplicate):  # An earlier connection was still storing.
-            state = await node.call(
-                streams.producer_state,
-                name=session.topic,
-                producer=session.producer,
-                role=session.subject.role,
-            )
-            if state.last_sequence <= self._deduplicator.stored:
-                raise error
-            self._deduplicator.stored = state.last_sequence
+            await self._update_stored_mark(error)
         elif not isinstance(error, ENTRY_ERRORS):
             raise error
-        elif self._attempted > 1:
+        elif self._attempted > 1:  # Any of the entries can have caused the error.
             self._retry_singly = self._attempted
         else:
-            self._refuse(self._pop(1)[0], error)
+            [waiting] = self._pop(1)
+            self._refuse(waiting, error)
+
+    async def _update_route(self, error: ScalableError) -> None:
+        """Route with the topic's new layout. Raise the error if there is none, because it would recur."""
+        route = self._route
+        record = await node.call(_read_writable, self._session.topic, route.segment_id)
+        if record.incarnation != self._session.incarnation or record.layout.epoch == route.layout.epoch:
+            raise error
+
+        self._route = route._replace(layout=record.layout)
+
+    async def _update_stored_mark(self, error: ScalableError) -> None:
+        """Read the producer's highest mark again. Raise the error if the mark has not risen."""
+        session = self._session
+        state = await node.call(
+            streams.producer_state, name=session.topic, producer=session.producer, role=session.subject.role
+        )
+        if state.last_sequence <= self._deduplicator.stored:
+            raise error
+
+        self._deduplicator.stored = state.last_sequence
 
     def _pop(self, count: int) -> list[Waiting]:
         answered = [self._waiting.popleft() for _ in range(count)]
-        self._session.count_queued(-sum(each.size_bytes for each in answered))
+        self._session.count_queued(-sum(waiting.size_bytes for waiting in answered))
         self._retry_singly = max(0, self._retry_singly - count)
         self._answered.set()
         return answered
 
     def _send_receipts(self, bundles: Sequence[Bundle], results: Sequence[AppendResult]) -> None:
-        remaining, has_timestamps = iter(results), self._route.segment_id is None
-        ids = [
-            each for bundle in bundles for each in bundle.list_ids(remaining, has_timestamps=has_timestamps)
-        ]
-        head, frames = Head(commands.SendReceipt(producer_id=self._id, sequence_id=0)), []
-        receipt, message_id = head.command, head.command.message_id
+        remaining_results = iter(results)
+        has_timestamps = self._route.segment_id is None
+        ids: list[tuple[int, int]] = []
+        for bundle in bundles:
+            ids += bundle.list_ids(remaining_results, has_timestamps=has_timestamps)
+
+        # One command is changed and encoded again for each receipt.
+        head = Head(commands.SendReceipt(producer_id=self._id, sequence_id=0))
+        receipt = head.command
+        message_id = receipt.message_id
+
+        frames = []
         for (command, _), entry_id in zip(self._pop(len(ids)), ids, strict=True):
-            receipt.sequence_id, receipt.highest_sequence_id = (
-                command.sequence_id,
-                command.highest_sequence_id,
-            )
+            receipt.sequence_id = command.sequence_id
+            receipt.highest_sequence_id = command.highest_sequence_id
             message_id.ledger_id, message_id.entry_id = entry_id
             frames.append(head.encode())
+
         if self._is_ready:
             self._connection.send_encoded(frames)
 
@@ -446,7 +506,8 @@ class Producer:
             self._send_error(waiting, ServerError.CHECKSUM, error)
         else:  # The Go client cannot fail a single send. It fails all of them if its producer is fenced.
             self._reply(commands.CloseProducer(producer_id=self._id, request_id=commands.NO_REQUEST))
-            self.fenced_by, self._is_ready = error, False
+            self.fenced_by = error
+            self._is_ready = False
 
     def _send_error(self, waiting: Waiting, code: ServerError, error: ScalableError) -> None:
         # Java knows a batch by its highest id, and C++ by the only one that it sends.
@@ -463,8 +524,10 @@ class Producer:
 
 @handles(commands.Producer)
 def open_producer(connection: Connection, command: commands.Producer) -> Coroutine[Any, Any, None]:
-    table, producer = connection.table(Producer), Producer(connection, command)
-    previous, table[command.producer_id] = table.get(command.producer_id), producer
+    table = connection.table(Producer)
+    producer = Producer(connection, command)
+    previous = table.get(command.producer_id)
+    table[command.producer_id] = producer
     return producer.open(command, previous)
 
 

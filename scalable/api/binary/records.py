@@ -50,28 +50,40 @@ def to_batches(entry: SentEntry, route: Route, transaction_id: bytes | None) -> 
 
     Raises BatchInvalid, BatchTooLarge, FeatureUnsupported or MessageTooLarge.
     """
-    size_bytes, limit_bytes = len(entry.payload), settings.SCALABLE_MAX_MESSAGE_BYTES
+    size_bytes = len(entry.payload)
+    limit_bytes = settings.SCALABLE_MAX_MESSAGE_BYTES
     if size_bytes > limit_bytes + METADATA_BYTES:  # Clients are told a higher limit.
         raise MessageTooLarge(size_bytes=size_bytes, limit_bytes=limit_bytes)
 
     records = to_records(entry, routes=route.segment_id is None)
-    runs = [
-        (segment, run) for segment, routed in _route(records, route) for run in _runs(routed, route.layout)
-    ]
+    runs = []
+    for segment, segment_records in _route(records, route):
+        runs += [(segment, run) for run in _runs(segment_records, route.layout)]
+
     return _encode(runs, entry.metadata, route, transaction_id, is_unbatched=False)
 
 
 def join_messages(entries: Sequence[SentEntry], route: Route) -> list[Accepted]:
     """Like `to_batches`, for the entries of a `Bundle`. Only neighbours share a batch, to keep the order."""
-    routes, runs = route.segment_id is None, list[tuple[Segment, list[Record]]]()
-    records = [to_single_record(each, routes) for each in entries]
-    segments = {each.sequence: segment for segment, routed in _route(records, route) for each in routed}
+    routes = route.segment_id is None
+    records = [to_single_record(entry, routes) for entry in entries]
+    segments_by_sequence = {
+        record.sequence: segment
+        for segment, segment_records in _route(records, route)
+        for record in segment_records
+    }
+
+    runs: list[tuple[Segment, list[Record]]] = []
     for record in records:
-        segment = segments[record.sequence]
-        if runs and runs[-1][0] is segment and (runs[-1][1][0].key is None) == (record.key is None):
-            runs[-1][1].append(record)
-        else:
-            runs.append((segment, [record]))
+        segment = segments_by_sequence[record.sequence]
+        if runs:
+            run_segment, run = runs[-1]
+            is_same_kind = (run[0].key is None) == (record.key is None)
+            if run_segment is segment and is_same_kind:
+                run.append(record)
+                continue
+        runs.append((segment, [record]))
+
     return _encode(runs, entries[0].metadata, route, None, is_unbatched=True)
 
 
@@ -83,19 +95,28 @@ def _encode(
     *,
     is_unbatched: bool,
 ) -> list[Accepted]:
-    name, keyless_hash, batches = route.producer_name, route.keyless_hash, []
+    keyless_hash = route.keyless_hash
+
+    batches = []
     for segment, run in runs:
         batch = encode_records(
-            run, metadata, producer_name=name, keyless_hash=keyless_hash, is_unbatched=is_unbatched
+            run,
+            metadata,
+            producer_name=route.producer_name,
+            keyless_hash=keyless_hash,
+            is_unbatched=is_unbatched,
         )
         publish = Publish(0, segment.segment_id, False, batch, _count_parts(segment, run), transaction_id)
-        if isinstance(validated := validate(publish), Invalid):
+
+        validated = validate(publish)
+        if isinstance(validated, Invalid):
             raise validated.error
         batches.append(validated)
     return batches
 
 
 def _route(records: list[Record], route: Route) -> list[tuple[Segment, list[Record]]]:
+    """Group the records by their segment, in their order."""
     if route.segment_id is not None:
         return [(route.layout.get(route.segment_id), records)]
 
@@ -108,23 +129,32 @@ def _route(records: list[Record], route: Route) -> list[tuple[Segment, list[Reco
         return [(route.layout.find_active(hashes[0]), records)]
 
     groups = group_positions(hashes, [segment.hash_range.start for segment in active])
-    return [(segment, list(pick(records, at))) for segment, at in zip(active, groups, strict=True) if at]
+    return [
+        (segment, list(pick(records, positions)))
+        for segment, positions in zip(active, groups, strict=True)
+        if positions
+    ]
 
 
 def _hash_keys(records: Sequence[Record], keyless_hash: int = 0) -> list[int]:
     """Return the segment hashes, without a Python call for each record."""
     return [
-        keyless_hash if each.key is None else encoded_key_hash(each.key.encode()) >> 16 for each in records
+        keyless_hash if record.key is None else encoded_key_hash(record.key.encode()) >> 16
+        for record in records
     ]
 
 
 def _runs(records: list[Record], layout: Layout) -> list[list[Record]]:
-    if [record.key for record in records].count(None) in {0, len(records)}:
+    """Divide one segment's records into runs that are either all keyed or all keyless."""
+    keyless_count = [record.key for record in records].count(None)
+    if keyless_count in {0, len(records)}:
         return [records]
 
     runs = [list(run) for _, run in groupby(records, _is_keyless)]
     if len(runs) > MAX_RUNS and len(layout.active) > 1:
-        return [list(run) for _, run in groupby(sorted(records, key=_is_keyless), _is_keyless)]
+        keyed = [record for record in records if not _is_keyless(record)]
+        keyless = [record for record in records if _is_keyless(record)]
+        return [keyed, keyless]
 
     if len(runs) > MAX_ALTERNATING_RUNS:
         feature = (

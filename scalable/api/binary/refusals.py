@@ -21,10 +21,11 @@ _NAMES = ("topic", "namespace", "subscription", "producer_name")
 
 
 def describe_request(request: Message) -> str:
-    names = ", ".join(
-        f"{name} {text[:MAX_TEXT_LENGTH]}" for name in _NAMES if (text := getattr(request, name, ""))
-    )
-    return f"{type(request).__name__} ({names})" if names else type(request).__name__
+    fields = {name: getattr(request, name, "") for name in _NAMES}
+    details = [f"{name} {text[:MAX_TEXT_LENGTH]}" for name, text in fields.items() if text]
+
+    kind = type(request).__name__
+    return f"{kind} ({', '.join(details)})" if details else kind
 
 
 class RefusalLog:
@@ -39,9 +40,14 @@ class RefusalLog:
 
     def add(self, event: str, error: ScalableError, *, caller: str, address: str) -> None:
         """`caller` is the client's role, or its network before it has authenticated."""
-        event, reason, now = event[:MAX_TEXT_LENGTH], describe(error)[:MAX_TEXT_LENGTH], self._clock()
-        meters = self._total, self._callers.setdefault(caller, Meter(LINES_PER_CALLER, PERIOD_SECONDS))
-        if (caller, event, reason) in self._recent or any(meter.wait_seconds(now) for meter in meters):
+        event = event[:MAX_TEXT_LENGTH]
+        reason = describe(error)[:MAX_TEXT_LENGTH]
+        now = self._clock()
+
+        caller_meter = self._callers.setdefault(caller, Meter(LINES_PER_CALLER, PERIOD_SECONDS))
+        meters = self._total, caller_meter
+        is_repeated = (caller, event, reason) in self._recent
+        if is_repeated or any(meter.wait_seconds(now) for meter in meters):
             self._omitted += 1
             return
 

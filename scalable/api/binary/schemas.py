@@ -65,18 +65,16 @@ async def get_schema(connection: Connection, command: commands.GetSchema) -> Non
     topic = parse_topic(command.topic).topic
     await authorize(connection, Permission.LOOKUP, topic_scope(topic))
 
-    wanted = int.from_bytes(command.schema_version[:SCHEMA_VERSION_BYTES]) if command.schema_version else None
-    found = await node.call(schemas.get_schema, topic=topic, version=wanted)
+    requested_version = None
+    if command.schema_version:
+        requested_version = int.from_bytes(command.schema_version[:SCHEMA_VERSION_BYTES])
+    stored = await node.call(schemas.get_schema, topic=topic, version=requested_version)
 
+    properties = [commands.KeyValue(key=key, value=value) for key, value in stored.schema.properties.items()]
     schema = commands.Schema(
-        name=topic.name,
-        type=found.schema.type,
-        schema_data=found.schema.data,
-        properties=[
-            commands.KeyValue(key=key, value=value) for key, value in found.schema.properties.items()
-        ],
+        name=topic.name, type=stored.schema.type, schema_data=stored.schema.data, properties=properties
     )
-    version = found.version.to_bytes(SCHEMA_VERSION_BYTES)
+    version = stored.version.to_bytes(SCHEMA_VERSION_BYTES)
     connection.send(
         commands.GetSchemaResponse(request_id=command.request_id, schema=schema, schema_version=version)
     )

@@ -24,8 +24,8 @@ _lookups: OrderedDict[tuple[str, str, TopicName], int] = OrderedDict()
 async def authorize(connection: Connection, permission: Permission, scope: Scope) -> None:
     """Check a permission once. Raises Forbidden, ReadOnly or OwnedByPulsar."""
     await load_rules(Credentials(connection.subject, permission, scope), node.call)
-    known = authorization.rules.latest
-    authorization.require(subject=connection.subject, permission=permission, scope=scope, known=known)
+    rules = authorization.rules.latest
+    authorization.require(subject=connection.subject, permission=permission, scope=scope, known=rules)
 
     if settings.SCALABLE_READ_ONLY and permission is not Permission.LOOKUP:
         raise ReadOnly
@@ -54,7 +54,8 @@ async def find_topic(
 
 def identify_client(connection: Connection, request_id: int) -> Identity | None:
     """Return what all requests of one client share, unless its ids do not start at a random number."""
-    return (connection.subject.role, number) if (number := request_id // MAX_REQUEST_GAP) else None
+    client_number = request_id // MAX_REQUEST_GAP
+    return (connection.subject.role, client_number) if client_number else None
 
 
 def remember_lookup(connection: Connection, name: TopicName, request_id: int) -> None:
@@ -70,7 +71,8 @@ async def find_watched_topic(
     connection: Connection, name: TopicName, *, session_id: int, create: bool
 ) -> int:
     """Like `find_topic`. Only a new producer or consumer can create a deleted topic."""
-    client = identify_client(connection, _lookups.get((connection.host, connection.subject.role, name), 0))
+    lookup_request_id = _lookups.get((connection.host, connection.subject.role, name), 0)
+    client = identify_client(connection, lookup_request_id)
     if client is None or not create:
         return await find_topic(connection, name, Permission.LOOKUP, create=create, recreate=True)
 

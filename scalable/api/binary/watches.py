@@ -36,7 +36,9 @@ class Watch(Lifetime):
 
     def __init__(self, connection: Connection, request: Message, watch_id: int) -> None:
         super().__init__()
-        self._connection, self._request, self._id = connection, request, watch_id
+        self._connection = connection
+        self._request = request
+        self._id = watch_id
         self._is_answered = False
         self._ended = asyncio.Event()
 
@@ -68,14 +70,16 @@ class Watch(Lifetime):
         await self.wait_closed()
 
     def fail(self, error: BaseException) -> None:
-        known = known_error(error)
+        client_error = known_error(error)
         if self._ended.is_set():
             return
 
-        if self.needs_reconnect(known):
-            self._connection.fail(known)  # A client ignores a late error, and would keep an outdated state.
+        if self.needs_reconnect(client_error):
+            self._connection.fail(
+                client_error
+            )  # A client ignores a late error, and would keep an outdated state.
         else:
-            self._connection.refuse(self._request, known)
+            self._connection.refuse(self._request, client_error)
         self.end()
 
     def needs_reconnect(self, error: ScalableError) -> bool:
@@ -100,7 +104,8 @@ class DagWatch(Watch):
     _elected: Leadership | None = None
 
     async def open(self) -> None:
-        connection, topic = self._connection, parse_topic(self._request.topic).topic
+        connection = self._connection
+        topic = parse_topic(self._request.topic).topic
         self._changed = asyncio.Event()
         await self.load_and_admit(Credentials(connection.subject, Permission.LOOKUP, topic_scope(topic)))
 
@@ -125,7 +130,8 @@ class DagWatch(Watch):
             await self._connection.wait_until_ready()
             self._changed.clear()
 
-            state, elected = self._state, self._elected
+            state = self._state
+            elected = self._elected
             if elected is not None and elected.term > state.term:  # The feed has not seen the election yet.
                 state = replace(state, controller_url=elected.url, node_urls=state.node_urls | {elected.url})
 
@@ -147,22 +153,21 @@ class DagWatch(Watch):
             feeds.leave(self, self._feed)
 
     def _build_dag(self, state: Topology, listeners: Mapping[str, BinaryUrls]) -> commands.ScalableTopicDag:
+        needs_tls = self._connection.is_encrypted
+
         addresses = []
         for segment in state.segments.values():
-            if segment.nodeUrl is not None:
-                urls = choose_listener(
-                    listeners.get(segment.nodeUrl), needs_tls=self._connection.is_encrypted
-                )
-                addresses.append(
-                    commands.SegmentBrokerAddress(
-                        segment_id=segment.segmentId, broker_url=urls.plain or urls.tls
-                    )
-                )
-                if urls.tls:
-                    addresses[-1].broker_url_tls = urls.tls
-        leader = choose_listener(
-            listeners.get(state.controller_url or ""), needs_tls=self._connection.is_encrypted
-        )
+            if segment.nodeUrl is None:
+                continue
+            urls = choose_listener(listeners.get(segment.nodeUrl), needs_tls=needs_tls)
+            address = commands.SegmentBrokerAddress(
+                segment_id=segment.segmentId, broker_url=urls.plain or urls.tls
+            )
+            if urls.tls:
+                address.broker_url_tls = urls.tls
+            addresses.append(address)
+
+        leader = choose_listener(listeners.get(state.controller_url or ""), needs_tls=needs_tls)
         dag = commands.ScalableTopicDag(
             epoch=state.epoch,
             segments=[_describe(segment) for segment in state.segments.values()],
@@ -188,7 +193,8 @@ def _describe(segment: SegmentFrame) -> commands.SegmentInfo:
     )
 
     if info.sealed:
-        info.sealed_at_epoch, info.sealed_at_ms = segment.sealedAtEpoch, segment.sealedAtMs
+        info.sealed_at_epoch = segment.sealedAtEpoch
+        info.sealed_at_ms = segment.sealedAtMs
     return info
 
 
@@ -211,7 +217,8 @@ class NamespaceWatch(Watch):
 
     def push_update(self, frames: Sequence[NumberedFrame]) -> None:
         names: list[str] = []
-        for frame in (each.frame for each in frames):
+        for numbered in frames:
+            frame = numbered.frame
             if isinstance(frame, TopicsDiff):
                 diff = commands.ScalableTopicsDiff(added=frame.added, removed=frame.removed)
                 self._send(commands.WatchScalableTopicsUpdate(watch_id=self._id, diff=diff))

@@ -22,17 +22,26 @@ class FrameWriter:
     """Sends all frames of one loop iteration with one system call."""
 
     def __init__(self, stream: asyncio.StreamWriter, on_stalled: Callable[[ScalableError], None]) -> None:
-        self._stream, self._transport, self._on_stalled = stream, stream.transport, on_stalled
+        self._stream = stream
+        self._transport = stream.transport
         self._transport.set_write_buffer_limits(HIGH_WATER_BYTES, HIGH_WATER_BYTES // 2)
+        self._on_stalled = on_stalled
         self._loop = asyncio.get_running_loop()
+        self.is_closed = False
+
         self._parts: list[bytes] = []
-        self._queued_bytes = self._written_bytes = 0
-        self._backlog_bytes = self._backlog_frames = 0
-        self._timer: asyncio.TimerHandle | None = None
-        self._recount: asyncio.TimerHandle | None = None
+        self._queued_bytes = 0
+        """The size of `_parts`, which the transport has not got yet."""
+        self._written_bytes = 0
+        """All that the transport has got so far."""
+        self._backlog_bytes = 0
+        """The size of the commands, other than deliveries, that were added above the high water."""
+        self._backlog_frames = 0
         self.reservation = memory.outgoing.reservation()
         """Counts the unsent bytes against the client's limits."""
-        self.is_closed = False
+
+        self._timer: asyncio.TimerHandle | None = None
+        self._recount: asyncio.TimerHandle | None = None
 
     @property
     def has_capacity(self) -> bool:
@@ -85,7 +94,9 @@ class FrameWriter:
             self._transport.close()
 
     def _flush(self) -> None:
-        parts, self._parts, self._queued_bytes = self._parts, [], 0
+        parts = self._parts
+        self._parts = []
+        self._queued_bytes = 0
 
         if parts and not self._transport.is_closing():
             data = b"".join(parts)
@@ -106,11 +117,16 @@ class FrameWriter:
         self._count_unsent()
 
     def _watch(self, monitor: SendMonitor | None) -> None:
+        """Plan a check that the client is still reading."""
         sent_bytes = self._written_bytes - self._unsent_bytes
+
+        seconds: float = settings.SCALABLE_SOCKET_SEND_SECONDS
         # The first check only finds out whether there is a backlog, so that a fast client costs no monitor.
-        seconds = settings.SCALABLE_SOCKET_SEND_SECONDS / (1 if monitor else 10)
+        if monitor is None:
+            seconds /= 10
         if not memory.outgoing.has_room(self.reservation.caller):
             seconds = min(seconds, memory.STALL_SECONDS)
+
         self._timer = self._loop.call_later(seconds, self._check_progress, sent_bytes, monitor)
 
     def _check_progress(self, sent_bytes: int, monitor: SendMonitor | None) -> None:
@@ -120,7 +136,7 @@ class FrameWriter:
 
         if monitor is None:
             monitor = SendMonitor(self._transport.get_extra_info("socket").fileno())
-            monitor.has_advanced()
+            monitor.has_advanced()  # The next call compares with this one.
         elif not monitor.has_advanced() and self._written_bytes - self._unsent_bytes <= sent_bytes:
             self._drop()
             return

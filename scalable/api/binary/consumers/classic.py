@@ -345,8 +345,8 @@ class KeySharedConsumer(StreamConsumer):
     def acknowledge_in_transaction(self, transaction: UUID, command: commands.Ack) -> Continuation:
         """Reserve messages for a transaction.
 
-        A message that still seems reserved may belong to a transaction that has just aborted. The outcomes are
-        then checked first, to avoid a false conflict.
+        A message that still seems reserved may belong to a transaction that has just aborted. The outcomes
+        are then checked first, to avoid a false conflict.
         """
         are_outstanding = all(self.select([message_id]) for message_id in command.message_ids)
         if are_outstanding and not self._must_divide(transaction):

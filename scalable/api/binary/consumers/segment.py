@@ -218,7 +218,7 @@ class SegmentConsumer(StreamConsumer):
         ]
 
     def _release_unreadable(self) -> None:
-        """Release the parts that the client cannot read. Only then does its member tell it of the division."""
+        """Release the parts that the client cannot read. Only then is the client told of the division."""
         for cursor in self._list_unreadable():
             self.release_range(cursor)
 
@@ -437,8 +437,8 @@ class SegmentConsumer(StreamConsumer):
     async def _repair_lost_ack(self, cursor: Cursor) -> None:
         """Repeat the last entry if a draining range hears nothing from a client that has reconnected.
 
-        If the last ACK before the reconnect was lost, the client drops the repeated messages as duplicates, and
-        never sends that ACK again. A later ACK would cover them, but a draining range has no later messages.
+        If the last ACK before the reconnect was lost, the client drops the repeated messages as duplicates,
+        and never sends that ACK again. A later ACK would cover them, but a draining range sends nothing more.
         """
         while self.keeps_data and self.is_current(cursor):
             was_draining = cursor.is_draining
