@@ -38,10 +38,12 @@ class PulsarAdmin:
         self._timeout_seconds = timeout_seconds
         self._root = f"{config.admin_url.rstrip('/')}/admin/v2/"
         self._listed_hosts: frozenset[str] = frozenset()
+
         # A compressed response could expand far beyond the size limit.
         self._headers = {"Accept-Encoding": "identity"}
         if config.token:
             self._headers["Authorization"] = f"Bearer {config.token}"
+
         # httpx.Client would drop the token when a broker redirects to the topic's owner.
         self._transport = httpx.HTTPTransport(
             verify=_tls_context(config), limits=httpx.Limits(max_connections=MAX_CONNECTIONS)
@@ -88,6 +90,7 @@ class PulsarAdmin:
         except (httpx.HTTPError, httpx.InvalidURL) as error:
             cause = self._redact(str(error)) or type(error).__name__
             raise PulsarUnavailable(problem=f"{method} {path} failed ({cause})") from None
+
         if response.is_success or response.status_code in allow:
             return response
         raise self._error(f"{method} {path}", response)
@@ -98,6 +101,7 @@ class PulsarAdmin:
             response = self._send(httpx.Request(method, url, headers=self._headers, json=json), deadline)
             if not response.has_redirect_location:
                 return response
+
             target = url.join(response.headers["Location"])
             if target.scheme != url.scheme:  # A redirect must not expose the token on a plain connection.
                 raise httpx.UnsupportedProtocol(f"redirected from {url.scheme} to {target.scheme}")
@@ -108,6 +112,7 @@ class PulsarAdmin:
                     f"redirected to {target.host}, which the cluster does not list as a broker. "
                     "If it is one, add it to PULSAR_BROKER_HOSTS"
                 )
+
             url = target
         raise httpx.TooManyRedirects("too many redirects")
 
@@ -115,6 +120,7 @@ class PulsarAdmin:
         """Return whether a server may receive the credentials."""
         if url.netloc == httpx.URL(self._root).netloc or validate_host(url.host, self.config.broker_hosts):
             return True
+
         if url.host not in self._listed_hosts:
             self._listed_hosts = self._list_broker_hosts(deadline)
         return url.host in self._listed_hosts
@@ -129,13 +135,16 @@ class PulsarAdmin:
 
     def _send(self, request: httpx.Request, deadline: float) -> httpx.Response:
         request.extensions["timeout"] = httpx.Timeout(_remaining_seconds(deadline)).as_dict()
+
         body = bytearray()
         with closing(self._transport.handle_request(request)) as response:
             for chunk in response.iter_raw():
                 body += chunk
                 if len(body) > MAX_RESPONSE_BYTES:
                     raise httpx.ReadError(f"the response exceeds {MAX_RESPONSE_BYTES} bytes")
+                # This raises ReadTimeout. A long response gets more time, as long as it keeps arriving.
                 _remaining_seconds(deadline + len(body) / MIN_BYTES_PER_SECOND)
+
         response.headers.pop("Content-Encoding", None)
         return httpx.Response(
             response.status_code, headers=response.headers, content=bytes(body), request=request
@@ -147,6 +156,7 @@ class PulsarAdmin:
             reason = self._redact(str(response.json()["reason"]))
         except (ValueError, LookupError, TypeError):
             reason = response.reason_phrase
+
         if response.is_server_error or status == HTTPStatus.TOO_MANY_REQUESTS:
             return PulsarUnavailable(problem=f"{request} returned status {status} ({reason})")
         return PulsarRefused(request=request, status=status, problem=reason)

@@ -30,6 +30,7 @@ class Broker:
 
     def __init__(self, config: PulsarConfig, address: str, *, proxy_to: str = "") -> None:
         self._address, self._buffer = address, bytearray()
+
         tls = create_tls_context(config) if _uses_tls(config) else None
         with self._report_errors():
             url = urlsplit(f"//{address}")
@@ -37,6 +38,7 @@ class Broker:
             self._socket = socket.create_connection((url.hostname, port), TIMEOUT_SECONDS)
             if tls:
                 self._socket = tls.wrap_socket(self._socket, server_hostname=url.hostname)
+
         greeting = commands.Connect(
             client_version="scalable-topics",
             protocol_version=PROTOCOL_VERSION,
@@ -45,6 +47,7 @@ class Broker:
         )
         if proxy_to:
             greeting.proxy_to_broker_url = proxy_to
+
         try:
             self.request(greeting, commands.Connected)
         except BaseException:
@@ -85,6 +88,7 @@ class Broker:
             if not (data := self._socket.recv(READ_BYTES)):
                 raise ConnectionError("the broker closed it")
             self._buffer += data
+
         frame = bytes(self._buffer[SIZE.size : end])
         del self._buffer[:end]
         return frame
@@ -118,11 +122,13 @@ def connect_to_owner(config: PulsarConfig, topic: str) -> Broker:
         address = _address(found.broker_service_url_tls if _uses_tls(config) else found.broker_service_url)
         if not address:
             break
+
         is_proxied = found.proxy_through_service_url
         broker = connect_to_any(config, proxy_to=address) if is_proxied else Broker(config, address)
         if found.response == commands.LookupType.CONNECT:
             return broker
         lookup.authoritative = found.authoritative
+
     broker.close()
     raise PulsarUnavailable(problem=f"the lookup of {topic} found no broker")
 

@@ -79,11 +79,13 @@ def import_pulsar() -> Any:
 def create_client(config: PulsarConfig, *, timeout_seconds: int = 10) -> Any:
     """Return a new `pulsar.Client`, which connects on first use. The caller closes it."""
     pulsar = import_pulsar()
+
     authentication = None
     if config.token:
         authentication = pulsar.AuthenticationToken(config.token)
     elif config.tls_cert:
         authentication = pulsar.AuthenticationTLS(config.tls_cert, config.tls_key or config.tls_cert)
+
     return pulsar.Client(
         config.service_url,
         authentication=authentication,

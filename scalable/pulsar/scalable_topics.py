@@ -89,6 +89,7 @@ def _find(admin: PulsarAdmin, path: str) -> Any:
     body = response.json()
     if response.is_success:
         return body
+
     # A proxy without a backend can also respond with 404. Only Pulsar's own error means "deleted".
     if "reason" not in body:
         raise ValueError(path)

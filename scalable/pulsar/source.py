@@ -123,6 +123,7 @@ class SourceTopic:
                 problem=f"it has {len(names)} partitions, and the limit is {MAX_PARTITIONS}",
                 remedy="Copy this topic with a consumer and a producer.",
             )
+
         return [
             _parse_partition(name, self._get(name, "stats"), self._get(name, "internalStats"))
             for name in names
@@ -176,6 +177,7 @@ class SourceTopic:
                 problem=f"it has {count} schema versions, and the limit is {MAX_VERSIONS}",
                 remedy="Copy this topic with a consumer and a producer.",
             )
+
         # The admin API rewrites some definitions, such as that of a key and a value.
         with closing(connect_to_any(self.config)) as broker:
             return [self._read_schema(broker, each, current.get(each)) for each in range(count)]
@@ -190,12 +192,14 @@ class SourceTopic:
         is_deleted = created_at_ms is None
         encoded = version.to_bytes(SCHEMA_VERSION_BYTES)
         request = commands.GetSchema(request_id=version, topic=self.name, schema_version=encoded)
+
         try:
             found = broker.request(request, commands.GetSchemaResponse).schema
         except PulsarRefused as error:
             if error.status != HTTPStatus.NOT_FOUND or not is_deleted:
                 raise
             return SchemaVersion(version, Schema(SchemaType.NONE), 0, is_deleted)
+
         properties = {pair.key: pair.value for pair in found.properties}
         return SchemaVersion(
             version,

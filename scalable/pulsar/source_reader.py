@@ -104,6 +104,7 @@ class PartitionReader:
                     if entry_id == entry_ids.start:
                         raise
                     return  # Keep the entries so far. The next page reports the error if it persists.
+
                 if sent:
                     count += sent.metadata.num_messages_in_batch
                     size_bytes += sent.cost_bytes
@@ -114,6 +115,7 @@ class PartitionReader:
         # Wait only once for a run of omitted entries at the end.
         if sent := stream.take(position, 0 if stream.is_silent else SHORT_WAIT_SECONDS):
             return sent
+
         try:
             if not self._has_messages(position):
                 return None
@@ -121,8 +123,10 @@ class PartitionReader:
             if sent := stream.take(position, LONG_WAIT_SECONDS):
                 return sent
             raise
+
         if sent := stream.take(position, LONG_WAIT_SECONDS):
             return sent
+
         # The entry's transaction may have been aborted during the wait. The next attempt then passes over it.
         if stream.position > position and self._has_messages(position):
             raise BatchInvalid(problem="the broker does not deliver it")
@@ -143,6 +147,7 @@ class PartitionReader:
         metadata = sent.metadata
         if metadata.schema_id:
             raise BatchInvalid(problem="its schema is in an external registry")
+
         if metadata.num_chunks_from_msg > 1:
             self._chunks[metadata.uuid][metadata.chunk_id] = sent.payload
             if metadata.chunk_id < metadata.num_chunks_from_msg - 1:
@@ -154,6 +159,7 @@ class PartitionReader:
         chunks, count = self._chunks.pop(last.uuid), last.num_chunks_from_msg
         if last.encryption_keys:
             raise BatchInvalid(problem="it is both chunked and encrypted")
+
         if len(chunks) < count:  # The others precede this page.
             with self._open(self._rewind(position, count + MAX_INTERLEAVED_ENTRIES)) as stream:
                 while stream.position < position:
@@ -163,6 +169,7 @@ class PartitionReader:
                         chunks[sent.metadata.chunk_id] = sent.payload
                     if sum(map(len, chunks.values())) > MAX_UNCOMPRESSED_BYTES:
                         raise BatchInvalid(problem=f"its chunks exceed {MAX_UNCOMPRESSED_BYTES} bytes")
+
         if not all(index in chunks for index in range(count)):
             raise BatchInvalid(problem="some of its chunks are missing")
         return b"".join(chunks[index] for index in range(count))
@@ -235,6 +242,7 @@ class _Stream:
         self._broker, self._permits = broker, 0
         self.position, self.is_silent = EARLIEST, False
         self._entry: SentEntry | None = None
+
         subscribe = commands.Subscribe(
             topic=topic,
             subscription=f"{SUBSCRIPTION_PREFIX}reader-{secrets.token_hex(6)}",
@@ -260,6 +268,7 @@ class _Stream:
         if self._permits <= PREFETCH_MESSAGES // 2:
             self._broker.send(commands.Flow(consumer_id=1, message_permits=PREFETCH_MESSAGES - self._permits))
             self._permits = PREFETCH_MESSAGES
+
         deadline = time.monotonic() + wait_seconds
         while frame := self._broker.receive(deadline):
             command, data = frame

@@ -64,6 +64,7 @@ def decode_frame(frame: bytes) -> tuple[Message, bytes]:
     end = SIZE.size + int.from_bytes(frame[: SIZE.size])
     if end > len(frame):
         raise FrameInvalid(problem="its command is longer than the frame")
+
     try:
         envelope = _Envelope.FromString(frame[SIZE.size : end])
     except DecodeError as error:
@@ -74,6 +75,7 @@ def decode_frame(frame: bytes) -> tuple[Message, bytes]:
         total > MAX_COMMAND_ITEMS for total in accumulate(_list_lengths(envelope))
     ):
         raise FrameInvalid(problem=f"the lists of its command have more than {MAX_COMMAND_ITEMS:,} items")
+
     return getattr(envelope, _FIELDS[envelope.type]), frame[end:]
 
 

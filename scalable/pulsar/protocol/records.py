@@ -82,9 +82,11 @@ def parse_entry(data: bytes) -> SentEntry:
     checksum = crc32c(memoryview(data)[start:])
     if start and checksum != int.from_bytes(data[len(CHECKSUM_MARK) : start]):
         raise BatchInvalid(problem="its checksum does not match")
+
     end = start + SIZE.size + int.from_bytes(data[start : start + SIZE.size])
     if end > len(data):
         raise BatchInvalid(problem="its metadata is truncated")
+
     encoded = data[start + SIZE.size : end]
     try:
         metadata = MessageMetadata.FromString(encoded)
@@ -126,6 +128,7 @@ def to_records(entry: SentEntry, *, routes: bool) -> list[Record]:
             records = [_record(metadata, plain, routes)]
     except (DecodeError, struct.error) as error:
         raise BatchInvalid(problem="a message is malformed, or has text that is not UTF-8") from error
+
     ids = [record.sequence for record in records]
     if ids[0] < 0 or (ids[-1] - ids[0]) >> 32 or not all(map(lt, ids, ids[1:])):  # No batch can hold these.
         return [replace(record, sequence=NO_SEQUENCE) for record in records]
@@ -136,14 +139,17 @@ def _decompress(metadata: MessageMetadata, payload: bytes) -> bytes:
     codec, size = metadata.compression, metadata.uncompressed_size
     if codec == Compression.NONE:
         return payload
+
     limit_bytes = settings.SCALABLE_MAX_MESSAGE_BYTES + BATCH_OVERHEAD_BYTES
     if not 0 <= size <= limit_bytes:
         raise BatchTooLarge(size_bytes=size, limit_bytes=limit_bytes)
+
     try:
         # One byte more than declared shows that the size is wrong.
         plain = _inflate(codec, payload, size + 1) if size else b""
     except (zlib.error, zstandard.ZstdError, cramjam.DecompressionError) as error:
         raise BatchInvalid(problem=f"it cannot be decompressed: {error}") from error
+
     if len(plain) != size:
         raise BatchInvalid(problem="its uncompressed size differs from the declared one")
     return plain
@@ -155,6 +161,7 @@ def _inflate(codec: int, payload: bytes, max_bytes: int) -> bytes:
     if codec == Compression.ZSTD:
         decompressor = zstandard.ZstdDecompressor(max_window_size=MAX_UNCOMPRESSED_BYTES)
         return decompressor.stream_reader(payload).read(max_bytes)
+
     buffer = bytearray(max_bytes)
     if codec == Compression.LZ4:
         size = cramjam.lz4.decompress_block_into(payload, buffer, output_len=max_bytes)
@@ -177,6 +184,7 @@ def _split_batch(plain: bytes, count: int, routes: bool) -> list[Record]:
         if not start <= end <= len(plain):
             raise BatchInvalid(problem="a message is truncated")
         records.append(_record(fields, plain[start:end], routes))
+
     if end != len(plain):
         raise BatchInvalid(problem="it is longer than its messages")
     return records
@@ -191,6 +199,7 @@ def _record(fields: MessageMetadata | SingleMessageMetadata, value: bytes, route
     key: str | None = fields.partition_key
     if not key and (fields.null_partition_key or not fields.HasField("partition_key")):
         key = None
+
     properties = _NO_PROPERTIES
     if fields.properties or fields.ordering_key or fields.partition_key_b64_encoded:
         properties = {pair.key: pair.value for pair in fields.properties}
@@ -199,6 +208,7 @@ def _record(fields: MessageMetadata | SingleMessageMetadata, value: bytes, route
         if fields.ordering_key:
             ordering_key, moved = reserved.join_keys(key, fields.ordering_key)
             key, properties = (ordering_key if routes else key), properties | moved
+
     return Record(
         key, None if fields.null_value else value, fields.sequence_id, fields.event_time, properties
     )
@@ -208,10 +218,12 @@ def _encrypted_record(entry: SentEntry, routes: bool) -> Record:
     encryption = Encryption.FromString(entry.encoded_metadata)
     encryption.DiscardUnknownFields()
     encoded = b64encode(encryption.SerializeToString()).decode() if encryption.IsInitialized() else ""
+
     record = _record(entry.metadata, entry.payload, routes)
     properties = {**record.properties, reserved.ENCRYPTION: encoded}
     if read_encryption(properties) is None:
         raise BatchInvalid(problem="its encryption metadata is invalid")
+
     sequence = max(record.sequence, NO_SEQUENCE)
     return replace(record, value=entry.payload, sequence=sequence, properties=properties)
 
@@ -220,6 +232,7 @@ def read_encryption(properties: Mapping[str, str]) -> Encryption | None:
     """Return a record's encryption metadata if it is valid. Any producer can write the property."""
     if reserved.ENCRYPTION not in properties:
         return None
+
     with suppress(ValueError, DecodeError):
         found = Encryption.FromString(b64decode(properties[reserved.ENCRYPTION]))
         found.DiscardUnknownFields()

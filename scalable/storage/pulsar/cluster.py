@@ -81,10 +81,12 @@ class Cluster:
     def __init__(self) -> None:
         config = PulsarConfig.from_settings()
         self.timeout_seconds: int = settings.SCALABLE_PULSAR_TIMEOUT_SECONDS
+
         self.library = import_pulsar()
         self._admin = PulsarAdmin(config, timeout_seconds=self.timeout_seconds)
         self.client = create_client(config, timeout_seconds=self.timeout_seconds)
         self.namespace = StorageNamespace(self._admin, settings.SCALABLE_PULSAR_NAMESPACE)
+
         self.cache = EntryCache(settings.SCALABLE_PULSAR_CACHE_BYTES)
         self._retired: deque[Any] = deque()
 

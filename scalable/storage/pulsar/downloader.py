@@ -70,6 +70,7 @@ class Downloader:
         """Return the outcomes that are known now, and the downloads of the other entries."""
         known: Entries = {}
         missing: dict[str, set[EntryLocation]] = {}
+
         for location in locations:
             if (payload := self._cluster.cache.get(location)) is None:
                 missing.setdefault(location.topic, set()).add(location)
@@ -120,6 +121,7 @@ class Downloader:
             cluster.ERRORS.labels("read").inc()
             failure = Failure(describe(error))
             entries = {location: entries.get(location, failure) for location in locations}
+
         with self._lock:
             topic.failure = failure
             topic.pending -= 1
@@ -128,8 +130,10 @@ class Downloader:
 
     def _read(self, topic: _Topic, location: EntryLocation, is_run: bool, deadline: float) -> bytes | Failure:
         _remaining_ms(deadline)
+
         is_run = is_run or _is_near(topic.last_miss, location)
         topic.last_miss = location.position
+
         reader = next((each for each in topic.readers if _is_near(each.next_position, location)), None)
         if reader is None and is_run:
             reader = self._open_reader(topic, location)
@@ -138,6 +142,7 @@ class Downloader:
                 cluster.READ_BATCHES.labels("reader").inc()
                 return payload
             self._retire(topic, reader)
+
         # A reader silently passes over deleted entries. Only the admin API confirms that one is missing.
         return self._read_single(location)
 
@@ -163,6 +168,7 @@ class Downloader:
         if payload and self._cluster.cache.add(location.topic, *location.position, payload) == location:
             cluster.READ_BATCHES.labels("admin").inc()
             return payload
+
         state = "is missing" if payload is None else "has the wrong checksum"
         problem = f"entry {location.ledger_id}:{location.entry_id} of {location.topic} {state}"
         logger.error("A batch is lost: %s", problem)
@@ -173,8 +179,10 @@ class Downloader:
         """Start a new reader, which is many times faster than a seek."""
         if len(topic.readers) >= MAX_READERS_PER_TOPIC:
             self._retire(topic, min(topic.readers, key=lambda reader: reader.used_at))
+
         if not self._reader_slots.acquire(blocking=False):
             return None
+
         library = self._cluster.library
         try:
             handle = self._cluster.client.create_reader(
@@ -188,6 +196,7 @@ class Downloader:
             if isinstance(error, library.TopicNotFound):
                 return None
             raise
+
         topic.readers.append(_Reader(handle, location.position))
         return topic.readers[-1]
 

@@ -51,6 +51,7 @@ class Ledgers:
 
     def find_gaps(self, end: Position) -> list[Gap]:
         """Return the positions before `end` at which the topic has no entry, in ascending order."""
+        # A gap starts after a ledger's last entry, and ends at the first entry of the next ledger.
         starts = [START, *self.counts.items()]
         ends = [*((ledger_id, 0) for ledger_id in self.counts), end]
         gaps = [(start, min(gap_end, end)) for start, gap_end in zip(starts, ends, strict=True)]

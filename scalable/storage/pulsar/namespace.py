@@ -72,6 +72,7 @@ class StorageNamespace:
             unsafe = list(POLICIES)
         elif unsafe:
             self._require_exclusive_use()
+
         for policy in unsafe:
             self._admin.request("POST", f"namespaces/{self.name}/{policy.path}", json=policy.value)
 
@@ -203,6 +204,7 @@ class StorageNamespace:
 def _is_applied(policy: Policy, actual: Any) -> bool:
     for name in policy.field.split("."):
         actual = (actual or {}).get(name)
+
     if isinstance(policy.value, dict):
         return _has_values(actual, policy.value)
     return bool(actual == policy.value)

@@ -44,6 +44,7 @@ class Transfers:
         self.uploader, self.downloader = Uploader(self._cluster), Downloader(self._cluster)
         self.slow_until = 0.0
         """Optional reads do not wait before this monotonic time, because one has timed out."""
+
         self._closing = threading.Event()
         self._thread = threading.Thread(target=self._clean_up, name="pulsar_cleanup", daemon=True)
         self._thread.start()
@@ -57,6 +58,7 @@ class Transfers:
             self.uploader.maintain()
             self.downloader.close_idle()
             self._cluster.close_retired()
+
         self.uploader.close()
         self.downloader.close()
         self._cluster.close()
@@ -136,6 +138,7 @@ def download(locations: Sequence[EntryLocation]) -> Entries:
     entries = {} if retained is None else retained
     known, downloads = _start([each for each in locations if not isinstance(entries.get(each), bytes)])
     entries |= known
+
     if downloads and not connection.in_atomic_block:
         release_before_waiting()
         for done in _wait(downloads):
@@ -189,6 +192,7 @@ def get_payload(segment_id: int, batch: StoredBatch | ClaimedBatch, entries: Ent
     outcome = batch.payload if batch.location is None else entries.get(batch.location, TIMED_OUT)
     if not isinstance(outcome, Failure):
         return with_schema_version(outcome, batch.schema_version)
+
     if outcome.is_lost:
         raise StoredBatchLost(
             segment_id=segment_id, offset=batch.base_offset, count=batch.count, problem=outcome.problem
@@ -226,9 +230,11 @@ def _start(locations: Sequence[EntryLocation]) -> tuple[Entries, list[futures.Fu
 def _wait(downloads: Sequence[futures.Future[Entries]]) -> set[futures.Future[Entries]]:
     if not _is_optional.get():
         return futures.wait(downloads, settings.SCALABLE_PULSAR_TIMEOUT_SECONDS).done
+
     transfers = get_transfers()
     if monotonic() < transfers.slow_until:
         return set()
+
     done, late = futures.wait(downloads, OPTIONAL_WAIT_SECONDS)
     if late:
         transfers.slow_until = monotonic() + OPTIONAL_PAUSE_SECONDS

@@ -65,6 +65,7 @@ def _require_single_database(namespace: StorageNamespace) -> None:
     if is_shared := marked_at_us > sweeper.timeline:
         catalog.restart_backup_window()
         catalog.release_connection()
+
     namespace.write_property(key, f"{sweeper.timeline}:{sweeper.now_us}")
     if is_shared:
         raise PulsarNotConfigured(
@@ -76,6 +77,7 @@ def _require_single_database(namespace: StorageNamespace) -> None:
 def _run(step: Callable[[T], None], items: Sequence[T], seconds: float) -> list[ScalableError]:
     errors: list[ScalableError] = []
     deadline = monotonic() + seconds
+
     for item in items:
         catalog.release_connection()
         try:

@@ -72,9 +72,11 @@ class Uploader:
         self._pending_bytes = 0
         self._outage: tuple[str, float] | None = None
         """The latest problem and its time, unless a write has succeeded since."""
+
         self._pool = ThreadPoolExecutor(OPENING_THREADS, thread_name_prefix="pulsar_open")
         self._preparing = threading.Lock()
         self._is_prepared = False
+
         self._seal_check: Future[None] | None = None
         self._seal_check_at = monotonic() + SEAL_CHECK_SECONDS
 
@@ -85,14 +87,17 @@ class Uploader:
             for index, batch in enumerate(request.batches):
                 if writer := self._select_writer(upload, batch):
                     sends.append((index, writer, writer.topic, writer.producer))
+
             if sends and self._pending_bytes >= MAX_PENDING_BYTES:
                 upload.problem = BUSY
             if upload.problem:
                 sends = []
+
             upload.remaining = len(sends)
             for _, writer, *_ in sends:
                 writer.unconfirmed += 1
             self._pending_bytes += sum(_memory_bytes(request.batches[index]) for index, *_ in sends)
+
         if not sends:
             upload.finish()
         for index, writer, topic, producer in sends:
@@ -155,10 +160,12 @@ class Uploader:
         if len(batch.payload) < settings.SCALABLE_PULSAR_INLINE_BYTES:
             cluster.INLINE_BATCHES.labels("small").inc()
             return None
+
         key = SegmentKey(upload.request.incarnation, batch.segment_id)
         if key not in self._writers and len(self._writers) >= MAX_WRITERS:
             cluster.INLINE_BATCHES.labels("producer_limit").inc()
             return None
+
         if (writer := self._writers.get(key)) is None:
             writer = self._writers[key] = _Writer()
             # During an outage, each split would otherwise move the producers' backlog into PostgreSQL.
@@ -167,9 +174,11 @@ class Uploader:
                 and monotonic() - self._outage[1] < RECENT_SECONDS + self._cluster.timeout_seconds
             ):
                 writer.problem = self._outage[0]
+
         writer.used_at = upload.started_at
         if writer.producer is not None:
             return writer
+
         self._start_opening(key, writer)
         if writer.problem:
             upload.problem = writer.problem
@@ -191,6 +200,7 @@ class Uploader:
             cluster.INLINE_BATCHES.labels("large").inc()
         else:
             problem = f"it did not confirm a write ({result.name})"
+
         with self._lock:
             self._outage = (problem, monotonic()) if problem else None
             if problem:
@@ -200,6 +210,7 @@ class Uploader:
             writer.unconfirmed -= 1
             upload.remaining -= 1
             is_last = not upload.remaining
+
         if is_last:
             upload.finish()
 
@@ -242,9 +253,11 @@ class Uploader:
             if not self._is_prepared:
                 self._cluster.namespace.prepare()
                 self._is_prepared = True
+
         if topic.is_created:
             with suppress(self._cluster.library.TopicNotFound):
                 return self._create_producer(topic.name)
+
         self._cluster.namespace.create_topic(topic.name)
         catalog.mark_created(topic.name)
         catalog.release_connection()
