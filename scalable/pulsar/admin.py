@@ -128,9 +128,12 @@ class PulsarAdmin:
     def _list_broker_hosts(self, deadline: float) -> frozenset[str]:
         """Return no hosts if the cluster refuses, as it does unless the token is a superuser's."""
         response = self._send(httpx.Request("GET", f"{self._root}brokers", headers=self._headers), deadline)
-        if response.is_success:
-            with suppress(ValueError, TypeError):
-                return frozenset(split_domain_port(str(each))[0].strip("[]") for each in response.json())
+        if not response.is_success:
+            return frozenset()
+
+        with suppress(ValueError, TypeError):
+            hosts_and_ports = [split_domain_port(str(address)) for address in response.json()]
+            return frozenset(host.strip("[]") for host, _ in hosts_and_ports)
         return frozenset()
 
     def _send(self, request: httpx.Request, deadline: float) -> httpx.Response:

@@ -29,7 +29,8 @@ class Broker:
     """A connection with one request at a time. Each call can raise PulsarUnavailable or PulsarRefused."""
 
     def __init__(self, config: PulsarConfig, address: str, *, proxy_to: str = "") -> None:
-        self._address, self._buffer = address, bytearray()
+        self._address = address
+        self._buffer = bytearray()
 
         tls = create_tls_context(config) if _uses_tls(config) else None
         with self._report_errors():
@@ -42,7 +43,7 @@ class Broker:
         greeting = commands.Connect(
             client_version="scalable-topics",
             protocol_version=PROTOCOL_VERSION,
-            auth_method_name="token" if config.token else "tls" if config.tls_cert else "none",
+            auth_method_name=_choose_auth_method(config),
             auth_data=config.token.encode(),
         )
         if proxy_to:
@@ -56,9 +57,12 @@ class Broker:
 
     def request(self, command: Message, expected: type[M]) -> M:
         self.send(command)
-        name, deadline = type(command).__name__, time.monotonic() + TIMEOUT_SECONDS
+
+        name = type(command).__name__
+        deadline = time.monotonic() + TIMEOUT_SECONDS
         while frame := self.receive(deadline):
-            _raise_for_error(name, response := frame[0])
+            response, _ = frame
+            _raise_for_error(name, response)
             if isinstance(response, expected):
                 return response
         raise PulsarUnavailable(problem=f"{self._address} did not answer {name}")
@@ -79,19 +83,29 @@ class Broker:
         return None
 
     def _read_frame(self, deadline: float) -> bytes:
-        while len(self._buffer) < (end := SIZE.size + int.from_bytes(self._buffer[: SIZE.size])):
+        while True:
+            # While the size itself is incomplete, `end` is wrong, but still beyond the buffer.
+            end = SIZE.size + int.from_bytes(self._buffer[: SIZE.size])
+            if len(self._buffer) >= end:
+                break
             if end > MAX_RESPONSE_BYTES:
                 raise FrameInvalid(problem=f"it exceeds {MAX_RESPONSE_BYTES} bytes")
-            if (seconds := deadline - time.monotonic()) <= 0:
-                raise TimeoutError
-            self._socket.settimeout(seconds)
-            if not (data := self._socket.recv(READ_BYTES)):
-                raise ConnectionError("the broker closed it")
-            self._buffer += data
+            self._buffer += self._receive_bytes(deadline)
 
         frame = bytes(self._buffer[SIZE.size : end])
         del self._buffer[:end]
         return frame
+
+    def _receive_bytes(self, deadline: float) -> bytes:
+        remaining_seconds = deadline - time.monotonic()
+        if remaining_seconds <= 0:
+            raise TimeoutError
+
+        self._socket.settimeout(remaining_seconds)
+        data = self._socket.recv(READ_BYTES)
+        if not data:
+            raise ConnectionError("the broker closed it")
+        return data
 
     @contextmanager
     def _report_errors(self) -> Iterator[None]:
@@ -106,31 +120,38 @@ class Broker:
 
 def connect_to_any(config: PulsarConfig, *, proxy_to: str = "") -> Broker:
     """Connect to the first host of the service URL that answers."""
-    *others, last = _address(config.service_url).split(",")
-    for address in others:
+    *first_addresses, last_address = _address(config.service_url).split(",")
+    for address in first_addresses:
         with suppress(PulsarUnavailable):
             return Broker(config, address, proxy_to=proxy_to)
-    return Broker(config, last, proxy_to=proxy_to)
+    return Broker(config, last_address, proxy_to=proxy_to)
 
 
 def connect_to_owner(config: PulsarConfig, topic: str) -> Broker:
     """Connect to the broker that serves a topic, through Pulsar's proxy if there is one."""
-    broker, lookup = connect_to_any(config), commands.Lookup(topic=topic, request_id=1)
+    broker = connect_to_any(config)
+    lookup = commands.Lookup(topic=topic, request_id=1)
     for _ in range(MAX_REDIRECTS + 1):
         with closing(broker):
-            found = broker.request(lookup, commands.LookupResponse)
-        address = _address(found.broker_service_url_tls if _uses_tls(config) else found.broker_service_url)
+            answer = broker.request(lookup, commands.LookupResponse)
+        address = _address(answer.broker_service_url_tls if _uses_tls(config) else answer.broker_service_url)
         if not address:
             break
 
-        is_proxied = found.proxy_through_service_url
+        is_proxied = answer.proxy_through_service_url
         broker = connect_to_any(config, proxy_to=address) if is_proxied else Broker(config, address)
-        if found.response == commands.LookupType.CONNECT:
+        if answer.response == commands.LookupType.CONNECT:
             return broker
-        lookup.authoritative = found.authoritative
+        lookup.authoritative = answer.authoritative
 
     broker.close()
     raise PulsarUnavailable(problem=f"the lookup of {topic} found no broker")
+
+
+def _choose_auth_method(config: PulsarConfig) -> str:
+    if config.token:
+        return "token"
+    return "tls" if config.tls_cert else "none"
 
 
 def _uses_tls(config: PulsarConfig) -> bool:
@@ -138,7 +159,8 @@ def _uses_tls(config: PulsarConfig) -> bool:
 
 
 def _address(url: str) -> str:
-    return url.partition("://")[2].rstrip("/")
+    _, _, address = url.partition("://")
+    return address.rstrip("/")
 
 
 def _raise_for_error(request: str, response: Any) -> None:

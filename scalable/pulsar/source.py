@@ -133,9 +133,13 @@ class SourceTopic:
         """Raises SourceNotFound."""
         roles = sorted(self._get(self.name, "permissions"))
         retention = self._get_policy("retention")
-        seconds = retention["retentionTimeInMinutes"] * 60 if retention else None
+        retention_seconds: float | None = None
+        if retention:
+            minutes = retention["retentionTimeInMinutes"]
+            retention_seconds = inf if minutes < 0 else minutes * 60
+
         return Policies(
-            retention_seconds=inf if seconds and seconds < 0 else seconds,
+            retention_seconds=retention_seconds,
             ttl_seconds=self._get_policy("messageTTL") or inf,
             schema_strategy=Strategy(self._get_policy("schemaCompatibilityStrategy") or Strategy.UNDEFINED),
             roles=roles,
@@ -170,8 +174,9 @@ class SourceTopic:
 
         A version that Pulsar no longer has is an empty schema, so that no other one gets its number.
         """
-        current = self._list_schemas()
-        if (count := max(min_versions, max(current, default=-1) + 1)) > MAX_VERSIONS:
+        created_at_ms = self._list_schemas()
+        count = max(min_versions, max(created_at_ms, default=-1) + 1)
+        if count > MAX_VERSIONS:
             raise SourceNotMigratable(
                 source=self.name,
                 problem=f"it has {count} schema versions, and the limit is {MAX_VERSIONS}",
@@ -180,13 +185,15 @@ class SourceTopic:
 
         # The admin API rewrites some definitions, such as that of a key and a value.
         with closing(connect_to_any(self.config)) as broker:
-            return [self._read_schema(broker, each, current.get(each)) for each in range(count)]
+            return [
+                self._read_schema(broker, version, created_at_ms.get(version)) for version in range(count)
+            ]
 
     def _list_schemas(self) -> dict[int, int]:
         """Return the Unix time in milliseconds of each version that is not deleted."""
         response = self.admin.request("GET", self._schemas_path, allow=[HTTPStatus.NOT_FOUND])
-        listed = response.json()["getSchemaResponses"] if response.is_success else []
-        return {each["version"]: each["timestamp"] for each in listed}
+        schemas = response.json()["getSchemaResponses"] if response.is_success else []
+        return {schema["version"]: schema["timestamp"] for schema in schemas}
 
     def _read_schema(self, broker: Broker, version: int, created_at_ms: int | None) -> SchemaVersion:
         is_deleted = created_at_ms is None
@@ -194,16 +201,16 @@ class SourceTopic:
         request = commands.GetSchema(request_id=version, topic=self.name, schema_version=encoded)
 
         try:
-            found = broker.request(request, commands.GetSchemaResponse).schema
+            schema = broker.request(request, commands.GetSchemaResponse).schema
         except PulsarRefused as error:
             if error.status != HTTPStatus.NOT_FOUND or not is_deleted:
                 raise
             return SchemaVersion(version, Schema(SchemaType.NONE), 0, is_deleted)
 
-        properties = {pair.key: pair.value for pair in found.properties}
+        properties = {pair.key: pair.value for pair in schema.properties}
         return SchemaVersion(
             version,
-            Schema(parse_type(found.type), found.schema_data, properties),
+            Schema(parse_type(schema.type), schema.schema_data, properties),
             created_at_ms or 0,
             is_deleted,
         )
@@ -245,30 +252,28 @@ def _parse_position(text: str) -> Position:
 
 
 def _parse_partition(name: str, stats: Any, internal: Any) -> Partition:
-    last = _parse_position(internal["lastConfirmedEntry"])
     cursors = {unquote_plus(key): cursor for key, cursor in internal["cursors"].items()}
-    replicators = sum(bool(peer.get("inboundConnection")) for peer in stats["replication"].values())
+    replicators = [peer for peer in stats["replication"].values() if peer.get("inboundConnection")]
     quota_bytes = stats.get("backlogQuotaLimitSize", -1)
     quota_seconds = stats.get("backlogQuotaLimitTime", -1)
+
     subscriptions = {
         key: subscription
         for key, subscription in stats["subscriptions"].items()
         if key != "__compaction" and not key.startswith(SUBSCRIPTION_PREFIX)
     }
-    durable = {key: each for key, each in subscriptions.items() if each.get("durable", True)}
+    durable = {
+        key: subscription for key, subscription in subscriptions.items() if subscription.get("durable", True)
+    }
+
     return Partition(
         name=name,
-        ledgers={
-            # Pulsar reports 0 entries for the ledger that is still open.
-            ledger["ledgerId"]: last.entry_id + 1
-            if ledger["ledgerId"] == last.ledger_id
-            else ledger["entries"]
-            for ledger in internal["ledgers"]
-            if ledger["ledgerId"] <= last.ledger_id
-        },
+        ledgers=_count_entries(internal),
         size_bytes=internal["totalSize"],
-        producers=len(stats["publishers"]) + replicators,
-        cursors={key: _parse_cursor(each, cursors.get(key, {})) for key, each in durable.items()},
+        producers=len(stats["publishers"]) + len(replicators),
+        cursors={
+            key: _parse_cursor(subscription, cursors.get(key, {})) for key, subscription in durable.items()
+        },
         migration_subscriptions=frozenset(key for key in cursors if key.startswith(SUBSCRIPTION_PREFIX)),
         is_terminated=internal["state"] == "Terminated",
         is_compacted=internal.get("compactedLedger", {}).get("ledgerId", -1) >= 0,
@@ -278,6 +283,20 @@ def _parse_partition(name: str, stats: Any, internal: Any) -> Partition:
         backlog_quota_bytes=quota_bytes if quota_bytes >= 0 else None,
         backlog_quota_seconds=quota_seconds if quota_seconds > 0 else None,
     )
+
+
+def _count_entries(internal: Any) -> dict[int, int]:
+    """Return the number of entries in each ledger, up to the last confirmed entry."""
+    last = _parse_position(internal["lastConfirmedEntry"])
+
+    counts = {}
+    for ledger in internal["ledgers"]:
+        ledger_id = ledger["ledgerId"]
+        if ledger_id < last.ledger_id:
+            counts[ledger_id] = ledger["entries"]
+        elif ledger_id == last.ledger_id:  # Pulsar reports 0 entries for the ledger that is still open.
+            counts[ledger_id] = last.entry_id + 1
+    return counts
 
 
 def _parse_cursor(subscription: Any, cursor: Any) -> SourceCursor:

@@ -81,18 +81,23 @@ class PartitionReader:
         Raises SourceNotMigratable, PulsarUnavailable or PulsarRefused.
         """
         ledger_id, entry_ids = next(self._partition.entries_after(after))
-        found = list(self._read_entries(ledger_id, entry_ids))
-        entries = [each for each in found if each]
-        by_producer = groupby(entries, lambda each: each.sent.metadata.producer_name)
-        return Page(
-            Position(ledger_id, entry_ids.start),
-            [len(each.records) if each else 0 for each in found],
-            entries,
-            [batch for _, run in by_producer for bundle in _bundle(run) for batch in self._encode(bundle)],
-        )
+        all_entries = list(self._read_entries(ledger_id, entry_ids))
+        record_counts = [len(entry.records) if entry else 0 for entry in all_entries]
+        entries = [entry for entry in all_entries if entry]
+
+        batches: list[bytes] = []
+        for _, producer_entries in groupby(entries, lambda entry: entry.sent.metadata.producer_name):
+            for bundle in _bundle(producer_entries):
+                batches += self._encode(bundle)
+
+        return Page(Position(ledger_id, entry_ids.start), record_counts, entries, batches)
 
     def _read_entries(self, ledger_id: int, entry_ids: range) -> Iterator[Entry | None]:
-        deadline, count, size_bytes = time.monotonic() + PAGE_SECONDS, 0, 0
+        """Yield the entries of one page, and None for each that has no complete message."""
+        deadline = time.monotonic() + PAGE_SECONDS
+        message_count = 0
+        size_bytes = 0
+
         with self._open(Position(ledger_id, entry_ids.start)) as stream:
             for entry_id in entry_ids:
                 position = Position(ledger_id, entry_id)
@@ -106,12 +111,13 @@ class PartitionReader:
                     return  # Keep the entries so far. The next page reports the error if it persists.
 
                 if sent:
-                    count += sent.metadata.num_messages_in_batch
+                    message_count += sent.metadata.num_messages_in_batch
                     size_bytes += sent.cost_bytes
-                if count >= PAGE_MESSAGES or size_bytes >= PAGE_BYTES or time.monotonic() > deadline:
+                if message_count >= PAGE_MESSAGES or size_bytes >= PAGE_BYTES or time.monotonic() > deadline:
                     return
 
     def _read_entry(self, stream: "_Stream", position: Position) -> SentEntry | None:
+        """Return an entry, or None if the broker omits it because it holds no message."""
         # Wait only once for a run of omitted entries at the end.
         if sent := stream.take(position, 0 if stream.is_silent else SHORT_WAIT_SECONDS):
             return sent
@@ -156,14 +162,17 @@ class PartitionReader:
         return Entry(position, sent, to_records(sent, routes=True))
 
     def _join_chunks(self, last: commands.MessageMetadata, position: Position) -> bytes:
-        chunks, count = self._chunks.pop(last.uuid), last.num_chunks_from_msg
+        """Return the whole payload of the chunked message whose `last` chunk is at this position."""
+        chunks = self._chunks.pop(last.uuid)
+        count = last.num_chunks_from_msg
         if last.encryption_keys:
             raise BatchInvalid(problem="it is both chunked and encrypted")
 
         if len(chunks) < count:  # The others precede this page.
             with self._open(self._rewind(position, count + MAX_INTERLEAVED_ENTRIES)) as stream:
                 while stream.position < position:
-                    if not (sent := stream.read(LONG_WAIT_SECONDS)):
+                    sent = stream.read(LONG_WAIT_SECONDS)
+                    if sent is None:
                         raise PulsarUnavailable(problem=f"the chunks before entry {position} did not arrive")
                     if sent.metadata.uuid == last.uuid:
                         chunks[sent.metadata.chunk_id] = sent.payload
@@ -175,15 +184,22 @@ class PartitionReader:
         return b"".join(chunks[index] for index in range(count))
 
     def _rewind(self, position: Position, entries: int) -> Position:
+        """Return the position that is this many entries earlier, possibly in an earlier ledger."""
+        remaining = entries
         for ledger_id, count in reversed(list(self._partition.ledgers.items())):
-            if ledger_id <= position.ledger_id:
-                entries -= position.entry_id if ledger_id == position.ledger_id else count
-                if entries <= 0:
-                    return Position(ledger_id, -entries)
+            if ledger_id > position.ledger_id:
+                continue
+
+            earlier_entries = position.entry_id if ledger_id == position.ledger_id else count
+            if remaining <= earlier_entries:
+                return Position(ledger_id, earlier_entries - remaining)
+            remaining -= earlier_entries
         return EARLIEST
 
     def _encode(self, bundle: Sequence[Entry]) -> Iterator[bytes]:
-        metadata, records = bundle[0].sent.metadata, [record for each in bundle for record in each.records]
+        metadata = bundle[0].sent.metadata
+        records = [record for entry in bundle for record in entry.records]
+
         with self._report_errors(bundle[0].position):
             for _, run in groupby(records, lambda record: record.key is None):
                 batch = encode_records(
@@ -222,15 +238,20 @@ class PartitionReader:
 def _bundle(entries: Iterable[Entry]) -> Iterator[list[Entry]]:
     """Group one producer's single messages that can share a batch."""
     bundle: list[Entry] = []
-    kind: object = None
+    kind: object = None  # What the bundle's entries have in common. None admits no further entry.
     cost_bytes = 0
+
     for entry in entries:
         cost_bytes += entry.sent.cost_bytes
-        if kind is None or entry.sent.classify(len(bundle)) != kind or cost_bytes > MAX_BUNDLE_BYTES:
+        is_same_kind = kind is not None and entry.sent.classify(len(bundle)) == kind
+        if not is_same_kind or cost_bytes > MAX_BUNDLE_BYTES:
             if bundle:
                 yield bundle
-            bundle, kind, cost_bytes = [], entry.sent.classify(0), entry.sent.cost_bytes
+            bundle = []
+            kind = entry.sent.classify(0)
+            cost_bytes = entry.sent.cost_bytes
         bundle.append(entry)
+
     if bundle:
         yield bundle
 
@@ -239,8 +260,11 @@ class _Stream:
     """A subscription that ends with its connection. `position` is that of the last entry that has arrived."""
 
     def __init__(self, broker: Broker, topic: str, start: Position) -> None:
-        self._broker, self._permits = broker, 0
-        self.position, self.is_silent = EARLIEST, False
+        self._broker = broker
+        self._permits = 0
+        self.position = EARLIEST
+        self.is_silent = False
+        """Whether the last wait for an entry was in vain."""
         self._entry: SentEntry | None = None
 
         subscribe = commands.Subscribe(

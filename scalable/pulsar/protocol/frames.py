@@ -71,18 +71,27 @@ def decode_frame(frame: bytes) -> tuple[Message, bytes]:
         raise FrameInvalid(problem="its command cannot be decoded") from error
     if envelope.type not in _FIELDS:
         raise FrameUnknownType(problem=f"command {envelope.type}")
-    if end > MAX_COMMAND_ITEMS and any(
-        total > MAX_COMMAND_ITEMS for total in accumulate(_list_lengths(envelope))
-    ):
+
+    # Each item takes at least a byte, so a short command needs no count.
+    if end > MAX_COMMAND_ITEMS and _has_too_many_items(envelope):
         raise FrameInvalid(problem=f"the lists of its command have more than {MAX_COMMAND_ITEMS:,} items")
 
     return getattr(envelope, _FIELDS[envelope.type]), frame[end:]
 
 
+def _has_too_many_items(envelope: Any) -> bool:
+    running_totals = accumulate(_list_lengths(envelope))
+    return any(total > MAX_COMMAND_ITEMS for total in running_totals)
+
+
 def _list_lengths(message: Any) -> Iterator[int]:
+    """Yield the length of every list in a message, at any depth."""
     for field, value in message.ListFields():
-        if is_list := isinstance(value, MutableSequence):  # protobuf 6.30 has no `field.is_repeated`.
+        is_list = isinstance(value, MutableSequence)  # protobuf 6.30 has no `field.is_repeated`.
+        if is_list:
             yield len(value)
+
         if field.message_type is not None:
-            for each in value if is_list else [value]:
-                yield from _list_lengths(each)
+            nested_messages = value if is_list else [value]
+            for nested in nested_messages:
+                yield from _list_lengths(nested)

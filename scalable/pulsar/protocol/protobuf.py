@@ -68,20 +68,27 @@ def build_class(name: str, fields: dict[str, tuple[Any, Field]]) -> Any:
     # Unlike proto2, an edition rejects text that is not UTF-8 instead of returning it as bytes.
     file = FileDescriptorProto(name=name, syntax="editions", edition=EDITION_2023)
     file.options.features.repeated_field_encoding = FeatureSet.EXPANDED
-    declared = file.message_type.add(name=name)
+
+    message_proto = file.message_type.add(name=name)
     for field_name, (annotation, field) in fields.items():
-        added, kind = declared.field.add(name=field_name, number=field.number), annotation
-        added.label = FieldDescriptorProto.LABEL_OPTIONAL
+        field_proto = message_proto.field.add(name=field_name, number=field.number)
         if get_origin(annotation) is Sequence:
-            added.label, (kind,) = FieldDescriptorProto.LABEL_REPEATED, get_args(annotation)
+            field_proto.label = FieldDescriptorProto.LABEL_REPEATED
+            (kind,) = get_args(annotation)
+        else:
+            field_proto.label = FieldDescriptorProto.LABEL_OPTIONAL
+            kind = annotation
+
         if field.is_required:
-            added.options.features.field_presence = FeatureSet.LEGACY_REQUIRED
+            field_proto.options.features.field_presence = FeatureSet.LEGACY_REQUIRED
         if field.default is not None:
-            added.default_value = str(field.default).lower()
-        added.type = _SCALARS.get(kind, FieldDescriptorProto.TYPE_MESSAGE)
-        if kind not in _SCALARS:
-            added.type_name = f".{kind.__name__}"
+            field_proto.default_value = str(field.default).lower()
+
+        field_proto.type = _SCALARS.get(kind, FieldDescriptorProto.TYPE_MESSAGE)
+        if kind not in _SCALARS:  # Each message has a file of its own, with the same name.
+            field_proto.type_name = f".{kind.__name__}"
             if kind.__name__ not in file.dependency:
                 file.dependency.append(kind.__name__)
+
     _pool.Add(file)
     return message_factory.GetMessageClass(_pool.FindMessageTypeByName(name))

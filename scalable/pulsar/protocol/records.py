@@ -78,9 +78,10 @@ def split_entry(data: bytes) -> SentEntry:
 
 def parse_entry(data: bytes) -> SentEntry:
     """Verify an entry and decode its metadata. Raises BatchInvalid."""
-    start = len(CHECKSUM_MARK) + SIZE.size if data.startswith(CHECKSUM_MARK) else 0
+    has_checksum = data.startswith(CHECKSUM_MARK)
+    start = len(CHECKSUM_MARK) + SIZE.size if has_checksum else 0
     checksum = crc32c(memoryview(data)[start:])
-    if start and checksum != int.from_bytes(data[len(CHECKSUM_MARK) : start]):
+    if has_checksum and checksum != int.from_bytes(data[len(CHECKSUM_MARK) : start]):
         raise BatchInvalid(problem="its checksum does not match")
 
     end = start + SIZE.size + int.from_bytes(data[start : start + SIZE.size])
@@ -129,28 +130,31 @@ def to_records(entry: SentEntry, *, routes: bool) -> list[Record]:
     except (DecodeError, struct.error) as error:
         raise BatchInvalid(problem="a message is malformed, or has text that is not UTF-8") from error
 
+    # A batch stores sequence ids only if they ascend, and are at most 32 bits apart.
     ids = [record.sequence for record in records]
-    if ids[0] < 0 or (ids[-1] - ids[0]) >> 32 or not all(map(lt, ids, ids[1:])):  # No batch can hold these.
+    fits_in_batch = ids[0] >= 0 and 0 <= ids[-1] - ids[0] < 2**32 and all(map(lt, ids, ids[1:]))
+    if not fits_in_batch:
         return [replace(record, sequence=NO_SEQUENCE) for record in records]
     return records
 
 
 def _decompress(metadata: MessageMetadata, payload: bytes) -> bytes:
-    codec, size = metadata.compression, metadata.uncompressed_size
+    codec = metadata.compression
+    size_bytes = metadata.uncompressed_size
     if codec == Compression.NONE:
         return payload
 
     limit_bytes = settings.SCALABLE_MAX_MESSAGE_BYTES + BATCH_OVERHEAD_BYTES
-    if not 0 <= size <= limit_bytes:
-        raise BatchTooLarge(size_bytes=size, limit_bytes=limit_bytes)
+    if not 0 <= size_bytes <= limit_bytes:
+        raise BatchTooLarge(size_bytes=size_bytes, limit_bytes=limit_bytes)
 
     try:
         # One byte more than declared shows that the size is wrong.
-        plain = _inflate(codec, payload, size + 1) if size else b""
+        plain = _inflate(codec, payload, size_bytes + 1) if size_bytes else b""
     except (zlib.error, zstandard.ZstdError, cramjam.DecompressionError) as error:
         raise BatchInvalid(problem=f"it cannot be decompressed: {error}") from error
 
-    if len(plain) != size:
+    if len(plain) != size_bytes:
         raise BatchInvalid(problem="its uncompressed size differs from the declared one")
     return plain
 
@@ -175,11 +179,20 @@ def _inflate(codec: int, payload: bytes, max_bytes: int) -> bytes:
 def _split_batch(plain: bytes, count: int, routes: bool) -> list[Record]:
     if not 1 <= count <= MAX_RECORDS:
         raise BatchInvalid(problem=f"it has {count} messages, but must have 1 to {MAX_RECORDS}")
-    records, end, fields = [], 0, SingleMessageMetadata(payload_size=0)
-    parse, read_size = fields.ParseFromString, SIZE.unpack_from
+
+    fields = SingleMessageMetadata(payload_size=0)
+    parse = fields.ParseFromString
+    read_size = SIZE.unpack_from
+
+    records = []
+    end = 0
     for _ in range(count):
-        start = end + SIZE.size + read_size(plain, end)[0]
-        parse(plain[end + SIZE.size : start])
+        # A message is the size of its metadata, the metadata, and its value from `start` to `end`.
+        (metadata_bytes,) = read_size(plain, end)
+        metadata_start = end + SIZE.size
+        start = metadata_start + metadata_bytes
+        parse(plain[metadata_start:start])
+
         end = start + fields.payload_size
         if not start <= end <= len(plain):
             raise BatchInvalid(problem="a message is truncated")
@@ -206,8 +219,10 @@ def _record(fields: MessageMetadata | SingleMessageMetadata, value: bytes, route
         if fields.partition_key_b64_encoded:
             properties[reserved.KEY_IS_BASE64] = "true"
         if fields.ordering_key:
-            ordering_key, moved = reserved.join_keys(key, fields.ordering_key)
-            key, properties = (ordering_key if routes else key), properties | moved
+            ordering_key, key_properties = reserved.join_keys(key, fields.ordering_key)
+            properties |= key_properties
+            if routes:
+                key = ordering_key
 
     return Record(
         key, None if fields.null_value else value, fields.sequence_id, fields.event_time, properties
@@ -234,16 +249,16 @@ def read_encryption(properties: Mapping[str, str]) -> Encryption | None:
         return None
 
     with suppress(ValueError, DecodeError):
-        found = Encryption.FromString(b64decode(properties[reserved.ENCRYPTION]))
-        found.DiscardUnknownFields()
+        encryption = Encryption.FromString(b64decode(properties[reserved.ENCRYPTION]))
+        encryption.DiscardUnknownFields()
         if (
-            found.encryption_keys
-            and found.IsInitialized()
-            and 1 <= found.num_messages_in_batch <= MAX_RECORDS
-            and 0 <= found.uncompressed_size <= MAX_UNCOMPRESSED_BYTES
-            and 0 <= found.compression < len(Compression)
+            encryption.encryption_keys
+            and encryption.IsInitialized()
+            and 1 <= encryption.num_messages_in_batch <= MAX_RECORDS
+            and 0 <= encryption.uncompressed_size <= MAX_UNCOMPRESSED_BYTES
+            and 0 <= encryption.compression < len(Compression)
         ):
-            return found
+            return encryption
     return None
 
 

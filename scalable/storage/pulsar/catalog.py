@@ -282,7 +282,11 @@ def find_least_recently_visited(namespace: str, *, limit: int) -> list[str]:
 def start_visit(topic: str) -> Position | None:
     """Send a topic to the back of the queue. Return its released floor, or None if it has been deleted."""
     rows = _query(_START_VISIT, topic=topic)
-    return (rows[0][0], rows[0][1]) if rows else None
+    if not rows:
+        return None
+
+    ledger_id, entry_id = rows[0]
+    return ledger_id, entry_id
 
 
 def set_urgent(topic: str, is_urgent: bool) -> None:
@@ -296,7 +300,8 @@ def list_segment_topics(incarnation: int, from_segment_id: int, *, limit: int) -
 
 def find_closed(keys: Sequence[SegmentKey]) -> list[SegmentKey]:
     """Return those of the segments that are sealed or deleted."""
-    incarnations, segment_ids = [key.incarnation for key in keys], [key.segment_id for key in keys]
+    incarnations = [key.incarnation for key in keys]
+    segment_ids = [key.segment_id for key in keys]
     return [SegmentKey(*row) for row in _query(_CLOSED, incarnations=incarnations, segment_ids=segment_ids)]
 
 

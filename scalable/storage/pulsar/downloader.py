@@ -50,8 +50,11 @@ class _Topic:
     lock: threading.Lock = field(default_factory=threading.Lock)
     readers: list[_Reader] = field(default_factory=list)
     last_miss: tuple[int, int] = (-1, -1)
+    """The last position that was not in the cache. A miss just after it starts a run."""
     failure: Failure | None = None
+    """Why the last download failed, if it did."""
     pending: int = 0
+    """The number of downloads that are queued or running."""
     used_at: float = 0.0
 
 
@@ -68,28 +71,35 @@ class Downloader:
 
     def start(self, locations: Sequence[EntryLocation]) -> tuple[Entries, list[Future[Entries]]]:
         """Return the outcomes that are known now, and the downloads of the other entries."""
-        known: Entries = {}
+        outcomes: Entries = {}
         missing: dict[str, set[EntryLocation]] = {}
 
         for location in locations:
             if (payload := self._cluster.cache.get(location)) is None:
                 missing.setdefault(location.topic, set()).add(location)
             else:
-                known[location] = payload
-        cluster.READ_BATCHES.labels("cache").inc(len(known))
-        downloads, deadline = [], monotonic() + self._cluster.timeout_seconds
+                outcomes[location] = payload
+        cluster.READ_BATCHES.labels("cache").inc(len(outcomes))
+
+        downloads = []
+        deadline = monotonic() + self._cluster.timeout_seconds
         with self._lock:
-            for name, wanted in missing.items():
+            for name, missing_locations in missing.items():
                 topic = self._topics.setdefault(name, _Topic())
                 topic.used_at = monotonic()
+
                 # A failing topic gets one thread, so that the topics on other brokers keep theirs.
-                if (topic.failure and topic.pending) or self._pending >= MAX_PENDING_DOWNLOADS:
-                    known |= dict.fromkeys(wanted, topic.failure or Failure("too many reads are waiting"))
+                is_being_retried = topic.failure is not None and topic.pending > 0
+                if is_being_retried or self._pending >= MAX_PENDING_DOWNLOADS:
+                    failure = topic.failure or Failure("too many reads are waiting")
+                    outcomes |= dict.fromkeys(missing_locations, failure)
                 else:
                     topic.pending += 1
                     self._pending += 1
-                    downloads.append(self._pool.submit(self._download, topic, sorted(wanted), deadline))
-        return known, downloads
+                    downloads.append(
+                        self._pool.submit(self._download, topic, sorted(missing_locations), deadline)
+                    )
+        return outcomes, downloads
 
     def find_problem(self) -> str | None:
         with self._lock:
@@ -129,12 +139,13 @@ class Downloader:
         return entries
 
     def _read(self, topic: _Topic, location: EntryLocation, is_run: bool, deadline: float) -> bytes | Failure:
-        _remaining_ms(deadline)
+        """Read an entry that is not cached. Use a sequential reader if more are likely to follow."""
+        _remaining_ms(deadline)  # Raises TimeoutError.
 
         is_run = is_run or _is_near(topic.last_miss, location)
         topic.last_miss = location.position
 
-        reader = next((each for each in topic.readers if _is_near(each.next_position, location)), None)
+        reader = next((reader for reader in topic.readers if _is_near(reader.next_position, location)), None)
         if reader is None and is_run:
             reader = self._open_reader(topic, location)
         if reader is not None:
@@ -153,21 +164,26 @@ class Downloader:
                 message = reader.handle.read_next(_remaining_ms(deadline) // 2 + 1)
             except self._cluster.library.PulsarException:
                 return None
-            message_id, payload = message.message_id(), message.data()
+
+            message_id = message.message_id()
+            payload = message.data()
             # Cache the entries on the way too, because Pulsar's order can differ from the offset order.
-            found = self._cluster.cache.add(
+            read_location = self._cluster.cache.add(
                 location.topic, message_id.ledger_id(), message_id.entry_id(), payload
             )
-            reader.next_position = found.ledger_id, found.entry_id + 1
-            if found == location:
+            reader.next_position = read_location.ledger_id, read_location.entry_id + 1
+            if read_location == location:
                 return bytes(payload)
         return None
 
     def _read_single(self, location: EntryLocation) -> bytes | Failure:
         payload = self._cluster.namespace.read_entry(location)
-        if payload and self._cluster.cache.add(location.topic, *location.position, payload) == location:
-            cluster.READ_BATCHES.labels("admin").inc()
-            return payload
+        if payload:
+            # A location includes the size and the checksum, so this comparison verifies the bytes.
+            read_location = self._cluster.cache.add(location.topic, *location.position, payload)
+            if read_location == location:
+                cluster.READ_BATCHES.labels("admin").inc()
+                return payload
 
         state = "is missing" if payload is None else "has the wrong checksum"
         problem = f"entry {location.ledger_id}:{location.entry_id} of {location.topic} {state}"
@@ -201,7 +217,8 @@ class Downloader:
         return topic.readers[-1]
 
     def _retire_idle(self, topic: _Topic) -> None:
-        for reader in [each for each in topic.readers if monotonic() - each.used_at > IDLE_SECONDS]:
+        idle_readers = [reader for reader in topic.readers if monotonic() - reader.used_at > IDLE_SECONDS]
+        for reader in idle_readers:
             self._retire(topic, reader)
 
     def _retire(self, topic: _Topic, reader: _Reader) -> None:

@@ -66,7 +66,11 @@ class TopicLoss(NamedTuple):
 def read_referenced_end(topic: str) -> Position | None:
     """Return the position after the highest entry that a batch refers to, if there is one."""
     rows = prepared.execute(_REFERENCED_END, {"topic": topic}, prepare=False)
-    return (rows[0][0], rows[0][1]) if rows else None
+    if not rows:
+        return None
+
+    ledger_id, entry_id = rows[0]
+    return ledger_id, entry_id
 
 
 def measure(topic: str, gaps: Sequence[Gap]) -> Loss | None:
@@ -76,7 +80,7 @@ def measure(topic: str, gaps: Sequence[Gap]) -> Loss | None:
 
 
 def list_batches(topic: str, gaps: Sequence[Gap], *, start: Position, limit: int) -> list[LostBatch]:
-    """Return those of the same batches whose entries come first from `start` on."""
+    """Return the batches that `measure` counts, from the position `start` on and in their entries' order."""
     remaining = [(max(first, start), end) for first, end in gaps if start < end]
     rows = _query_gaps(_LIST, topic, remaining, limit=limit)
     return [LostBatch((ledger_id, entry_id), *batch) for ledger_id, entry_id, *batch in rows]
@@ -94,12 +98,14 @@ def read_recorded() -> dict[int, TopicLoss]:
 
 
 def _query_gaps(statement: str, topic: str, gaps: Sequence[Gap], *, limit: int | None) -> list[Any]:
+    firsts = [first for first, _ in gaps]
+    ends = [end for _, end in gaps]
     values = {
         "topic": topic,
         "limit": limit,
-        "first_ledgers": [first[0] for first, _ in gaps],
-        "first_entries": [first[1] for first, _ in gaps],
-        "end_ledgers": [end[0] for _, end in gaps],
-        "end_entries": [end[1] for _, end in gaps],
+        "first_ledgers": [ledger_id for ledger_id, _ in firsts],
+        "first_entries": [entry_id for _, entry_id in firsts],
+        "end_ledgers": [ledger_id for ledger_id, _ in ends],
+        "end_entries": [entry_id for _, entry_id in ends],
     }
     return prepared.execute(statement, values, prepare=False)

@@ -55,7 +55,8 @@ class StorageNamespace:
     """`name` has the form `tenant/namespace`, and a topic has the form `tenant/namespace/topic`."""
 
     def __init__(self, admin: PulsarAdmin, name: str) -> None:
-        self._admin, self.name = admin, name
+        self._admin = admin
+        self.name = name
 
     def find_unsafe_policies(self) -> list[Policy] | None:
         """Return the policies that lack their required value, or None if the namespace does not exist."""
@@ -137,8 +138,10 @@ class StorageNamespace:
     def hold_from(self, topic: str, position: Position, subscription: str = HOLD) -> None:
         """Create or move a subscription, so that it holds the entries from a position on."""
         self._subscribe(topic, subscription)
+
+        ledger_id, entry_id = position
         path = f"persistent/{topic}/subscription/{subscription}/resetcursor"
-        self._admin.request("POST", path, json={"ledgerId": position[0], "entryId": position[1]})
+        self._admin.request("POST", path, json={"ledgerId": ledger_id, "entryId": entry_id})
 
     def trim(self, topic: str, position: Position) -> None:
         """Delete the ledgers of a protected topic that end before a position, where `hold` must be.
@@ -175,18 +178,21 @@ class StorageNamespace:
 
     def _subscribe(self, topic: str, subscription: str) -> None:
         """Create a subscription at the first entry, unless it exists."""
-        path, earliest = f"persistent/{topic}/subscription/{subscription}", {"ledgerId": -1, "entryId": -1}
+        path = f"persistent/{topic}/subscription/{subscription}"
+        earliest = {"ledgerId": -1, "entryId": -1}
 
         # Pulsar reports a busy subscription while another process is creating it.
-        conflict, busy = HTTPStatus.CONFLICT, HTTPStatus.PRECONDITION_FAILED
+        conflict = HTTPStatus.CONFLICT
+        busy = HTTPStatus.PRECONDITION_FAILED
         for _ in range(SUBSCRIBE_ATTEMPTS - 1):
-            if self._admin.request("PUT", path, json=earliest, allow=[conflict, busy]).status_code != busy:
+            response = self._admin.request("PUT", path, json=earliest, allow=[conflict, busy])
+            if response.status_code != busy:
                 return
             time.sleep(SUBSCRIBE_RETRY_SECONDS)
         self._admin.request("PUT", path, json=earliest, allow=[conflict])
 
     def _create(self) -> None:
-        tenant = self.name.partition("/")[0]
+        tenant, _, _ = self.name.partition("/")
         # Only a superuser may read a tenant, but the tenant's administrator may list its namespaces.
         if not self._admin.request("GET", f"namespaces/{tenant}", allow=[404]).is_success:
             body = {"allowedClusters": self._admin.get("clusters")}
@@ -195,7 +201,8 @@ class StorageNamespace:
 
     def _require_exclusive_use(self) -> None:
         for topic in self.list_topics():
-            if not _SEGMENT_OR_SYSTEM_TOPIC.fullmatch(topic.rpartition("/")[2]):
+            _, _, short_name = topic.rpartition("/")
+            if not _SEGMENT_OR_SYSTEM_TOPIC.fullmatch(short_name):
                 raise PulsarNotConfigured(
                     problem=f"SCALABLE_PULSAR_NAMESPACE must not be shared, but it contains {topic}"
                 )

@@ -41,7 +41,8 @@ CLOSE_TIMEOUT_SECONDS = 2.0
 class Transfers:
     def __init__(self) -> None:
         self._cluster = Cluster()
-        self.uploader, self.downloader = Uploader(self._cluster), Downloader(self._cluster)
+        self.uploader = Uploader(self._cluster)
+        self.downloader = Downloader(self._cluster)
         self.slow_until = 0.0
         """Optional reads do not wait before this monotonic time, because one has timed out."""
 
@@ -136,8 +137,10 @@ def download(locations: Sequence[EntryLocation]) -> Entries:
     """Read entries. Those that arrive too late are left out, and a retry finds them in the cache."""
     retained = _retained.get()
     entries = {} if retained is None else retained
-    known, downloads = _start([each for each in locations if not isinstance(entries.get(each), bytes)])
-    entries |= known
+
+    missing = [location for location in locations if not isinstance(entries.get(location), bytes)]
+    outcomes, downloads = _start(missing)
+    entries |= outcomes
 
     if downloads and not connection.in_atomic_block:
         release_before_waiting()
@@ -178,13 +181,11 @@ def retain() -> Iterator[None]:
 
 def find_locations(pages: Iterable[object]) -> list[EntryLocation]:
     """Return the locations of the batches in those items that are a `ReadResult`."""
-    return [
-        batch.location
-        for page in pages
-        if isinstance(page, ReadResult)
-        for batch in page.batches
-        if batch.location
-    ]
+    locations = []
+    for page in pages:
+        if isinstance(page, ReadResult):
+            locations += [batch.location for batch in page.batches if batch.location]
+    return locations
 
 
 def get_payload(segment_id: int, batch: StoredBatch | ClaimedBatch, entries: Entries) -> bytes:
@@ -221,8 +222,11 @@ def fill_page(segment_id: int, page: ReadResult, entries: Entries) -> ReadResult
 
 
 def _start(locations: Sequence[EntryLocation]) -> tuple[Entries, list[futures.Future[Entries]]]:
+    if not locations:
+        return {}, []
+
     try:
-        return get_transfers().downloader.start(locations) if locations else ({}, [])
+        return get_transfers().downloader.start(locations)
     except PulsarUnavailable as error:
         return dict.fromkeys(locations, Failure(error.problem)), []
 

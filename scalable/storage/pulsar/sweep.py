@@ -58,11 +58,15 @@ def _require_single_database(namespace: StorageNamespace) -> None:
     """
     sweeper = catalog.identify_sweeper()
     catalog.release_connection()
+
     key = f"scalable-sweeper-{sweeper.lineage_id}"
-    timeline, marked_at_us = map(int, (namespace.read_property(key) or "0:0").split(":"))
+    mark = namespace.read_property(key) or "0:0"
+    timeline, marked_at_us = map(int, mark.split(":"))
     if timeline == sweeper.timeline:
         return
-    if is_shared := marked_at_us > sweeper.timeline:
+
+    is_shared = marked_at_us > sweeper.timeline
+    if is_shared:
         catalog.restart_backup_window()
         catalog.release_connection()
 
@@ -100,7 +104,8 @@ def _raise_floor(namespace: StorageNamespace, topic: str, *, move_kept: bool) ->
 
 def _move_kept(topic: str) -> None:
     """Move kept batches to the database. Pulsar frees only a prefix, so each would hold all later entries."""
-    for location, payload in payloads.download(catalog.find_kept(topic, limit=MAX_MOVED_BATCHES)).items():
+    locations = catalog.find_kept(topic, limit=MAX_MOVED_BATCHES)
+    for location, payload in payloads.download(locations).items():
         if isinstance(payload, bytes):
             catalog.store_inline(location, payload)
         else:

@@ -7,7 +7,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from time import monotonic
-from typing import Any
+from typing import Any, NamedTuple
 
 from django.conf import settings
 from django.db import Error
@@ -43,11 +43,17 @@ class _Writer:
     unconfirmed: int = 0
 
 
+class _Outage(NamedTuple):
+    problem: str
+    seen_at: float
+
+
 class _Upload:
     """A request and the number of its batches that Pulsar has not responded to."""
 
     def __init__(self, request: AppendRequest) -> None:
-        self.request, self.batches = request, list(request.batches)
+        self.request = request
+        self.batches = list(request.batches)
         self.remaining = 0
         self.problem: str | None = None
         self.started_at = monotonic()
@@ -70,7 +76,7 @@ class Uploader:
         self._lock = threading.Lock()
         self._writers: dict[SegmentKey, _Writer] = {}
         self._pending_bytes = 0
-        self._outage: tuple[str, float] | None = None
+        self._outage: _Outage | None = None
         """The latest problem and its time, unless a write has succeeded since."""
 
         self._pool = ThreadPoolExecutor(OPENING_THREADS, thread_name_prefix="pulsar_open")
@@ -82,7 +88,9 @@ class Uploader:
 
     def start(self, request: AppendRequest) -> Future[AppendRequest]:
         """Send all batches at once. The result has their locations, or is PulsarUnavailable."""
-        upload, sends = _Upload(request), []
+        upload = _Upload(request)
+
+        sends = []
         with self._lock:
             for index, batch in enumerate(request.batches):
                 if writer := self._select_writer(upload, batch):
@@ -94,9 +102,9 @@ class Uploader:
                 sends = []
 
             upload.remaining = len(sends)
-            for _, writer, *_ in sends:
+            for index, writer, _, _ in sends:
                 writer.unconfirmed += 1
-            self._pending_bytes += sum(_memory_bytes(request.batches[index]) for index, *_ in sends)
+                self._pending_bytes += _memory_bytes(request.batches[index])
 
         if not sends:
             upload.finish()
@@ -113,8 +121,10 @@ class Uploader:
 
     def find_problem(self) -> str | None:
         with self._lock:
-            recent = (each for each in self._writers.values() if monotonic() - each.used_at < RECENT_SECONDS)
-            return next((writer.problem for writer in recent if writer.problem), None)
+            for writer in self._writers.values():
+                if writer.problem and monotonic() - writer.used_at < RECENT_SECONDS:
+                    return writer.problem
+        return None
 
     def maintain(self) -> None:
         """Close unneeded producers. Reopen failed ones, so that the first write after an outage succeeds."""
@@ -136,12 +146,12 @@ class Uploader:
     def _close_sealed(self) -> None:
         """Close the producers of sealed and deleted segments, whose topics a restarted broker would load."""
         with self._lock:
-            quiet = [key for key, writer in self._writers.items() if _is_quiet(writer)]
-        if not quiet:
+            quiet_keys = [key for key, writer in self._writers.items() if _is_quiet(writer)]
+        if not quiet_keys:
             return
 
         try:
-            closed = catalog.find_closed(quiet)
+            closed_keys = catalog.find_closed(quiet_keys)
         except Error as error:
             logger.warning("Could not look for sealed segments: %s", error)
             return
@@ -149,7 +159,7 @@ class Uploader:
             catalog.release_connection()
 
         with self._lock:
-            for key in closed:
+            for key in closed_keys:
                 if key in self._writers and _is_quiet(self._writers[key]):
                     self._retire(self._writers.pop(key))
 
@@ -166,14 +176,10 @@ class Uploader:
             cluster.INLINE_BATCHES.labels("producer_limit").inc()
             return None
 
-        if (writer := self._writers.get(key)) is None:
-            writer = self._writers[key] = _Writer()
+        writer = self._writers.get(key)
+        if writer is None:
             # During an outage, each split would otherwise move the producers' backlog into PostgreSQL.
-            if (
-                self._outage
-                and monotonic() - self._outage[1] < RECENT_SECONDS + self._cluster.timeout_seconds
-            ):
-                writer.problem = self._outage[0]
+            writer = self._writers[key] = _Writer(problem=self._find_recent_outage())
 
         writer.used_at = upload.started_at
         if writer.producer is not None:
@@ -186,11 +192,21 @@ class Uploader:
             cluster.INLINE_BATCHES.labels("opening").inc()
         return None
 
+    def _find_recent_outage(self) -> str | None:
+        if self._outage is None:
+            return None
+
+        age_seconds = monotonic() - self._outage.seen_at
+        return self._outage.problem if age_seconds < RECENT_SECONDS + self._cluster.timeout_seconds else None
+
     def _on_response(
         self, upload: _Upload, index: int, writer: _Writer, topic: str, payload: bytes, result: Any, sent: Any
     ) -> None:
         """Runs on a thread of the Pulsar client, so it must neither block nor raise."""
-        results, batch, problem = self._cluster.library.Result, upload.batches[index], None
+        results = self._cluster.library.Result
+        batch = upload.batches[index]
+
+        problem = None
         if result == results.Ok and sent.entry_id() >= 0:  # A deduplicating broker can return -1.
             location = self._cluster.cache.add(topic, sent.ledger_id(), sent.entry_id(), payload)
             upload.batches[index] = replace(batch, location=location)
@@ -202,7 +218,7 @@ class Uploader:
             problem = f"it did not confirm a write ({result.name})"
 
         with self._lock:
-            self._outage = (problem, monotonic()) if problem else None
+            self._outage = _Outage(problem, monotonic()) if problem else None
             if problem:
                 upload.problem = writer.problem = problem
                 self._retire(writer)
@@ -232,15 +248,18 @@ class Uploader:
         except Exception as error:
             logger.warning("Could not open the Pulsar topic of %s: %s", key, error)
             with self._lock:
-                self._outage = describe(error), monotonic()
+                self._outage = _Outage(describe(error), monotonic())
                 # The queued segments would otherwise fill PostgreSQL until each has had its own timeout.
                 for waiting in self._writers.values():
                     if waiting.is_opening:
                         waiting.problem = describe(error)
-                writer.is_opening, writer.reopen_at = False, monotonic() + REOPEN_SECONDS
+                writer.is_opening = False
+                writer.reopen_at = monotonic() + REOPEN_SECONDS
         else:
             with self._lock:
-                writer.producer, writer.problem, writer.is_opening = producer, None, False
+                writer.producer = producer
+                writer.problem = None
+                writer.is_opening = False
                 if topic is None:  # The append reports that the segment is sealed or missing.
                     del self._writers[key]
                 else:
