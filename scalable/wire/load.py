@@ -180,6 +180,7 @@ def _convert(value: object, schema: type[_Schema], limit: int) -> list[_Schema]:
         raise MalformedLoadReport(problem="expected a list")
     if len(value) > limit:
         raise MalformedLoadReport(problem=f"{len(value)} entries exceed the limit of {limit}")
+
     try:
         return msgspec.convert(value, list[schema])  # type: ignore[valid-type]
     except (msgspec.ValidationError, OverflowError) as error:

@@ -121,6 +121,7 @@ def _find_any_messages(message: Any) -> Iterator[Any]:
     if fields and message.DESCRIPTOR.full_name == ANY:
         yield message
         return
+
     for field, items in starmap(_list_items, fields):
         if field.message_type:
             for item in items:
@@ -141,6 +142,7 @@ def _estimate_bytes(kind: Any) -> int:
     """Return the cost of an empty message. A well-known type is shown with its defaults."""
     if kind.GetOptions().message_set_wire_format:
         raise ValueError("the MessageSet format is not supported")
+
     defaults = (len(str(each.default_value)) for each in kind.fields if each.has_default_value)
     size_bytes = MESSAGE_BYTES + FIELD_BYTES * len(kind.fields) + sum(defaults)
     size_bytes += sum(_estimate_zero_bytes(each) for each in kind.fields if not each.has_presence)
@@ -179,6 +181,7 @@ class _Checker:
         if isinstance(content, bytes):
             self._charge(len(content))
             content = UnknownFieldSet(Empty.FromString(content))
+
         self._charge(FIELD_BYTES * len(content))
         for each in content:
             field = not isinstance(each.data, int) and _find_field(kind, each.field_number)
@@ -190,6 +193,7 @@ class _Checker:
         self._charge(len(kind.full_name) + len(kind.file.name))
         if fields and kind.full_name == ANY and (packed := _find_class(message, message.type_url)):
             self.parse(packed, message.value)
+
         for field, value in fields:
             self._charge(len(field.full_name))
             self._check_items(*_list_items(field, value))

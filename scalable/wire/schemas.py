@@ -75,10 +75,12 @@ def parse_schema(type_name: str, definition: str, properties: Mapping[str, str])
     """The reverse of `format_definition`. Raises SchemaInvalid."""
     if (kind := parse_type(type_name)) is not SchemaType.KEY_VALUE:
         return Schema(kind, definition.encode(), properties)
+
     try:
         parts = _read_pair(definition.encode())
     except (msgspec.DecodeError, RecursionError) as error:
         raise SchemaInvalid(problem='a KEY_VALUE definition must be {"key": ..., "value": ...}') from error
+
     if "value.schema.type" not in properties:
         raise SchemaInvalid(problem="KEY_VALUE needs the properties key.schema.type and value.schema.type")
     return Schema(kind, join_parts(*(b"" if each == b'""' else each for each in parts)), properties)
@@ -107,6 +109,7 @@ def describe_protobuf(message_type: Any) -> str:
     for file in needed:
         file.CopyToProto(files.file.add())
         needed += [each for each in file.dependencies if each not in needed]
+
     definition = {
         "fileDescriptorSet": base64.b64encode(files.SerializeToString()).decode(),
         "rootMessageTypeName": root.full_name,
@@ -166,6 +169,7 @@ def build_formatter(
         text = read(record)
         if schema.type is SchemaType.KEY_VALUE:
             text = f'{{"key":{text["key"] or "null"},"value":{text["value"] or "null"}}}'
+
         # Every record repeats its field names, so the text can be far larger than the value.
         if len(text) > max_bytes or len(text.encode()) > max_bytes:
             raise ValueError(f"its JSON form is larger than {max_bytes} bytes")
@@ -196,6 +200,7 @@ def _build_reader(schema: Schema, build: Callable[[Schema], Decode]) -> Callable
     if schema.type is not SchemaType.KEY_VALUE:
         decode = build(schema)
         return lambda record: decode(record.value or b"")
+
     decode_key, decode_value = map(build, split_pair(schema))
 
     def read(record: Record) -> dict[str, Any]:
@@ -258,15 +263,19 @@ def _build_writer(schema: Schema) -> Callable[[Record], Record]:
     if schema.type is not SchemaType.KEY_VALUE:
         encode = _build_encoder(schema)
         return lambda record: replace(record, value=encode(record.value or b""))
+
     encoders = list(map(_build_encoder, split_pair(schema)))
 
     def write(record: Record) -> Record:
         parts = zip(encoders, _read_pair(record.value or b""), strict=True)
         key, value = (None if text == b"null" else encode(text) for encode, text in parts)
+
         if not _is_separated(schema):
             return replace(record, value=join_parts(key, value))
         if key == _read_key(record):
             return replace(record, value=value)
+
+        # The key has changed, so the properties that described the old one no longer apply.
         properties = {
             name: text for name, text in record.properties.items() if name not in reserved.KEY_NAMES
         }
@@ -343,6 +352,7 @@ def _build_loss_finder(schema: Schema) -> Callable[[bytes], str | None]:
 
     if not (definition := Definition(schema.data.decode())).has_choices:
         return lambda _: None
+
     decode, encode = _build_decoder(schema), _build_encoder(schema)
 
     def find(value: bytes) -> str | None:

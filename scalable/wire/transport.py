@@ -36,12 +36,14 @@ class SendMonitor:
         """
         if sys.platform != "linux":
             return False
+
         try:
             with socket.fromfd(self._descriptor, socket.AF_INET, socket.SOCK_STREAM) as duplicate:
                 info = duplicate.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
             in_flight, acknowledged_bytes, unsent_bytes = _TCP_INFO.unpack(info)
         except (OSError, struct.error):
             return False
+
         is_enough = acknowledged_bytes - self._acknowledged_bytes >= MIN_ADVANCE_BYTES
         has_advanced = self._had_backlog and is_enough
         self._acknowledged_bytes, self._had_backlog = acknowledged_bytes, bool(in_flight or unsent_bytes)
@@ -79,8 +81,10 @@ def environment_context(environment: Mapping[str, str]) -> ssl.SSLContext:
     for part, path in files.items():
         if path:
             _check_readable(TLS_SETTINGS[part], path)
+
     system = ssl.get_default_verify_paths()
     versions = tuple(_read_version(path) for path in (*files.values(), system.cafile, system.capath) if path)
+
     try:
         return _shared_context(versions, **files)
     except ssl.SSLError as error:

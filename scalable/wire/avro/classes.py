@@ -60,6 +60,7 @@ def _list_fields(cls: Any) -> list[_Field]:
             _Field(each.name, each.encode_name, each.type, each.default, each.default_factory)
             for each in msgspec.structs.fields(cls)
         ]
+
     hints = get_type_hints(cls, include_extras=True)
     if is_typeddict(cls):
         return [_Field(name, name, hint) for name, hint in hints.items()]
@@ -108,11 +109,13 @@ def inspect_type(hint: Any, known: dict[type, inspect.Type]) -> inspect.Type:
         origin, arguments = _split(hint)
         if not _has_union(hint) or not (origin in (UnionType, list, dict) or _is_class(origin)):
             raise
+
     parts = tuple(inspect_type(each, known) for each in arguments)
     if origin is UnionType:
         return inspect.UnionType(parts)
     if origin in (list, dict):
         return inspect.ListType(parts[0]) if origin is list else inspect.DictType(parts[0], parts[1])
+
     if origin not in known:
         known[origin] = info = inspect.DataclassType(origin, ())
         info.fields = tuple(
@@ -160,6 +163,7 @@ class _Builder:
             return instance
 
         self._classes[cls] = convert  # A field can refer to it.
+
         fields = [(each.name, each.encode_name, self.build(each.hint)) for each in _list_fields(cls)]
         declared = dataclasses.fields(cls) if dataclasses.is_dataclass(cls) else ()
         late = {each.name for each in declared if not each.init}

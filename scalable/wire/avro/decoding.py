@@ -38,6 +38,7 @@ def build_avro_decoder(
     def decode(value: bytes) -> Any:
         if len(value) <= max_checked_bytes:
             _Checker(writer, value, resolution).skip(writer.root)
+
         source = io.BytesIO(value)
         result = (
             resolution.read(source) if resolution else fastavro.schemaless_reader(source, writer.root, None)
@@ -68,6 +69,7 @@ class _Checker:
         self._steps -= 1
         if self._steps < 0 or self._records < 0:
             raise ValueError("the value expands to too many objects")
+
         kind, node = self._resolve(node)
         if kind in {"int", "long"}:
             self._read_long()

@@ -27,18 +27,22 @@ class Definition:
 
     def __init__(self, text: str) -> None:
         _prepare(document := json.loads(text))
+
         # Pulsar accepts a default of the wrong type, so fastavro must not see the defaults while it parses.
         for record in find_records(document):
             for field in record["fields"]:
                 if "default" in field:
                     field["__default"] = field.pop("default")
+
         self.named: dict[str, Any] = {}
         self.root: Any = fastavro.parse_schema(document, self.named)
         _fix_names(self.root, set(_PRIMITIVES))
+
         for record in find_records(self.root):
             for field in record["fields"]:
                 if "__default" in field:
                     field["default"] = self._read_default(field["type"], field.pop("__default"))
+
         self.expanded_types = 0
         self.has_choices = False
         """Whether a union has several branches apart from null."""
@@ -65,6 +69,7 @@ class Definition:
         self.expanded_types += 1
         if self.expanded_types > MAX_EXPANDED_TYPES:
             raise ValueError(f"the schema expands to more than {MAX_EXPANDED_TYPES} types")
+
         kind, node = self.resolve(node)
         if kind in RECORDS:
             if node["name"] in enclosing:
@@ -75,6 +80,7 @@ class Definition:
             self.has_choices |= is_choice(node)
             if len(names := {each["name"] for form, each in branches if form in RECORDS}) > 1:
                 self.alternatives |= names
+
         for child in _children(node):
             self._count(child, enclosing)
 
@@ -102,6 +108,7 @@ def _prepare(node: Any) -> None:
         for key in ("name", "namespace", "logicalType"):  # It copies these for each use.
             if len(str(node.get(key))) > MAX_NAME_CHARACTERS:
                 raise ValueError(f"a type's {key} has more than {MAX_NAME_CHARACTERS} characters")
+
     for child in _children(node):
         _prepare(child)
 
@@ -110,12 +117,14 @@ def _fix_names(node: Any, taken: set[str]) -> None:
     """Ensure that each name has one meaning, or fastavro would read a value differently than its check."""
     if isinstance(node, str) and node in _COMPLEX:
         raise ValueError(f"a reference to the type named {node} is ambiguous. Give it a namespace")
+
     if isinstance(node, dict) and node["type"] in {*RECORDS, "enum", "fixed"}:
         if (name := node["name"]) in taken:
             raise ValueError(f"the name {name} belongs to another type")
         taken.add(name)
         if "." not in name:  # fastavro can parse its result again, and would add the enclosing namespace.
             node["namespace"] = ""
+
     for child in _children(node):
         _fix_names(child, taken)
 
@@ -182,6 +191,7 @@ def _declare(info: Any, declared: set[type]) -> dict[str, Any]:
     name = info.cls.__name__
     if isinstance(info, inspect.EnumType):
         return {"type": "enum", "name": name, "symbols": [each.value for each in info.cls]}
+
     return {
         "type": "record",
         "name": name,
@@ -191,12 +201,14 @@ def _declare(info: Any, declared: set[type]) -> dict[str, Any]:
 
 def _derive_field(field: inspect.Field, record: str, declared: set[type]) -> dict[str, Any]:
     derived = {"name": field.encode_name, "type": _derive(field.type, f"{record}.{field.name}", declared)}
+
     # Another factory, such as the current time, could make each process register a new version.
     default = field.default_factory() if field.default_factory in (list, dict) else field.default
     if default is None or isinstance(default, int | float | str | bytes | list | dict | Enum):
         derived["default"] = (
             default.decode("latin-1") if isinstance(default, bytes) else msgspec.to_builtins(default)
         )
+
     if isinstance(derived["type"], list):  # The type of the default must come first.
         derived["type"].sort(key=lambda each: (each == "null") != (derived.get("default") is None))
     return derived

@@ -57,10 +57,12 @@ class Resolution:
         self.failures: list[str] = []
         self.changes: list[str] = []
         self.default_costs: dict[str, float] = {}
+
         self._writer, self._reader = writer, reader
         self._numbers = count()
         self._names: dict[str, str] = {}
         self._pairs: dict[tuple[str, str], tuple[str, Convert]] = {}
+
         self._written = fastavro.parse_schema(self._wrap(self._simplify(writer.root), "root"))
         expected, self._convert = self._pair(writer.root, reader.root, "the value")
         self._expected = fastavro.parse_schema(self._wrap(expected, "root"))
@@ -85,11 +87,13 @@ class Resolution:
         kind, node = self._writer.resolve(node)
         if kind == "union":
             return self._join(node, dict(enumerate(map(self._simplify, node))))
+
         if kind in {"array", "map"}:
             part = "items" if kind == "array" else "values"
             return {"type": kind, part: self._simplify(node[part])}
         if kind not in _NAMED:
             return kind
+
         if node["name"] in self._names:
             return self._names[node["name"]]
         simple = self._copy_named(node)
@@ -102,6 +106,7 @@ class Resolution:
 
     def _copy_named(self, node: Any) -> dict[str, Any]:
         kept = {key: node[key] for key in ("size", "symbols", "default") if key in node}
+
         return self._declare(node["type"], "Named", **kept)
 
     def _join(self, union: list[Any], branches: dict[int, Any]) -> list[Any]:
@@ -119,10 +124,12 @@ class Resolution:
                 self.failures.append(f"{place} is written as {_describe(source)}, but read as {wanted}")
             else:
                 types[index], converters[index] = self._pair_branch(source, target, place)
+
         if not types:  # fastavro would take an empty union to mean no resolution.
             return self._declare("record", "Unreadable", fields=[]), _keep
         if not isinstance(written, list):
             return types[0], converters[0]
+
         if is_choice(written):
             by_label = {f"b{index}": each for index, each in converters.items()}
             return self._join(written, types), partial(_convert_choice, by_label)
@@ -170,17 +177,20 @@ class Resolution:
             return record
 
         self._pairs[source["name"], target["name"]] = simple["name"], convert  # A field can refer to it.
+
         for field, written in _match_fields(source, target):
             name, place = field["name"], f"the field {target['name']}.{field['name']}"
             if written:
                 node, converters[name] = self._pair(written["type"], field["type"], place)
                 simple["fields"].append({"name": name, "type": node, "aliases": [written["name"]]})
                 continue
+
             try:
                 defaults[name] = self._read_default(field["type"], field["default"])
             except (LookupError, ValueError, ArithmeticError):
                 self.failures.append(f"{place} is not written, and has no valid default")
                 simple["fields"].append({"name": name, "type": "null"})  # fastavro will miss it.
+
         cost = sum(map(_estimate_cost, defaults.values()))
         self.default_costs[source["name"]] = max(cost, self.default_costs.get(source["name"], 0))
         return simple, convert
@@ -199,16 +209,19 @@ class Resolution:
             return float(default)  # JSON has NaN only as a string.
         if not _is_default_of(node, default):
             raise ValueError
+
         if kind == "array":
             return [self._read_default(node["items"], each) for each in default]
         if kind == "map":
             return {key: self._read_default(node["values"], each) for key, each in default.items()}
+
         if kind in RECORDS:
             record = self._create_record(node)
             for field in node["fields"]:
                 given = default.get(field["name"], field.get("default"))
                 record[field["name"]] = self._read_default(field["type"], given)
             return record
+
         is_text = kind in {"bytes", "fixed"} and isinstance(default, str)
         return _read_logical(node, default.encode("latin-1") if is_text else default)
 

@@ -80,6 +80,7 @@ class Deliveries(msgspec.Struct, frozen=True):
 def count_parts(hash_range: HashRange, segment_hashes: Iterable[int]) -> tuple[int, ...]:
     """Build the histogram for `Publish.parts`."""
     start, size, counts = hash_range.start, hash_range.size, [0] * PARTS
+
     for segment_hash in segment_hashes:
         counts[(segment_hash - start) * PARTS // size] += 1
     return tuple(counts)
@@ -112,6 +113,7 @@ def decode_publish(data: bytes) -> list[Publish]:
         raise FrameInvalid(problem=f"a publish frame must have at least {1 + _PUBLISH.size} bytes")
     if data[0] != PUBLISH:
         raise FrameUnknownType(problem=f"binary frame kind {data[0]}")
+
     batches: list[Publish] = []
     end = 1
     while end < len(data):
@@ -119,15 +121,18 @@ def decode_publish(data: bytes) -> list[Publish]:
             raise FrameInvalid(problem=f"a publish frame may have at most {MAX_PUBLISH_BATCHES} batches")
         if len(data) < end + _PUBLISH.size:
             raise FrameInvalid(problem="the publish frame is truncated")
+
         flags, request_id, segment_id, length = _PUBLISH.unpack_from(data, end)
         if flags & ~_KNOWN_FLAGS or segment_id > MAX_BIGINT:
             raise FrameInvalid(problem=f"invalid flags ({flags:#04x}) or segment ID ({segment_id})")
+
         parts_end = end + _PUBLISH.size + (_PARTS.size if flags & FLAG_PARTS else 0)
         transaction_end = parts_end + (TRANSACTION_ID_BYTES if flags & FLAG_TRANSACTION else 0)
         start = transaction_end + (_PRODUCER_ID.size if flags & FLAG_PRODUCER else 0)
         end = start + length
         if len(data) < end:
             raise FrameInvalid(problem="the publish frame is truncated")
+
         parts = _PARTS.unpack_from(data, parts_end - _PARTS.size) if flags & FLAG_PARTS else None
         restart, transaction_id = bool(flags & FLAG_RESTART), data[parts_end:transaction_end] or None
         producer_id = int.from_bytes(data[transaction_end:start])
@@ -163,14 +168,17 @@ def decode_delivery(data: bytes) -> Deliveries:
         start = end + _DELIVERY.size
         if len(data) < start:
             raise FrameInvalid(problem=f"a delivery must have at least {_DELIVERY.size} bytes")
+
         kind, low, high, segment_id, generation, base, first, stored_count, selected, size = (
             _DELIVERY.unpack_from(data, end)
         )
         if kind != DELIVERY:
             raise FrameUnknownType(problem=f"binary frame kind {kind}")
+
         end = start + 2 * selected + size
         if len(data) < end:
             raise FrameInvalid(problem="a delivered batch is truncated")
+
         positions = struct.unpack_from(f">{selected}H", data, start) if selected else ()
         batch = data[end - size : end]
         batches.append(

@@ -206,12 +206,14 @@ def decode_queue_delivery(data: bytes) -> QueueDeliveries:
     """Decode a queue delivery frame, or raise FrameInvalid or FrameUnknownType."""
     if data and data[0] != QUEUE_DELIVERY:
         raise FrameUnknownType(problem=f"binary frame kind {data[0]}")
+
     deliveries: list[QueueDelivery] = []
     start = 1
     while start < len(data) or not deliveries:
         ranges_start = start + _HEADER.size
         if len(data) < ranges_start:
             raise FrameInvalid(problem=f"a delivery must have at least {_HEADER.size} bytes")
+
         segment_id, incarnation, base, count, size = _HEADER.unpack_from(data, start)
         batch_start = ranges_start + count * _RANGE.size
         start = batch_start + size
@@ -219,6 +221,7 @@ def decode_queue_delivery(data: bytes) -> QueueDeliveries:
             raise FrameInvalid(
                 problem=f"invalid length, range count ({count}), segment ID ({segment_id}) or offset ({base})"
             )
+
         ranges = tuple(
             DeliveredRange(base + first, base + end, *counts)
             for first, end, *counts in _RANGE.iter_unpack(data[ranges_start:batch_start])

@@ -227,8 +227,10 @@ def _encode_single(record: RecordFields, published_at_ms: int, attributes: Batch
     value, sequence = record.value, record.sequence
     if record.key is None or value is None or sequence < 0 or record.properties:
         return None
+
     key = record.key.encode()
     block = SINGLE_COLUMNS.pack(0, 0, record.event_time_ms, len(value), 0, len(key)) + key + value
+
     hash16 = encoded_key_hash(key) >> 16
     header = encode_header(
         codec=Codec.NONE,
@@ -259,6 +261,7 @@ def _join_blocks(
         stored_blocks.append(stored)
         uncompressed_bytes += len(plain)
         entries.append(BucketEntry(start, end, count, len(stored), len(plain), crc32c(stored)))
+
     header = encode_header(
         codec=codec,
         mode=mode,
@@ -283,6 +286,7 @@ def decode_columns(header: BatchHeader, data: bytes | memoryview) -> Columns:
     blocks = decode_blocks(header, data)
     if len(blocks) == 1:
         return blocks[0]
+
     _, *fields = zip(*map(msgspec.structs.astuple, blocks), strict=True)
     return Columns(range(header.count), *(in_publish_order(blocks, parts) for parts in fields))
 
@@ -300,10 +304,12 @@ def in_publish_order(blocks: Sequence[Columns], parts: Iterable[Iterable[Item]])
     """Merge one item per record of each sub-block. Raises BatchInvalid if two have the same position."""
     if len(blocks) == 1:
         return list(*parts)
+
     merged: list[Any] = [_MISSING] * sum([len(block.positions) for block in blocks])
     for block, items in zip(blocks, parts, strict=True):
         for position, item in zip(block.positions, items, strict=True):
             merged[position] = item
+
     if any(map(is_, merged, repeat(_MISSING))):
         raise BatchInvalid(problem="two records have the same position")
     return merged
@@ -316,6 +322,7 @@ def find_oversized_text(texts: Iterable[tuple[str | None, Mapping[str, str]]]) -
             return problem
         if len(properties) > MAX_PROPERTIES:
             return TOO_MANY_PROPERTIES
+
         for name, value in properties.items():
             label = f"the property {name[:MAX_SHOWN_CHARACTERS]!r}"
             problem = describe_if_oversized("a property name", name) or describe_if_oversized(label, value)
@@ -334,9 +341,11 @@ def describe_if_oversized(label: str, text: str) -> str | None:
 def _check_records(records: Sequence[RecordFields]) -> Mode:
     if not 1 <= len(records) <= MAX_RECORDS:
         raise BatchInvalid(problem=f"it has {len(records)} records, but must have 1 to {MAX_RECORDS}")
+
     keyless, first = records[0].key is None, records[0].sequence
     if first < NO_SEQUENCE:
         raise BatchInvalid(problem=f"the sequence {first} is below {NO_SEQUENCE}")
+
     previous = first
     for record in records[1:]:
         if (record.key is None) is not keyless:
@@ -374,6 +383,7 @@ def _group(
     starts = _check_starts(bucket_starts) if bucket_starts else None
     if hashes is None or starts is None:
         return [(0, MAX_HASH, range(count))]
+
     ends = [*(start - 1 for start in starts[1:]), MAX_HASH]
     members = group_positions([key_hash32 & 0xFFFF for key_hash32 in hashes], starts)
     return [(start, end, group) for start, end, group in zip(starts, ends, members, strict=True) if group]
@@ -414,6 +424,7 @@ def _pack_records(
     records: Sequence[RecordFields], keys: Sequence[bytes], positions: Sequence[int], first_sequence: int
 ) -> bytes:
     values, value_lengths, event_times, deltas, has_properties = [], [], [], [], False
+
     for record in records:
         value = record.value
         values.append(value or b"")
@@ -422,6 +433,7 @@ def _pack_records(
         deltas.append(record.sequence - first_sequence)
         if record.properties:
             has_properties = True
+
     properties = [_pack_properties(record.properties) for record in records] if has_properties else []
     own_deltas = () if first_sequence == NO_SEQUENCE else deltas
     return _pack_block(positions, keys, values, value_lengths, own_deltas, event_times, properties)
@@ -478,6 +490,7 @@ def decompress(stored: bytes, entry: BucketEntry, codec: Codec) -> bytes:
             plain = zstandard.ZstdDecompressor().decompress(stored, allow_extra_data=False)
         except zstandard.ZstdError as error:
             raise BatchInvalid(problem=f"a sub-block cannot be decompressed: {error}") from error
+
     if len(plain) != entry.uncompressed_bytes:
         raise BatchInvalid(problem="the size of a sub-block does not match the index")
     return plain
@@ -503,6 +516,7 @@ def _decode_columns(
     check_block(entry, memoryview(data)[start:end])
     if header.codec is not Codec.NONE or end - start != entry.uncompressed_bytes:
         data, start, end = decompress(data[start:end], entry, header.codec), 0, entry.uncompressed_bytes
+
     try:
         columns = ColumnReader(data, offset=start + 1, end=end)
         return _unpack_block(data[start], columns, header, entry.count, properties)
@@ -515,10 +529,12 @@ def decode_keys(header: BatchHeader, index: int, data: bytes | memoryview) -> li
 
     The batch must be keyed, and the caller must have verified its checksums.
     """
+
     start, end = header.block_bounds(index)
     entry = header.buckets[index]
     plain = decompress(bytes(data[start:end]), entry, header.codec)
     fixed = _FIXED_BYTES + (0 if header.first_sequence == NO_SEQUENCE else 4)
+
     try:
         u16, u32, _ = column_formats(entry.count)
         columns = ColumnReader(plain, offset=1 + fixed * entry.count)
@@ -533,6 +549,7 @@ def _unpack_block(
 ) -> Columns:
     if flags & ~HAS_PROPERTIES:
         raise BatchInvalid(problem=f"a sub-block has unknown flags {flags:#04x}")
+
     u16, u32, i64 = column_formats(count)
     positions = columns.numbers(u16)
     event_times = columns.numbers(i64)
@@ -540,6 +557,7 @@ def _unpack_block(
     deltas = (0,) * count if header.first_sequence == NO_SEQUENCE else columns.numbers(u32)
     key_lengths = columns.numbers(u16) if header.mode is Mode.KEYED else None
     property_lengths = columns.numbers(u32) if flags else ()
+
     keys: Sequence[str | None] = (None,) * count if key_lengths is None else columns.texts(key_lengths)
     values = columns.nullable_slices(value_lengths)
     if property_lengths and with_properties:
@@ -547,6 +565,7 @@ def _unpack_block(
     else:
         properties = [_NO_PROPERTIES] * count
         columns.skip_bytes(sum(property_lengths))
+
     columns.check_end()
     _check_order(positions, header)
     return Columns(positions, keys, values, deltas, event_times, properties)
@@ -566,6 +585,7 @@ def unpack_properties(packed: bytes) -> Properties:
             raise BatchInvalid(problem="a property is truncated")
         texts.append(text.decode())
         offset += 2 + length
+
     if len(texts) % 2:
         raise BatchInvalid(problem="a property has no value")
     return Properties(zip(texts[::2], texts[1::2], strict=True))

@@ -178,6 +178,7 @@ def decode_header(data: bytes | memoryview) -> BatchHeader:
         raise BatchInvalid(problem=f"a header must have at least {fixed.size} bytes")
     magic, version, codec, mode, unbatched, bucket_count, *numbers = fixed.unpack_from(data)
     _check_format(magic, version, codec, mode, unbatched)
+
     end = fixed.size + bucket_count * _ENTRY.size
     if not 1 <= bucket_count <= MAX_BUCKETS or len(data) < end + _CRC.size:
         raise BatchInvalid(
@@ -194,6 +195,7 @@ def decode_header(data: bytes | memoryview) -> BatchHeader:
     header = BatchHeader(
         *(version, _CODECS[codec], _MODES[mode], *numbers, entries, crc, deliver_at_ms, attributes),
     )
+
     problem = _find_header_problem(header) or _find_index_problem(header, len(data))
     if problem:
         raise BatchInvalid(problem=problem)
@@ -204,12 +206,14 @@ def with_schema_version(batch: bytes, version: int | None) -> bytes:
     """Give a batch this schema version, unless it has one. A corrupt batch is left for its reader to find."""
     if version is None:
         return batch
+
     try:
         header = decode_header(batch)
     except BatchInvalid:
         return batch
     if header.attributes.schema_version is not None:
         return batch
+
     head = encode_header(
         codec=header.codec,
         mode=header.mode,
@@ -220,6 +224,7 @@ def with_schema_version(batch: bytes, version: int | None) -> bytes:
         deliver_at_ms=header.deliver_at_ms,
         attributes=msgspec.structs.replace(header.attributes, schema_version=version),
     )
+
     body = memoryview(batch)[header.size :]
     return head + body if len(head) + len(body) <= MAX_BATCH_BYTES else batch
 
@@ -278,12 +283,14 @@ def _check_format(magic: bytes, version: int, codec: int, mode: int, unbatched: 
 def _find_header_problem(header: BatchHeader) -> str | None:
     first, last = header.first_sequence, header.last_sequence
     max_records = MAX_UNBATCHED_RECORDS if header.attributes.is_unbatched else MAX_RECORDS
+
     if not 1 <= header.count <= max_records:
         return f"it has {header.count} records, but must have 1 to {max_records}"
     if header.hash_min > header.hash_max:
         return "its minimum hash is greater than its maximum hash"
     if header.deliver_at_ms < (header.version == VERSION_DELAYED):
         return f"the delivery time {header.deliver_at_ms} must be positive"
+
     if first == NO_SEQUENCE or last == NO_SEQUENCE:
         return None if first == last else "the first and last sequence must both be set or both be unset"
     if not 0 <= first <= last or not header.count - 1 <= last - first <= _MAX_SPAN:
@@ -306,6 +313,7 @@ def _find_index_problem(header: BatchHeader, total_bytes: int) -> str | None:
         uncompressed_bytes += entry.uncompressed_bytes
         stored_bytes += entry.stored_bytes
         previous_end = entry.end
+
     if count != header.count:
         return "the record counts of its sub-blocks do not match the header"
     if uncompressed_bytes != header.uncompressed_bytes:

@@ -16,7 +16,9 @@ class PackedColumns:
 
     def __init__(self) -> None:
         self.positions, self.event_times_ms, self.sequence_deltas = array("H"), array("q"), array("I")
+
         self.key_lengths, self.value_lengths, self.property_lengths = array("H"), array("I"), array("I")
+
         self.keys, self.values, self.properties = bytearray(), bytearray(), bytearray()
 
     def add(self, header: BatchHeader, batch: bytes) -> None:
@@ -31,6 +33,7 @@ class PackedColumns:
     def _add_block(self, header: BatchHeader, count: int, block: memoryview) -> None:
         if not block or block[0] & ~HAS_PROPERTIES:
             raise BatchInvalid(problem="a sub-block has unknown flags")
+
         offset = 1
         for column, is_present in (
             (self.positions, True),
@@ -44,6 +47,7 @@ class PackedColumns:
             if not is_present:
                 column.frombytes(bytes(size))
                 continue
+
             if offset + size > len(block):
                 raise BatchInvalid(problem="a sub-block is shorter than its columns")
             numbers = array(column.typecode, bytes(block[offset : offset + size]))
@@ -51,12 +55,15 @@ class PackedColumns:
                 numbers.byteswap()
             column.extend(numbers)
             offset += size
+
         if (value_bytes := sum(self.value_lengths[-count:])) >= NULL_LENGTH:
             value_bytes -= NULL_LENGTH * self.value_lengths[-count:].count(NULL_LENGTH)
+
         keys_end = offset + sum(self.key_lengths[-count:])
         values_end = keys_end + value_bytes
         if len(block) - values_end != (sum(self.property_lengths[-count:]) if block[0] else 0):
             raise BatchInvalid(problem="the size of a sub-block does not match its declared lengths")
+
         self.keys += block[offset:keys_end]
         self.values += block[keys_end:values_end]
         self.properties += block[values_end:]

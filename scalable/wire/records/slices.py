@@ -85,6 +85,7 @@ class DecodedBatch:
         self._rows: list[_Row] = []
         self.max_record_bytes = 0
         """No record is larger before compression."""
+
         start = self.header.size
         for entry in self.header.buckets:
             plain = decompress(batch[start : start + entry.stored_bytes], entry, self.header.codec)
@@ -95,6 +96,7 @@ class DecodedBatch:
                 raise BatchInvalid(problem=f"a sub-block cannot be decoded: {error}") from error
             self._rows += rows
             self.max_record_bytes = max(self.max_record_bytes, record_bytes)
+
         self._rows.sort()
         if [row[0] for row in self._rows] != list(range(self.header.count)):
             raise BatchInvalid(problem="its record positions are missing or repeated")
@@ -118,6 +120,7 @@ class HashIndex(DecodedBatch):
             hashes = [bucket_hash(encoded_key_hash(row[3])) for row in self._rows]
         else:
             hashes = [message_hash(None, base_offset + position) for position in range(header.count)]
+
         self._positions = sorted(range(header.count), key=hashes.__getitem__)
         self.hashes = sorted(hashes)
 
@@ -144,6 +147,7 @@ def _encode_rows(header: BatchHeader, rows: Sequence[_Row]) -> bytes:
         buckets=[BucketEntry(0, MAX_HASH, len(rows), len(stored), len(plain), crc32c(stored))],
         attributes=header.attributes,
     )
+
     if len(head) + len(stored) > MAX_BATCH_BYTES or len(plain) > MAX_UNCOMPRESSED_BYTES:
         raise BatchInvalid(problem="the selected records exceed the batch size limit")
     return head + stored
@@ -153,6 +157,7 @@ def _read_rows(plain: bytes, header: BatchHeader, count: int) -> tuple[list[_Row
     """Return a sub-block's rows, and an upper bound for the bytes of one."""
     if plain[0] & ~HAS_PROPERTIES:
         raise BatchInvalid(problem=f"a sub-block has unknown flags {plain[0]:#04x}")
+
     u16, u32, i64 = column_formats(count)
     columns, absent = ColumnReader(plain), (0,) * count
     positions, event_times, lengths = (
@@ -160,12 +165,15 @@ def _read_rows(plain: bytes, header: BatchHeader, count: int) -> tuple[list[_Row
         columns.numbers(i64),
         columns.numbers(u32),
     )
+
     sequences = [NO_SEQUENCE] * count
     if header.first_sequence != NO_SEQUENCE:
+        # Only a batch from a Pulsar client keeps its sequence ids. See `DecodedBatch.select`.
         if header.attributes.is_unbatched or header.attributes.producer_name:
             sequences = [header.first_sequence + each for each in columns.numbers(u32)]
         else:
             columns.skip(u32)
+
     key_sizes = columns.numbers(u16) if header.mode is Mode.KEYED else absent
     property_sizes = columns.numbers(u32) if plain[0] else absent
     value_sizes = (
@@ -173,6 +181,7 @@ def _read_rows(plain: bytes, header: BatchHeader, count: int) -> tuple[list[_Row
     )
     sizes = key_sizes, value_sizes, property_sizes
     keys, values, properties = map(columns.slices, sizes)
+
     columns.check_end()
     rows = list(zip(positions, event_times, lengths, keys, values, properties, sequences, strict=True))
     return rows, _ROW_NUMBERS_BYTES + sum(max(each, default=0) for each in sizes)
@@ -181,6 +190,7 @@ def _read_rows(plain: bytes, header: BatchHeader, count: int) -> tuple[list[_Row
 def _pack_rows(rows: Sequence[_Row], mode: Mode) -> bytes:
     _, event_times, lengths, keys, values, properties, sequences = zip(*rows, strict=True)
     count, flags = len(rows), HAS_PROPERTIES if any(properties) else 0
+
     parts = [struct.pack(f">B{count}H{count}q{count}I", flags, *range(count), *event_times, *lengths)]
     if sequences[0] != NO_SEQUENCE:
         parts.append(struct.pack(f">{count}I", *(each - sequences[0] for each in sequences)))

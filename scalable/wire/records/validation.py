@@ -48,6 +48,7 @@ def validate_batch(
     header = check_batch(data)
     if header.count == 1 and len(data) <= min(max_message_bytes, max_batch_bytes) and _is_plain(data, header):
         return header
+
     validator, start = _Validator(header, max_message_bytes, max_batch_bytes), header.size
     for entry in header.buckets:
         plain = decompress(data[start : start + entry.stored_bytes], entry, header.codec)
@@ -56,6 +57,7 @@ def validate_batch(
             validator.check_block(plain, entry)
         except (struct.error, UnicodeDecodeError, IndexError) as error:
             raise BatchInvalid(problem=f"a sub-block cannot be decoded: {error}") from error
+
     validator.check_order()
     return header
 
@@ -66,6 +68,7 @@ def _is_plain(data: bytes, header: BatchHeader) -> bool:
     key_start = len(data) - entry.stored_bytes + SINGLE_COLUMNS.size
     if header.codec or header.mode or key_start > len(data) or entry.stored_bytes != entry.uncompressed_bytes:
         return False
+
     flags, position, _, value_bytes, delta, key_bytes = SINGLE_COLUMNS.unpack_from(data, -entry.stored_bytes)
     key = data[key_start : key_start + key_bytes]
     hash32 = encoded_key_hash(key)
@@ -92,6 +95,7 @@ class _Validator:
         header, flags = self._header, plain[0]
         if flags & ~HAS_PROPERTIES:
             raise BatchInvalid(problem=f"a sub-block has unknown flags {flags:#04x}")
+
         u16, u32, i64 = column_formats(entry.count)
         columns = ColumnReader(plain)
         self._positions.append(columns.numbers(u16))
@@ -100,6 +104,7 @@ class _Validator:
             self._deltas.append(columns.numbers(u32))
         key_lengths = columns.numbers(u16) if header.mode is Mode.KEYED else ()
         property_lengths = columns.numbers(u32) if flags else ()
+
         if key_lengths:
             self._check_keys(columns.slices(key_lengths), entry)
         if (value_bytes := sum(sizes)) >= NULL_LENGTH:
@@ -108,6 +113,7 @@ class _Validator:
         properties = columns.skip_bytes(value_bytes).slices(property_lengths)
         columns.check_end()
         text_bytes = self._check_properties(properties) if flags else {}
+
         if len(plain) > self._max_message_bytes:
             if flags:
                 sizes = [size + text_bytes[packed] for size, packed in zip(sizes, properties, strict=True)]
@@ -135,6 +141,7 @@ class _Validator:
         hashes, header = list(map(encoded_key_hash, keys)), self._header
         if segment_hash(min(hashes)) < header.hash_min or segment_hash(max(hashes)) > header.hash_max:
             raise BatchInvalid(problem="a key's hash is outside the range in the header")
+
         if entry.start > 0 or entry.end < MAX_HASH:
             buckets = [each & MAX_HASH for each in hashes]
             if min(buckets) < entry.start or max(buckets) > entry.end:
