@@ -41,11 +41,14 @@ class _Content(msgspec.Struct, forbid_unknown_fields=True, kw_only=True, rename=
         source = bytes(self.value).decode()
         if bool(source) == (self.value_base64 is not UNSET):
             raise ValueError("a message must have either value or valueBase64")
+
         if self.value_base64 is not UNSET:
             return self.value_base64
         if source == "null":
             return None
-        return (msgspec.json.decode(source, type=str) if source.startswith('"') else source).encode()
+        if source.startswith('"'):
+            return msgspec.json.decode(source, type=str).encode()
+        return source.encode()
 
 
 class JsonMessage(_Content, kw_only=True):
@@ -99,10 +102,12 @@ def value_to_json(value: bytes | None, *, max_bytes: int | None = None) -> Messa
     """
     if value is None:
         return {"value": None}
+
     shown = value[:max_bytes]
-    if len(shown.translate(None, _NOT_CONTROL)) <= max(MAX_CONTROL_CHARACTERS, len(shown) // 5):
+    control_characters = len(shown.translate(None, _NOT_CONTROL))
+    if control_characters <= max(MAX_CONTROL_CHARACTERS, len(shown) // 5):
         with suppress(UnicodeDecodeError):
-            value.decode()
+            value.decode()  # The whole value must be text, although `shown` can end within a character.
             return {"value": shown.decode(errors="ignore")}
     return {"valueBase64": base64.b64encode(shown).decode()}
 

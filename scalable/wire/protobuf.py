@@ -64,11 +64,14 @@ def has_unknown_fields(root: Any, value: bytes) -> bool:
     message = root.FromString(value)
     size_bytes = message.ByteSize()
     message.DiscardUnknownFields()
-    return message.ByteSize() != size_bytes or any(
-        has_unknown_fields(packed, each.value)
-        for each in _find_any_messages(message)
-        if (packed := _find_class(root, each.type_url))
-    )
+    if message.ByteSize() != size_bytes:
+        return True
+
+    for any_message in _find_any_messages(message):
+        payload_class = _find_class(root, any_message.type_url)
+        if payload_class and has_unknown_fields(payload_class, any_message.value):
+            return True
+    return False
 
 
 # Any
@@ -101,18 +104,21 @@ class _PackedTypes:
         """Convert each payload of an unknown type, also inside the payloads of known types."""
         if not self._has_any:
             return
-        for each in _find_any_messages(message):
-            if packed := _find_class(self._root, each.type_url):
-                self.replace_unknown(payload := packed.FromString(each.value), convert)
-                each.value = payload.SerializePartialToString()
+
+        for any_message in _find_any_messages(message):
+            if payload_class := _find_class(self._root, any_message.type_url):
+                payload = payload_class.FromString(any_message.value)
+                self.replace_unknown(payload, convert)
+                any_message.value = payload.SerializePartialToString()
             else:
-                each.value = convert(each.value)
+                any_message.value = convert(any_message.value)
 
 
 def _find_class(neighbour: Any, type_url: str) -> Any:
     """Look up a type in the schema of another message or class."""
+    type_name = type_url.split("/")[-1]
     with suppress(KeyError):
-        return GetMessageClass(neighbour.DESCRIPTOR.file.pool.FindMessageTypeByName(type_url.split("/")[-1]))
+        return GetMessageClass(neighbour.DESCRIPTOR.file.pool.FindMessageTypeByName(type_name))
     return None
 
 
@@ -143,20 +149,20 @@ def _estimate_bytes(kind: Any) -> int:
     if kind.GetOptions().message_set_wire_format:
         raise ValueError("the MessageSet format is not supported")
 
-    defaults = (len(str(each.default_value)) for each in kind.fields if each.has_default_value)
+    defaults = (len(str(field.default_value)) for field in kind.fields if field.has_default_value)
     size_bytes = MESSAGE_BYTES + FIELD_BYTES * len(kind.fields) + sum(defaults)
-    size_bytes += sum(_estimate_zero_bytes(each) for each in kind.fields if not each.has_presence)
+    size_bytes += sum(_estimate_zero_bytes(field) for field in kind.fields if not field.has_presence)
     if kind.GetOptions().map_entry:  # The parser creates a missing value.
-        size_bytes += sum(_estimate_bytes(each.message_type) for each in kind.fields if each.message_type)
+        size_bytes += sum(_estimate_bytes(field.message_type) for field in kind.fields if field.message_type)
     return size_bytes
 
 
 def _estimate_zero_bytes(field: Any) -> int:
     """Return the cost of showing a field that the value omits because it is zero or empty."""
-    enum = field.enum_type
-    return (
-        DICT_ENTRY_BYTES + len(field.name) + (len(enum.full_name) + len(enum.values[0].name) if enum else 0)
-    )
+    size_bytes = DICT_ENTRY_BYTES + len(field.name)
+    if enum := field.enum_type:
+        size_bytes += len(enum.full_name) + len(enum.values[0].name)
+    return size_bytes
 
 
 def _find_field(kind: Any, number: int) -> Any:
@@ -172,7 +178,8 @@ class _Checker:
 
     def parse(self, message_type: Any, value: bytes) -> Any:
         self._check_parsing(message_type.DESCRIPTOR, value)
-        self._check_conversion(message := message_type.FromString(value))
+        message = message_type.FromString(value)
+        self._check_conversion(message)
         return message
 
     def _check_parsing(self, kind: Any, content: Any) -> None:
@@ -183,16 +190,22 @@ class _Checker:
             content = UnknownFieldSet(Empty.FromString(content))
 
         self._charge(FIELD_BYTES * len(content))
-        for each in content:
-            field = not isinstance(each.data, int) and _find_field(kind, each.field_number)
+        for encoded_field in content:
+            if isinstance(encoded_field.data, int):
+                continue
+            field = _find_field(kind, encoded_field.field_number)
             if field and field.message_type:
-                self._check_parsing(field.message_type, each.data)
+                self._check_parsing(field.message_type, encoded_field.data)
 
     def _check_conversion(self, message: Any) -> None:
-        kind, fields = message.DESCRIPTOR, message.ListFields()
+        kind = message.DESCRIPTOR
+        fields = message.ListFields()
         self._charge(len(kind.full_name) + len(kind.file.name))
-        if fields and kind.full_name == ANY and (packed := _find_class(message, message.type_url)):
-            self.parse(packed, message.value)
+
+        if fields and kind.full_name == ANY:
+            payload_class = _find_class(message, message.type_url)
+            if payload_class:
+                self.parse(payload_class, message.value)
 
         for field, value in fields:
             self._charge(len(field.full_name))

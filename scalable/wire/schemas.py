@@ -83,7 +83,9 @@ def parse_schema(type_name: str, definition: str, properties: Mapping[str, str])
 
     if "value.schema.type" not in properties:
         raise SchemaInvalid(problem="KEY_VALUE needs the properties key.schema.type and value.schema.type")
-    return Schema(kind, join_parts(*(b"" if each == b'""' else each for each in parts)), properties)
+
+    data = join_parts(*(b"" if part == b'""' else part for part in parts))
+    return Schema(kind, data, properties)
 
 
 def read_schema(info: SchemaInfo) -> Schema:
@@ -104,11 +106,12 @@ def describe_protobuf(message_type: Any) -> str:
     """Return the `PROTOBUF_NATIVE` definition of a generated class."""
     from google.protobuf.descriptor_pb2 import FileDescriptorSet
 
-    root, files = message_type.DESCRIPTOR, FileDescriptorSet()
-    needed = [root.file]
-    for file in needed:
+    root = message_type.DESCRIPTOR
+    files = FileDescriptorSet()
+    needed_files = [root.file]
+    for file in needed_files:  # The list grows during the loop.
         file.CopyToProto(files.file.add())
-        needed += [each for each in file.dependencies if each not in needed]
+        needed_files += [dependency for dependency in file.dependencies if dependency not in needed_files]
 
     definition = {
         "fileDescriptorSet": base64.b64encode(files.SerializeToString()).decode(),
@@ -138,12 +141,12 @@ def _attempt(
     except ImportError as error:
         raise failure(problem="install the client's `schemas` extra") from error
     except Exception as error:  # The libraries raise many built-in errors for malformed input.
-        raise failure(
-            problem=str(error)[:MAX_PROBLEM_CHARACTERS].rstrip(".") or type(error).__name__
-        ) from error
+        problem = str(error)[:MAX_PROBLEM_CHARACTERS].rstrip(".")
+        raise failure(problem=problem or type(error).__name__) from error
 
 
-_decoding, _encoding = partial(_attempt, ValueUndecodable), partial(_attempt, ValueUnencodable)
+_decoding = partial(_attempt, ValueUndecodable)
+_encoding = partial(_attempt, ValueUnencodable)
 
 
 # Decoding
@@ -151,7 +154,8 @@ _decoding, _encoding = partial(_attempt, ValueUndecodable), partial(_attempt, Va
 
 def build_decoder(schema: Schema) -> Callable[[Record], Any]:
     """Return a function that converts a record's value to Python objects. Both raise ValueUndecodable."""
-    return partial(_decoding, _decoding(_build_reader, schema, _build_decoder))
+    read = _decoding(_build_reader, schema, _build_decoder)
+    return partial(_decoding, read)
 
 
 def build_formatter(
@@ -163,7 +167,9 @@ def build_formatter(
         if part.type is SchemaType.JSON:
             return _check_json
         decode = _build_decoder(part, max_checked_bytes)
-        return decode if schema.type is SchemaType.STRING else lambda value: _JSON.encode(decode(value))
+        if schema.type is SchemaType.STRING:
+            return decode
+        return lambda value: _JSON.encode(decode(value))
 
     def to_text(record: Record) -> str:
         text = read(record)
@@ -204,9 +210,12 @@ def _build_reader(schema: Schema, build: Callable[[Schema], Decode]) -> Callable
     decode_key, decode_value = map(build, split_pair(schema))
 
     def read(record: Record) -> dict[str, Any]:
-        key, value = (
-            (_read_key(record), record.value) if _is_separated(schema) else split_parts(record.value or b"")
-        )
+        if _is_separated(schema):
+            key = _read_key(record)
+            value = record.value
+        else:
+            key, value = split_parts(record.value or b"")
+
         return {
             "key": None if key is None else decode_key(key),
             "value": None if value is None else decode_value(value),
@@ -250,7 +259,8 @@ def _build_decoder(schema: Schema, max_checked_bytes: int = maxsize) -> Decode:
 
 def build_encoder(schema: Schema) -> Callable[[Record], Record]:
     """Return a function that encodes the text of `build_formatter`. Both raise ValueUnencodable."""
-    return partial(_encoding, _encoding(_build_writer, schema))
+    write = _encoding(_build_writer, schema)
+    return partial(_encoding, write)
 
 
 def _build_writer(schema: Schema) -> Callable[[Record], Record]:
@@ -264,6 +274,10 @@ def _build_writer(schema: Schema) -> Callable[[Record], Record]:
         encode = _build_encoder(schema)
         return lambda record: replace(record, value=encode(record.value or b""))
 
+    return _build_pair_writer(schema)
+
+
+def _build_pair_writer(schema: Schema) -> Callable[[Record], Record]:
     encoders = list(map(_build_encoder, split_pair(schema)))
 
     def write(record: Record) -> Record:
@@ -334,8 +348,9 @@ def build_edit_check(schema: Schema) -> Callable[[Record], str | None]:
 
     def check(record: Record) -> str | None:
         with suppress(ValueUndecodable):  # An edit is the way to replace a malformed value.
-            found = _decoding(read, record)
-            loss: str | None = (found["key"] or found["value"]) if isinstance(found, dict) else found
+            result = _decoding(read, record)
+            is_pair = isinstance(result, dict)
+            loss: str | None = (result["key"] or result["value"]) if is_pair else result
             return loss
         return None
 
@@ -347,13 +362,16 @@ def _build_loss_finder(schema: Schema) -> Callable[[bytes], str | None]:
         return partial(_find_unknown_fields, load_protobuf(schema))
     if schema.type is not SchemaType.AVRO:
         return lambda _: None
+
     from scalable.wire.avro.decoding import read_choices
     from scalable.wire.avro.definitions import Definition
 
-    if not (definition := Definition(schema.data.decode())).has_choices:
+    definition = Definition(schema.data.decode())
+    if not definition.has_choices:
         return lambda _: None
 
-    decode, encode = _build_decoder(schema), _build_encoder(schema)
+    decode = _build_decoder(schema)
+    encode = _build_encoder(schema)
 
     def find(value: bytes) -> str | None:
         copy = encode(_JSON.encode(decode(value)).encode())

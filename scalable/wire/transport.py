@@ -46,7 +46,9 @@ class SendMonitor:
 
         is_enough = acknowledged_bytes - self._acknowledged_bytes >= MIN_ADVANCE_BYTES
         has_advanced = self._had_backlog and is_enough
-        self._acknowledged_bytes, self._had_backlog = acknowledged_bytes, bool(in_flight or unsent_bytes)
+
+        self._acknowledged_bytes = acknowledged_bytes
+        self._had_backlog = bool(in_flight or unsent_bytes)
         return has_advanced
 
 

@@ -57,29 +57,36 @@ def _is_class(hint: Any) -> bool:
 def _list_fields(cls: Any) -> list[_Field]:
     if issubclass(cls, msgspec.Struct):
         return [
-            _Field(each.name, each.encode_name, each.type, each.default, each.default_factory)
-            for each in msgspec.structs.fields(cls)
+            _Field(field.name, field.encode_name, field.type, field.default, field.default_factory)
+            for field in msgspec.structs.fields(cls)
         ]
 
     hints = get_type_hints(cls, include_extras=True)
     if is_typeddict(cls):
         return [_Field(name, name, hint) for name, hint in hints.items()]
     return [
-        _Field(each.name, each.name, hints[each.name], each.default, each.default_factory)
-        for each in dataclasses.fields(cls)
+        _Field(field.name, field.name, hints[field.name], field.default, field.default_factory)
+        for field in dataclasses.fields(cls)
     ]
 
 
 def _split(hint: Any) -> tuple[Any, tuple[Any, ...]]:
     """Return a type's origin and arguments, such as `list` and `(int,)`."""
-    origin, arguments = get_origin(hint) or hint, get_args(hint)
+    origin = get_origin(hint) or hint
+    arguments = get_args(hint)
     if origin in (Annotated, Required, NotRequired):
         return _split(arguments[0])
     if hasattr(hint, "__value__"):  # An alias from a `type` statement.
         return _split(hint.__value__)
     if origin in (Union, UnionType):
-        return UnionType, tuple(dict.fromkeys(member for each in arguments for member in _list_members(each)))
+        members = [member for argument in arguments for member in _list_members(argument)]
+        return UnionType, tuple(dict.fromkeys(members))
     return origin, arguments
+
+
+def _get_origin(hint: Any) -> Any:
+    origin, _ = _split(hint)
+    return origin
 
 
 def _list_members(hint: Any) -> tuple[Any, ...]:
@@ -91,40 +98,49 @@ def _list_members(hint: Any) -> tuple[Any, ...]:
 
 
 def _has_union(root: Any) -> bool:
+    """Return whether a type contains a union of several classes, at any depth."""
     hints = [root]
-    for hint in hints:
+    for hint in hints:  # The list grows during the loop.
         origin, arguments = _split(hint)
         if origin is UnionType and sum(map(_is_class, arguments)) > 1:
             return True
         parts = [field.hint for field in _list_fields(origin)] if _is_class(origin) else arguments
-        hints += [each for each in parts if each not in hints]
+        hints += [part for part in parts if part not in hints]
     return False
 
 
-def inspect_type(hint: Any, known: dict[type, inspect.Type]) -> inspect.Type:
+def inspect_type(hint: Any, inspected_classes: dict[type, inspect.Type]) -> inspect.Type:
     """Like msgspec's `type_info`. Raises TypeError."""
     try:
         return inspect.type_info(hint)
     except TypeError:
         origin, arguments = _split(hint)
-        if not _has_union(hint) or not (origin in (UnionType, list, dict) or _is_class(origin)):
+        is_supported = origin in (UnionType, list, dict) or _is_class(origin)
+        if not _has_union(hint) or not is_supported:
             raise
 
-    parts = tuple(inspect_type(each, known) for each in arguments)
+    parts = tuple(inspect_type(argument, inspected_classes) for argument in arguments)
     if origin is UnionType:
         return inspect.UnionType(parts)
-    if origin in (list, dict):
-        return inspect.ListType(parts[0]) if origin is list else inspect.DictType(parts[0], parts[1])
+    if origin is list:
+        return inspect.ListType(parts[0])
+    if origin is dict:
+        return inspect.DictType(parts[0], parts[1])
 
-    if origin not in known:
-        known[origin] = info = inspect.DataclassType(origin, ())
+    if origin not in inspected_classes:
+        info = inspect.DataclassType(origin, ())
+        inspected_classes[origin] = info  # A field can refer to it.
         info.fields = tuple(
             inspect.Field(
-                name, encode_name, inspect_type(part, known), default=default, default_factory=factory
+                name,
+                encode_name,
+                inspect_type(part, inspected_classes),
+                default=default,
+                default_factory=factory,
             )
             for name, encode_name, part, default, factory in _list_fields(origin)
         )
-    return known[origin]
+    return inspected_classes[origin]
 
 
 def build_converter(value_type: Any, alternatives: Collection[str]) -> Convert:
@@ -141,53 +157,66 @@ class _Builder:
 
     def build(self, hint: Any) -> Convert:
         origin, arguments = _split(hint)
-        if _has_union(hint):
-            if origin is UnionType:
-                return self._build_union(hint, arguments)
-            if _is_class(origin):
-                return self._classes.get(origin) or self._build_class(origin)
-            if origin in (dict, Mapping):
-                key, item = map(self.build, arguments)
-                return lambda value: {key(name): item(each) for name, each in value.items()}
-            if origin in (list, Sequence) or arguments[1:] == (...,):
-                item, collect = self.build(arguments[0]), tuple if origin is tuple else list
-                return lambda value: collect(item(each) for each in msgspec.convert(value, list))
+        if not _has_union(hint):
+            return partial(msgspec.convert, type=hint)
+
+        if origin is UnionType:
+            return self._build_union(hint, arguments)
+        if _is_class(origin):
+            return self._classes.get(origin) or self._build_class(origin)
+
+        if origin in (dict, Mapping):
+            convert_key, convert_item = map(self.build, arguments)
+            return lambda value: {convert_key(key): convert_item(item) for key, item in value.items()}
+
+        is_variable_tuple = arguments[1:] == (...,)
+        if origin in (list, Sequence) or is_variable_tuple:
+            convert_item = self.build(arguments[0])
+            collect = tuple if origin is tuple else list
+            return lambda value: collect(convert_item(item) for item in msgspec.convert(value, list))
+
         return partial(msgspec.convert, type=hint)
 
     def _build_class(self, cls: Any) -> Convert:
         def convert(value: Any) -> Any:
-            given = {name: read(value[key]) for name, key, read in fields if key in value}
-            instance = cls(**{name: each for name, each in given.items() if name not in late})
-            for name in late & given.keys():
-                object.__setattr__(instance, name, given[name])
+            values = {name: read(value[key]) for name, key, read in fields if key in value}
+            instance = cls(**{name: values[name] for name in values if name not in non_init_names})
+            for name in non_init_names & values.keys():
+                object.__setattr__(instance, name, values[name])
             return instance
 
         self._classes[cls] = convert  # A field can refer to it.
 
-        fields = [(each.name, each.encode_name, self.build(each.hint)) for each in _list_fields(cls)]
+        fields = [(field.name, field.encode_name, self.build(field.hint)) for field in _list_fields(cls)]
         declared = dataclasses.fields(cls) if dataclasses.is_dataclass(cls) else ()
-        late = {each.name for each in declared if not each.init}
+        non_init_names = {field.name for field in declared if not field.init}
         return convert
 
     def _build_union(self, hint: Any, members: tuple[Any, ...]) -> Convert:
-        converters = {each: self.build(each) for each in members}
-        fields = {cls: {each.encode_name for each in _list_fields(cls)} for cls in filter(_is_class, members)}
-        unnamed = [cls for cls in fields if cls.__name__ not in self._record_names]
-        lists = [each for each in members if _split(each)[0] in (list, Sequence, tuple)]
-        maps = [each for each in members if _split(each)[0] in (dict, Mapping)]
-        scalars = tuple(each for each in members if each not in (*fields, *lists, *maps))
-        other: Any = Union[scalars] if scalars else hint  # noqa: UP007
+        converters = {member: self.build(member) for member in members}
+        classes = list(filter(_is_class, members))
+        lists = [member for member in members if _get_origin(member) in (list, Sequence, tuple)]
+        maps = [member for member in members if _get_origin(member) in (dict, Mapping)]
+        scalars = tuple(member for member in members if member not in (*classes, *lists, *maps))
+        scalar_hint: Any = Union[scalars] if scalars else hint  # noqa: UP007
+
+        field_names = {cls: {field.encode_name for field in _list_fields(cls)} for cls in classes}
+        unnamed_classes = [cls for cls in classes if cls.__name__ not in self._record_names]
 
         def convert(value: Any) -> Any:
-            if isinstance(value, NamedRecord) and len(fields) > 1:
-                found = [cls for cls in fields if cls.__name__ == short_name(value.name)]
-                found = found or [cls for cls in unnamed if fields[cls] == value.keys()]
-            elif isinstance(value, dict | list):
-                found = lists if isinstance(value, list) else maps or list(fields)
+            if isinstance(value, NamedRecord) and len(classes) > 1:
+                candidates = [cls for cls in classes if cls.__name__ == short_name(value.name)]
+                if not candidates:  # A class that has the name of no record can match by its fields.
+                    candidates = [cls for cls in unnamed_classes if field_names[cls] == value.keys()]
+            elif isinstance(value, list):
+                candidates = lists
+            elif isinstance(value, dict):
+                candidates = maps or classes
             else:
-                return msgspec.convert(value, other)
-            if len(found) == 1:
-                return converters[found[0]](value)
+                return msgspec.convert(value, scalar_hint)
+
+            if len(candidates) == 1:
+                return converters[candidates[0]](value)
             try:
                 return msgspec.convert(value, hint)  # The record can have msgspec's tag as a field.
             except TypeError as error:

@@ -31,7 +31,8 @@ def build_avro_decoder(
     With `expected`, a record that shares a union with another is a `NamedRecord`.
     Only a process whose time and memory are limited may leave larger values unchecked, which is faster.
     """
-    writer, resolution = Definition(written), None
+    writer = Definition(written)
+    resolution = None
     if expected is not None and (expected != written or writer.alternatives):
         resolution = Resolution(writer=writer, reader=Definition(expected))
 
@@ -40,9 +41,11 @@ def build_avro_decoder(
             _Checker(writer, value, resolution).skip(writer.root)
 
         source = io.BytesIO(value)
-        result = (
-            resolution.read(source) if resolution else fastavro.schemaless_reader(source, writer.root, None)
-        )
+        if resolution:
+            result = resolution.read(source)
+        else:
+            result = fastavro.schemaless_reader(source, writer.root, None)
+
         if source.tell() != len(value):
             raise ValueError("the value is longer than its schema describes")
         return result
@@ -52,22 +55,28 @@ def build_avro_decoder(
 
 def read_choices(definition: Definition, value: bytes) -> list[int]:
     """Return the index of each union branch and enum symbol in a value. Raises ValueError."""
-    (checker := _Checker(definition, value)).skip(definition.root)
+    checker = _Checker(definition, value)
+    checker.skip(definition.root)
     return checker.choices
 
 
 class _Checker:
+    """Walks over a value without building it. Raises ValueError if it is malformed or expands too far."""
+
     def __init__(self, definition: Definition, value: bytes, resolution: Resolution | None = None) -> None:
-        self._resolve, self._value, self._offset = definition.resolve, value, 0
-        self._steps = definition.expanded_types + STEPS_PER_BYTE * len(value)
-        self._records: float = MAX_RECORDS
+        self._resolve = definition.resolve
+        self._value = value
+        self._offset = 0
+
+        self._steps_left = definition.expanded_types + STEPS_PER_BYTE * len(value)
+        self._records_left: float = MAX_RECORDS
         self._has_labels = resolution is not None
         self._default_costs = resolution.default_costs if resolution else {}
         self.choices: list[int] = []
 
     def skip(self, node: Any) -> None:
-        self._steps -= 1
-        if self._steps < 0 or self._records < 0:
+        self._steps_left -= 1
+        if self._steps_left < 0 or self._records_left < 0:
             raise ValueError("the value expands to too many objects")
 
         kind, node = self._resolve(node)
@@ -76,12 +85,12 @@ class _Checker:
         elif kind in {"string", "bytes"}:
             self._skip_bytes(self._read_long(), node)
         elif kind in RECORDS:
-            self._records -= 1 + self._default_costs.get(node["name"], 0)
+            self._records_left -= 1 + self._default_costs.get(node["name"], 0)
             for field in node["fields"]:
                 self.skip(field["type"])
         elif kind == "union":
-            if self._has_labels and is_choice(node):  # Its label is a record.
-                self._records -= 1
+            if self._has_labels and is_choice(node):  # `Resolution` wraps each branch in a record.
+                self._records_left -= 1
             self.skip(self._choose(node))
         elif kind == "enum":
             self._choose(node["symbols"])
@@ -101,21 +110,25 @@ class _Checker:
     def _skip_bytes(self, size: int, node: Any) -> None:
         if not 0 <= size <= len(self._value) - self._offset:
             raise ValueError(_TOO_SHORT)
-        start, self._offset = self._offset, self._offset + size
+
+        start = self._offset
+        self._offset += size
         if node.get("logicalType") == "decimal":
             check_decimal(self._value[start : self._offset], node)
 
     def _choose(self, choices: Sequence[Any]) -> Any:
-        if not 0 <= (index := self._read_long()) < len(choices):
+        index = self._read_long()
+        if not 0 <= index < len(choices):
             raise ValueError(f"a union or an enum has no index {index}")
         self.choices.append(index)
         return choices[index]
 
     def _read_long(self) -> int:
+        """Read a zigzag-encoded number. Each of its bytes has seven bits, and a flag that another follows."""
         number = 0
         for index, byte in enumerate(self._value[self._offset : self._offset + 10]):
-            number |= (byte & 0x7F) << 7 * index
+            number |= (byte & 0x7F) << (7 * index)
             if byte < 0x80:
                 self._offset += index + 1
-                return number >> 1 ^ -(number & 1)
+                return (number >> 1) ^ -(number & 1)
         raise ValueError(_TOO_SHORT)

@@ -26,7 +26,8 @@ class Definition:
     """A schema as fastavro takes it."""
 
     def __init__(self, text: str) -> None:
-        _prepare(document := json.loads(text))
+        document = json.loads(text)
+        _prepare(document)
 
         # Pulsar accepts a default of the wrong type, so fastavro must not see the defaults while it parses.
         for record in find_records(document):
@@ -59,10 +60,11 @@ class Definition:
         return ("union" if isinstance(node, list) else node["type"]), node
 
     def _read_default(self, node: Any, default: object) -> object:
-        kind, _ = self.resolve(node[0] if node and isinstance(node, list) else node)
-        return (
-            default.encode("latin-1") if kind in {"bytes", "fixed"} and isinstance(default, str) else default
-        )
+        is_union = isinstance(node, list) and len(node) > 0
+        kind, _ = self.resolve(node[0] if is_union else node)  # A union's default is of its first branch.
+        if kind in {"bytes", "fixed"} and isinstance(default, str):
+            return default.encode("latin-1")
+        return default
 
     def _count(self, node: Any, enclosing: tuple[str, ...]) -> None:
         """Count each use of a type. A recursive type is not expanded inside itself."""
@@ -76,10 +78,12 @@ class Definition:
                 return
             enclosing = (*enclosing, node["name"])
         elif kind == "union":
+            if is_choice(node):
+                self.has_choices = True
             branches = map(self.resolve, node)
-            self.has_choices |= is_choice(node)
-            if len(names := {each["name"] for form, each in branches if form in RECORDS}) > 1:
-                self.alternatives |= names
+            record_names = {branch["name"] for branch_kind, branch in branches if branch_kind in RECORDS}
+            if len(record_names) > 1:
+                self.alternatives |= record_names
 
         for child in _children(node):
             self._count(child, enclosing)
@@ -87,7 +91,7 @@ class Definition:
 
 def is_choice(union: list[Any]) -> bool:
     """Return whether a union is more than an optional type."""
-    return len(union) - ("null" in union[:2]) > 1
+    return len(union) > 2 or (len(union) == 2 and "null" not in union)
 
 
 def check_decimal(value: bytes, node: Any) -> None:
@@ -95,7 +99,9 @@ def check_decimal(value: bytes, node: Any) -> None:
     # The conversion takes quadratic time, and the JSON form has a digit for each place.
     if len(value) > MAX_DECIMAL_BYTES or node.get("scale", 0) > MAX_DECIMAL_SCALE:
         raise ValueError(f"a decimal has over {MAX_DECIMAL_BYTES} bytes or {MAX_DECIMAL_SCALE} places")
-    if len(str(abs(int.from_bytes(value, signed=True)))) > node["precision"]:
+
+    digits = len(str(abs(int.from_bytes(value, signed=True))))
+    if digits > node["precision"]:
         raise ValueError("a decimal has more digits than its precision")
 
 
@@ -178,7 +184,7 @@ def _derive(info: inspect.Type, path: str, declared: set[type]) -> Any:
         case inspect.DictType(key_type=inspect.StrType()):
             return {"type": "map", "values": _derive(info.value_type, path, declared)}
         case inspect.UnionType():
-            return [_derive(each, path, declared) for each in info.types]
+            return [_derive(member, path, declared) for member in info.types]
         case inspect.DataclassType() | inspect.StructType() | inspect.TypedDictType() | inspect.EnumType():
             return info.cls.__name__ if info.cls in declared else _declare(info, declared)
         case _ if type(info) in _SCALARS:
@@ -190,12 +196,12 @@ def _declare(info: Any, declared: set[type]) -> dict[str, Any]:
     declared.add(info.cls)
     name = info.cls.__name__
     if isinstance(info, inspect.EnumType):
-        return {"type": "enum", "name": name, "symbols": [each.value for each in info.cls]}
+        return {"type": "enum", "name": name, "symbols": [member.value for member in info.cls]}
 
     return {
         "type": "record",
         "name": name,
-        "fields": [_derive_field(each, name, declared) for each in info.fields],
+        "fields": [_derive_field(field, name, declared) for field in info.fields],
     }
 
 
@@ -210,5 +216,6 @@ def _derive_field(field: inspect.Field, record: str, declared: set[type]) -> dic
         )
 
     if isinstance(derived["type"], list):  # The type of the default must come first.
-        derived["type"].sort(key=lambda each: (each == "null") != (derived.get("default") is None))
+        is_null_first = derived.get("default") is None
+        derived["type"].sort(key=lambda branch: branch == "null", reverse=is_null_first)
     return derived

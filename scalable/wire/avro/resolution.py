@@ -58,7 +58,8 @@ class Resolution:
         self.changes: list[str] = []
         self.default_costs: dict[str, float] = {}
 
-        self._writer, self._reader = writer, reader
+        self._writer = writer
+        self._reader = reader
         self._numbers = count()
         self._names: dict[str, str] = {}
         self._pairs: dict[tuple[str, str], tuple[str, Convert]] = {}
@@ -100,28 +101,33 @@ class Resolution:
         self._names[node["name"]] = simple["name"]
         if kind in RECORDS:
             simple["fields"] = [
-                {"name": each["name"], "type": self._simplify(each["type"])} for each in node["fields"]
+                {"name": field["name"], "type": self._simplify(field["type"])} for field in node["fields"]
             ]
         return simple
 
     def _copy_named(self, node: Any) -> dict[str, Any]:
-        kept = {key: node[key] for key in ("size", "symbols", "default") if key in node}
+        attributes = {key: node[key] for key in ("size", "symbols", "default") if key in node}
 
-        return self._declare(node["type"], "Named", **kept)
+        return self._declare(node["type"], "Named", **attributes)
 
     def _join(self, union: list[Any], branches: dict[int, Any]) -> list[Any]:
         if is_choice(union):
-            return [self._wrap(each, f"b{index}") for index, each in branches.items()]
+            return [self._wrap(branch, f"b{index}") for index, branch in branches.items()]
         return list(branches.values())
 
     def _pair(self, written: Any, expected: Any, place: str) -> tuple[Any, Convert]:
         """Return the type as which fastavro reads `written`, and the function that finishes its result."""
-        sources, targets = _list_branches(self._writer, written), _list_branches(self._reader, expected)
-        types, converters = {}, {}
+        sources = _list_branches(self._writer, written)
+        targets = _list_branches(self._reader, expected)
+
+        types = {}
+        converters = {}
         for index, (source, target) in enumerate(zip(sources, _match(sources, targets), strict=True)):
             if target is None:
-                wanted = " or ".join(map(_describe, targets[:5]))
-                self.failures.append(f"{place} is written as {_describe(source)}, but read as {wanted}")
+                expected_types = " or ".join(map(_describe, targets[:5]))
+                self.failures.append(
+                    f"{place} is written as {_describe(source)}, but read as {expected_types}"
+                )
             else:
                 types[index], converters[index] = self._pair_branch(source, target, place)
 
@@ -131,9 +137,14 @@ class Resolution:
             return types[0], converters[0]
 
         if is_choice(written):
-            by_label = {f"b{index}": each for index, each in converters.items()}
+            by_label = {f"b{index}": converter for index, converter in converters.items()}
             return self._join(written, types), partial(_convert_choice, by_label)
-        convert = next((each for index, each in converters.items() if written[index] != "null"), _keep)
+
+        # An optional type has at most one branch besides null.
+        non_null_converters = (
+            converter for index, converter in converters.items() if written[index] != "null"
+        )
+        convert = next(non_null_converters, _keep)
         return self._join(written, types), lambda value: None if value is None else convert(value)
 
     def _pair_branch(self, source: Any, target: Any, place: str) -> tuple[Any, Convert]:
@@ -142,19 +153,20 @@ class Resolution:
             return self._pairs.get((source["name"], target["name"])) or self._pair_records(source, target)
         if kind == "array":
             items, convert = self._pair(source["items"], target["items"], place)
-            return {"type": kind, "items": items}, lambda value: [convert(each) for each in value]
+            return {"type": kind, "items": items}, lambda value: [convert(item) for item in value]
         if kind == "map":
             values, convert = self._pair(source["values"], target["values"], place)
             return {"type": kind, "values": values}, lambda value: {key: convert(value[key]) for key in value}
+
         if kind == "fixed" and source["size"] != target["size"]:
             self.failures.append(f"{place} has another size")
-        if (
-            kind == "enum"
-            and "default" not in target
-            and any(each not in target["symbols"] for each in source["symbols"])
-        ):
-            self.failures.append(f"{place} has an unknown symbol")
-        return self._copy_named(target) if kind in _NAMED else kind, self._pair_logical(source, target, place)
+        if kind == "enum" and "default" not in target:
+            has_unknown_symbol = any(symbol not in target["symbols"] for symbol in source["symbols"])
+            if has_unknown_symbol:
+                self.failures.append(f"{place} has an unknown symbol")
+
+        simple = self._copy_named(target) if kind in _NAMED else kind
+        return simple, self._pair_logical(source, target, place)
 
     def _pair_logical(self, source: Any, target: Any, place: str) -> Convert:
         if not _keeps_meaning(source, target):
@@ -179,7 +191,8 @@ class Resolution:
         self._pairs[source["name"], target["name"]] = simple["name"], convert  # A field can refer to it.
 
         for field, written in _match_fields(source, target):
-            name, place = field["name"], f"the field {target['name']}.{field['name']}"
+            name = field["name"]
+            place = f"the field {target['name']}.{name}"
             if written:
                 node, converters[name] = self._pair(written["type"], field["type"], place)
                 simple["fields"].append({"name": name, "type": node, "aliases": [written["name"]]})
@@ -204,16 +217,18 @@ class Resolution:
 
     def _read_default(self, node: Any, default: Any) -> Any:
         branches = _list_branches(self._reader, node)
-        node = next((each for each in branches if _is_default_of(each, default)), branches[0])
-        if (kind := node["type"]) in {"float", "double"} and isinstance(default, int | float | str):
+        node = next((branch for branch in branches if _is_default_of(branch, default)), branches[0])
+        kind = node["type"]
+
+        if kind in {"float", "double"} and isinstance(default, int | float | str):
             return float(default)  # JSON has NaN only as a string.
         if not _is_default_of(node, default):
             raise ValueError
 
         if kind == "array":
-            return [self._read_default(node["items"], each) for each in default]
+            return [self._read_default(node["items"], item) for item in default]
         if kind == "map":
-            return {key: self._read_default(node["values"], each) for key, each in default.items()}
+            return {key: self._read_default(node["values"], item) for key, item in default.items()}
 
         if kind in RECORDS:
             record = self._create_record(node)
@@ -260,36 +275,49 @@ def _list_branches(definition: Definition, node: Any) -> list[Any]:
 
 def _match(sources: list[Any], targets: list[Any]) -> Iterator[Any]:
     """Yield the reader's branch for each of the writer's, or None."""
-    kinds = Counter(each["type"] for each in sources)
-    short_names = Counter(short_name(each["name"]) for each in sources if each["type"] in _NAMED)
+    kind_counts = Counter(source["type"] for source in sources)
+    name_counts = Counter(short_name(source["name"]) for source in sources if source["type"] in _NAMED)
+
     for source in sources:
         kind = source["type"]
-        alike = [
-            each for form in (kind, *_PROMOTIONS.get(kind, ())) for each in targets if each["type"] == form
-        ]
+        candidates = []
+        for readable_kind in (kind, *_PROMOTIONS.get(kind, ())):
+            candidates += [target for target in targets if target["type"] == readable_kind]
+
         # As in Pulsar, a record may change its name, unless the name selects a branch.
-        if kind in _NAMED and not (kind in RECORDS and kinds[kind] == len(alike) == 1):
-            yield _find_named(source["name"], alike, may_move=short_names[short_name(source["name"])] == 1)
+        is_only_record = kind in RECORDS and kind_counts[kind] == len(candidates) == 1
+        if kind in _NAMED and not is_only_record:
+            has_unique_name = name_counts[short_name(source["name"])] == 1
+            yield _find_named(source["name"], candidates, may_move=has_unique_name)
         else:
-            yield next(iter(alike), None)
+            yield next(iter(candidates), None)
 
 
 def _find_named(name: str, targets: list[Any], *, may_move: bool) -> Any:
-    found = [each for each in targets if each["name"] == name]
-    found = found or [each for each in targets if name in each.get("aliases", ())]
-    if may_move and not found:  # To another namespace.
+    """Return the only target with this name or alias. If the type `may_move`, its namespace can differ."""
+    matches = [target for target in targets if target["name"] == name]
+    if not matches:
+        matches = [target for target in targets if name in target.get("aliases", ())]
+    if not matches and may_move:
         name = short_name(name)
-        found = [each for each in targets if name in (short_name(each["name"]), *each.get("aliases", ()))]
-    return found[0] if len(found) == 1 else None
+        matches = [
+            target for target in targets if name in (short_name(target["name"]), *target.get("aliases", ()))
+        ]
+
+    return matches[0] if len(matches) == 1 else None
 
 
 def _match_fields(source: Any, target: Any) -> Iterator[tuple[Any, Any]]:
     """Yield each of the reader's fields with the writer's, or None. A name takes precedence over an alias."""
     unused = {field["name"]: field for field in source["fields"]}
     namesakes = [unused.pop(field["name"], None) for field in target["fields"]]
+
     for field, namesake in zip(target["fields"], namesakes, strict=True):
-        aliased = (unused.pop(alias) for alias in field.get("aliases", ()) if alias in unused)
-        yield field, namesake or next(aliased, None)
+        if namesake:
+            yield field, namesake
+        else:
+            alias = next((alias for alias in field.get("aliases", ()) if alias in unused), None)
+            yield field, None if alias is None else unused.pop(alias)
 
 
 # Logical types
@@ -302,7 +330,8 @@ def _get_logical_type(node: Any) -> str | None:
 
 
 def _keeps_meaning(source: Any, target: Any) -> bool:
-    written, expected = _get_logical_type(source), _get_logical_type(target)
+    written = _get_logical_type(source)
+    expected = _get_logical_type(target)
     if written == expected == "decimal":
         has_room = source.get("precision", 0) <= target.get("precision", 0)
         return bool(has_room and source.get("scale", 0) == target.get("scale", 0))

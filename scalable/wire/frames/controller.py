@@ -130,23 +130,24 @@ _SYNC_LISTS = ("ranges", "records", "holdings", "acknowledged")
 
 
 def count_sync_items(request: SyncRequest) -> int:
-    return sum(len(getattr(request, name)) for name in _SYNC_LISTS) + sum(
-        len(each.ranges) for each in request.ranges
-    )
+    list_items = sum(len(getattr(request, name)) for name in _SYNC_LISTS)
+    offset_ranges = sum(len(progress.ranges) for progress in request.ranges)
+    return list_items + offset_ranges
 
 
 def split_sync(request: SyncRequest, max_bytes: int, *, has_more: bool = False) -> Iterator[Sync]:
     """Halve a request until each part fits in a frame."""
-    frame, lists = (
-        Sync(request=request, has_more=has_more),
-        {name: getattr(request, name) for name in _SYNC_LISTS},
-    )
+    frame = Sync(request=request, has_more=has_more)
+    lists = {name: getattr(request, name) for name in _SYNC_LISTS}
     if len(msgspec.json.encode(frame)) <= max_bytes or max(map(len, lists.values())) <= 1:
         yield frame
         return
-    for start in (0, 1):
-        half = msgspec.structs.replace(request, **{name: each[start::2] for name, each in lists.items()})
-        yield from split_sync(half, max_bytes, has_more=has_more or not start)
+
+    first_half = msgspec.structs.replace(request, **{name: items[0::2] for name, items in lists.items()})
+    yield from split_sync(first_half, max_bytes, has_more=True)
+
+    second_half = msgspec.structs.replace(request, **{name: items[1::2] for name, items in lists.items()})
+    yield from split_sync(second_half, max_bytes, has_more=has_more)
 
 
 def join_sync(first: SyncRequest, second: SyncRequest) -> SyncRequest:

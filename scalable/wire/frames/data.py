@@ -79,7 +79,9 @@ class Deliveries(msgspec.Struct, frozen=True):
 
 def count_parts(hash_range: HashRange, segment_hashes: Iterable[int]) -> tuple[int, ...]:
     """Build the histogram for `Publish.parts`."""
-    start, size, counts = hash_range.start, hash_range.size, [0] * PARTS
+    start = hash_range.start
+    size = hash_range.size
+    counts = [0] * PARTS
 
     for segment_hash in segment_hashes:
         counts[(segment_hash - start) * PARTS // size] += 1
@@ -93,16 +95,20 @@ def encode_publish(*batches: Publish) -> bytes:
     an optional transaction ID (16 bytes), an optional producer ID (u32) and data.
     """
     pieces = [bytes([PUBLISH])]
-    for each in batches:
-        flags = (FLAG_RESTART if each.restart else 0) | (FLAG_PARTS if each.parts else 0)
-        flags |= (FLAG_TRANSACTION if each.transaction_id else 0) | (FLAG_PRODUCER if each.producer_id else 0)
-        header = _PUBLISH.pack(flags, each.request_id, each.segment_id, len(each.batch))
+    for publish in batches:
+        flags = (
+            (FLAG_RESTART if publish.restart else 0)
+            | (FLAG_PARTS if publish.parts else 0)
+            | (FLAG_TRANSACTION if publish.transaction_id else 0)
+            | (FLAG_PRODUCER if publish.producer_id else 0)
+        )
+        header = _PUBLISH.pack(flags, publish.request_id, publish.segment_id, len(publish.batch))
         pieces += (
             header,
-            _PARTS.pack(*each.parts) if each.parts else b"",
-            each.transaction_id or b"",
-            _PRODUCER_ID.pack(each.producer_id) if each.producer_id else b"",
-            each.batch,
+            _PARTS.pack(*publish.parts) if publish.parts else b"",
+            publish.transaction_id or b"",
+            _PRODUCER_ID.pack(publish.producer_id) if publish.producer_id else b"",
+            publish.batch,
         )
     return b"".join(pieces)
 
@@ -134,7 +140,8 @@ def decode_publish(data: bytes) -> list[Publish]:
             raise FrameInvalid(problem="the publish frame is truncated")
 
         parts = _PARTS.unpack_from(data, parts_end - _PARTS.size) if flags & FLAG_PARTS else None
-        restart, transaction_id = bool(flags & FLAG_RESTART), data[parts_end:transaction_end] or None
+        restart = bool(flags & FLAG_RESTART)
+        transaction_id = data[parts_end:transaction_end] or None
         producer_id = int.from_bytes(data[transaction_end:start])
         batches.append(
             Publish(request_id, segment_id, restart, data[start:end], parts, transaction_id, producer_id)
@@ -149,14 +156,23 @@ def encode_delivery(*deliveries: Delivery) -> bytes:
     each), stored count, number of positions and batch length (u32 each), positions (u16 each) and batch.
     """
     parts: list[bytes] = []
-    for each in deliveries:
-        location = *each.hashes, each.segment_id, each.generation, each.base_offset, each.first_offset
-        parts.append(
-            _DELIVERY.pack(DELIVERY, *location, each.stored_count, len(each.positions), len(each.batch))
+    for delivery in deliveries:
+        header = _DELIVERY.pack(
+            DELIVERY,
+            *delivery.hashes,
+            delivery.segment_id,
+            delivery.generation,
+            delivery.base_offset,
+            delivery.first_offset,
+            delivery.stored_count,
+            len(delivery.positions),
+            len(delivery.batch),
         )
-        if each.positions:
-            parts.append(struct.pack(f">{len(each.positions)}H", *each.positions))
-        parts.append(each.batch)
+        parts.append(header)
+
+        if delivery.positions:
+            parts.append(struct.pack(f">{len(delivery.positions)}H", *delivery.positions))
+        parts.append(delivery.batch)
     return b"".join(parts)
 
 
@@ -169,19 +185,37 @@ def decode_delivery(data: bytes) -> Deliveries:
         if len(data) < start:
             raise FrameInvalid(problem=f"a delivery must have at least {_DELIVERY.size} bytes")
 
-        kind, low, high, segment_id, generation, base, first, stored_count, selected, size = (
-            _DELIVERY.unpack_from(data, end)
-        )
+        (
+            kind,
+            first_hash,
+            last_hash,
+            segment_id,
+            generation,
+            base_offset,
+            first_offset,
+            stored_count,
+            position_count,
+            size,
+        ) = _DELIVERY.unpack_from(data, end)
         if kind != DELIVERY:
             raise FrameUnknownType(problem=f"binary frame kind {kind}")
 
-        end = start + 2 * selected + size
+        end = start + 2 * position_count + size
         if len(data) < end:
             raise FrameInvalid(problem="a delivered batch is truncated")
 
-        positions = struct.unpack_from(f">{selected}H", data, start) if selected else ()
+        positions = struct.unpack_from(f">{position_count}H", data, start) if position_count else ()
         batch = data[end - size : end]
         batches.append(
-            Delivery(segment_id, generation, base, first, batch, (low, high), positions, stored_count)
+            Delivery(
+                segment_id,
+                generation,
+                base_offset,
+                first_offset,
+                batch,
+                (first_hash, last_hash),
+                positions,
+                stored_count,
+            )
         )
     return Deliveries(batches)

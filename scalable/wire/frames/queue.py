@@ -179,7 +179,8 @@ def group_by_ranges(items: Iterable[T], count_ranges: Callable[[T], int]) -> Ite
         count = count_ranges(item)
         if group and total + count > MAX_RANGES:
             yield group
-            group, total = [], 0
+            group = []
+            total = 0
         group.append(item)
         total += count
     if group:
@@ -193,12 +194,16 @@ def encode_queue_delivery(*deliveries: QueueDelivery) -> bytes:
     (u32), the ranges (u16, u16, u32, u32 each, with bounds relative to the base offset) and the batch.
     """
     parts = [bytes([QUEUE_DELIVERY])]
-    for each in deliveries:
-        base = each.base_offset
-        parts.append(_HEADER.pack(each.segment_id, each.incarnation, base, len(each.ranges), len(each.batch)))
-        for first, end, count, unreported in each.ranges:
+    for delivery in deliveries:
+        base = delivery.base_offset
+        parts.append(
+            _HEADER.pack(
+                delivery.segment_id, delivery.incarnation, base, len(delivery.ranges), len(delivery.batch)
+            )
+        )
+        for first, end, count, unreported in delivery.ranges:
             parts.append(_RANGE.pack(first - base, end - base, min(count, _MAX_DELIVERIES), unreported))
-        parts.append(each.batch)
+        parts.append(delivery.batch)
     return b"".join(parts)
 
 
@@ -214,12 +219,13 @@ def decode_queue_delivery(data: bytes) -> QueueDeliveries:
         if len(data) < ranges_start:
             raise FrameInvalid(problem=f"a delivery must have at least {_HEADER.size} bytes")
 
-        segment_id, incarnation, base, count, size = _HEADER.unpack_from(data, start)
-        batch_start = ranges_start + count * _RANGE.size
-        start = batch_start + size
-        if not count or len(data) < start or max(segment_id, incarnation, base) > MAX_BIGINT:
+        segment_id, incarnation, base, range_count, batch_bytes = _HEADER.unpack_from(data, start)
+        batch_start = ranges_start + range_count * _RANGE.size
+        start = batch_start + batch_bytes
+        if not range_count or len(data) < start or max(segment_id, incarnation, base) > MAX_BIGINT:
             raise FrameInvalid(
-                problem=f"invalid length, range count ({count}), segment ID ({segment_id}) or offset ({base})"
+                problem=f"invalid length, range count ({range_count}), segment ID ({segment_id}) "
+                f"or offset ({base})"
             )
 
         ranges = tuple(

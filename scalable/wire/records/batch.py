@@ -177,26 +177,29 @@ def encode_batch(
         with suppress(struct.error, UnicodeEncodeError):  # The general path explains the error.
             if single := _encode_single(records[0], published_at_ms, attributes):
                 return single
+
     mode = _check_records(records)
     if deliver_at_ms < 0:
         raise BatchInvalid(problem=f"the delivery time {deliver_at_ms} is before 1970")
-    first, last = records[0].sequence, records[-1].sequence
+
+    first_sequence = records[0].sequence
+    sequences = first_sequence, records[-1].sequence
     try:
         keys = [] if mode is Mode.KEYLESS else [(record.key or "").encode() for record in records]
         hashes = None if mode is Mode.KEYLESS else list(map(encoded_key_hash, keys))
-        blocks = [
-            (start, end, len(at), _pack_records(pick(records, at), pick(keys, at), at, first))
-            for start, end, at in _group(hashes, len(records), bucket_starts)
-        ]
+
+        blocks = []
+        for start, end, positions in _group(hashes, len(records), bucket_starts):
+            plain = _pack_records(pick(records, positions), pick(keys, positions), positions, first_sequence)
+            blocks.append((start, end, len(positions), plain))
+
         bounds = _hash_bounds(hashes, keyless_hash)
         return _join_blocks(
-            blocks, codec, mode, bounds, (first, last), published_at_ms, deliver_at_ms, attributes
+            blocks, codec, mode, bounds, sequences, published_at_ms, deliver_at_ms, attributes
         )
     except (struct.error, UnicodeEncodeError) as error:
-        raise BatchInvalid(
-            problem=find_oversized_text((record.key, record.properties) for record in records)
-            or f"a field cannot be encoded: {error}"
-        ) from error
+        problem = find_oversized_text((record.key, record.properties) for record in records)
+        raise BatchInvalid(problem=problem or f"a field cannot be encoded: {error}") from error
 
 
 def encode_pairs(
@@ -212,8 +215,10 @@ def encode_pairs(
 
     It takes columns, so that it needs no object per record. `hashes` has the `key_hash` of each key.
     """
-    at = range(len(keys))
-    blocks = [(0, MAX_HASH, len(at), _pack_block(at, keys, values, map(len, values), at))]
+    positions = range(len(keys))
+    plain = _pack_block(positions, keys, values, value_lengths=map(len, values), deltas=positions)
+
+    blocks = [(0, MAX_HASH, len(positions), plain)]
     sequences = first_sequence, first_sequence + len(keys) - 1
     return _join_blocks(blocks, codec, Mode.KEYED, _hash_bounds(hashes, None), sequences, published_at_ms)
 
@@ -224,11 +229,13 @@ SINGLE_COLUMNS = struct.Struct(">BHqIIH")
 
 def _encode_single(record: RecordFields, published_at_ms: int, attributes: BatchAttributes) -> bytes | None:
     """Encode the usual batch of a producer that waits for each send. Return None for another record."""
-    value, sequence = record.value, record.sequence
+    value = record.value
+    sequence = record.sequence
     if record.key is None or value is None or sequence < 0 or record.properties:
         return None
 
     key = record.key.encode()
+    # The zeros are the flags, the position and the sequence delta.
     block = SINGLE_COLUMNS.pack(0, 0, record.event_time_ms, len(value), 0, len(key)) + key + value
 
     hash16 = encoded_key_hash(key) >> 16
@@ -255,7 +262,9 @@ def _join_blocks(
     attributes: BatchAttributes = NO_ATTRIBUTES,
 ) -> bytes:
     """Build a batch from the (start hash, end hash, count, uncompressed bytes) of each sub-block."""
-    stored_blocks, entries, uncompressed_bytes = [], [], 0
+    stored_blocks = []
+    entries = []
+    uncompressed_bytes = 0
     for start, end, count, plain in blocks:
         stored = compress(plain, codec)
         stored_blocks.append(stored)
@@ -287,13 +296,17 @@ def decode_columns(header: BatchHeader, data: bytes | memoryview) -> Columns:
     if len(blocks) == 1:
         return blocks[0]
 
+    # For each field, this has one part per sub-block. The first field is the positions.
     _, *fields = zip(*map(msgspec.structs.astuple, blocks), strict=True)
-    return Columns(range(header.count), *(in_publish_order(blocks, parts) for parts in fields))
+    merged_fields = [in_publish_order(blocks, parts) for parts in fields]
+    return Columns(range(header.count), *merged_fields)
 
 
 def decode_blocks(header: BatchHeader, data: bytes | memoryview, *, properties: bool = True) -> list[Columns]:
     """Decode the fields of each sub-block, or raise BatchInvalid. Leaving out properties saves time."""
-    blocks, start, batch = [], header.size, bytes(data)
+    blocks = []
+    start = header.size
+    batch = bytes(data)
     for entry in header.buckets:
         blocks.append(_decode_columns(header, entry, batch, start, start + entry.stored_bytes, properties))
         start += entry.stored_bytes
@@ -342,21 +355,23 @@ def _check_records(records: Sequence[RecordFields]) -> Mode:
     if not 1 <= len(records) <= MAX_RECORDS:
         raise BatchInvalid(problem=f"it has {len(records)} records, but must have 1 to {MAX_RECORDS}")
 
-    keyless, first = records[0].key is None, records[0].sequence
-    if first < NO_SEQUENCE:
-        raise BatchInvalid(problem=f"the sequence {first} is below {NO_SEQUENCE}")
+    is_keyless = records[0].key is None
+    first_sequence = records[0].sequence
+    if first_sequence < NO_SEQUENCE:
+        raise BatchInvalid(problem=f"the sequence {first_sequence} is below {NO_SEQUENCE}")
 
-    previous = first
+    previous_sequence = first_sequence
     for record in records[1:]:
-        if (record.key is None) is not keyless:
+        if (record.key is None) is not is_keyless:
             raise BatchInvalid(problem="keyed and keyless records cannot share a batch")
-        if first == NO_SEQUENCE:
+        if first_sequence == NO_SEQUENCE:
             if record.sequence != NO_SEQUENCE:
                 raise BatchInvalid(problem="either all records or none must have a sequence number")
-        elif record.sequence <= previous:
+        elif record.sequence <= previous_sequence:
             raise BatchInvalid(problem="sequence numbers must be strictly increasing")
-        previous = record.sequence
-    return Mode.KEYLESS if keyless else Mode.KEYED
+        previous_sequence = record.sequence
+
+    return Mode.KEYLESS if is_keyless else Mode.KEYED
 
 
 def _check_starts(bucket_starts: Sequence[int]) -> list[int]:
@@ -402,7 +417,9 @@ def pick(column: Sequence[Item], positions: Sequence[int]) -> Sequence[Item]:
     """Return the items at one or more ascending positions."""
     if len(positions) >= len(column):
         return column
-    return itemgetter(*positions)(column) if len(positions) > 1 else [column[positions[0]]]
+    if len(positions) > 1:
+        return itemgetter(*positions)(column)
+    return [column[positions[0]]]  # For one position, `itemgetter` would return the bare item.
 
 
 def _hash_bounds(hashes: Sequence[int] | None, keyless_hash: int | None) -> tuple[int, int]:
@@ -423,7 +440,11 @@ def column_formats(count: int) -> tuple[struct.Struct, struct.Struct, struct.Str
 def _pack_records(
     records: Sequence[RecordFields], keys: Sequence[bytes], positions: Sequence[int], first_sequence: int
 ) -> bytes:
-    values, value_lengths, event_times, deltas, has_properties = [], [], [], [], False
+    values = []
+    value_lengths = []
+    event_times = []
+    deltas = []
+    has_properties = False
 
     for record in records:
         value = record.value
@@ -435,8 +456,8 @@ def _pack_records(
             has_properties = True
 
     properties = [_pack_properties(record.properties) for record in records] if has_properties else []
-    own_deltas = () if first_sequence == NO_SEQUENCE else deltas
-    return _pack_block(positions, keys, values, value_lengths, own_deltas, event_times, properties)
+    stored_deltas = () if first_sequence == NO_SEQUENCE else deltas
+    return _pack_block(positions, keys, values, value_lengths, stored_deltas, event_times, properties)
 
 
 def _pack_block(
@@ -515,7 +536,8 @@ def _decode_columns(
     """Decode the sub-block in `data[start:end]`. An uncompressed one is read in place."""
     check_block(entry, memoryview(data)[start:end])
     if header.codec is not Codec.NONE or end - start != entry.uncompressed_bytes:
-        data, start, end = decompress(data[start:end], entry, header.codec), 0, entry.uncompressed_bytes
+        data = decompress(data[start:end], entry, header.codec)
+        start, end = 0, entry.uncompressed_bytes
 
     try:
         columns = ColumnReader(data, offset=start + 1, end=end)
@@ -533,13 +555,18 @@ def decode_keys(header: BatchHeader, index: int, data: bytes | memoryview) -> li
     start, end = header.block_bounds(index)
     entry = header.buckets[index]
     plain = decompress(bytes(data[start:end]), entry, header.codec)
-    fixed = _FIXED_BYTES + (0 if header.first_sequence == NO_SEQUENCE else 4)
 
+    # The key lengths follow the flags, the mandatory columns and any sequence deltas.
+    bytes_per_record = _FIXED_BYTES + (0 if header.first_sequence == NO_SEQUENCE else 4)
     try:
         u16, u32, _ = column_formats(entry.count)
-        columns = ColumnReader(plain, offset=1 + fixed * entry.count)
-        lengths = columns.numbers(u16)
-        return columns.texts(lengths) if not plain[0] else columns.skip(u32).texts(lengths)
+        columns = ColumnReader(plain, offset=1 + bytes_per_record * entry.count)
+        key_lengths = columns.numbers(u16)
+
+        has_properties = plain[0]
+        if has_properties:
+            columns.skip(u32)
+        return columns.texts(key_lengths)
     except (struct.error, UnicodeDecodeError, IndexError) as error:
         raise BatchInvalid(problem=f"a sub-block cannot be decoded: {error}") from error
 
@@ -577,7 +604,8 @@ def _check_order(positions: tuple[int, ...], header: BatchHeader) -> None:
 
 
 def unpack_properties(packed: bytes) -> Properties:
-    texts, offset = [], 0
+    texts = []
+    offset = 0
     while offset < len(packed):
         (length,) = struct.unpack_from(">H", packed, offset)
         text = packed[offset + 2 : offset + 2 + length]

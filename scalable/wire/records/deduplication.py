@@ -6,7 +6,7 @@ for the other parent look like duplicates. Where ranges overlap, the highest seq
 """
 
 from collections.abc import Iterable
-from itertools import groupby, pairwise
+from itertools import pairwise
 from typing import NamedTuple
 
 from scalable.domain.keyspace import HashRange
@@ -24,12 +24,14 @@ class SequenceRange(NamedTuple):
 def flatten(ranges: Iterable[SequenceRange]) -> list[SequenceRange]:
     """Return equivalent ranges that are sorted, disjoint and coalesced."""
     entries = list(ranges)
-    starts = sorted({entry.hash_start for entry in entries} | {entry.hash_end + 1 for entry in entries})
-    pieces = [
-        SequenceRange(start, end - 1, highest)
-        for start, end in pairwise(starts)
-        if (highest := _highest_at(entries, start)) > NO_SEQUENCE
-    ]
+    edges = sorted({entry.hash_start for entry in entries} | {entry.hash_end + 1 for entry in entries})
+
+    # Between two neighbouring edges, all hashes are in the same ranges.
+    pieces = []
+    for start, next_start in pairwise(edges):
+        highest_sequence = _highest_at(entries, start)
+        if highest_sequence > NO_SEQUENCE:
+            pieces.append(SequenceRange(start, next_start - 1, highest_sequence))
     return _coalesce(pieces)
 
 
@@ -47,9 +49,11 @@ def clip(ranges: Iterable[SequenceRange], hash_range: HashRange) -> list[Sequenc
 def bounds(ranges: Iterable[SequenceRange], hash_range: HashRange) -> tuple[int, int]:
     """Return the minimum and maximum last sequence within `hash_range`. Uncovered hashes count as -1."""
     pieces = flatten(clip(ranges, hash_range))
-    covered = sum(piece.hash_end - piece.hash_start + 1 for piece in pieces)
+    covered_hashes = sum(piece.hash_end - piece.hash_start + 1 for piece in pieces)
     sequences = [piece.last_sequence for piece in pieces] or [NO_SEQUENCE]
-    return (min(sequences) if covered == hash_range.size else NO_SEQUENCE), max(sequences)
+
+    lowest = min(sequences) if covered_hashes == hash_range.size else NO_SEQUENCE
+    return lowest, max(sequences)
 
 
 def _highest_at(ranges: Iterable[SequenceRange], hash16: int) -> int:
@@ -61,14 +65,13 @@ def _highest_at(ranges: Iterable[SequenceRange], hash16: int) -> int:
 
 def _coalesce(pieces: Iterable[SequenceRange]) -> list[SequenceRange]:
     joined: list[SequenceRange] = []
-    for last_sequence, group in groupby(pieces, key=lambda piece: piece.last_sequence):
-        for piece in group:
-            if (
-                joined
-                and joined[-1].last_sequence == last_sequence
-                and joined[-1].hash_end + 1 == piece.hash_start
-            ):
-                joined[-1] = SequenceRange(joined[-1].hash_start, piece.hash_end, last_sequence)
-            else:
-                joined.append(piece)
+    for piece in pieces:
+        if joined and _continues(joined[-1], piece):
+            joined[-1] = joined[-1]._replace(hash_end=piece.hash_end)
+        else:
+            joined.append(piece)
     return joined
+
+
+def _continues(previous: SequenceRange, piece: SequenceRange) -> bool:
+    return previous.last_sequence == piece.last_sequence and previous.hash_end + 1 == piece.hash_start

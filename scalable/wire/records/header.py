@@ -56,7 +56,8 @@ class Mode(IntEnum):
     KEYLESS = 1
 
 
-_CODECS, _MODES = tuple(Codec), tuple(Mode)
+_CODECS = tuple(Codec)
+_MODES = tuple(Mode)
 
 
 class BucketEntry(msgspec.Struct, frozen=True, gc=False):
@@ -138,23 +139,34 @@ def encode_header(
     attributes: BatchAttributes = NO_ATTRIBUTES,
 ) -> bytes:
     """Encode a header, including its index and checksum."""
-    version, extension = (VERSION_DELAYED if deliver_at_ms else VERSION), b""
     if attributes != NO_ATTRIBUTES:
-        version, extension = VERSION_ATTRIBUTES, _encode_attributes(attributes)
-    times = (published_at_ms,) if version == VERSION else (published_at_ms, deliver_at_ms)
-    index, count, uncompressed = [], 0, 0
+        version = VERSION_ATTRIBUTES
+        encoded_attributes = _encode_attributes(attributes)
+    else:
+        version = VERSION_DELAYED if deliver_at_ms else VERSION
+        encoded_attributes = b""
+
+    index = []
+    count = 0
+    uncompressed_bytes = 0
     for entry in buckets:
         index.append(_ENTRY.pack(*msgspec.structs.astuple(entry)))
         count += entry.count
-        uncompressed += entry.uncompressed_bytes
-    form = MAGIC, version, codec, mode, attributes.is_unbatched
-    fixed = _fixed_struct(version).pack(*form, len(buckets), count, *hashes, *sequences, *times, uncompressed)
-    head = fixed + b"".join(index) + extension
+        uncompressed_bytes += entry.uncompressed_bytes
+
+    format_fields = MAGIC, version, codec, mode, attributes.is_unbatched
+    times = (published_at_ms,) if version == VERSION else (published_at_ms, deliver_at_ms)
+    fixed = _fixed_struct(version).pack(
+        *format_fields, len(buckets), count, *hashes, *sequences, *times, uncompressed_bytes
+    )
+
+    head = fixed + b"".join(index) + encoded_attributes
     return head + _CRC.pack(crc32c(head))
 
 
 def _encode_attributes(attributes: BatchAttributes) -> bytes:
-    name, version = attributes.producer_name.encode(), attributes.schema_version
+    name = attributes.producer_name.encode()
+    version = attributes.schema_version
     if len(name) > MAX_PRODUCER_NAME_BYTES:
         raise BatchInvalid(problem=f"its producer name has more than {MAX_PRODUCER_NAME_BYTES} bytes")
     return _ATTRIBUTES.pack(-1 if version is None else version, len(name)) + name
@@ -165,9 +177,11 @@ def _decode_attributes(data: bytes | memoryview, start: int) -> tuple[BatchAttri
     with suppress(struct.error, UnicodeDecodeError):
         version, name_bytes = _ATTRIBUTES.unpack_from(data, start)
         end = start + _ATTRIBUTES.size + name_bytes
-        if version >= -1 and name_bytes <= MAX_PRODUCER_NAME_BYTES and end + _CRC.size <= len(data):
+        is_valid = version >= -1 and name_bytes <= MAX_PRODUCER_NAME_BYTES and end + _CRC.size <= len(data)
+        if is_valid:
             name = str(data[end - name_bytes : end], "utf-8")
-            return BatchAttributes(name, None if version == -1 else version, peek_is_unbatched(data)), end
+            schema_version = None if version == -1 else version
+            return BatchAttributes(name, schema_version, peek_is_unbatched(data)), end
     raise BatchInvalid(problem="its attributes are truncated or out of range")
 
 
@@ -179,22 +193,27 @@ def decode_header(data: bytes | memoryview) -> BatchHeader:
     magic, version, codec, mode, unbatched, bucket_count, *numbers = fixed.unpack_from(data)
     _check_format(magic, version, codec, mode, unbatched)
 
-    end = fixed.size + bucket_count * _ENTRY.size
-    if not 1 <= bucket_count <= MAX_BUCKETS or len(data) < end + _CRC.size:
+    index_end = fixed.size + bucket_count * _ENTRY.size
+    if not 1 <= bucket_count <= MAX_BUCKETS or len(data) < index_end + _CRC.size:
         raise BatchInvalid(
             problem=f"the sub-block count {bucket_count} is out of range or the index is truncated"
         )
-    attributes, crc_at = (
-        _decode_attributes(data, end) if version == VERSION_ATTRIBUTES else (NO_ATTRIBUTES, end)
-    )
-    (crc,) = _CRC.unpack_from(data, crc_at)
-    if crc32c(data[:crc_at]) != crc:
+
+    if version == VERSION_ATTRIBUTES:
+        attributes, crc_start = _decode_attributes(data, index_end)
+    else:
+        attributes = NO_ATTRIBUTES
+        crc_start = index_end
+
+    (crc,) = _CRC.unpack_from(data, crc_start)
+    if crc32c(data[:crc_start]) != crc:
         raise BatchInvalid(problem="the header's checksum does not match")
-    entries = tuple(starmap(BucketEntry, _ENTRY.iter_unpack(data[fixed.size : end])))
+
+    entries = tuple(starmap(BucketEntry, _ENTRY.iter_unpack(data[fixed.size : index_end])))
+    # Without the delivery time, `numbers` has the header's fields from `count` to `uncompressed_bytes`.
     deliver_at_ms = 0 if version == VERSION else numbers.pop(-2)
-    header = BatchHeader(
-        *(version, _CODECS[codec], _MODES[mode], *numbers, entries, crc, deliver_at_ms, attributes),
-    )
+    fields = version, _CODECS[codec], _MODES[mode], *numbers, entries, crc, deliver_at_ms, attributes
+    header = BatchHeader(*fields)
 
     problem = _find_header_problem(header) or _find_index_problem(header, len(data))
     if problem:
@@ -248,7 +267,8 @@ def check_block(entry: BucketEntry, stored: bytes | memoryview) -> None:
 def peek_uncompressed_bytes(batch: bytes) -> int:
     """Return a batch's uncompressed size without validating it, or its length if the header is truncated."""
     try:
-        return int(_fixed_struct(batch[len(MAGIC)]).unpack_from(batch)[-1])
+        fixed = _fixed_struct(batch[len(MAGIC)])
+        return int(fixed.unpack_from(batch)[-1])  # The size is the last field in every version.
     except (IndexError, struct.error):
         return len(batch)
 
@@ -276,19 +296,24 @@ def _check_format(magic: bytes, version: int, codec: int, mode: int, unbatched: 
         )
     if codec >= len(_CODECS):
         raise BatchInvalid(problem=f"codec {codec} is unknown")
-    if mode >= len(_MODES) or unbatched > (version == VERSION_ATTRIBUTES):
+
+    max_unbatched = 1 if version == VERSION_ATTRIBUTES else 0
+    if mode >= len(_MODES) or unbatched > max_unbatched:
         raise BatchInvalid(problem=f"mode {mode} or unbatched flag {unbatched} is unknown")
 
 
 def _find_header_problem(header: BatchHeader) -> str | None:
-    first, last = header.first_sequence, header.last_sequence
+    first = header.first_sequence
+    last = header.last_sequence
     max_records = MAX_UNBATCHED_RECORDS if header.attributes.is_unbatched else MAX_RECORDS
 
     if not 1 <= header.count <= max_records:
         return f"it has {header.count} records, but must have 1 to {max_records}"
     if header.hash_min > header.hash_max:
         return "its minimum hash is greater than its maximum hash"
-    if header.deliver_at_ms < (header.version == VERSION_DELAYED):
+
+    min_deliver_at_ms = 1 if header.version == VERSION_DELAYED else 0
+    if header.deliver_at_ms < min_deliver_at_ms:
         return f"the delivery time {header.deliver_at_ms} must be positive"
 
     if first == NO_SEQUENCE or last == NO_SEQUENCE:
@@ -303,7 +328,10 @@ def _total_size(header: BatchHeader) -> int:
 
 
 def _find_index_problem(header: BatchHeader, total_bytes: int) -> str | None:
-    count, uncompressed_bytes, stored_bytes, previous_end = 0, 0, header.size, -1
+    count = 0
+    uncompressed_bytes = 0
+    stored_bytes = header.size
+    previous_end = -1
     for entry in header.buckets:
         if entry.start > entry.end or not entry.count:
             return "a sub-block is empty or ends before it starts"

@@ -15,11 +15,17 @@ class PackedColumns:
     """
 
     def __init__(self) -> None:
-        self.positions, self.event_times_ms, self.sequence_deltas = array("H"), array("q"), array("I")
+        self.positions = array("H")
+        self.event_times_ms = array("q")
+        self.sequence_deltas = array("I")
 
-        self.key_lengths, self.value_lengths, self.property_lengths = array("H"), array("I"), array("I")
+        self.key_lengths = array("H")
+        self.value_lengths = array("I")
+        self.property_lengths = array("I")
 
-        self.keys, self.values, self.properties = bytearray(), bytearray(), bytearray()
+        self.keys = bytearray()
+        self.values = bytearray()
+        self.properties = bytearray()
 
     def add(self, header: BatchHeader, batch: bytes) -> None:
         """Append a batch's records. After BatchInvalid, the columns are unusable."""
@@ -34,15 +40,18 @@ class PackedColumns:
         if not block or block[0] & ~HAS_PROPERTIES:
             raise BatchInvalid(problem="a sub-block has unknown flags")
 
-        offset = 1
-        for column, is_present in (
+        has_properties = bool(block[0])
+        columns = (
             (self.positions, True),
             (self.event_times_ms, True),
             (self.value_lengths, True),
             (self.sequence_deltas, header.first_sequence != NO_SEQUENCE),
             (self.key_lengths, header.mode is Mode.KEYED),
-            (self.property_lengths, block[0]),
-        ):
+            (self.property_lengths, has_properties),
+        )
+
+        offset = 1
+        for column, is_present in columns:
             size = count * column.itemsize
             if not is_present:
                 column.frombytes(bytes(size))
@@ -56,12 +65,14 @@ class PackedColumns:
             column.extend(numbers)
             offset += size
 
-        if (value_bytes := sum(self.value_lengths[-count:])) >= NULL_LENGTH:
+        value_bytes = sum(self.value_lengths[-count:])
+        if value_bytes >= NULL_LENGTH:  # Null values have no bytes.
             value_bytes -= NULL_LENGTH * self.value_lengths[-count:].count(NULL_LENGTH)
+        property_bytes = sum(self.property_lengths[-count:]) if has_properties else 0
 
         keys_end = offset + sum(self.key_lengths[-count:])
         values_end = keys_end + value_bytes
-        if len(block) - values_end != (sum(self.property_lengths[-count:]) if block[0] else 0):
+        if values_end + property_bytes != len(block):
             raise BatchInvalid(problem="the size of a sub-block does not match its declared lengths")
 
         self.keys += block[offset:keys_end]

@@ -24,7 +24,8 @@ def join_keys(partition_key: str | None, ordering_key: bytes) -> tuple[str, dict
     try:
         key = ordering_key.decode()
     except UnicodeDecodeError:
-        key, properties[ORDERING_KEY_IS_BASE64] = b64encode(ordering_key).decode(), "true"
+        key = b64encode(ordering_key).decode()
+        properties[ORDERING_KEY_IS_BASE64] = "true"
     return key, {ORDERING_KEY: key, **properties}
 
 

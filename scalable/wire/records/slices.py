@@ -46,26 +46,29 @@ def record_bucket_hashes(batch: bytes, *, base_offset: int) -> list[int]:
 def hash_single_record(batch: bytes, *, offset: int) -> tuple[int, bytes]:
     """Return the bucket hash and the encoded properties of a batch's only record, or raise BatchInvalid."""
     header = check_batch(batch)
-    plain, is_keyed = (
-        decompress(batch[header.size :], header.buckets[0], header.codec),
-        header.mode is Mode.KEYED,
-    )
+    plain = decompress(batch[header.size :], header.buckets[0], header.codec)
+    is_keyed = header.mode is Mode.KEYED
+
     u16, u32, i64 = column_formats(1)
-    columns = ColumnReader(plain, offset=1 + u16.size + i64.size)
+    columns = ColumnReader(plain, offset=1 + u16.size + i64.size)  # After the flags, position and event time
     try:
-        (length,) = columns.numbers(u32)
+        (value_length,) = columns.numbers(u32)
         if header.first_sequence != NO_SEQUENCE:
             columns.skip(u32)
         (key_size,) = columns.numbers(u16) if is_keyed else (0,)
         (property_size,) = columns.numbers(u32) if plain[0] else (0,)
     except struct.error as error:
         raise BatchInvalid(problem=f"a sub-block cannot be decoded: {error}") from error
-    key_at, value_at, properties_at, _ = columns.bounds(
-        (key_size, 0 if length == NULL_LENGTH else length, property_size)
-    )
+
+    value_size = 0 if value_length == NULL_LENGTH else value_length
+    key_start, value_start, properties_start, _ = columns.bounds((key_size, value_size, property_size))
     columns.check_end()
-    hash16 = bucket_hash(encoded_key_hash(plain[key_at:value_at])) if is_keyed else message_hash(None, offset)
-    return hash16, plain[properties_at:]
+
+    if is_keyed:
+        hash16 = bucket_hash(encoded_key_hash(plain[key_start:value_start]))
+    else:
+        hash16 = message_hash(None, offset)
+    return hash16, plain[properties_start:]
 
 
 # Selections
@@ -75,13 +78,19 @@ def hash_single_record(batch: bytes, *, offset: int) -> tuple[int, bytes]:
 _ROW_NUMBERS_BYTES = 24
 _Row = tuple[int, int, int, bytes, bytes, bytes, int]
 """A record's position, event time and value length, its encoded key, value and properties, and sequence."""
+_POSITION = 0
+_KEY = 3
+_PROPERTIES = 5
+_SEQUENCE = 6
+"""Indexes into a `_Row`, which is a plain tuple so that `zip` can build one for each record."""
 
 
 class DecodedBatch:
     """A stored batch, decoded once for all the consumers that get a part of it. Raises BatchInvalid."""
 
     def __init__(self, batch: bytes) -> None:
-        self.payload, self.header = batch, check_batch(batch)
+        self.payload = batch
+        self.header = check_batch(batch)
         self._rows: list[_Row] = []
         self.max_record_bytes = 0
         """No record is larger before compression."""
@@ -98,7 +107,7 @@ class DecodedBatch:
             self.max_record_bytes = max(self.max_record_bytes, record_bytes)
 
         self._rows.sort()
-        if [row[0] for row in self._rows] != list(range(self.header.count)):
+        if [row[_POSITION] for row in self._rows] != list(range(self.header.count)):
             raise BatchInvalid(problem="its record positions are missing or repeated")
 
     def select(self, positions: Sequence[int]) -> bytes:
@@ -117,21 +126,23 @@ class HashIndex(DecodedBatch):
         super().__init__(batch)
         header = self.header
         if header.mode is Mode.KEYED:
-            hashes = [bucket_hash(encoded_key_hash(row[3])) for row in self._rows]
+            hashes = [bucket_hash(encoded_key_hash(row[_KEY])) for row in self._rows]
         else:
             hashes = [message_hash(None, base_offset + position) for position in range(header.count)]
 
         self._positions = sorted(range(header.count), key=hashes.__getitem__)
+        """The position of the record for each of `hashes`."""
         self.hashes = sorted(hashes)
 
     def may_have_property(self, name: str) -> bool:
-        return name.encode() in b"".join([row[5] for row in self._rows])
+        return name.encode() in b"".join([row[_PROPERTIES] for row in self._rows])
 
     def find(self, hashes: Hashes) -> list[int]:
         """Return the ascending positions of a key range's records."""
-        return sorted(
-            self._positions[bisect_left(self.hashes, hashes[0]) : bisect_right(self.hashes, hashes[1])]
-        )
+        first_hash, last_hash = hashes
+        start = bisect_left(self.hashes, first_hash)
+        end = bisect_right(self.hashes, last_hash)
+        return sorted(self._positions[start:end])
 
 
 def _encode_rows(header: BatchHeader, rows: Sequence[_Row]) -> bytes:
@@ -141,7 +152,7 @@ def _encode_rows(header: BatchHeader, rows: Sequence[_Row]) -> bytes:
         codec=header.codec,
         mode=header.mode,
         hashes=(header.hash_min, header.hash_max),
-        sequences=(rows[0][-1], rows[-1][-1]),
+        sequences=(rows[0][_SEQUENCE], rows[-1][_SEQUENCE]),
         published_at_ms=header.published_at_ms,
         deliver_at_ms=header.deliver_at_ms,
         buckets=[BucketEntry(0, MAX_HASH, len(rows), len(stored), len(plain), crc32c(stored))],
@@ -159,41 +170,43 @@ def _read_rows(plain: bytes, header: BatchHeader, count: int) -> tuple[list[_Row
         raise BatchInvalid(problem=f"a sub-block has unknown flags {plain[0]:#04x}")
 
     u16, u32, i64 = column_formats(count)
-    columns, absent = ColumnReader(plain), (0,) * count
-    positions, event_times, lengths = (
-        columns.numbers(u16),
-        columns.numbers(i64),
-        columns.numbers(u32),
-    )
+    columns = ColumnReader(plain)
+    positions = columns.numbers(u16)
+    event_times = columns.numbers(i64)
+    lengths = columns.numbers(u32)
 
     sequences = [NO_SEQUENCE] * count
     if header.first_sequence != NO_SEQUENCE:
         # Only a batch from a Pulsar client keeps its sequence ids. See `DecodedBatch.select`.
         if header.attributes.is_unbatched or header.attributes.producer_name:
-            sequences = [header.first_sequence + each for each in columns.numbers(u32)]
+            sequences = [header.first_sequence + delta for delta in columns.numbers(u32)]
         else:
             columns.skip(u32)
 
-    key_sizes = columns.numbers(u16) if header.mode is Mode.KEYED else absent
-    property_sizes = columns.numbers(u32) if plain[0] else absent
-    value_sizes = (
-        [0 if each == NULL_LENGTH else each for each in lengths] if NULL_LENGTH in lengths else lengths
-    )
-    sizes = key_sizes, value_sizes, property_sizes
-    keys, values, properties = map(columns.slices, sizes)
+    zeros = (0,) * count
+    key_sizes = columns.numbers(u16) if header.mode is Mode.KEYED else zeros
+    property_sizes = columns.numbers(u32) if plain[0] else zeros
+    value_sizes: Sequence[int] = lengths
+    if NULL_LENGTH in lengths:
+        value_sizes = [0 if length == NULL_LENGTH else length for length in lengths]
 
+    size_columns = key_sizes, value_sizes, property_sizes
+    keys, values, properties = map(columns.slices, size_columns)
     columns.check_end()
+
     rows = list(zip(positions, event_times, lengths, keys, values, properties, sequences, strict=True))
-    return rows, _ROW_NUMBERS_BYTES + sum(max(each, default=0) for each in sizes)
+    max_row_bytes = _ROW_NUMBERS_BYTES + sum(max(sizes, default=0) for sizes in size_columns)
+    return rows, max_row_bytes
 
 
 def _pack_rows(rows: Sequence[_Row], mode: Mode) -> bytes:
     _, event_times, lengths, keys, values, properties, sequences = zip(*rows, strict=True)
-    count, flags = len(rows), HAS_PROPERTIES if any(properties) else 0
+    count = len(rows)
+    flags = HAS_PROPERTIES if any(properties) else 0
 
     parts = [struct.pack(f">B{count}H{count}q{count}I", flags, *range(count), *event_times, *lengths)]
     if sequences[0] != NO_SEQUENCE:
-        parts.append(struct.pack(f">{count}I", *(each - sequences[0] for each in sequences)))
+        parts.append(struct.pack(f">{count}I", *(sequence - sequences[0] for sequence in sequences)))
     if mode is Mode.KEYED:
         parts.append(struct.pack(f">{count}H", *map(len, keys)))
     if flags:

@@ -49,7 +49,8 @@ def validate_batch(
     if header.count == 1 and len(data) <= min(max_message_bytes, max_batch_bytes) and _is_plain(data, header):
         return header
 
-    validator, start = _Validator(header, max_message_bytes, max_batch_bytes), header.size
+    validator = _Validator(header, max_message_bytes, max_batch_bytes)
+    start = header.size
     for entry in header.buckets:
         plain = decompress(data[start : start + entry.stored_bytes], entry, header.codec)
         start += entry.stored_bytes
@@ -66,7 +67,12 @@ def _is_plain(data: bytes, header: BatchHeader) -> bool:
     """Quickly accept the usual batch of one record. The validator decides about any other."""
     (entry,) = header.buckets
     key_start = len(data) - entry.stored_bytes + SINGLE_COLUMNS.size
-    if header.codec or header.mode or key_start > len(data) or entry.stored_bytes != entry.uncompressed_bytes:
+    is_keyed_and_uncompressed = not header.codec and not header.mode  # `Codec.NONE` and `Mode.KEYED` are 0.
+    if (
+        not is_keyed_and_uncompressed
+        or key_start > len(data)
+        or entry.stored_bytes != entry.uncompressed_bytes
+    ):
         return False
 
     flags, position, _, value_bytes, delta, key_bytes = SINGLE_COLUMNS.unpack_from(data, -entry.stored_bytes)
@@ -85,14 +91,16 @@ def _is_plain(data: bytes, header: BatchHeader) -> bool:
 class _Validator:
     def __init__(self, header: BatchHeader, max_message_bytes: int, max_batch_bytes: int) -> None:
         self._header = header
-        self._max_message_bytes, self._max_batch_bytes = max_message_bytes, max_batch_bytes
+        self._max_message_bytes = max_message_bytes
+        self._max_batch_bytes = max_batch_bytes
         self._positions: list[Sequence[int]] = []
         self._deltas: list[Sequence[int]] = []
         self._size_bytes = 0
         self._add_size(header.uncompressed_bytes)
 
     def check_block(self, plain: bytes, entry: BucketEntry) -> None:
-        header, flags = self._header, plain[0]
+        header = self._header
+        flags = plain[0]
         if flags & ~HAS_PROPERTIES:
             raise BatchInvalid(problem=f"a sub-block has unknown flags {flags:#04x}")
 
@@ -107,14 +115,17 @@ class _Validator:
 
         if key_lengths:
             self._check_keys(columns.slices(key_lengths), entry)
-        if (value_bytes := sum(sizes)) >= NULL_LENGTH:
+
+        value_bytes = sum(sizes)
+        if value_bytes >= NULL_LENGTH:  # Null values have no bytes.
             sizes = [0 if size == NULL_LENGTH else size for size in sizes]
             value_bytes = sum(sizes)
+
         properties = columns.skip_bytes(value_bytes).slices(property_lengths)
         columns.check_end()
         text_bytes = self._check_properties(properties) if flags else {}
 
-        if len(plain) > self._max_message_bytes:
+        if len(plain) > self._max_message_bytes:  # Otherwise, none of its messages can be too large.
             if flags:
                 sizes = [size + text_bytes[packed] for size, packed in zip(sizes, properties, strict=True)]
             if max(sizes) > self._max_message_bytes:
@@ -122,28 +133,39 @@ class _Validator:
 
     def check_order(self) -> None:
         """Require each position once, and sequence numbers that increase with the position."""
-        header, positions = self._header, list(chain.from_iterable(self._positions))
-        deltas = list(chain.from_iterable(self._deltas))
-        is_divided = len(self._positions) > 1
-        if (sorted(positions) if is_divided else positions) != list(range(header.count)) or (
-            is_divided and not all(map(_ascends, self._positions))
-        ):
+        header = self._header
+        positions = list(chain.from_iterable(self._positions))
+        expected_positions = list(range(header.count))
+
+        has_several_blocks = len(self._positions) > 1
+        if has_several_blocks:
+            is_valid = sorted(positions) == expected_positions and all(map(_ascends, self._positions))
+        else:
+            is_valid = positions == expected_positions
+        if not is_valid:
             raise BatchInvalid(problem="its record positions are missing, repeated or out of order")
+
+        deltas = list(chain.from_iterable(self._deltas))
         if not deltas:
             return
-        if is_divided:
-            deltas = list(map(dict(zip(positions, deltas, strict=True)).__getitem__, range(header.count)))
-        if deltas[0] or deltas[-1] != header.last_sequence - header.first_sequence or not _ascends(deltas):
+        if has_several_blocks:
+            deltas_by_position = dict(zip(positions, deltas, strict=True))
+            deltas = list(map(deltas_by_position.__getitem__, expected_positions))
+
+        span = header.last_sequence - header.first_sequence
+        if deltas[0] != 0 or deltas[-1] != span or not _ascends(deltas):
             raise BatchInvalid(problem="its sequence numbers do not increase from the first to the last")
 
     def _check_keys(self, keys: Sequence[bytes], entry: BucketEntry) -> None:
         b"\0".join(keys).decode()  # The separator exposes a character that spans two keys.
-        hashes, header = list(map(encoded_key_hash, keys)), self._header
+
+        header = self._header
+        hashes = list(map(encoded_key_hash, keys))
         if segment_hash(min(hashes)) < header.hash_min or segment_hash(max(hashes)) > header.hash_max:
             raise BatchInvalid(problem="a key's hash is outside the range in the header")
 
         if entry.start > 0 or entry.end < MAX_HASH:
-            buckets = [each & MAX_HASH for each in hashes]
+            buckets = [hash32 & MAX_HASH for hash32 in hashes]
             if min(buckets) < entry.start or max(buckets) > entry.end:
                 raise BatchInvalid(
                     problem=f"a key does not belong in the sub-block {entry.start}-{entry.end}"
@@ -155,7 +177,9 @@ class _Validator:
         for packed, records in Counter(properties).items():
             count = _count_properties(packed)
             self._add_size(records * count * PROPERTY_OVERHEAD_BYTES)
-            text_bytes[packed] = len(packed) - 4 * count
+            text_bytes[packed] = (
+                len(packed) - 4 * count
+            )  # A name and a value each have a length of two bytes.
         return text_bytes
 
     def _add_size(self, size_bytes: int) -> None:
@@ -169,16 +193,22 @@ def _ascends(numbers: Sequence[int]) -> bool:
 
 
 def _count_properties(packed: bytes) -> int:
-    count, end, is_ascii = 0, 0, packed.isascii()
+    count = 0
+    end = 0
+    is_ascii = packed.isascii()
     while end < len(packed):
-        if (count := count + 1) > MAX_PROPERTIES:
+        count += 1
+        if count > MAX_PROPERTIES:
             raise TooManyProperties(problem=TOO_MANY_PROPERTIES)
+
+        # A property is a name and a value, each after its length (u16).
         start = end
-        middle = start + 2 + (packed[start] << 8 | packed[start + 1])
-        end = middle + 2 + (packed[middle] << 8 | packed[middle + 1])
-        if not is_ascii:
-            packed[start + 2 : middle].decode()
-            packed[middle + 2 : end].decode()
+        name_end = start + 2 + (packed[start] << 8 | packed[start + 1])
+        end = name_end + 2 + (packed[name_end] << 8 | packed[name_end + 1])
+        if not is_ascii:  # These raise UnicodeDecodeError.
+            packed[start + 2 : name_end].decode()
+            packed[name_end + 2 : end].decode()
+
     if end > len(packed):
         raise BatchInvalid(problem="a property is truncated")
     return count
