@@ -82,7 +82,7 @@ def encode_entries(header: BatchHeader, records: Sequence[Record]) -> list[Entry
 def _encode_batch(
     header: BatchHeader, records: Sequence[Record], start: int, *, minimum: int = 2
 ) -> Entry | None:
-    """Return one entry with as many records from `start` on as fit, or None if those are below `minimum`."""
+    """Return one entry with as many records from `start` on as fit, or None if fewer than `minimum` do."""
     if len(records) - start < minimum:
         return None
 

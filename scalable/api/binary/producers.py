@@ -241,10 +241,8 @@ class Producer:
         would drop each other's entries as duplicates.
         """
         while (holder := _by_name.get((incarnation, name))) is not None:
-            # A generated name comes back only when its client has reconnected.
-            has_reconnected = (
-                not is_named and holder._connection.subject.role == self._connection.subject.role
-            )
+            has_same_role = holder._connection.subject.role == self._connection.subject.role
+            has_reconnected = has_same_role and not is_named  # Only then does a generated name come back.
             may_replace = has_reconnected or self._access is not None or holder._is_abandoned()
             if not may_replace:
                 raise errors.ProducerBusy(producer=name)
@@ -278,10 +276,11 @@ class Producer:
 
     async def _continues_in_children(self) -> bool:
         """A V5 client closes a sealed segment's producer. Watermarks must still wait for its messages."""
-        incarnation = self._session.incarnation
         segment_id = self._target.segment_id
         if segment_id is None:
             return False
+
+        incarnation = self._session.incarnation
         return await node.call(streams.is_terminated, incarnation=incarnation, segment_id=segment_id)
 
     async def close(self) -> None:

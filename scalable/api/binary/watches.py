@@ -75,9 +75,8 @@ class Watch(Lifetime):
             return
 
         if self.needs_reconnect(client_error):
-            self._connection.fail(
-                client_error
-            )  # A client ignores a late error, and would keep an outdated state.
+            # A client ignores a late error, and would keep an outdated state.
+            self._connection.fail(client_error)
         else:
             self._connection.refuse(self._request, client_error)
         self.end()

@@ -130,7 +130,7 @@ def to_records(entry: SentEntry, *, routes: bool) -> list[Record]:
     except (DecodeError, struct.error) as error:
         raise BatchInvalid(problem="a message is malformed, or has text that is not UTF-8") from error
 
-    # A batch stores sequence ids only if they ascend, and are at most 32 bits apart.
+    # A batch stores sequence ids only if they ascend, and span less than 2**32.
     ids = [record.sequence for record in records]
     fits_in_batch = ids[0] >= 0 and 0 <= ids[-1] - ids[0] < 2**32 and all(map(lt, ids, ids[1:]))
     if not fits_in_batch:

@@ -73,7 +73,6 @@ class Downloader:
         """Return the outcomes that are known now, and the downloads of the other entries."""
         outcomes: Entries = {}
         missing: dict[str, set[EntryLocation]] = {}
-
         for location in locations:
             if (payload := self._cluster.cache.get(location)) is None:
                 missing.setdefault(location.topic, set()).add(location)
@@ -144,10 +143,10 @@ class Downloader:
 
         is_run = is_run or _is_near(topic.last_miss, location)
         topic.last_miss = location.position
-
         reader = next((reader for reader in topic.readers if _is_near(reader.next_position, location)), None)
         if reader is None and is_run:
             reader = self._open_reader(topic, location)
+
         if reader is not None:
             if payload := self._read_sequentially(reader, location, deadline):
                 cluster.READ_BATCHES.labels("reader").inc()

@@ -209,12 +209,12 @@ def _find_intended(value: object, branches: list[tuple[str, Any]]) -> list[tuple
     records = [(kind, node) for kind, node in branches if kind in RECORDS]
     name = value.name if isinstance(value, NamedRecord) else type(value).__name__
 
-    if same_name := [(kind, node) for kind, node in records if node["name"] == name]:
-        return same_name
-    if same_short_name := [
-        (kind, node) for kind, node in records if short_name(node["name"]) == short_name(name)
-    ]:
-        return same_short_name
+    matches = [(kind, node) for kind, node in records if node["name"] == name]
+    if not matches:
+        matches = [(kind, node) for kind, node in records if short_name(node["name"]) == short_name(name)]
+    if matches:
+        return matches
+
     return [
         (kind, node) for kind, node in records if {field["name"] for field in node["fields"]} == set(fields)
     ]

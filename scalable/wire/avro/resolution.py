@@ -107,7 +107,6 @@ class Resolution:
 
     def _copy_named(self, node: Any) -> dict[str, Any]:
         attributes = {key: node[key] for key in ("size", "symbols", "default") if key in node}
-
         return self._declare(node["type"], "Named", **attributes)
 
     def _join(self, union: list[Any], branches: dict[int, Any]) -> list[Any]:
@@ -141,10 +140,8 @@ class Resolution:
             return self._join(written, types), partial(_convert_choice, by_label)
 
         # An optional type has at most one branch besides null.
-        non_null_converters = (
-            converter for index, converter in converters.items() if written[index] != "null"
-        )
-        convert = next(non_null_converters, _keep)
+        non_null_indexes = [index for index in converters if written[index] != "null"]
+        convert = converters[non_null_indexes[0]] if non_null_indexes else _keep
         return self._join(written, types), lambda value: None if value is None else convert(value)
 
     def _pair_branch(self, source: Any, target: Any, place: str) -> tuple[Any, Convert]:

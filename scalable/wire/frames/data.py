@@ -103,6 +103,7 @@ def encode_publish(*batches: Publish) -> bytes:
             | (FLAG_PRODUCER if publish.producer_id else 0)
         )
         header = _PUBLISH.pack(flags, publish.request_id, publish.segment_id, len(publish.batch))
+
         pieces += (
             header,
             _PARTS.pack(*publish.parts) if publish.parts else b"",

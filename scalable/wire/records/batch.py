@@ -551,7 +551,6 @@ def decode_keys(header: BatchHeader, index: int, data: bytes | memoryview) -> li
 
     The batch must be keyed, and the caller must have verified its checksums.
     """
-
     start, end = header.block_bounds(index)
     entry = header.buckets[index]
     plain = decompress(bytes(data[start:end]), entry, header.codec)

@@ -303,10 +303,7 @@ def _check_format(magic: bytes, version: int, codec: int, mode: int, unbatched: 
 
 
 def _find_header_problem(header: BatchHeader) -> str | None:
-    first = header.first_sequence
-    last = header.last_sequence
     max_records = MAX_UNBATCHED_RECORDS if header.attributes.is_unbatched else MAX_RECORDS
-
     if not 1 <= header.count <= max_records:
         return f"it has {header.count} records, but must have 1 to {max_records}"
     if header.hash_min > header.hash_max:
@@ -316,6 +313,8 @@ def _find_header_problem(header: BatchHeader) -> str | None:
     if header.deliver_at_ms < min_deliver_at_ms:
         return f"the delivery time {header.deliver_at_ms} must be positive"
 
+    first = header.first_sequence
+    last = header.last_sequence
     if first == NO_SEQUENCE or last == NO_SEQUENCE:
         return None if first == last else "the first and last sequence must both be set or both be unset"
     if not 0 <= first <= last or not header.count - 1 <= last - first <= _MAX_SPAN:

@@ -68,11 +68,8 @@ def _is_plain(data: bytes, header: BatchHeader) -> bool:
     (entry,) = header.buckets
     key_start = len(data) - entry.stored_bytes + SINGLE_COLUMNS.size
     is_keyed_and_uncompressed = not header.codec and not header.mode  # `Codec.NONE` and `Mode.KEYED` are 0.
-    if (
-        not is_keyed_and_uncompressed
-        or key_start > len(data)
-        or entry.stored_bytes != entry.uncompressed_bytes
-    ):
+    has_plain_size = key_start <= len(data) and entry.stored_bytes == entry.uncompressed_bytes
+    if not is_keyed_and_uncompressed or not has_plain_size:
         return False
 
     flags, position, _, value_bytes, delta, key_bytes = SINGLE_COLUMNS.unpack_from(data, -entry.stored_bytes)
@@ -177,9 +174,8 @@ class _Validator:
         for packed, records in Counter(properties).items():
             count = _count_properties(packed)
             self._add_size(records * count * PROPERTY_OVERHEAD_BYTES)
-            text_bytes[packed] = (
-                len(packed) - 4 * count
-            )  # A name and a value each have a length of two bytes.
+            # A name and a value each have a length field of two bytes.
+            text_bytes[packed] = len(packed) - 4 * count
         return text_bytes
 
     def _add_size(self, size_bytes: int) -> None:

@@ -11,12 +11,11 @@ DOUBLING_SECONDS = 5.0
 
 
 class Sending(NamedTuple):
-    """When an entry was sent, and how many messages had been `sent` and were `queued`, including its own."""
-
     """When an entry was sent. `sent` counts all messages so far, and `queued` those in the client's queue.
 
     Both counts include the entry's own messages.
     """
+
     at_seconds: float
     sent: int
     queued: int

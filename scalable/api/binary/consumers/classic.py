@@ -202,9 +202,7 @@ class KeySharedConsumer(StreamConsumer):
 
     async def _leave_ranges(self) -> None:
         """Record what the client has not finished, so that no range waits for it."""
-        while cursors := [
-            cursor for cursor in self.cursors.values() if cursor.is_draining and cursor.entries
-        ]:
+        while cursors := self._list_draining():
             await asyncio.sleep(HOLD_AFTER_SECONDS)
             subscription = await node.call(subscriptions.get, self.session.subscription.subscription_id)
 
@@ -214,6 +212,9 @@ class KeySharedConsumer(StreamConsumer):
                     if subscription.shares_segments and self.is_current(cursor) and cursor.is_draining:
                         self._hold_received(cursor)
                         self.check_release(cursor)
+
+    def _list_draining(self) -> list[Cursor]:
+        return [cursor for cursor in self.cursors.values() if cursor.is_draining and cursor.entries]
 
     def _hold_received(self, cursor: Cursor) -> None:
         """Make the entries that the client has received pending, and move their range past them."""

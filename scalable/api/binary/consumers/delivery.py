@@ -397,7 +397,7 @@ class SessionConsumer(Consumer, Generic[S]):
     async def _send_entries(self) -> None:
         """Send the outbox, then convert the inbox's next item, and ask for more when both are empty.
 
-        The loop seldom has to wait, so it yields to the node's other tasks at the end of each time slice.
+        A busy loop never has to wait, so it yields to the node's other tasks after each time slice.
         """
         slice_ends_at = time.monotonic()
         while not self.is_closing:

@@ -226,7 +226,6 @@ async def find_last_id(reader: CommitOrderReader) -> commands.MessageId:
         commit_order.last_entry, incarnation=reader.incarnation, segment_id=reader.segment_id
     )
     entries = [] if last is None else await find_entries(reader, last)
-
     if not entries:
         return _to_message_id(reader, EARLIEST)
 

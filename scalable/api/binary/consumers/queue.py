@@ -162,9 +162,8 @@ class QueueConsumer(SessionConsumer[QueueSession]):
             self._return_claims(delivery)
             return
 
-        for (first, _, deliveries, unreported), entries in zip(
-            delivery.ranges, entries_by_range, strict=True
-        ):
+        for claimed, entries in zip(delivery.ranges, entries_by_range, strict=True):
+            first, _, deliveries, unreported = claimed
             for start, end, messages, data in entries:
                 ledger_id, entry_id = self.make_id(delivery, delivery.incarnation, first + start)
                 # Part of an entry can return while the rest is in use. One ACK must not cover both.

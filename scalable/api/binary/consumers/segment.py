@@ -425,7 +425,7 @@ class SegmentConsumer(StreamConsumer):
         """Raise TransactionConflict for the ACK of an outdated message, and plan or postpone the reset.
 
         The application should first work off its other outdated messages, because a slow application would
-        hang during the reset. The reset therefore waits for as long as the last message took.
+        hang during the reset. The reset therefore waits at least as long as the last message took.
         """
         previous_at = max(self._refused_at, self.acknowledged_at, self._opened_at)
         self._refused_at = time.monotonic()

@@ -507,13 +507,11 @@ class StreamConsumer(SessionConsumer[StreamSession]):
             logger.warning("Cannot deliver the batch at %s: %s", where, error.reason)
             await asyncio.sleep(RETRY_SECONDS)
             raise
-
         if not self.is_current(cursor):
             return
 
         if cursor.start is None:
             cursor.start = delivery.first_offset
-
         for entry in entries:
             cursor.add(entry)
             self.add(entry)
@@ -584,7 +582,6 @@ class StreamConsumer(SessionConsumer[StreamSession]):
                 return False
 
         entry.sending = self.allowance.on_sent(entry.unacknowledged.bit_count(), time.monotonic())
-
         return True
 
     # Acknowledgements
@@ -632,6 +629,7 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         """
         position = max(cursor.position, cursor.requested, at_least)
         finished = merge_ranges([*ranges, *cursor.pass_to(max(position, passed))])
+
         finished_ahead = []
         if self.is_key_shared:
             finished_ahead = [(first, end) for first, end in finished if end > position]
