@@ -322,10 +322,6 @@ def _find_header_problem(header: BatchHeader) -> str | None:
     return None
 
 
-def _total_size(header: BatchHeader) -> int:
-    return header.size + sum(entry.stored_bytes for entry in header.buckets)
-
-
 def _find_index_problem(header: BatchHeader, total_bytes: int) -> str | None:
     count = 0
     uncompressed_bytes = 0
