@@ -417,9 +417,11 @@ def pick(column: Sequence[Item], positions: Sequence[int]) -> Sequence[Item]:
     """Return the items at one or more ascending positions."""
     if len(positions) >= len(column):
         return column
-    if len(positions) > 1:
-        return itemgetter(*positions)(column)
-    return [column[positions[0]]]  # For one position, `itemgetter` would return the bare item.
+    if len(positions) == 1:  # `itemgetter` would return the bare item.
+        return [column[positions[0]]]
+
+    items: Sequence[Item] = itemgetter(*positions)(column)
+    return items
 
 
 def _hash_bounds(hashes: Sequence[int] | None, keyless_hash: int | None) -> tuple[int, int]:

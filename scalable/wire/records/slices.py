@@ -3,6 +3,7 @@
 import struct
 from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
+from typing import Final
 
 from crc32c import crc32c
 
@@ -78,10 +79,10 @@ def hash_single_record(batch: bytes, *, offset: int) -> tuple[int, bytes]:
 _ROW_NUMBERS_BYTES = 24
 _Row = tuple[int, int, int, bytes, bytes, bytes, int]
 """A record's position, event time and value length, its encoded key, value and properties, and sequence."""
-_POSITION = 0
-_KEY = 3
-_PROPERTIES = 5
-_SEQUENCE = 6
+_POSITION: Final = 0
+_KEY: Final = 3
+_PROPERTIES: Final = 5
+_SEQUENCE: Final = 6
 """Indexes into a `_Row`, which is a plain tuple so that `zip` can build one for each record."""
 
 
