@@ -351,6 +351,7 @@ class FailureBackoff:
         until_ms = self.at_ms + round(self.wait_seconds * 1000)
         if now_ms >= until_ms:
             return None
+
         waited = (now_ms - self.at_ms) / 1000
         detail = f"{self.count} failed or aborted in the last 24 hours"
         code = _BACKOFF_CODES[self.outcome]
@@ -399,6 +400,7 @@ def merged_for_ms(segments: Iterable[Segment], past: Iterable[SealedSegment]) ->
     for ancestor in sealed.values():
         for child_id in ancestor.child_ids:
             parents[child_id].add(ancestor.segment_id)
+
     lifetimes_ms: dict[int, int] = {}
     for segment in segments:
         for parent_id in parents[segment.segment_id]:
@@ -418,6 +420,7 @@ def undoes(layout: Layout, action: Action, parents: Parents, *, now_ms: int, win
     young = {
         segment.segment_id for segment in recent_flaps(layout, action, now_ms=now_ms, window_ms=window_ms)
     }
+
     match action:
         case Merge(segment_ids):
             return any(young >= {*pair} and _are_siblings(*pair, parents) for pair in pairwise(segment_ids))

@@ -65,6 +65,7 @@ def decide(snapshot: Snapshot, now_ms: int) -> Decision:
         return _blocked_decision(
             context, Guard(GuardCode.POLICY_INVALID, ALL_RULES, detail="; ".join(problems))
         )
+
     topic_guards = tuple(_topic_guards(context))
     blocked: list[Proposal] = []
     for candidates in _passes(context):
@@ -74,7 +75,9 @@ def decide(snapshot: Snapshot, now_ms: int) -> Decision:
         ]
         if firing:
             return _action_decision(context, _apply_limits(context, firing), blocked)
+        # Only the best proposal of each rule explains why the rule did not act.
         blocked += proposals[:1]
+
     return _no_action_decision(context, topic_guards, blocked)
 
 
@@ -89,6 +92,7 @@ def _passes(context: EvaluationContext) -> Iterator[list[Proposal]]:
     for_consumers = propose_consumer_splits(context) if should_split_for_consumers(context) else []
     yield for_consumers
     yield propose_rebucket(context)
+
     # PIP-483 lets a pending split for consumers go first, but an overload cannot wait for them to settle.
     if not for_consumers or context.policy.consumer_settle_seconds:
         yield report_hot_keys(context)
@@ -96,6 +100,7 @@ def _passes(context: EvaluationContext) -> Iterator[list[Proposal]]:
         yield for_load
         if context.policy.merge_at_max_segments and _blocked_only_by_max_segments(for_load):
             yield _wait_for_lag(context, propose_capacity_merges(context, for_load))
+
     yield propose_node_splits(context)
     yield _wait_for_lag(context, propose_cold_merges(context))
 
@@ -122,6 +127,7 @@ def _apply_backoff(context: EvaluationContext, proposal: Proposal) -> Proposal:
     """Block a proposal whose operation recently failed, so that the next proposal can run instead."""
     if proposal.action is None:
         return proposal
+
     existing = {guard.code for guard in proposal.guards}
     kind, ids = KINDS[type(proposal.action)], proposal.action.segment_ids
     extra = [
@@ -210,9 +216,11 @@ def _load_guards(context: EvaluationContext) -> Iterator[Guard]:
             detail=_describe_outage(context.snapshot.load_unknown_since_ms),
         )
         return
+
     unknown = tuple(sorted(set(get_ids(context.active)) - set(get_ids(context.known))))
     if unknown:
         yield Guard(GuardCode.SEGMENT_LOAD_UNKNOWN, LOAD_RULES, unknown)
+
     if context.policy.look_ahead_seconds:
         trendless = tuple(sorted(set(get_ids(context.known)) - set(context.snapshot.trends)))
         if trendless:
@@ -231,13 +239,16 @@ def _margins(context: EvaluationContext) -> Iterator[Margin]:
     consumers = consumer_margin(context)
     if consumers:
         yield consumers
+
     if context.known:
         hottest = min(
             context.known, key=lambda segment: (-context.scores[segment.segment_id], segment.segment_id)
         )
         yield load_margin(context, hottest)
+
     if heaviest := node_margin(context):
         yield heaviest
+
     coldest = coldest_pair(context)
     if coldest:
         yield cold_margin(context, coldest)

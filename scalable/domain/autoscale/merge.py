@@ -71,6 +71,7 @@ def depth_guards(context: EvaluationContext, segment: Segment, rule: str) -> Ite
     limit = context.policy.max_dag_depth
     if limit > len(context.snapshot.layout.segments):  # Do not walk a long history for a limit beyond reach.
         return
+
     depth = context.snapshot.layout.merge_depth(segment.segment_id, limit, ignored=context.snapshot.settled)
     if depth >= limit:
         yield Guard(GuardCode.MAX_DAG_DEPTH, rule, (segment.segment_id,), depth, limit)
@@ -99,6 +100,8 @@ def unblocked_at_ms(context: EvaluationContext, run: Run, is_unblocked: Callable
             if peak.until_ms > context.now_ms
         }
     )
+
+    # The load only falls as peaks expire, so a binary search finds the first time that is unblocked.
     index = bisect_left(expiries, True, key=is_unblocked)
     return expiries[index] if index < len(expiries) else None
 
@@ -112,12 +115,14 @@ def propose_cold_merges(context: EvaluationContext) -> list[Proposal]:
         if _is_cold(context, segment)
     }
     cold = [segment for segment in context.active if segment.segment_id in guards]
+
     if not topic_guards:
         runs = _select_runs(
             context, _mergeable_runs(context, [item for item in cold if not guards[item.segment_id]])
         )
         if runs:
             return [Proposal(COLD_RULE, Merge(get_ids(run)), cold_margin(context, run)) for run in runs]
+
     return _blocked_proposals(context, cold, guards, topic_guards)
 
 
@@ -137,6 +142,7 @@ def _blocked_proposals(
     )
     if not runs:
         return []
+
     by_run = {run: tuple(_run_guards(context, run, guards)) for run in runs}
     best = min(runs, key=lambda run: _soonest_first(context, run, by_run[run]))
     return [
@@ -207,6 +213,7 @@ def _select_runs(context: EvaluationContext, runs: Iterator[Run]) -> list[Run]:
     """
     packs = context.policy.merge_target_share > 0
     removable, spare = len(context.active) - min_segment_count(context), spare_buckets(context)
+
     chosen: list[Run] = []
     taken: set[int] = set()
     for run in sorted(runs, key=lambda run: (-len(run), 0 if packs else _combined_rate(context, run))):
@@ -317,6 +324,7 @@ def _topic_guards(context: EvaluationContext) -> Iterator[Guard]:
         yield Guard(
             GuardCode.CONSUMERS_NEED_SEGMENTS, COLD_RULE, current=active, threshold=min_segment_count(context)
         )
+
     last_ms, seconds = context.snapshot.last_merge_at_ms, policy.merge_cooldown_seconds
     yield from context.cooldown(GuardCode.MERGE_COOLDOWN, COLD_RULE, last_ms, seconds)
 
@@ -325,6 +333,7 @@ def _segment_guards(context: EvaluationContext, segment: Segment) -> Iterator[Gu
     """Yield the guards that block any merge of this segment."""
     policy, ids = context.policy, (segment.segment_id,)
     yield from context.backoff_guards(COLD_RULE, KINDS[Merge], ids)
+
     modified_ms = context.records[segment.segment_id].modified_at_ms
     yield from _age_guards(context, GuardCode.MERGE_WINDOW, ids, modified_ms, policy.merge_window_seconds)
     created_ms = segment.created_at_ms
@@ -335,6 +344,7 @@ def _segment_guards(context: EvaluationContext, segment: Segment) -> Iterator[Gu
         yield from _age_guards(
             context, GuardCode.RECENT_MERGE_REVERTED, ids, created_ms, policy.merge_repeat_seconds
         )
+
     if policy.merge_peak_seconds and segment.segment_id not in context.snapshot.peaks:
         yield Guard(GuardCode.PEAK_UNKNOWN, COLD_RULE, ids)
     yield from depth_guards(context, segment, COLD_RULE)
@@ -350,6 +360,7 @@ def _was_merge_reverted(context: EvaluationContext, segment: Segment) -> bool:
     policy, key = context.policy, segment.segment_id
     if policy.merge_idle_share and _is_below(context, context.demand[key]):
         return False
+
     lifetime_ms = context.snapshot.merged_for_ms.get(key, math.inf)
     is_small = len(context.active) <= small_topic_limit(policy.max_segments)
     return is_small and lifetime_ms < policy.merge_repeat_seconds * 1000
@@ -376,6 +387,7 @@ def _run_guards(
     for _, same in groupby(by_kind, key=lambda guard: guard.code):
         last = max(same, key=lambda guard: (guard.next_eligible_at_ms or 0, guard.current or 0))
         yield replace(last, segment_ids=get_ids(run))
+
     if not _fits(context, run):
         margin = cold_margin(context, run)
         passed_ms = unblocked_at_ms(
@@ -383,10 +395,12 @@ def _run_guards(
         )
         code = GuardCode.RECENT_PEAK
         yield Guard(code, COLD_RULE, get_ids(run), margin.current, margin.threshold, passed_ms)
+
     if not _fits_node(context, run, context.now_ms):
         share = _combined_node_share(context, run, context.now_ms)
         passed_ms = unblocked_at_ms(context, run, partial(_fits_node, context, run))
         yield Guard(GuardCode.NODE_SHARE, COLD_RULE, get_ids(run), share, _node_limit(context), passed_ms)
+
     yield from isolation_guards(context, run, COLD_RULE)
     yield from _bucket_guards(context, run)
     min_length = _min_run_length(context)
@@ -420,12 +434,14 @@ def propose_capacity_merges(context: EvaluationContext, splits: Sequence[Proposa
     )
     hot = sorted(scores, reverse=True)
     removable, spare = min(len(hot), len(context.active) - min_segment_count(context)), spare_buckets(context)
+
     proposals: list[Proposal] = []
     blocked: list[Proposal] = []
     taken: set[int] = set()
     for load_ratio, pair in sorted(_pairs(context), key=lambda item: item[0]):
         if len(proposals) >= removable or load_ratio > CAPACITY_MERGE_SHARE * hot[len(proposals)]:
             break
+
         lost = lost_buckets(context, pair)
         if lost > spare or not taken.isdisjoint(get_ids(pair)):
             continue
@@ -433,9 +449,11 @@ def propose_capacity_merges(context: EvaluationContext, splits: Sequence[Proposa
         if proposal.guards:
             blocked.append(proposal)
             continue
+
         spare -= lost
         taken.update(get_ids(pair))
         proposals.append(proposal)
+
     return proposals or blocked[:1]
 
 
@@ -452,6 +470,7 @@ def _capacity_proposal(context: EvaluationContext, pair: Run, share: float) -> P
     margin = Margin(
         CAPACITY_RULE, metric_name(index), get_ids(pair), rate, share * context.split_limits[index]
     )
+
     return Proposal(CAPACITY_RULE, Merge(get_ids(pair)), margin, tuple(_capacity_guards(context, pair)))
 
 

@@ -162,6 +162,7 @@ def _list_plans(context: EvaluationContext, hot: Sequence[Segment]) -> Iterator[
         )
         for segment in hot
     }
+
     for children in range(2, max(most.values()) + 1):
         splits = [_split(context, segment, min(children, most[segment])) for segment in hot]
         yield _Plan(splits, _predict_shares(context, splits))
@@ -187,6 +188,7 @@ def _predict_shares(context: EvaluationContext, splits: Sequence[Split]) -> Mapp
     for split in splits:
         hashes, share = segments.pop(split.segment_id).hash_range, shares.pop(split.segment_id)
         heat = context.snapshot.heat[split.segment_id]
+
         for child in hashes.split_at(split.cuts) if split.cuts else hashes.midpoint_split():
             child_id = next(new_ids)
             segments[child_id] = Segment(child_id, child)

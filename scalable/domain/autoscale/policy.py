@@ -284,12 +284,14 @@ def parse_override(body: object) -> dict[str, Any]:
     """
     if not isinstance(body, Mapping):
         raise MalformedPolicy(field="body", value=_short_repr(body), problem="it must be an object")
+
     override: dict[str, Any] = {}
     for name, value in body.items():
         if name not in DEFAULTS:
             raise UnknownField(field=str(name)[:MAX_SHOWN_CHARACTERS], known=list(DEFAULTS))
         if value is not None:
             override[name] = _parse_field(name, value)
+
     problems = list(_override_violations(override))
     if problems:
         raise _invalid(problems)
@@ -305,6 +307,7 @@ def _override_violations(override: Mapping[str, Any]) -> Iterator[str]:
     peak_seconds = override.get("mergePeakSeconds", 0)
     if peak_seconds > MAX_PEAK_SECONDS:
         yield f"mergePeakSeconds ({peak_seconds}) is above {MAX_PEAK_SECONDS} (one hour)"
+
     longest = override.get("maxMergeSegments", MAX_PARTS)
     shortest = override.get("minMergeSegments", longest)
     if shortest > longest:
@@ -388,6 +391,7 @@ def resolve(
         (PolicySource.PROFILE, PROFILES.get(profile, {})),
         (PolicySource.DEFAULT, DEFAULTS),
     )
+
     values: dict[str, Any] = {}
     sources: dict[str, PolicySource] = {}
     for name, default in DEFAULTS.items():
@@ -455,6 +459,7 @@ def _time_violations(policy: AutoScalePolicy) -> Iterator[str]:
             yield f"{name} ({_plain(seconds)}) is negative"
         if seconds > MAX_SECONDS:
             yield f"{name} ({_plain(seconds)}) is above {MAX_SECONDS} (ten years)"
+
     window, interval = policy.rate_window_seconds, policy.load_report_interval_seconds
     if window < interval:
         yield (
@@ -481,6 +486,7 @@ def _option_violations(policy: AutoScalePolicy) -> Iterator[str]:
         count = getattr(policy, ATTRIBUTES[name])
         if not minimum <= count <= maximum:
             yield f"{name} ({count}) must be between {minimum} and {maximum}"
+
     for name in ("splitTargetShare", "dominantKeyShare"):
         share = getattr(policy, ATTRIBUTES[name])
         if not 0 < share <= 1:
@@ -489,6 +495,7 @@ def _option_violations(policy: AutoScalePolicy) -> Iterator[str]:
         share = getattr(policy, ATTRIBUTES[name])
         if not 0 <= share <= 1:
             yield f"{name} ({_plain(share)}) must be between 0 and 1"
+
     floor = policy.split_vs_rebucket_min_msg_rate_in_threshold
     if floor < 0:
         yield f"splitVsRebucketMinMsgRateInThreshold ({_plain(floor)}) is negative"
@@ -531,6 +538,7 @@ def policy_defaults(environment: Mapping[str, str]) -> dict[str, Any]:
     configured = {
         field: _parse_value(environment[name]) for name, field in SETTINGS.items() if environment.get(name)
     }
+
     defaults = parse_override({field: _normalize_number(value) for field, value in configured.items()})
     validate(resolve(defaults=defaults).policy)
     return defaults
@@ -555,9 +563,11 @@ def _parse_value(text: str) -> Any:
             return json.loads(text)
     if text.lower() in {"true", "false"}:
         return text.lower() == "true"
+
     match = _QUANTITY.fullmatch(text.strip())
     if match is None or (match["unit"] and match["unit"].lower() not in UNITS):
         return text
+
     number = float(match["number"].replace("_", ""))
     return number * UNITS[match["unit"].lower()] if match["unit"] else number
 

@@ -103,6 +103,7 @@ class Schedule(
                 start_ms = self.next_start_ms(from_ms)
             if start_ms is None or start_ms >= to_ms:
                 return
+
             from_ms = start_ms + duration_ms
             yield Window(self, start_ms, from_ms)
 
@@ -127,6 +128,7 @@ def parse_schedules(value: object, *, one_time: bool = False) -> tuple[Schedule,
             schedule = msgspec.convert(entry, Schedule)
         except msgspec.ValidationError as error:
             raise ValueError(f"schedule {number}: {error}") from error
+
         if one_time and schedule.cron:
             raise ValueError(f"schedule {number}: a schedule with cron belongs in the field schedules")
         if not one_time and schedule.starts_at:
@@ -230,6 +232,7 @@ def _check_local_time(text: str) -> None:
 def _check_cron(cron: str) -> None:
     if len(cron.split()) != CRON_FIELDS:
         raise ValueError(f"cron {cron!r} must have five fields: minute, hour, day, month and day of week")
+
     try:
         first = next(CronSim(cron, datetime(2000, 1, 1, tzinfo=UTC)), None)
     except CronSimError as error:

@@ -105,6 +105,7 @@ def add_summary(decision: Json) -> dict[str, Any]:
         *map(describe_guard, guards),
         *map(_describe_margin, [*(action["fired"] for action in actions), *margins]),
     ]
+
     summary = {
         "title": title,
         "reasons": reasons,
@@ -165,6 +166,7 @@ def _describe_margin(margin: Json) -> str:
     rule, metric, segments = margin["rule"], margin["metric"], _name(margin["segmentIds"])
     if rule not in {COLD_RULE, metric}:
         return _fill(MARGINS.get(rule, "The rule {rule} applies."), margin)
+
     rate, limit = (_format_rate(margin[name], metric) for name in ("current", "threshold"))
     if _is_too_high_to_merge(margin):
         return f"The load of {segments} has reached {rate}, too much to merge (threshold: {limit})."

@@ -83,6 +83,7 @@ class EvaluationContext:
         self.now_ms = now_ms
         self.policy = snapshot.policy
         self.active = snapshot.layout.active
+
         self.window = open_window(self.policy.all_schedules, now_ms)
         self.records = snapshot.loads if snapshot.load_known else {}
         self.split_limits: Rates = tuple(self.policy.split_thresholds.values())

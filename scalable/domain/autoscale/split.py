@@ -117,10 +117,12 @@ def propose_isolating_splits(context: EvaluationContext) -> Iterator[tuple[int, 
     """
     if not context.policy.isolate_dominant_key:
         return
+
     for segment in context.known:
         score, heat = context.scores[segment.segment_id], _heat(context, segment)
         if segment.hash_range.size == 1 or score <= ISOLATION_FLOOR or sum(heat) <= 0:
             continue
+
         part, rate = hottest_part(segment.hash_range, heat)
         share = max(rate / sum(heat) if score > 1 else 0.0, rate / context.total_heat)
         if share >= context.policy.dominant_key_share and part != segment.hash_range:
@@ -138,10 +140,12 @@ def _is_one_key(context: EvaluationContext, segment: Segment) -> bool:
     score, heat = context.scores[segment.segment_id], _heat(context, segment)
     if not context.policy.isolate_dominant_key or segment.hash_range.size == 1 or sum(heat) <= 0:
         return False
+
     share = hottest_part(segment.hash_range, heat)[1] / sum(heat)
     _, bytes_in, _, bytes_out = context.demand[segment.segment_id]
     if ratio((0, bytes_in, 0, bytes_out), context.split_limits) > 1:
         return share == 1  # The histogram counts messages, and a few of them can have most of the bytes.
+
     split_ends_overload = score * share <= 1 < score
     is_dominant = share >= context.policy.dominant_key_share
     return is_dominant and score * (1 - share) < NEGLIGIBLE_LOAD and not split_ends_overload
@@ -154,6 +158,7 @@ def report_hot_keys(context: EvaluationContext) -> list[Proposal]:
     ]
     if not hot:
         return []
+
     margin = load_margin(context, hot[0])
     return [Proposal(margin.rule, None, margin, (Guard(GuardCode.HOT_KEY, margin.rule, get_ids(hot)),))]
 
@@ -165,6 +170,7 @@ def may_be_isolated(context: EvaluationContext, run: Sequence[Segment]) -> bool:
         return False
     if sum(context.heat[segment.segment_id] for segment in run) < dominant:
         return False
+
     densities, bins = zip(*filter(None, map(context.heat_density.get, get_ids(run))), strict=True)
     # The last bin of a merged segment also takes the remainder of its range.
     widest = sum(segment.hash_range.size for segment in run) / min(bins) + max(bins)
@@ -182,10 +188,12 @@ def would_be_isolated(context: EvaluationContext, run: Sequence[Segment], at_ms:
     """
     if not may_be_isolated(context, run):
         return False
+
     get_rates = context.with_peak if at_ms is None else partial(context.with_peak_at, at_ms=at_ms)
     combined = sum_rates(get_rates(segment.segment_id) for segment in run)
     if ratio(combined, context.split_limits) <= ISOLATION_FLOOR:
         return False
+
     union = HashRange(run[0].hash_range.start, run[-1].hash_range.end)
     parts = union.parts(min(max(len(_heat(context, segment)) for segment in run), union.size))
     return max(_loads_in(context, run, parts)) >= context.policy.dominant_key_share * context.total_heat
@@ -221,6 +229,7 @@ def propose_minimum_splits(context: EvaluationContext) -> list[Proposal]:
     if context.window and context.window.schedule.min_segments >= count:
         schedule = context.window.schedule
         count, rule, detail = schedule.min_segments, SCHEDULE_RULE, schedule.label
+
     return _grow_evenly(context, count, Margin(rule, "segments", (), active, count, detail))
 
 
@@ -272,6 +281,7 @@ def propose_consumer_splits(context: EvaluationContext) -> list[Proposal]:
         children = min(missing + 1, context.policy.max_split_children, segment.hash_range.size)
         desired.append((segment, children, margin))
         missing -= children - 1
+
     return with_split_guards(
         context, CONSUMER_RULE, _build_proposals(context, desired) or [_too_narrow(margin, context.active)]
     )
@@ -309,14 +319,18 @@ def propose_load_splits(context: EvaluationContext) -> list[Proposal]:
     ]
     if all(_is_one_key(context, item) for item in hot):
         return []
+
+    # This split starts the cooldown, so the segments that will be overloaded before it ends split too.
     counted = set(get_ids(hot))
     hot += [item for item in context.known if item.segment_id not in counted and _will_be_hot(context, item)]
     hot = [item for item in hot if not _is_one_key(context, item)]
     hot.sort(key=lambda segment: (-context.scores[segment.segment_id], segment.segment_id))
+
     splittable = list(_splittable(hot))
     margin = load_margin(context, (splittable or hot)[0])
     if not splittable:
         return with_split_guards(context, margin.rule, [_too_narrow(margin, hot)])
+
     isolating = [dominated[item.segment_id] for item in splittable if item.segment_id in dominated]
     shared = _allocate_children(context, [item for item in splittable if item.segment_id not in dominated])
     others = [(item, children, load_margin(context, item)) for item, children in shared]
@@ -356,6 +370,7 @@ def _allocate_children(context: EvaluationContext, hot: Sequence[Segment]) -> li
     desired = {item.segment_id: _child_count(context, item) for item in hot}
     if len(hot) == 1 or sum(desired.values()) - len(hot) <= headroom:
         return [(item, desired[item.segment_id]) for item in hot]
+
     allocated = dict.fromkeys(desired, 1)
     fullest = [(-context.scores[segment_id], segment_id) for segment_id in desired]
     heapify(fullest)
@@ -365,6 +380,7 @@ def _allocate_children(context: EvaluationContext, hot: Sequence[Segment]) -> li
             headroom -= 1
             allocated[segment_id] += 1
             heappush(fullest, (context.scores[segment_id] / -allocated[segment_id], segment_id))
+
     allocations = [(item, allocated[item.segment_id]) for item in hot]
     return sorted(allocations, key=lambda item: item[1] == 1)
 
@@ -410,6 +426,7 @@ def split_guards(context: EvaluationContext, rule: str) -> Iterator[Guard]:
     policy, active = context.policy, len(context.active)
     if active >= policy.max_segments:
         yield Guard(GuardCode.MAX_SEGMENTS, rule, current=active, threshold=policy.max_segments)
+
     last_ms, seconds = context.snapshot.last_split_at_ms, policy.split_cooldown_seconds
     yield from context.cooldown(GuardCode.SPLIT_COOLDOWN, rule, last_ms, seconds)
 
@@ -460,6 +477,7 @@ def propose_rebucket(context: EvaluationContext) -> list[Proposal]:
     below_target = sorted(segment.segment_id for segment in context.active if segment.bucket_count < target)
     if not below_target:
         return []
+
     ids = _without_backoff(context, reason, below_target) or below_target
     margin = Margin(reason, "consumers", tuple(ids), consumers, capacity)
     last_ms, seconds = context.snapshot.last_rebucket_at_ms, context.policy.rebucket_cooldown_seconds
