@@ -224,8 +224,10 @@ class Proposal:
     def next_eligible_at_ms(self) -> int | None:
         """The time when the last guard expires, or None if some guard has no expiry."""
         expiries = [guard.next_eligible_at_ms for guard in self.guards]
-        known = [expiry for expiry in expiries if expiry is not None]
-        return max(known) if known and len(known) == len(expiries) else None
+        known_expiries = [expiry for expiry in expiries if expiry is not None]
+        if len(known_expiries) < len(expiries):
+            return None
+        return max(known_expiries, default=None)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -352,10 +354,10 @@ class FailureBackoff:
         if now_ms >= until_ms:
             return None
 
-        waited = (now_ms - self.at_ms) / 1000
+        waited_seconds = (now_ms - self.at_ms) / 1000
         detail = f"{self.count} failed or aborted in the last 24 hours"
         code = _BACKOFF_CODES[self.outcome]
-        return Guard(code, rule, (segment_id,), waited, self.wait_seconds, until_ms, detail)
+        return Guard(code, rule, (segment_id,), waited_seconds, self.wait_seconds, until_ms, detail)
 
 
 FailureBackoffs = Mapping[tuple[str, int], FailureBackoff]
@@ -390,10 +392,10 @@ class SealedSegment(Protocol):
 
 
 def merged_for_ms(segments: Iterable[Segment], past: Iterable[SealedSegment]) -> dict[int, int]:
-    """Return how long each merge lasted before a split reverted it, keyed by the IDs of the split's
-    children.
+    """Return how long each merge lasted before a split reverted it, keyed by the IDs of the split's children.
 
-    `past` contains the known parents and grandparents of `segments`.
+    For example, segments 1 and 2 merge into 3, which splits into 4 and 5 a minute later. The result is then
+    `{4: 60_000, 5: 60_000}`. `past` contains the known parents and grandparents of `segments`.
     """
     sealed = {ancestor.segment_id: ancestor for ancestor in past}
     parents: dict[int, set[int]] = defaultdict(set)
@@ -405,7 +407,9 @@ def merged_for_ms(segments: Iterable[Segment], past: Iterable[SealedSegment]) ->
     for segment in segments:
         for parent_id in parents[segment.segment_id]:
             parent = sealed[parent_id]
-            if len(parent.child_ids) > 1 and len(parents[parent_id]) > 1:
+            was_split = len(parent.child_ids) > 1
+            came_from_merge = len(parents[parent_id]) > 1
+            if was_split and came_from_merge:
                 lifetimes_ms[segment.segment_id] = parent.sealed_at_ms - parent.created_at_ms
     return lifetimes_ms
 
@@ -417,15 +421,17 @@ def undoes(layout: Layout, action: Action, parents: Parents, *, now_ms: int, win
     merged segment. Rebuckets never count. `parents` must include pruned parents, because a drained parent
     can be pruned within seconds.
     """
-    young = {
-        segment.segment_id for segment in recent_flaps(layout, action, now_ms=now_ms, window_ms=window_ms)
-    }
+    young_segments = recent_flaps(layout, action, now_ms=now_ms, window_ms=window_ms)
+    young_ids = {segment.segment_id for segment in young_segments}
 
     match action:
         case Merge(segment_ids):
-            return any(young >= {*pair} and _are_siblings(*pair, parents) for pair in pairwise(segment_ids))
+            return any(
+                left in young_ids and right in young_ids and _are_siblings(left, right, parents)
+                for left, right in pairwise(segment_ids)
+            )
         case Split(segment_id):
-            return segment_id in young and len(parents[segment_id]) > 1
+            return segment_id in young_ids and len(parents[segment_id]) > 1
         case _:
             return False
 
@@ -434,10 +440,11 @@ def recent_flaps(layout: Layout, action: Action, *, now_ms: int, window_ms: int)
     """Return the segments of a split or merge that were created in the last `window_ms`."""
     if isinstance(action, Rebucket):
         return []
-    segments = (layout.segments[key] for key in action.segment_ids)
+    segments = (layout.segments[segment_id] for segment_id in action.segment_ids)
     return [segment for segment in segments if now_ms - segment.created_at_ms < window_ms]
 
 
 def _are_siblings(left: int, right: int, parents: Parents) -> bool:
-    left_parents, right_parents = set(parents[left]), set(parents[right])
+    left_parents = set(parents[left])
+    right_parents = set(parents[right])
     return len(left_parents) == 1 and left_parents == right_parents

@@ -62,18 +62,15 @@ def decide(snapshot: Snapshot, now_ms: int) -> Decision:
     if snapshot.suspended_by:
         return _blocked_decision(context, Guard(snapshot.suspended_by, ALL_RULES))
     if problems:
-        return _blocked_decision(
-            context, Guard(GuardCode.POLICY_INVALID, ALL_RULES, detail="; ".join(problems))
-        )
+        guard = Guard(GuardCode.POLICY_INVALID, ALL_RULES, detail="; ".join(problems))
+        return _blocked_decision(context, guard)
 
     topic_guards = tuple(_topic_guards(context))
     blocked: list[Proposal] = []
     for candidates in _passes(context):
         proposals = [_apply_backoff(context, proposal) for proposal in candidates]
-        firing = [
-            proposal for proposal in proposals if proposal.action and not topic_guards and not proposal.guards
-        ]
-        if firing:
+        firing = [proposal for proposal in proposals if proposal.action and not proposal.guards]
+        if firing and not topic_guards:
             return _action_decision(context, _apply_limits(context, firing), blocked)
         # Only the best proposal of each rule explains why the rule did not act.
         blocked += proposals[:1]
@@ -89,17 +86,17 @@ def _violations(policy: AutoScalePolicy) -> tuple[str, ...]:
 def _passes(context: EvaluationContext) -> Iterator[list[Proposal]]:
     """Lazily yield the proposals of each rule in priority order."""
     yield propose_minimum_splits(context)
-    for_consumers = propose_consumer_splits(context) if should_split_for_consumers(context) else []
-    yield for_consumers
+    consumer_splits = propose_consumer_splits(context) if should_split_for_consumers(context) else []
+    yield consumer_splits
     yield propose_rebucket(context)
 
     # PIP-483 lets a pending split for consumers go first, but an overload cannot wait for them to settle.
-    if not for_consumers or context.policy.consumer_settle_seconds:
+    if not consumer_splits or context.policy.consumer_settle_seconds:
         yield report_hot_keys(context)
-        for_load = propose_load_splits(context)
-        yield for_load
-        if context.policy.merge_at_max_segments and _blocked_only_by_max_segments(for_load):
-            yield _wait_for_lag(context, propose_capacity_merges(context, for_load))
+        load_splits = propose_load_splits(context)
+        yield load_splits
+        if context.policy.merge_at_max_segments and _blocked_only_by_max_segments(load_splits):
+            yield _wait_for_lag(context, propose_capacity_merges(context, load_splits))
 
     yield propose_node_splits(context)
     yield _wait_for_lag(context, propose_cold_merges(context))
@@ -107,12 +104,17 @@ def _passes(context: EvaluationContext) -> Iterator[list[Proposal]]:
 
 def _wait_for_lag(context: EvaluationContext, merges: list[Proposal]) -> list[Proposal]:
     """Block merges while consumers are behind, because a merge reduces their parallelism."""
-    lagging = context.snapshot.lagging
-    if not (context.policy.merge_waits_for_lag and lagging and merges):
+    lag_seconds = context.snapshot.lagging
+    if not (context.policy.merge_waits_for_lag and lag_seconds and merges):
         return merges
-    name = max(sorted(lagging), key=lagging.__getitem__)
+
+    slowest = max(sorted(lag_seconds), key=lambda subscription: lag_seconds[subscription])
     guard = Guard(
-        GuardCode.SUBSCRIPTION_LAGGING, merges[0].rule, (), lagging[name], LAGGING_MS / 1000, detail=name
+        GuardCode.SUBSCRIPTION_LAGGING,
+        merges[0].rule,
+        current=lag_seconds[slowest],
+        threshold=LAGGING_MS / 1000,
+        detail=slowest,
     )
     return [replace(merge, guards=(*merge.guards, guard)) for merge in merges]
 
@@ -128,12 +130,13 @@ def _apply_backoff(context: EvaluationContext, proposal: Proposal) -> Proposal:
     if proposal.action is None:
         return proposal
 
-    existing = {guard.code for guard in proposal.guards}
-    kind, ids = KINDS[type(proposal.action)], proposal.action.segment_ids
-    extra = [
-        guard for guard in context.backoff_guards(proposal.rule, kind, ids) if guard.code not in existing
-    ]
-    return replace(proposal, guards=(*proposal.guards, *extra)) if extra else proposal
+    kind = KINDS[type(proposal.action)]
+    backoff_guards = context.backoff_guards(proposal.rule, kind, proposal.action.segment_ids)
+    existing_codes = {guard.code for guard in proposal.guards}
+    new_guards = [guard for guard in backoff_guards if guard.code not in existing_codes]
+    if not new_guards:
+        return proposal
+    return replace(proposal, guards=(*proposal.guards, *new_guards))
 
 
 def _guards(proposals: list[Proposal]) -> Iterator[Guard]:
@@ -141,19 +144,23 @@ def _guards(proposals: list[Proposal]) -> Iterator[Guard]:
 
 
 def _apply_limits(context: EvaluationContext, proposals: list[Proposal]) -> list[Proposal]:
-    """Keep the proposals that fit within `maxActionsPerTick` and `maxSegments`."""
+    """Keep the proposals that fit within `maxActionsPerTick` and `maxSegments`.
+
+    If every split has too many children for that, the first split gets only two.
+    """
     headroom = context.policy.max_segments - len(context.active)
-    kept: list[Proposal] = []
+    fitting: list[Proposal] = []
     for proposal in proposals[: context.policy.max_actions_per_tick]:
-        extra = _growth(proposal.action)
-        if extra > max(headroom, 0):
+        added_segments = _count_added_segments(proposal.action)
+        if added_segments > max(headroom, 0):
             continue
-        headroom -= extra
-        kept.append(proposal)
-    return kept or [_as_two_way_split(proposals[0])]
+        headroom -= added_segments
+        fitting.append(proposal)
+
+    return fitting or [_as_two_way_split(proposals[0])]
 
 
-def _growth(action: Action | None) -> int:
+def _count_added_segments(action: Action | None) -> int:
     return max(1, len(action.cuts)) if isinstance(action, Split) else 0
 
 
@@ -189,14 +196,17 @@ def _no_action_decision(
     context: EvaluationContext, topic_guards: tuple[Guard, ...], proposals: list[Proposal]
 ) -> Decision:
     held_by = (*topic_guards, *_guards(proposals), *_load_guards(context))
+    # The guards of the whole topic have no expiry, so no proposal becomes eligible while one applies.
     expiries = () if topic_guards else (proposal.next_eligible_at_ms for proposal in proposals)
+    next_eligible_at_ms = min((at_ms for at_ms in expiries if at_ms is not None), default=None)
+
     return Decision(
         rule=held_by[0].code.value if held_by else STEADY,
         at_ms=context.now_ms,
         epoch=context.snapshot.layout.epoch,
         held_by=held_by,
         margins=tuple(_margins(context)),
-        next_eligible_at_ms=min((timestamp for timestamp in expiries if timestamp is not None), default=None),
+        next_eligible_at_ms=next_eligible_at_ms,
     )
 
 
@@ -217,14 +227,14 @@ def _load_guards(context: EvaluationContext) -> Iterator[Guard]:
         )
         return
 
-    unknown = tuple(sorted(set(get_ids(context.active)) - set(get_ids(context.known))))
-    if unknown:
-        yield Guard(GuardCode.SEGMENT_LOAD_UNKNOWN, LOAD_RULES, unknown)
+    ids_without_load = tuple(sorted(set(get_ids(context.active)) - set(get_ids(context.known))))
+    if ids_without_load:
+        yield Guard(GuardCode.SEGMENT_LOAD_UNKNOWN, LOAD_RULES, ids_without_load)
 
     if context.policy.look_ahead_seconds:
-        trendless = tuple(sorted(set(get_ids(context.known)) - set(context.snapshot.trends)))
-        if trendless:
-            yield Guard(GuardCode.TREND_UNKNOWN, LOAD_RULES, trendless)
+        ids_without_trend = tuple(sorted(set(get_ids(context.known)) - set(context.snapshot.trends)))
+        if ids_without_trend:
+            yield Guard(GuardCode.TREND_UNKNOWN, LOAD_RULES, ids_without_trend)
 
 
 def _describe_outage(since_ms: int | None) -> str:
@@ -236,8 +246,7 @@ def _describe_outage(since_ms: int | None) -> str:
 
 def _margins(context: EvaluationContext) -> Iterator[Margin]:
     """Yield how close the largest subscription, hottest segment and coldest pair are to their thresholds."""
-    consumers = consumer_margin(context)
-    if consumers:
+    if consumers := consumer_margin(context):
         yield consumers
 
     if context.known:
@@ -249,6 +258,5 @@ def _margins(context: EvaluationContext) -> Iterator[Margin]:
     if heaviest := node_margin(context):
         yield heaviest
 
-    coldest = coldest_pair(context)
-    if coldest:
+    if coldest := coldest_pair(context):
         yield cold_margin(context, coldest)

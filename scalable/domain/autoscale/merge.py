@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import groupby, pairwise
+from operator import itemgetter
 
 from scalable.domain.autoscale.decision import COLD_RULE, KINDS, Guard, GuardCode, Margin, Merge, Proposal
 from scalable.domain.autoscale.snapshot import (
@@ -42,7 +43,8 @@ NODE_MERGE_SHARE = 0.8
 
 
 def adjacent(pair: Sequence[Segment]) -> bool:
-    return pair[0].hash_range.end + 1 == pair[1].hash_range.start
+    left, right = pair
+    return left.hash_range.end + 1 == right.hash_range.start
 
 
 def min_segment_count(context: EvaluationContext) -> int:
@@ -92,14 +94,9 @@ def _is_isolated(context: EvaluationContext, run: Run, at_ms: int | None = None)
 
 def unblocked_at_ms(context: EvaluationContext, run: Run, is_unblocked: Callable[[int], bool]) -> int | None:
     """Return when enough recent load peaks will have expired for `is_unblocked` to be true, or None."""
-    expiries = sorted(
-        {
-            peak.until_ms
-            for segment in run
-            for peak in context.snapshot.peaks.get(segment.segment_id, ())
-            if peak.until_ms > context.now_ms
-        }
-    )
+    peaks = context.snapshot.peaks
+    peak_ends_ms = {peak.until_ms for segment in run for peak in peaks.get(segment.segment_id, ())}
+    expiries = sorted(until_ms for until_ms in peak_ends_ms if until_ms > context.now_ms)
 
     # The load only falls as peaks expire, so a binary search finds the first time that is unblocked.
     index = bisect_left(expiries, True, key=is_unblocked)
@@ -109,21 +106,20 @@ def unblocked_at_ms(context: EvaluationContext, run: Run, is_unblocked: Callable
 def propose_cold_merges(context: EvaluationContext) -> list[Proposal]:
     """Return the eligible merges, best first, or else the blocked merge that becomes eligible soonest."""
     topic_guards = tuple(_topic_guards(context))
-    guards = {
+    segment_guards = {
         segment.segment_id: tuple(_segment_guards(context, segment))
         for segment in context.known
         if _is_cold(context, segment)
     }
-    cold = [segment for segment in context.active if segment.segment_id in guards]
+    cold = [segment for segment in context.active if segment.segment_id in segment_guards]
 
     if not topic_guards:
-        runs = _select_runs(
-            context, _mergeable_runs(context, [item for item in cold if not guards[item.segment_id]])
-        )
+        unguarded = [segment for segment in cold if not segment_guards[segment.segment_id]]
+        runs = _select_runs(context, _mergeable_runs(context, unguarded))
         if runs:
             return [Proposal(COLD_RULE, Merge(get_ids(run)), cold_margin(context, run)) for run in runs]
 
-    return _blocked_proposals(context, cold, guards, topic_guards)
+    return _blocked_proposals(context, cold, segment_guards, topic_guards)
 
 
 def _blocked_proposals(
@@ -137,17 +133,16 @@ def _blocked_proposals(
     Runs of the minimum length are preferred, so that the reported time is when a merge can really happen.
     If there are none, a pair is reported with RUN_TOO_SHORT.
     """
-    runs = list(_candidate_runs(cold, context, _min_run_length(context))) or list(
-        _candidate_runs(cold, context, 2)
-    )
+    runs = list(_candidate_runs(cold, context, _min_run_length(context)))
+    if not runs:
+        runs = list(_candidate_runs(cold, context, 2))
     if not runs:
         return []
 
-    by_run = {run: tuple(_run_guards(context, run, guards)) for run in runs}
-    best = min(runs, key=lambda run: _soonest_first(context, run, by_run[run]))
-    return [
-        Proposal(COLD_RULE, Merge(get_ids(best)), cold_margin(context, best), (*topic_guards, *by_run[best]))
-    ]
+    guards_by_run = {run: tuple(_run_guards(context, run, guards)) for run in runs}
+    best = min(runs, key=lambda run: _soonest_first(context, run, guards_by_run[run]))
+    all_guards = (*topic_guards, *guards_by_run[best])
+    return [Proposal(COLD_RULE, Merge(get_ids(best)), cold_margin(context, best), all_guards)]
 
 
 def _soonest_first(
@@ -171,20 +166,28 @@ def _min_run_length(context: EvaluationContext) -> int:
 
 def _mergeable_runs(context: EvaluationContext, ready: Sequence[Segment]) -> Iterator[Run]:
     """Yield the longest mergeable run that starts at each eligible segment."""
-    longest, shortest, spare = _max_run_length(context), _min_run_length(context), spare_buckets(context)
+    max_length = _max_run_length(context)
+    min_length = _min_run_length(context)
+    spare = spare_buckets(context)
+
     end = 0
     for first in range(len(ready) - 1):
         # The tail of a run that fits also fits, so the search continues from the previous run's end.
         end = max(end, first + 1)
-        while end < min(len(ready), first + longest):
+        while end < min(len(ready), first + max_length):
             wider = tuple(ready[first : end + 1])
-            if not adjacent(wider[-2:]) or not _fits(context, wider) or lost_buckets(context, wider) > spare:
-                break
-            if not _fits_node(context, wider, context.now_ms):
+            can_merge = (
+                adjacent(wider[-2:])
+                and _fits(context, wider)
+                and lost_buckets(context, wider) <= spare
+                and _fits_node(context, wider, context.now_ms)
+            )
+            if not can_merge:
                 break
             end += 1
+
         run = _until_isolated(context, tuple(ready[first:end]))
-        if len(run) >= shortest:
+        if len(run) >= min_length:
             yield run
 
 
@@ -211,19 +214,26 @@ def _select_runs(context: EvaluationContext, runs: Iterator[Run]) -> list[Run]:
     A policy that fills segments to a target share takes runs in range order instead of coldest first,
     which would leave gaps that are too short to merge.
     """
-    packs = context.policy.merge_target_share > 0
-    removable, spare = len(context.active) - min_segment_count(context), spare_buckets(context)
+    in_range_order = context.policy.merge_target_share > 0
+    ranked_runs = sorted(
+        runs, key=lambda run: (-len(run), 0 if in_range_order else _combined_rate(context, run))
+    )
+    removable_segments = len(context.active) - min_segment_count(context)
+    spare = spare_buckets(context)
 
     chosen: list[Run] = []
-    taken: set[int] = set()
-    for run in sorted(runs, key=lambda run: (-len(run), 0 if packs else _combined_rate(context, run))):
+    taken_ids: set[int] = set()
+    for run in ranked_runs:
         if len(chosen) == context.policy.max_actions_per_tick:
             break
+
+        removed_segments = len(run) - 1
         lost = lost_buckets(context, run)
-        if len(run) - 1 <= removable and lost <= spare and taken.isdisjoint(get_ids(run)):
+        if removed_segments <= removable_segments and lost <= spare and taken_ids.isdisjoint(get_ids(run)):
             chosen.append(run)
-            taken.update(get_ids(run))
-            removable, spare = removable - len(run) + 1, spare - lost
+            taken_ids.update(get_ids(run))
+            removable_segments -= removed_segments
+            spare -= lost
     return chosen
 
 
@@ -247,10 +257,12 @@ def _fits(context: EvaluationContext, run: Run, get_rates: Callable[[int], Rates
     Without a target share, each segment must be below every merge threshold instead. The load includes
     recent peaks unless `get_rates` overrides it.
     """
-    rates = [(get_rates or context.with_peak)(segment.segment_id) for segment in run]
+    get_rates = get_rates or context.with_peak
+    rates = [get_rates(segment.segment_id) for segment in run]
+
     share = context.policy.merge_target_share
     if not share:
-        return all(_is_below(context, item) for item in rates)
+        return all(_is_below(context, segment_rates) for segment_rates in rates)
     return ratio(sum_rates(rates), context.split_limits) <= share
 
 
@@ -276,33 +288,37 @@ def _combined_rate(context: EvaluationContext, run: Run) -> float:
 
 def coldest_pair(context: EvaluationContext) -> Run | None:
     """Return the adjacent pair with known load that is closest to merging. Ties go to the lowest range."""
-    known = context.records
     pairs = (
-        pair
-        for pair in pairwise(context.active)
-        if pair[0].segment_id in known and pair[1].segment_id in known
+        (left, right)
+        for left, right in pairwise(context.active)
+        if left.segment_id in context.records and right.segment_id in context.records
     )
     return min(pairs, key=lambda pair: _load_ratio(context, pair), default=None)
 
 
 def _load_ratio(context: EvaluationContext, pair: Run) -> float:
-    first, second = pair[0].segment_id, pair[1].segment_id
+    """Return the pair's load, including recent peaks, relative to the limits that decide a merge."""
+    left_rates = context.with_peak(pair[0].segment_id)
+    right_rates = context.with_peak(pair[1].segment_id)
     if context.policy.merge_target_share:
-        return ratio(sum_rates((context.with_peak(first), context.with_peak(second))), context.split_limits)
-    return max(
-        ratio(context.with_peak(first), context.merge_limits),
-        ratio(context.with_peak(second), context.merge_limits),
-    )
+        return ratio(sum_rates((left_rates, right_rates)), context.split_limits)
+    return max(ratio(left_rates, context.merge_limits), ratio(right_rates, context.merge_limits))
 
 
 def cold_margin(context: EvaluationContext, run: Run) -> Margin:
     """Return the margin of the metric that is highest relative to the run's merge limit."""
-    share, ids = context.policy.merge_target_share, get_ids(run)
-    columns = [context.with_peak(segment_id) for segment_id in ids]
+    share = context.policy.merge_target_share
+    ids = get_ids(run)
+    segment_rates = [context.with_peak(segment_id) for segment_id in ids]
+
+    # A target share limits the sum over the run. The merge thresholds limit each segment by itself.
     if share:
-        rates, limits = sum_rates(columns), [share * limit for limit in context.split_limits]
+        rates = sum_rates(segment_rates)
+        limits = [share * limit for limit in context.split_limits]
     else:
-        rates, limits = tuple(map(max, zip(*columns, strict=True))), list(context.merge_limits)
+        rates = tuple(map(max, zip(*segment_rates, strict=True)))
+        limits = list(context.merge_limits)
+
     ratios = [ratio((rate,), (limit,)) for rate, limit in zip(rates, limits, strict=True)]
     index = ratios.index(max(ratios))
     return Margin(COLD_RULE, metric_name(index), ids, rates[index], limits[index])
@@ -312,26 +328,38 @@ def cold_margin(context: EvaluationContext, run: Run) -> Margin:
 
 
 def _topic_guards(context: EvaluationContext) -> Iterator[Guard]:
-    policy, active = context.policy, len(context.active)
-    if active <= policy.min_segments:
-        yield Guard(GuardCode.MIN_SEGMENTS, COLD_RULE, current=active, threshold=policy.min_segments)
-    elif context.window and active <= context.window.schedule.min_segments:
+    policy = context.policy
+    active_count = len(context.active)
+    if active_count <= policy.min_segments:
+        yield Guard(GuardCode.MIN_SEGMENTS, COLD_RULE, current=active_count, threshold=policy.min_segments)
+    elif context.window and active_count <= context.window.schedule.min_segments:
         schedule, _, end_ms = context.window
         yield Guard(
-            GuardCode.SCHEDULED_MINIMUM, COLD_RULE, (), active, schedule.min_segments, end_ms, schedule.label
+            GuardCode.SCHEDULED_MINIMUM,
+            COLD_RULE,
+            (),
+            active_count,
+            schedule.min_segments,
+            end_ms,
+            schedule.label,
         )
-    elif active <= min_segment_count(context):
+    elif active_count <= min_segment_count(context):
         yield Guard(
-            GuardCode.CONSUMERS_NEED_SEGMENTS, COLD_RULE, current=active, threshold=min_segment_count(context)
+            GuardCode.CONSUMERS_NEED_SEGMENTS,
+            COLD_RULE,
+            current=active_count,
+            threshold=min_segment_count(context),
         )
 
-    last_ms, seconds = context.snapshot.last_merge_at_ms, policy.merge_cooldown_seconds
-    yield from context.cooldown(GuardCode.MERGE_COOLDOWN, COLD_RULE, last_ms, seconds)
+    yield from context.cooldown(
+        GuardCode.MERGE_COOLDOWN, COLD_RULE, context.snapshot.last_merge_at_ms, policy.merge_cooldown_seconds
+    )
 
 
 def _segment_guards(context: EvaluationContext, segment: Segment) -> Iterator[Guard]:
     """Yield the guards that block any merge of this segment."""
-    policy, ids = context.policy, (segment.segment_id,)
+    policy = context.policy
+    ids = (segment.segment_id,)
     yield from context.backoff_guards(COLD_RULE, KINDS[Merge], ids)
 
     modified_ms = context.records[segment.segment_id].modified_at_ms
@@ -357,11 +385,15 @@ def _was_merge_reverted(context: EvaluationContext, segment: Segment) -> bool:
     hot ranges need. `mergeIdleShare` also exempts a segment that is below every merge threshold, because
     its load is not hovering around a split threshold.
     """
-    policy, key = context.policy, segment.segment_id
-    if policy.merge_idle_share and _is_below(context, context.demand[key]):
+    policy = context.policy
+    segment_id = segment.segment_id
+    if policy.merge_idle_share and _is_below(context, context.demand[segment_id]):
         return False
 
-    lifetime_ms = context.snapshot.merged_for_ms.get(key, math.inf)
+    lifetime_ms = context.snapshot.merged_for_ms.get(segment_id)
+    if lifetime_ms is None:
+        return False
+
     is_small = len(context.active) <= small_topic_limit(policy.max_segments)
     return is_small and lifetime_ms < policy.merge_repeat_seconds * 1000
 
@@ -384,22 +416,25 @@ def _run_guards(
 ) -> Iterator[Guard]:
     """Yield the longest-lasting segment guard of each kind, then the guards of the run as a whole."""
     by_kind = sorted((guard for segment in run for guard in guards[segment.segment_id]), key=_by_kind)
-    for _, same in groupby(by_kind, key=lambda guard: guard.code):
-        last = max(same, key=lambda guard: (guard.next_eligible_at_ms or 0, guard.current or 0))
-        yield replace(last, segment_ids=get_ids(run))
+    for _, same_kind in groupby(by_kind, key=lambda guard: guard.code):
+        longest_lasting = max(
+            same_kind, key=lambda guard: (guard.next_eligible_at_ms or 0, guard.current or 0)
+        )
+        yield replace(longest_lasting, segment_ids=get_ids(run))
 
     if not _fits(context, run):
         margin = cold_margin(context, run)
-        passed_ms = unblocked_at_ms(
+        until_ms = unblocked_at_ms(
             context, run, lambda at_ms: _fits(context, run, partial(context.with_peak_at, at_ms=at_ms))
         )
-        code = GuardCode.RECENT_PEAK
-        yield Guard(code, COLD_RULE, get_ids(run), margin.current, margin.threshold, passed_ms)
+        yield Guard(
+            GuardCode.RECENT_PEAK, COLD_RULE, get_ids(run), margin.current, margin.threshold, until_ms
+        )
 
     if not _fits_node(context, run, context.now_ms):
         share = _combined_node_share(context, run, context.now_ms)
-        passed_ms = unblocked_at_ms(context, run, partial(_fits_node, context, run))
-        yield Guard(GuardCode.NODE_SHARE, COLD_RULE, get_ids(run), share, _node_limit(context), passed_ms)
+        until_ms = unblocked_at_ms(context, run, partial(_fits_node, context, run))
+        yield Guard(GuardCode.NODE_SHARE, COLD_RULE, get_ids(run), share, _node_limit(context), until_ms)
 
     yield from isolation_guards(context, run, COLD_RULE)
     yield from _bucket_guards(context, run)
@@ -414,11 +449,17 @@ def _by_kind(guard: Guard) -> int:
 
 def _bucket_guards(context: EvaluationContext, run: Run) -> Iterator[Guard]:
     """Yield a guard if the merge would leave a consumer without an entry bucket (PIP-486)."""
-    lost, spare = lost_buckets(context, run), spare_buckets(context)
+    lost = lost_buckets(context, run)
+    spare = spare_buckets(context)
     if lost > spare:
         capacity = sum(segment.bucket_count for segment in context.active)
-        code, ids = GuardCode.CONSUMERS_NEED_BUCKETS, get_ids(run)
-        yield Guard(code, COLD_RULE, ids, capacity - lost, capacity - spare)
+        yield Guard(
+            GuardCode.CONSUMERS_NEED_BUCKETS,
+            COLD_RULE,
+            get_ids(run),
+            current=capacity - lost,
+            threshold=capacity - spare,
+        )
 
 
 def propose_capacity_merges(context: EvaluationContext, splits: Sequence[Proposal]) -> list[Proposal]:
@@ -429,29 +470,36 @@ def propose_capacity_merges(context: EvaluationContext, splits: Sequence[Proposa
     ignored, because a segment is overloaded now. If guards block every pair, the first is returned with
     its guards.
     """
-    scores = (
-        context.scores[key] for proposal in splits if proposal.action for key in proposal.action.segment_ids
-    )
-    hot = sorted(scores, reverse=True)
-    removable, spare = min(len(hot), len(context.active) - min_segment_count(context)), spare_buckets(context)
+    hot_scores: list[float] = []
+    for split in splits:
+        if split.action:
+            hot_scores += [context.scores[segment_id] for segment_id in split.action.segment_ids]
+    hot_scores.sort(reverse=True)
+
+    max_merges = min(len(hot_scores), len(context.active) - min_segment_count(context))
+    spare = spare_buckets(context)
 
     proposals: list[Proposal] = []
     blocked: list[Proposal] = []
-    taken: set[int] = set()
-    for load_ratio, pair in sorted(_pairs(context), key=lambda item: item[0]):
-        if len(proposals) >= removable or load_ratio > CAPACITY_MERGE_SHARE * hot[len(proposals)]:
+    taken_ids: set[int] = set()
+    for load_ratio, pair in sorted(_pairs(context), key=itemgetter(0)):
+        if len(proposals) >= max_merges:
+            break
+        # The coldest pair makes room for the hottest segment, the next pair for the second hottest.
+        max_load_ratio = CAPACITY_MERGE_SHARE * hot_scores[len(proposals)]
+        if load_ratio > max_load_ratio:
             break
 
         lost = lost_buckets(context, pair)
-        if lost > spare or not taken.isdisjoint(get_ids(pair)):
+        if lost > spare or not taken_ids.isdisjoint(get_ids(pair)):
             continue
-        proposal = _capacity_proposal(context, pair, CAPACITY_MERGE_SHARE * hot[len(proposals)])
+        proposal = _capacity_proposal(context, pair, max_load_ratio)
         if proposal.guards:
             blocked.append(proposal)
             continue
 
         spare -= lost
-        taken.update(get_ids(pair))
+        taken_ids.update(get_ids(pair))
         proposals.append(proposal)
 
     return proposals or blocked[:1]
@@ -461,7 +509,8 @@ def _pairs(context: EvaluationContext) -> Iterator[tuple[float, Run]]:
     """Yield (combined load relative to the split thresholds, pair) for adjacent segments with known load."""
     for pair in pairwise(context.known):
         if adjacent(pair):
-            yield ratio(sum_rates(context.demand[key] for key in get_ids(pair)), context.split_limits), pair
+            combined_rates = sum_rates(context.demand[segment_id] for segment_id in get_ids(pair))
+            yield ratio(combined_rates, context.split_limits), pair
 
 
 def _capacity_proposal(context: EvaluationContext, pair: Run, share: float) -> Proposal:

@@ -47,6 +47,7 @@ class _Plan(NamedTuple):
 
     @property
     def peak(self) -> float:
+        """The topic's largest share of any node."""
         return max(self.shares.values())
 
 
@@ -58,13 +59,14 @@ def node_margin(context: EvaluationContext) -> Margin | None:
 
 def propose_node_splits(context: EvaluationContext) -> list[Proposal]:
     """Propose splitting the segments that exceed `splitNodeShareThreshold` on a full node."""
-    heavy, nodes = _list_heavy(context), context.snapshot.nodes
+    heavy = _list_heavy(context)
+    nodes = context.snapshot.nodes
     if not (heavy and nodes):
         return []
 
     placement = place_segments(context.active, nodes, seed=context.snapshot.incarnation)
-    full = {url for url, node in nodes.items() if (node.load_ratio or 0) >= FULL_LOAD_RATIO}
-    hot = [segment for segment in heavy if placement[segment.segment_id] in full]
+    full_nodes = {url for url, node in nodes.items() if (node.load_ratio or 0) >= FULL_LOAD_RATIO}
+    hot = [segment for segment in heavy if placement[segment.segment_id] in full_nodes]
     if not hot:
         return []
 
@@ -85,8 +87,9 @@ def propose_node_splits(context: EvaluationContext) -> list[Proposal]:
         guard = Guard(GuardCode.MAX_SEGMENTS, NODE_RULE, (), len(context.active), context.policy.max_segments)
         return [Proposal(NODE_RULE, None, margin, (guard,))]
 
-    goal = max(TARGET_SHARE, min(plan.peak for plan in allowed) + TOLERANCE)
-    chosen = next(plan for plan in allowed if plan.peak <= goal)
+    # The plans have the fewest children first, so this takes the smallest plan that is good enough.
+    max_peak = max(TARGET_SHARE, min(plan.peak for plan in allowed) + TOLERANCE)
+    chosen = next(plan for plan in allowed if plan.peak <= max_peak)
     proposals = (
         Proposal(NODE_RULE, split, _margin(context, segment))
         for split, segment in zip(chosen.splits, divisible, strict=True)
@@ -95,8 +98,12 @@ def propose_node_splits(context: EvaluationContext) -> list[Proposal]:
 
 
 def _list_heavy(context: EvaluationContext) -> list[Segment]:
-    """Return the segments above the threshold, largest first. A split would move no stored messages."""
-    threshold, shares = context.policy.split_node_share_threshold, context.node_shares
+    """Return the segments above the threshold, largest share first.
+
+    Segments without inbound messages are left out, because a split would not move their stored messages.
+    """
+    threshold = context.policy.split_node_share_threshold
+    shares = context.node_shares
     heavy = (
         segment
         for segment in context.known
@@ -136,11 +143,10 @@ def _is_one_key(context: EvaluationContext, segment: Segment) -> bool:
 def _hottest_share(context: EvaluationContext, segment: Segment) -> float:
     """Return the fraction of a segment's messages that are in its hottest histogram bin."""
     total = context.heat[segment.segment_id]
-    return (
-        hottest_part(segment.hash_range, context.snapshot.heat[segment.segment_id])[1] / total
-        if total
-        else 0.0
-    )
+    if not total:
+        return 0.0
+    _, hottest_rate = hottest_part(segment.hash_range, context.snapshot.heat[segment.segment_id])
+    return hottest_rate / total
 
 
 def _list_with_room(context: EvaluationContext) -> list[str]:
@@ -155,7 +161,7 @@ def _list_plans(context: EvaluationContext, hot: Sequence[Segment]) -> Iterator[
     """Yield the candidates, with the fewest children first."""
     # Each child keeps half of the threshold, so that no two of them can merge while the load lasts.
     least_share = context.policy.split_node_share_threshold / 2
-    most = {
+    max_children = {
         segment: min(
             max(2, int(context.node_shares[segment.segment_id] / least_share)),
             context.policy.max_split_children,
@@ -163,15 +169,16 @@ def _list_plans(context: EvaluationContext, hot: Sequence[Segment]) -> Iterator[
         for segment in hot
     }
 
-    for children in range(2, max(most.values()) + 1):
-        splits = [_split(context, segment, min(children, most[segment])) for segment in hot]
+    for children in range(2, max(max_children.values()) + 1):
+        splits = [_split(context, segment, min(children, max_children[segment])) for segment in hot]
         yield _Plan(splits, _predict_shares(context, splits))
 
 
 def _split(context: EvaluationContext, segment: Segment, children: int) -> Split:
     hashes = segment.hash_range
     if _hottest_share(context, segment) < context.policy.dominant_key_share:
-        return Split(segment.segment_id, choose_cuts(context, segment, children)[0])
+        even_load_cuts, _ = choose_cuts(context, segment, children)
+        return Split(segment.segment_id, even_load_cuts)
 
     # Nobody knows on which side of a cut through the bin its key would be, so cut around the bin.
     part, _ = hottest_part(hashes, context.snapshot.heat[segment.segment_id])
@@ -186,10 +193,12 @@ def _predict_shares(context: EvaluationContext, splits: Sequence[Split]) -> Mapp
     new_ids = count(context.snapshot.layout.next_segment_id)
 
     for split in splits:
-        hashes, share = segments.pop(split.segment_id).hash_range, shares.pop(split.segment_id)
+        hashes = segments.pop(split.segment_id).hash_range
+        share = shares.pop(split.segment_id)
         heat = context.snapshot.heat[split.segment_id]
 
-        for child in hashes.split_at(split.cuts) if split.cuts else hashes.midpoint_split():
+        child_ranges = hashes.split_at(split.cuts) if split.cuts else hashes.midpoint_split()
+        for child in child_ranges:
             child_id = next(new_ids)
             segments[child_id] = Segment(child_id, child)
             shares[child_id] = share * estimate_share(child, hashes, heat)
@@ -206,8 +215,10 @@ def _add_by_node(shares: Mapping[int, float], placement: Mapping[int, str]) -> M
 
 
 def _helps(context: EvaluationContext, plan: _Plan, current: _Plan) -> bool:
-    moved = sum(plan.shares.get(url, 0) - current.shares.get(url, 0) for url in _list_with_room(context))
-    return moved >= MIN_MOVED_SHARE and plan.peak <= (1 - MIN_GAIN) * current.peak
+    moved_share = sum(
+        plan.shares.get(url, 0) - current.shares.get(url, 0) for url in _list_with_room(context)
+    )
+    return moved_share >= MIN_MOVED_SHARE and plan.peak <= (1 - MIN_GAIN) * current.peak
 
 
 def _count_added(plan: _Plan) -> int:
@@ -215,11 +226,11 @@ def _count_added(plan: _Plan) -> int:
 
 
 def _block(context: EvaluationContext, code: GuardCode, hot: Sequence[Segment]) -> Proposal:
-    return Proposal(
-        NODE_RULE, None, _margin(context, hot[0]), (Guard(code, NODE_RULE, tuple(sorted(get_ids(hot)))),)
-    )
+    guard = Guard(code, NODE_RULE, tuple(sorted(get_ids(hot))))
+    return Proposal(NODE_RULE, None, _margin(context, hot[0]), (guard,))
 
 
 def _margin(context: EvaluationContext, segment: Segment) -> Margin:
-    share, threshold = context.node_shares[segment.segment_id], context.policy.split_node_share_threshold
+    share = context.node_shares[segment.segment_id]
+    threshold = context.policy.split_node_share_threshold
     return Margin(NODE_RULE, NODE_METRIC, (segment.segment_id,), share, threshold)

@@ -340,15 +340,15 @@ def _number_problem(value: object) -> str | None:
     if isinstance(value, bool) or not isinstance(value, int | float):
         return "it must be a number"
     try:
-        finite = math.isfinite(float(value))
+        is_finite = math.isfinite(float(value))
     except OverflowError:  # The integer is too large for a float.
-        finite = False
-    return None if finite else "it must be finite"
+        is_finite = False
+    return None if is_finite else "it must be finite"
 
 
 def _profile_problem(value: object) -> str | None:
-    known = isinstance(value, str) and value in PROFILES
-    return None if known else f"known profiles are {', '.join(PROFILES)}"
+    is_known = isinstance(value, str) and value in PROFILES
+    return None if is_known else f"known profiles are {', '.join(PROFILES)}"
 
 
 def _schedules_problem(value: object, *, one_time: bool) -> str | None:
@@ -382,7 +382,9 @@ def resolve(
     `defaults` are the fields that the server's settings specify. The `profile` field is inherited
     like any other. The result is not validated; use `validate` or `violations` for that.
     """
-    topic, namespace, server = topic or {}, namespace or {}, {"profile": DEFAULT_PROFILE, **(defaults or {})}
+    topic = topic or {}
+    namespace = namespace or {}
+    server = {"profile": DEFAULT_PROFILE, **(defaults or {})}
     profile = topic.get("profile", namespace.get("profile", server["profile"]))
     levels: tuple[tuple[PolicySource, Mapping[str, Any]], ...] = (
         (PolicySource.TOPIC, topic),
@@ -400,8 +402,12 @@ def resolve(
         if name == "schedules":
             values[ATTRIBUTES[name]] = parse_schedules(level[name])
         elif name == "oneTimeSchedules":
-            # Otherwise, a topic's window of last year would hide the next one of its namespace.
-            values[ATTRIBUTES[name]] = sum(map(read_one_time_schedules, (topic, namespace, server)), ())
+            # All levels add up. Otherwise, a topic's past window would hide the next one of its namespace.
+            values[ATTRIBUTES[name]] = (
+                *read_one_time_schedules(topic),
+                *read_one_time_schedules(namespace),
+                *read_one_time_schedules(server),
+            )
         else:
             values[ATTRIBUTES[name]] = type(default)(level[name])
     return EffectivePolicy(AutoScalePolicy(**values), sources)
@@ -460,17 +466,19 @@ def _time_violations(policy: AutoScalePolicy) -> Iterator[str]:
         if seconds > MAX_SECONDS:
             yield f"{name} ({_plain(seconds)}) is above {MAX_SECONDS} (ten years)"
 
-    window, interval = policy.rate_window_seconds, policy.load_report_interval_seconds
-    if window < interval:
+    window_seconds = policy.rate_window_seconds
+    interval_seconds = policy.load_report_interval_seconds
+    if window_seconds < interval_seconds:
         yield (
-            f"rateWindowSeconds ({_plain(window)}) is below loadReportIntervalSeconds ({_plain(interval)})"
+            f"rateWindowSeconds ({_plain(window_seconds)}) is below loadReportIntervalSeconds ({_plain(interval_seconds)})"
         )
 
 
 def _threshold_violations(policy: AutoScalePolicy) -> Iterator[str]:
     merge_thresholds = policy.merge_thresholds
     for metric, split in policy.split_thresholds.items():
-        axis, merge = metric[0].upper() + metric[1:], merge_thresholds[metric]
+        axis = metric[0].upper() + metric[1:]
+        merge = merge_thresholds[metric]
         if split <= 0:
             yield f"split{axis}Threshold ({_plain(split)}) must be above 0"
         if merge < 0:
@@ -558,6 +566,7 @@ def change_threshold(environment: Mapping[str, str]) -> float:
 
 
 def _parse_value(text: str) -> Any:
+    """Parse a setting as a JSON list, a boolean or a number with an optional unit, or else return the text."""
     if text.startswith("["):
         with suppress(ValueError):
             return json.loads(text)
@@ -565,11 +574,14 @@ def _parse_value(text: str) -> Any:
         return text.lower() == "true"
 
     match = _QUANTITY.fullmatch(text.strip())
-    if match is None or (match["unit"] and match["unit"].lower() not in UNITS):
+    if match is None:
         return text
 
     number = float(match["number"].replace("_", ""))
-    return number * UNITS[match["unit"].lower()] if match["unit"] else number
+    unit = match["unit"].lower()
+    if not unit:
+        return number
+    return number * UNITS[unit] if unit in UNITS else text
 
 
 def _normalize_number(value: Any) -> Any:

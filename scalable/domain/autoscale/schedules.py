@@ -163,7 +163,8 @@ def admit_one_time_schedules(
         raise MalformedPolicy(field="oneTimeSchedules", value=f"of {len(pending)} schedules", problem=problem)
 
     latest_ended = sorted(ended, key=_only_start_ms, reverse=True)[: MAX_SCHEDULES - len(pending)]
-    return [schedule for schedule in dict.fromkeys(schedules) if schedule in (*pending, *latest_ended)]
+    kept_schedules = (*pending, *latest_ended)
+    return [schedule for schedule in dict.fromkeys(schedules) if schedule in kept_schedules]
 
 
 def size_violations(schedules: Iterable[Schedule], max_segments: int, *, field: str) -> Iterator[str]:
@@ -178,14 +179,15 @@ def size_violations(schedules: Iterable[Schedule], max_segments: int, *, field: 
 
 def open_window(schedules: Sequence[Schedule], now_ms: int) -> Window | None:
     """Return the open window with the highest minimum, if there is one."""
-    opened = (window for window in _next_windows(schedules, now_ms) if window.start_ms <= now_ms)
-    return max(opened, key=lambda window: (window.schedule.min_segments, window.end_ms), default=None)
+    open_windows = (window for window in _next_windows(schedules, now_ms) if window.start_ms <= now_ms)
+    return max(open_windows, key=lambda window: (window.schedule.min_segments, window.end_ms), default=None)
 
 
 def next_change_ms(schedules: Sequence[Schedule], now_ms: int) -> int | None:
     """Return the next time at which the result of `open_window` can change."""
     windows = _next_windows(schedules, now_ms)
-    return min((each.start_ms if each.start_ms > now_ms else each.end_ms for each in windows), default=None)
+    changes_ms = (window.start_ms if window.start_ms > now_ms else window.end_ms for window in windows)
+    return min(changes_ms, default=None)
 
 
 def _next_windows(schedules: Iterable[Schedule], now_ms: int) -> Iterator[Window]:
@@ -211,7 +213,8 @@ def _first_start_ms(schedule: Schedule, *, after_minute: int) -> int | None:
 
 @lru_cache(maxsize=1_024)
 def _only_start_ms(schedule: Schedule) -> int:
-    # Matching a cron expression gives a skipped or repeated local time the same meaning in both kinds.
+    # A clock change can skip or repeat a local time. Resolving it as a cron expression gives such a time the
+    # same meaning in one-time and in recurring schedules.
     start = datetime.fromisoformat(schedule.starts_at).replace(tzinfo=ZoneInfo(schedule.time_zone))
     matches = CronSim(f"{start.minute} {start.hour} {start.day} {start.month} *", start - timedelta(days=1))
     return round(next(matches).timestamp() * 1000)

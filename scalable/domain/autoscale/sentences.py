@@ -93,7 +93,11 @@ NODE_RELIEF = "The node is full, and the split moves load to a node with room."
 
 def add_summary(decision: Json) -> dict[str, Any]:
     """Return the decision with its `summary` (see docs/reference/autoscaling-policy.md)."""
-    actions, guards, margins = (decision.get(name, ()) for name in ("actions", "heldBy", "margins"))
+    actions = decision.get("actions", ())
+    guards = decision.get("heldBy", ())
+    margins = decision.get("margins", ())
+
+    # The summary explains one guard: the first that needs attention, or else the first routine one.
     guard = None if actions else min(guards, key=_is_routine, default=None)
     if actions:
         title, reasons = _describe_actions(decision)
@@ -101,18 +105,18 @@ def add_summary(decision: Json) -> dict[str, Any]:
         title, reasons = _describe_wait(guard, margins)
     else:
         title, reasons = "No change needed", ["No segment needs to split or merge."]
-    sentences = [
-        *map(describe_guard, guards),
-        *map(_describe_margin, [*(action["fired"] for action in actions), *margins]),
-    ]
+
+    all_margins = [*(action["fired"] for action in actions), *margins]
+    sentences = [*map(describe_guard, guards), *map(_describe_margin, all_margins)]
+    notes = [sentence for sentence in dict.fromkeys(sentences) if sentence not in reasons]
 
     summary = {
         "title": title,
         "reasons": reasons,
-        "notes": [sentence for sentence in dict.fromkeys(sentences) if sentence not in reasons],
-        "guard": guard and guard["guard"],
-        "blocked": bool(guard and guard["guard"] in BLOCKING_GUARDS),
-        "untilMs": guard and guard["nextEligibleAtMs"],
+        "notes": notes,
+        "guard": guard["guard"] if guard else None,
+        "blocked": guard["guard"] in BLOCKING_GUARDS if guard else False,
+        "untilMs": guard["nextEligibleAtMs"] if guard else None,
     }
     return {**decision, "summary": summary}
 
@@ -122,9 +126,10 @@ def _is_routine(guard: Json) -> bool:
 
 
 def _describe_actions(decision: Json) -> tuple[str, list[str]]:
-    title = f"{decision['action'].lower()} {_name(decision['segmentIds'])}"
+    action = f"{decision['action'].lower()} {_name(decision['segmentIds'])}"
+    title = f"Would {action}" if decision.get("advisory") else action.capitalize()
     reasons = [*describe_trigger(decision["fired"]), *describe_rejections(decision)]
-    return f"Would {title}" if decision.get("advisory") else title.capitalize(), reasons
+    return title, reasons
 
 
 def describe_trigger(fired: Json) -> list[str]:
@@ -139,11 +144,20 @@ def describe_rejections(decision: Json) -> list[str]:
 
 
 def _describe_wait(guard: Json, margins: Sequence[Json]) -> tuple[str, list[str]]:
-    causes = [margin for margin in margins if _is_cause(margin, guard)][:1]
-    ids = guard["segmentIds"] or (causes[0]["segmentIds"] if causes else ())
-    action = VERBS.get(guard["rule"], "Split") + (f" of {_name(ids)}" if ids else "")
-    title = f"{action} {'blocked' if guard['guard'] in BLOCKING_GUARDS else 'on hold'}"
-    return TITLES.get(guard["guard"], title), [*map(_describe_margin, causes), describe_guard(guard)]
+    cause = next((margin for margin in margins if _is_cause(margin, guard)), None)
+    segment_ids = guard["segmentIds"]
+    if cause and not segment_ids:
+        segment_ids = cause["segmentIds"]
+
+    action = VERBS.get(guard["rule"], "Split")
+    if segment_ids:
+        action += f" of {_name(segment_ids)}"
+    state = "blocked" if guard["guard"] in BLOCKING_GUARDS else "on hold"
+    title = TITLES.get(guard["guard"], f"{action} {state}")
+
+    reasons = [_describe_margin(cause)] if cause else []
+    reasons.append(describe_guard(guard))
+    return title, reasons
 
 
 def _is_cause(margin: Json, guard: Json) -> bool:
@@ -163,11 +177,17 @@ def describe_guard(guard: Json) -> str:
 
 
 def _describe_margin(margin: Json) -> str:
-    rule, metric, segments = margin["rule"], margin["metric"], _name(margin["segmentIds"])
-    if rule not in {COLD_RULE, metric}:
+    rule = margin["rule"]
+    metric = margin["metric"]
+    # The rules that split for load are named after their metric.
+    compares_rates = rule in {COLD_RULE, metric}
+    if not compares_rates:
         return _fill(MARGINS.get(rule, "The rule {rule} applies."), margin)
 
-    rate, limit = (_format_rate(margin[name], metric) for name in ("current", "threshold"))
+    segments = _name(margin["segmentIds"])
+    rate = _format_rate(margin["current"], metric)
+    limit = _format_rate(margin["threshold"], metric)
+
     if _is_too_high_to_merge(margin):
         return f"The load of {segments} has reached {rate}, too much to merge (threshold: {limit})."
     if rule == COLD_RULE:
@@ -177,7 +197,8 @@ def _describe_margin(margin: Json) -> str:
 
 
 def _fill(template: str, values: Json) -> str:
-    current, threshold = values["current"] or 0, values["threshold"] or 0
+    current = values["current"] or 0
+    threshold = values["threshold"] or 0
     return template.format(
         **values,
         segments=_name(values["segmentIds"]),
@@ -191,10 +212,13 @@ def _fill(template: str, values: Json) -> str:
 
 
 def _name(segment_ids: Sequence[int]) -> str:
-    ids = [str(key) for key in segment_ids]
+    ids = [str(segment_id) for segment_id in segment_ids]
     if len(ids) > MAX_LISTED_IDS:
         ids[MAX_LISTED_IDS - 1 :] = [f"{len(ids) - MAX_LISTED_IDS + 1} more"]
-    return f"segments {', '.join(ids[:-1])} and {ids[-1]}" if len(ids) > 1 else f"segment {''.join(ids)}"
+
+    if len(ids) > 1:
+        return f"segments {', '.join(ids[:-1])} and {ids[-1]}"
+    return f"segment {''.join(ids)}"
 
 
 def _count(number: float, noun: str) -> str:
@@ -206,12 +230,13 @@ def _format_seconds(seconds: float) -> str:
 
 
 def _format_rate(rate: float, metric: str) -> str:
-    return _with_unit(
-        rate, {"msg/s": 1} if metric.startswith("msg") else {"B/s": 1, "kB/s": 1e3, "MB/s": 1e6}
-    )
+    units = {"msg/s": 1.0} if metric.startswith("msg") else {"B/s": 1, "kB/s": 1e3, "MB/s": 1e6}
+    return _with_unit(rate, units)
 
 
 def _with_unit(value: float, units: Mapping[str, float]) -> str:
-    unit = [name for name, size in units.items() if size <= max(value, 1)][-1]
+    """Format a value in the largest unit that it reaches. `units` are in ascending order."""
+    reached_units = [name for name, size in units.items() if size <= max(value, 1)]
+    unit = reached_units[-1]
     value /= units[unit]
     return f"{round(value, 1):g} {unit}" if value < 100 else f"{value:,.0f} {unit}"

@@ -96,17 +96,23 @@ class EvaluationContext:
 
     @cached_property
     def consumers_to_split_for(self) -> Mapping[str, int]:
-        """The consumer counts of the subscriptions that should have a segment for each."""
-        counts, sharing = self.snapshot.stream_consumers, self.snapshot.bucket_consumers
+        """The consumer counts of the subscriptions that should have a segment for each consumer."""
+        counts = self.snapshot.stream_consumers
         if not (self.policy.share_quiet_segments and self.is_cold):
             return counts
-        return {} if sharing is None else {name: counts[name] for name in counts if name not in sharing}
+
+        sharing = self.snapshot.bucket_consumers
+        if sharing is None:  # All subscriptions can share segments.
+            return {}
+        return {name: count for name, count in counts.items() if name not in sharing}
 
     @property
     def bucket_consumer_count(self) -> int:
         """The consumer count of the largest subscription that shares segments."""
         counts = self.snapshot.bucket_consumers
-        return max((self.snapshot.stream_consumers if counts is None else counts).values(), default=0)
+        if counts is None:
+            counts = self.snapshot.stream_consumers
+        return max(counts.values(), default=0)
 
     # Loads.
 
@@ -132,11 +138,11 @@ class EvaluationContext:
         """Return a segment's demand `seconds` from now. Without look-ahead, this is its current demand."""
         demand = self.demand[segment_id]
         trend = self.snapshot.trends.get(segment_id) if self.policy.look_ahead_seconds else None
-        return (
-            max_rates(demand, trend.ahead(self.policy.look_ahead_seconds + seconds).values)
-            if trend
-            else demand
-        )
+        if trend is None:
+            return demand
+
+        forecast = trend.ahead(self.policy.look_ahead_seconds + seconds)
+        return max_rates(demand, forecast.values)
 
     def with_peak(self, segment_id: int) -> Rates:
         """Return the load used for merge decisions: the maximum of the demand and recent peaks."""
@@ -148,13 +154,15 @@ class EvaluationContext:
 
     def with_peak_at(self, segment_id: int, at_ms: int) -> Rates:
         """Return the value that `with_peak` will have at `at_ms` if the load stays constant."""
-        result = self.demand[segment_id]
-        if self.policy.merge_peak_seconds:
-            result = max_rates(result, self.records[segment_id].rates.values)
-            for peak in self.snapshot.peaks.get(segment_id, ()):
-                if peak.until_ms > at_ms:
-                    result = max_rates(result, peak.rates.values)
-        return result
+        rates = self.demand[segment_id]
+        if not self.policy.merge_peak_seconds:
+            return rates
+
+        rates = max_rates(rates, self.records[segment_id].rates.values)
+        for peak in self.snapshot.peaks.get(segment_id, ()):
+            if peak.until_ms > at_ms:
+                rates = max_rates(rates, peak.rates.values)
+        return rates
 
     @cached_property
     def scores(self) -> Mapping[int, float]:
@@ -164,17 +172,18 @@ class EvaluationContext:
     @cached_property
     def heat(self) -> Mapping[int, float]:
         """The sum of each known segment's heat histogram."""
-        parts = self.snapshot.heat
-        return {segment.segment_id: sum(parts.get(segment.segment_id, ())) for segment in self.known}
+        histograms = self.snapshot.heat
+        return {segment.segment_id: sum(histograms.get(segment.segment_id, ())) for segment in self.known}
 
     @cached_property
     def heat_density(self) -> Mapping[int, tuple[float, int]]:
         """The load per hash in the hottest bin, and the bin count, of each known segment with a histogram."""
-        return {
-            segment.segment_id: (max(heat) * len(heat) / segment.hash_range.size, len(heat))
-            for segment in self.known
-            if (heat := self.snapshot.heat.get(segment.segment_id))
-        }
+        densities = {}
+        for segment in self.known:
+            if heat := self.snapshot.heat.get(segment.segment_id):
+                load_per_hash = max(heat) * len(heat) / segment.hash_range.size
+                densities[segment.segment_id] = (load_per_hash, len(heat))
+        return densities
 
     @cached_property
     def total_heat(self) -> float:
@@ -192,15 +201,19 @@ class EvaluationContext:
         """The fraction of a node that each segment with traffic uses, if measured and used by the policy."""
         if not self.policy.split_node_share_threshold:
             return {}
-        records = ((key, self.records[key]) for key in get_ids(self.known))
-        # A node of version 0.4 stores new rates without the share.
-        return {
-            key: record.node_share for key, record in records if record.node_share and record.rates.combined
-        }
+
+        shares = {}
+        for segment_id in get_ids(self.known):
+            record = self.records[segment_id]
+            # A node of version 0.4 stores new rates without the share, so an idle segment can have an old one.
+            if record.node_share and record.rates.combined:
+                shares[segment_id] = record.node_share
+        return shares
 
     def peak_node_share(self, segment_id: int, at_ms: int) -> float:
         """Return a segment's share of a node, scaled up to the peaks that still count at `at_ms`."""
-        share, rate = self.node_shares.get(segment_id, 0.0), self.records[segment_id].rates.msg_rate_in
+        share = self.node_shares.get(segment_id, 0.0)
+        rate = self.records[segment_id].rates.msg_rate_in
         if not (share and rate and self.policy.merge_peak_seconds):
             return share
 

@@ -66,12 +66,16 @@ def balanced_cuts(hash_range: HashRange, heat: Sequence[float], children: int) -
     `heat` is a histogram over equal parts of the range, and load is assumed to be uniform within a part.
     Coinciding points are deduplicated, so there can be fewer children than requested, but at least two.
     """
-    sums = list(accumulate(heat, initial=0.0))
-    target = (sums[-1] * number / children for number in range(1, children))
-    width = hash_range.size / len(heat)
-    points = (hash_range.start + round(_interpolate_index(sums, share) * width) for share in target)
-    lowest, highest = hash_range.start + 1, hash_range.end
-    return tuple(sorted({min(max(point, lowest), highest) for point in points}))
+    cumulative_heat = list(accumulate(heat, initial=0.0))
+    bin_size = hash_range.size / len(heat)
+    lowest_cut = hash_range.start + 1
+
+    cuts = set()
+    for child in range(1, children):
+        heat_before_child = cumulative_heat[-1] * child / children
+        cut = hash_range.start + round(_interpolate_index(cumulative_heat, heat_before_child) * bin_size)
+        cuts.add(min(max(cut, lowest_cut), hash_range.end))
+    return tuple(sorted(cuts))
 
 
 def _interpolate_index(sums: Sequence[float], target: float) -> float:
@@ -87,16 +91,26 @@ def hottest_part(hash_range: HashRange, heat: Sequence[float]) -> tuple[HashRang
 
     If the range has fewer hashes than the histogram has bins, the bins are first summed per hash.
     """
-    if len(heat) > hash_range.size:
-        loads = [0.0] * hash_range.size
-        for part, rate in enumerate(heat):
-            loads[min(-(-part * hash_range.size // len(heat)), hash_range.size - 1)] += rate
-        hottest = loads.index(max(loads))
-        return HashRange(hash_range.start + hottest, hash_range.start + hottest), loads[hottest]
-    hottest = max(range(len(heat)), key=lambda part: (heat[part], -part))
-    start = hash_range.start + -(-hottest * hash_range.size // len(heat))
-    end = hash_range.start + -(-(hottest + 1) * hash_range.size // len(heat)) - 1
+    size = hash_range.size
+    bin_count = len(heat)
+
+    if bin_count > size:
+        loads = [0.0] * size
+        for index, rate in enumerate(heat):
+            offset = min(_divide_up(index * size, bin_count), size - 1)
+            loads[offset] += rate
+        highest_load = max(loads)
+        hottest_hash = hash_range.start + loads.index(highest_load)
+        return HashRange(hottest_hash, hottest_hash), highest_load
+
+    hottest = max(range(bin_count), key=lambda index: (heat[index], -index))
+    start = hash_range.start + _divide_up(hottest * size, bin_count)
+    end = hash_range.start + _divide_up((hottest + 1) * size, bin_count) - 1
     return HashRange(start, end), heat[hottest]
+
+
+def _divide_up(dividend: int, divisor: int) -> int:
+    return -(-dividend // divisor)
 
 
 def isolating_cuts(hash_range: HashRange, part: HashRange) -> tuple[int, ...]:
@@ -105,8 +119,8 @@ def isolating_cuts(hash_range: HashRange, part: HashRange) -> tuple[int, ...]:
     With 32 histogram bins, three such splits narrow the full hash space to a single hash.
     """
     middle = part.start + (part.size + 1) // 2
-    target = {part.start, middle, part.end + 1}
-    return tuple(sorted(cut for cut in target if hash_range.start < cut <= hash_range.end))
+    cuts = {part.start, middle, part.end + 1}
+    return tuple(sorted(cut for cut in cuts if hash_range.start < cut <= hash_range.end))
 
 
 def propose_isolating_splits(context: EvaluationContext) -> Iterator[tuple[int, Proposal]]:
@@ -119,16 +133,21 @@ def propose_isolating_splits(context: EvaluationContext) -> Iterator[tuple[int, 
         return
 
     for segment in context.known:
-        score, heat = context.scores[segment.segment_id], _heat(context, segment)
+        score = context.scores[segment.segment_id]
+        heat = _heat(context, segment)
         if segment.hash_range.size == 1 or score <= ISOLATION_FLOOR or sum(heat) <= 0:
             continue
 
         part, rate = hottest_part(segment.hash_range, heat)
-        share = max(rate / sum(heat) if score > 1 else 0.0, rate / context.total_heat)
-        if share >= context.policy.dominant_key_share and part != segment.hash_range:
+        share_of_segment = rate / sum(heat) if score > 1 else 0.0
+        share_of_topic = rate / context.total_heat
+        share = max(share_of_segment, share_of_topic)
+
+        threshold = context.policy.dominant_key_share
+        if share >= threshold and part != segment.hash_range:
             split = Split(segment.segment_id, isolating_cuts(segment.hash_range, part))
-            limit, ids = context.policy.dominant_key_share, (segment.segment_id,)
-            margin = Margin(DOMINANT_KEY_RULE, metric_name(0), ids, share, limit, f"in {part.hex}")
+            detail = f"in {part.hex}"
+            margin = Margin(DOMINANT_KEY_RULE, metric_name(0), split.segment_ids, share, threshold, detail)
             yield segment.segment_id, Proposal(DOMINANT_KEY_RULE, split, margin)
 
 
@@ -137,44 +156,53 @@ def _is_one_key(context: EvaluationContext, segment: Segment) -> bool:
 
     Hashing spreads keys evenly, so a histogram bin with that much load is taken for one key.
     """
-    score, heat = context.scores[segment.segment_id], _heat(context, segment)
+    score = context.scores[segment.segment_id]
+    heat = _heat(context, segment)
     if not context.policy.isolate_dominant_key or segment.hash_range.size == 1 or sum(heat) <= 0:
         return False
 
-    share = hottest_part(segment.hash_range, heat)[1] / sum(heat)
+    _, hottest_rate = hottest_part(segment.hash_range, heat)
+    share = hottest_rate / sum(heat)
     _, bytes_in, _, bytes_out = context.demand[segment.segment_id]
     if ratio((0, bytes_in, 0, bytes_out), context.split_limits) > 1:
         return share == 1  # The histogram counts messages, and a few of them can have most of the bytes.
 
     split_ends_overload = score * share <= 1 < score
     is_dominant = share >= context.policy.dominant_key_share
-    return is_dominant and score * (1 - share) < NEGLIGIBLE_LOAD and not split_ends_overload
+    rest_is_negligible = score * (1 - share) < NEGLIGIBLE_LOAD
+    return is_dominant and rest_is_negligible and not split_ends_overload
 
 
 def report_hot_keys(context: EvaluationContext) -> list[Proposal]:
     """Return a blocked proposal for the segments that one key overloads."""
     hot = [
-        item for item in context.known if context.scores[item.segment_id] > 1 and _is_one_key(context, item)
+        segment
+        for segment in context.known
+        if context.scores[segment.segment_id] > 1 and _is_one_key(context, segment)
     ]
     if not hot:
         return []
 
     margin = load_margin(context, hot[0])
-    return [Proposal(margin.rule, None, margin, (Guard(GuardCode.HOT_KEY, margin.rule, get_ids(hot)),))]
+    guard = Guard(GuardCode.HOT_KEY, margin.rule, get_ids(hot))
+    return [Proposal(margin.rule, None, margin, (guard,))]
 
 
 def may_be_isolated(context: EvaluationContext, run: Sequence[Segment]) -> bool:
     """Return False if the run's load is too low or too even for any part of the run to be isolated."""
-    dominant = context.policy.dominant_key_share * context.total_heat
-    if not context.policy.isolate_dominant_key or dominant <= 0:
+    dominant_heat = context.policy.dominant_key_share * context.total_heat
+    if not context.policy.isolate_dominant_key or dominant_heat <= 0:
         return False
-    if sum(context.heat[segment.segment_id] for segment in run) < dominant:
+    if sum(context.heat[segment.segment_id] for segment in run) < dominant_heat:
         return False
 
-    densities, bins = zip(*filter(None, map(context.heat_density.get, get_ids(run))), strict=True)
+    with_histogram = [segment_id for segment_id in get_ids(run) if segment_id in context.heat_density]
+    densities, bin_counts = zip(
+        *(context.heat_density[segment_id] for segment_id in with_histogram), strict=True
+    )
     # The last bin of a merged segment also takes the remainder of its range.
-    widest = sum(segment.hash_range.size for segment in run) / min(bins) + max(bins)
-    return bool(max(densities) * widest >= dominant)
+    max_bin_size = sum(segment.hash_range.size for segment in run) / min(bin_counts) + max(bin_counts)
+    return bool(max(densities) * max_bin_size >= dominant_heat)
 
 
 def would_be_isolated(context: EvaluationContext, run: Sequence[Segment], at_ms: int | None = None) -> bool:
@@ -194,9 +222,10 @@ def would_be_isolated(context: EvaluationContext, run: Sequence[Segment], at_ms:
     if ratio(combined, context.split_limits) <= ISOLATION_FLOOR:
         return False
 
-    union = HashRange(run[0].hash_range.start, run[-1].hash_range.end)
-    parts = union.parts(min(max(len(_heat(context, segment)) for segment in run), union.size))
-    return max(_loads_in(context, run, parts)) >= context.policy.dominant_key_share * context.total_heat
+    merged_range = HashRange(run[0].hash_range.start, run[-1].hash_range.end)
+    bin_count = max(len(_heat(context, segment)) for segment in run)
+    bins = merged_range.parts(min(bin_count, merged_range.size))
+    return max(_loads_in(context, run, bins)) >= context.policy.dominant_key_share * context.total_heat
 
 
 def _heat(context: EvaluationContext, segment: Segment) -> Sequence[float]:
@@ -205,11 +234,17 @@ def _heat(context: EvaluationContext, segment: Segment) -> Sequence[float]:
 
 def _loads_in(context: EvaluationContext, run: Sequence[Segment], parts: Sequence[HashRange]) -> list[float]:
     """Return the run's heat in each part. The parts cover the run's range, in order."""
-    loads, ends = [0.0] * len(parts), [part.end for part in parts]
+    loads = [0.0] * len(parts)
+    ends = [part.end for part in parts]
     for segment in run:
-        own, heat = segment.hash_range, _heat(context, segment)
-        for index in range(bisect_left(ends, own.start), bisect_left(ends, own.end) + 1):
-            loads[index] += context.heat[segment.segment_id] * estimate_share(parts[index], own, heat)
+        segment_range = segment.hash_range
+        heat = _heat(context, segment)
+        first_part = bisect_left(ends, segment_range.start)
+        last_part = bisect_left(ends, segment_range.end)
+        for index in range(first_part, last_part + 1):
+            loads[index] += context.heat[segment.segment_id] * estimate_share(
+                parts[index], segment_range, heat
+            )
     return loads
 
 
@@ -223,41 +258,65 @@ MAX_SETTLE_PERIODS = 4
 
 def propose_minimum_splits(context: EvaluationContext) -> list[Proposal]:
     """Propose growing to `minSegments`, or to the open window's minimum if that is higher."""
-    policy, active = context.policy, len(context.active)
-    count = policy.min_segments if policy.split_to_min_segments else 0
-    rule, detail = MINIMUM_RULE, ""
-    if context.window and context.window.schedule.min_segments >= count:
+    policy = context.policy
+    active_count = len(context.active)
+    min_segments = policy.min_segments if policy.split_to_min_segments else 0
+    rule = MINIMUM_RULE
+    detail = ""
+    if context.window and context.window.schedule.min_segments >= min_segments:
         schedule = context.window.schedule
-        count, rule, detail = schedule.min_segments, SCHEDULE_RULE, schedule.label
+        min_segments = schedule.min_segments
+        rule = SCHEDULE_RULE
+        detail = schedule.label
 
-    return _grow_evenly(context, count, Margin(rule, "segments", (), active, count, detail))
+    return _grow_evenly(
+        context, min_segments, Margin(rule, "segments", (), active_count, min_segments, detail)
+    )
 
 
 def _grow_evenly(context: EvaluationContext, segment_count: int, margin: Margin) -> list[Proposal]:
     """Propose splitting the widest segments until the topic has `segment_count`.
 
-    These splits do not depend on the load, so they ignore the cooldown, which lets its measurements settle.
+    These splits ignore the cooldown. It exists to let the load measurements settle, and they use none.
     """
     active = context.active
     if len(active) >= segment_count:
         return []
-    shares = [1] * len(active)
-    widest = [(-float(segment.hash_range.size), index) for index, segment in enumerate(active)]
-    heapify(widest)
-    for _ in range(segment_count - len(active)):
-        _, index = heappop(widest)
-        shares[index] += 1
-        heappush(widest, (-active[index].hash_range.size / shares[index], index))
+
+    child_counts = _count_even_children(active, segment_count)
     proposals = []
-    for segment, count in zip(active, shares, strict=True):
-        if count > 1:
-            # If one split is not enough, cut only at final boundaries, so that the result is still even.
-            hashes, children = segment.hash_range, min(count, context.policy.max_split_children)
-            firsts = (child * count // children for child in range(1, children))
-            cuts = tuple(hashes.start + hashes.size * first // count for first in firsts)
+    for segment, child_count in zip(active, child_counts, strict=True):
+        if child_count > 1:
+            cuts = _cut_towards(segment.hash_range, child_count, context.policy.max_split_children)
             split = Split(segment.segment_id, () if context.snapshot.halves_only else cuts)
             proposals.append(Proposal(margin.rule, split, replace(margin, segment_ids=split.segment_ids)))
     return proposals
+
+
+def _count_even_children(segments: Sequence[Segment], segment_count: int) -> list[int]:
+    """Return how many children each segment needs for a total of `segment_count`. 1 means no split."""
+    child_counts = [1] * len(segments)
+    widest_first = [(-float(segment.hash_range.size), index) for index, segment in enumerate(segments)]
+    heapify(widest_first)
+
+    # Each further child goes to the segment whose children are the widest so far.
+    for _ in range(segment_count - len(segments)):
+        _, index = heappop(widest_first)
+        child_counts[index] += 1
+        child_size = segments[index].hash_range.size / child_counts[index]
+        heappush(widest_first, (-child_size, index))
+    return child_counts
+
+
+def _cut_towards(hashes: HashRange, part_count: int, max_children: int) -> tuple[int, ...]:
+    """Return the cuts of the next split on the way to `part_count` equal parts.
+
+    If one split is not enough, it cuts only at boundaries of the final parts, so that the result is even.
+    For example, with 5 parts and at most 2 children, the children get 2/5 and 3/5 of the range.
+    """
+    children = min(part_count, max_children)
+    first_parts = (child * part_count // children for child in range(1, children))
+    return tuple(hashes.start + hashes.size * first_part // part_count for first_part in first_parts)
 
 
 def propose_consumer_splits(context: EvaluationContext) -> list[Proposal]:
@@ -269,61 +328,81 @@ def propose_consumer_splits(context: EvaluationContext) -> list[Proposal]:
         return _propose_settled_splits(context, margin)
 
     def busiest_first(segment: Segment) -> tuple[bool, float, int]:
-        record, key = context.records.get(segment.segment_id), segment.segment_id
-        backing_off = any(context.backoff_guards(CONSUMER_RULE, KINDS[Split], (key,)))
-        return backing_off, -record.rates.msg_rate_in if record else 0.0, key
+        record = context.records.get(segment.segment_id)
+        rate = record.rates.msg_rate_in if record else 0.0
+        is_backing_off = any(context.backoff_guards(CONSUMER_RULE, KINDS[Split], (segment.segment_id,)))
+        return is_backing_off, -rate, segment.segment_id
 
-    missing = int(margin.current - margin.threshold)
+    missing_segments = int(margin.current - margin.threshold)
     desired: list[tuple[Segment, int, Margin]] = []
     for segment in sorted(_splittable(context.active), key=busiest_first):
-        if missing <= 0:
+        if missing_segments <= 0:
             break
-        children = min(missing + 1, context.policy.max_split_children, segment.hash_range.size)
+        children = min(missing_segments + 1, context.policy.max_split_children, segment.hash_range.size)
         desired.append((segment, children, margin))
-        missing -= children - 1
+        missing_segments -= children - 1
 
-    return with_split_guards(
-        context, CONSUMER_RULE, _build_proposals(context, desired) or [_too_narrow(margin, context.active)]
-    )
+    proposals = _build_proposals(context, desired) or [_too_narrow(margin, context.active)]
+    return with_split_guards(context, CONSUMER_RULE, proposals)
 
 
 def _propose_settled_splits(context: EvaluationContext, margin: Margin) -> list[Proposal]:
     """Propose a segment for each consumer that has stayed, once its subscription has stopped growing."""
-    seconds, active = context.policy.consumer_settle_seconds, len(context.active)
-    settle_ms = milliseconds(seconds)
-    settled, waiting = [], []
+    settle_seconds = context.policy.consumer_settle_seconds
+    settle_ms = milliseconds(settle_seconds)
+    active_count = len(context.active)
+
+    settled_counts: list[tuple[int, str]] = []
+    waits_until_ms: list[int] = []
     for name, count in context.consumers_to_split_for.items():
-        if count <= active:
+        if count <= active_count:
             continue
-        known_ms = context.snapshot.joined_at_ms.get(name, ())
-        extra_ms = [*[0] * (count - len(known_ms)), *known_ms][active:]
-        until_ms = min(extra_ms[-1] + settle_ms, extra_ms[0] + MAX_SETTLE_PERIODS * settle_ms)
+
+        # A consumer without a recorded time joined long ago.
+        recorded_joins_ms = context.snapshot.joined_at_ms.get(name, ())
+        joins_ms = [0] * (count - len(recorded_joins_ms)) + list(recorded_joins_ms)
+        extra_joins_ms = joins_ms[active_count:]  # The consumers that have no segment of their own.
+
+        until_ms = min(extra_joins_ms[-1] + settle_ms, extra_joins_ms[0] + MAX_SETTLE_PERIODS * settle_ms)
         if context.now_ms < until_ms:
-            waiting.append(until_ms)
+            waits_until_ms.append(until_ms)
         else:
-            settled.append((active + bisect_right(extra_ms, context.now_ms - settle_ms), name))
-    if not settled:
-        guard = Guard(GuardCode.CONSUMERS_SETTLING, CONSUMER_RULE, (), None, seconds, min(waiting))
+            settled_extras = bisect_right(extra_joins_ms, context.now_ms - settle_ms)
+            settled_counts.append((active_count + settled_extras, name))
+
+    if not settled_counts:
+        guard = Guard(
+            GuardCode.CONSUMERS_SETTLING,
+            CONSUMER_RULE,
+            threshold=settle_seconds,
+            next_eligible_at_ms=min(waits_until_ms),
+        )
         return [Proposal(CONSUMER_RULE, None, margin, (guard,))]
-    count, name = max(settled)
-    return _grow_evenly(
-        context, min(count, context.policy.max_segments), replace(margin, current=count, detail=name)
-    )
+
+    count, name = max(settled_counts)
+    segment_count = min(count, context.policy.max_segments)
+    return _grow_evenly(context, segment_count, replace(margin, current=count, detail=name))
 
 
 def propose_load_splits(context: EvaluationContext) -> list[Proposal]:
     """Propose splitting overloaded segments, the most overloaded first."""
-    dominated = dict(propose_isolating_splits(context))
+    isolating_splits = dict(propose_isolating_splits(context))
     hot = [
-        item for item in context.known if context.scores[item.segment_id] > 1 or item.segment_id in dominated
+        segment
+        for segment in context.known
+        if context.scores[segment.segment_id] > 1 or segment.segment_id in isolating_splits
     ]
-    if all(_is_one_key(context, item) for item in hot):
+    if all(_is_one_key(context, segment) for segment in hot):
         return []
 
     # This split starts the cooldown, so the segments that will be overloaded before it ends split too.
-    counted = set(get_ids(hot))
-    hot += [item for item in context.known if item.segment_id not in counted and _will_be_hot(context, item)]
-    hot = [item for item in hot if not _is_one_key(context, item)]
+    hot_ids = set(get_ids(hot))
+    hot += [
+        segment
+        for segment in context.known
+        if segment.segment_id not in hot_ids and _will_be_hot(context, segment)
+    ]
+    hot = [segment for segment in hot if not _is_one_key(context, segment)]
     hot.sort(key=lambda segment: (-context.scores[segment.segment_id], segment.segment_id))
 
     splittable = list(_splittable(hot))
@@ -331,10 +410,18 @@ def propose_load_splits(context: EvaluationContext) -> list[Proposal]:
     if not splittable:
         return with_split_guards(context, margin.rule, [_too_narrow(margin, hot)])
 
-    isolating = [dominated[item.segment_id] for item in splittable if item.segment_id in dominated]
-    shared = _allocate_children(context, [item for item in splittable if item.segment_id not in dominated])
-    others = [(item, children, load_margin(context, item)) for item, children in shared]
-    return with_split_guards(context, margin.rule, [*isolating, *_build_proposals(context, others)])
+    proposals = []
+    without_dominant_key = []
+    for segment in splittable:
+        if segment.segment_id in isolating_splits:
+            proposals.append(isolating_splits[segment.segment_id])
+        else:
+            without_dominant_key.append(segment)
+
+    allocations = _allocate_children(context, without_dominant_key)
+    desired = [(segment, children, load_margin(context, segment)) for segment, children in allocations]
+    proposals += _build_proposals(context, desired)
+    return with_split_guards(context, margin.rule, proposals)
 
 
 def _will_be_hot(context: EvaluationContext, segment: Segment) -> bool:
@@ -354,9 +441,8 @@ def _child_count(context: EvaluationContext, segment: Segment) -> int:
     before then.
     """
     demand = context.demand_ahead(segment.segment_id, context.policy.split_cooldown_seconds)
-    desired = ceil(
-        min(ratio(demand, context.split_limits) / context.policy.split_target_share, segment.hash_range.size)
-    )
+    score = ratio(demand, context.split_limits)
+    desired = ceil(min(score / context.policy.split_target_share, segment.hash_range.size))
     return max(2, min(desired, context.policy.max_split_children))
 
 
@@ -367,22 +453,24 @@ def _allocate_children(context: EvaluationContext, hot: Sequence[Segment]) -> li
     Segments that receive no share of the budget are listed last.
     """
     headroom = context.policy.max_segments - len(context.active)
-    desired = {item.segment_id: _child_count(context, item) for item in hot}
-    if len(hot) == 1 or sum(desired.values()) - len(hot) <= headroom:
-        return [(item, desired[item.segment_id]) for item in hot]
+    desired_children = {segment.segment_id: _child_count(context, segment) for segment in hot}
+    added_segments = sum(desired_children.values()) - len(hot)
+    if len(hot) == 1 or added_segments <= headroom:
+        return [(segment, desired_children[segment.segment_id]) for segment in hot]
 
-    allocated = dict.fromkeys(desired, 1)
-    fullest = [(-context.scores[segment_id], segment_id) for segment_id in desired]
+    allocated = dict.fromkeys(desired_children, 1)
+    fullest = [(-context.scores[segment_id], segment_id) for segment_id in desired_children]
     heapify(fullest)
     while fullest and headroom > 0:
         _, segment_id = heappop(fullest)
-        if allocated[segment_id] < desired[segment_id]:
+        if allocated[segment_id] < desired_children[segment_id]:
             headroom -= 1
             allocated[segment_id] += 1
-            heappush(fullest, (context.scores[segment_id] / -allocated[segment_id], segment_id))
+            score_per_child = context.scores[segment_id] / allocated[segment_id]
+            heappush(fullest, (-score_per_child, segment_id))
 
-    allocations = [(item, allocated[item.segment_id]) for item in hot]
-    return sorted(allocations, key=lambda item: item[1] == 1)
+    unsplit_last = sorted(hot, key=lambda segment: allocated[segment.segment_id] == 1)
+    return [(segment, allocated[segment.segment_id]) for segment in unsplit_last]
 
 
 def _build_proposals(
@@ -392,11 +480,14 @@ def _build_proposals(
     headroom = context.policy.max_segments - len(context.active)
     proposals = []
     for segment, children, margin in desired:
-        children = min(max(children, 2), max(headroom, 1) + 1)
+        # Even without headroom there is a proposal, so that the decision can show the guard that blocks it.
+        max_children = max(headroom, 1) + 1
+        children = min(max(children, 2), max_children)
         headroom -= children - 1
+
         cuts, detail = choose_cuts(context, segment, children)
-        fitted = replace(margin, segment_ids=(segment.segment_id,), detail=margin.detail or detail)
-        proposals.append(Proposal(margin.rule, Split(segment.segment_id, cuts), fitted))
+        segment_margin = replace(margin, segment_ids=(segment.segment_id,), detail=margin.detail or detail)
+        proposals.append(Proposal(margin.rule, Split(segment.segment_id, cuts), segment_margin))
     return proposals
 
 
@@ -423,25 +514,30 @@ def with_split_guards(context: EvaluationContext, rule: str, proposals: Iterable
 
 def split_guards(context: EvaluationContext, rule: str) -> Iterator[Guard]:
     """Yield the guards that block every split of the topic."""
-    policy, active = context.policy, len(context.active)
-    if active >= policy.max_segments:
-        yield Guard(GuardCode.MAX_SEGMENTS, rule, current=active, threshold=policy.max_segments)
+    policy = context.policy
+    active_count = len(context.active)
+    if active_count >= policy.max_segments:
+        yield Guard(GuardCode.MAX_SEGMENTS, rule, current=active_count, threshold=policy.max_segments)
 
-    last_ms, seconds = context.snapshot.last_split_at_ms, policy.split_cooldown_seconds
-    yield from context.cooldown(GuardCode.SPLIT_COOLDOWN, rule, last_ms, seconds)
+    yield from context.cooldown(
+        GuardCode.SPLIT_COOLDOWN, rule, context.snapshot.last_split_at_ms, policy.split_cooldown_seconds
+    )
 
 
 def consumer_margin(context: EvaluationContext) -> Margin | None:
     """Compare the largest STREAM subscription with the number of active segments."""
     counts = context.consumers_to_split_for
-    name = min(counts, key=lambda name: (-counts[name], name), default="")
-    return Margin(CONSUMER_RULE, "consumers", (), counts[name], len(context.active), name) if name else None
+    largest = min(counts, key=lambda name: (-counts[name], name), default="")
+    if not largest:
+        return None
+    return Margin(CONSUMER_RULE, "consumers", (), counts[largest], len(context.active), largest)
 
 
 def load_margin(context: EvaluationContext, segment: Segment) -> Margin:
     """Compare a segment's hottest metric with its split threshold."""
     index = context.hottest_metric(segment.segment_id)
-    rate, limit = context.demand[segment.segment_id][index], context.split_limits[index]
+    rate = context.demand[segment.segment_id][index]
+    limit = context.split_limits[index]
     return Margin(metric_name(index), metric_name(index), (segment.segment_id,), rate, limit)
 
 
@@ -460,34 +556,48 @@ def _rebucket_reason(context: EvaluationContext) -> str | None:
 
 def propose_rebucket(context: EvaluationContext) -> list[Proposal]:
     """Propose at most one rebucket that provides an entry bucket for every consumer."""
-    reason, consumers, segments = (
-        _rebucket_reason(context),
-        context.bucket_consumer_count,
-        len(context.active),
-    )
+    reason = _rebucket_reason(context)
+    consumers = context.bucket_consumer_count
     capacity = sum(segment.bucket_count for segment in context.active)
-    if reason is None or consumers <= max(segments, capacity):
+    if reason is None or consumers <= max(len(context.active), capacity):
         return []
-    target = min(_next_power_of_two(-(-consumers // segments)), context.snapshot.max_buckets)
-    while (
-        target > 1
-        and sum(max(segment.bucket_count, target) for segment in context.active) > MAX_BUCKETS_PER_TOPIC
-    ):
-        target //= 2  # Stay within the per-topic bucket limit.
+
+    target = _choose_bucket_count(context, consumers)
     below_target = sorted(segment.segment_id for segment in context.active if segment.bucket_count < target)
     if not below_target:
         return []
 
     ids = _without_backoff(context, reason, below_target) or below_target
     margin = Margin(reason, "consumers", tuple(ids), consumers, capacity)
-    last_ms, seconds = context.snapshot.last_rebucket_at_ms, context.policy.rebucket_cooldown_seconds
-    guards: tuple[Guard, ...] = tuple(context.cooldown(GuardCode.REBUCKET_COOLDOWN, reason, last_ms, seconds))
-    return [Proposal(reason, Rebucket(tuple(ids), target), margin, guards)]
+    guards = context.cooldown(
+        GuardCode.REBUCKET_COOLDOWN,
+        reason,
+        context.snapshot.last_rebucket_at_ms,
+        context.policy.rebucket_cooldown_seconds,
+    )
+    return [Proposal(reason, Rebucket(tuple(ids), target), margin, tuple(guards))]
+
+
+def _choose_bucket_count(context: EvaluationContext, consumers: int) -> int:
+    """Return the buckets per segment that these consumers need, within the limits per segment and topic."""
+    consumers_per_segment = _divide_up(consumers, len(context.active))
+    bucket_count = min(_next_power_of_two(consumers_per_segment), context.snapshot.max_buckets)
+
+    while bucket_count > 1:
+        topic_buckets = sum(max(segment.bucket_count, bucket_count) for segment in context.active)
+        if topic_buckets <= MAX_BUCKETS_PER_TOPIC:
+            break
+        bucket_count //= 2
+    return bucket_count
 
 
 def _without_backoff(context: EvaluationContext, rule: str, ids: list[int]) -> list[int]:
     """Exclude segments that are backing off, so that they do not delay the others."""
-    return [key for key in ids if not any(context.backoff_guards(rule, KINDS[Rebucket], (key,)))]
+    return [
+        segment_id
+        for segment_id in ids
+        if not any(context.backoff_guards(rule, KINDS[Rebucket], (segment_id,)))
+    ]
 
 
 def _next_power_of_two(number: int) -> int:
