@@ -185,6 +185,7 @@ def allowed(subject: Subject, permission: Permission, scope: Scope, grants: Gran
         case Permission.TRANSACT:
             writing = {Permission.PRODUCE, Permission.CONSUME, Permission.ADMIN}
             return subject.superuser or subject.system or any(held & writing for held in grants.values())
+
     if scope.is_system:
         return subject.system or (subject.superuser and permission is Permission.LOOKUP)
     if subject.superuser or (subject.system and permission is Permission.LOOKUP):

@@ -75,6 +75,7 @@ def layout_changes(segments: Iterable[Parent]) -> Iterator[Annotation]:
     for segment in segments:
         if segment.child_ids:
             by_children[segment.child_ids].append(segment)
+
     for children, parents in by_children.items():
         if len({parent.hash_range for parent in parents}) < len(parents):  # A migration's partitions.
             continue
@@ -92,11 +93,13 @@ def group_dense(changes: Sequence[Annotation]) -> Iterator[Annotation]:
     if len(changes) <= MAX_LAYOUT_CHANGES:
         yield from changes
         return
+
     start_ms = changes[0].from_ms
     step_ms = (changes[-1].from_ms - start_ms) // GROUPS_PER_KIND + 1
     groups = defaultdict(list)
     for each in changes:
         groups[each.kind, (each.from_ms - start_ms) // step_ms].append(each)
+
     for (kind, _), group in groups.items():
         first, count = group[0], len(group)
         text = f"{count:,} {kind.lower()}s"
@@ -123,6 +126,7 @@ def policy_changes(periods: Sequence[PolicyPeriod]) -> Iterator[Annotation]:
             yield Annotation(
                 "POLICY", later.from_ms, None, f"Policy changed: {', '.join(changes[:MAX_LISTED])}{more}"
             )
+
     for period in periods:
         if not period.policy.enabled:
             yield Annotation(

@@ -94,6 +94,7 @@ def with_missed_seals(known: Layout, current: Layout) -> Layout:
     """
     added = [segment for key, segment in sorted(current.segments.items()) if key not in known.segments]
     segments = {**known.segments, **current.segments}
+
     for segment in known.active:
         if segment.segment_id not in current.segments:
             heirs = [each for each in added if each.hash_range.overlaps(segment.hash_range)]
@@ -127,6 +128,7 @@ def find_result(plan: LayoutChange, layout: Layout) -> LayoutChange | None:
         for key, segment in sorted(layout.segments.items(), reverse=True)
         if key >= min(plan.child_ids)
     }
+
     if any(child.hash_range not in oldest_by_range for child in plan.children):
         return None
     result = replace(plan, children=tuple(oldest_by_range[child.hash_range] for child in plan.children))
@@ -218,11 +220,13 @@ def observe(stats: RemoteStats, layout: Layout, *, previous: Observation, at_ms:
         reported = stats.layout.segments.get(key, RemoteSegment())
         if reported.load is None or reported.owner_broker is None:
             continue
+
         if not any(reported.load.rates):
             zero_since_ms[key] = previous.zero_since_ms.get(key, at_ms)
             if at_ms - zero_since_ms[key] < ZERO_TRUSTED_AFTER_MS:
                 continue
         loads[key] = reported.load
+
     return Observation(at_ms, stats, loads, zero_since_ms)
 
 
@@ -314,5 +318,6 @@ def restore_autoscaler(current: Override, saved: Override) -> Override:
         return saved
     if current is None or not is_disabled(current):
         return current
+
     edited = {field: value for field, value in current.items() if field != "enabled"}
     return edited | {field: value for field, value in (saved or {}).items() if field == "enabled"}

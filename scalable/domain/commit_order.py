@@ -55,6 +55,7 @@ class LogWindow:
     def advance(self, logs: Mapping[int, CommitOrderLog], *, reached_us: int = 0) -> Self:
         """Return the window after a read that has examined `logs`, and passed batches up to a timestamp."""
         newest_log_id = max(log.log_id for log in logs.values())
+
         offsets, waiting = {}, list(self.waiting)
         for key, log in logs.items():
             # The newest log stays even if it is finished, so that a read without logs means a deleted topic.
@@ -62,6 +63,7 @@ class LogWindow:
                 offsets[key] = log.offset
             elif not log.is_finished:
                 insort(waiting, Head(log.timestamp_us or 0, key, log.offset))
+
         return type(self)(offsets, newest_log_id, waiting, self.seek_id).widen(reached_us, LOOKAHEAD_LOGS)
 
     def widen(self, timestamp_us: int, further_logs: int = 0) -> Self:

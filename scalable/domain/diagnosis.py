@@ -319,6 +319,7 @@ def describe_lag(resource: Resource, subscription: str, lag: Lag, explanation: E
         f"Subscription {subscription} is {_duration(lag_ms)} behind, with"
         f" {_count(lag.backlog, 'unacknowledged message')}{consumers}. {reason}"
     )
+
     details = {
         **to_builtins(explanation),
         "lagMs": lag_ms,
@@ -359,6 +360,7 @@ def _describe_job(job: StreamJob) -> tuple[str, str]:
         if job.state == "finished":
             return f"{subject} finished its last run, and has not run since.", fix
         return f"{subject} has stopped or cannot reach the server.", fix
+
     remedy = {
         "spark": "raise or remove its limit per trigger, or set minPartitions and add executors",
         "flink": "check that its checkpoints complete, and raise its parallelism",
@@ -438,6 +440,7 @@ def describe_stranded(resource: Resource, subscription: str, sharing: Sharing) -
 def _describe_cause(lag: Lag, found: Explanation) -> tuple[str, str]:
     if lag.job:
         return _describe_job(lag.job)
+
     if found.cause == "no_consumers" and lag.sharing and lag.sharing.peers:
         return _describe_idle_replicated(lag.sharing)
     if found.cause == "disconnected_consumer" and lag.sharing and lag.sharing.consuming_peers:
@@ -446,6 +449,7 @@ def _describe_cause(lag: Lag, found: Explanation) -> tuple[str, str]:
             f"Consumer {found.consumer} has disconnected, and the subscription has consumers on {peers}.",
             "Do not restart it here, because both sides would process the same messages.",
         )
+
     if found.obstacle:
         reason, fix = SHARING_OBSTACLES[found.obstacle]
         idle = f"Of those, {found.idle_consumers:,}" if found.idle_consumers else "More consumers"
@@ -709,6 +713,7 @@ def describe_sealed_segments(resource: Resource, count: int, keeper: Keeper) -> 
     oldest = f"segment #{keeper.segment_id}, which keeps its descendants too"
     of_subscription = f" of subscription {keeper.subscription}" if keeper.subscription else ""
     subscription = keeper.subscription or ""
+
     reason, fix = {
         "retention": (
             "Most are within its retention period.",
@@ -728,6 +733,7 @@ def describe_sealed_segments(resource: Resource, count: int, keeper: Keeper) -> 
         ),
         "sweep": ("The oldest wait to be pruned.", "check that the retention sweep runs."),
     }[keeper.reason]
+
     return Finding(
         "quota",
         "warning",
@@ -795,6 +801,7 @@ def describe_link(
     else:
         severity, cause = "warning", "lag"
         summary, fix = f"{behind}.", LINK_FIXES[link.state]
+
     return Finding("replication", severity, resource, summary, fix, {"cause": cause, "peer": peer}, peer)
 
 

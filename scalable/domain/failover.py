@@ -99,6 +99,7 @@ def compare_settings(here: TopicSettings, source: TopicDescription) -> Iterator[
     is_retention_chosen = not (source.is_replica and there.has_default_retention)
     if is_retention_chosen and keeps_longer(there.retention_seconds, here.retention_seconds):
         yield Difference("retention", _period(here.retention_seconds), _period(there.retention_seconds))
+
     for name, limit_here, limit_there in (
         ("storage quota", here.storage_bytes, there.storage_bytes),
         ("backlog quota", here.backlog_bytes, there.backlog_bytes),

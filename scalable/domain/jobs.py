@@ -109,6 +109,7 @@ def check_options(kind: JobKind, options: Mapping[str, Any], *, today: date) -> 
         if name not in OPTIONS[kind]:
             raise _invalid(name, value, f"{kind} jobs have no such option")
         checked[name] = _day(name, value, today) if name in DAY_OPTIONS else _CHECKS[name](name, value)
+
     first, last = checked.get("day"), checked.get("lastDay")
     if last is not None and (first is None or last < first):
         raise _invalid("lastDay", last, "it requires 'day' and must not be before it")
@@ -158,6 +159,7 @@ def check_policies(name: str, value: Mapping[str, Any]) -> dict[str, dict[str, A
     """Validate a mapping of display names to policy overrides. Raises the same errors as `check_options`."""
     if len(value) > MAX_POLICIES:
         raise _invalid(name, len(value), f"at most {MAX_POLICIES} policies are allowed")
+
     policies = {}
     for policy, body in value.items():
         if not _POLICY_NAME.fullmatch(policy) or policy in PROFILES or policy in PUBLISHED_RULES:
@@ -166,6 +168,7 @@ def check_policies(name: str, value: Mapping[str, Any]) -> dict[str, dict[str, A
                 policy,
                 "a name must use only a-z, 0-9, '.', '_' and '-', and must not be a profile name",
             )
+
         policies[policy] = parse_override(body)
         validate(resolve(policies[policy]).policy)
     return policies

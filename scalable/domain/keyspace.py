@@ -86,6 +86,7 @@ class HashRange:
         problem = self._find_boundary_problem(boundaries)
         if problem:
             raise InvalidBoundaries(boundaries=list(boundaries), hash_range=self.hex, problem=problem)
+
         ends = [*(start - 1 for start in boundaries), self.end]
         return tuple(HashRange(start, end) for start, end in zip(starts, ends, strict=True))
 

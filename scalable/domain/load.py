@@ -177,6 +177,7 @@ class HotKeys:
         """Keep at most `limit` keys by subtracting the highest evicted count from all counts."""
         if len(self.counts) <= limit:
             return
+
         decrement = sorted(self.counts.values(), reverse=True)[limit]
         self.counts = {key: count - decrement for key, count in self.counts.items() if count > decrement}
         self.error += decrement
@@ -208,6 +209,7 @@ def estimate_share(child: HashRange, parent: HashRange, parts: Sequence[float]) 
     first, end = max(child.start - parent.start, 0), min(child.end + 1 - parent.start, size)
     if first >= end:
         return 0.0
+
     if end - first == size or (total := sum(parts)) <= 0:
         return (end - first) / size
     inside = _load_below(parts, end * len(parts) / size) - _load_below(parts, first * len(parts) / size)
@@ -338,6 +340,7 @@ def _by_active_segment(
     messages: dict[int, dict[int, float]] = {item.segment_id: defaultdict(float) for item in layout.active}
     observed_ms: dict[int, dict[int, int]] = {item.segment_id: defaultdict(int) for item in layout.active}
     ends = [item.hash_range.end for item in layout.active]
+
     for source_id, at_ms, parts, duration_ms in minutes:
         if source_id in messages:
             shares = [(source_id, 1.0)]
@@ -345,10 +348,12 @@ def _by_active_segment(
             source = past.get(source_id) or layout.segments[source_id].hash_range
             heirs = _overlapping_segments(layout, ends, source)
             shares = [(item.segment_id, estimate_share(item.hash_range, source, parts)) for item in heirs]
+
         total = sum(parts) * duration_ms
         for key, share in shares:
             messages[key][at_ms] += total * share
             observed_ms[key][at_ms] = max(observed_ms[key][at_ms], duration_ms)
+
     return {
         key: {at_ms: sent / observed_ms[key][at_ms] for at_ms, sent in result.items()}
         for key, result in messages.items()
@@ -527,6 +532,7 @@ def build_load_map_rows(
             rows.extend(_divide(segment, steps))
         else:
             rows.append(_combine([segment], steps))
+
     return rows + [_combine(band, steps) for band in bands.values()]
 
 
@@ -536,6 +542,7 @@ def _combine(segments: Sequence[SegmentHistory], steps: int) -> Row:
     for segment in segments:
         for step, cell in segment.cells.items():
             ratios[step] = max(cell.ratio, ratios.get(step, cell.ratio))
+
     return Row(
         HashRange(min(each.start for each in ranges), max(each.end for each in ranges)),
         min(segment.from_ms for segment in segments),
@@ -555,6 +562,7 @@ def _divide(segment: SegmentHistory, steps: int) -> Iterator[Row]:
         shares = [estimate_share(part, segment.hash_range, cell.histogram) for part in parts]
         busiest = max(shares)
         ratios[step] = [cell.ratio * share / busiest for share in shares]
+
     for index, part in enumerate(parts):
         values = [ratios[step][index] if step in ratios else None for step in range(steps)]
         yield Row(part, segment.from_ms, segment.to_ms, values)

@@ -101,10 +101,12 @@ def migrated_layout(initial: Layout, *, partitions: int, started_at_ms: int, now
         )
         for key, segment in initial.segments.items()
     }
+
     parents = {
         key: Segment(key, FULL_RANGE, created_at_ms=started_at_ms).sealed(
             child_ids=tuple(children), epoch=1, now_ms=now_ms
         )
         for key in parent_ids
     }
+
     return Layout(1, partitions + len(children), parents | children)

@@ -142,6 +142,7 @@ class DiskSpace:
         # above, which would otherwise reject writes permanently.
         if self.is_vacuuming and self.spare_bytes < -self.margin_bytes // 4:
             return 0
+
         # A table may grow into half of the margin while the other has space. Otherwise, deleting large
         # messages would not make space for small ones.
         limits = [self.reusable_heap_bytes + self.reusable_toast_bytes]

@@ -37,6 +37,7 @@ def has_offset(ranges: Ranges, offset: int) -> bool:
 def subtract_ranges(ranges: Iterable[Range], removed: Ranges) -> Ranges:
     parts: list[Range] = []
     for first, end in ranges:
+        # Removing [3, 5) from [0, 9) gives the bounds 0, 3, 5 and 9, whose pairs are [0, 3) and [5, 9).
         bounds = [first, *chain.from_iterable(clip_ranges(removed, first, end)), end]
         parts += zip(bounds[::2], bounds[1::2], strict=True)
     return merge_ranges(parts)

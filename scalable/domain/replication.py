@@ -177,6 +177,7 @@ def surviving_position(position: LinkPosition, kept: Counters) -> LinkPosition |
             offsets[key], has_loss = end_offset, True
         elif key in position.offsets:
             offsets[key] = position.offsets[key]
+
     return LinkPosition().advance(offsets, finished) if has_loss else None
 
 
@@ -311,6 +312,7 @@ _NO_PARTS = ((0, _EMPTY),)
 def _fit_layers(layers: Sequence[Layer], size: int) -> list[Layer]:
     """Shrink the largest layers, until all have about `size` ranges together."""
     shares = even_shares({index: layer.size for index, layer in enumerate(layers)}, size)
+    # A layer counts at least one range for each step, so it is dropped if its share is smaller than that.
     return [
         layer.fit(shares[index]) if len(layer.steps) <= shares.get(index, 0) else _EMPTY
         for index, layer in enumerate(layers)
@@ -358,6 +360,7 @@ class Coverage:
                 groups.append([])
             else:
                 groups[-1].append(row)
+
         common, *layers = map(Layer.from_rows, groups)
         return cls(common, tuple(zip(starts, layers, strict=True)) or _NO_PARTS)
 
@@ -553,6 +556,7 @@ def find_sources(batch: SourceBatch, acknowledged: Ranges, identify: Identify) -
     parts = clip_ranges(acknowledged, base, batch.end_offset)
     if parts == ((base, batch.end_offset),):
         return ((batch.origin_start, batch.last_source + 1),)
+
     sources: Sequence[int] = range(batch.first_source, batch.last_source + 1)
     if not batch.is_consecutive and not (sources := [source for _, source, _ in identify(batch)]):
         return None
@@ -581,6 +585,7 @@ def cover_replicated_ranges(
     stored = merge_ranges((batch.origin_start, batch.last_source + 1) for batch in batches)
     found: dict[Hashes, list[Range]] = {hashes: [] for hashes in acknowledged}
     unreadable = []
+
     for hashes, ranges in acknowledged.items():
         for first, end in ranges:
             low = bisect_right(batches, first, key=attrgetter("end_offset"))
@@ -592,6 +597,7 @@ def cover_replicated_ranges(
                 if (sources := find_sources(edge, ((first, end),), identify)) is None:
                     unreadable.append((edge.base_offset, edge.end_offset))
                 found[hashes] += sources or ()
+
     found[ANY_KEYLESS, ANY_KEYLESS] = _find_keyless_sources(acknowledged, batches)
     return Coverage.selecting(hash_range, found), merge_ranges(unreadable)
 

@@ -182,6 +182,7 @@ def split_parts(data: bytes) -> tuple[bytes | None, bytes | None]:
     source = io.BytesIO(data)
     lengths = (int.from_bytes(source.read(4), signed=True) for _ in range(2))
     key, value = (None if length < 0 else source.read(length) for length in lengths)
+
     if join_parts(key, value) != data:
         raise ValueError("it is not a key and a value, each after its length")
     return key, value
@@ -228,6 +229,7 @@ def check_room(topic: TopicName, schema: Schema, usage: Usage) -> None:
         raise SchemaLimitExceeded(resource=f"Topic {topic.path}", limit=limit)
     if usage.versions >= MAX_VERSIONS:
         raise SchemaLimitExceeded(resource=f"Topic {topic.path}", limit=f"{MAX_VERSIONS} schema versions")
+
     for resource, used_bytes, limit_bytes in (
         (f"Topic {topic.path}", usage.topic_bytes, MAX_TOPIC_BYTES),
         (f"Tenant {topic.tenant}", usage.tenant_bytes, MAX_TENANT_BYTES),

@@ -205,8 +205,10 @@ def place_segments(segments: Collection[Segment], nodes: Collection[str], *, see
     """
     if len(nodes) <= 1:
         return {segment.segment_id: node for node in nodes for segment in segments}
+
     sealed = [segment for segment in segments if not segment.is_active]
     placement = _fill(sealed, dict.fromkeys(nodes, len(sealed)), seed)
+
     counts, widths = Counter[str](), Counter[str]()
     for width, group in _group_active_by_width(segments):
         share, extra = divmod(len(group), len(nodes))
@@ -237,6 +239,7 @@ def _fill(segments: Sequence[Segment], quotas: Mapping[str, int], seed: int) -> 
         for segment in segments
         for node in quotas
     )
+
     free = dict(quotas)
     placement: dict[int, str] = {}
     for _, segment_id, node in pairs:

@@ -77,9 +77,11 @@ def update_sizing(previous: Sizing, measured: Consumption, *, elapsed_ms: int) -
     capacity = previous.consumer_capacity
     if measured.is_outage:
         return Sizing(max(1, measured.consumers), capacity, measured.consumers, steady_ms)
+
     # If the count has changed, it is unknown how many consumers made the acknowledgements.
     if measured.consumers and (steady_ms or not capacity):
         capacity = _estimate_capacity(capacity, measured, max(measured.consumers, previous.consumers))
+
     suggested = _suggest(measured, capacity, may_shrink=steady_ms >= SETTLE_MS)
     return Sizing(int(min(suggested, measured.limit)), capacity, measured.consumers, steady_ms)
 
@@ -96,11 +98,13 @@ def _suggest(measured: Consumption, capacity: float, *, may_shrink: bool) -> int
     current, is_lagging = max(1, measured.consumers), measured.lag_ms >= LAGGING_MS
     if not capacity:
         return current
+
     demand = measured.msg_rate_in + measured.backlog / CATCH_UP_SECONDS
     needed = ceil(demand / (TARGET_UTILIZATION * capacity))
     if is_lagging and not measured.is_saturated:
         # A hot or stuck key occupies one consumer, however many of its messages arrive or wait.
         needed = measured.behind + ceil(measured.ack_rate / (TARGET_UTILIZATION * capacity))
+
     if is_lagging and measured.is_saturated and demand > current * capacity:
         return min(needed, current + max(current, MAX_ADDED))
     if not may_shrink or (is_lagging and not measured.shares_segments):

@@ -115,6 +115,7 @@ def history_steps(now_ms: int, window: TimeRange) -> range:
     from_ms, to_ms = window.resolve(now_ms)
     age_ms = min(now_ms - from_ms, MAX_WINDOW_MS)
     step_ms = min(step for step, retention_ms in RETENTION_BY_STEP_MS.items() if retention_ms >= age_ms)
+
     if window.to_ms is not None:  # A short window in the past can lie within one step. A line needs two.
         age_ms = min(age_ms + step_ms, RETENTION_BY_STEP_MS[step_ms])
     return range(step_start(now_ms - age_ms, step_ms), to_ms + 1, step_ms)
@@ -127,4 +128,5 @@ def rewind(current: Sequence[int], changes: Mapping[int, Sequence[int]], steps: 
         values[start_ms] = current
         if start_ms in changes:
             current = [value - change for value, change in zip(current, changes[start_ms], strict=True)]
+
     return [values[start_ms] for start_ms in steps]

@@ -34,6 +34,8 @@ def load_shallow_json(text: str | bytes | bytearray, **options: Any) -> Any:
     Use this for values that are serialized again later, which needs more stack than parsing.
     """
     value = load_json(text, **options)
+
+    # Descend one level at a time, because a recursive check could itself exceed the stack.
     level = [value]
     for _ in range(MAX_DEPTH):
         level = [child for parent in level for child in _children(parent)]

@@ -139,6 +139,7 @@ class Layout:
         """
         if not 1 <= count <= KEYSPACE_SIZE:
             raise InvalidInitialSegments(count=count, limit=KEYSPACE_SIZE)
+
         splits = segment_rules.initial_splits(bucket_budget, count)
         segments = {
             segment_id: Segment(segment_id, hash_range, created_at_ms=now_ms, entry_bucket_splits=splits)
@@ -201,11 +202,13 @@ class Layout:
         parent = self.get_active(segment_id)
         if parent.hash_range.size == 1:
             raise SegmentTooNarrow(segment_id=segment_id, hash_range=parent.hash_range.hex)
+
         if boundaries is None:
             ranges: Sequence[HashRange] = parent.hash_range.midpoint_split()
         else:
             _check_parts(len(boundaries) + 1)
             ranges = parent.hash_range.split_at(boundaries)
+
         splits = segment_rules.child_splits(parent.entry_bucket_splits, len(ranges))
         return self._plan(OperationKind.SPLIT, (segment_id,), ranges, splits)
 
@@ -222,6 +225,7 @@ class Layout:
         gaps = any(left.end + 1 != right.start for left, right in pairwise(ranges))
         if len(ranges) < 2 or gaps:
             raise SegmentsNotAdjacent(segment_ids=list(segment_ids))
+
         union = HashRange(ranges[0].start, ranges[-1].end)
         splits = segment_rules.merged_splits((parent.entry_bucket_splits for parent in parents), max_buckets)
         return self._plan(OperationKind.MERGE, tuple(segment_ids), (union,), splits)
@@ -240,6 +244,7 @@ class Layout:
         splits = segment_rules.equal_splits(bucket_count)
         if splits == parent.entry_bucket_splits:
             raise BucketCountUnchanged(segment_id=segment_id, bucket_count=bucket_count)
+
         plan = self._plan(OperationKind.REBUCKET, (segment_id,), (parent.hash_range,), splits)
         self.check_buckets(plan)
         return plan
@@ -286,6 +291,7 @@ class Layout:
         """
         parents = [self.get_active(parent_id) for parent_id in plan.parent_ids]
         self._check_fit(plan, parents)
+
         epoch = self.epoch + 1
         changed = {
             parent.segment_id: parent.sealed(child_ids=plan.child_ids, epoch=epoch, now_ms=now_ms)
@@ -300,6 +306,7 @@ class Layout:
                 created_at_ms=now_ms,
                 entry_bucket_splits=child.entry_bucket_splits,
             )
+
         reserved = self.reserve(plan)
         return replace(reserved, epoch=epoch, segments={**self.segments, **changed})
 
@@ -307,6 +314,7 @@ class Layout:
         used = [child_id for child_id in plan.child_ids if child_id in self.segments]
         if used:
             raise LayoutCorrupt(problem=f"the planned child IDs {used} are already in use")
+
         parent_hashes = sum(parent.hash_range.size for parent in parents)
         child_hashes = sum(child.hash_range.size for child in plan.children)
         covered = all(_covers(parents, child.hash_range) for child in plan.children)
@@ -328,8 +336,10 @@ class Layout:
             if segment.parent_ids:
                 problem = f"its parents {list(segment.parent_ids)} have not been pruned"
                 raise SegmentNotPrunable(segment_id=segment_id, problem=problem)
+
             for child_id in segment.child_ids:
                 segments[child_id] = segments[child_id].without_parent(segment_id)
+
         return replace(self, epoch=self.epoch + len(segment_ids), segments=segments)
 
     def check(self) -> None:
@@ -366,6 +376,7 @@ def find_violation(segments: Mapping[int, Segment], *, epoch: int, next_segment_
     active = sorted(segment.hash_range for segment in segments.values() if segment.is_active)
     if not covers_keyspace(active):
         return "the active segments do not cover the hash space exactly once"
+
     for segment_id, segment in segments.items():
         for problem in _problems(segments, segment, epoch):
             return f"segment {segment_id}: {problem}"
@@ -381,6 +392,7 @@ def _problems(segments: Mapping[int, Segment], segment: Segment, epoch: int) -> 
     if starts[-1] > MAX_HASH or any(after <= before for before, after in pairwise(starts)):
         yield "its entry buckets are out of order or outside the hash space"
     yield from _active_problems(segment) if segment.is_active else _sealed_problems(segment, epoch)
+
     for parent_id in segment.parent_ids:
         yield from _parent_problems(segment, segments.get(parent_id))
     for child_id in segment.child_ids:

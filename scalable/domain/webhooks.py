@@ -64,6 +64,7 @@ def build_payload(
     link = console_url + _find_page(problem, at_ms)
     if format_name == "slack":
         return {"text": f"{_describe(event, problem)}\n<{_escape(link)}|Open the console>"}
+
     timestamp = datetime.fromtimestamp(at_ms / 1000, UTC).isoformat(timespec="milliseconds")
     return {"type": event, "timestamp": timestamp, "data": {**(problem or {}), "url": link}}
 
@@ -88,6 +89,7 @@ def _find_page(problem: Mapping[str, Any] | None, at_ms: int) -> str:
 def _describe(event: EventType, problem: Mapping[str, Any] | None) -> str:
     if problem is None:
         return "This is a test notification from Scalable Topics."
+
     resource, summary = _escape(problem["resource"] or "Cluster"), _escape(problem["summary"])
     if event == "problem.ended":
         return f":white_check_mark: *Resolved: {resource}*\nIt was: {summary}"

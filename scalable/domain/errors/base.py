@@ -44,9 +44,11 @@ class ScalableError(Exception):
         declared = vars(cls)
         if "http_status" in declared and "close_code" not in declared:
             cls.close_code = 4000 + cls.http_status
+
         inherited = [name for base in cls.__bases__ for name in getattr(base, "_field_names", ())]
         own = [name for name, kind in get_annotations(cls).items() if "ClassVar" not in str(kind)]
         cls._field_names = tuple(dict.fromkeys(inherited + own))
+
         is_ours = cls.__module__.startswith(f"{__package__}.")
         if is_ours and "code" in declared and BY_CODE.setdefault(cls.code, cls) is not cls:
             raise TypeError(f"error code {cls.code!r} is used twice")
@@ -79,6 +81,7 @@ class ScalableError(Exception):
         mismatched = set(fields) ^ set(self.field_names())
         if mismatched:
             raise TypeError(f"{type(self).__name__}: missing or unknown fields {sorted(mismatched)}")
+
         self.fields = fields
         for name, value in fields.items():
             setattr(self, name, value)
@@ -109,6 +112,7 @@ def error_from_json(body: Mapping[str, Any]) -> ScalableError:
             original_reason=str(body.get("reason", "")),
             original_fields=fields,
         )
+
     error = error_class(**{name: fields[name] for name in error_class.field_names() if name in fields})
     error.fields |= fields
     error.reason, error.hint = str(body.get("reason", error.reason)), str(body.get("hint", error.hint))
