@@ -134,7 +134,7 @@ class Scope:
     def enclosing(self) -> tuple[Scope, ...]:
         """The scopes whose grants apply to this one, from the tenant down to the scope itself."""
         parts = (self.tenant, self.namespace, self.topic)
-        return tuple(Scope(*parts[:depth]) for depth in (1, 2, 3) if parts[depth - 1])
+        return tuple(Scope(*parts[:depth]) for depth, part in enumerate(parts, start=1) if part)
 
 
 INSTALLATION = Scope(SYSTEM_TENANT)
@@ -183,8 +183,12 @@ def allowed(subject: Subject, permission: Permission, scope: Scope, grants: Gran
         case Permission.METRICS:
             return subject.superuser or subject.system or permission in grants.get(INSTALLATION, ())
         case Permission.TRANSACT:
-            writing = {Permission.PRODUCE, Permission.CONSUME, Permission.ADMIN}
-            return subject.superuser or subject.system or any(held & writing for held in grants.values())
+            transactional = {Permission.PRODUCE, Permission.CONSUME, Permission.ADMIN}
+            return (
+                subject.superuser
+                or subject.system
+                or any(permissions & transactional for permissions in grants.values())
+            )
 
     if scope.is_system:
         return subject.system or (subject.superuser and permission is Permission.LOOKUP)
@@ -194,10 +198,17 @@ def allowed(subject: Subject, permission: Permission, scope: Scope, grants: Gran
 
 
 def index_worker_grants(by_role: Mapping[str, Grants]) -> Mapping[Scope, Grants]:
-    """Return for each topic what the workers of other topics may do in it, by those topics."""
-    prefix, index = workers_role(""), dict[Scope, dict[Scope, frozenset[Permission]]]()
+    """Return what the workers of other topics may do in each topic.
+
+    For example, `result[retries][orders]` has the permissions of the workers of `orders` in `retries`.
+    """
+    prefix = workers_role("")
+    index: dict[Scope, dict[Scope, frozenset[Permission]]] = {}
     for role, grants in by_role.items():
-        for scope, permissions in grants.items() if role.startswith(prefix) else ():
+        if not role.startswith(prefix):
+            continue
+
+        for scope, permissions in grants.items():
             if scope.topic:
                 source = Scope(scope.tenant, scope.namespace, role.removeprefix(prefix))
                 index.setdefault(scope, {})[source] = permissions
@@ -211,8 +222,8 @@ def allowed_as_worker(permission: Permission, grants: Grants, worker_grants: Gra
     """
 
     def is_worker(source: Scope) -> bool:
-        held = implied(frozenset().union(*(grants.get(outer, ()) for outer in source.enclosing)))
-        return {Permission.PRODUCE, Permission.CONSUME} <= held
+        granted = frozenset().union(*(grants.get(outer, ()) for outer in source.enclosing))
+        return {Permission.PRODUCE, Permission.CONSUME} <= implied(granted)
 
     return any(permission in implied(given) and is_worker(source) for source, given in worker_grants.items())
 

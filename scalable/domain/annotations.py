@@ -4,6 +4,7 @@ import json
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import pairwise
+from operator import attrgetter
 from typing import Literal, NamedTuple, Protocol
 
 from scalable.domain.autoscale.decision import GuardCode
@@ -77,9 +78,19 @@ def layout_changes(segments: Iterable[Parent]) -> Iterator[Annotation]:
             by_children[segment.child_ids].append(segment)
 
     for children, parents in by_children.items():
-        if len({parent.hash_range for parent in parents}) < len(parents):  # A migration's partitions.
+        # Only the partitions of a migrated topic are parents with equal ranges.
+        parent_ranges = {parent.hash_range for parent in parents}
+        if len(parent_ranges) < len(parents):
             continue
-        kind: Kind = "MERGE" if len(parents) > 1 else "SPLIT" if len(children) > 1 else "REBUCKET"
+
+        kind: Kind
+        if len(parents) > 1:
+            kind = "MERGE"
+        elif len(children) > 1:
+            kind = "SPLIT"
+        else:
+            kind = "REBUCKET"
+
         text = describe_layout_change(kind, [parent.segment_id for parent in parents], children)
         yield Annotation(kind, parents[0].sealed_at_ms, None, text)
 
@@ -97,35 +108,31 @@ def group_dense(changes: Sequence[Annotation]) -> Iterator[Annotation]:
     start_ms = changes[0].from_ms
     step_ms = (changes[-1].from_ms - start_ms) // GROUPS_PER_KIND + 1
     groups = defaultdict(list)
-    for each in changes:
-        groups[each.kind, (each.from_ms - start_ms) // step_ms].append(each)
+    for change in changes:
+        groups[change.kind, (change.from_ms - start_ms) // step_ms].append(change)
 
     for (kind, _), group in groups.items():
-        first, count = group[0], len(group)
-        text = f"{count:,} {kind.lower()}s"
-        yield first if count == 1 else Annotation(kind, first.from_ms, group[-1].from_ms, text, count)
+        if len(group) == 1:
+            yield group[0]
+        else:
+            text = f"{len(group):,} {kind.lower()}s"
+            yield Annotation(kind, group[0].from_ms, group[-1].from_ms, text, changes=len(group))
 
 
 def _name(segment_ids: Sequence[int]) -> str:
     if len(segment_ids) > 2:
         return f"{len(segment_ids)} segments"
-    return " and ".join(f"#{key}" for key in sorted(segment_ids))
+    return " and ".join(f"#{segment_id}" for segment_id in sorted(segment_ids))
 
 
 def policy_changes(periods: Sequence[PolicyPeriod]) -> Iterator[Annotation]:
     """Describe each change of the effective policy, and the periods with autoscaling off."""
     for earlier, later in pairwise(periods):
-        before, after = earlier.policy.to_json(), later.policy.to_json()
-        changes = [
-            name if isinstance(old, list) else f"{name} from {json.dumps(old)} to {json.dumps(after[name])}"
-            for name, old in before.items()
-            if old != after[name]
-        ]
-        if changes:
-            more = f" and {len(changes) - MAX_LISTED} more" if len(changes) > MAX_LISTED else ""
-            yield Annotation(
-                "POLICY", later.from_ms, None, f"Policy changed: {', '.join(changes[:MAX_LISTED])}{more}"
-            )
+        if changes := _describe_changed_fields(earlier.policy, later.policy):
+            text = f"Policy changed: {', '.join(changes[:MAX_LISTED])}"
+            if len(changes) > MAX_LISTED:
+                text += f" and {len(changes) - MAX_LISTED} more"
+            yield Annotation("POLICY", later.from_ms, None, text)
 
     for period in periods:
         if not period.policy.enabled:
@@ -134,23 +141,46 @@ def policy_changes(periods: Sequence[PolicyPeriod]) -> Iterator[Annotation]:
             )
 
 
+def _describe_changed_fields(before: AutoScalePolicy, after: AutoScalePolicy) -> list[str]:
+    new_values = after.to_json()
+    changes = []
+    for name, old_value in before.to_json().items():
+        new_value = new_values[name]
+        if old_value == new_value:
+            continue
+        if isinstance(old_value, list):
+            changes.append(name)
+        else:
+            changes.append(f"{name} from {json.dumps(old_value)} to {json.dumps(new_value)}")
+    return changes
+
+
 def scaling_windows(periods: Sequence[PolicyPeriod], from_ms: int, to_ms: int) -> Iterator[Annotation]:
     """Yield the open windows in a time range, each under the policy of its time."""
     for period in periods:
-        for schedule in period.policy.all_schedules if period.policy.enabled else ():
+        if not period.policy.enabled:
+            continue
+
+        for schedule in period.policy.all_schedules:
             text = f"Scaling window “{schedule.label}”: at least {schedule.min_segments} segments"
             for window in schedule.windows(max(from_ms, period.from_ms), min(to_ms, period.to_ms)):
-                start_ms, end_ms = max(window.start_ms, period.from_ms), min(window.end_ms, period.to_ms)
+                start_ms = max(window.start_ms, period.from_ms)
+                end_ms = min(window.end_ms, period.to_ms)
                 yield Annotation("WINDOW", start_ms, end_ms, text)
 
 
 def outages(decisions: Sequence[tuple[int, str]], now_ms: int) -> Iterator[Annotation]:
     """Find the periods in which a guard held the autoscaler back, given each decision's time and key."""
     for (from_ms, key), (to_ms, _) in pairwise([*decisions, (now_ms, "")]):
-        guards = {part.partition(":")[0] for part in key.split("|")[3:]}
-        outage = next((each for guard, each in OUTAGES.items() if guard in guards), None)
-        if outage and GuardCode.DISABLED not in guards:
-            kind, text = outage
+        # See `Decision.key`, in which each guard has the form `code:rule:segments`.
+        guards = key.split("|")[3:]
+        codes = {guard.partition(":")[0] for guard in guards}
+        if GuardCode.DISABLED in codes:
+            continue
+
+        outage_code = next((code for code in OUTAGES if code in codes), None)
+        if outage_code:
+            kind, text = OUTAGES[outage_code]
             yield Annotation(kind, from_ms, to_ms, text)
 
 
@@ -167,20 +197,44 @@ def problems(periods: Iterable[EndedProblem]) -> Iterator[Annotation]:
     for period in periods:
         problem = period.problem
         kind: Kind = "CRITICAL_PROBLEM" if problem.severity == "critical" else "PROBLEM"
-        owner = problem.subscription or ("" if problem.topic else problem.path)
+        if problem.subscription:
+            owner = problem.subscription
+        elif problem.topic:
+            owner = ""
+        else:
+            owner = problem.path
         text = f"{problem.title} ({owner})" if owner else problem.title
-        yield Annotation(kind, problem.started_at_ms, period.ended_at_ms, text, 0, problem.subscription)
+
+        yield Annotation(
+            kind, problem.started_at_ms, period.ended_at_ms, text, subscription=problem.subscription
+        )
 
 
 def select(annotations: Iterable[Annotation], from_ms: int, to_ms: int) -> list[Annotation]:
     """Join equal periods that touch, and return what lies in a time range, oldest first."""
+    ordered = sorted(annotations, key=attrgetter("kind", "text", "from_ms"))
+
     joined: list[Annotation] = []
-    ordered = sorted(annotations, key=lambda each: (each.kind, each.text, each.from_ms))
-    for each in ordered:
-        last = joined[-1] if joined and (joined[-1].kind, joined[-1].text) == (each.kind, each.text) else None
-        if last and last.to_ms and each.to_ms and each.from_ms <= last.to_ms:
-            joined[-1] = last._replace(to_ms=max(last.to_ms, each.to_ms))
+    for annotation in ordered:
+        if joined and _continues(annotation, joined[-1]):
+            previous = joined[-1]
+            joined[-1] = previous._replace(to_ms=max(_end_ms(previous), _end_ms(annotation)))
         else:
-            joined.append(each)
-    in_range = (each for each in joined if each.from_ms <= to_ms and (each.to_ms or each.from_ms) >= from_ms)
-    return sorted(in_range, key=lambda each: each.from_ms)
+            joined.append(annotation)
+
+    in_range = [
+        annotation for annotation in joined if annotation.from_ms <= to_ms and _end_ms(annotation) >= from_ms
+    ]
+    return sorted(in_range, key=attrgetter("from_ms"))
+
+
+def _continues(annotation: Annotation, previous: Annotation) -> bool:
+    """Return whether both are periods with the same meaning, and `annotation` starts within `previous`."""
+    if not (annotation.to_ms and previous.to_ms):
+        return False
+    has_same_meaning = annotation.kind == previous.kind and annotation.text == previous.text
+    return has_same_meaning and annotation.from_ms <= previous.to_ms
+
+
+def _end_ms(annotation: Annotation) -> int:
+    return annotation.to_ms or annotation.from_ms

@@ -56,18 +56,19 @@ def local_name(cluster: str, remote: TopicName) -> TopicName:
 
 def find_epoch_offset(remote: Layout) -> int:
     """Return 1 for a migrated topic. Pulsar seals its partitions at epoch 0, which means "active" here."""
-    return int(any(map(_is_partition, remote.segments.values())))
+    is_migrated = any(_is_partition(segment) for segment in remote.segments.values())
+    return 1 if is_migrated else 0
 
 
 def to_local(remote: Layout, epoch_offset: int) -> Layout:
     """Renumber the epochs of one of Pulsar's layouts."""
     segments = {
-        key: replace(
+        segment_id: replace(
             segment,
             created_epoch=0 if _is_partition(segment) else segment.created_epoch + epoch_offset,
             sealed_epoch=NOT_SEALED_EPOCH if segment.is_active else segment.sealed_epoch + epoch_offset,
         )
-        for key, segment in remote.segments.items()
+        for segment_id, segment in remote.segments.items()
     }
     return Layout(remote.epoch + epoch_offset, remote.next_segment_id, segments)
 
@@ -81,10 +82,18 @@ def is_same_topic(first: Layout, second: Layout) -> bool:
 
     Pulsar has no topic ids, but a segment keeps its creation time, and newer segments have higher ids.
     """
-    if shared := first.segments.keys() & second.segments.keys():
-        return all(first.segments[key].created_at_ms == second.segments[key].created_at_ms for key in shared)
-    older, newer = sorted((first, second), key=lambda each: each.segments[max(each.segments)].created_at_ms)
+    if shared_ids := first.segments.keys() & second.segments.keys():
+        return all(
+            first.segments[segment_id].created_at_ms == second.segments[segment_id].created_at_ms
+            for segment_id in shared_ids
+        )
+
+    older, newer = sorted((first, second), key=_newest_segment_created_at_ms)
     return newer.epoch > older.epoch and min(newer.segments) >= older.next_segment_id
+
+
+def _newest_segment_created_at_ms(layout: Layout) -> int:
+    return layout.segments[max(layout.segments)].created_at_ms
 
 
 def with_missed_seals(known: Layout, current: Layout) -> Layout:
@@ -92,18 +101,31 @@ def with_missed_seals(known: Layout, current: Layout) -> Layout:
 
     The time of a missed seal is estimated from the oldest surviving descendant.
     """
-    added = [segment for key, segment in sorted(current.segments.items()) if key not in known.segments]
+    added = [
+        segment
+        for segment_id, segment in sorted(current.segments.items())
+        if segment_id not in known.segments
+    ]
     segments = {**known.segments, **current.segments}
 
     for segment in known.active:
-        if segment.segment_id not in current.segments:
-            heirs = [each for each in added if each.hash_range.overlaps(segment.hash_range)]
-            heir_ids = {each.segment_id for each in heirs}
-            segments[segment.segment_id] = segment.sealed(
-                child_ids=tuple(each.segment_id for each in heirs if heir_ids.isdisjoint(each.parent_ids)),
-                epoch=heirs[0].created_epoch,
-                now_ms=heirs[0].created_at_ms,
-            )
+        if segment.segment_id in current.segments:
+            continue
+
+        descendants = [newer for newer in added if newer.hash_range.overlaps(segment.hash_range)]
+        descendant_ids = {descendant.segment_id for descendant in descendants}
+        # The real children may be pruned too. The descendants without a surviving parent stand in for them.
+        child_ids = tuple(
+            descendant.segment_id
+            for descendant in descendants
+            if descendant_ids.isdisjoint(descendant.parent_ids)
+        )
+
+        oldest = descendants[0]
+        segments[segment.segment_id] = segment.sealed(
+            child_ids=child_ids, epoch=oldest.created_epoch, now_ms=oldest.created_at_ms
+        )
+
     return replace(current, segments=segments)
 
 
@@ -111,10 +133,17 @@ def last_changes_ms(layout: Layout, *, after_epoch: int) -> dict[OperationKind, 
     """Return the time of the last split, merge and rebucket after an epoch, which start the cooldowns."""
     times_ms = {}
     for parent in sorted(layout.segments.values(), key=lambda segment: segment.sealed_epoch):
-        if parent.sealed_epoch > after_epoch and parent.child_ids:
-            growth = layout.segments[parent.child_ids[0]].hash_range.size - parent.hash_range.size
-            resized = OperationKind.MERGE if growth > 0 else OperationKind.SPLIT
-            times_ms[resized if growth else OperationKind.REBUCKET] = parent.sealed_at_ms
+        if parent.sealed_epoch <= after_epoch or not parent.child_ids:
+            continue
+
+        child_size = layout.segments[parent.child_ids[0]].hash_range.size
+        if child_size > parent.hash_range.size:
+            kind = OperationKind.MERGE
+        elif child_size < parent.hash_range.size:
+            kind = OperationKind.SPLIT
+        else:
+            kind = OperationKind.REBUCKET
+        times_ms[kind] = parent.sealed_at_ms
     return times_ms
 
 
@@ -124,16 +153,21 @@ def find_result(plan: LayoutChange, layout: Layout) -> LayoutChange | None:
     Children are matched by range, because Pulsar chooses their ids and may have pruned the parents.
     """
     oldest_by_range = {
-        segment.hash_range: PlannedSegment(key, segment.hash_range, segment.entry_bucket_splits)
-        for key, segment in sorted(layout.segments.items(), reverse=True)
-        if key >= min(plan.child_ids)
+        segment.hash_range: PlannedSegment(segment_id, segment.hash_range, segment.entry_bucket_splits)
+        for segment_id, segment in sorted(layout.segments.items(), reverse=True)
+        if segment_id >= min(plan.child_ids)
     }
 
     if any(child.hash_range not in oldest_by_range for child in plan.children):
         return None
     result = replace(plan, children=tuple(oldest_by_range[child.hash_range] for child in plan.children))
-    bucket_counts = {len(each.children[0].entry_bucket_splits) for each in (plan, result)}
-    return None if plan.kind is OperationKind.REBUCKET and len(bucket_counts) > 1 else result
+
+    has_planned_buckets = len(result.children[0].entry_bucket_splits) == len(
+        plan.children[0].entry_bucket_splits
+    )
+    if plan.kind is OperationKind.REBUCKET and not has_planned_buckets:
+        return None
+    return result
 
 
 # Stats
@@ -214,18 +248,19 @@ class Observation(_Struct, frozen=True):
 
 def observe(stats: RemoteStats, layout: Layout, *, previous: Observation, at_ms: int) -> Observation:
     """Select the rates that can be trusted. Pass an empty `previous` after an interruption."""
-    loads, zero_since_ms = {}, {}
+    loads = {}
+    zero_since_ms = {}
     for segment in layout.active:
-        key = segment.segment_id
-        reported = stats.layout.segments.get(key, RemoteSegment())
+        segment_id = segment.segment_id
+        reported = stats.layout.segments.get(segment_id, RemoteSegment())
         if reported.load is None or reported.owner_broker is None:
             continue
 
         if not any(reported.load.rates):
-            zero_since_ms[key] = previous.zero_since_ms.get(key, at_ms)
-            if at_ms - zero_since_ms[key] < ZERO_TRUSTED_AFTER_MS:
+            zero_since_ms[segment_id] = previous.zero_since_ms.get(segment_id, at_ms)
+            if at_ms - zero_since_ms[segment_id] < ZERO_TRUSTED_AFTER_MS:
                 continue
-        loads[key] = reported.load
+        loads[segment_id] = reported.load
 
     return Observation(at_ms, stats, loads, zero_since_ms)
 
@@ -271,10 +306,16 @@ class Attachment:
 
     def check_managed(self) -> None:
         """Raise TopicNotManaged unless this server may change the layout now."""
-        if not self.managed:
-            obstacle = "its data is stale" if self.stale else "Pulsar's autoscaler is not off yet"
-            problem = obstacle if self.mode == "manage" else f"its mode is {self.mode}"
-            raise TopicNotManaged(topic=str(self.remote_name), problem=problem)
+        if self.managed:
+            return
+
+        if self.mode != "manage":
+            problem = f"its mode is {self.mode}"
+        elif self.stale:
+            problem = "its data is stale"
+        else:
+            problem = "Pulsar's autoscaler is not off yet"
+        raise TopicNotManaged(topic=str(self.remote_name), problem=problem)
 
     def summary(self) -> dict[str, object]:
         """Return the fields that watchers receive. An ordinary poll changes none of them."""
@@ -319,5 +360,7 @@ def restore_autoscaler(current: Override, saved: Override) -> Override:
     if current is None or not is_disabled(current):
         return current
 
-    edited = {field: value for field, value in current.items() if field != "enabled"}
-    return edited | {field: value for field, value in (saved or {}).items() if field == "enabled"}
+    restored = {field: value for field, value in current.items() if field != "enabled"}
+    if saved and "enabled" in saved:
+        restored["enabled"] = saved["enabled"]
+    return restored

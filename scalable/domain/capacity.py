@@ -6,7 +6,6 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import date, timedelta
 from itertools import pairwise
-from math import inf
 from statistics import median_low, quantiles
 from typing import Literal, NamedTuple
 
@@ -237,15 +236,15 @@ def assess(resource: Resource, *, day: date) -> Outlook:
         return Outlook(resource=resource, verdict="not_measured")
 
     is_size = resource.kind in SIZE_KINDS
-    complete = {peak.day: peak.value for peak in resource.peaks if peak.is_complete}
-    differences = _list_weekly_differences(complete)
+    complete_peaks = {peak.day: peak.value for peak in resource.peaks if peak.is_complete}
+    differences = _list_weekly_differences(complete_peaks)
     # Deleted messages no longer take space, but last week's busy hour is likely to return.
-    present = last_week[-1] if is_size else _find_usual_peak(last_week, complete)
+    present = last_week[-1] if is_size else _find_usual_peak(last_week, complete_peaks)
 
-    growth = _estimate_growth(differences, complete) if len(differences) >= WEEK_DAYS else None
+    growth = _estimate_growth(differences, complete_peaks) if len(differences) >= WEEK_DAYS else None
     is_provisional = False
     if is_size:
-        growth, is_provisional = _follow_recent_size(growth, differences, complete, day)
+        growth, is_provisional = _follow_recent_size(growth, differences, complete_peaks, day)
 
     outlook = Outlook(
         resource=resource,
@@ -253,7 +252,7 @@ def assess(resource: Resource, *, day: date) -> Outlook:
         used=present.value,
         weekly_growth=None if growth is None else growth.median * WEEK_DAYS,
         is_provisional=is_provisional,
-        complete_days=min(len(complete), WEEK_DAYS + len(differences), DAYS_FOR_TREND),
+        complete_days=min(len(complete_peaks), WEEK_DAYS + len(differences), DAYS_FOR_TREND),
     )
     if resource.limit is None:
         return msgspec.structs.replace(outlook, verdict="no_limit")
@@ -272,14 +271,16 @@ def _extrapolate(outlook: Outlook, growth: _Growth, *, room: float, elapsed_days
     if growth.lower <= 0:
         return msgspec.structs.replace(outlook, verdict="no_clear_growth")
 
-    latest, likely, earliest = (max(0, round(room / per_day) - elapsed_days) for per_day in growth)
-    if likely > HORIZON_DAYS:
+    latest_days, likely_days, earliest_days = (
+        max(0, round(room / per_day) - elapsed_days) for per_day in growth
+    )
+    if likely_days > HORIZON_DAYS:
         return msgspec.structs.replace(outlook, verdict="beyond_horizon")
 
-    dated = msgspec.structs.replace(outlook, verdict="runs_out", days_left=likely)
+    dated = msgspec.structs.replace(outlook, verdict="runs_out", days_left=likely_days)
     if outlook.is_provisional:
         return dated
-    return msgspec.structs.replace(dated, earliest_days=earliest, latest_days=latest)
+    return msgspec.structs.replace(dated, earliest_days=earliest_days, latest_days=latest_days)
 
 
 def _list_weekly_differences(values: Mapping[date, float]) -> dict[date, float]:
@@ -293,20 +294,24 @@ def _find_usual_peak(last_week: Sequence[Peak], complete: Mapping[date, float]) 
     if not others:
         return highest
 
-    precedent = max(others[0].value, complete.get(highest.day - WEEK, 0))
-    return others[0] if highest.value > SPIKE_FACTOR * precedent else highest
+    second = others[0]
+    precedent = max(second.value, complete.get(highest.day - WEEK, 0))
+    is_spike = highest.value > SPIKE_FACTOR * precedent
+    return second if is_spike else highest
 
 
 def _estimate_growth(differences: Mapping[date, float], values: Mapping[date, float]) -> _Growth:
     by_weekday = defaultdict(list)
     for day, value in values.items():
         by_weekday[day.weekday()].append(value)
-    usual = {weekday: median_low(weekday_values) for weekday, weekday_values in by_weekday.items()}
+    usual_by_weekday = {weekday: median_low(weekday_values) for weekday, weekday_values in by_weekday.items()}
 
     # Two idle days in seven would put the lower quartile at zero, however fast the busy days grow.
-    threshold = BUSY_WEEKDAY_SHARE * max(usual.values())
-    busy = [difference for day, difference in differences.items() if usual[day.weekday()] >= threshold]
-    counted = busy if len(busy) >= MIN_BUSY_PAIRS else differences.values()
+    threshold = BUSY_WEEKDAY_SHARE * max(usual_by_weekday.values())
+    busy_differences = [
+        difference for day, difference in differences.items() if usual_by_weekday[day.weekday()] >= threshold
+    ]
+    counted = busy_differences if len(busy_differences) >= MIN_BUSY_PAIRS else differences.values()
 
     lower, median, upper = quantiles(counted, n=4, method="inclusive")
     return _Growth(lower / WEEK_DAYS, median / WEEK_DAYS, upper / WEEK_DAYS)
@@ -330,7 +335,7 @@ def _follow_recent_size(
 
 def _find_steady_growth(sizes: Mapping[date, float], last: date) -> float:
     """Return the least growth on the last few days, if they led to the largest size in a week, or else 0."""
-    days = [last - timedelta(days=back) for back in range(PROVISIONAL_DAYS, -1, -1)]
+    days = [last - timedelta(days=days_ago) for days_ago in range(PROVISIONAL_DAYS, -1, -1)]
     if not sizes.keys() >= set(days):
         return 0
 
@@ -342,18 +347,18 @@ def _find_steady_growth(sizes: Mapping[date, float], last: date) -> float:
 
 def _find_working_week_growth(sizes: Mapping[date, float], last: date) -> float:
     """Return the growth per day of a size that grew on five of the last seven days, or else 0."""
-    days = [last - timedelta(days=back) for back in range(WEEK_DAYS, -1, -1)]
+    days = [last - timedelta(days=days_ago) for days_ago in range(WEEK_DAYS, -1, -1)]
     if not sizes.keys() >= set(days):
         return 0
 
-    steps = sorted((sizes[later] - sizes[earlier] for earlier, later in pairwise(days)), reverse=True)
-    gained = WORKING_DAYS * steps[WORKING_DAYS - 1]
-    kept = sum(steps)
+    daily_growth = sorted((sizes[later] - sizes[earlier] for earlier, later in pairwise(days)), reverse=True)
+    working_days_growth = WORKING_DAYS * daily_growth[WORKING_DAYS - 1]
+    net_growth = sum(daily_growth)
 
     # Under a short retention, the weekend takes back what the working days have added.
-    if gained <= 0 or kept < gained / 2:
+    if working_days_growth <= 0 or net_growth < working_days_growth / 2:
         return 0
-    return min(gained, kept) / WEEK_DAYS
+    return min(working_days_growth, net_growth) / WEEK_DAYS
 
 
 # Assembling the report
@@ -405,15 +410,16 @@ def build_report(
 def _find_growing_namespaces(topics: Iterable[TopicUsage], measure: _Measure) -> tuple[str, ...]:
     added: defaultdict[str, float] = defaultdict(float)
     for topic in topics:
-        added[f"{topic.tenant}/{topic.namespace}"] += measure(topic.compared_week) - measure(
-            topic.previous_week
-        )
+        change = measure(topic.compared_week) - measure(topic.previous_week)
+        added[f"{topic.tenant}/{topic.namespace}"] += change
 
     growing = sorted((name for name in added if added[name] > 0), key=lambda name: (-added[name], name))
     return tuple(growing[:MAX_GROWING_NAMESPACES])
 
 
-def _urgency(outlook: Outlook) -> tuple[float, float, str]:
+def _urgency(outlook: Outlook) -> tuple[bool, int, float, str]:
+    """Sort by the days left, with the outlooks without a date last, and then the fullest first."""
     limit = outlook.resource.limit
     used_share = (outlook.used or 0) / limit if limit else 0
-    return inf if outlook.days_left is None else outlook.days_left, -used_share, outlook.resource.kind
+    has_no_date = outlook.days_left is None
+    return has_no_date, outlook.days_left or 0, -used_share, outlook.resource.kind

@@ -103,9 +103,12 @@ def _describe_fields(before: Mapping[str, Any], after: Mapping[str, Any], *, wit
 
 
 def _describe_field(name: str, before: Any, after: Any) -> str:
-    old, new = json.dumps(before), json.dumps(after)
+    old = json.dumps(before)
+    new = json.dumps(after)
     if max(len(old), len(new)) > MAX_VALUE_CHARACTERS:
         return name
     if before is None:
         return f"{name} set to {new}"
-    return f"{name} no longer {old}" if after is None else f"{name} from {old} to {new}"
+    if after is None:
+        return f"{name} no longer {old}"
+    return f"{name} from {old} to {new}"

@@ -3,7 +3,7 @@
 from bisect import bisect_right, insort
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from math import inf
+from operator import attrgetter
 from typing import NamedTuple, Self
 
 LOOKAHEAD_LOGS = 16
@@ -56,23 +56,27 @@ class LogWindow:
         """Return the window after a read that has examined `logs`, and passed batches up to a timestamp."""
         newest_log_id = max(log.log_id for log in logs.values())
 
-        offsets, waiting = {}, list(self.waiting)
-        for key, log in logs.items():
+        offsets = {}
+        waiting = list(self.waiting)
+        for segment_id, log in logs.items():
             # The newest log stays even if it is finished, so that a read without logs means a deleted topic.
             if log.final_offset is None or log.log_id == newest_log_id:
-                offsets[key] = log.offset
+                offsets[segment_id] = log.offset
             elif not log.is_finished:
-                insort(waiting, Head(log.timestamp_us or 0, key, log.offset))
+                insort(waiting, Head(log.timestamp_us or 0, segment_id, log.offset))
 
-        return type(self)(offsets, newest_log_id, waiting, self.seek_id).widen(reached_us, LOOKAHEAD_LOGS)
+        window = type(self)(offsets, newest_log_id, waiting, self.seek_id)
+        return window.widen(reached_us, LOOKAHEAD_LOGS)
 
     def widen(self, timestamp_us: int, further_logs: int = 0) -> Self:
         """Return a window that includes all logs with a batch at or before a timestamp."""
-        count = bisect_right(self.waiting, (timestamp_us, inf)) + further_logs
+        count = bisect_right(self.waiting, timestamp_us, key=attrgetter("timestamp_us")) + further_logs
         added = {head.segment_id: head.offset for head in self.waiting[:count]}
         return replace(self, offsets={**self.offsets, **added}, waiting=self.waiting[count:])
 
 
 def find_first(logs: Mapping[int, CommitOrderLog]) -> Head | None:
-    heads = (Head(log.timestamp_us, key, log.offset) for key, log in logs.items() if log.timestamp_us)
+    heads = (
+        Head(log.timestamp_us, segment_id, log.offset) for segment_id, log in logs.items() if log.timestamp_us
+    )
     return min(heads, default=None)

@@ -312,8 +312,10 @@ STRANDED_WAIT_MS = 60_000
 
 def describe_lag(resource: Resource, subscription: str, lag: Lag, explanation: Explanation) -> Finding:
     reason, fix = _describe_cause(lag, explanation)
+
     # Round down to minutes. Otherwise every run would rewrite the problem of an idle backlog.
-    lag_ms = min(lag.lag_ms, max(LAGGING_MS, lag.threshold_ms, lag.lag_ms // MINUTE_MS * MINUTE_MS))
+    whole_minutes_ms = lag.lag_ms // MINUTE_MS * MINUTE_MS
+    lag_ms = min(lag.lag_ms, max(LAGGING_MS, lag.threshold_ms, whole_minutes_ms))
     consumers = "" if lag.job else f" and {_count(lag.consumers, 'consumer')}"
     summary = (
         f"Subscription {subscription} is {_duration(lag_ms)} behind, with"
@@ -437,83 +439,100 @@ def describe_stranded(resource: Resource, subscription: str, sharing: Sharing) -
     )
 
 
-def _describe_cause(lag: Lag, found: Explanation) -> tuple[str, str]:
+def _describe_cause(lag: Lag, explanation: Explanation) -> tuple[str, str]:
+    """Return the reason for a subscription's lag, and the fix."""
     if lag.job:
         return _describe_job(lag.job)
 
-    if found.cause == "no_consumers" and lag.sharing and lag.sharing.peers:
+    if explanation.cause == "no_consumers" and lag.sharing and lag.sharing.peers:
         return _describe_idle_replicated(lag.sharing)
-    if found.cause == "disconnected_consumer" and lag.sharing and lag.sharing.consuming_peers:
+    if explanation.cause == "disconnected_consumer" and lag.sharing and lag.sharing.consuming_peers:
         peers = _join(lag.sharing.consuming_peers)
         return (
-            f"Consumer {found.consumer} has disconnected, and the subscription has consumers on {peers}.",
+            f"Consumer {explanation.consumer} has disconnected, and the subscription has consumers on {peers}.",
             "Do not restart it here, because both sides would process the same messages.",
         )
 
-    if found.obstacle:
-        reason, fix = SHARING_OBSTACLES[found.obstacle]
-        idle = f"Of those, {found.idle_consumers:,}" if found.idle_consumers else "More consumers"
+    if explanation.obstacle:
+        reason, fix = SHARING_OBSTACLES[explanation.obstacle]
+        idle = f"Of those, {explanation.idle_consumers:,}" if explanation.idle_consumers else "More consumers"
         return f"{idle} cannot help, because {reason}.", fix
+
+    return _list_cause_sentences(lag, explanation)[explanation.cause]
+
+
+def _list_cause_sentences(lag: Lag, explanation: Explanation) -> Mapping[str, tuple[str, str]]:
+    """Return the reason and the fix by cause. Only those of the explanation's own cause have true values."""
     # Not "after a timeout", which sounds like the ack timeout of Pulsar's clients. That one repeats messages.
     acknowledge = "acknowledge also when receive times out"
-    if_batching = f"make it {acknowledge}" if found.is_awaited else "raise the lag threshold"
-    awaited = " A handover or a later segment waits for its acknowledgement." if found.is_awaited else ""
-    keys, owner = (
-        _count(found.keys or 0, "key"),
-        f"consumer {found.consumer}" if found.consumer else "its consumer",
+    if_batching = f"make it {acknowledge}" if explanation.is_awaited else "raise the lag threshold"
+    awaited = (
+        " A handover or a later segment waits for its acknowledgement." if explanation.is_awaited else ""
     )
-    limit = (
-        f"{MAX_BLOCKED_KEYS:,} blocked keys"
-        if found.bound == "keys"
-        else f"{MAX_PENDING_MESSAGES:,} pending messages"
-    )
-    sentences = {
+
+    consumer = f"Consumer {explanation.consumer}"
+    owner = f"consumer {explanation.consumer}" if explanation.consumer else "its consumer"
+    message_id = f"{explanation.segment_id}:{explanation.offset}"
+    keys = _count(explanation.keys or 0, "key")
+    limit = f"{explanation.limit or 0:,}"
+
+    if explanation.bound == "keys":
+        blocked_limit = f"{MAX_BLOCKED_KEYS:,} blocked keys"
+    else:
+        blocked_limit = f"{MAX_PENDING_MESSAGES:,} pending messages"
+
+    if explanation.consumer:
+        at_unacknowledged_limit = (
+            f"{consumer} has reached the limit of {limit} unacknowledged entries, so it receives nothing new."
+        )
+    else:
+        at_unacknowledged_limit = (
+            f"Segment {explanation.segment_id} has reached the limit of {limit} unacknowledged"
+            " deliveries, so new messages wait."
+        )
+
+    return {
         "no_consumers": (
             "",
             "Start a consumer. If nobody needs the messages, clear the backlog or delete the subscription.",
         ),
         "disconnected_consumer": (
-            f"Consumer {found.consumer} has disconnected, and its keys wait for it.",
+            f"{consumer} has disconnected, and its keys wait for it.",
             "If it has stopped, restart it. Under the same name, it gets its keys back at once."
             " Any other consumer gets them after the session grace.",
         ),
         "blocked_limit": (
-            f"It has reached the limit of {limit}, so healthy keys wait too.",
+            f"It has reached the limit of {blocked_limit}, so healthy keys wait too.",
             "Find the reason in the list of blocked keys. Repair it and retry them, or skip their messages.",
         ),
         "unacknowledged_limit": (
-            f"Consumer {found.consumer} has reached the limit of {found.limit or 0:,} unacknowledged"
-            " entries, so it receives nothing new."
-            if found.consumer
-            else f"Segment {found.segment_id} has reached the limit of {found.limit or 0:,} unacknowledged"
-            " deliveries, so new messages wait.",
+            at_unacknowledged_limit,
             "Make the consumers acknowledge or reject every message, or prefetch fewer.",
         ),
         "held_limit": (
-            f"Consumer {found.consumer} holds the limit of {found.limit or 0:,} pending messages,"
+            f"{consumer} holds the limit of {limit} pending messages,"
             " so it gets no more of them, and its handovers wait.",
             f"Make it use smaller batches, and {acknowledge}. Restart it if it hangs.",
         ),
         "look_ahead_limit": (
-            f"Consumer {found.consumer} holds keys that have moved. Their new owner has reached the"
-            f" look-ahead limit of {found.limit or 0:,} messages, so its other keys wait too.",
+            f"{consumer} holds keys that have moved. Their new owner has reached the"
+            f" look-ahead limit of {limit} messages, so its other keys wait too.",
             f"Make {owner} {acknowledge}. Restart it if it hangs.",
         ),
         "failing_keys": (
-            f"Many keys are failing ({found.keys or 0:,}).",
+            f"Many keys are failing ({explanation.keys or 0:,}).",
             "More consumers would not help. Read the blocked keys' errors, repair the cause, and retry them.",
         ),
         "failing_message": (
-            f"Message {found.segment_id}:{found.offset} has failed {_count(found.attempts or 0, 'time')}.",
+            f"Message {message_id} has failed {_count(explanation.attempts or 0, 'time')}.",
             "Read its error in the list of blocked keys. Repair the handler, or skip the message.",
         ),
         "held_keys": (
-            f"Consumer {found.consumer} holds up {keys} until it acknowledges the messages that it has.",
+            f"{consumer} holds up {keys} until it acknowledges the messages that it has.",
             f"If it waits for more messages, make it {acknowledge}. Restart it if it hangs.",
         ),
         "stuck_message": (
-            f"Consumer {found.consumer} has not acknowledged message"
-            f" {found.segment_id}:{found.offset}.{awaited}",
+            f"{consumer} has not acknowledged message {message_id}.{awaited}",
             f"Read the consumer's log. If it is filling a batch or just slow, {if_batching}."
             " Restart it if it hangs. Skip the message only if it keeps failing.",
         ),
@@ -535,7 +554,6 @@ def _describe_cause(lag: Lag, found: Explanation) -> tuple[str, str]:
             "Check that its consumers acknowledge their messages, and that no quota limits their rate.",
         ),
     }
-    return sentences[found.cause]
 
 
 def describe_overload(
@@ -550,7 +568,8 @@ def describe_overload(
     is_only_segment: bool,
     has_classic_clients: bool,
 ) -> Finding:
-    (verb, unit), (reason, fix) = LOAD_WORDS[metric], OBSTACLES[obstacle]
+    verb, unit = LOAD_WORDS[metric]
+    reason, fix = OBSTACLES[obstacle]
 
     # A topic is kept at one segment on purpose if it needs what a split would end.
     if is_only_segment and obstacle in {"DISABLED", "MAX_SEGMENTS"}:
@@ -638,12 +657,15 @@ def describe_quota(
     owner, limit, raise_limit = QUOTAS[usage.quota]
     is_rejecting = usage.is_reached and action == "reject"
     effect = "producers are rejected" if action == "reject" else "the oldest messages are dropped"
-    summary = (
-        f"{owner} has reached {limit}, so {effect}."
-        if is_rejecting
-        else f"{owner} has used {100 * usage.used_bytes // usage.limit_bytes}% of {limit}. At 100%, {effect}."
-    )
-    severity: Severity = "critical" if is_rejecting else "warning"
+
+    severity: Severity
+    if is_rejecting:
+        severity = "critical"
+        summary = f"{owner} has reached {limit}, so {effect}."
+    else:
+        severity = "warning"
+        used_percent = 100 * usage.used_bytes // usage.limit_bytes
+        summary = f"{owner} has used {used_percent}% of {limit}. At 100%, {effect}."
 
     if keeper is None:
         fix = f"{raise_limit}, or {MAKE_ROOM}"
@@ -773,11 +795,13 @@ def describe_link(
     severity: Severity = "critical"
 
     if link.state is LinkState.STOPPED:
-        cause, summary = "stopped", f"Replication to {peer} has stopped, because the peer rejected a request."
+        cause = "stopped"
+        summary = f"Replication to {peer} has stopped, because the peer rejected a request."
         fix = "Correct what the link's reason names, and resume it. A skipped message never reaches the peer."
     elif link.missed is not None:
         size = f" of up to {_count(link.missed, 'message')}" if link.missed else ""
-        cause, summary = "gap", f"Replication to {peer} has a gap{size}."
+        cause = "gap"
+        summary = f"Replication to {peer} has a gap{size}."
         fix = (
             "Read the gap's cause. Let the consumers finish its messages on the side that has them, and then"
             " acknowledge the gap. Publishing them again would repeat them for every subscription."
@@ -790,17 +814,22 @@ def describe_link(
         # An operator who pauses a link expects its lag, but can forget the pause.
         if not is_lagging or link.lag_ms < FORGOTTEN_PAUSE_MS:
             return None
-        severity, cause = "warning", "paused"
-        summary, fix = f"{behind}, because it is paused.", LINK_FIXES[link.state]
+        severity = "warning"
+        cause = "paused"
+        summary = f"{behind}, because it is paused."
+        fix = LINK_FIXES[link.state]
     elif not is_lagging:
         return None
     elif link.state is LinkState.REPLICATING and is_blocked:
-        severity, cause = "warning", "transaction"
+        severity = "warning"
+        cause = "transaction"
         summary = f"{behind}, because messages wait behind an open transaction."
         fix = "End the transaction, or wait until it times out."
     else:
-        severity, cause = "warning", "lag"
-        summary, fix = f"{behind}.", LINK_FIXES[link.state]
+        severity = "warning"
+        cause = "lag"
+        summary = f"{behind}."
+        fix = LINK_FIXES[link.state]
 
     return Finding("replication", severity, resource, summary, fix, {"cause": cause, "peer": peer}, peer)
 
@@ -815,7 +844,8 @@ def describe_differences(resource: Resource, source: str, differences: Sequence[
 def describe_loss(resource: Resource, ranges: Sequence[LostRange], *, peers: Sequence[str]) -> Finding:
     """`peers` are those that the topic is replicated to."""
     named = ", ".join(map(str, ranges[:NAMED_RANGES]))
-    more = f" and {_count(len(ranges) - NAMED_RANGES, 'other range')}" if ranges[NAMED_RANGES:] else ""
+    unnamed_count = len(ranges) - NAMED_RANGES
+    more = f" and {_count(unnamed_count, 'other range')}" if unnamed_count > 0 else ""
     summary = f"A client saw messages that a database failover or restore has lost: at least {named}{more}."
 
     fix = (
@@ -825,7 +855,10 @@ def describe_loss(resource: Resource, ranges: Sequence[LostRange], *, peers: Seq
     if peers:
         fix += f" They may still be on {', '.join(peers)}, which would then store them twice."
 
-    details = {"cause": "rolled_back", "ranges": [each.to_json() for each in ranges[:MAX_LOST_RANGES]]}
+    details = {
+        "cause": "rolled_back",
+        "ranges": [lost_range.to_json() for lost_range in ranges[:MAX_LOST_RANGES]],
+    }
     return Finding("loss", "critical", resource, summary, fix, details)
 
 
@@ -843,7 +876,9 @@ def _join(names: Sequence[str]) -> str:
 
 
 def _count(number: int, noun: str) -> str:
-    return f"{number:,} {noun}{'' if number == 1 else 's'}" if number else f"no {noun}s"
+    if not number:
+        return f"no {noun}s"
+    return f"{number:,} {noun}{'' if number == 1 else 's'}"
 
 
 def _duration(duration_ms: int) -> str:

@@ -42,7 +42,7 @@ class EntryId(NamedTuple):
 
     @property
     def offset(self) -> int:
-        return self.entry & (1 << OFFSET_BITS) - 1
+        return self.entry & ((1 << OFFSET_BITS) - 1)
 
     @property
     def is_part(self) -> bool:
@@ -59,5 +59,6 @@ LATEST = EntryId(MAX_ID_PART, MAX_ID_PART)
 
 def bit_ranges(bits: int, count: int) -> Iterator[tuple[int, int]]:
     """Yield the ranges [first, end) of set bits among the lowest `count`."""
-    digits = f"{bits & (1 << count) - 1:b}"[::-1]
+    lowest_bits = bits & ((1 << count) - 1)
+    digits = f"{lowest_bits:b}"[::-1]  # Reversed, so that the index of a digit is the number of its bit.
     return (match.span() for match in re.finditer("1+", digits))

@@ -195,7 +195,8 @@ class Replica(NamedTuple):
 
 def find_risks(replica: Replica, *, now_ms: int) -> list[Risk]:
     """Return what stands against moving a topic's applications here from its source."""
-    source, description = replica.source, replica.description
+    source = replica.source
+    description = replica.description
     risks = list(_check_completeness(replica, now_ms))
     for name in replica.paused_subscriptions:
         summary = f"Subscription {name} is paused here, so its consumers would receive nothing."
@@ -231,7 +232,8 @@ def judge(risks: Iterable[Risk]) -> Readiness:
 
 
 def _check_completeness(replica: Replica, now_ms: int) -> Iterator[Risk]:
-    source, complete_at_ms = replica.source, replica.complete_at_ms
+    source = replica.source
+    complete_at_ms = replica.complete_at_ms
     if complete_at_ms is None or replica.description is None:
         summary = f"{source} has not said up to which time the topic is complete."
         yield Risk("unknown", summary, "Upgrade both installations to 0.5, and check that the link runs.")
@@ -300,14 +302,15 @@ def add_advance(advances: Sequence[Advance], latest: Advance) -> list[Advance]:
         return history
 
     def relative_span(index: int) -> float:
+        """Return the time that an entry and its successor would cover together, relative to their age."""
         span_ms = history[index + 1].at_ms - history[index - 1].at_ms
         return span_ms / max(1, latest.at_ms - history[index - 1].at_ms)
 
     index = min(range(1, len(history) - 1), key=relative_span)
-    earlier, later = history[index], history[index + 1]
-    history[index : index + 2] = [
-        Advance(max(earlier.at_ms, later.at_ms), min(earlier.from_ms, later.from_ms))
-    ]
+    earlier = history[index]
+    later = history[index + 1]
+    joined = Advance(at_ms=max(earlier.at_ms, later.at_ms), from_ms=min(earlier.from_ms, later.from_ms))
+    history[index : index + 2] = [joined]
     return history
 
 

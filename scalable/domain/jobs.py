@@ -92,10 +92,13 @@ def parse_day(text: str) -> date:
 def history_zone(environment: Mapping[str, str]) -> timezone:
     """Return the time zone whose midnight separates the days of the load history. Raises ValueError."""
     text = environment.get(UTC_OFFSET) or "+00:00"
-    match = re.fullmatch(r"([+-])([0-9]{2}):([0-5][0-9])", text)
-    if not match or (offset := timedelta(hours=int(match[2]), minutes=int(match[3]))) > MAX_UTC_OFFSET:
-        raise ValueError(f"{UTC_OFFSET}={text} must be an offset from -14:00 to +14:00, such as +05:30.")
-    return timezone(offset if match[1] == "+" else -offset)
+    if match := re.fullmatch(r"([+-])([0-9]{2}):([0-5][0-9])", text):
+        sign, hours, minutes = match.groups()
+        offset = timedelta(hours=int(hours), minutes=int(minutes))
+        if offset <= MAX_UTC_OFFSET:
+            return timezone(offset if sign == "+" else -offset)
+
+    raise ValueError(f"{UTC_OFFSET}={text} must be an offset from -14:00 to +14:00, such as +05:30.")
 
 
 def check_options(kind: JobKind, options: Mapping[str, Any], *, today: date) -> dict[str, Any]:
@@ -104,16 +107,20 @@ def check_options(kind: JobKind, options: Mapping[str, Any], *, today: date) -> 
     Raises InvalidParameter or InvalidName. Policies can also raise UnknownField, MalformedPolicy or
     PolicyInvalid.
     """
-    checked = {}
+    checked_options = {}
     for name, value in options.items():
         if name not in OPTIONS[kind]:
             raise _invalid(name, value, f"{kind} jobs have no such option")
-        checked[name] = _day(name, value, today) if name in DAY_OPTIONS else _CHECKS[name](name, value)
+        if name in DAY_OPTIONS:
+            checked_options[name] = _day(name, value, today)
+        else:
+            checked_options[name] = _CHECKS[name](name, value)
 
-    first, last = checked.get("day"), checked.get("lastDay")
-    if last is not None and (first is None or last < first):
-        raise _invalid("lastDay", last, "it requires 'day' and must not be before it")
-    return checked
+    first_day = checked_options.get("day")
+    last_day = checked_options.get("lastDay")
+    if last_day is not None and (first_day is None or last_day < first_day):
+        raise _invalid("lastDay", last_day, "it requires 'day' and must not be before it")
+    return checked_options
 
 
 def _invalid(name: str, value: object, problem: str) -> InvalidParameter:
@@ -134,9 +141,11 @@ def _namespace(name: str, value: Any) -> str:
     return str(NamespaceName.parse(value)) if value else ""
 
 
-def _number(maximum: float, *, lower_bound: str = "above 0") -> Callable[[str, Any], float]:
+def _number(maximum: float, *, allow_zero: bool = False) -> Callable[[str, Any], float]:
+    lower_bound = "0 or more" if allow_zero else "above 0"
+
     def check(name: str, value: Any) -> float:
-        if not 0 <= value <= maximum or (value == 0 and lower_bound == "above 0"):
+        if not 0 <= value <= maximum or (value == 0 and not allow_zero):
             raise _invalid(name, value, f"it must be {lower_bound} and at most {maximum:g}")
         return float(value)
 
@@ -148,10 +157,10 @@ def _count(name: str, value: Any) -> int:
 
 
 def _profiles(name: str, value: Sequence[str]) -> list[str]:
-    known = (*PROFILES, *PUBLISHED_RULES)
+    known_profiles = (*PROFILES, *PUBLISHED_RULES)
     for profile in value:
-        if profile not in known:
-            raise _invalid(name, profile, f"it must be one of {', '.join(known)}")
+        if profile not in known_profiles:
+            raise _invalid(name, profile, f"it must be one of {', '.join(known_profiles)}")
     return list(dict.fromkeys(value))
 
 
@@ -178,7 +187,7 @@ _CHECKS: Mapping[str, Callable[[str, Any], Any]] = {
     "namespace": _namespace,
     "capacity": _number(MAX_RATE),
     "maxSegments": _count,
-    "warmUpSeconds": _number(MAX_WARM_UP_SECONDS, lower_bound="0 or more"),
+    "warmUpSeconds": _number(MAX_WARM_UP_SECONDS, allow_zero=True),
     "profiles": _profiles,
     "policies": check_policies,
 }

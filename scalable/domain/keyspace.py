@@ -82,11 +82,11 @@ class HashRange:
 
     def split_at(self, boundaries: Sequence[int]) -> tuple[HashRange, ...]:
         """Split the range so that each boundary starts a new part, or raise InvalidBoundaries."""
-        starts = [self.start, *boundaries]
         problem = self._find_boundary_problem(boundaries)
         if problem:
             raise InvalidBoundaries(boundaries=list(boundaries), hash_range=self.hex, problem=problem)
 
+        starts = [self.start, *boundaries]
         ends = [*(start - 1 for start in boundaries), self.end]
         return tuple(HashRange(start, end) for start, end in zip(starts, ends, strict=True))
 

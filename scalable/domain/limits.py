@@ -140,7 +140,8 @@ class Meter:
         return max(0.0, self._level - (now - self._added_at) * self.capacity / self.period_seconds)
 
     def add(self, amount: int, now: float) -> None:
-        self._level, self._added_at = self.level(now) + amount, now
+        self._level = self.level(now) + amount
+        self._added_at = now
         self.total += amount
 
     def wait_seconds(self, now: float) -> float:

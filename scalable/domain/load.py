@@ -43,11 +43,12 @@ class SegmentRates:
     bytes_rate_out: float = 0.0
 
     def __post_init__(self) -> None:
-        if not all(0 <= rate < math.inf for rate in self.values):
-            invalid = (
-                (metric, rate) for metric, rate in self.by_metric().items() if not 0 <= rate < math.inf
-            )
-            raise MalformedLoadReport(problem="{} is {}".format(*next(invalid)))
+        if all(0 <= rate < math.inf for rate in self.values):
+            return
+
+        for metric, rate in self.by_metric().items():
+            if not 0 <= rate < math.inf:
+                raise MalformedLoadReport(problem=f"{metric} is {rate}")
 
     @property
     def values(self) -> tuple[float, float, float, float]:
@@ -206,14 +207,20 @@ def estimate_share(child: HashRange, parent: HashRange, parts: Sequence[float]) 
     assumed to be uniform.
     """
     size = parent.size
-    first, end = max(child.start - parent.start, 0), min(child.end + 1 - parent.start, size)
+    first = max(child.start - parent.start, 0)
+    end = min(child.end + 1 - parent.start, size)
     if first >= end:
         return 0.0
 
-    if end - first == size or (total := sum(parts)) <= 0:
-        return (end - first) / size
-    inside = _load_below(parts, end * len(parts) / size) - _load_below(parts, first * len(parts) / size)
-    return min(1.0, max(0.0, inside / total))
+    width_share = (end - first) / size
+    if end - first == size:
+        return width_share
+    total = sum(parts)
+    if total <= 0:
+        return width_share
+
+    load_inside = _load_below(parts, end * len(parts) / size) - _load_below(parts, first * len(parts) / size)
+    return min(1.0, max(0.0, load_inside / total))
 
 
 def _load_below(parts: Sequence[float], position: float) -> float:
@@ -227,8 +234,10 @@ def scale_rates(rates: SegmentRates, share: float) -> SegmentRates:
 
 
 def sum_rates(all_rates: Collection[SegmentRates]) -> SegmentRates:
-    columns = zip(*(rates.by_metric().values() for rates in all_rates), strict=True)
-    return SegmentRates(*(sum(column) for column in columns)) if all_rates else SegmentRates()
+    if not all_rates:
+        return SegmentRates()
+    columns = zip(*(rates.values for rates in all_rates), strict=True)
+    return SegmentRates(*(sum(column) for column in columns))
 
 
 def predict_reassignments(plan: AssignmentPlan, parent_ids: Collection[int]) -> tuple[Reassignment, ...]:
@@ -236,17 +245,22 @@ def predict_reassignments(plan: AssignmentPlan, parent_ids: Collection[int]) -> 
 
     A child that stays with its parent's consumer does not count as a change.
     """
-    owners = {key: each.owner for key, each in plan.owned.items() if each.owner is not None}
+    old_owners = {key: owned.owner for key, owned in plan.owned.items() if owned.owner is not None}
+    old_keys = sorted(old_owners)
+
     plan.drain([key for key in plan.owned if key.segment_id in parent_ids])
     plan.rebalance()
-    owned, moves = sorted(owners), []
+
+    moves = []
     for key in sorted(plan.list_readable()):
-        lineage = key.segment_id, *plan.layout.get(key.segment_id).parent_ids
-        before = [
-            owners[old] for each in lineage for old in find_overlapping(owned, KeyRange(each, key.hashes))
-        ]
-        if (target := plan.owned[key].target) and target not in before:
-            moves.append(Reassignment(key, next(iter(before), None), target))
+        previous_owners: list[str] = []
+        for segment_id in (key.segment_id, *plan.layout.get(key.segment_id).parent_ids):
+            overlapping = find_overlapping(old_keys, KeyRange(segment_id, key.hashes))
+            previous_owners += [old_owners[old_key] for old_key in overlapping]
+
+        new_owner = plan.owned[key].target
+        if new_owner and new_owner not in previous_owners:
+            moves.append(Reassignment(key, previous_owners[0] if previous_owners else None, new_owner))
     return tuple(moves)
 
 
@@ -310,23 +324,33 @@ def summarize_recent_load(
     are assumed to be proportional to them. A segment whose rate is below `idle_share` of its highest peak
     keeps only the peaks of the last IDLE_PEAK_SECONDS.
     """
-    known = [item for item in minutes if item.segment_id in layout.segments or item.segment_id in past]
-    find_overlapping = _by_active_segment(layout, past, known)
-    since_ms = now_ms - MISSING_AFTER_MINUTES * MINUTE_MS
+    rollups = [
+        rollup for rollup in minutes if rollup.segment_id in layout.segments or rollup.segment_id in past
+    ]
+    history = _by_active_segment(layout, past, rollups)
+
     peaks = {}
-    for key, by_minute in find_overlapping.items():
-        rates = loads[key].rates if key in loads else SegmentRates()
-        if (by_minute or key in loads) and not _is_history_missing(rates, by_minute, since_ms):
-            found = peaks[key] = _peaks(rates, by_minute, now_ms, peak_seconds)
-            if found and rates.msg_rate_in < idle_share * found[-1].rates.msg_rate_in:
-                peaks[key] = _peaks(rates, by_minute, now_ms, min(peak_seconds, IDLE_PEAK_SECONDS))
-    return RecentLoad(
-        heat=_heat(layout, known, now_ms - HEAT_MINUTES * MINUTE_MS),
-        trends={
-            key: record.trend for key, record in loads.items() if record.trend and key in find_overlapping
-        },
-        peaks=peaks,
-    )
+    since_ms = now_ms - MISSING_AFTER_MINUTES * MINUTE_MS
+    for segment_id, by_minute in history.items():
+        if not by_minute and segment_id not in loads:
+            continue
+        rates = loads[segment_id].rates if segment_id in loads else SegmentRates()
+        if _is_history_missing(rates, by_minute, since_ms):
+            continue
+
+        segment_peaks = _peaks(rates, by_minute, now_ms, peak_seconds)
+        # The last peak is the highest.
+        if segment_peaks and rates.msg_rate_in < idle_share * segment_peaks[-1].rates.msg_rate_in:
+            segment_peaks = _peaks(rates, by_minute, now_ms, min(peak_seconds, IDLE_PEAK_SECONDS))
+        peaks[segment_id] = segment_peaks
+
+    heat = _heat(layout, rollups, now_ms - HEAT_MINUTES * MINUTE_MS)
+    trends = {
+        segment_id: record.trend
+        for segment_id, record in loads.items()
+        if record.trend and segment_id in history
+    }
+    return RecentLoad(heat=heat, trends=trends, peaks=peaks)
 
 
 def _by_active_segment(
@@ -337,22 +361,29 @@ def _by_active_segment(
     The messages of all segments that overlapped the range in a minute are added up and divided by the
     longest observed time among them. A sealed segment is observed until the end of its last minute.
     """
-    messages: dict[int, dict[int, float]] = {item.segment_id: defaultdict(float) for item in layout.active}
-    observed_ms: dict[int, dict[int, int]] = {item.segment_id: defaultdict(int) for item in layout.active}
-    ends = [item.hash_range.end for item in layout.active]
+    messages: dict[int, dict[int, float]] = {
+        segment.segment_id: defaultdict(float) for segment in layout.active
+    }
+    observed_ms: dict[int, dict[int, int]] = {
+        segment.segment_id: defaultdict(int) for segment in layout.active
+    }
+    ends = [segment.hash_range.end for segment in layout.active]
 
     for source_id, at_ms, parts, duration_ms in minutes:
         if source_id in messages:
             shares = [(source_id, 1.0)]
         else:
             source = past.get(source_id) or layout.segments[source_id].hash_range
-            heirs = _overlapping_segments(layout, ends, source)
-            shares = [(item.segment_id, estimate_share(item.hash_range, source, parts)) for item in heirs]
+            successors = _overlapping_segments(layout, ends, source)
+            shares = [
+                (segment.segment_id, estimate_share(segment.hash_range, source, parts))
+                for segment in successors
+            ]
 
         total = sum(parts) * duration_ms
-        for key, share in shares:
-            messages[key][at_ms] += total * share
-            observed_ms[key][at_ms] = max(observed_ms[key][at_ms], duration_ms)
+        for segment_id, share in shares:
+            messages[segment_id][at_ms] += total * share
+            observed_ms[segment_id][at_ms] = max(observed_ms[segment_id][at_ms], duration_ms)
 
     return {
         key: {at_ms: sent / observed_ms[key][at_ms] for at_ms, sent in result.items()}
@@ -369,15 +400,15 @@ def _overlapping_segments(layout: Layout, ends: Sequence[int], hash_range: HashR
 
 
 def _heat(layout: Layout, minutes: Iterable[MinuteLoad], since_ms: int) -> dict[int, Sequence[float]]:
-    newest = sorted(minutes, key=lambda minute: minute.minute_ms)
-    return {
-        minute.segment_id: minute.parts
-        for minute in newest
-        if minute.minute_ms >= since_ms
-        and minute.segment_id in layout.segments
-        and layout.segments[minute.segment_id].is_active
-        and sum(minute.parts) > 0
-    }
+    """Return each active segment's latest histogram that has traffic and is not older than `since_ms`."""
+    heat = {}
+    for rollup in sorted(minutes, key=lambda rollup: rollup.minute_ms):
+        segment = layout.segments.get(rollup.segment_id)
+        if rollup.minute_ms < since_ms or segment is None or not segment.is_active:
+            continue
+        if sum(rollup.parts) > 0:
+            heat[rollup.segment_id] = rollup.parts
+    return heat
 
 
 def _is_history_missing(rates: SegmentRates, by_minute: ByMinute, since_ms: int) -> bool:
@@ -390,14 +421,14 @@ def _peaks(rates: SegmentRates, by_minute: ByMinute, now_ms: int, peak_seconds: 
 
     A peak expires `peak_seconds` after the end of its minute.
     """
-    result: list[Peak] = []
-    highest = rates.msg_rate_in
+    peaks: list[Peak] = []
+    highest_rate = rates.msg_rate_in
     for at_ms, rate in sorted(by_minute.items(), reverse=True):
         until_ms = at_ms + MINUTE_MS + round(peak_seconds * 1000)
-        if until_ms > now_ms and rate > highest:
-            highest = rate
-            result.append(Peak(_scale_to_rate(rates, rate), until_ms))
-    return tuple(result)
+        if until_ms > now_ms and rate > highest_rate:
+            highest_rate = rate
+            peaks.append(Peak(_scale_to_rate(rates, rate), until_ms))
+    return tuple(peaks)
 
 
 def _scale_to_rate(rates: SegmentRates, msg_rate_in: float) -> SegmentRates:
@@ -478,11 +509,15 @@ def active_duration_ms(
     """
     if not start_ms <= sealed_ms < start_ms + width_ms:
         return observed_ms
+
     active_from_ms = max(start_ms, created_ms)
-    until_ms = sealed_ms - sealed_ms % MINUTE_MS + MINUTE_MS
+    observed_until_ms = sealed_ms - sealed_ms % MINUTE_MS + MINUTE_MS
     if width_ms == MINUTE_MS:
-        until_ms = min(until_ms, active_from_ms + observed_ms)
-    return max(0, min(observed_ms - max(0, until_ms - sealed_ms), sealed_ms - active_from_ms))
+        observed_until_ms = min(observed_until_ms, active_from_ms + observed_ms)
+
+    observed_after_seal_ms = max(0, observed_until_ms - sealed_ms)
+    active_ms = sealed_ms - active_from_ms
+    return max(0, min(observed_ms - observed_after_seal_ms, active_ms))
 
 
 # Load map
@@ -537,17 +572,18 @@ def build_load_map_rows(
 
 
 def _combine(segments: Sequence[SegmentHistory], steps: int) -> Row:
-    ranges = [segment.hash_range for segment in segments]
     ratios: dict[int, float] = {}
     for segment in segments:
         for step, cell in segment.cells.items():
             ratios[step] = max(cell.ratio, ratios.get(step, cell.ratio))
 
+    start = min(segment.hash_range.start for segment in segments)
+    end = max(segment.hash_range.end for segment in segments)
     return Row(
-        HashRange(min(each.start for each in ranges), max(each.end for each in ranges)),
-        min(segment.from_ms for segment in segments),
-        max(segment.to_ms for segment in segments),
-        list(map(ratios.get, range(steps))),
+        hash_range=HashRange(start, end),
+        from_ms=min(segment.from_ms for segment in segments),
+        to_ms=max(segment.to_ms for segment in segments),
+        ratios=[ratios.get(step) for step in range(steps)],
     )
 
 

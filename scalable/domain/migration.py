@@ -96,17 +96,17 @@ def migrated_layout(initial: Layout, *, partitions: int, started_at_ms: int, now
     """
     parent_ids = tuple(range(partitions))
     children = {
-        key + partitions: replace(
-            segment, segment_id=key + partitions, parent_ids=parent_ids, created_epoch=1
+        segment_id + partitions: replace(
+            segment, segment_id=segment_id + partitions, parent_ids=parent_ids, created_epoch=1
         )
-        for key, segment in initial.segments.items()
+        for segment_id, segment in initial.segments.items()
     }
 
     parents = {
-        key: Segment(key, FULL_RANGE, created_at_ms=started_at_ms).sealed(
+        segment_id: Segment(segment_id, FULL_RANGE, created_at_ms=started_at_ms).sealed(
             child_ids=tuple(children), epoch=1, now_ms=now_ms
         )
-        for key in parent_ids
+        for segment_id in parent_ids
     }
 
     return Layout(1, partitions + len(children), parents | children)

@@ -73,6 +73,6 @@ def limit_bytes(tables: Sequence[PayloadTable]) -> int:
     It grows with the stored data and as free tables become scarce, so that a fixed number of tables
     suits both megabytes and terabytes.
     """
-    free = sum(table.state == "free" for table in tables)
+    free_count = sum(table.state == "free" for table in tables)
     used_bytes = sum(table.size_bytes for table in tables if table.is_referenced)
-    return max(MIN_LIMIT_BYTES, GROWTH_FACTOR * used_bytes // max(1, free))
+    return max(MIN_LIMIT_BYTES, GROWTH_FACTOR * used_bytes // max(1, free_count))

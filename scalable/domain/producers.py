@@ -81,18 +81,25 @@ def choose_epoch(
 
     `leases` are those that overlap its keys. Rivals are shared producers, and those ahead in the queue.
     """
-    newest = max((each.epoch for each in leases if each.epoch is not None), default=-1)
-    if applicant.epoch is not None and applicant.epoch < newest:
+    newest_epoch = max((lease.epoch for lease in leases if lease.epoch is not None), default=-1)
+    if applicant.epoch is not None and applicant.epoch < newest_epoch:
         raise ProducerFenced(problem="Another exclusive producer has taken over.")
-    live = [each for each in leases if each.is_live]
-    is_own = all(
-        each.is_resumed_by(applicant) or each.is_inherited_by(applicant, active_ids) for each in live
-    )
-    is_available = is_own if live else not has_rivals
+
+    live_leases = [lease for lease in leases if lease.is_live]
+    if live_leases:
+        is_available = all(
+            lease.is_resumed_by(applicant) or lease.is_inherited_by(applicant, active_ids)
+            for lease in live_leases
+        )
+    else:
+        is_available = not has_rivals
+
     if is_available or applicant.mode is AccessMode.EXCLUSIVE_WITH_FENCING:
         # A client that misses the reply comes back with the same epoch again.
-        return newest if any(each.is_resumed_by(applicant) for each in leases) else newest + 1
+        is_resuming = any(lease.is_resumed_by(applicant) for lease in leases)
+        return newest_epoch if is_resuming else newest_epoch + 1
     if applicant.mode is AccessMode.WAIT_FOR_EXCLUSIVE:
         return None
-    others = f"the exclusive producer {live[0].name}" if live else "other producers"
+
+    others = f"the exclusive producer {live_leases[0].name}" if live_leases else "other producers"
     raise ProducerFenced(problem=f"The topic has {others}.")

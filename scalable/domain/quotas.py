@@ -123,8 +123,10 @@ class DiskSpace:
     @property
     def reclaim_bytes(self) -> int:
         """The bytes to delete so that producers can write another `margin_bytes` before they are rejected."""
+        if not self.available_bytes():
+            return self.margin_bytes
         available = self.spare_bytes + self.reusable_heap_bytes + self.reusable_toast_bytes
-        return max(0, self.margin_bytes - available) if self.available_bytes() else self.margin_bytes
+        return max(0, self.margin_bytes - available)
 
     @property
     def shared_bytes(self) -> int:

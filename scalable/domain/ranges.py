@@ -15,7 +15,8 @@ def merge_ranges(ranges: Iterable[Range]) -> Ranges:
     merged: list[Range] = []
     for first, end in sorted(ranges):
         if merged and first <= merged[-1][1]:
-            merged[-1] = merged[-1][0], max(end, merged[-1][1])
+            last_first, last_end = merged[-1]
+            merged[-1] = (last_first, max(end, last_end))
         elif first < end:
             merged.append((first, end))
     return tuple(merged)
@@ -23,10 +24,14 @@ def merge_ranges(ranges: Iterable[Range]) -> Ranges:
 
 def clip_ranges(ranges: Sequence[Range], first: int, end: int) -> Ranges:
     """Return the parts of the ranges within [first, end)."""
-    index, parts = bisect_right(ranges, first, key=itemgetter(1)), []
-    while index < len(ranges) and max(first, ranges[index][0]) < end:
-        parts.append((max(first, ranges[index][0]), min(end, ranges[index][1])))
-        index += 1
+    parts = []
+    first_index = bisect_right(ranges, first, key=itemgetter(1))  # The first range that ends after `first`.
+    for index in range(first_index, len(ranges)):
+        range_first, range_end = ranges[index]
+        part_first = max(first, range_first)
+        if part_first >= end:
+            break
+        parts.append((part_first, min(end, range_end)))
     return tuple(parts)
 
 

@@ -142,21 +142,21 @@ class LinkPosition:
 
     def is_finished(self, segment_id: int) -> bool:
         index = bisect_right(self.finished, segment_id, key=itemgetter(0))
-        return index > 0 and segment_id < self.finished[index - 1][1]
+        if index == 0:
+            return False
+        _, end = self.finished[index - 1]
+        return segment_id < end
 
     def advance(self, offsets: Mapping[int, int], finished: Iterable[tuple[int, int]] = ()) -> LinkPosition:
         """Move streams forward, and retire those in the `finished` ranges."""
-        ranges: list[tuple[int, int]] = []
-        for first, end in sorted([*self.finished, *finished]):
-            if ranges and first <= ranges[-1][1]:
-                ranges[-1] = ranges[-1][0], max(end, ranges[-1][1])
-            elif first < end:
-                ranges.append((first, end))
-        result = LinkPosition({}, tuple(ranges))
-        for key in self.offsets.keys() | offsets.keys():
-            if not result.is_finished(key):
-                result.offsets[key] = max(self.offsets.get(key, 0), offsets.get(key, 0))
-        return result
+        position = LinkPosition({}, merge_ranges([*self.finished, *finished]))
+
+        for segment_id in self.offsets.keys() | offsets.keys():
+            if not position.is_finished(segment_id):
+                position.offsets[segment_id] = max(
+                    self.offsets.get(segment_id, 0), offsets.get(segment_id, 0)
+                )
+        return position
 
     def covers(self, other: LinkPosition) -> bool:
         """Return whether this position includes all of `other`."""
@@ -169,14 +169,17 @@ def surviving_position(position: LinkPosition, kept: Counters) -> LinkPosition |
     `kept` has the topic's counters at the moment of the restore. The source reuses all later offsets and
     segment ids for different messages.
     """
-    offsets, finished, has_loss = {}, [], False
-    for key, end_offset in counter_offsets(kept).items():
-        if position.is_finished(key) and kept[f"sealed:{key}"]:
-            finished.append((key, key + 1))
-        elif position.is_finished(key) or position.offsets.get(key, 0) > end_offset:
-            offsets[key], has_loss = end_offset, True
-        elif key in position.offsets:
-            offsets[key] = position.offsets[key]
+    offsets = {}
+    finished = []
+    has_loss = False
+    for segment_id, end_offset in counter_offsets(kept).items():
+        if position.is_finished(segment_id) and kept[f"sealed:{segment_id}"]:
+            finished.append((segment_id, segment_id + 1))
+        elif position.is_finished(segment_id) or position.offsets.get(segment_id, 0) > end_offset:
+            offsets[segment_id] = end_offset
+            has_loss = True
+        elif segment_id in position.offsets:
+            offsets[segment_id] = position.offsets[segment_id]
 
     return LinkPosition().advance(offsets, finished) if has_loss else None
 
@@ -224,7 +227,7 @@ class Layer:
     def within(cls, hash_range: HashRange, ranges: Iterable[tuple[int, int]]) -> Layer:
         """Cover some source offsets in one hash range."""
         steps = {0: (), hash_range.start: merge_ranges(ranges), hash_range.end + 1: ()}
-        return _build_layer(step for step in steps.items() if step[0] <= MAX_HASH)
+        return _build_layer((start, ranges) for start, ranges in steps.items() if start <= MAX_HASH)
 
     @classmethod
     def from_rows(cls, rows: Iterable[Sequence[int]]) -> Layer:
@@ -233,15 +236,24 @@ class Layer:
         for start, *bounds in rows:
             if len(bounds) % 2 == 0:
                 raise ValueError("a step must have a hash, an offset, and then pairs of offsets")
-            steps.append((start, merge_ranges(zip([0, *bounds[1::2]], bounds[::2], strict=True))))
+            firsts = [0, *bounds[1::2]]
+            ends = bounds[::2]
+            steps.append((start, merge_ranges(zip(firsts, ends, strict=True))))
         return cls(tuple(steps))
 
     def to_rows(self) -> tuple[tuple[int, ...], ...]:
-        """Return each step as its hash, the end of the range that starts at 0, and the other ranges."""
+        """Return each step as its hash, the end of the range that starts at 0, and the other ranges.
+
+        For example, hash 7 with the ranges [0, 10) and [15, 20) is `(7, 10, 15, 20)`. Without the first
+        range, it is `(7, 0, 15, 20)`.
+        """
         rows = []
         for start, ranges in self.steps:
             bounds = list(chain.from_iterable(ranges))
-            rows.append((start, *bounds[1:]) if bounds[:1] == [0] else (start, 0, *bounds))
+            if bounds and bounds[0] == 0:
+                rows.append((start, *bounds[1:]))
+            else:
+                rows.append((start, 0, *bounds))
         return tuple(rows)
 
     @cached_property
@@ -254,7 +266,8 @@ class Layer:
         return max((ranges[-1][1] for _, ranges in self.steps if ranges), default=0)
 
     def at(self, hash16: int) -> Ranges:
-        return self.steps[self._index(hash16)][1]
+        _, ranges = self.steps[self._index(hash16)]
+        return ranges
 
     def between(self, hash_min: int, hash_max: int) -> list[Ranges]:
         """Return the ranges of each step in an inclusive range of hashes."""
@@ -263,16 +276,18 @@ class Layer:
     def merge(self, other: Layer) -> Layer:
         """Return the union, within `MAX_RANGES`."""
         starts = sorted({start for start, _ in self.steps + other.steps})
-        return _build_layer((start, merge_ranges(self.at(start) + other.at(start))) for start in starts).fit(
-            MAX_RANGES
-        )
+        union = _build_layer((start, merge_ranges(self.at(start) + other.at(start))) for start in starts)
+        return union.fit(MAX_RANGES)
 
     def beyond(self, other: Layer) -> Layer:
         """Cut off the ends of ranges that `other` has too. Cutting out their middles would multiply them."""
         starts = sorted({start for start, _ in self.steps + other.steps})
-        return _build_layer(
-            (start, merge_ranges(_trim(each, other.at(start)) for each in self.at(start))) for start in starts
-        )
+
+        steps = []
+        for start in starts:
+            removed = other.at(start)
+            steps.append((start, merge_ranges(_trim(span, removed) for span in self.at(start))))
+        return _build_layer(steps)
 
     def limit(self, end: int) -> Layer:
         return _build_layer((start, clip_ranges(ranges, 0, end)) for start, ranges in self.steps)
@@ -281,23 +296,31 @@ class Layer:
         """Shrink to about `size` ranges. Keep the first, which is usually the longest, and the newest."""
         if self.size <= size:
             return self
-        newest = max(1, size // len(self.steps) - 1)
-        return _build_layer((start, ranges[:1] + ranges[1:][-newest:]) for start, ranges in self.steps)
+        newest_count = max(1, size // len(self.steps) - 1)
+        return _build_layer((start, ranges[:1] + ranges[1:][-newest_count:]) for start, ranges in self.steps)
 
     def _index(self, hash16: int) -> int:
         return bisect_right(self.steps, hash16, key=itemgetter(0)) - 1
 
 
 def _trim(span: Range, removed: Ranges) -> Range:
+    """Move each end of `span` out of the removed range that it lies in. The result can be empty."""
     first, end = span
-    if index := bisect_right(removed, first, key=itemgetter(0)):
-        first = max(first, removed[index - 1][1])
-    if (index := bisect_left(removed, end, key=itemgetter(1))) < len(removed):
-        end = min(end, removed[index][0])
+
+    index = bisect_right(removed, first, key=itemgetter(0))
+    if index > 0:
+        _, removed_end = removed[index - 1]
+        first = max(first, removed_end)
+
+    index = bisect_left(removed, end, key=itemgetter(1))
+    if index < len(removed):
+        removed_first, _ = removed[index]
+        end = min(end, removed_first)
     return first, end
 
 
 def _coalesce(steps: Iterable[tuple[int, T]]) -> tuple[tuple[int, T], ...]:
+    """Drop each step that has the same value as the step before it."""
     return tuple(next(group) for _, group in groupby(steps, key=itemgetter(1)))
 
 
@@ -345,8 +368,14 @@ class Coverage:
     @classmethod
     def selecting(cls, hash_range: HashRange, ranges: Mapping[tuple[int, int], Iterable[Range]]) -> Coverage:
         """Like `within`, with separate offsets for each (first, last) interval of selectors."""
-        layers = {0: _EMPTY} | {last + 1: _EMPTY for _, last in ranges if last < ANY_KEYLESS}
-        layers |= {first: Layer.within(hash_range, each) for (first, _), each in ranges.items()}
+        # An empty layer ends each interval, unless the next interval starts right there.
+        layers = {0: _EMPTY}
+        for _, last in ranges:
+            if last < ANY_KEYLESS:
+                layers[last + 1] = _EMPTY
+
+        for (first, _), offsets in ranges.items():
+            layers[first] = Layer.within(hash_range, offsets)
         return cls(parts=_coalesce(sorted(layers.items())))
 
     @classmethod
@@ -366,15 +395,22 @@ class Coverage:
 
     def to_rows(self) -> tuple[tuple[int, ...], ...]:
         """Return the common layer's rows, then those of each part after a row with its first selector."""
-        parts = self.parts if self.parts_end else ()
-        return *self.common.to_rows(), *(row for start, each in parts for row in ((start,), *each.to_rows()))
+        rows = list(self.common.to_rows())
+        if self.parts_end:
+            for start, layer in self.parts:
+                rows.append((start,))
+                rows += layer.to_rows()
+        return tuple(rows)
 
     @property
     def size(self) -> int:
-        return self.common.size + sum(layer.size for _, layer in self.parts if self.parts_end)
+        if not self.parts_end:
+            return self.common.size
+        return self.common.size + sum(layer.size for _, layer in self.parts)
 
     @cached_property
     def parts_end(self) -> int:
+        """The offset after the last one that any part covers, or 0 if the parts cover nothing."""
         return max(layer.end for _, layer in self.parts)
 
     @property
@@ -384,8 +420,10 @@ class Coverage:
 
     def find_parts_end(self, selectors: tuple[int, int]) -> int:
         """Like `parts_end`, for the (first, last) interval of selectors."""
-        low, high = (bisect_right(self.parts, each, key=itemgetter(0)) for each in selectors)
-        return max(layer.end for _, layer in self.parts[low - 1 : high])
+        first, last = selectors
+        first_index = bisect_right(self.parts, first, key=itemgetter(0)) - 1
+        end_index = bisect_right(self.parts, last, key=itemgetter(0))
+        return max(layer.end for _, layer in self.parts[first_index:end_index])
 
     def covers(self, message: SourceMessage) -> bool:
         hash16, offset, selectors = message
@@ -397,16 +435,23 @@ class Coverage:
         common = self.common.merge(other.common)
         if not (self.parts_end or other.parts_end):
             return Coverage(common)
+
         starts = sorted({start for start, _ in self.parts + other.parts})
-        kept = starts[: min(MAX_RANGES, MAX_MERGE_STEPS // len(common.steps))]
-        ours, theirs = (_fit_layers(list(map(each._select, kept)), MAX_RANGES) for each in (self, other))
-        layers = _fit_layers([layer.beyond(common) for layer in map(Layer.merge, ours, theirs)], MAX_RANGES)
-        return Coverage(common, _coalesce(zip(starts, [*layers, _EMPTY], strict=False)))
+        max_parts = min(MAX_RANGES, MAX_MERGE_STEPS // len(common.steps))
+        kept_starts = starts[:max_parts]
+
+        own_layers = _fit_layers([self._select(start) for start in kept_starts], MAX_RANGES)
+        other_layers = _fit_layers([other._select(start) for start in kept_starts], MAX_RANGES)
+        merged_layers = map(Layer.merge, own_layers, other_layers)
+        layers = _fit_layers([layer.beyond(common) for layer in merged_layers], MAX_RANGES)
+
+        # If there were too many parts, one empty layer takes the place of those that were dropped.
+        parts = zip(starts, [*layers, _EMPTY], strict=False)
+        return Coverage(common, _coalesce(parts))
 
     def limit(self, end: int) -> Coverage:
-        return Coverage(
-            self.common.limit(end), _coalesce((start, each.limit(end)) for start, each in self.parts)
-        )
+        limited_parts = ((start, layer.limit(end)) for start, layer in self.parts)
+        return Coverage(self.common.limit(end), _coalesce(limited_parts))
 
     def fit(self, size: int) -> Coverage:
         """Shrink the common layer to about `size` ranges, and likewise the parts."""
@@ -414,7 +459,8 @@ class Coverage:
         return Coverage(self.common.fit(size), _coalesce(zip(starts, _fit_layers(layers, size), strict=True)))
 
     def _select(self, selector: int) -> Layer:
-        return self.parts[bisect_right(self.parts, selector, key=itemgetter(0)) - 1][1]
+        _, layer = self.parts[bisect_right(self.parts, selector, key=itemgetter(0)) - 1]
+        return layer
 
 
 NOTHING = Coverage()
@@ -424,8 +470,13 @@ Progress = Mapping[str, Coverage]
 
 def find_advances(known: Progress, reported: Progress) -> dict[str, Coverage]:
     """Return the merged coverage of the streams to which `reported` adds something."""
-    merged = {stream: known.get(stream, NOTHING).merge(each) for stream, each in reported.items()}
-    return {stream: each for stream, each in merged.items() if each != known.get(stream, NOTHING)}
+    advances = {}
+    for stream, reported_coverage in reported.items():
+        known_coverage = known.get(stream, NOTHING)
+        merged = known_coverage.merge(reported_coverage)
+        if merged != known_coverage:
+            advances[stream] = merged
+    return advances
 
 
 # From progress to offsets
@@ -461,10 +512,11 @@ class SourceBatch(NamedTuple):
 
 def list_selectors(batch: SourceBatch, hashes: Hashes, *, is_local: bool) -> list[tuple[int, int]]:
     """Return the intervals of selectors that a key range's messages in a batch can have."""
+    if batch.has_keys:
+        return [hashes]
+
     low, high = hashes if is_local else (0, MAX_HASH)
-    return (
-        [hashes] if batch.has_keys else [hashes, (KEYLESS + low, KEYLESS + high), (ANY_KEYLESS, ANY_KEYLESS)]
-    )
+    return [hashes, (KEYLESS + low, KEYLESS + high), (ANY_KEYLESS, ANY_KEYLESS)]
 
 
 SourceMessage = tuple[int, int, tuple[int, ...]]
@@ -476,23 +528,33 @@ Identify = Callable[[SourceBatch], Sequence[SourceMessage]]
 
 def find_uncovered(progress: Progress, batch: SourceBatch, identify: Identify) -> list[range]:
     """Return the offsets that still need a delivery. `identify` is called only if the bounds cannot tell."""
-    coverage, sources = progress.get(batch.stream, NOTHING), (batch.first_source, batch.last_source + 1)
+    coverage = progress.get(batch.stream, NOTHING)
+    sources = (batch.first_source, batch.last_source + 1)
+    # What the common layer covers of the batch, for each of its steps within the batch's hashes.
     overlaps = [
         clip_ranges(ranges, *sources) for ranges in coverage.common.between(batch.hash_min, batch.hash_max)
     ]
     if batch.aborted or all(overlap == (sources,) for overlap in overlaps):
         return []
+
+    # If all hashes are covered alike and no source offset is missing, the offsets are enough to tell.
     needs_keys = batch.first_source < coverage.parts_end
     if batch.is_consecutive and len(set(overlaps)) == 1 and not needs_keys:
         shift = batch.base_offset - batch.first_source
         return [range(first + shift, end + shift) for first, end in subtract_ranges([sources], overlaps[0])]
-    if not (any(overlaps) or needs_keys) or not (messages := identify(batch)):
+
+    may_be_covered = any(overlaps) or needs_keys
+    messages = identify(batch) if may_be_covered else ()
+    if not messages:
         return [range(batch.base_offset, batch.end_offset)]
-    runs, end = [], batch.base_offset
+
+    runs = []
+    first = batch.base_offset
     for is_covered, group in groupby(messages, key=coverage.covers):
-        first, end = end, end + len(list(group))
+        end = first + len(list(group))
         if not is_covered:
             runs.append(range(first, end))
+        first = end
     return runs
 
 
@@ -529,8 +591,14 @@ class SegmentScan:
 
     def find_done(self, hashes: Hashes) -> Ranges:
         """Return what is done for a key range, which may have been divided or rejoined since the scan."""
-        low, high = (bisect_right(self.parts, each, key=lambda part: part[0][0]) for each in hashes)
-        return reduce(intersect_ranges, (done for _, done in self.parts[low - 1 : high])) if low else ()
+        first_index, last_index = (self._find_part(hash16) for hash16 in hashes)
+        if first_index < 0:
+            return ()
+        return reduce(intersect_ranges, (done for _, done in self.parts[first_index : last_index + 1]))
+
+    def _find_part(self, hash16: int) -> int:
+        """Return the index of the last part that starts at or before a hash, or -1 if there is none."""
+        return bisect_right(self.parts, hash16, key=lambda part: part[0][0]) - 1
 
 
 def divide_at_blocked(
@@ -540,14 +608,28 @@ def divide_at_blocked(
 
     Beyond `max_groups`, the closest blocked hashes share a part with the healthy ones between them.
     """
-    ordered = sorted(blocked)
-    widest = sorted(range(1, len(ordered)), key=lambda at: ordered[at - 1] - ordered[at])[: max_groups - 1]
-    ends = {hashes[0]: position}
-    for low, high in pairwise([0, *sorted(widest), len(ordered)]) if ordered else ():
-        ends[ordered[low]] = min(position, *(blocked[each] for each in ordered[low:high]))
-        ends[ordered[high - 1] + 1] = position
-    edges = sorted({*ends, hashes[1] + 1})
-    return {(first, end - 1): merge_ranges([(0, ends[first])]) for first, end in pairwise(edges)}
+    first_hash, last_hash = hashes
+
+    # By each part's first hash, the offset below which that part has acknowledged everything.
+    acknowledged_until = {first_hash: position}
+    for group in _group_closest(sorted(blocked), max_groups):
+        acknowledged_until[group[0]] = min(position, *(blocked[hash16] for hash16 in group))
+        acknowledged_until[group[-1] + 1] = position
+
+    edges = sorted({*acknowledged_until, last_hash + 1})
+    return {
+        (first, end - 1): merge_ranges([(0, acknowledged_until[first])]) for first, end in pairwise(edges)
+    }
+
+
+def _group_closest(hashes: list[int], max_groups: int) -> list[list[int]]:
+    """Cut sorted hashes into at most `max_groups` groups, at the widest gaps between them."""
+    if not hashes:
+        return []
+
+    widest_gap_first = sorted(range(1, len(hashes)), key=lambda index: hashes[index - 1] - hashes[index])
+    cuts = sorted(widest_gap_first[: max_groups - 1])
+    return [hashes[first:end] for first, end in pairwise([0, *cuts, len(hashes)])]
 
 
 def find_sources(batch: SourceBatch, acknowledged: Ranges, identify: Identify) -> Ranges | None:
@@ -557,18 +639,26 @@ def find_sources(batch: SourceBatch, acknowledged: Ranges, identify: Identify) -
     if parts == ((base, batch.end_offset),):
         return ((batch.origin_start, batch.last_source + 1),)
 
-    sources: Sequence[int] = range(batch.first_source, batch.last_source + 1)
-    if not batch.is_consecutive and not (sources := [source for _, source, _ in identify(batch)]):
-        return None
-    return tuple(
-        (sources[first - base - 1] + 1 if first > base else batch.origin_start, sources[end - base - 1] + 1)
-        for first, end in parts
-    )
+    sources: Sequence[int]
+    if batch.is_consecutive:
+        sources = range(batch.first_source, batch.last_source + 1)
+    else:
+        sources = [source for _, source, _ in identify(batch)]
+        if not sources:
+            return None
+
+    # A range starts right after the previous message, so it includes the source offsets that the batch lacks.
+    source_ranges = []
+    for first, end in parts:
+        source_first = sources[first - base - 1] + 1 if first > base else batch.origin_start
+        source_end = sources[end - base - 1] + 1
+        source_ranges.append((source_first, source_end))
+    return tuple(source_ranges)
 
 
 def cover_local_ranges(acknowledged: Mapping[Hashes, Ranges]) -> Coverage:
     """Cover the offsets that key ranges have acknowledged in the segment where the messages originated."""
-    keyless = {(KEYLESS + low, KEYLESS + high): each for (low, high), each in acknowledged.items()}
+    keyless = {(KEYLESS + low, KEYLESS + high): ranges for (low, high), ranges in acknowledged.items()}
     return Coverage.selecting(FULL_RANGE, {**acknowledged, **keyless})
 
 
@@ -582,40 +672,55 @@ def cover_replicated_ranges(
 
     Also return the offsets of the batches that were needed but are unreadable.
     """
-    stored = merge_ranges((batch.origin_start, batch.last_source + 1) for batch in batches)
-    found: dict[Hashes, list[Range]] = {hashes: [] for hashes in acknowledged}
+    stored_sources = merge_ranges((batch.origin_start, batch.last_source + 1) for batch in batches)
+    covered: dict[Hashes, list[Range]] = {hashes: [] for hashes in acknowledged}
     unreadable = []
 
     for hashes, ranges in acknowledged.items():
         for first, end in ranges:
-            low = bisect_right(batches, first, key=attrgetter("end_offset"))
-            high = bisect_left(batches, end, key=attrgetter("base_offset")) - 1
-            if low > high:
+            first_index = bisect_right(batches, first, key=attrgetter("end_offset"))
+            last_index = bisect_left(batches, end, key=attrgetter("base_offset")) - 1
+            if first_index > last_index:
                 continue
-            found[hashes] += clip_ranges(stored, batches[low].last_source + 1, batches[high].origin_start)
-            for edge in {batches[low], batches[high]}:
-                if (sources := find_sources(edge, ((first, end),), identify)) is None:
-                    unreadable.append((edge.base_offset, edge.end_offset))
-                found[hashes] += sources or ()
+            first_batch = batches[first_index]
+            last_batch = batches[last_index]
 
-    found[ANY_KEYLESS, ANY_KEYLESS] = _find_keyless_sources(acknowledged, batches)
-    return Coverage.selecting(hash_range, found), merge_ranges(unreadable)
+            # The batches in between are acknowledged in full. The two at the edges may be only in part.
+            covered[hashes] += clip_ranges(
+                stored_sources, first_batch.last_source + 1, last_batch.origin_start
+            )
+            for batch in {first_batch, last_batch}:
+                sources = find_sources(batch, ((first, end),), identify)
+                if sources is None:
+                    unreadable.append((batch.base_offset, batch.end_offset))
+                else:
+                    covered[hashes] += sources
+
+    covered[ANY_KEYLESS, ANY_KEYLESS] = _find_keyless_sources(acknowledged, batches)
+    return Coverage.selecting(hash_range, covered), merge_ranges(unreadable)
 
 
 def _find_keyless_sources(
     acknowledged: Mapping[Hashes, Ranges], batches: Sequence[SourceBatch]
 ) -> list[Range]:
-    """Return source offsets without an unacknowledged keyless message. Their ranges follow local offsets."""
-    cursors = sorted(acknowledged)
+    """Return the source offsets at which no keyless message is unacknowledged.
+
+    A keyless message belongs to the key range that its offset hashes to. That offset differs between
+    installations, so progress cannot describe a peer's keyless messages by key range.
+    """
+    key_ranges = sorted(acknowledged)
     sources: list[Range] = []
     for batch in batches:
-        passed = [(batch.base_offset, batch.end_offset)]
-        if not batch.has_keys:
-            passed = []
+        passed: list[Range] = []
+        if batch.has_keys:
+            passed.append((batch.base_offset, batch.end_offset))
+        else:
             for offset in range(batch.base_offset, batch.end_offset):
-                hashes = cursors[bisect_left(cursors, message_hash(None, offset), key=itemgetter(1))]
+                hashes = key_ranges[bisect_left(key_ranges, message_hash(None, offset), key=itemgetter(1))]
                 passed += clip_ranges(acknowledged[hashes], offset, offset + 1)
-        sources += find_sources(batch, merge_ranges(passed), lambda _: ()) or ()
+
+        # No batch needs to be read: one with keys has passed in full, and a keyless one is consecutive.
+        sources += find_sources(batch, merge_ranges(passed), identify=lambda _: ()) or ()
     return sources
 
 

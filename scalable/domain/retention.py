@@ -72,11 +72,11 @@ class Keeper(NamedTuple):
 
 def find_prunable(layout: Layout, can_prune: Callable[[Segment], bool]) -> list[int]:
     """Return the sealed segments that satisfy `can_prune` with all their ancestors, parents first."""
-    found: set[int] = set()
-    for key, segment in sorted(layout.segments.items()):  # Parents have lower ids than their children.
-        if not segment.is_active and found.issuperset(segment.parent_ids) and can_prune(segment):
-            found.add(key)
-    return sorted(found)
+    prunable_ids: set[int] = set()
+    for segment_id, segment in sorted(layout.segments.items()):  # Parents have lower ids than their children.
+        if not segment.is_active and prunable_ids.issuperset(segment.parent_ids) and can_prune(segment):
+            prunable_ids.add(segment_id)
+    return sorted(prunable_ids)
 
 
 def pause_seconds(*, idle_sweeps: int, interval_seconds: float, retention_seconds: int) -> float:

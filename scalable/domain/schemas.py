@@ -173,25 +173,35 @@ def split_pair(pair: Schema) -> Iterator[Schema]:
     """Yield the schemas of the key and of the value. Each definition follows its length."""
     data = io.BytesIO(pair.data)
     for part in ("key", "value"):
-        kind = SchemaType.__members__.get(pair.properties.get(f"{part}.schema.type", ""), SchemaType.NONE)
-        yield Schema(kind, data.read(max(0, int.from_bytes(data.read(4), signed=True))))
+        type_name = pair.properties.get(f"{part}.schema.type", "")
+        length = int.from_bytes(data.read(4), signed=True)
+        yield Schema(SchemaType.__members__.get(type_name, SchemaType.NONE), data.read(max(0, length)))
 
 
 def split_parts(data: bytes) -> tuple[bytes | None, bytes | None]:
     """Return the key and the value of a pair. Each follows its length, or is null. Raises ValueError."""
     source = io.BytesIO(data)
-    lengths = (int.from_bytes(source.read(4), signed=True) for _ in range(2))
-    key, value = (None if length < 0 else source.read(length) for length in lengths)
+    key = _read_part(source)
+    value = _read_part(source)
 
     if join_parts(key, value) != data:
         raise ValueError("it is not a key and a value, each after its length")
     return key, value
 
 
+def _read_part(source: io.BytesIO) -> bytes | None:
+    length = int.from_bytes(source.read(4), signed=True)
+    return None if length < 0 else source.read(length)
+
+
 def join_parts(*parts: bytes | None) -> bytes:
-    return b"".join(
-        (-1 if each is None else len(each)).to_bytes(4, signed=True) + (each or b"") for each in parts
-    )
+    """Put each part after its length, which is -1 for a null part."""
+    pieces = []
+    for part in parts:
+        length = -1 if part is None else len(part)
+        pieces.append(length.to_bytes(4, signed=True))
+        pieces.append(part or b"")
+    return b"".join(pieces)
 
 
 def parse_type(name_or_number: str | int) -> SchemaType:

@@ -209,16 +209,20 @@ def place_segments(segments: Collection[Segment], nodes: Collection[str], *, see
     sealed = [segment for segment in segments if not segment.is_active]
     placement = _fill(sealed, dict.fromkeys(nodes, len(sealed)), seed)
 
-    counts, widths = Counter[str](), Counter[str]()
+    segment_counts = Counter[str]()
+    hash_counts = Counter[str]()
     for width, group in _group_active_by_width(segments):
-        share, extra = divmod(len(group), len(nodes))
-        ranked = sorted(
-            nodes, key=lambda node: (counts[node], widths[node], key_hash(f"{node} {seed}"), node)
+        # If the group does not divide evenly, the nodes with the least so far get one more segment.
+        share, remainder = divmod(len(group), len(nodes))
+        least_first = sorted(
+            nodes,
+            key=lambda node: (segment_counts[node], hash_counts[node], key_hash(f"{node} {seed}"), node),
         )
-        quotas = {node: share + (rank < extra) for rank, node in enumerate(ranked)}
+        quotas = {node: share + 1 if rank < remainder else share for rank, node in enumerate(least_first)}
+
         placement |= _fill(group, quotas, seed)
-        counts.update(quotas)
-        widths.update({node: quota * width for node, quota in quotas.items()})
+        segment_counts.update(quotas)
+        hash_counts.update({node: quota * width for node, quota in quotas.items()})
     return placement
 
 
@@ -227,8 +231,8 @@ def _group_active_by_width(segments: Collection[Segment]) -> list[tuple[int, lis
     groups: dict[int, list[Segment]] = {}
     for segment in segments:
         if segment.is_active:
-            width = segment.hash_range.end - segment.hash_range.start + 1
-            groups.setdefault(1 << round(math.log2(width)), []).append(segment)
+            nearest_power = 1 << round(math.log2(segment.hash_range.size))
+            groups.setdefault(nearest_power, []).append(segment)
     return sorted(groups.items(), reverse=True)
 
 
@@ -240,10 +244,10 @@ def _fill(segments: Sequence[Segment], quotas: Mapping[str, int], seed: int) -> 
         for node in quotas
     )
 
-    free = dict(quotas)
+    remaining_quotas = dict(quotas)
     placement: dict[int, str] = {}
     for _, segment_id, node in pairs:
-        if free[node] and segment_id not in placement:
+        if remaining_quotas[node] and segment_id not in placement:
             placement[segment_id] = node
-            free[node] -= 1
+            remaining_quotas[node] -= 1
     return placement

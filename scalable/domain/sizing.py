@@ -71,9 +71,8 @@ def update_sizing(previous: Sizing, measured: Consumption, *, elapsed_ms: int) -
     if measured.is_paused:
         return previous._replace(consumers=measured.consumers, steady_ms=0)
 
-    steady_ms = (
-        min(previous.steady_ms + elapsed_ms, SETTLE_MS) if measured.consumers == previous.consumers else 0
-    )
+    has_same_count = measured.consumers == previous.consumers
+    steady_ms = min(previous.steady_ms + elapsed_ms, SETTLE_MS) if has_same_count else 0
     capacity = previous.consumer_capacity
     if measured.is_outage:
         return Sizing(max(1, measured.consumers), capacity, measured.consumers, steady_ms)
@@ -95,10 +94,11 @@ def _estimate_capacity(previous: float, measured: Consumption, consumers: int) -
 
 
 def _suggest(measured: Consumption, capacity: float, *, may_shrink: bool) -> int:
-    current, is_lagging = max(1, measured.consumers), measured.lag_ms >= LAGGING_MS
+    current = max(1, measured.consumers)
     if not capacity:
         return current
 
+    is_lagging = measured.lag_ms >= LAGGING_MS
     demand = measured.msg_rate_in + measured.backlog / CATCH_UP_SECONDS
     needed = ceil(demand / (TARGET_UTILIZATION * capacity))
     if is_lagging and not measured.is_saturated:
@@ -109,8 +109,10 @@ def _suggest(measured: Consumption, capacity: float, *, may_shrink: bool) -> int
         return min(needed, current + max(current, MAX_ADDED))
     if not may_shrink or (is_lagging and not measured.shares_segments):
         return current
-    unsaturated = floor(measured.behind / SATURATED_SHARE) + 1  # Fewer would ask for more again.
-    return min(current, max(needed, unsaturated))
+
+    # With fewer consumers, those that are behind would count as saturation, and more would be suggested again.
+    fewest_unsaturated = floor(measured.behind / SATURATED_SHARE) + 1
+    return min(current, max(needed, fewest_unsaturated))
 
 
 def estimate_clear_seconds(*, backlog: int, ack_rate: float, msg_rate_in: float) -> int | None:

@@ -28,7 +28,8 @@ class TimeRange(NamedTuple):
     def resolve(self, now_ms: int) -> tuple[int, int]:
         """Return the start and the end, neither of which is in the future."""
         end_ms = now_ms if self.to_ms is None else self.to_ms
-        return min(max(0, end_ms - self.duration_ms), now_ms), min(end_ms, now_ms)
+        start_ms = max(0, end_ms - self.duration_ms)
+        return min(start_ms, now_ms), min(end_ms, now_ms)
 
 
 class Rates(NamedTuple):

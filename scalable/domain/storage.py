@@ -20,8 +20,11 @@ def resolve_storage(tenant: str, *, topic: str = "", namespace: str, server: str
     """Select the most specific backend. An empty string inherits."""
     if tenant == SYSTEM_TENANT:  # Load reports and autoscaling must work while Pulsar is down.
         return StoragePolicy("postgres", "system")
-    source: StorageSource = "topic" if topic else "namespace" if namespace else "server"
-    return StoragePolicy(cast(StorageBackend, topic or namespace or server), source)
+    if topic:
+        return StoragePolicy(cast(StorageBackend, topic), "topic")
+    if namespace:
+        return StoragePolicy(cast(StorageBackend, namespace), "namespace")
+    return StoragePolicy(cast(StorageBackend, server), "server")
 
 
 # Problems
@@ -49,10 +52,10 @@ class WriteRates(NamedTuple):
 
 def is_mostly_inline(rates: WriteRates, *, is_reported: bool) -> bool:
     """A problem ends at lower values than it starts, so that a topic near them does not flap."""
-    inline = rates.small + rates.large
+    inline_rate = rates.small + rates.large
     if is_reported:
-        return inline > rates.total / 3 and inline >= MIN_INLINE_BYTES_PER_SECOND / 10
-    return inline > rates.total / 2 and inline >= MIN_INLINE_BYTES_PER_SECOND
+        return inline_rate > rates.total / 3 and inline_rate >= MIN_INLINE_BYTES_PER_SECOND / 10
+    return inline_rate > rates.total / 2 and inline_rate >= MIN_INLINE_BYTES_PER_SECOND
 
 
 def describe_inline_batches(resource: Resource, rates: WriteRates, *, inline_bytes: int) -> Finding:

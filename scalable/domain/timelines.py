@@ -67,7 +67,8 @@ def find_lost_ranges(observed: Counters, *, kept: Counters) -> list[LostRange]:
     ranges = []
     for name, end in observed.items():
         if match := _OFFSET_NAME.fullmatch(name):
-            segment_id, first = int(match[1]), kept.get(name, 0)
+            segment_id = int(match[1])
+            first = kept.get(name, 0)
             is_pruned = name not in kept and segment_id < kept.get("segments", 0)
             if end > first and not is_pruned:
                 ranges.append(LostRange(segment_id, first, end - 1))
@@ -76,4 +77,6 @@ def find_lost_ranges(observed: Counters, *, kept: Counters) -> list[LostRange]:
 
 def merge_lost_ranges(ranges: Iterable[LostRange]) -> list[LostRange]:
     """Keep the longest range of each segment. Those of one rollback have the same start."""
-    return list({each.segment_id: each for each in sorted(ranges)}.values())[:MAX_LOST_RANGES]
+    # In sorted order, a segment's longer range replaces its shorter one.
+    longest = {lost_range.segment_id: lost_range for lost_range in sorted(ranges)}
+    return list(longest.values())[:MAX_LOST_RANGES]

@@ -98,7 +98,7 @@ def merge_depth(
     """
 
     def parents(node: DagNode) -> list[int]:
-        return [key for key in node.parent_ids if key not in ignored]
+        return [parent_id for parent_id in node.parent_ids if parent_id not in ignored]
 
     merges = (member for member in _walk(nodes, [segment_id], parents) if len(parents(nodes[member])) >= 2)
     return sum(1 for _ in islice(merges, limit))
@@ -222,8 +222,8 @@ class Layout:
         _check_parts(len(segment_ids))
         parents = [self.get_active(segment_id) for segment_id in segment_ids]
         ranges = sorted(parent.hash_range for parent in parents)
-        gaps = any(left.end + 1 != right.start for left, right in pairwise(ranges))
-        if len(ranges) < 2 or gaps:
+        has_gaps = any(left.end + 1 != right.start for left, right in pairwise(ranges))
+        if len(ranges) < 2 or has_gaps:
             raise SegmentsNotAdjacent(segment_ids=list(segment_ids))
 
         union = HashRange(ranges[0].start, ranges[-1].end)
@@ -261,8 +261,10 @@ class Layout:
             raise TooManyBuckets(count=count, limit=segment_rules.MAX_BUCKETS_PER_TOPIC)
 
     def _added_buckets(self, plan: LayoutChange) -> int:
+        parents = [self.segments[parent_id] for parent_id in plan.parent_ids if parent_id in self.segments]
+        before = sum(parent.bucket_count for parent in parents)
         after = sum(segment_rules.bucket_count(child.entry_bucket_splits) for child in plan.children)
-        return after - sum(self.segments[key].bucket_count for key in plan.parent_ids if key in self.segments)
+        return after - before
 
     def _plan(
         self,
@@ -311,14 +313,14 @@ class Layout:
         return replace(reserved, epoch=epoch, segments={**self.segments, **changed})
 
     def _check_fit(self, plan: LayoutChange, parents: Sequence[Segment]) -> None:
-        used = [child_id for child_id in plan.child_ids if child_id in self.segments]
-        if used:
-            raise LayoutCorrupt(problem=f"the planned child IDs {used} are already in use")
+        used_ids = [child_id for child_id in plan.child_ids if child_id in self.segments]
+        if used_ids:
+            raise LayoutCorrupt(problem=f"the planned child IDs {used_ids} are already in use")
 
         parent_hashes = sum(parent.hash_range.size for parent in parents)
         child_hashes = sum(child.hash_range.size for child in plan.children)
-        covered = all(_covers(parents, child.hash_range) for child in plan.children)
-        if parent_hashes != child_hashes or not covered:
+        is_covered = all(_covers(parents, child.hash_range) for child in plan.children)
+        if parent_hashes != child_hashes or not is_covered:
             raise LayoutCorrupt(problem="the planned children do not cover exactly their parents' range")
 
     def prune(self, *segment_ids: int) -> Layout:
@@ -350,7 +352,9 @@ class Layout:
 
     def to_json(self) -> dict[str, Any]:
         """Return the JSON form defined in PIP-468, Metadata Store Schema."""
-        segments = {str(key): self.segments[key].to_json() for key in sorted(self.segments)}
+        segments = {
+            str(segment_id): self.segments[segment_id].to_json() for segment_id in sorted(self.segments)
+        }
         return {"epoch": self.epoch, "nextSegmentId": self.next_segment_id, "segments": segments}
 
 
@@ -378,7 +382,7 @@ def find_violation(segments: Mapping[int, Segment], *, epoch: int, next_segment_
         return "the active segments do not cover the hash space exactly once"
 
     for segment_id, segment in segments.items():
-        for problem in _problems(segments, segment, epoch):
+        if problem := next(_problems(segments, segment, epoch), None):
             return f"segment {segment_id}: {problem}"
         if segment_id != segment.segment_id or not 0 <= segment_id < next_segment_id:
             return f"segment {segment_id}: its ID does not match its key or was never allocated"
@@ -391,7 +395,11 @@ def _problems(segments: Mapping[int, Segment], segment: Segment, epoch: int) -> 
     starts = (0, *segment.entry_bucket_splits)
     if starts[-1] > MAX_HASH or any(after <= before for before, after in pairwise(starts)):
         yield "its entry buckets are out of order or outside the hash space"
-    yield from _active_problems(segment) if segment.is_active else _sealed_problems(segment, epoch)
+
+    if segment.is_active:
+        yield from _active_problems(segment)
+    else:
+        yield from _sealed_problems(segment, epoch)
 
     for parent_id in segment.parent_ids:
         yield from _parent_problems(segment, segments.get(parent_id))
@@ -463,7 +471,8 @@ def hash_topic_list(names: Iterable[str]) -> str:
     CRC-32C in little-endian byte order, as eight lowercase hex digits.
     """
     ordered = sorted(names, key=_utf16_order)
-    return crc32c.crc32c(",".join(ordered).encode()).to_bytes(4, "little").hex()
+    checksum: int = crc32c.crc32c(",".join(ordered).encode())
+    return checksum.to_bytes(4, "little").hex()
 
 
 def _utf16_order(name: str) -> bytes:

@@ -51,9 +51,8 @@ def parse_transaction_id(text: str) -> UUID:
 
 def validate_label(text: object, parameter: str) -> None:
     """Raise InvalidParameter unless a label or an attempt key is None or a short, printable string."""
-    if text is not None and not (
-        isinstance(text, str) and 0 < len(text) <= MAX_LABEL_LENGTH and text.isprintable()
-    ):
+    is_valid = isinstance(text, str) and 0 < len(text) <= MAX_LABEL_LENGTH and text.isprintable()
+    if text is not None and not is_valid:
         problem = f"it must have 1 to {MAX_LABEL_LENGTH} printable characters"
         raise InvalidParameter(parameter=parameter, value=text, problem=problem)
 

@@ -94,8 +94,12 @@ class Saturation:
     def update(self, *, limit_ratio: float, loop_delay_ms: float) -> bool:
         """Add a window, and return whether the node is saturated."""
         self._busy.append(_is_busy(limit_ratio, loop_delay_ms))
-        busy = sum(self._busy)
-        self._is_saturated = busy > RECOVERED_WINDOWS if self._is_saturated else busy >= SATURATED_WINDOWS
+
+        busy_windows = sum(self._busy)
+        if self._is_saturated:
+            self._is_saturated = busy_windows > RECOVERED_WINDOWS
+        else:
+            self._is_saturated = busy_windows >= SATURATED_WINDOWS
         return self._is_saturated
 
 

@@ -83,6 +83,8 @@ class UsageSums(msgspec.Struct, kw_only=True):
 
     def to_step(self, start_ms: int) -> ClusterStep:
         busiest = max(self.node_ratios, key=self.node_ratios.__getitem__, default=None)
+        busiest_ratio = None if busiest is None else self.node_ratios[busiest] / self.cpu_cores.samples
+
         return ClusterStep(
             start_ms=start_ms,
             node_cpu=self.cpu_cores.value,
@@ -90,16 +92,16 @@ class UsageSums(msgspec.Struct, kw_only=True):
             wal=self.wal_byte_rate.value,
             commits=self.commit_rate.value,
             busiest_node=busiest,
-            busiest_node_ratio=None
-            if busiest is None
-            else self.node_ratios[busiest] / self.cpu_cores.samples,
+            busiest_node_ratio=busiest_ratio,
         )
 
 
 def sustainable_cores(node_limits: Sequence[float]) -> float | None:
     """Return the CPU that the nodes can use without being saturated, after losing the largest of several."""
-    remaining = sorted(node_limits)[:-1] or node_limits
-    return BUSY_CPU_RATIO * sum(remaining) if remaining else None
+    if not node_limits:
+        return None
+    remaining = sorted(node_limits)[:-1] if len(node_limits) > 1 else node_limits
+    return BUSY_CPU_RATIO * sum(remaining)
 
 
 # Topics
@@ -175,14 +177,15 @@ def summarize_day(
         return None
 
     hours = range(start_ms, start_ms + DAY_MS, HOUR_MS)
-    hourly = [step for step in topic.steps if step.step_ms == HOUR_MS]
-    of_day = [step for step in hourly if step.start_ms in hours]
+    hourly_steps = [step for step in topic.steps if step.step_ms == HOUR_MS]
+    day_steps = [step for step in hourly_steps if step.start_ms in hours]
 
-    sizes = rewind([topic.storage_bytes], {step.start_ms: [step.storage_bytes] for step in hourly}, hours)
-    storage = [
-        0 if topic.deleted_at_ms and topic.deleted_at_ms < hour_ms + HOUR_MS else max(0, size_bytes)
-        for hour_ms, (size_bytes,) in zip(hours, sizes, strict=True)
-    ]
+    size_changes = {step.start_ms: [step.storage_bytes] for step in hourly_steps}
+    sizes = rewind([topic.storage_bytes], size_changes, hours)
+    hourly_storage_bytes = []
+    for hour_ms, (size_bytes,) in zip(hours, sizes, strict=True):
+        is_deleted = topic.deleted_at_ms and topic.deleted_at_ms < hour_ms + HOUR_MS
+        hourly_storage_bytes.append(0 if is_deleted else max(0, size_bytes))
 
     # The present count applies to the whole period, except that each change does not apply before it.
     segment_ms = topic.active_segments * (end_ms - start_ms)
@@ -197,31 +200,36 @@ def summarize_day(
         name=topic.name,
         created_at_ms=topic.created_at_ms,
         is_watched=topic.created_at_ms < start_ms and not is_out_of_reach,
-        messages_in=sum(step.messages_in for step in of_day),
-        bytes_in=sum(step.bytes_in for step in of_day),
-        messages_out=sum(step.messages_out for step in of_day),
-        bytes_out=sum(step.bytes_out for step in of_day),
+        messages_in=sum(step.messages_in for step in day_steps),
+        bytes_in=sum(step.bytes_in for step in day_steps),
+        messages_out=sum(step.messages_out for step in day_steps),
+        bytes_out=sum(step.bytes_out for step in day_steps),
         segment_hours=max(0, segment_ms) / HOUR_MS,
-        hourly_storage_bytes=storage,
+        hourly_storage_bytes=hourly_storage_bytes,
     )
 
 
 def _date_segment_changes(topic: TopicHistory) -> Iterator[tuple[int, int]]:
     """Yield the time and size of each change in the number of segments, at the finest resolution left.
 
-    Every change is part of one step of each length, and the short steps expire first. What the short steps
-    do not explain of a long one therefore happened before them.
+    Every change is part of one step of each length, and the short steps expire first. Suppose that an hour
+    shows +3 segments, and its remaining short steps show +1. The other +2 then happened before the first of
+    those steps, and are dated to the middle of that time.
     """
-    shorter: dict[int, int] = {}
+    finer_changes: dict[int, int] = {}
     for step_ms in sorted(RETENTION_BY_STEP_MS):
-        changes = {step.start_ms: step.active_segments for step in topic.steps if step.step_ms == step_ms}
         parts: defaultdict[int, dict[int, int]] = defaultdict(dict)
-        for part_start_ms, change in shorter.items():
+        for part_start_ms, change in finer_changes.items():
             parts[step_start(part_start_ms, step_ms)][part_start_ms] = change
 
         # A step whose changes cancel each other may have no row.
-        shorter = dict.fromkeys(parts, 0) | changes
-        for start_ms, change in shorter.items():
+        recorded = {step.start_ms: step.active_segments for step in topic.steps if step.step_ms == step_ms}
+        changes = dict.fromkeys(parts, 0) | recorded
+
+        for start_ms, change in changes.items():
+            unexplained_change = change - sum(parts[start_ms].values())
             earliest_ms = max(start_ms, topic.created_at_ms)
             latest_ms = min(parts[start_ms], default=start_ms + step_ms)
-            yield (earliest_ms + latest_ms) // 2, change - sum(parts[start_ms].values())
+            yield (earliest_ms + latest_ms) // 2, unexplained_change
+
+        finer_changes = changes

@@ -18,9 +18,10 @@ def can_migrate_beside(running: str, build: str) -> bool:
     A build with an unreleased schema has a suffix, as in `0.4.0+1a2b3c4d`. No later schema is checked
     against it.
     """
-    return running == build or (
-        "+" not in running and is_older(running, build) and not is_older(running, OLDEST_COMPATIBLE_VERSION)
-    )
+    if running == build:
+        return True
+    is_released = "+" not in running
+    return is_released and is_older(running, build) and not is_older(running, OLDEST_COMPATIBLE_VERSION)
 
 
 def _parse(version: str) -> tuple[int, ...]:

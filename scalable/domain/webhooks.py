@@ -46,9 +46,12 @@ def retry_delay_seconds(
 ) -> int | None:
     """Return the wait after a failed attempt, or None to give up. `status` is None without a response."""
     is_rejected = status is not None and 400 <= status < 500 and status not in {408, 429}
-    if event == "webhook.test" or attempts >= (MAX_REJECTED_ATTEMPTS if is_rejected else MAX_ATTEMPTS):
+    max_attempts = MAX_REJECTED_ATTEMPTS if is_rejected else MAX_ATTEMPTS
+    if event == "webhook.test" or attempts >= max_attempts:
         return None
-    return min(max(FIRST_RETRY_SECONDS << (attempts - 1), retry_after_seconds), MAX_RETRY_SECONDS)
+
+    backoff_seconds = FIRST_RETRY_SECONDS << (attempts - 1)
+    return min(max(backoff_seconds, retry_after_seconds), MAX_RETRY_SECONDS)
 
 
 # Payloads
@@ -77,20 +80,28 @@ def _find_page(problem: Mapping[str, Any] | None, at_ms: int) -> str:
     from_ms = max(min(problem["startedAtMs"], at_ms) - LINK_MARGIN_MS, to_ms - MAX_WINDOW_MS)
 
     resource = problem["resource"]
+    query = {}
     if problem["subscription"]:
-        path, query = f"/topics/{quote(resource)}/subscriptions", {"subscription": problem["subscription"]}
+        path = f"/topics/{quote(resource)}/subscriptions"
+        query["subscription"] = problem["subscription"]
     elif problem["topic"]:
-        path, query = f"/topics/{quote(resource)}", {}
+        path = f"/topics/{quote(resource)}"
     else:
-        path, query = "/problems", {"kind": problem["kind"]} | ({"search": resource} if resource else {})
-    return f"{path}?{urlencode(query | {'range': f'{from_ms}-{to_ms}'})}"
+        path = "/problems"
+        query["kind"] = problem["kind"]
+        if resource:
+            query["search"] = resource
+
+    query["range"] = f"{from_ms}-{to_ms}"
+    return f"{path}?{urlencode(query)}"
 
 
 def _describe(event: EventType, problem: Mapping[str, Any] | None) -> str:
     if problem is None:
         return "This is a test notification from Scalable Topics."
 
-    resource, summary = _escape(problem["resource"] or "Cluster"), _escape(problem["summary"])
+    resource = _escape(problem["resource"] or "Cluster")
+    summary = _escape(problem["summary"])
     if event == "problem.ended":
         return f":white_check_mark: *Resolved: {resource}*\nIt was: {summary}"
     icon = ":red_circle:" if problem["severity"] == "critical" else ":warning:"

@@ -45,16 +45,20 @@ class ScalableError(Exception):
         if "http_status" in declared and "close_code" not in declared:
             cls.close_code = 4000 + cls.http_status
 
-        inherited = [name for base in cls.__bases__ for name in getattr(base, "_field_names", ())]
-        own = [name for name, kind in get_annotations(cls).items() if "ClassVar" not in str(kind)]
-        cls._field_names = tuple(dict.fromkeys(inherited + own))
+        inherited_fields = [name for base in cls.__bases__ for name in getattr(base, "_field_names", ())]
+        own_fields = [name for name, kind in get_annotations(cls).items() if "ClassVar" not in str(kind)]
+        cls._field_names = tuple(dict.fromkeys(inherited_fields + own_fields))
 
         is_ours = cls.__module__.startswith(f"{__package__}.")
-        if is_ours and "code" in declared and BY_CODE.setdefault(cls.code, cls) is not cls:
-            raise TypeError(f"error code {cls.code!r} is used twice")
+        if is_ours and "code" in declared:
+            registered_class = BY_CODE.setdefault(cls.code, cls)
+            if registered_class is not cls:
+                raise TypeError(f"error code {cls.code!r} is used twice")
 
     def __init__(self, **fields: Any) -> None:
-        self._set_fields({**self._defaults(), **{name: _truncate(value) for name, value in fields.items()}})
+        truncated_fields = {name: _truncate(value) for name, value in fields.items()}
+        self._set_fields({**self._defaults(), **truncated_fields})
+
         self.reason = self.message_template.format_map(self.fields)
         self.hint = self.hint_template.format_map(self.fields)
         super().__init__(self.reason)
@@ -115,7 +119,8 @@ def error_from_json(body: Mapping[str, Any]) -> ScalableError:
 
     error = error_class(**{name: fields[name] for name in error_class.field_names() if name in fields})
     error.fields |= fields
-    error.reason, error.hint = str(body.get("reason", error.reason)), str(body.get("hint", error.hint))
+    error.reason = str(body.get("reason", error.reason))
+    error.hint = str(body.get("hint", error.hint))
     error.args = (error.reason,)
     return error
 
