@@ -148,6 +148,7 @@ def replay(load: RecordedLoad, policy: AutoScalePolicy, *, on_step: Callable[[],
     # Without autoscaling, the topic would keep the segments that it has now.
     is_fixed = not policy.enabled or len(recorded_counts) == 0
     initial = load.present_segments if is_fixed else int(recorded_counts[0])
+
     config = ReplayConfig(
         step_seconds=STEP_MS / 1000,
         start_seconds=load.from_ms / 1000,
@@ -158,6 +159,7 @@ def replay(load: RecordedLoad, policy: AutoScalePolicy, *, on_step: Callable[[],
         retention_seconds=RETENTION_SECONDS if policy.max_dag_depth <= LIMITING_DAG_DEPTH else 0,
     )
 
+    # Only the message rate is replayed, so both of its thresholds are scaled to the unit of the demand.
     merge_share = policy.merge_msg_rate_in_threshold / policy.split_msg_rate_in_threshold
     scaled = replace(
         limit_segments(policy),
@@ -195,6 +197,7 @@ def to_steps(means: Series) -> Series:
 
     height = rise_into + rise_after
     jumps = is_between & (abs(earlier) + abs(later) < abs(height) * MAX_DRIFT_AROUND_JUMP)
+    # This many steps must be at the new level for the minute to keep its mean.
     steps_after_jump = STEPS_PER_MINUTE * rise_into[jumps] / height[jumps]
     progress = np.clip(steps_after_jump[:, None] - np.arange(STEPS_PER_MINUTE)[::-1], 0, 1)
     steps[jumps] = (means - rise_into)[jumps, None] + height[jumps, None] * progress

@@ -61,6 +61,8 @@ class PravegaRules:
         """Return the actions for a step. A cheap pre-check skips the per-segment work on most steps."""
         if not (self._may_split(topic, step) or self._may_merge(topic, step)):
             return []
+
+        # Each segment's mean rate over that many minutes.
         two, five, ten, twenty = (topic.shares * self.means[minutes][step] for minutes in (2, 5, 10, 20))
         age = (now_ms - topic.created_ms) / 1000
         target = PRAVEGA_TARGET
@@ -83,6 +85,7 @@ class YdbRules:
 
     def __init__(self, history: History) -> None:
         steps = min(len(history.load), max(1, round(YDB_SECONDS / history.config.step_seconds)))
+        # The padding gives the first steps a window too. Its NaN keeps the rules from firing on a partial one.
         rates = np.concatenate([np.full(steps, np.nan), history.window_rates(YDB_WINDOW_SECONDS)])
         windows = sliding_window_view(rates, steps + 1)
         self.lowest, self.highest = windows.min(axis=1), windows.max(axis=1)
@@ -93,6 +96,7 @@ class YdbRules:
         hottest, coldest = topic.largest_share * self.lowest[step], topic.smallest_share * self.highest[step]
         if hottest <= YDB_SPLIT_SHARE * self.capacity and coldest >= YDB_MERGE_SHARE * self.capacity:
             return []
+
         old = (now_ms - topic.created_ms) / 1000 >= YDB_SECONDS
         hot = old & (topic.shares * self.lowest[step] > YDB_SPLIT_SHARE * self.capacity)
         cold = old & (topic.shares * self.highest[step] < YDB_MERGE_SHARE * self.capacity)
@@ -120,6 +124,7 @@ def _scaling_actions(
         if count >= 2:
             headroom -= count - 1
             yield Split(segment.segment_id, even_cuts(segment.hash_range, count))
+
     taken = -1
     for index in np.flatnonzero(cold[:-1] & cold[1:]).tolist():
         if index > taken:

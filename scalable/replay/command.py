@@ -29,6 +29,7 @@ def parser() -> argparse.ArgumentParser:
     """Build the argument parser, with one option for each `ReplayConfig` field."""
     shapes = ", ".join(synthetic.SHAPES)
     arguments = argparse.ArgumentParser(prog="./run replay", description=__doc__, allow_abbrev=False)
+
     arguments.add_argument(
         "--trace",
         metavar="F",
@@ -64,6 +65,7 @@ def parser() -> argparse.ArgumentParser:
     arguments.add_argument(
         "--study", choices=studies.STUDIES, help="run a predefined study and print a Markdown table"
     )
+
     group = arguments.add_argument_group("trace files")
     group.add_argument("--time-column", metavar="NAME", help="column of the timestamps; default: detected")
     group.add_argument("--value-column", metavar="NAME", help="column of the load; default: detected")
@@ -73,6 +75,7 @@ def parser() -> argparse.ArgumentParser:
         metavar="N",
         help=f"time between values, in place of timestamps; default for a list: {DEFAULT_INTERVAL_SECONDS}",
     )
+
     group = arguments.add_argument_group("simulation parameters")
     for field in fields(ReplayConfig):
         kind = int if field.type == "int" else float
@@ -84,6 +87,7 @@ def parser() -> argparse.ArgumentParser:
         else:
             text += f"; default: {field.default:g}"
             group.add_argument(name, type=kind, default=field.default, metavar="N", help=text)
+
     return arguments
 
 
@@ -152,6 +156,7 @@ def _run_replays(options: argparse.Namespace, config: ReplayConfig, override: di
     for name in rules:
         if name in PROFILES:
             validate(resolve_policy(name, override, config.max_segments))
+
     form = ExportFormat(**{name: getattr(options, name) for name in FORMAT_OPTIONS})
     results, replays = [], []
     for name in options.trace or traces.bundled():

@@ -49,6 +49,7 @@ def read_points(path: Path, form: ExportFormat) -> list[Point]:
     """Return at least two points, oldest first, or raise ValueError or csv.Error."""
     if path.stat().st_size > MAX_FILE_BYTES:
         raise ValueError(f"the file is larger than {MAX_FILE_BYTES >> 20} MiB")
+
     points: list[Point] = []
     # Spreadsheets write a byte order mark.
     for line, point in _parse_rows(_split(path.read_text(encoding="utf-8-sig")), form):
@@ -59,6 +60,7 @@ def read_points(path: Path, form: ExportFormat) -> list[Point]:
                 raise ValueError(f"line {line}: timestamps must be distinct and in order")
         if len(points) > MAX_POINTS:
             raise ValueError(f"the file has more than {MAX_POINTS} points")
+
     if len(points) < 2:
         raise ValueError("the file has fewer than two points")
     return sorted(points)
@@ -71,6 +73,7 @@ def _split(text: str) -> Iterator[Row]:
         for line, cells in enumerate(text.splitlines(), 1):
             yield from ((line, [cell]) for cell in SEPARATORS.split(cells.strip("[] ")) if cell)
         return
+
     unquoted = re.sub(r'"[^"]*"', "", first_line)
     delimiter = next((each for each in "\t;" if each in unquoted), ",")
     rows = csv.reader(text.splitlines(keepends=True), delimiter=delimiter, skipinitialspace=True)
@@ -86,6 +89,7 @@ def _parse_rows(rows: Iterator[Row], form: ExportFormat) -> Iterator[tuple[int, 
     names = sample.pop(0)[1] if has_header else [str(index + 1) for index in range(len(first))]
     time_index, value_index = _choose_columns(names, [row for _, row in sample], form)
     interval_seconds = form.interval_seconds or DEFAULT_INTERVAL_SECONDS
+
     for count, (line, row) in enumerate(chain(sample, rows)):
         if len(row) != len(names):  # A decimal comma fails here.
             raise ValueError(f"line {line} has {len(row)} columns instead of {len(names)}")
@@ -116,6 +120,7 @@ def _choose_columns(
 
     if len(names) == 1:
         return None, 0
+
     numbers = holding(float)
     if form.time_column:
         times = named(form.time_column)
@@ -124,6 +129,7 @@ def _choose_columns(
         times = named(*TIME_NAMES) or dates or ([0] if names == ["1", "2"] else [])
     advice = "the timestamps with --time-column, or pass --interval-seconds"
     time_index = None if form.interval_seconds else choose(times, advice)
+
     if form.value_column:
         values = named(form.value_column)
     else:
@@ -148,6 +154,7 @@ def _parse_value(text: str) -> float:
 def _parse_time(text: str) -> float:
     if _all_parse([text], float) and math.isfinite(number := float(text)):
         return number / 1000 if number > MAX_UNIX_SECONDS else number
+
     try:
         timestamp = datetime.fromisoformat(text.replace("/", "-"))
     except ValueError:

@@ -75,6 +75,7 @@ def find_peaks(overload: Series, demand: Series, *, from_ms: int, cycle: Cycle) 
 
     peaks: list[Peak] = []
     while len(peaks) < MAX_PEAKS:
+        # A peak can run past the end of its cycle, so each row continues with the start of the next row.
         following = np.roll(remaining, -1, axis=0)
         wrapped = np.hstack([remaining, following[:, : cycle.spread_minutes - 1]])
         by_start = sliding_window_view(wrapped, cycle.spread_minutes, axis=1).sum(axis=2)

@@ -22,6 +22,7 @@ def draw(replays: Sequence[tuple[ReplayMetrics, Outcome]], path: Path) -> None:
     mpl.use("Agg")
     figure = Figure(figsize=(6.2 * len(replays) + 1, 7.2), layout="constrained")
     rows = figure.subplots(3, len(replays), squeeze=False, height_ratios=(3, 2, 2))
+
     first_columns: dict[str, list[Axes]] = {}
     for column, (metrics, outcome) in enumerate(replays):
         axes = [row[column] for row in rows]
@@ -32,10 +33,12 @@ def draw(replays: Sequence[tuple[ReplayMetrics, Outcome]], path: Path) -> None:
         _draw_busiest(axes[2], metrics, outcome)
         _draw_warm_up(axes, outcome)
         axes[2].set_xlabel("hours")
+
     for row, name in zip(rows, ("messages/s", "segments", "busiest segment,\nmessages/s"), strict=True):
         row[0].set_ylabel(name)
         for panel in row:
             panel.set_ylim(bottom=0)
+
     figure.savefig(path, dpi=110, format="png")
 
 
@@ -92,6 +95,7 @@ def _draw_warm_up(axes: Sequence[Axes], outcome: Outcome) -> None:
     hours = outcome.config.warm_up_seconds / 3_600
     if hours <= 0:
         return
+
     for panel in axes:
         panel.axvspan(0, hours, color=UNCOUNTED, alpha=0.35, lw=0)
     text, transform = " grey: warm-up, not counted", axes[2].get_xaxis_transform()

@@ -60,6 +60,7 @@ class Screen:
         topic, limit = self._topic, self._policy.split_msg_rate_in_threshold / ROUNDING
         if self._may_isolate(limit):
             return True
+
         if not self._highest_demand * topic.largest_share > limit:
             return False
         demand = self._by_segment([cohort.demand for cohort in self._cohorts])
@@ -67,19 +68,24 @@ class Screen:
             return False
         if even_if_blocked:
             return True
+
         later = self._by_segment([cohort.later_demand for cohort in self._cohorts])
         hot = demand[self._splittable & (later > limit)]
         if len(hot) == 0 or len(demand) < self._policy.max_segments:
             return len(hot) > 0
+
+        # The topic is at `maxSegments`, so a segment can split only if a pair merges first.
         fits = demand[:-1] + demand[1:] <= CAPACITY_MERGE_SHARE * ROUNDING * hot.max()
         return self._policy.merge_at_max_segments and bool(fits.any())
 
     def _may_isolate(self, limit: float) -> bool:
         if not self._policy.isolate_dominant_key:
             return False
+
         dominant = SAMPLING_MARGIN * self._policy.dominant_key_share
         if self._all_known and self._hottest_bin < dominant:
             return False
+
         demand = self._by_segment([cohort.demand for cohort in self._cohorts])
         known_share = self._topic.shares[demand >= 0].sum()
         is_dominated = self._hottest_bins >= dominant * known_share
@@ -99,6 +105,7 @@ class Screen:
         topic, policy = self._topic, self._policy
         if len(topic.shares) <= max(1, policy.min_segments):
             return False
+
         cold_limit = policy.merge_msg_rate_in_threshold * ROUNDING
         limit = policy.merge_target_share * policy.split_msg_rate_in_threshold * ROUNDING
         if now_ms >= self._peak_shares_until_ms:
@@ -109,10 +116,12 @@ class Screen:
         peak = self._least_peak(now_ms)
         if self._least_run_share * peak > run_limit:
             return False
+
         demand = self._by_segment([cohort.demand for cohort in self._cohorts])
         load = np.maximum(demand, self._least_shares * peak)
         if policy.merge_peak_seconds:
             load = np.maximum(load, self._by_segment([cohort.rate for cohort in self._cohorts]))
+
         ready = now_ms >= topic.created_ms + round(policy.merge_min_age_seconds * 1000)
         ready &= (now_ms >= self._repeat_ms) | ((demand < cold_limit) & (policy.merge_idle_share > 0))
         ready &= load <= (limit or cold_limit)
@@ -123,6 +132,7 @@ class Screen:
         seconds = self._policy.merge_peak_seconds
         if not seconds:
             return 0.0
+
         peak = self._rollups.peak(now_ms, seconds)
         if self._lowest_rate < self._policy.merge_idle_share * peak * self._peak_excess:
             return self._rollups.peak(now_ms, min(seconds, IDLE_PEAK_SECONDS))
@@ -134,6 +144,7 @@ class Screen:
         since_ms = history_start_ms(now_ms, seconds)
         sealed = topic.sealed_since(since_ms) if seconds else []
         by_layout = np.array([topic.shares, *topic.inherited_shares(sealed)])
+
         self._least_shares = by_layout.min(axis=0)
         self._least_run_share = float(np.convolve(self._least_shares, self._run, "valid").min())
         self._peak_excess = ROUNDING * float((by_layout / np.maximum(topic.shares, 1e-12)).max())
@@ -218,6 +229,7 @@ class ProfileRules:
                 peak_seconds=policy.merge_peak_seconds,
                 idle_share=policy.merge_idle_share,
             )
+
         return Snapshot(
             layout=topic.layout,
             policy=policy,
@@ -247,9 +259,11 @@ class ProfileRules:
         if self._is_throttled:
             # A blocked rule matters too, because the expiry of its cooldown sets the next evaluation.
             return screen.may_split(even_if_blocked=True) or screen.may_merge(now_ms)
+
         can_split = self._has_cooled("SPLIT", self.policy.split_cooldown_seconds, now_ms)
         if can_split and screen.may_split(even_if_blocked=False):
             return True
+
         can_merge = self._has_cooled("MERGE", self.policy.merge_cooldown_seconds, now_ms)
         return can_merge and screen.may_merge(now_ms)
 

@@ -110,6 +110,7 @@ def resample(periods: Sequence[Period]) -> Series:
     rates = np.zeros(periods[-1].end_ms // STEP_MS)
     ending = {period.end_ms: period.mean for period in periods} | {0: periods[0].mean}
     starting = {period.start_ms: period.mean for period in periods} | {periods[-1].end_ms: periods[-1].mean}
+
     for start_ms, end_ms, mean, peak in periods:
         steps = rates[start_ms // STEP_MS : end_ms // STEP_MS]
         steps[:], total = mean, mean * len(steps)
@@ -151,6 +152,7 @@ def replay_policy(recording: Recording, policy: AutoScalePolicy, *, on_step: Cal
         material_change=recording.change_threshold,
         retention_seconds=recording.retention_seconds,
     )
+
     history = History(recording.load, config)
     outcome = simulate(
         recording.load, ProfileRules(history, policy), history, recording.keys, on_step=on_step

@@ -62,12 +62,14 @@ class Cohort:
         self.rate = self.demand = self.later_demand = np.nan
         self.next_sample = 0
         self._policy = policy
+        # Without look-ahead, there is no separate trend, and both are the same object.
         self._rates, self._trend = stored[0], stored[-1]
 
     def advance(self, sample: int, now_ms: int) -> bool:
         """Apply the reports up to a sample, and return whether there was one."""
         changed = self._rates.advance(sample, now_ms) | self._trend.advance(sample, now_ms)
         self.next_sample = min(self._rates.next_sample, self._trend.next_sample)
+
         self.rate = self.demand = self.later_demand = self._rates.value[0]
         if self._policy.look_ahead_seconds:
             rise = max(0.0, self._trend.value[TREND_SLOPES.start])
@@ -92,10 +94,12 @@ class Reports:
         self.interval_ms = max(history.step_ms, round(policy.load_report_interval_seconds * 1000))
         self._history, self._policy = history, policy
         self._window_ms = max(1_000, round(policy.rate_window_seconds * 1000))
+
         self._filters: list[Filter] = [
             partial(estimation.rates_changed, threshold=history.config.material_change),
             *([estimation.trend_changed] if policy.look_ahead_seconds else []),
         ]
+
         self._next_sample = 0
         self._block = lru_cache(64)(self._estimate_block)
         self._next_report = lru_cache(256)(self._find_next_report)
@@ -111,6 +115,7 @@ class Reports:
         sample = (now_ms - self._history.delay_ms) // self.interval_ms
         if sample < self._next_sample:
             return False
+
         cohorts = self.cohorts.values()
         changes = [cohort.advance(sample, now_ms) for cohort in cohorts if cohort.next_sample <= sample]
         self._next_sample = min(cohort.next_sample for cohort in cohorts)
@@ -140,6 +145,7 @@ class Reports:
         size = BLOCK_SAMPLES if born_ms == self._history.start_ms else SCANNED_SAMPLES
         offset = (first - born_ms // self.interval_ms) % size
         rows = self._block(born_ms, first - offset, size)[offset : offset + SCANNED_SAMPLES]
+
         changed = passes(np.array([value]), rows)
         index = int(changed.argmax())
         if not changed[index]:
@@ -190,6 +196,7 @@ class Rollups:
         minutes = lru_cache(None)(partial(self._minutes, since_ms + -since_ms % MINUTE_MS))
         # The seed depends only on the time, so skipping an evaluation does not change later ones.
         random = np.random.default_rng(self.until_ms - self._history.start_ms)
+
         for segment in (*topic.layout.active, *topic.sealed_since(since_ms)):
             heat, key, is_active = topic.heat(segment.hash_range), segment.segment_id, segment.is_active
             share = float(heat.sum())

@@ -55,14 +55,17 @@ def simulate(
     config = history.config
     topic = SimulatedTopic(config, keys)
     outcome = Outcome(config, load, np.empty(len(load)), np.empty(len(load)), topic.layout)
+
     for step, rate in enumerate(load.tolist()):
         on_step()
         outcome.segments[step] = len(topic.shares)
         outcome.busiest[step] = rate * topic.largest_share
+
         now_ms = history.start_ms + (step + 1) * history.step_ms
         topic.prune(now_ms)
         for action in rules.actions(topic, step, now_ms):
             outcome.count(action, step, topic.act(action, now_ms))
+
     outcome.layout = topic.layout
     return outcome
 
@@ -133,6 +136,7 @@ def _convergence_seconds(outcome: Outcome) -> float | None:
     rises = load[1:] / np.maximum(load[:-1], 1e-9)
     if len(rises) == 0 or rises.max() < STEP_RATIO:
         return None
+
     step = int(rises.argmax()) + 1
     over = outcome.busiest[step:] > outcome.config.capacity
     return float(np.flatnonzero(over)[-1] + 1) * step_seconds if over.any() else 0.0

@@ -62,6 +62,7 @@ def replay(
         load = load * np.random.default_rng(0).normal(1, config.noise, len(load)).clip(0)
     if rule == FIXED:
         config = replace(config, initial_segments=size_for_peak(load, keys, config))
+
     history = History(load, config)
     outcome = simulate(load, rules_named(rule, history, override or {}), history, keys)
     return measure(outcome, profile=label or rule, trace=trace, keys=keys.name), outcome
@@ -104,6 +105,7 @@ def show_table(results: Sequence[ReplayMetrics], console: Console) -> None:
             table.add_column(name, justify="right", min_width=max(map(len, name.split())))
         for row in rows:
             table.add_row(row.profile, *(cell(row) for _, cell in shown))
+
         console.print(f"{trace}, {keys} keys", style="bold")
         console.print(table)
         console.print()
@@ -198,6 +200,7 @@ def held_out(config: ReplayConfig) -> Iterator[str]:
     yield (
         "| window | " + " | ".join(COMPARED) + " | missed targets |\n" + "|---" * (len(COMPARED) + 2) + "|\n"
     )
+
     trials = [Trial(name, window(config), rule) for name, window in WINDOWS.items() for rule in COMPARED]
     results = _run_trials(trials, config)
     for name in WINDOWS:
@@ -248,12 +251,14 @@ def _by_variant(
     """Yield a table with one row per variant and one column per workload."""
     titles = [name if spread.name == "uniform" else f"{name}, {spread.name}" for name, spread in workloads]
     yield "| | " + " | ".join(titles) + " |\n" + "|---" * (len(workloads) + 1) + "|\n"
+
     loads = {name: load_named(name, config) for name, _ in workloads}
     trials = [
         Trial(name, loads[name], "recommended", spread, override)
         for override in variants.values()
         for name, spread in workloads
     ]
+
     results = _run_trials(trials, config)
     for label in variants:
         yield f"| {label} | " + " | ".join(map(_cell, islice(results, len(workloads)))) + " |\n"

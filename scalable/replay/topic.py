@@ -31,6 +31,7 @@ class SimulatedTopic:
         self.keys = keys
         self.layout = Layout.initial(config.initial_segments, round(config.start_seconds * 1000))
         self.heat = lru_cache(4_096)(partial(keys.heat, parts=HEAT_PARTS))
+
         self._sealed: list[Segment] = []
         self._pruned_count = 0
         self.merged_for_ms: dict[int, int] = {}
@@ -57,6 +58,7 @@ class SimulatedTopic:
             self._track_merge_lifetimes(plan, now_ms)
             self._sealed += map(self.layout.get, plan.parent_ids)
             added += len(plan.children)
+
         self.prune(now_ms)
         self._refresh_shares()
         return added
@@ -91,6 +93,7 @@ class SimulatedTopic:
         merged_at_ms = [self._merged_at_ms.pop(parent_id, None) for parent_id in plan.parent_ids]
         for parent_id in plan.parent_ids:
             self.merged_for_ms.pop(parent_id, None)
+
         children = plan.child_ids
         if len(plan.parent_ids) > 1:
             self._merged_at_ms[children[0]] = now_ms
@@ -103,6 +106,7 @@ class SimulatedTopic:
         if isinstance(action, Merge):
             return [self.layout.plan_merge(action.segment_ids)]
         assert isinstance(action, Rebucket)
+
         plans = []
         layout = self.layout
         for segment_id in action.segment_ids:
@@ -141,9 +145,11 @@ class History:
         start_ms = np.maximum(end_ms - window_ms, born_ms)
         span_ms = np.maximum(end_ms - start_ms, TREND_POINTS)
         edges_ms = start_ms[:, None] + span_ms[:, None] * np.arange(TREND_POINTS + 1) // TREND_POINTS
+
         counts = np.zeros((len(end_ms) * TREND_POINTS, len(METRICS)))
         counts[:, 0] = np.diff(self._sampled_until(edges_ms, born_ms, interval_ms)).clip(0).ravel()
         rows = np.repeat(np.arange(len(end_ms)), TREND_POINTS)
+
         return estimate_loads(
             Samples(rows, edges_ms[:, :-1].ravel(), edges_ms[:, 1:].ravel(), counts),
             born_ms=np.full_like(end_ms, born_ms),

@@ -79,6 +79,7 @@ class ReplayConfig:
                 raise ValueError(
                     f"{option.name} is {value:g}: it must be between {minimum:g} and {maximum:g}"
                 )
+
         if self.initial_segments > self.max_segments:
             maximum = f"max_segments ({self.max_segments})"
             raise ValueError(f"initial_segments is {self.initial_segments}: it must not be above {maximum}")
@@ -152,6 +153,7 @@ def resample(trace: Trace, config: ReplayConfig) -> Series:
             f"{trace.name} cannot be scaled: its value at --scale-percentile is zero; "
             "for a mostly idle trace, use --scale-percentile 100"
         )
+
     times = steps(trace.name, seconds[-1], config)
     if config.stepped:
         times = seconds[np.searchsorted(seconds, times, side="right") - 1]
@@ -219,6 +221,7 @@ def from_histograms(histograms: Iterable[tuple[HashRange, Series]]) -> KeyDistri
         bins = np.arange(hash_range.size) * len(histogram) // hash_range.size
         widths = np.bincount(bins, minlength=len(histogram))
         loads[hash_range.start : hash_range.end + 1] += (histogram / np.maximum(widths, 1))[bins]
+
     if not loads.sum() > 0:
         return uniform()
     return KeyDistribution("recorded", np.concatenate([[0.0], np.cumsum(loads / loads.sum())]))
@@ -251,11 +254,13 @@ def parse_keys(text: str) -> KeyDistribution:
     """Parse `uniform`, `zipf:A` or `dominant:S`, or raise ValueError."""
     if text == "uniform":
         return uniform()
+
     kind, _, rest = text.partition(":")
     try:
         number = math.nan if "_" in rest else float(rest)
     except ValueError:
         number = math.nan
+
     if kind == "zipf" and 0 < number <= 10:
         return zipf(number)
     if kind == "dominant" and 0 < number < 1:

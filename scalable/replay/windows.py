@@ -27,6 +27,7 @@ def part(
     seconds, values = trace.seconds[first:end] - trace.seconds[first], trace.values[first:end]
     if backwards:
         seconds, values = seconds[-1] - seconds[::-1], values[::-1]
+
     count = len(values)
     config = replace(config, points=count, coarse_points=count)
     return traces.resample(Trace(name, seconds / pace, values), config)
@@ -46,6 +47,7 @@ def with_bursts(config: ReplayConfig, name: str, days: tuple[float, float]) -> S
     for start in starts:
         since = clock - start
         extra += 150_000 * np.clip(since / 30, 0, 1) * np.clip((630 - since) / 30, 0, 1)
+
     bursty: Series = np.minimum(load + extra, config.cap_rate)
     return bursty
 

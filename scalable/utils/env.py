@@ -50,6 +50,7 @@ class SettingsEnv(Env):
         path, value = self.str(f"{name}_FILE", ""), self.str(name, "")
         if value or not path:
             return value
+
         content = _read_file(f"{name}_FILE", path)
         if Path(path).stat().st_mode & 0o077:
             raise EnvError(f"{name}_FILE={path} can be read by others. Run chmod 600 on it.")
@@ -62,6 +63,7 @@ class SettingsEnv(Env):
         path, value = self.str(f"{name}_FILE", ""), self.str(name, "")
         if not path and not value:
             return ""
+
         content = _read_file(f"{name}_FILE", path) if path else value
         try:
             load_pem_public_key(content.encode())
@@ -167,9 +169,11 @@ def parse_database_url(url: str) -> dict[str, str]:
         raise ValidationError(
             f"Expected a URL like postgresql://user:password@host/name. {ESCAPING}"
         ) from None
+
     ports = parameters.get("port", "").split(",")
     if not all(re.fullmatch(r"\s*[0-9]{0,5}\s*", port) and int(port.strip() or 0) < 2**16 for port in ports):
         raise ValidationError(f"A port is invalid. {ESCAPING}")
+
     # libpq would take a part of such a password for the host or the database, and show it in its errors.
     if re.match(r"postgres(ql)?://([^@/]*@[^/?]*@|[^@/?]*:[^@/?]*/[^?]*@)", url):
         raise ValidationError(f"The password is ambiguous. {ESCAPING}")
@@ -185,6 +189,7 @@ def read_libpq_defaults(service: str | None) -> dict[str, str]:
     previous = os.environ.get("PGSERVICE")
     if service:  # libpq has no other way to look up a service without connecting.
         os.environ["PGSERVICE"] = service
+
     try:
         return {each.keyword.decode(): each.val.decode() for each in pq.Conninfo.get_defaults() if each.val}
     finally:

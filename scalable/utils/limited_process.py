@@ -89,6 +89,7 @@ class LimitedProcess(Generic[Arguments, Result]):
         """Raises LimitExceeded, after which the next call gets another process."""
         is_built = self._child is not None
         child, self._child = self._child or _borrow(), None
+
         try:
             if not is_built:
                 child.exchange(self._build)
@@ -98,6 +99,7 @@ class LimitedProcess(Generic[Arguments, Result]):
         except BaseException:
             child.kill()
             raise
+
         self._child = child
         _delegated.cpu_seconds += reply.cpu_seconds
         result: Result = reply.value
@@ -194,9 +196,11 @@ def serve() -> None:
     signal.signal(signal.SIGVTALRM, _interrupt)
     for each in (signal.SIGINT, signal.SIGTERM):  # The parent finishes its requests before it stops.
         signal.signal(each, signal.SIG_IGN)
+
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     if LIMITS_MEMORY:
         resource.setrlimit(resource.RLIMIT_DATA, (MAX_MEMORY_BYTES, MAX_MEMORY_BYTES))
+
     try:
         with suppress(EOFError, ConnectionError):
             _answer_calls(Connection(os.dup(sys.stdin.fileno())))

@@ -66,6 +66,7 @@ class LogContextFilter(logging.Filter):
             context.operation_id,
             context.actor,
         )
+
         values = (("request", context.request_id), ("operation", context.operation_id), ("by", context.actor))
         parts = [f"{name}={value}" for name, value in values if value]
         record.about = f" [{' '.join(parts)}]" if parts else ""

@@ -72,9 +72,11 @@ def look_up(statement: str, values: Values) -> list[Row]:
     """Like `prepared.execute`, for a statement that only reads and takes no row lock."""
     if _group.answers is None or connections[DEFAULT_DB_ALIAS].in_atomic_block:
         return prepared.execute(statement, values)
+
     pairs = values.items() if isinstance(values, Mapping) else enumerate(values)
     row = {f"p_{name}": value for name, value in pairs}
     encoded = msgspec.json.encode(row)
+
     if (rows := _group.answers.get((statement, encoded))) is None:
         columns = ", ".join(f"{name} {_find_type(value)}" for name, value in row.items())
         raise _Unanswered(statement, columns, encoded)
@@ -104,11 +106,14 @@ def run_group(calls: Sequence[Callable[[], T]]) -> list[Returned[T] | Exception 
     """
     connection = connections[DEFAULT_DB_ALIAS]
     connection.ensure_connection()
+
     outcomes: list[Returned[T] | Exception | None] = [None] * len(calls)
     # Each call has its own answers, so that none is older than the call's previous one.
     answers: list[dict[tuple[str, bytes], list[Row]]] = [{} for _ in calls]
     ready = [index for index, call in enumerate(calls) if _is_replayable(call)]
+
     while ready:
+        # By statement and column types, the encoded parameters of each call that waits for that statement.
         waiting: dict[tuple[str, str], dict[int, bytes]] = defaultdict(dict)
         with connection.execute_wrapper(_hand_back):
             for index in ready:
@@ -124,6 +129,7 @@ def run_group(calls: Sequence[Callable[[], T]]) -> list[Returned[T] | Exception 
                     outcomes[index] = error
                 finally:
                     _group.answers = None
+
         for (statement, columns), parameters in waiting.items():
             for index, rows in _execute(statement, columns, parameters):
                 answers[index][statement, parameters[index]] = rows

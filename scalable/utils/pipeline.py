@@ -103,6 +103,7 @@ class PipelinedConnection(psycopg.Connection[Any]):
         if error is None:
             return
 
+        # If every deferred statement has its result, the error is that of the caller's own statement.
         if all(statement.cursor.pgresult is not None for statement in deferred):
             raise error
         # A lost connection, a lock timeout or a full disk means the same for every statement.

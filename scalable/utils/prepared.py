@@ -64,11 +64,13 @@ def _run(cursor_class: type[_Cursor], statement: str, values: Values, *, prepare
     connection = connections[DEFAULT_DB_ALIAS]
     connection.ensure_connection()
     connection.validate_no_broken_transaction()
+
     with connection.wrap_database_errors:
         cursor = cursor_class(connection.connection)
         cursor.prepare = prepare
         if not (connection.queries_logged or connection.execute_wrappers):
             return cursor.execute(statement, values)
+
     # The wrappers make the statement visible to Django's query log and instrumentation.
     log = CursorDebugWrapper(cursor, connection).debug_sql
     with log(statement, values) if connection.queries_logged else nullcontext():

@@ -53,6 +53,7 @@ def check_database(database: Mapping[str, Any]) -> None:
     """Raise ServerUnusable unless an entry of Django's `DATABASES` accepts a connection."""
     parameters = {name: value for name, value in database["OPTIONS"].items() if name != "pool"}
     parameters |= {name: database[key] for name, key in CONNECTION_PARAMETERS.items() if database[key]}
+
     try:
         psycopg.connect(**parameters).close()
     except (psycopg.Error, OSError, *INVALID_URL_ERRORS) as error:
@@ -109,6 +110,7 @@ def await_servers(*, needs_valkey: bool) -> None:
     if needs_valkey:
         retry_during_outage(lambda: check_valkey(settings.SCALABLE_REDIS_URL))
         return
+
     try:
         check_valkey(settings.SCALABLE_REDIS_URL)
     except ServerUnusable as error:
@@ -126,6 +128,7 @@ def retry_during_outage(step: Callable[[], T]) -> T:
         except (ServerUnusable, OperationalError) as error:
             if (isinstance(error, ServerUnusable) and error.is_permanent) or time.monotonic() > deadline:
                 raise
+
             connection.close()
             if not is_logged:
                 logger.warning("%s Waiting up to %d s", error, WAIT_SECONDS)

@@ -41,6 +41,7 @@ class ConcurrencyLimit:
             if self._running[tenant] >= self._per_tenant:
                 raise make_error(self._per_tenant)
             self._running[tenant] += 1
+
         try:
             yield
         finally:

@@ -57,6 +57,7 @@ class ValkeyUrl:
             addresses = [(host.hostname or "localhost", host.port or port) for host in hosts]
         except ValueError:
             raise ValidationError(EXPECTED) from None
+
         options = dict(parse_qsl(parts.query, keep_blank_values=True))
         if (
             parts.scheme not in PATHS
@@ -67,6 +68,7 @@ class ValkeyUrl:
             or any("@" in name for name in options)
         ):
             raise ValidationError(EXPECTED)
+
         parsed = cls(url, parts, addresses, options)
         known = (*SENTINEL_OPTIONS, *(TLS_OPTIONS if parsed.uses_tls else ()))
         if is_sentinel and not options.keys() <= set(known):
@@ -99,6 +101,7 @@ class ValkeyUrl:
             "socket_connect_timeout": timeout_seconds,
             "retry": Retry(NoBackoff(), retries),
         }
+
         if not self.service:
             return redis.ConnectionPool.from_url(self.text, **options)
         pool: redis.ConnectionPool = SentinelConnectionPool(  # type: ignore[no-untyped-call]
@@ -132,6 +135,7 @@ class ValkeyUrl:
                 f"sentinel://{credentials}{_join_address(*each)}/{database}" for each in self.addresses
             )
             transport_options |= self._discovery_options()
+
         return {
             "broker_url": url,
             # Unlike redis-py, Celery does not verify certificates by default.
