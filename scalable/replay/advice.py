@@ -118,13 +118,14 @@ def advise(
     if is_overloaded and load.hot_key_minutes * 2 >= recorded_overload:
         return _blame_key(load)
 
-    smaller = _propose_shrinking(load, policy)
-    if not is_overloaded and smaller is None:
+    shrinking = _propose_shrinking(load, policy)
+    if not is_overloaded and shrinking is None:
         return None
 
     present = replay(load, policy, on_step=on_step)
-    busy = load.segments > 0
-    if load.segments.sum() > present.segments[busy].sum() * MAX_UNEXPLAINED_SEGMENTS:
+    has_traffic = load.segments > 0
+    replayed_segments = present.segments[has_traffic].sum()
+    if load.segments.sum() > replayed_segments * MAX_UNEXPLAINED_SEGMENTS:
         return "not_reproduced"
 
     before = present.result
@@ -135,11 +136,11 @@ def advise(
                 return _to_advice(candidate, load, policy, before, after)
         return "no_improvement" if is_serious(before.overloaded_minutes, minutes=load.minutes) else None
 
-    if smaller is None:
+    if shrinking is None:
         return "not_reproduced" if is_serious(recorded_overload, minutes=load.minutes) else None
 
-    after = replay(load, change_policy(policy, smaller.changes), on_step=on_step).result
-    return _to_advice(smaller, load, policy, before, after) if saves(before, after) else None
+    after = replay(load, change_policy(policy, shrinking.changes), on_step=on_step).result
+    return _to_advice(shrinking, load, policy, before, after) if saves(before, after) else None
 
 
 def replay(load: RecordedLoad, policy: AutoScalePolicy, *, on_step: Callable[[], None]) -> Run:
@@ -188,19 +189,23 @@ def to_steps(means: Series) -> Series:
     to the second. Any other minute follows the gentler slope towards its neighbours.
     """
     changes = np.diff(np.pad(means, 2, mode="edge"))
-    earlier, rise_into, rise_after, later = changes[:-3], changes[1:-2], changes[2:-1], changes[3:]
+    # Around each minute m, these are the changes from m-2 to m-1, to m, to m+1 and to m+2.
+    earlier = changes[:-3]
+    rise_into = changes[1:-2]
+    rise_after = changes[2:-1]
+    later = changes[3:]
     is_between = rise_into * rise_after > 0
 
-    gentler = np.where(abs(rise_into) < abs(rise_after), rise_into, rise_after)
+    gentler_slope = np.where(abs(rise_into) < abs(rise_after), rise_into, rise_after)
     offsets = (np.arange(STEPS_PER_MINUTE) + 0.5) / STEPS_PER_MINUTE - 0.5
-    steps: Series = means[:, None] + np.where(is_between, gentler, 0)[:, None] * offsets
+    steps: Series = means[:, None] + np.where(is_between, gentler_slope, 0)[:, None] * offsets
 
     height = rise_into + rise_after
-    jumps = is_between & (abs(earlier) + abs(later) < abs(height) * MAX_DRIFT_AROUND_JUMP)
+    is_jump = is_between & (abs(earlier) + abs(later) < abs(height) * MAX_DRIFT_AROUND_JUMP)
     # This many steps must be at the new level for the minute to keep its mean.
-    steps_after_jump = STEPS_PER_MINUTE * rise_into[jumps] / height[jumps]
+    steps_after_jump = STEPS_PER_MINUTE * rise_into[is_jump] / height[is_jump]
     progress = np.clip(steps_after_jump[:, None] - np.arange(STEPS_PER_MINUTE)[::-1], 0, 1)
-    steps[jumps] = (means - rise_into)[jumps, None] + height[jumps, None] * progress
+    steps[is_jump] = (means - rise_into)[is_jump, None] + height[is_jump, None] * progress
     return steps.ravel().clip(0)
 
 
@@ -263,17 +268,19 @@ def _propose_maximums(load: RecordedLoad, policy: AutoScalePolicy, size: int) ->
 
 def _propose_windows(load: RecordedLoad, policy: AutoScalePolicy, present: Run) -> Iterator[Candidate]:
     for cycle in (peaks.HOUR, peaks.DAY):
-        found = peaks.find_peaks(present.overload, load.demand, from_ms=load.from_ms, cycle=cycle)
-        explains_overload = sum(peak.overloaded_minutes for peak in found) * 2 >= present.overload.sum()
-        if not explains_overload or len(policy.schedules) + len(found) > MAX_SCHEDULES:
+        recurring_peaks = peaks.find_peaks(present.overload, load.demand, from_ms=load.from_ms, cycle=cycle)
+        explains_overload = (
+            sum(peak.overloaded_minutes for peak in recurring_peaks) * 2 >= present.overload.sum()
+        )
+        if not explains_overload or len(policy.schedules) + len(recurring_peaks) > MAX_SCHEDULES:
             continue
 
-        times = " and ".join(peak.time for peak in found)
+        times = " and ".join(peak.time for peak in recurring_peaks)
         finding = f"Every {cycle.name} at about {times} UTC, the load rises faster than the topic splits."
 
         for headroom in (1, UNEVEN_HEADROOM):
-            sizes = [size_for(peak.demand * headroom, policy, limit=MAX_SEGMENTS) for peak in found]
-            windows = [peak.to_schedule(size) for peak, size in zip(found, sizes, strict=True)]
+            sizes = [size_for(peak.demand * headroom, policy, limit=MAX_SEGMENTS) for peak in recurring_peaks]
+            windows = [peak.to_schedule(size) for peak, size in zip(recurring_peaks, sizes, strict=True)]
             changes = {
                 **_make_room(load, policy, max(sizes)),
                 "schedules": [*policy.to_json()["schedules"], *windows],
@@ -295,11 +302,11 @@ def _propose_minimums(
 
 def _propose_shrinking(load: RecordedLoad, policy: AutoScalePolicy) -> Candidate | None:
     size = max(size_for(float(load.demand.max()), policy, limit=MAX_SEGMENTS), load.node_segments)
-    kept = policy.min_segments if policy.enabled else load.present_segments
-    if not load.is_whole_week or size >= kept or size > policy.max_segments:
+    kept_segments = policy.min_segments if policy.enabled else load.present_segments
+    if not load.is_whole_week or size >= kept_segments or size > policy.max_segments:
         return None
 
-    finding = f"The topic keeps {_count(kept, 'segment')}, but the week's peak fits into {size:,}."
+    finding = f"The topic keeps {_count(kept_segments, 'segment')}, but the week's peak fits into {size:,}."
     if policy.enabled:
         advice = f"Lower the minimum to {_count(size, 'segment')}"
         return Candidate("min_segments", advice, finding, {"minSegments": size})

@@ -26,7 +26,9 @@ from scalable.replay.traces import MAX_PARTS, KeyDistribution, ReplayConfig, Ser
 PRAVEGA_TARGET = 10_000.0
 PRAVEGA_SPLIT_AGE_SECONDS = 600
 PRAVEGA_MERGE_AGE_SECONDS = 1_200
-YDB_SPLIT_SHARE, YDB_MERGE_SHARE, YDB_SECONDS = 0.9, 0.3, 300
+YDB_SPLIT_SHARE = 0.9
+YDB_MERGE_SHARE = 0.3
+YDB_SECONDS = 300
 YDB_WINDOW_SECONDS = 60
 Mask = npt.NDArray[np.bool_]
 
@@ -40,9 +42,11 @@ class FixedRules:
 
 def size_for_peak(load: Series, keys: KeyDistribution, config: ReplayConfig) -> int:
     """Return the fewest equally wide segments that carry the peak, or else the most that are allowed."""
-    peak, limit = float(load.max()), min(config.max_segments, MAX_PARTS)
+    peak = float(load.max())
+    limit = min(config.max_segments, MAX_PARTS)
     for count in range(max(1, math.ceil(peak / config.capacity)), limit):
-        if peak * max(map(keys.share, FULL_RANGE.parts(count))) <= config.capacity:
+        busiest_share = max(keys.share(part) for part in FULL_RANGE.parts(count))
+        if peak * busiest_share <= config.capacity:
             return count
     return limit
 
@@ -64,11 +68,14 @@ class PravegaRules:
 
         # Each segment's mean rate over that many minutes.
         two, five, ten, twenty = (topic.shares * self.means[minutes][step] for minutes in (2, 5, 10, 20))
-        age = (now_ms - topic.created_ms) / 1000
+        age_seconds = (now_ms - topic.created_ms) / 1000
         target = PRAVEGA_TARGET
-        hot = (age > PRAVEGA_SPLIT_AGE_SECONDS) & ((two > 5 * target) | (five > 2 * target) | (ten > target))
+
+        exceeds_target = (two > 5 * target) | (five > 2 * target) | (ten > target)
+        hot = (age_seconds > PRAVEGA_SPLIT_AGE_SECONDS) & exceeds_target
         largest = np.maximum(np.maximum(two, five), ten)
-        cold = (age > PRAVEGA_MERGE_AGE_SECONDS) & (largest < target) & (twenty < target / 2)
+        cold = (age_seconds > PRAVEGA_MERGE_AGE_SECONDS) & (largest < target) & (twenty < target / 2)
+
         return list(_scaling_actions(topic, hot, cold, lambda index: max(2, int(largest[index] / target))))
 
     def _may_split(self, topic: SimulatedTopic, step: int) -> bool:
@@ -88,18 +95,20 @@ class YdbRules:
         # The padding gives the first steps a window too. Its NaN keeps the rules from firing on a partial one.
         rates = np.concatenate([np.full(steps, np.nan), history.window_rates(YDB_WINDOW_SECONDS)])
         windows = sliding_window_view(rates, steps + 1)
-        self.lowest, self.highest = windows.min(axis=1), windows.max(axis=1)
+        self.lowest = windows.min(axis=1)
+        self.highest = windows.max(axis=1)
         self.capacity = history.config.capacity
 
     def actions(self, topic: SimulatedTopic, step: int, now_ms: int) -> list[Action]:
         """Return the actions for a step, ignoring segments younger than the observation window."""
-        hottest, coldest = topic.largest_share * self.lowest[step], topic.smallest_share * self.highest[step]
+        hottest = topic.largest_share * self.lowest[step]
+        coldest = topic.smallest_share * self.highest[step]
         if hottest <= YDB_SPLIT_SHARE * self.capacity and coldest >= YDB_MERGE_SHARE * self.capacity:
             return []
 
-        old = (now_ms - topic.created_ms) / 1000 >= YDB_SECONDS
-        hot = old & (topic.shares * self.lowest[step] > YDB_SPLIT_SHARE * self.capacity)
-        cold = old & (topic.shares * self.highest[step] < YDB_MERGE_SHARE * self.capacity)
+        is_old = (now_ms - topic.created_ms) / 1000 >= YDB_SECONDS
+        hot = is_old & (topic.shares * self.lowest[step] > YDB_SPLIT_SHARE * self.capacity)
+        cold = is_old & (topic.shares * self.highest[step] < YDB_MERGE_SHARE * self.capacity)
         return list(_scaling_actions(topic, hot, cold, lambda index: 2))
 
 
@@ -117,7 +126,8 @@ def _scaling_actions(
     topic: SimulatedTopic, hot: Mask, cold: Mask, children: Callable[[int], int]
 ) -> Iterator[Action]:
     """Split hot segments up to the segment limit and merge adjacent cold pairs, in range order."""
-    active, headroom = topic.layout.active, topic.headroom
+    active = topic.layout.active
+    headroom = topic.headroom
     for index in np.flatnonzero(hot).tolist():
         segment = active[index]
         count = min(children(index), headroom + 1, segment.hash_range.size)
@@ -125,8 +135,8 @@ def _scaling_actions(
             headroom -= count - 1
             yield Split(segment.segment_id, even_cuts(segment.hash_range, count))
 
-    taken = -1
+    last_merged_index = -1
     for index in np.flatnonzero(cold[:-1] & cold[1:]).tolist():
-        if index > taken:
-            taken = index + 1
-            yield Merge((active[index].segment_id, active[taken].segment_id))
+        if index > last_merged_index:
+            last_merged_index = index + 1
+            yield Merge((active[index].segment_id, active[last_merged_index].segment_id))

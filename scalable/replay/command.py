@@ -79,7 +79,8 @@ def parser() -> argparse.ArgumentParser:
     group = arguments.add_argument_group("simulation parameters")
     for field in fields(ReplayConfig):
         kind = int if field.type == "int" else float
-        name, text = f"--{field.name.replace('_', '-')}", field.metadata["help"]
+        name = f"--{field.name.replace('_', '-')}"
+        text = field.metadata["help"]
         if field.type == "bool":
             group.add_argument(name, action="store_true", help=text)
         elif field.name == "start_seconds":
@@ -110,13 +111,13 @@ def main(argv: Sequence[str]) -> int:
 def _study(options: argparse.Namespace) -> Callable[[ReplayConfig], Iterator[str]]:
     """Return the selected study, or raise ValueError if options conflict with it."""
     defaults = parser().parse_args([])
-    extra = [
+    conflicting_options = [
         f"--{name.replace('_', '-')}"
         for name in NON_STUDY_OPTIONS
         if getattr(options, name) != getattr(defaults, name)
     ]
-    if extra:
-        raise ValueError(f"--study cannot be combined with {', '.join(extra)}")
+    if conflicting_options:
+        raise ValueError(f"--study cannot be combined with {', '.join(conflicting_options)}")
     return studies.STUDIES[options.study]
 
 
@@ -134,7 +135,8 @@ def _read_override(path: Path | None) -> dict[str, Any]:
 
 def _warn_if_truncated(trace: traces.Trace, config: ReplayConfig) -> None:
     limit, option = traces.point_limit(trace, config)
-    if (total := len(trace.values)) > limit:
+    total = len(trace.values)
+    if total > limit:
         print(
             f"warning: replaying only the first {limit} points of {trace.name}; use {option} {total} for all",
             file=sys.stderr,
@@ -149,34 +151,51 @@ def _start_with(trace: traces.Trace, config: ReplayConfig) -> ReplayConfig:
     return replace(config, start_seconds=trace.start_seconds // 60 * 60)
 
 
+def _choose_rules(options: argparse.Namespace, policy_profile: str | None) -> Sequence[str]:
+    if options.profile:
+        return list(options.profile)
+    return [policy_profile] if policy_profile else [*RULES, FIXED]
+
+
 def _run_replays(options: argparse.Namespace, config: ReplayConfig, override: dict[str, Any]) -> int:
-    spread = traces.parse_keys(options.keys)
-    policy_profile = override.pop("profile", None)
-    rules = options.profile or ([policy_profile] if policy_profile else [*RULES, FIXED])
+    keys = traces.parse_keys(options.keys)
+    rules = _choose_rules(options, override.pop("profile", None))
     for name in rules:
         if name in PROFILES:
             validate(resolve_policy(name, override, config.max_segments))
 
     form = ExportFormat(**{name: getattr(options, name) for name in FORMAT_OPTIONS})
-    results, replays = [], []
+    replays = []
     for name in options.trace or traces.bundled():
-        if name in synthetic.SHAPES:
-            load, timed = synthetic.SHAPES[name](config), config
-        else:
-            trace = traces.read(traces.find(name), form if Path(name).is_file() else None)
-            load = traces.resample(trace, config)
-            timed = _start_with(trace, config) if options.start_seconds is None else config
-            if Path(name).is_file():
-                _warn_if_truncated(trace, config)
+        load, trace_config = _read_load(name, form, config, has_start=options.start_seconds is not None)
         for rule in rules:
-            result = replay(Path(name).stem, load, rule, config=timed, keys=spread, override=override)
-            results.append(result[0])
-            replays.append(result)
+            metrics, outcome = replay(
+                Path(name).stem, load, rule, config=trace_config, keys=keys, override=override
+            )
+            replays.append((metrics, outcome))
             if options.json:
-                print(json.dumps(result[0].to_json()), flush=True)
+                print(json.dumps(metrics.to_json()), flush=True)
+
     if not options.json:
-        studies.show_table(results, Console())
+        studies.show_table([metrics for metrics, _ in replays], Console())
         print(f"Assumes that each segment handles {config.capacity:,g} messages per second (--capacity).")
     if options.picture:
         plot.draw(replays, options.picture)
     return 0
+
+
+def _read_load(
+    name: str, form: ExportFormat, config: ReplayConfig, *, has_start: bool
+) -> tuple[traces.Series, ReplayConfig]:
+    """Return a load, and the configuration to replay it with. `has_start` means that the user chose one."""
+    if name in synthetic.SHAPES:
+        return synthetic.SHAPES[name](config), config
+
+    is_file = Path(name).is_file()
+    trace = traces.read(traces.find(name), form if is_file else None)
+    load = traces.resample(trace, config)
+    trace_config = config if has_start else _start_with(trace, config)
+
+    if is_file:
+        _warn_if_truncated(trace, config)
+    return load, trace_config

@@ -69,13 +69,14 @@ def read_points(path: Path, form: ExportFormat) -> list[Point]:
 def _split(text: str) -> Iterator[Row]:
     """Yield the rows that are not blank. A JSON array or a single line counts as one column."""
     first_line, _, rest = text.strip().partition("\n")
-    if not rest or (first_line.startswith("[") and rest.endswith("]") and "[" not in rest):
+    is_json_array = first_line.startswith("[") and rest.endswith("]") and "[" not in rest
+    if not rest or is_json_array:
         for line, cells in enumerate(text.splitlines(), 1):
             yield from ((line, [cell]) for cell in SEPARATORS.split(cells.strip("[] ")) if cell)
         return
 
     unquoted = re.sub(r'"[^"]*"', "", first_line)
-    delimiter = next((each for each in "\t;" if each in unquoted), ",")
+    delimiter = next((character for character in "\t;" if character in unquoted), ",")
     rows = csv.reader(text.splitlines(keepends=True), delimiter=delimiter, skipinitialspace=True)
     yield from ((rows.line_num, [cell.strip() for cell in row]) for row in rows if any(row))
 
@@ -84,9 +85,15 @@ def _parse_rows(rows: Iterator[Row], form: ExportFormat) -> Iterator[tuple[int, 
     sample = list(islice(rows, SAMPLED_ROWS))
     if not sample:
         return
-    first = sample[0][1]
-    has_header = not _all_parse(first[:1], _parse_time) and not _all_parse(first[-1:], float)
-    names = sample.pop(0)[1] if has_header else [str(index + 1) for index in range(len(first))]
+
+    _, first_row = sample[0]
+    has_header = not _all_parse(first_row[:1], _parse_time) and not _all_parse(first_row[-1:], float)
+    if has_header:
+        names = first_row
+        del sample[0]
+    else:
+        names = [str(index + 1) for index in range(len(first_row))]
+
     time_index, value_index = _choose_columns(names, [row for _, row in sample], form)
     interval_seconds = form.interval_seconds or DEFAULT_INTERVAL_SECONDS
 
@@ -107,38 +114,43 @@ def _choose_columns(
 ) -> tuple[int | None, int]:
     """Return the indexes of the times and the values. A usual name decides, or else the content."""
 
-    def named(*wanted: str) -> list[int]:
-        return [index for index, name in enumerate(names) if name.lower() in map(str.lower, wanted)]
+    def named(*wanted_names: str) -> list[int]:
+        return [index for index, name in enumerate(names) if name.lower() in map(str.lower, wanted_names)]
 
     def holding(parse: Callable[[str], object]) -> list[int]:
         return [index for index, cells in enumerate(zip(*sample, strict=False)) if _all_parse(cells, parse)]
 
-    def choose(found: Sequence[int], advice: str) -> int:
-        if len(found) != 1:
+    def choose(indexes: Sequence[int], advice: str) -> int:
+        if len(indexes) != 1:
             raise ValueError(f"its columns are {', '.join(names)[:400]}; choose {advice}")
-        return found[0]
+        return indexes[0]
 
     if len(names) == 1:
         return None, 0
 
-    numbers = holding(float)
+    number_columns = holding(float)
     if form.time_column:
-        times = named(form.time_column)
+        time_columns = named(form.time_column)
     else:
-        dates = [index for index in holding(_parse_time) if index not in numbers]
-        times = named(*TIME_NAMES) or dates or ([0] if names == ["1", "2"] else [])
+        date_columns = [index for index in holding(_parse_time) if index not in number_columns]
+        time_columns = named(*TIME_NAMES) or date_columns
+        if not time_columns and names == ["1", "2"]:  # Two columns without a header are a time and a value.
+            time_columns = [0]
     advice = "the timestamps with --time-column, or pass --interval-seconds"
-    time_index = None if form.interval_seconds else choose(times, advice)
+    time_index = None if form.interval_seconds else choose(time_columns, advice)
 
     if form.value_column:
-        values = named(form.value_column)
+        value_columns = named(form.value_column)
     else:
-        others = [index for index in range(len(names)) if index not in times]
-        values = named("value") or [index for index in others if index in numbers] or others
-    return time_index, choose(values, "the load with --value-column")
+        other_columns = [index for index in range(len(names)) if index not in time_columns]
+        value_columns = (
+            named("value") or [index for index in other_columns if index in number_columns] or other_columns
+        )
+    return time_index, choose(value_columns, "the load with --value-column")
 
 
 def _all_parse(cells: Sequence[str], parse: Callable[[str], object]) -> bool:
+    """Return whether `parse` accepts every cell that is not empty, and there is at least one."""
     try:
         return bool([parse(cell) for cell in cells if cell])
     except ValueError:
@@ -152,8 +164,10 @@ def _parse_value(text: str) -> float:
 
 
 def _parse_time(text: str) -> float:
-    if _all_parse([text], float) and math.isfinite(number := float(text)):
-        return number / 1000 if number > MAX_UNIX_SECONDS else number
+    if _all_parse([text], float):
+        number = float(text)
+        if math.isfinite(number):
+            return number / 1000 if number > MAX_UNIX_SECONDS else number
 
     try:
         timestamp = datetime.fromisoformat(text.replace("/", "-"))

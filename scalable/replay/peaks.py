@@ -71,23 +71,24 @@ def find_peaks(overload: Series, demand: Series, *, from_ms: int, cycle: Cycle) 
     """
     remaining = _fold(overload, from_ms, cycle)
     highest_demand = _fold(demand, from_ms, cycle).max(axis=0)
-    needed = max(MIN_OCCURRENCES, len(overload) / cycle.minutes / 2)
+    min_occurrences = max(MIN_OCCURRENCES, len(overload) / cycle.minutes / 2)
 
     peaks: list[Peak] = []
     while len(peaks) < MAX_PEAKS:
         # A peak can run past the end of its cycle, so each row continues with the start of the next row.
         following = np.roll(remaining, -1, axis=0)
         wrapped = np.hstack([remaining, following[:, : cycle.spread_minutes - 1]])
-        by_start = sliding_window_view(wrapped, cycle.spread_minutes, axis=1).sum(axis=2)
-        recurs = np.count_nonzero(by_start, axis=0) >= needed
+        overload_by_start = sliding_window_view(wrapped, cycle.spread_minutes, axis=1).sum(axis=2)
+        recurs = np.count_nonzero(overload_by_start, axis=0) >= min_occurrences
         if not recurs.any():
             break
 
-        totals = np.where(recurs, by_start.sum(axis=0), 0)
+        totals = np.where(recurs, overload_by_start.sum(axis=0), 0)
         start = int(totals.argmax())
         span = np.arange(start, start + cycle.spread_minutes)
         overloaded = span[wrapped[:, span].any(axis=0)]
-        first, end = int(overloaded[0]), int(overloaded[-1]) + 1
+        first = int(overloaded[0])
+        end = int(overloaded[-1]) + 1
 
         # The load can still be rising in the last overloaded minute.
         window = np.arange(first, end + cycle.margin_minutes) % cycle.minutes

@@ -13,7 +13,10 @@ from matplotlib.figure import Figure
 from scalable.replay.simulation import Outcome, ReplayMetrics
 from scalable.replay.traces import Series
 
-LOAD, CAPACITY, OVER, UNCOUNTED = "#222222", "#2a78d6", "#d03b3b", "#9a9a9a"
+LOAD = "#222222"
+CAPACITY = "#2a78d6"
+OVER = "#d03b3b"
+UNCOUNTED = "#9a9a9a"
 MAX_POINTS = 4_000
 
 
@@ -25,14 +28,15 @@ def draw(replays: Sequence[tuple[ReplayMetrics, Outcome]], path: Path) -> None:
 
     first_columns: dict[str, list[Axes]] = {}
     for column, (metrics, outcome) in enumerate(replays):
-        axes = [row[column] for row in rows]
+        load_axes, segment_axes, busiest_axes = axes = [row[column] for row in rows]
         _share_axes(axes, first_columns.setdefault(metrics.trace, axes))
-        axes[0].set_title(f"{metrics.trace}, {metrics.profile}", fontsize=11, loc="left")
-        _draw_load(axes[0], outcome)
-        _draw_segments(axes[1], metrics, outcome)
-        _draw_busiest(axes[2], metrics, outcome)
+        load_axes.set_title(f"{metrics.trace}, {metrics.profile}", fontsize=11, loc="left")
+
+        _draw_load(load_axes, outcome)
+        _draw_segments(segment_axes, metrics, outcome)
+        _draw_busiest(busiest_axes, metrics, outcome)
         _draw_warm_up(axes, outcome)
-        axes[2].set_xlabel("hours")
+        busiest_axes.set_xlabel("hours")
 
     for row, name in zip(rows, ("messages/s", "segments", "busiest segment,\nmessages/s"), strict=True):
         row[0].set_ylabel(name)
@@ -98,7 +102,8 @@ def _draw_warm_up(axes: Sequence[Axes], outcome: Outcome) -> None:
 
     for panel in axes:
         panel.axvspan(0, hours, color=UNCOUNTED, alpha=0.35, lw=0)
-    text, transform = " grey: warm-up, not counted", axes[2].get_xaxis_transform()
+    text = " grey: warm-up, not counted"
+    transform = axes[2].get_xaxis_transform()
     axes[2].text(hours, 1, text, fontsize=7, va="top", transform=transform)
 
 

@@ -95,9 +95,11 @@ def estimate_peak(means: Sequence[float], peaks: Sequence[float], *, span_ms: in
     Bins peak at different times by chance, so their sum overstates the peak of a quiet segment. This
     subtracts about as much as the highest of that many random counts exceeds their mean.
     """
-    log_samples, per_message = math.log(max(1, span_ms / interval_ms)), 1000 / interval_ms
-    deviations = sum(map(math.sqrt, means)) * math.sqrt(2 * log_samples * per_message)
-    skew = sum(map(bool, means)) * log_samples * per_message / 3
+    log_samples = math.log(max(1, span_ms / interval_ms))
+    rate_per_message = 1000 / interval_ms
+    deviations = sum(map(math.sqrt, means)) * math.sqrt(2 * log_samples * rate_per_message)
+    busy_bins = sum(1 for mean in means if mean)
+    skew = busy_bins * log_samples * rate_per_message / 3
     return max(sum(means), sum(peaks) - deviations - skew)
 
 
@@ -108,19 +110,30 @@ def resample(periods: Sequence[Period]) -> Series:
     neighbour form one burst at the peak rate, next to its busier neighbour.
     """
     rates = np.zeros(periods[-1].end_ms // STEP_MS)
-    ending = {period.end_ms: period.mean for period in periods} | {0: periods[0].mean}
-    starting = {period.start_ms: period.mean for period in periods} | {periods[-1].end_ms: periods[-1].mean}
+    mean_by_end = {period.end_ms: period.mean for period in periods} | {0: periods[0].mean}
+    mean_by_start = {period.start_ms: period.mean for period in periods} | {
+        periods[-1].end_ms: periods[-1].mean
+    }
 
     for start_ms, end_ms, mean, peak in periods:
         steps = rates[start_ms // STEP_MS : end_ms // STEP_MS]
-        steps[:], total = mean, mean * len(steps)
+        steps[:] = mean
+        total = mean * len(steps)
         peak = min(peak, total)
-        if peak > mean:
-            before, after = ending.get(start_ms, 0.0), starting.get(end_ms, 0.0)
-            base = min(mean, before, after)
-            length = min(max(1, int(len(steps) * (mean - base) / (peak - base))), len(steps) - 1)
-            steps[:] = max(0.0, total - peak * length) / (len(steps) - length)
-            steps[slice(length) if before > after else slice(-length, None)] = peak
+        if not peak > mean:
+            continue
+
+        mean_before = mean_by_end.get(start_ms, 0.0)
+        mean_after = mean_by_start.get(end_ms, 0.0)
+        base = min(mean, mean_before, mean_after)
+        burst_steps = int(len(steps) * (mean - base) / (peak - base))
+        burst_steps = min(max(1, burst_steps), len(steps) - 1)
+
+        steps[:] = max(0.0, total - peak * burst_steps) / (len(steps) - burst_steps)
+        if mean_before > mean_after:
+            steps[:burst_steps] = peak
+        else:
+            steps[-burst_steps:] = peak
     return rates
 
 

@@ -39,7 +39,8 @@ class Stored:
     """The last estimate that passed a filter. Samples are numbered by their end, in intervals."""
 
     def __init__(self, scan: Scan, first_sample: int) -> None:
-        self.value, self.modified_ms = UNKNOWN, 0
+        self.value = UNKNOWN
+        self.modified_ms = 0
         self._scan = scan
         self.next_sample, self._next_value = scan(UNKNOWN, first_sample)
 
@@ -47,7 +48,8 @@ class Stored:
         """Apply the reports up to a sample, and return whether there was one."""
         while self.next_sample <= sample:
             if self._next_value:
-                self.value, self.modified_ms = self._next_value, now_ms
+                self.value = self._next_value
+                self.modified_ms = now_ms
             self.next_sample, self._next_value = self._scan(self.value, self.next_sample + 1)
         return self.modified_ms == now_ms
 
@@ -63,11 +65,13 @@ class Cohort:
         self.next_sample = 0
         self._policy = policy
         # Without look-ahead, there is no separate trend, and both are the same object.
-        self._rates, self._trend = stored[0], stored[-1]
+        self._rates = stored[0]
+        self._trend = stored[-1]
 
     def advance(self, sample: int, now_ms: int) -> bool:
         """Apply the reports up to a sample, and return whether there was one."""
-        changed = self._rates.advance(sample, now_ms) | self._trend.advance(sample, now_ms)
+        rates_changed = self._rates.advance(sample, now_ms)
+        trend_changed = self._trend.advance(sample, now_ms)
         self.next_sample = min(self._rates.next_sample, self._trend.next_sample)
 
         self.rate = self.demand = self.later_demand = self._rates.value[0]
@@ -75,13 +79,14 @@ class Cohort:
             rise = max(0.0, self._trend.value[TREND_SLOPES.start])
             self.demand = self._trend.value[TREND_RATES.start] + rise * self._policy.look_ahead_seconds
             self.later_demand = self.demand + rise * self._policy.split_cooldown_seconds
-        return changed
+        return rates_changed or trend_changed
 
     def record(self, share: float) -> LoadRecord:
         """Return the record of a segment with this share of the load. The load must be known."""
         trend = None
         if self._policy.look_ahead_seconds:
-            rate, slope = self._trend.value[TREND_RATES.start], self._trend.value[TREND_SLOPES.start]
+            rate = self._trend.value[TREND_RATES.start]
+            slope = self._trend.value[TREND_SLOPES.start]
             trend = Trend(SegmentRates(rate * share), (slope * share, 0.0, 0.0, 0.0))
         return LoadRecord(SegmentRates(self.rate * share), self._rates.modified_ms, trend)
 
@@ -92,13 +97,15 @@ class Reports:
     def __init__(self, history: History, policy: AutoScalePolicy) -> None:
         self.cohorts: dict[int, Cohort] = {}
         self.interval_ms = max(history.step_ms, round(policy.load_report_interval_seconds * 1000))
-        self._history, self._policy = history, policy
+        self._history = history
+        self._policy = policy
         self._window_ms = max(1_000, round(policy.rate_window_seconds * 1000))
 
         self._filters: list[Filter] = [
-            partial(estimation.rates_changed, threshold=history.config.material_change),
-            *([estimation.trend_changed] if policy.look_ahead_seconds else []),
+            partial(estimation.rates_changed, threshold=history.config.material_change)
         ]
+        if policy.look_ahead_seconds:
+            self._filters.append(estimation.trend_changed)
 
         self._next_sample = 0
         self._block = lru_cache(64)(self._estimate_block)
@@ -123,11 +130,12 @@ class Reports:
 
     def records(self, topic: SimulatedTopic) -> dict[int, LoadRecord]:
         """Return the records of the segments whose load is known."""
-        return {
-            segment.segment_id: cohort.record(share)
-            for segment, share in zip(topic.layout.active, topic.shares.tolist(), strict=True)
-            if (cohort := self.cohorts[segment.created_at_ms]).rate >= 0
-        }
+        records = {}
+        for segment, share in zip(topic.layout.active, topic.shares.tolist(), strict=True):
+            cohort = self.cohorts[segment.created_at_ms]
+            if cohort.rate >= 0:
+                records[segment.segment_id] = cohort.record(share)
+        return records
 
     def _new_cohort(self, born_ms: int) -> Cohort:
         scans = (partial(self._scan, passes, born_ms) for passes in self._filters)
@@ -169,7 +177,8 @@ class Rollups:
 
     def __init__(self, history: History, policy: AutoScalePolicy, sample_interval_ms: int) -> None:
         self.until_ms = history.start_ms
-        self._history, self._policy = history, policy
+        self._history = history
+        self._policy = policy
         self._sample_interval_ms = sample_interval_ms
         self._interval_ms = round(history.config.rollup_interval_seconds * 1000)
         self._messages = lru_cache(4_096)(self._count_messages)
@@ -177,14 +186,16 @@ class Rollups:
 
     def advance(self, now_ms: int) -> bool:
         """Store the rollups that have arrived, and return whether there were any."""
-        before_ms, sampled_ms = self.until_ms, now_ms - now_ms % self._interval_ms - self._history.delay_ms
+        before_ms = self.until_ms
+        sampled_ms = now_ms - now_ms % self._interval_ms - self._history.delay_ms
         self.until_ms = max(before_ms, sampled_ms - sampled_ms % self._sample_interval_ms)
         return self.until_ms > before_ms
 
     def peak(self, now_ms: int, seconds: float) -> float:
         """Return the topic's highest rate in the minutes that ended less than `seconds` ago, or are open."""
         since_ms = max(now_ms - round(seconds * 1000), self._history.start_ms)
-        first_ms, open_ms = since_ms - since_ms % MINUTE_MS, self.until_ms - self.until_ms % MINUTE_MS
+        first_ms = since_ms - since_ms % MINUTE_MS
+        open_ms = self.until_ms - self.until_ms % MINUTE_MS
         return max(self._highest(first_ms, open_ms), self._highest(max(first_ms, open_ms), self.until_ms))
 
     def read(self, topic: SimulatedTopic, now_ms: int) -> Iterator[MinuteLoad]:
@@ -193,35 +204,42 @@ class Rollups:
         The histograms that choose split points count a random draw of each minute's messages.
         """
         since_ms = history_start_ms(now_ms, self._policy.merge_peak_seconds)
-        minutes = lru_cache(None)(partial(self._minutes, since_ms + -since_ms % MINUTE_MS))
+        first_minute_ms = since_ms + -since_ms % MINUTE_MS  # Rounded up.
+        list_minutes = lru_cache(None)(partial(self._minutes, first_minute_ms))
         # The seed depends only on the time, so skipping an evaluation does not change later ones.
         random = np.random.default_rng(self.until_ms - self._history.start_ms)
 
         for segment in (*topic.layout.active, *topic.sealed_since(since_ms)):
-            heat, key, is_active = topic.heat(segment.hash_range), segment.segment_id, segment.is_active
+            heat = topic.heat(segment.hash_range)
             share = float(heat.sum())
-            found = minutes(segment.created_at_ms, self._end_ms(segment)) if share > 0 else ()
-            for minute_ms, rate, observed_ms in found:
-                parts: Sequence[float] = (rate * share,)
-                if not is_active:
+            if not share > 0:
+                continue
+
+            for minute_ms, rate, observed_ms in list_minutes(segment.created_at_ms, self._end_ms(segment)):
+                parts: Sequence[float]
+                if not segment.is_active:
                     parts = (heat * rate).tolist()
                 elif minute_ms >= now_ms - HEAT_MINUTES * MINUTE_MS:
                     count = min(max(1, round(rate * share * observed_ms / 1000)), MAX_SAMPLED_MESSAGES)
                     parts = (random.multinomial(count, heat / share) * (rate * share / count)).tolist()
-                yield MinuteLoad(key, minute_ms, parts, observed_ms)
+                else:
+                    # Of an active segment's older minutes, the service uses only the sum.
+                    parts = (rate * share,)
+                yield MinuteLoad(segment.segment_id, minute_ms, parts, observed_ms)
 
     def _end_ms(self, segment: Segment) -> int:
         return self.until_ms if segment.is_active else min(segment.sealed_at_ms, self.until_ms)
 
     def _minutes(self, first_ms: int, born_ms: int, end_ms: int) -> list[tuple[int, float, int]]:
         """Return (start, rate, observed ms) of each busy minute of a segment with the topic's whole load."""
-        found = []
+        minutes = []
         for minute_ms in range(max(first_ms, born_ms - born_ms % MINUTE_MS), end_ms, MINUTE_MS):
-            start_ms, next_ms = max(minute_ms, born_ms), minute_ms + MINUTE_MS
+            start_ms = max(minute_ms, born_ms)
+            next_ms = minute_ms + MINUTE_MS
             if messages := self._messages(start_ms, min(next_ms, end_ms)):
                 observed_ms = min(next_ms, self.until_ms) - start_ms
-                found.append((minute_ms, messages * 1000 / observed_ms, observed_ms))
-        return found
+                minutes.append((minute_ms, messages * 1000 / observed_ms, observed_ms))
+        return minutes
 
     def _count_messages(self, start_ms: int, end_ms: int) -> float:
         return float(self._history.messages(np.array(start_ms), np.array(end_ms)))

@@ -39,8 +39,12 @@ class Outcome:
 
     def count(self, action: Action, step: int, added: int) -> None:
         """Record an executed action."""
-        kinds = {Split: self.splits, Merge: self.merges}
-        kinds.get(type(action), self.rebuckets).append((step, added))
+        if isinstance(action, Split):
+            self.splits.append((step, added))
+        elif isinstance(action, Merge):
+            self.merges.append((step, added))
+        else:
+            self.rebuckets.append((step, added))
 
 
 def simulate(
@@ -72,7 +76,6 @@ def simulate(
 
 # Summary metrics of a replay
 
-KINDS = ("splits", "merges", "rebuckets")
 STEP_RATIO = 4.0
 """The minimum growth factor between two consecutive steps that counts as a load step."""
 
@@ -109,22 +112,34 @@ class ReplayMetrics:
 def measure(outcome: Outcome, *, profile: str, trace: str, keys: str) -> ReplayMetrics:
     """Compute the metrics for the period after the warm-up."""
     config = outcome.config
-    first = round(config.warm_up_seconds / config.step_seconds)
-    first = first if first < len(outcome.load) else 0
-    load, segments, busiest = outcome.load[first:], outcome.segments[first:], outcome.busiest[first:]
-    needed = np.maximum(1, np.ceil(load / config.capacity))
-    over = np.maximum(0, busiest - config.capacity)
-    done = {name: [action for action in getattr(outcome, name) if action[0] >= first] for name in KINDS}
+    first_step = round(config.warm_up_seconds / config.step_seconds)
+    if first_step >= len(outcome.load):
+        first_step = 0
+
+    load = outcome.load[first_step:]
+    segments = outcome.segments[first_step:]
+    busiest = outcome.busiest[first_step:]
+    needed_segments = np.maximum(1, np.ceil(load / config.capacity))
+    excess_load = np.maximum(0, busiest - config.capacity)
+
+    # Each list has the number of new segments of each action.
+    splits = [added for step, added in outcome.splits if step >= first_step]
+    merges = [added for step, added in outcome.merges if step >= first_step]
+    rebuckets = [added for step, added in outcome.rebuckets if step >= first_step]
+    actions = splits + merges + rebuckets
+
     return ReplayMetrics(
         profile=profile,
         trace=trace,
         keys=keys,
         violation_percent=round(100 * float(np.mean(busiest > config.capacity)), 4),
-        over_capacity_percent=round(100 * float(over.sum() / max(load.sum(), 1e-9)), 4),
-        segments_over_clairvoyant=round(float(segments.sum() / needed.sum()), 4),
-        actions=sum(map(len, done.values())),
-        **{name: len(actions) for name, actions in done.items()},
-        new_segments=sum(added for actions in done.values() for _, added in actions),
+        over_capacity_percent=round(100 * float(excess_load.sum() / max(load.sum(), 1e-9)), 4),
+        segments_over_clairvoyant=round(float(segments.sum() / needed_segments.sum()), 4),
+        actions=len(actions),
+        splits=len(splits),
+        merges=len(merges),
+        rebuckets=len(rebuckets),
+        new_segments=sum(actions),
         mean_segments=round(float(segments.mean()), 3),
         converged_after_step_seconds=_convergence_seconds(outcome),
     )
@@ -132,11 +147,13 @@ def measure(outcome: Outcome, *, profile: str, trace: str, keys: str) -> ReplayM
 
 def _convergence_seconds(outcome: Outcome) -> float | None:
     """Return the time from the largest load step until the last overload ends, or None without a step."""
-    load, step_seconds = outcome.load, outcome.config.step_seconds
+    load = outcome.load
     rises = load[1:] / np.maximum(load[:-1], 1e-9)
     if len(rises) == 0 or rises.max() < STEP_RATIO:
         return None
 
     step = int(rises.argmax()) + 1
-    over = outcome.busiest[step:] > outcome.config.capacity
-    return float(np.flatnonzero(over)[-1] + 1) * step_seconds if over.any() else 0.0
+    overloaded_steps = np.flatnonzero(outcome.busiest[step:] > outcome.config.capacity)
+    if len(overloaded_steps) == 0:
+        return 0.0
+    return float(overloaded_steps[-1] + 1) * outcome.config.step_seconds

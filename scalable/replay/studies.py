@@ -98,13 +98,14 @@ def show_table(results: Sequence[ReplayMetrics], console: Console) -> None:
     console.width = max(console.width, MIN_WIDTH)
     for (trace, keys), group in groupby(results, key=lambda row: (row.trace, row.keys)):
         rows = list(group)
+        columns = [(name, cell) for name, cell in COLUMNS[3:] if any(map(cell, rows))]
+
         table = Table(box=None, pad_edge=False, padding=(0, 2, 0, 0))
-        shown = [(name, cell) for name, cell in COLUMNS[3:] if any(map(cell, rows))]
         table.add_column("rule", no_wrap=True)
-        for name, _ in shown:
+        for name, _ in columns:
             table.add_column(name, justify="right", min_width=max(map(len, name.split())))
         for row in rows:
-            table.add_row(row.profile, *(cell(row) for _, cell in shown))
+            table.add_row(row.profile, *(cell(row) for _, cell in columns))
 
         console.print(f"{trace}, {keys} keys", style="bold")
         console.print(table)
@@ -113,11 +114,11 @@ def show_table(results: Sequence[ReplayMetrics], console: Console) -> None:
 
 def markdown_table(results: Iterable[ReplayMetrics]) -> str:
     """Return the main result columns as a Markdown table."""
-    shown = [
-        column for column in COLUMNS if column[0] not in ("keys", "over capacity %", "converged after step")
-    ]
-    lines = [" | ".join(name for name, _ in shown), "|".join("---" for _ in shown)]
-    lines += [" | ".join(cell(row) for _, cell in shown) for row in results]
+    omitted = ("keys", "over capacity %", "converged after step")
+    columns = [(name, cell) for name, cell in COLUMNS if name not in omitted]
+
+    lines = [" | ".join(name for name, _ in columns), "|".join("---" for _ in columns)]
+    lines += [" | ".join(cell(row) for _, cell in columns) for row in results]
     return "".join(f"| {line} |\n" for line in lines)
 
 
@@ -176,9 +177,10 @@ class Trial:
 
 
 def _run_trial(trial: Trial, config: ReplayConfig) -> ReplayMetrics:
-    return replay(
+    metrics, _ = replay(
         trial.name, trial.load, trial.rule, config=config, keys=trial.keys, override=trial.override
-    )[0]
+    )
+    return metrics
 
 
 def _run_trials(trials: Iterable[Trial], config: ReplayConfig) -> Iterator[ReplayMetrics]:
@@ -197,9 +199,7 @@ def comparison(config: ReplayConfig) -> Iterator[str]:
 
 def held_out(config: ReplayConfig) -> Iterator[str]:
     """Compare the rules on held-out loads. The last column lists the targets that `recommended` misses."""
-    yield (
-        "| window | " + " | ".join(COMPARED) + " | missed targets |\n" + "|---" * (len(COMPARED) + 2) + "|\n"
-    )
+    yield "| window | " + " | ".join(COMPARED) + " | missed targets |\n" + _separator(len(COMPARED) + 2)
 
     trials = [Trial(name, window(config), rule) for name, window in WINDOWS.items() for rule in COMPARED]
     results = _run_trials(trials, config)
@@ -212,8 +212,8 @@ def held_out(config: ReplayConfig) -> Iterator[str]:
 def _missed_targets(by_rule: Mapping[str, ReplayMetrics]) -> Iterator[str]:
     """Yield each target metric on which `recommended` is worse than its baseline."""
     recommended = by_rule["recommended"]
-    for rule, other in (("pip-483", "segments_over_clairvoyant"), ("pravega", "actions")):
-        for metric in ("violation_percent", other):
+    for rule, cost_metric in (("pip-483", "segments_over_clairvoyant"), ("pravega", "actions")):
+        for metric in ("violation_percent", cost_metric):
             if getattr(recommended, metric) > getattr(by_rule[rule], metric):
                 yield f"{metric.replace('_', ' ')} of {rule}"
 
@@ -249,19 +249,24 @@ def _by_variant(
     workloads: Sequence[tuple[str, KeyDistribution]],
 ) -> Iterator[str]:
     """Yield a table with one row per variant and one column per workload."""
-    titles = [name if spread.name == "uniform" else f"{name}, {spread.name}" for name, spread in workloads]
-    yield "| | " + " | ".join(titles) + " |\n" + "|---" * (len(workloads) + 1) + "|\n"
+    titles = [name if keys.name == "uniform" else f"{name}, {keys.name}" for name, keys in workloads]
+    yield "| | " + " | ".join(titles) + " |\n" + _separator(len(workloads) + 1)
 
     loads = {name: load_named(name, config) for name, _ in workloads}
     trials = [
-        Trial(name, loads[name], "recommended", spread, override)
+        Trial(name, loads[name], "recommended", keys, override)
         for override in variants.values()
-        for name, spread in workloads
+        for name, keys in workloads
     ]
 
     results = _run_trials(trials, config)
     for label in variants:
-        yield f"| {label} | " + " | ".join(map(_cell, islice(results, len(workloads)))) + " |\n"
+        cells = [_cell(result) for result in islice(results, len(workloads))]
+        yield f"| {label} | " + " | ".join(cells) + " |\n"
+
+
+def _separator(columns: int) -> str:
+    return "|---" * columns + "|\n"
 
 
 def _cell(result: ReplayMetrics) -> str:

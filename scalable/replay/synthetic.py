@@ -30,9 +30,9 @@ def sine(config: ReplayConfig) -> Series:
 
 def flash_crowd(config: ReplayConfig) -> Series:
     """Rise twelvefold within two minutes and then decay, every six hours."""
-    since = clock(24, config) % (6 * HOUR) - HOUR
-    rise = np.clip(since / 120, 0, 1)
-    fall = np.exp(-np.maximum(0, since - 120) / HOUR * 2)
+    seconds_since_start = clock(24, config) % (6 * HOUR) - HOUR
+    rise = np.clip(seconds_since_start / 120, 0, 1)
+    fall = np.exp(-np.maximum(0, seconds_since_start - 120) / HOUR * 2)
     return 40_000 + 440_000 * rise * fall
 
 
@@ -52,8 +52,8 @@ def bursts(config: ReplayConfig) -> Series:
     count = len(clock(24, config))
     jumps = rng.random(count) < config.step_seconds / 1_200
     levels = np.exp(rng.uniform(np.log(10_000), np.log(450_000), count))
-    last = np.maximum.accumulate(np.where(jumps, np.arange(count), 0))
-    return levels[last]
+    last_jump = np.maximum.accumulate(np.where(jumps, np.arange(count), 0))
+    return levels[last_jump]
 
 
 def idle(config: ReplayConfig) -> Series:
@@ -63,7 +63,8 @@ def idle(config: ReplayConfig) -> Series:
 
 def idle_bursts(config: ReplayConfig) -> Series:
     """Stay at 300 for a week, with a ten-minute spike to at most 500,000 every eight hours on average."""
-    rng, count = np.random.default_rng(26), 7 * 24 * 12
+    rng = np.random.default_rng(26)
+    count = 7 * 24 * 12
     points = np.where(rng.random(count) < 0.01, rng.uniform(50_000, 500_000, count), 300)
     load: Series = np.interp(clock(7 * 24, config), np.arange(count) * 300.0, points)
     return load

@@ -35,7 +35,10 @@ class SimulatedTopic:
         self._sealed: list[Segment] = []
         self._pruned_count = 0
         self.merged_for_ms: dict[int, int] = {}
+        """See `Snapshot.merged_for_ms`."""
         self._merged_at_ms: dict[int, int] = {}
+        """The creation time of each active segment that a merge created."""
+
         self._refresh_shares()
 
     def _refresh_shares(self) -> None:
@@ -43,7 +46,8 @@ class SimulatedTopic:
         self._edges = np.array([segment.hash_range.start for segment in active] + [KEYSPACE_SIZE])
         self.shares = np.diff(self.keys.below[self._edges])
         self.created_ms = np.array([segment.created_at_ms for segment in active])
-        self.largest_share, self.smallest_share = float(self.shares.max()), float(self.shares.min())
+        self.largest_share = float(self.shares.max())
+        self.smallest_share = float(self.shares.min())
 
     @property
     def headroom(self) -> int:
@@ -78,18 +82,19 @@ class SimulatedTopic:
 
     def inherited_shares(self, sealed: Sequence[Segment]) -> Iterator[Series]:
         """Yield the active segments' shares as estimated from the histograms of each earlier layout."""
-        below = self.keys.below[self._edges]
+        load_below = self.keys.below[self._edges]
         for _, parents in groupby(reversed(sealed), key=attrgetter("sealed_at_ms")):
             for parent in parents:
-                start, size = parent.hash_range.start, parent.hash_range.size
+                start = parent.hash_range.start
+                size = parent.hash_range.size
                 bins = start + np.arange(HEAT_PARTS + 1) * size / HEAT_PARTS
                 inside = (self._edges >= start) & (self._edges <= start + size)
                 exact = self.keys.below[np.ceil(bins).astype(int)]
-                below[inside] = np.interp(self._edges[inside], bins, exact)
-            yield np.diff(below)
+                load_below[inside] = np.interp(self._edges[inside], bins, exact)
+            yield np.diff(load_below)
 
     def _track_merge_lifetimes(self, plan: LayoutChange, now_ms: int) -> None:
-        """Maintain the values that `flapping.merged_for_ms` computes in production."""
+        """Maintain the values that `decision.merged_for_ms` computes in production."""
         merged_at_ms = [self._merged_at_ms.pop(parent_id, None) for parent_id in plan.parent_ids]
         for parent_id in plan.parent_ids:
             self.merged_for_ms.pop(parent_id, None)
@@ -161,13 +166,19 @@ class History:
         """Return the cumulative message count at each time, with each sample spread over its interval."""
         end_ms = at_ms - at_ms % interval_ms + interval_ms
         start_ms = np.maximum(end_ms - interval_ms, born_ms)
-        partial = self.messages(start_ms, end_ms) * (at_ms - start_ms) / (end_ms - start_ms)
-        counts: Floats = np.interp(start_ms, self._edges_ms, self._messages) + partial
+        open_sample_messages = self.messages(start_ms, end_ms) * (at_ms - start_ms) / (end_ms - start_ms)
+        counts: Floats = np.interp(start_ms, self._edges_ms, self._messages) + open_sample_messages
         return counts
 
     def window_rates(self, seconds: float) -> Series:
         """Return the newest unfiltered window rate that has arrived by the end of each step, or NaN."""
         arrived = np.arange(1, len(self.load) + 1) - math.ceil(self.delay_ms / self.step_ms)
-        ends_ms = np.array_split(self.start_ms + arrived * self.step_ms, len(arrived) // 10_000 + 1)
-        window = {"born_ms": self.start_ms, "window_ms": round(seconds * 1000), "interval_ms": self.step_ms}
-        return np.concatenate([self.estimates(chunk, **window)[:, 0].copy() for chunk in ends_ms])
+        ends_ms = self.start_ms + arrived * self.step_ms
+
+        rates = []
+        for chunk in np.array_split(ends_ms, len(arrived) // 10_000 + 1):
+            estimates = self.estimates(
+                chunk, born_ms=self.start_ms, window_ms=round(seconds * 1000), interval_ms=self.step_ms
+            )
+            rates.append(estimates[:, 0].copy())  # The copy lets the other columns be freed.
+        return np.concatenate(rates)

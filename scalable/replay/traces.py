@@ -73,7 +73,8 @@ class ReplayConfig:
 
     def __post_init__(self) -> None:
         for option in fields(self):
-            minimum, maximum = option.metadata["minimum"], option.metadata["maximum"]
+            minimum = option.metadata["minimum"]
+            maximum = option.metadata["maximum"]
             value = getattr(self, option.name)
             if not minimum <= value <= maximum:
                 raise ValueError(
@@ -146,7 +147,8 @@ def resample(trace: Trace, config: ReplayConfig) -> Series:
     or held, and capped at `cap_rate`.
     """
     count, _ = point_limit(trace, config)
-    seconds, values = trace.seconds[:count], trace.values[:count]
+    seconds = trace.seconds[:count]
+    values = trace.values[:count]
     reference = float(np.percentile(values, config.scale_percentile))
     if reference <= 0:
         raise InvalidTrace(
@@ -192,7 +194,8 @@ class KeyDistribution:
 
     def heat(self, hash_range: HashRange, parts: int) -> Series:
         """Return the fraction of the load in each of `parts` equal bins of a range."""
-        edges = hash_range.start - (-np.arange(parts + 1) * hash_range.size // parts)
+        offsets = -(-np.arange(parts + 1) * hash_range.size // parts)  # Rounded up.
+        edges = hash_range.start + offsets
         return np.diff(self.below[edges])
 
 
@@ -238,9 +241,10 @@ def with_dominant_key(keys: KeyDistribution) -> KeyDistribution:
     if by_bin[hottest] <= 0.5:
         return keys
 
-    others, peak = float(np.median(by_bin)), int(loads[hottest].argmax())
-    loads[hottest] = others / loads.shape[1]
-    loads[hottest, peak] += by_bin[hottest] - others
+    usual_bin_load = float(np.median(by_bin))
+    hottest_hash = int(loads[hottest].argmax())
+    loads[hottest] = usual_bin_load / loads.shape[1]
+    loads[hottest, hottest_hash] += by_bin[hottest] - usual_bin_load
     return KeyDistribution(keys.name, np.concatenate([[0.0], np.cumsum(loads)]))
 
 

@@ -11,7 +11,9 @@ import numpy as np
 from scalable.replay import synthetic, traces
 from scalable.replay.traces import ReplayConfig, Series, Trace
 
-AMZN, ELB, TAXI = "Twitter_volume_AMZN", "elb_request_count_8c0756", "nyc_taxi"
+AMZN = "Twitter_volume_AMZN"
+ELB = "elb_request_count_8c0756"
+TAXI = "nyc_taxi"
 DAY_SECONDS = 86_400.0
 WEEK_SECONDS = 7 * DAY_SECONDS
 CAPACITY_OF_EIGHT = 8 * 11_500.0
@@ -24,7 +26,8 @@ def part(
     """Return a range of days from a bundled trace, optionally reversed or sped up by `pace`."""
     trace = traces.read(traces.find(name))
     first, end = np.searchsorted(trace.seconds, np.array(days) * DAY_SECONDS)
-    seconds, values = trace.seconds[first:end] - trace.seconds[first], trace.values[first:end]
+    seconds = trace.seconds[first:end] - trace.seconds[first]
+    values = trace.values[first:end]
     if backwards:
         seconds, values = seconds[-1] - seconds[::-1], values[::-1]
 
@@ -41,12 +44,18 @@ def scaled(config: ReplayConfig, name: str, factor: float) -> Series:
 
 def with_bursts(config: ReplayConfig, name: str, days: tuple[float, float]) -> Series:
     """Add a ten-minute burst of 150,000 messages per second every two hours on average."""
-    load, rng = part(config, name, days), np.random.default_rng(7_483)
+    load = part(config, name, days)
+    rng = np.random.default_rng(7_483)
     starts = np.flatnonzero(rng.random(len(load)) < config.step_seconds / 7_200) * config.step_seconds
-    clock, extra = np.arange(len(load)) * config.step_seconds, np.zeros(len(load))
+    clock = np.arange(len(load)) * config.step_seconds
+    extra = np.zeros(len(load))
     for start in starts:
-        since = clock - start
-        extra += 150_000 * np.clip(since / 30, 0, 1) * np.clip((630 - since) / 30, 0, 1)
+        seconds_since_start = clock - start
+        extra += (
+            150_000
+            * np.clip(seconds_since_start / 30, 0, 1)
+            * np.clip((630 - seconds_since_start) / 30, 0, 1)
+        )
 
     bursty: Series = np.minimum(load + extra, config.cap_rate)
     return bursty
@@ -54,7 +63,8 @@ def with_bursts(config: ReplayConfig, name: str, days: tuple[float, float]) -> S
 
 def with_noise(config: ReplayConfig, load: Callable[[ReplayConfig], Series], share: float) -> Series:
     """Apply independent uniform noise of up to `share` to each step."""
-    base, rng = load(config), np.random.default_rng(11)
+    base = load(config)
+    rng = np.random.default_rng(11)
     noisy: Series = base * (1 + share * rng.uniform(-1, 1, len(base)))
     return noisy
 
@@ -75,7 +85,8 @@ def steps(config: ReplayConfig) -> Series:
 
 def wave(config: ReplayConfig, hours: float, lowest: float, highest: float) -> Series:
     """Oscillate between two rates with a period of `hours`, for two days."""
-    middle, swing = (highest + lowest) / 2, (highest - lowest) / 2
+    middle = (highest + lowest) / 2
+    swing = (highest - lowest) / 2
     return middle - swing * np.cos(2 * np.pi * synthetic.clock(48, config) / (hours * synthetic.HOUR))
 
 
@@ -91,7 +102,8 @@ def points(config: ReplayConfig, kind: str) -> Series:
     * `spikes`: about 60,000, with a spike of four to eight times that roughly every hour.
     * `on-off`: high and low periods of roughly an hour.
     """
-    rng, count = np.random.default_rng(300), round(48 * synthetic.HOUR / 300)
+    rng = np.random.default_rng(300)
+    count = round(48 * synthetic.HOUR / 300)
     level = 60_000 * (1 + 0.1 * rng.uniform(-1, 1, count))
     turns = rng.random(count) < 1 / 12
     values = {

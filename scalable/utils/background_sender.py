@@ -22,7 +22,9 @@ class BackgroundSender(ABC, Generic[T]):
     """
 
     def __init__(self, name: str, *, max_pending: int, close_timeout_seconds: float) -> None:
-        self._name, self._max_pending, self._close_timeout_seconds = name, max_pending, close_timeout_seconds
+        self._name = name
+        self._max_pending = max_pending
+        self._close_timeout_seconds = close_timeout_seconds
         self.reset()
 
     @abstractmethod
@@ -58,7 +60,8 @@ class BackgroundSender(ABC, Generic[T]):
     def close(self) -> None:
         """Wait up to `close_timeout_seconds` for the pending items to be sent."""
         with self._condition:
-            thread, self._closing = self._thread, True
+            thread = self._thread
+            self._closing = True
             self._condition.notify()
         if thread is not None:
             thread.join(self._close_timeout_seconds)
@@ -73,5 +76,6 @@ class BackgroundSender(ABC, Generic[T]):
     def _take(self) -> Sequence[T]:
         with self._condition:
             self._condition.wait_for(lambda: self._pending or self._closing)
-            items, self._pending = list(self._pending), {}
+            items = list(self._pending)
+            self._pending = {}
         return items

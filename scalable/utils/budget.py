@@ -34,13 +34,16 @@ class Budget:
 
     @property
     def is_spent(self) -> bool:
+        if not self._is_used:
+            return False
+        if min(self.size_bytes, self.records, self.batches) <= 0:
+            return True
+
         elapsed_seconds = monotonic() - self._started_at
-        return self._is_used and (
-            min(self.size_bytes, self.records, self.batches) <= 0
-            or elapsed_seconds >= self.elapsed_seconds
-            # Reading the CPU clock takes a system call, and a step cannot have used more than its age.
-            or (elapsed_seconds >= self.cpu_seconds and cpu_time() - self._started_at_cpu >= self.cpu_seconds)
-        )
+        if elapsed_seconds >= self.elapsed_seconds:
+            return True
+        # Reading the CPU clock takes a system call, and a step cannot have used more than its age.
+        return elapsed_seconds >= self.cpu_seconds and cpu_time() - self._started_at_cpu >= self.cpu_seconds
 
     def charge(self, batch: bytes) -> None:
         """Count an encoded batch, which may be corrupt."""

@@ -47,7 +47,8 @@ class SettingsEnv(Env):
 
     def secret(self, name: str) -> str:
         """Read a secret from `name`, or from the owner-only file that `<name>_FILE` points to."""
-        path, value = self.str(f"{name}_FILE", ""), self.str(name, "")
+        path = self.str(f"{name}_FILE", "")
+        value = self.str(name, "")
         if value or not path:
             return value
 
@@ -60,7 +61,8 @@ class SettingsEnv(Env):
 
     def public_key(self, name: str) -> str:
         """Read a PEM public key from the file that `<name>_FILE` points to, or from `name`."""
-        path, value = self.str(f"{name}_FILE", ""), self.str(name, "")
+        path = self.str(f"{name}_FILE", "")
+        value = self.str(name, "")
         if not path and not value:
             return ""
 
@@ -83,15 +85,18 @@ class SettingsEnv(Env):
 
         `extra_names` are valid settings that start with `extra_prefix` and are parsed elsewhere.
         """
-        known = {*self.dump(), *CLIENT_VARIABLES, *extra_names}
-        return [
-            f"Ignoring unknown setting {name}. {_suggest(name, prefix, known)}"
-            for name in sorted(names)
-            for prefix in (PREFIX, extra_prefix)
-            if name.lower().startswith(prefix.lower())
-            and name not in known
-            and not KUBERNETES_SUFFIX.search(name)
-        ]
+        known_names = {*self.dump(), *CLIENT_VARIABLES, *extra_names}
+
+        warnings = []
+        for name in sorted(names):
+            if name in known_names or KUBERNETES_SUFFIX.search(name):
+                continue
+            warnings += [
+                f"Ignoring unknown setting {name}. {_suggest(name, prefix, known_names)}"
+                for prefix in (PREFIX, extra_prefix)
+                if name.lower().startswith(prefix.lower())
+            ]
+        return warnings
 
 
 def validate_networks(value: str) -> None:
@@ -125,11 +130,8 @@ def validate_provider_url(url: str) -> None:
     """Require TLS, which is all that proves that the provider's keys are its own."""
     parts = _split_url(url)
     is_local = parts is not None and parts.hostname in {"127.0.0.1", "::1", "localhost"}
-    if (
-        parts is None
-        or not parts.hostname
-        or parts.scheme not in ({"http", "https"} if is_local else {"https"})
-    ):
+    schemes = {"http", "https"} if is_local else {"https"}
+    if parts is None or not parts.hostname or parts.scheme not in schemes:
         raise ValidationError("Expected an https URL. Only a provider on this machine may use http.")
 
 
@@ -162,22 +164,29 @@ def parse_database_url(url: str) -> dict[str, str]:
     try:
         parameters = {name: str(value) for name, value in conninfo_to_dict(url).items()}
     except ProgrammingError as error:
-        if unknown := re.match(r'invalid (?:URI query parameter:|connection option) "(\w+)"', str(error)):
+        if unknown_parameter := re.match(
+            r'invalid (?:URI query parameter:|connection option) "(\w+)"', str(error)
+        ):
             raise ValidationError(
-                f"libpq has no parameter {unknown[1]}. Pass server settings as options=-c%20name%3Dvalue."
+                f"libpq has no parameter {unknown_parameter[1]}. Pass server settings as options=-c%20name%3Dvalue."
             ) from None
         raise ValidationError(
             f"Expected a URL like postgresql://user:password@host/name. {ESCAPING}"
         ) from None
 
     ports = parameters.get("port", "").split(",")
-    if not all(re.fullmatch(r"\s*[0-9]{0,5}\s*", port) and int(port.strip() or 0) < 2**16 for port in ports):
+    if not all(_is_port(port) for port in ports):
         raise ValidationError(f"A port is invalid. {ESCAPING}")
 
     # libpq would take a part of such a password for the host or the database, and show it in its errors.
     if re.match(r"postgres(ql)?://([^@/]*@[^/?]*@|[^@/?]*:[^@/?]*/[^?]*@)", url):
         raise ValidationError(f"The password is ambiguous. {ESCAPING}")
     return parameters
+
+
+def _is_port(text: str) -> bool:
+    """An empty port is valid, and selects the default."""
+    return re.fullmatch(r"\s*[0-9]{0,5}\s*", text) is not None and int(text.strip() or 0) < 2**16
 
 
 def validate_database_url(url: str) -> None:
@@ -191,7 +200,11 @@ def read_libpq_defaults(service: str | None) -> dict[str, str]:
         os.environ["PGSERVICE"] = service
 
     try:
-        return {each.keyword.decode(): each.val.decode() for each in pq.Conninfo.get_defaults() if each.val}
+        return {
+            option.keyword.decode(): option.val.decode()
+            for option in pq.Conninfo.get_defaults()
+            if option.val
+        }
     finally:
         if previous is not None:
             os.environ["PGSERVICE"] = previous
@@ -211,7 +224,9 @@ def listener_url(scheme: str) -> Callable[[str], None]:
 
     def validator(url: str) -> None:
         parts = _split_url(url)
-        if not (parts and parts.hostname and parts.port) or "@" in url or url != f"{scheme}://{parts.netloc}":
+        has_address = parts is not None and parts.hostname and parts.port
+        has_more = "@" in url or (parts is not None and url != f"{scheme}://{parts.netloc}")
+        if not has_address or has_more:
             raise ValidationError(f"Expected {scheme}://host:port.")
 
     return validator

@@ -32,4 +32,8 @@ def _select(pattern: str, names: Sequence[str]) -> list[str] | None:
 
 
 def _translate(token: re.Match[str]) -> str:
-    return re.escape(token[1]) if token[0].startswith(r"\Q") else _SPELLINGS.get(token[0], token[0])
+    """Return Python's spelling of a quoted section, an escape or the start of a named group."""
+    text = token[0]
+    if text.startswith(r"\Q"):
+        return re.escape(token[1])
+    return _SPELLINGS.get(text, text)

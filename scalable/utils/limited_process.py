@@ -88,7 +88,8 @@ class LimitedProcess(Generic[Arguments, Result]):
     def call(self, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Result:
         """Raises LimitExceeded, after which the next call gets another process."""
         is_built = self._child is not None
-        child, self._child = self._child or _borrow(), None
+        child = self._child or _borrow()
+        self._child = None  # Until the call has succeeded, so that a killed child is never used again.
 
         try:
             if not is_built:
@@ -152,9 +153,11 @@ _idle: LifoQueue[_Child] = LifoQueue(MAX_IDLE_PROCESSES)
 
 def _borrow() -> _Child:
     with suppress(Empty):
-        while (child := _idle.get_nowait()).process.poll() is not None:
-            child.kill()
-        return child
+        while True:
+            child = _idle.get_nowait()
+            if child.process.poll() is None:
+                return child
+            child.kill()  # It has died while idle. This closes its pipe.
     return _Child()
 
 
@@ -194,8 +197,8 @@ def run_within(cpu_seconds: float, function: Callable[[], Result]) -> Result:
 def serve() -> None:
     """Answer calls until the parent is gone."""
     signal.signal(signal.SIGVTALRM, _interrupt)
-    for each in (signal.SIGINT, signal.SIGTERM):  # The parent finishes its requests before it stops.
-        signal.signal(each, signal.SIG_IGN)
+    for stop_signal in (signal.SIGINT, signal.SIGTERM):  # The parent finishes its requests before it stops.
+        signal.signal(stop_signal, signal.SIG_IGN)
 
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     if LIMITS_MEMORY:
@@ -217,6 +220,8 @@ def _answer_calls(pipe: "Connection[Any, Any]") -> NoReturn:
     while True:
         function = message.build(callback)
         pipe.send(None)
+
+        # Any other message than a call comes from the next borrower, and builds a new function.
         while isinstance(message := pipe.recv(), _Call):
             started_at = thread_time()
             signal.setitimer(signal.ITIMER_PROF, MAX_CALL_CPU_SECONDS)  # Its signal ends the process.

@@ -39,7 +39,8 @@ def bind(
 ) -> Iterator[None]:
     """Add values to the current context for the duration of a block."""
     values = {"request_id": request_id, "operation_id": operation_id, "actor": actor, "address": address}
-    token = _current.set(replace(_current.get(), **{key: value for key, value in values.items() if value}))
+    given_values = {key: value for key, value in values.items() if value}
+    token = _current.set(replace(_current.get(), **given_values))
     try:
         yield
     finally:
@@ -57,15 +58,13 @@ def clear() -> None:
 
 
 class LogContextFilter(logging.Filter):
-    """Adds `request_id`, `operation_id`, `actor` and their formatted summary `bind` to each record."""
+    """Adds `request_id`, `operation_id`, `actor` and their formatted summary `about` to each record."""
 
     def filter(self, record: logging.LogRecord) -> bool:
         context = current()
-        record.request_id, record.operation_id, record.actor = (
-            context.request_id,
-            context.operation_id,
-            context.actor,
-        )
+        record.request_id = context.request_id
+        record.operation_id = context.operation_id
+        record.actor = context.actor
 
         values = (("request", context.request_id), ("operation", context.operation_id), ("by", context.actor))
         parts = [f"{name}={value}" for name, value in values if value]
@@ -90,7 +89,8 @@ class ClientErrorFilter(logging.Filter):
         if 400 <= status < 500 or status == HTTPStatus.INSUFFICIENT_STORAGE:
             record.exc_info = record.exc_text = None
             if record.levelno > logging.WARNING:
-                record.levelno, record.levelname = logging.WARNING, "WARNING"
+                record.levelno = logging.WARNING
+                record.levelname = "WARNING"
         return True
 
 

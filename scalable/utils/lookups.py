@@ -96,7 +96,8 @@ def write_unless_locked(statement: str, values: Values) -> list[Row]:
 def look_up_together(*queries: tuple[str, Sequence[object]]) -> Sequence[list[Row]]:
     """Run lookups with positional parameters in one round trip and snapshot. Return the rows of each."""
     columns = prepared.as_columns(*(statement for statement, _ in queries))
-    return look_up(f"SELECT {columns}", [value for _, values in queries for value in values])[0]
+    parameters = [value for _, values in queries for value in values]
+    return look_up(f"SELECT {columns}", parameters)[0]
 
 
 def run_group(calls: Sequence[Callable[[], T]]) -> list[Returned[T] | Exception | None]:
@@ -142,15 +143,21 @@ def _hand_back(*_: object) -> NoReturn:
 
 
 def _find_type(value: object) -> str:
+    """Return the SQL type of a parameter. Hand the call back if the value does not show one, as None."""
     if isinstance(value, list) and value:
         return f"{_find_type(value[0])}[]"
-    return _SQL_TYPES.get(type(value)) or _hand_back()
+
+    sql_type = _SQL_TYPES.get(type(value))
+    if sql_type is None:
+        raise _HandedBack
+    return sql_type
 
 
 def _execute(
     statement: str, columns: str, parameters: Mapping[int, bytes]
 ) -> Iterator[tuple[int, list[Row]]]:
-    table, indexes = f"[{b','.join(parameters.values()).decode()}]", list(parameters)
+    table = f"[{b','.join(parameters.values()).decode()}]"
+    indexes = list(parameters)
     for number, rows in prepared.execute(_for_each_row(statement, columns), [table]):
         yield indexes[number - 1], rows
 
@@ -159,7 +166,9 @@ def _execute(
 def _for_each_row(statement: str, columns: str) -> str:
     """Turn a statement into a subquery that takes its parameters from each row of a JSON array."""
     positions = count()
-    subquery = _PLACEHOLDER.sub(lambda found: f"lookup.p_{found[1] or next(positions)}", statement)
+    subquery = _PLACEHOLDER.sub(
+        lambda placeholder: f"lookup.p_{placeholder[1] or next(positions)}", statement
+    )
     # The planner expects ten rows from `unnest`. The hundred of `json_to_recordset` could switch on its JIT.
     return f"""
 SELECT lookup_number, {prepared.as_columns(subquery)}

@@ -98,7 +98,8 @@ class PipelinedConnection(psycopg.Connection[Any]):
             send()
             return
 
-        deferred, self._deferred = self._deferred, ()
+        deferred = self._deferred
+        self._deferred = ()
         error = self._run_in_pipeline([*(statement.send for statement in deferred), send])
         if error is None:
             return

@@ -57,15 +57,25 @@ def check_database(database: Mapping[str, Any]) -> None:
     try:
         psycopg.connect(**parameters).close()
     except (psycopg.Error, OSError, *INVALID_URL_ERRORS) as error:
-        hosts, ports = parameters.get("host", "localhost").split(","), parameters.get("port", "").split(",")
-        address = ",".join(f"{host}:{port or 5432}" for host, port in zip(hosts, cycle(ports)))
         # With several hosts, the message has a line for each.
         refusal = next(filter(REFUSAL.search, str(error).splitlines()), None)
-        reason = (refusal or str(error).partition("\n")[0]).rpartition(" failed: ")[2].removeprefix("FATAL:")
+        first_line, _, _ = str(error).partition("\n")
+        _, _, reason = (refusal or first_line).rpartition(" failed: ")
+
         is_permanent = bool(refusal) or not isinstance(error, psycopg.OperationalError | OSError)
         raise ServerUnusable(
-            "PostgreSQL", address, "DATABASE_URL", reason, is_permanent=is_permanent
+            "PostgreSQL",
+            _format_addresses(parameters),
+            "DATABASE_URL",
+            reason.removeprefix("FATAL:"),
+            is_permanent=is_permanent,
         ) from None
+
+
+def _format_addresses(parameters: Mapping[str, Any]) -> str:
+    hosts = parameters.get("host", "localhost").split(",")
+    ports = parameters.get("port", "").split(",")
+    return ",".join(f"{host}:{port or 5432}" for host, port in zip(hosts, cycle(ports)))
 
 
 def check_valkey(url: str) -> None:
@@ -121,12 +131,15 @@ def await_servers(*, needs_valkey: bool) -> None:
 
 def retry_during_outage(step: Callable[[], T]) -> T:
     """Run a step of a process's start. While a server is down, repeat it for up to `WAIT_SECONDS`."""
-    deadline, is_logged = time.monotonic() + WAIT_SECONDS, False
+    deadline = time.monotonic() + WAIT_SECONDS
+    is_logged = False
+
     while True:
         try:
             return step()
         except (ServerUnusable, OperationalError) as error:
-            if (isinstance(error, ServerUnusable) and error.is_permanent) or time.monotonic() > deadline:
+            is_permanent = isinstance(error, ServerUnusable) and error.is_permanent
+            if is_permanent or time.monotonic() > deadline:
                 raise
 
             connection.close()

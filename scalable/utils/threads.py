@@ -28,7 +28,8 @@ class ConcurrencyLimit:
     """Limits the threads that run a block at once. Unlike the event loop's `FairPool`, it never waits."""
 
     def __init__(self, *, per_tenant: int, total: int | None = None) -> None:
-        self._per_tenant, self._total = per_tenant, total
+        self._per_tenant = per_tenant
+        self._total = total
         self._running: Counter[Hashable] = Counter()
         self._lock = threading.Lock()
 

@@ -17,7 +17,8 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 from redis.sentinel import Sentinel, SentinelConnectionPool
 
-DEFAULT_PORT, SENTINEL_PORT = 6379, 26379
+DEFAULT_PORT = 6379
+SENTINEL_PORT = 26379
 SENTINEL_TIMEOUT_SECONDS = 0.5
 """Short, so that a caller can skip two silent sentinels before its own timeout."""
 TLS_OPTIONS = ("ssl_ca_certs", "ssl_certfile", "ssl_keyfile")
@@ -51,10 +52,11 @@ class ValkeyUrl:
         """Raise ValidationError for a URL that one of the libraries would reject or misread."""
         try:
             parts = urlsplit(url.replace("[", "%5B").replace("]", "%5D"))  # It allows one IPv6 address.
-            hosts = [urlsplit(f"//{unquote(host)}") for host in parts.netloc.rpartition("@")[2].split(",")]
+            _, _, host_list = parts.netloc.rpartition("@")
+            hosts = [urlsplit(f"//{unquote(host)}") for host in host_list.split(",")]
             is_sentinel = parts.scheme.endswith("+sentinel")
-            port = SENTINEL_PORT if is_sentinel else DEFAULT_PORT
-            addresses = [(host.hostname or "localhost", host.port or port) for host in hosts]
+            default_port = SENTINEL_PORT if is_sentinel else DEFAULT_PORT
+            addresses = [(host.hostname or "localhost", host.port or default_port) for host in hosts]
         except ValueError:
             raise ValidationError(EXPECTED) from None
 
@@ -70,9 +72,9 @@ class ValkeyUrl:
             raise ValidationError(EXPECTED)
 
         parsed = cls(url, parts, addresses, options)
-        known = (*SENTINEL_OPTIONS, *(TLS_OPTIONS if parsed.uses_tls else ()))
-        if is_sentinel and not options.keys() <= set(known):
-            raise ValidationError(f"The options of this URL can be {', '.join(known)}.")
+        known_options = (*SENTINEL_OPTIONS, *(TLS_OPTIONS if parsed.uses_tls else ()))
+        if is_sentinel and not options.keys() <= set(known_options):
+            raise ValidationError(f"The options of this URL can be {', '.join(known_options)}.")
         return parsed
 
     @property
@@ -124,22 +126,28 @@ class ValkeyUrl:
 
     def celery_settings(self, **transport_options: Any) -> dict[str, Any]:
         """Return Celery's `broker_url`, `broker_use_ssl` and `broker_transport_options`."""
-        url, credentials = self.text, "".join(self.parts.netloc.rpartition("@")[:2])
+        user_info, at_sign, _ = self.parts.netloc.rpartition("@")
+        credentials = user_info + at_sign
+
+        url = self.text
         if self.parts.scheme == "unix":
             options = {name: value for name, value in self.options.items() if name != "db"}
             query = urlencode({**options, "virtual_host": self.options.get("db", "0")})
             url = f"redis+socket://{credentials}{self.parts.path}?{query}"
         elif self.service:
-            database, credentials = self._primary_options()["db"], credentials.replace(";", "%3B")
+            database = self._primary_options()["db"]
+            credentials = credentials.replace(";", "%3B")  # Celery separates the sentinels with semicolons.
             url = ";".join(
-                f"sentinel://{credentials}{_join_address(*each)}/{database}" for each in self.addresses
+                f"sentinel://{credentials}{_join_address(host, port)}/{database}"
+                for host, port in self.addresses
             )
             transport_options |= self._discovery_options()
 
+        # Unlike redis-py, Celery does not verify certificates by default.
+        tls_options = {"ssl_cert_reqs": "required", **self._tls_files()} if self.uses_tls else False
         return {
             "broker_url": url,
-            # Unlike redis-py, Celery does not verify certificates by default.
-            "broker_use_ssl": self.uses_tls and {"ssl_cert_reqs": "required", **self._tls_files()},
+            "broker_use_ssl": tls_options,
             "broker_transport_options": transport_options,
         }
 
@@ -149,19 +157,23 @@ class ValkeyUrl:
     def _sentinel_options(self) -> dict[str, Any]:
         return {
             **{name.removeprefix("sentinel_"): self.options.get(name) for name in SENTINEL_OPTIONS},
-            **({"ssl": True, **self._tls_files()} if self.uses_tls else {}),
+            **self._tls_options(),
             "socket_timeout": SENTINEL_TIMEOUT_SECONDS,
             "socket_connect_timeout": SENTINEL_TIMEOUT_SECONDS,
             "retry": None,  # The next sentinel is asked instead.
         }
 
     def _primary_options(self) -> dict[str, Any]:
+        _, _, database = self.parts.path[1:].partition("/")
         return {
             "username": unquote(self.parts.username or "") or None,
             "password": unquote(self.parts.password or "") or None,
-            "db": int(self.parts.path[1:].partition("/")[2] or 0),
-            **({"ssl": True, **self._tls_files()} if self.uses_tls else {}),
+            "db": int(database or 0),
+            **self._tls_options(),
         }
+
+    def _tls_options(self) -> dict[str, Any]:
+        return {"ssl": True, **self._tls_files()} if self.uses_tls else {}
 
     def _tls_files(self) -> dict[str, str]:
         return {name: self.options[name] for name in TLS_OPTIONS if name in self.options}
