@@ -9,5 +9,6 @@ def summarize_error(error: Exception) -> str:
     """Return the error message and its root cause without the Java stack trace or the query plan."""
     message = str(error)
     reason = message.partition("\n\tat ")[0].partition("\n=== Streaming Query")[0]
+
     causes = _CAUSE.findall(message)
     return reason if not causes or causes[-1] in reason else f"{reason}: {causes[-1]}"

@@ -129,9 +129,11 @@ class History:
         day = sf.date_from_unix_date(sf.floor(local_minute_ms(self._zone) / DAY_MS).cast("int"))
         writer = rows.withColumn("day", day).write.partitionBy("day")
         writer.option("mapreduce.fileoutputcommitter.marksuccessfuljobs", "false")
+
         # Each attempt has a new folder, because an earlier one's unfinished upload can block a write.
         attempt = f"{self._staging}/_{uuid4().hex}"
         writer.parquet(attempt, compression="zstd")
+
         files, directory = resolve_location(attempt)
         for _, written in list_days(files, directory):
             _move_files(parquet_files(files, written), attempt, self._staging)
@@ -155,6 +157,7 @@ class History:
             files.delete_file(path)
         if excess:
             staged = _list_files(self._staging, date.min, date.max)
+
         _move_files(staged, self._staging, self._location)
         if staged:
             delete_tree(self._staging)
@@ -163,6 +166,7 @@ class History:
         if self._trimmed_on == today:
             return
         self._trimmed_on = today
+
         files, directory = resolve_location(self._location)
         for day, path in list_days(files, directory):
             if day < today - timedelta(days=self._kept_days):
@@ -210,6 +214,7 @@ def _list_files(location: str, first: date, last: date) -> list[str]:
 def _list_staged(location: str, first: date, last: date) -> list[str]:
     if not location.endswith(HISTORY):  # No reporter writes to this history.
         return []
+
     checkpoint = location.removesuffix(HISTORY) + CHECKPOINT
     paths: list[str] = []
     for generation in list_names(checkpoint):
@@ -246,6 +251,7 @@ def check_files(
     """
     with ThreadPoolExecutor(CHECK_THREADS) as pool:
         results = list(pool.map(lambda path: _passes(files, path, check or _has_valid_schema), paths))
+
     names = list(map(_relative_name, paths))
     unreadable = tuple(name for name, passed in zip(names, results, strict=True) if not passed)
     if unreadable:
@@ -264,6 +270,7 @@ def _passes(files: fs.FileSystem, path: str, check: Callable[[pq.ParquetFile], b
     with suppress(OSError), files.open_input_file(path) as stream:
         if _parses(stream, check):
             return True
+
     # Arrow raises OSError both for malformed content and for a failed request. To tell them apart, copy the
     # file, which can only fail for the second reason, and judge the copy.
     with files.open_input_stream(path) as stream, TemporaryFile() as copy:

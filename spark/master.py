@@ -40,6 +40,7 @@ def check_master(master: str) -> None:
         return
     if not _STANDALONE.fullmatch(master):
         raise UnusableMaster(master, "it is not a master URL")
+
     problems = []
     for host, port in re.findall(_ADDRESS, master):
         try:

@@ -48,6 +48,7 @@ def find_libraries() -> list[Path]:
     jars = Path(os.environ.get("SPARK_HOME") or Path(pyspark.__file__).parent) / "jars"
     if any(jars.glob("hadoop-aws-*.jar")):
         return []
+
     cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache").resolve() / "scalable-topics"
     libraries = cache / f"spark-s3-{pyspark.__version__}-{AWS_SDK_VERSION}"
     if not libraries.exists():
@@ -60,6 +61,7 @@ def find_libraries() -> list[Path]:
                     f"Cannot download Hadoop's S3 libraries: {error}. Run `python -m spark.s3 DIRECTORY`"
                     f" on a machine that reaches Maven Central, and copy the files to {jars}."
                 ) from None
+
     return sorted(libraries.glob("*.jar"))
 
 
@@ -68,6 +70,7 @@ def _download(jars: Path, libraries: Path) -> None:
     java = Path(home, "bin", "java") if (home := os.environ.get("JAVA_HOME")) else "java"
     hadoop_version = next(jars.glob("hadoop-client-api-*.jar")).stem.removeprefix("hadoop-client-api-")
     versions = {"hadoop": hadoop_version, "spark": pyspark.__version__, "aws": AWS_SDK_VERSION}
+
     libraries.parent.mkdir(parents=True, exist_ok=True)
     # The rename keeps an interrupted download out of the cache.
     with tempfile.TemporaryDirectory(dir=libraries.parent) as work:

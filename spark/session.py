@@ -68,6 +68,7 @@ def make_session(
     check_master(master)
     _prepare_environment(master)
     temporary = _reset_directory(directory / "temporary" / name)
+
     all_defaults = {
         **_DEFAULTS,
         # Shuffle files and working copies of the state go here too, so a killed JVM leaves nothing for long.
@@ -80,6 +81,7 @@ def make_session(
     builder = SparkSession.builder.appName(name)
     for setting, value in settings.items():
         builder = builder.config(setting, value)
+
     try:
         with _preserve_sigint_handler(), _unzipped_spark_home(temporary / "home"):
             session = builder.getOrCreate()
@@ -89,6 +91,7 @@ def make_session(
             raise
         reason = summarize_error(error).splitlines()[-1].strip(": .")
         raise UnusableMaster(master, f"the application could not start ({reason})") from error
+
     logging.getLogger("py4j").setLevel(logging.WARNING)
     return session
 
@@ -152,9 +155,11 @@ def _unzipped_spark_home(home: Path) -> Iterator[None]:
     if is_customized or os.pathsep in str(home):  # A class path entry cannot contain the separator.
         yield
         return
+
     home.mkdir()
     for part in ("bin", "jars"):
         (home / part).symlink_to(Path(pyspark.__file__).with_name(part))
+
     os.environ["SPARK_HOME"] = str(home.absolute())
     try:
         yield

@@ -59,6 +59,7 @@ def periodic(task: Callable[[], None]) -> Callable[[], None]:
         if received is None:
             task()
             return
+
         is_scheduled = received.name == app.conf.beat_schedule[name]["task"]
         if not (is_scheduled and cluster.is_schedule_paused(name=name)):
             _run_and_record(name, task)
@@ -113,6 +114,7 @@ def _send_heartbeats(name: str) -> None:
             cluster.record_heartbeat("worker", name)
             diagnose_services_if_stale()
         _stopping.wait(cluster.HEARTBEAT_INTERVAL_SECONDS)
+
     with best_effort("deregister the worker"):
         cluster.delete_heartbeat("worker", name)
     _deregistered.set()
@@ -155,6 +157,7 @@ class ReportingScheduler(PersistentScheduler):
             ):
                 if not is_needed():
                     self._idle |= {entry.name}
+
         if entry.name not in self._idle:
             super().apply_entry(entry, producer)
 
@@ -171,6 +174,7 @@ class ReportingScheduler(PersistentScheduler):
                 cluster.enqueue_requested_runs()
                 diagnose_services_if_stale()
             self._publish_at = time.monotonic() + cluster.HEARTBEAT_INTERVAL_SECONDS
+
         return min(super().tick(*args, **kwargs), cluster.HEARTBEAT_INTERVAL_SECONDS)
 
     def _restart_future_waits(self) -> None:

@@ -68,6 +68,7 @@ def start_daily() -> None:
     with contextlib.suppress(OSError):  # The jobs then fail with this error, where the operator sees it.
         if find_spec("pyspark") is None or not list_names(jobs.history_location()):
             return
+
     for kind in (JobKind.COMPACT, JobKind.DAILY_REPORT):
         try:
             jobs.start_job(kind=kind, options={}, actor=BEAT)
@@ -130,6 +131,7 @@ class _Attempt:
                     process.wait(POLL_SECONDS)
         finally:
             _stop(process)
+
         self._conclude(process, action)
 
     def _export_usage(self) -> None:
@@ -150,6 +152,7 @@ class _Attempt:
             return JobAction.ABANDON
         if self._timed_out():
             return JobAction.CANCEL
+
         try:
             return jobs.report_job(job_id=self._job.job_id, runner=self._runner, counts=counts)
         except (JobNotFound, LeaseLost):
@@ -218,13 +221,16 @@ def build_arguments(job: JobRecord) -> list[str]:
     arguments = [f"{OPTION_FLAGS[name]}={job.options[name]}" for name in OPTION_FLAGS if name in job.options]
     if job.kind is JobKind.COMPACT:
         return arguments
+
     directory = settings.SCALABLE_DATA_DIR.resolve() / "spark" / "jobs" / "policies"
     shutil.rmtree(directory, ignore_errors=True)
     directory.mkdir(parents=True, exist_ok=True)
+
     if job.kind is JobKind.DAILY_REPORT:
         path = directory / "policies.json"
         path.write_bytes(msgspec.json.encode(advice.export_policies()))
         arguments.append(f"--policies={path}")
+
     arguments += [f"--profile={name}" for name in job.options.get("profiles", ())]
     for name, fields in job.options.get("policies", {}).items():
         path = directory / f"{name}.json"
@@ -251,11 +257,13 @@ def start(job: str, *arguments: str) -> Process:
     """
     directory = settings.SCALABLE_DATA_DIR / "spark" / "jobs"
     directory.mkdir(parents=True, exist_ok=True)
+
     environment = {name: value for name, value in os.environ.items() if name not in WITHHELD}
     # The job has another working directory, so it needs absolute paths.
     environment["SCALABLE_DATA_DIR"] = str(settings.SCALABLE_DATA_DIR.resolve())
     if environment.get(STORAGE_SETTING):
         environment[STORAGE_SETTING] = settings.SCALABLE_SPARK_STORAGE
+
     log = directory / f"{job}.log"
     with log.open("wb") as out:
         process = Process(

@@ -224,6 +224,7 @@ def _rank(topics: DataFrame, summaries: DataFrame, week: _Week, recorded_from_ms
     # Tenants take turns, so that one cannot use up the time of all.
     urgency = (sf.desc("overload"), sf.desc("reserved_demand"), "incarnation")
     turns = suspects.withColumn("turn", sf.row_number().over(Window.partitionBy("tenant").orderBy(*urgency)))
+
     order = Window.orderBy("turn", *urgency)
     rank, rows_before = sf.row_number().over(order), sf.sum("rows").over(order) - sf.col("rows")
     return turns.withColumns({"rank": rank, "is_read": (rank <= MAX_TOPICS) & (rows_before < MAX_ROWS)})

@@ -47,19 +47,23 @@ def compact(session: SparkSession, location: str, *, before: date) -> Result:
     raised at the end.
     """
     files, directory = resolve_location(location)
+
     done: list[RecordedFiles] = []
     failures: dict[date, str] = {}
     for day, path in sorted(list_days(files, directory)):
         if day >= before:
             continue
+
         try:
             done.append(_compact_day(session, files, location, path))
         except (PySparkException, Py4JJavaError, OSError) as error:
             failures[day] = summarize_error(error)
             logger.error("Could not compact %s: %s", day, failures[day])
+
     if failures:
         days, reason = ", ".join(map(str, failures)), next(iter(failures.values()))
         raise OSError(f"Could not compact {days}. First error: {reason}")
+
     merged = [len(recorded.readable) for recorded in done if not _is_compact(recorded.readable)]
     unreadable = [name for recorded in done for name in recorded.unreadable]
     return {"days": len(merged), "files": sum(merged), "unreadable": unreadable}

@@ -80,12 +80,15 @@ def busiest_keys(rows: DataFrame) -> DataFrame:
     messages = sf.col("msg_rate_in") * sf.col("observed_ms") / 1000
     sampled = rows.where((sf.col("keys_seen") > 0) & (messages > 0))
     each = messages / sf.col("keys_seen")
+
     topics = sampled.groupBy(*TOPIC).agg(
         sf.sum(sf.col("keys_error") * each).alias("unsure"), sf.sum(messages).alias("total")
     )
     keys = _explode_keys(sampled).groupBy(*TOPIC, "key").agg(sf.sum(sf.col("count") * each).alias("least"))
+
     rank = sf.row_number().over(Window.partitionBy(*TOPIC).orderBy(sf.desc("least"), "key"))
     top = keys.withColumn("rank", rank).where(sf.col("rank") <= KEYS_PER_TOPIC).join(topics, list(TOPIC))
+
     least, total = sf.col("least"), sf.col("total")
     most = sf.least(total, least + sf.col("unsure"))
     key = sf.struct(
@@ -116,6 +119,7 @@ def _report(session: SparkSession, options: argparse.Namespace, recorded: Record
     history = read_recorded(session, options.history, recorded, columns=["hot_keys"])
     rows = with_load(history, options.policies).cache()
     minutes = topic_minutes(rows).cache()
+
     ((topics, minute_count, messages, from_ms, to_ms),) = minutes.agg(
         sf.count_distinct(*TOPIC),
         sf.count("*"),
@@ -123,6 +127,7 @@ def _report(session: SparkSession, options: argparse.Namespace, recorded: Record
         sf.min("minute_ms"),
         sf.max("minute_ms") + MINUTE_MS,
     ).collect()
+
     result = {
         "topics": topics,
         "minutes": minute_count,
@@ -132,10 +137,12 @@ def _report(session: SparkSession, options: argparse.Namespace, recorded: Record
     if not topics:
         notice = f"No load was recorded on {options.day}. {describe_last_day(options.history)}"
         return {**result, "notice": notice}
+
     step_ms = math.ceil((to_ms - from_ms) / MINUTE_MS / MAX_POINTS) * MINUTE_MS
     table = summarize_topics(minutes)
     for part in (topic_points(minutes, from_ms=from_ms, step_ms=step_ms), busiest_keys(rows)):
         table = table.join(part, list(TOPIC), "left")
+
     folder = options.into or f"{options.output}/day={options.day}"
     output = f"{folder}/{TOPICS_FILE}"
     table = table.withColumn("unreadable_files", sf.lit(len(recorded.unreadable)))
@@ -159,6 +166,7 @@ def _read_policies(path: str) -> PolicyExport:
 def parse_options(arguments: Sequence[str], environment: Mapping[str, str]) -> argparse.Namespace:
     parser = job_parser("daily_report", __doc__, environment)
     add = parser.add_argument
+
     add(
         "--day", type=day_argument, default=days_ago(parser, 1), help="date to report on (default: yesterday)"
     )
@@ -181,6 +189,7 @@ def parse_options(arguments: Sequence[str], environment: Mapping[str, str]) -> a
         default=f"{parser.get_default('storage')}/{USAGE}",
         help="the usage history, which the workers export (default: in SCALABLE_SPARK_STORAGE)",
     )
+
     add_into_option(parser)
     return parser.parse_args(arguments)
 

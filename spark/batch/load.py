@@ -68,6 +68,7 @@ def topic_minutes(rows: DataFrame, *extra: Column) -> DataFrame:
         sf.count("*").alias("sampled"),
         *extra,
     )
+
     is_changing = sf.col("sampled") > segments
     skew = sf.greatest(sf.col("largest") * segments / rate, sf.lit(1.0))  # Rounding can give less.
     segment_rate = sf.when((rate > 0) & (demand > 0), rate / demand).otherwise(_clamp(LIMITS[0]))

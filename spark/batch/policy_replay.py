@@ -149,12 +149,14 @@ def replay_topic(
     duration_minutes = round(len(load) * setup.step_seconds / 60)
     if duration_minutes < MIN_MINUTES:
         return RESULT.empty_table()
+
     topic, keys = minutes["topic"][0].as_py(), key_distribution(ranges)
     setup = replace(
         setup,
         initial_segments=min(minutes["segments"][0].as_py(), setup.max_segments),
         start_seconds=minutes["minute_ms"][0].as_py() / 1000,
     )
+
     results = (
         replay(topic, load, each.rule, config=setup, keys=keys, override=each.fields, label=each.name)[0]
         for each in candidates
@@ -204,14 +206,17 @@ def _run(session: SparkSession, options: argparse.Namespace, recorded: RecordedF
     last = options.last_day or options.day
     rows = in_namespace(read_recorded(session, options.history, recorded), options.namespace)
     rows = rows.select(*_INPUT_COLUMNS).cache()  # Read twice.
+
     candidates = build_candidates(options.profile or RULES, options.policy)
     results = replay_topics(rows, candidates, _setup(options)).cache()
+
     # coalesce(1) would run every replay in a single task.
     ordered = results.repartition(1).sortWithinPartitions("topic", "policy")
     ordered = ordered.withColumn("unreadable_files", sf.lit(len(recorded.unreadable)))
     output = options.into or f"{options.output}/{options.namespace or 'all'}/{options.day}-{last}"
     ordered.write.mode("overwrite").parquet(f"{output}/results.parquet")
     write_csv(ordered, f"{output}/results.csv")
+
     policies = compare(results).orderBy("policy").toArrow().to_pylist()
     unreadable = list(recorded.unreadable)
     result = {"results": output, "files": ["results.csv"], "policies": policies, "unreadable": unreadable}
@@ -238,6 +243,7 @@ def _setup(options: argparse.Namespace) -> ReplayConfig:
 def parse_options(arguments: Sequence[str], environment: Mapping[str, str]) -> argparse.Namespace:
     parser = job_parser("policy_replay", __doc__, environment)
     add, defaults = parser.add_argument, ReplayConfig()
+
     add(
         "--day",
         type=day_argument,
@@ -258,10 +264,12 @@ def parse_options(arguments: Sequence[str], environment: Mapping[str, str]) -> a
     add("--max-segments", type=int, default=defaults.max_segments, help="segment limit for all policies")
     add("--warm-up-seconds", type=float, default=0.0, help="initial period to exclude from the results")
     add_into_option(parser)
+
     options = parser.parse_args(arguments)
     check_namespace(parser, options.namespace)
     if options.last_day is not None and options.last_day < options.day:
         parser.error(f"--last-day ({options.last_day}) is before --day ({options.day})")
+
     try:
         _setup(options)
     except ValueError as error:
@@ -270,6 +278,7 @@ def parse_options(arguments: Sequence[str], environment: Mapping[str, str]) -> a
         options.policy = read_policies(options.policy)
     except (ScalableError, OSError, ValueError) as error:
         parser.error(f"--policy: {error}")
+
     return options
 
 

@@ -73,6 +73,7 @@ def job_parser(name: str, summary: str | None, environment: Mapping[str, str]) -
         parser.set_defaults(zone=history_zone(environment), storage=storage_location(environment))
     except ValueError as error:
         parser.error(str(error))
+
     add = parser.add_argument
     add(
         "--history",
@@ -129,10 +130,12 @@ def days_ago(parser: argparse.ArgumentParser, days: int) -> date:
 def run_job(name: str, options: argparse.Namespace, work: Callable[[SparkSession], Result]) -> int:
     """Run a job and return its exit status: 0 on success, 1 on failure, 143 if cancelled."""
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s: %(message)s")
+
     try:
         _set_signal_handler(_cancel)
         if options.with_parent:
             threading.Thread(target=_watch_parent, daemon=True).start()
+
         directory = options.directory.resolve()
         directory.mkdir(parents=True, exist_ok=True)
         with (directory / f"{name}.lock").open("w") as lock:
@@ -176,6 +179,7 @@ def _run(
                 " minutes after the first traffic. If the reporter runs on another machine or pod, set"
                 f" {STORAGE_SETTING} to storage that it shares with the workers."
             )
+
         session = _start_session(
             lambda: make_session(
                 name=f"scalable-topics {name}",
@@ -194,11 +198,13 @@ def _run(
         if _cancel_requested.is_set():  # A signal to the process group can kill the JVM first.
             status_file.end("CANCELLED")
             return CANCELLED
+
         reason = summarize_error(error)
         level = logging.WARNING if isinstance(error, MissingHistory) else logging.ERROR
         logger.log(level, "%s failed: %s", name, reason)
         status_file.end("FAILED", error=reason[:2000])
         return 1
+
     _set_signal_handler(signal.SIG_IGN)  # Too late to cancel.
     if not status_file.end("SUCCEEDED", result=result):
         return 1
@@ -277,6 +283,7 @@ class StatusFile:
         self._path = path
         self._write_failed = False
         self._status: dict[str, Any] = {"job": name, "pid": os.getpid(), "startedAtMs": _now_ms()}
+
         self._context: SparkContext | None = None
         self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._poll_loop, daemon=True)
@@ -316,6 +323,7 @@ class StatusFile:
         """Replace the status file. A write error, such as a full disk, does not stop the job."""
         self._status.update(state=state, atMs=_now_ms())
         partial = self._path.with_suffix(".partial")
+
         try:
             partial.write_text(json.dumps(self._status))
             partial.replace(self._path)
@@ -335,6 +343,7 @@ def stage_counts(context: SparkContext, group: str) -> dict[str, dict[str, int]]
     """
     tracker = context.statusTracker()
     counts = {"stages": {"done": 0, "total": 0}, "tasks": {"done": 0, "total": 0}}
+
     for job_id in tracker.getJobIdsForGroup(group):
         job = tracker.getJobInfo(job_id)
         for stage_id in job.stageIds if job else ():

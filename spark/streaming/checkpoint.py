@@ -109,6 +109,8 @@ def _copy(source: str, target: str) -> bool:
         listed = list_files()
         with ThreadPoolExecutor(COPY_THREADS) as pool:
             copies = [pool.submit(copy_file, name) for name in listed]
+
+        # A copy can fail because the source has changed, so its error counts only if the source has not.
         if list_files() == listed:
             for copy in copies:
                 copy.result()

@@ -57,12 +57,14 @@ class Completeness(msgspec.Struct):
                 self.ahead[header.node] = now_ms + header.timeout_ms
             faults["future"] += 1
             return False
+
         self.ahead.pop(header.node, None)
         first = NodeState(header.sequence - 1, header.at_ms - 1, header.timeout_ms)
         node = self.nodes.setdefault(header.node, first)
         if header.sequence <= node.sequence:
             faults["duplicates"] += 1
             return False
+
         faults["missing"] += min(header.sequence - node.sequence - 1, MAX_GAP)
         node.sequence = header.sequence
         if header.complete:
@@ -72,15 +74,18 @@ class Completeness(msgspec.Struct):
     def advance(self, *, now_ms: int) -> None:
         """Move the watermark to the slowest live node, and evict nodes that have long been silent."""
         self.ahead = {name: until_ms for name, until_ms in self.ahead.items() if until_ms > now_ms}
+
         # A slow Pulsar cluster must not delay the rates of other topics.
         nodes = [node for name, node in self.nodes.items() if not name.startswith(POLLER_PREFIX)]
         # Without the samples of a node whose clock is ahead, its topics would look idle.
         if not nodes or (self.ahead and self.watermark_ms):
             return
+
         # The cap keeps a slightly fast clock from making the other nodes look dead.
         times = [(min(node.complete_ms, now_ms), node.timeout_ms) for node in nodes]
         newest_ms = max(at_ms for at_ms, _ in times)
         slowest_ms = min(at_ms for at_ms, timeout_ms in times if newest_ms - at_ms <= timeout_ms)
         self.watermark_ms = max(self.watermark_ms, slowest_ms)
+
         oldest_ms = self.watermark_ms - RETENTION_MS
         self.nodes = {name: node for name, node in self.nodes.items() if node.complete_ms >= oldest_ms}

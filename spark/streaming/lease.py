@@ -73,6 +73,7 @@ class ReporterLease:
         if self._released.is_set():
             return
         self._released.set()
+
         url, token = self.server.url, self.server.token
         with (
             suppress(ScalableError, OSError),

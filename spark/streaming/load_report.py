@@ -74,10 +74,12 @@ class Pipeline:
         self._options = options
         self._lease = lease
         self._server = lease.server
+
         self._checkpoint, self._query_id = open_checkpoint(
             options.checkpoint, lease, partitions=options.partitions, reset=reset
         )
         self._rates_sink = RatesSink(self._server, self._query_id, options.directory / "status.json")
+
         self._start_at: dict[str, float] = {}
         self._failures = Counter[str]()
         session.dataSource.register(SampleSource)
@@ -119,11 +121,13 @@ class Pipeline:
             logger.warning("Python took too long to start for the %s query. Trying again", name)
             self._start_at[name] = 0.0
             return True
+
         self._failures[name] += 1
         # The minutes query must not stop the rates, unless only a new checkpoint can repair it.
         gives_up = self._failures[name] >= MAX_FAILURES and (name == "rates" or _UNREADABLE_STATE in text)
         if gives_up or any(reason in text for reason in _OUTDATED_CHECKPOINT):
             return False
+
         logger.warning("The %s query failed. Trying again: %s", name, summarize_error(error))
         self._start_at[name] = time.monotonic() + RESTART_DELAY_SECONDS * min(
             self._failures[name], MAX_FAILURES
@@ -204,10 +208,12 @@ def run_queries(
     """
     pipeline = Pipeline(session, options, lease)
     error = pipeline.run(stop)
+
     if error is not None and any(text in str(error) for text in (*_OUTDATED_CHECKPOINT, _UNREADABLE_STATE)):
         logger.warning("The checkpoint is unusable: %s", summarize_error(error))
         pipeline.stop()
         error = Pipeline(session, options, lease, reset=True).run(stop)
+
     if error is None or stop.is_set():
         return 0
     logger.error("The load reporter failed: %s", summarize_error(error))
@@ -219,6 +225,7 @@ def run(options: ReportOptions) -> int:
     stop = threading.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: stop.set())
+
     options.directory.mkdir(parents=True, exist_ok=True)
     lease = ReporterLease(_server(options))
     # A standby must find its mistakes now, and not when it is needed.
@@ -226,6 +233,7 @@ def run(options: ReportOptions) -> int:
     check_master_and_storage(options.master, options.storage)
     if is_s3(options.storage):
         find_libraries()
+
     if not lease.acquire(stop):
         return 0
     threading.Thread(target=lease.keep, args=(_exit_replaced,), daemon=True).start()
@@ -245,6 +253,7 @@ def _run_active(options: ReportOptions, lease: ReporterLease, stop: threading.Ev
         defaults=options.default_settings,
         configuration={**options.fixed_settings, **options.conf},
     )
+
     try:
         try:
             status = run_queries(session, options, lease, stop)
@@ -255,6 +264,7 @@ def _run_active(options: ReportOptions, lease: ReporterLease, stop: threading.Ev
     except (Py4JError, ConnectionError) as error:
         logger.error("The load reporter's JVM failed or was killed: %s", summarize_error(error))
         _exit_now(1)
+
     _shut_down(session, status)
     return status
 
@@ -271,6 +281,7 @@ def _track_failures(options: ReportOptions) -> Path:
     if error or path.exists():
         error = error or path.read_text(errors="replace").strip()[-MAX_ERROR_CHARACTERS:]
         _server(options).admin.report_restart("spark", options.reporter, error=error)
+
     handler = logging.FileHandler(path, mode="w")
     handler.setLevel(logging.ERROR)
     logger.addHandler(handler)

@@ -31,10 +31,12 @@ def minute_windows(messages: DataFrame) -> DataFrame:
     Messages without such samples form a window with a null topic, whose `at_ms` shows the query's progress.
     """
     at_ms, minute_ms, sample = sf.col("atMs"), sf.col("minute_ms"), sf.col("sample")
+
     # A single message from the future would move Spark's watermark permanently.
     plausible = sf.col("wellFormed") & (at_ms <= sf.unix_millis(sf.current_timestamp()) + CLOCK_TOLERANCE_MS)
     longest_ms = sf.least(sf.greatest(sf.array_max("samples.intervalMs"), sf.lit(1)), sf.lit(MAX_INTERVAL_MS))
     minutes = sf.sequence(_minute(at_ms - longest_ms), _minute(at_ms - 1), sf.lit(MINUTE_MS))
+
     unique = (
         messages.where(plausible)
         .select("node", "sequence", "atMs", "samples", sf.explode(minutes).alias("minute_ms"))
@@ -42,10 +44,12 @@ def minute_windows(messages: DataFrame) -> DataFrame:
         .withWatermark("time", WATERMARK_DELAY)
         .dropDuplicatesWithinWatermark(["node", "sequence", "minute_ms"])
     )
+
     start_ms = at_ms - sample["intervalMs"]
     overlaps = sample["intervalMs"] > at_ms - minute_ms - MINUTE_MS
     rows = unique.select("time", "minute_ms", "atMs", sf.explode_outer("samples").alias("sample"))
     rows = rows.where(sample.isNull() | (overlaps & is_valid_sample(sample, at_ms=at_ms)))
+
     measured = (sample[name].alias(name) for name in ("intervalMs", *COUNTS, "parts", "hotKeys"))
     windows = rows.groupBy(
         sf.window("time", "1 minute"),
@@ -96,6 +100,7 @@ class MinutesSink:
                 self._history.stage(closed)
         finally:
             closed.unpersist()
+
         progress = {
             "batchId": batch_id,
             "durationMs": round((time.monotonic() - started) * 1000),

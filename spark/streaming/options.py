@@ -106,6 +106,7 @@ def parse_options(arguments: Sequence[str], environment: Mapping[str, str]) -> R
     data = Path(environment.get("SCALABLE_DATA_DIR") or ".data")
     token = environment.get("SCALABLE_SYSTEM_TOKEN_FILE") or str(data / "system-token")
     node = environment.get("SCALABLE_NODE_URL") or "http://127.0.0.1:8080"
+
     parser = argparse.ArgumentParser(
         prog="scalable-topics-server report_load",
         description="Turn load samples into load reports, rollups and history files until stopped.",
@@ -143,12 +144,14 @@ def parse_options(arguments: Sequence[str], environment: Mapping[str, str]) -> R
         help=f"relative change that triggers a report ({CHANGE_THRESHOLD_SETTING})",
     )
     add("--conf", type=_setting, action="append", default=[], metavar="NAME=VALUE", help="Spark setting")
+
     chosen = parser.parse_args(arguments)
     try:
         chosen.zone = history_zone(environment)
         chosen.storage = storage_location(environment)
     except ValueError as error:
         parser.error(str(error))
+
     chosen.directory = chosen.directory.resolve()
     chosen.partitions = chosen.partitions or (
         LOCAL_PARTITIONS if is_local(chosen.master) else CLUSTER_PARTITIONS

@@ -41,12 +41,14 @@ def shard_rows(messages: DataFrame, shards: int) -> DataFrame:
     # Position 0 stands for the header.
     entries = sf.when(well_formed, sf.array_prepend("samples", sf.lit(None)))
     rows = messages.select("*", sf.posexplode_outer(entries).alias("position", "sample"))
+
     kind = (
         sf.when(sf.col("position") == 0, RowKind.HEADER.value)
         .when(is_valid_sample(sample, at_ms=sf.col("atMs")), RowKind.SAMPLE.value)
         .otherwise(RowKind.MALFORMED.value)
     )
     is_header = sf.col("position") == 0
+
     own_shard = sf.array(sf.pmod(sf.hash(sample["incarnation"]), shards))
     return rows.select(
         sf.explode(sf.when(is_header, sf.lit(list(range(shards)))).otherwise(own_shard)).alias("shard"),
@@ -72,6 +74,7 @@ def report_rates(messages: DataFrame, server: Server, *, shards: int, change_thr
         )
         server.post_loads(update.loads, watermark_ms=update.watermark_ms)
         state.update((shard.encode(),))
+
         counts = update.message_faults + update.sample_faults
         counts.update(watermarkMs=update.watermark_ms, segments=len(shard.segments), loads=len(update.loads))
         summary = {name: counts[name] for name in _SUMMARY_NUMBERS}
@@ -96,11 +99,13 @@ class RatesSink:
     def __call__(self, summaries: DataFrame, batch_id: int) -> None:
         started = time.monotonic()
         shards = summaries.collect()
+        # Every shard counts the same faults of messages, so those are not added up.
         counts = {
             **{name: max((shard[name] for shard in shards), default=0) for name in _MESSAGE_FAULTS},
             **{name: sum(shard[name] for shard in shards) for name in _SHARD_COUNTS},
         }
         faults = {name: counts[name] for name in _REPORTED_FAULTS}
+
         progress = {
             "batchId": batch_id,
             "durationMs": round((time.monotonic() - started) * 1000),
@@ -108,11 +113,13 @@ class RatesSink:
         }
         self.server.post_progress("rates", self.query_id, progress | faults)
         self.has_reported.set()
+
         ahead = sorted({node for shard in shards for node in shard["ahead"]})
         if ahead:
             logger.warning("Load reports are paused. Correct the clock of these nodes: %s", ", ".join(ahead))
         if found := [f"{name}={count}" for name, count in faults.items() if count]:
             logger.warning("Micro-batch %d had faulty load samples: %s", batch_id, " ".join(found))
+
         is_settled = shards and not ahead and all(shard["settled"] for shard in shards)
         self._write_status(
             {

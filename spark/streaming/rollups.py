@@ -67,10 +67,12 @@ def summarize(windows: pa.RecordBatch) -> pa.RecordBatch:
     observed_ms, closed = _observed(
         periods, counts.sum(axis=1) > 0, windows["born_ms"].to_numpy() - minute_ms
     )
+
     inside_ms = np.minimum(periods.end_ms, MINUTE_MS) - np.maximum(periods.start_ms, 0)
     weight = (inside_ms / periods.duration_ms * 1000 / observed_ms[window])[:, None]
     mean = np.add.reduceat(parts * weight, first)
     peak = np.maximum(_peaks(periods, parts, windows["every_ms"].to_numpy()), mean)
+
     columns = {
         **{name: windows[name] for name in _COPIED},
         **dict(zip(RATE_COLUMNS, np.add.reduceat(counts * weight, first).T, strict=True)),
@@ -102,6 +104,7 @@ def _observed(periods: _Periods, busy: Mask, born_ms: Integers) -> tuple[Integer
     # Compare the middle, because nodes do not sample at exactly the same time.
     ends_traffic = ~busy & (periods.middle_ms >= busy_until_ms[periods.window])
     closed = (last_ms >= MINUTE_MS) | np.logical_or.reduceat(ends_traffic, periods.first)
+
     was_idle = np.logical_or.reduceat(~busy & (periods.duration_ms > 1), periods.first)
     until_ms = np.where(closed & was_idle, MINUTE_MS, np.minimum(last_ms, MINUTE_MS))
     return until_ms - np.maximum(born_ms, 0), closed
@@ -115,11 +118,15 @@ def _peaks(periods: _Periods, parts: Floats, every_ms: Integers) -> Floats:
         np.clip(time_ms, 0, MINUTE_MS) * cells[periods.window] / MINUTE_MS
         for time_ms in (periods.start_ms, periods.end_ms)
     )
+
+    # A piece is the part of one sample that lies in one cell.
     first_cell = start.astype(np.int64)
     sample, first_piece = _expand(np.ceil(end).astype(np.int64) - first_cell)
     cell = first_cell[sample] + np.arange(len(sample)) - first_piece[sample]
     covered = np.minimum(end[sample], cell + 1) - np.maximum(start[sample], cell)
     weight = covered * 1000 / periods.duration_ms[sample]
+
+    # A slot numbers the cells of all windows consecutively.
     offsets = np.cumsum(cells) - cells
     slot = offsets[periods.window[sample]] + cell
     rates = np.array([np.bincount(slot, part[sample] * weight, cells.sum()) for part in parts.T], np.float64)
@@ -137,6 +144,7 @@ def _hot_keys(periods: _Periods, sketches: pa.StructArray, messages: Floats) -> 
     used &= sketches.flatten()[0].fill_null(0).to_numpy() > 0
     window, messages = periods.window[used], messages[used]
     seen, error, counts = sketches.filter(used).flatten()
+
     total_seen = np.minimum(np.bincount(window, seen, size), MAX_COUNT)
     total_messages = np.bincount(window, messages, size)[window]
     scaled = messages / np.maximum(total_messages, 1) * total_seen[window] / seen.to_numpy()
@@ -150,9 +158,12 @@ def _hot_keys(periods: _Periods, sketches: pa.StructArray, messages: Floats) -> 
     }
     merged = pa.table(entries).group_by(["window", "key"], use_threads=False).aggregate([("count", "sum")])
     merged = merged.sort_by([("window", "ascending"), ("count_sum", "descending"), ("key", "ascending")])
+
+    # The rows are sorted by window, so a key's rank is its distance from its window's first row.
     owner, exact = merged["window"].to_numpy(), np.minimum(merged["count_sum"].to_numpy(), MAX_COUNT)
     rank = np.arange(len(owner)) - np.searchsorted(owner, owner)
     rounded = np.where(rank < MAX_HOT_KEYS, exact + _ROUNDING_ERROR, 0).astype(np.int64)
+
     dropped = np.zeros(size)
     np.maximum.at(dropped, owner, exact - rounded)
     total_error = np.minimum(np.bincount(window, error.to_numpy() * weight, size) + dropped, MAX_COUNT)

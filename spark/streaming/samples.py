@@ -35,6 +35,7 @@ def parse_messages(records: DataFrame) -> DataFrame:
     message = sf.shiftleft("segment_id", _OFFSET_BITS) + sf.col("offset")
     # A generator keeps the optimizer from copying `from_json` into every filter that uses its result.
     fields = sf.inline(sf.array(sf.from_json(sf.col("value").cast("string"), _SCHEMA)))
+
     valid = sf.length("node").between(1, MAX_NAME_LENGTH) & (sf.col("sequence") >= 0)
     valid &= sf.col("atMs").between(1, MAX_TIME_MS) & (sf.col("everyMs") > 0)
     valid &= sf.col("complete").isNotNull() & sf.col("samples").isNotNull()
@@ -49,8 +50,10 @@ def is_valid_sample(sample: Column, *, at_ms: Column) -> Column:
     valid &= _are_counts(sf.array(*(sample[name] for name in COUNTS)))
     valid &= (sf.size(sample["parts"]) == ROLLUP_PARTS) & _are_counts(sample["parts"])
     valid &= sample["nodeUs"].isNull() | sample["nodeUs"].between(0, MAX_COUNT)
+
     start, end, keys = sample["hashStart"], sample["hashEnd"], sample["hotKeys"]
     valid &= (start.isNull() & end.isNull()) | (start.between(0, end) & (end < KEYSPACE_SIZE))
+
     key_counts = sf.concat(sf.array(keys["seen"], keys["error"]), sf.map_values(keys["counts"]))
     valid &= keys.isNull() | ((sf.size(keys["counts"]) <= HOT_KEYS_CAPACITY) & _are_counts(key_counts))
     return valid.eqNullSafe(True)

@@ -174,6 +174,7 @@ class Shard:
         kinds = rows["kind"].to_numpy()
         message_faults = Counter[str]()
         accepted = self._accept(rows[kinds == RowKind.HEADER], message_faults, now_ms)
+
         new = rows[(kinds == RowKind.SAMPLE) & np.isin(rows["message"], list(accepted))]
         polled = [message for message, node in accepted.items() if node.startswith(POLLER_PREFIX)]
         is_polled = np.isin(new["message"], polled)
@@ -181,6 +182,7 @@ class Shard:
             # A fixed order makes the floating-point sums repeatable.
             order = np.lexsort((new["message"], new["atMs"]))
             self._add(new.take(order), is_polled[order])
+
         self.completeness.advance(now_ms=now_ms)
         watermark_ms = self.completeness.watermark_ms
         loads = []
@@ -189,6 +191,7 @@ class Shard:
                 change_threshold, refresh=watermark_ms // REFRESH_MS > before_ms // REFRESH_MS
             )
             self._evict()
+
         sample_faults = Counter(
             malformed=int(np.sum(kinds == RowKind.MALFORMED)),
             late=int(np.sum((new["atMs"] < before_ms) & ~is_polled)),
@@ -221,14 +224,18 @@ class Shard:
         is_unknown = (rows["nodeUs"].to_numpy() == UNKNOWN_NODE_US) & new["counts"].any(axis=1)
         new["node_us"] = np.where(is_unknown, np.nan, np.maximum(rows["nodeUs"], 0))
         self.samples = np.concatenate([self.samples, new])
+
         np.minimum.at(self.segments["born_ms"], index, new["start_ms"])
         np.maximum.at(self.segments["seen_ms"], index, new["end_ms"])
+
         # The newest sample has the topic's current policy.
         newest = new["end_ms"] == self.segments["seen_ms"][index]
         self.segments["every_ms"][index[newest]] = rows["everyMs"].to_numpy()[newest]
         self.segments["window_ms"][index[newest]] = rows["windowMs"].to_numpy()[newest]
+
         topics = rows.drop_duplicates("incarnation", keep="last")
         self.topics.update(zip(topics["incarnation"].tolist(), topics["topic"].tolist(), strict=True))
+
         if is_polled.any():
             self.segments["polled"][index[is_polled]] = 1
             self._restart_after_gaps()
@@ -237,9 +244,11 @@ class Shard:
         """Treat a polled segment as new after a gap in its samples, which would otherwise count as idle."""
         samples = self.samples[self.segments["polled"][self.samples["segment"]] == 1]
         samples = samples[np.lexsort((samples["start_ms"], samples["segment"]))]
+
         before, after = samples[:-1], samples[1:]
         resumed = after[(after["segment"] == before["segment"]) & (after["start_ms"] > before["end_ms"])]
         resumed = resumed[resumed["start_ms"] > self.segments["born_ms"][resumed["segment"]]]
+
         np.maximum.at(self.segments["born_ms"], resumed["segment"], resumed["start_ms"])
         self.segments["reported"][resumed["segment"]] = np.nan
 
@@ -250,6 +259,7 @@ class Shard:
         ids = np.concatenate([self.segments["segment_id"], rows["segmentId"]])
         # `factorize` numbers values by first appearance, so known segments keep their index.
         index, distinct = pd.factorize(pd.factorize(incarnations)[0] * len(ids) + pd.factorize(ids)[0])
+
         added = np.zeros(len(distinct) - known, _SEGMENT)
         added["born_ms"], added["reported"] = np.iinfo(np.int64).max, np.nan
         added["reported_share"] = np.nan
@@ -303,6 +313,7 @@ class Shard:
         horizon_ms = np.where(self.segments["polled"], self.completeness.watermark_ms, window_start_ms)
         kept, index = self.segments["seen_ms"] >= horizon_ms - RETENTION_MS, self.samples["segment"]
         self.samples = self.samples[(self.samples["end_ms"] > window_start_ms[index]) & kept[index]]
+
         if not kept.all():
             self.samples["segment"] = (np.cumsum(kept) - 1)[self.samples["segment"]]
             self.segments = self.segments[kept]

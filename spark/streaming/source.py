@@ -77,6 +77,7 @@ class SampleReader(TopicStreamReader, ABC):
         # The topic's quota drops samples. The queries record the gap and go on.
         super().__init__(replace(options, fail_on_data_loss=False))
         self._server = Server(options.url, options.token, reporter, lease_token)
+
         self._planned_at_ms = 0
         self._completeness: Completeness | None = None
         """The watermark's state after the deferred heartbeats, or None if there are none."""
@@ -86,12 +87,14 @@ class SampleReader(TopicStreamReader, ABC):
     def latestOffset(self, start: dict[str, Any], limit: ReadLimit) -> dict[str, Any]:
         if self._completeness is not None and time.monotonic() < self._poll_at:
             return start
+
         self._poll_at = time.monotonic() + IDLE_POLL_SECONDS
         end = super().latestOffset(start, limit)
         if end == start:
             return end
         if self._defer(parse_offset(start), parse_offset(end)):
             return start
+
         self._planned_at_ms, self._completeness, self._read_up_to = time.time_ns() // 1_000_000, None, {}
         return end
 
@@ -106,11 +109,13 @@ class SampleReader(TopicStreamReader, ABC):
         is_same_log = start.timeline == end.timeline and start.positions.keys() <= end.positions.keys()
         if not (is_recent and is_small and is_same_log):
             return False
+
         if end.positions == self._read_up_to:
             return True
         completeness = self._completeness or self._read_settled()
         if completeness is None or not self._apply_heartbeats(completeness, start, end):
             return False
+
         self._completeness, self._read_up_to = completeness, end.positions
         self._server.post_watermark(self.query, completeness.watermark_ms)
         return True
@@ -133,6 +138,7 @@ class SampleReader(TopicStreamReader, ABC):
                     return False
         except (msgspec.DecodeError, UnicodeDecodeError, BatchInvalid):
             return False
+
         completeness.advance(now_ms=now_ms)
         return True
 

@@ -31,6 +31,7 @@ class Command(BaseCommand):
                 f"Cannot create {schedule.parent}: {error.strerror}. Set SCALABLE_DATA_DIR or --schedule."
             ) from None
         prepare_process(needs_valkey=True)
+
         arguments = [
             *("--app", "tasks.app", "--quiet", "beat", "--loglevel", "WARNING"),
             *("--pidfile", "", "--schedule", str(schedule)),

@@ -22,6 +22,7 @@ class Command(BaseCommand):
         if concurrency < 1:
             raise CommandError("--concurrency must be at least 1.")
         prepare_process(needs_valkey=True)
+
         # Tasks mostly wait for the database. Threads save memory, and let one signal stop the whole worker.
         arguments = [
             *("--app", "tasks.app", "--quiet", "worker", "--hostname", name if "@" in name else f"{name}@%h"),
