@@ -11,4 +11,6 @@ def summarize_error(error: Exception) -> str:
     reason = message.partition("\n\tat ")[0].partition("\n=== Streaming Query")[0]
 
     causes = _CAUSE.findall(message)
-    return reason if not causes or causes[-1] in reason else f"{reason}: {causes[-1]}"
+    if not causes or causes[-1] in reason:
+        return reason
+    return f"{reason}: {causes[-1]}"

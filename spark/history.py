@@ -101,9 +101,10 @@ class RecordedFiles:
 
 
 def _move_files(paths: list[str], source: str, destination: str) -> None:
-    (files, old), (_, new) = resolve_location(source), resolve_location(destination)
+    files, source_directory = resolve_location(source)
+    _, destination_directory = resolve_location(destination)
     for path in paths:
-        target = new + path.removeprefix(old)
+        target = destination_directory + path.removeprefix(source_directory)
         make_parent(files, target)
         files.move(path, target)
 
@@ -150,7 +151,9 @@ class History:
     def _move_staged(self) -> None:
         files, _ = resolve_location(self._staging)
         staged = _list_files(self._staging, date.min, date.max)
-        excess = [path for path in staged if not path.endswith(DROPPED_FILE)][:-MAX_STAGED_FILES]
+
+        data_files = [path for path in staged if not path.endswith(DROPPED_FILE)]
+        excess = data_files[:-MAX_STAGED_FILES]
         for path in excess:
             logger.warning("Too many files wait for the load history. Deleting %s", path)
             files.open_output_stream(f"{path.rpartition('/')[0]}/{DROPPED_FILE}").close()
@@ -201,8 +204,11 @@ def recorded_files(location: str, *, first: date, last: date) -> RecordedFiles:
     yesterday = datetime.now(history_zone(os.environ)).date() - timedelta(days=1)
     # List these first, so that a file that moves meanwhile is in at least one list.
     staged = _list_staged(location, first, min(last, yesterday))
-    found = check_files(resolve_location(location)[0], _list_files(location, first, last))
-    return RecordedFiles(found.readable, tuple(sorted({*found.unreadable, *staged} - {*found.readable})))
+    files, _ = resolve_location(location)
+    checked = check_files(files, _list_files(location, first, last))
+
+    unreadable = {*checked.unreadable, *staged} - set(checked.readable)
+    return RecordedFiles(checked.readable, tuple(sorted(unreadable)))
 
 
 def _list_files(location: str, first: date, last: date) -> list[str]:
@@ -236,10 +242,10 @@ def skip_corrupt_files(location: str, recorded: RecordedFiles, work: Callable[[R
         return work(recorded)
     except (PySparkException, Py4JJavaError):
         files, directory = resolve_location(location)
-        found = check_files(files, [f"{directory}/{name}" for name in recorded.readable], decodes)
-        if not found.unreadable:
+        checked = check_files(files, [f"{directory}/{name}" for name in recorded.readable], decodes)
+        if not checked.unreadable:
             raise
-        return work(RecordedFiles(found.readable, (*recorded.unreadable, *found.unreadable)))
+        return work(RecordedFiles(checked.readable, (*recorded.unreadable, *checked.unreadable)))
 
 
 def check_files(
@@ -293,9 +299,10 @@ def _has_valid_schema(file: pq.ParquetFile) -> bool:
 
     The comparison ignores the names of list elements, which differ between Spark and Arrow.
     """
-    types = {each.name: each.type for each in file.schema_arrow if each.name in SCHEMA.names}
-    return types.keys() >= REQUIRED_COLUMNS and all(
-        found == SCHEMA.field(name).type for name, found in types.items()
+    types = {column.name: column.type for column in file.schema_arrow if column.name in SCHEMA.names}
+    has_required_columns = types.keys() >= REQUIRED_COLUMNS
+    return has_required_columns and all(
+        column_type == SCHEMA.field(name).type for name, column_type in types.items()
     )
 
 
@@ -339,8 +346,8 @@ def read_recorded(
     compacted, others = _separate_compacted(recorded.readable)
     if keep_duplicates or not others:
         return read(recorded.readable)
-    unique = deduplicate(read(others))
-    return unique.unionByName(read(compacted)) if compacted else unique
+    deduplicated = deduplicate(read(others))
+    return deduplicated.unionByName(read(compacted)) if compacted else deduplicated
 
 
 def _separate_compacted(names: Sequence[str]) -> tuple[list[str], list[str]]:
@@ -352,7 +359,10 @@ def _separate_compacted(names: Sequence[str]) -> tuple[list[str], list[str]]:
     compacted: list[str] = []
     others: list[str] = []
     for day_names in by_day.values():
-        (compacted if is_one_compaction(day_names) else others).extend(day_names)
+        if is_one_compaction(day_names):
+            compacted += day_names
+        else:
+            others += day_names
     return compacted, others
 
 
@@ -374,16 +384,24 @@ def _is_valid_row(arrays: Sequence[str]) -> Column:
     A single stray timestamp would otherwise stretch a replay over the entire gap. The current zone does not
     decide, because the operator may have changed it since the row was written.
     """
+    has_identity = [sf.col(name).isNotNull() for name in ("topic", "incarnation", "segment_id")]
+
+    minute = sf.col("minute_ms")
     first_ms = sf.unix_date(sf.col("day")).cast("bigint") * DAY_MS
-    minute, start, end = sf.col("minute_ms"), sf.col("hash_start"), sf.col("hash_end")
-    known = [sf.col(name).isNotNull() for name in ("topic", "incarnation", "segment_id")]
     margin_ms = MAX_UTC_OFFSET // timedelta(milliseconds=1)
-    in_day = (minute >= first_ms - margin_ms) & (minute < first_ms + DAY_MS + margin_ms)
-    ranged = start.isNull() | end.isNull() | ((start >= 0) & (start <= end) & (end < KEYSPACE_SIZE))
-    measured = [_in_range(sf.col(name)) for name in ("observed_ms", *RATE_COLUMNS)]
-    counted = [_null_or(sf.col(name), _in_range) for name in ("active_segments", "keys_seen", "keys_error")]
-    parts = [_null_or(sf.col(name), _all_in_range) for name in arrays]
-    return reduce(and_, [*known, in_day, ranged, *measured, *counted, *parts])
+    is_in_day = (minute >= first_ms - margin_ms) & (minute < first_ms + DAY_MS + margin_ms)
+
+    start, end = sf.col("hash_start"), sf.col("hash_end")
+    has_valid_range = start.isNull() | end.isNull() | ((start >= 0) & (start <= end) & (end < KEYSPACE_SIZE))
+
+    valid_rates = [_in_range(sf.col(name)) for name in ("observed_ms", *RATE_COLUMNS)]
+    valid_counts = [
+        _null_or(sf.col(name), _in_range) for name in ("active_segments", "keys_seen", "keys_error")
+    ]
+    valid_arrays = [_null_or(sf.col(name), _all_in_range) for name in arrays]
+    return reduce(
+        and_, [*has_identity, is_in_day, has_valid_range, *valid_rates, *valid_counts, *valid_arrays]
+    )
 
 
 def _in_range(number: Column) -> Column:
@@ -391,7 +409,7 @@ def _in_range(number: Column) -> Column:
 
 
 def _all_in_range(numbers: Column) -> Column:
-    return sf.forall(numbers, lambda each: sf.coalesce(_in_range(each), sf.lit(False)))
+    return sf.forall(numbers, lambda number: sf.coalesce(_in_range(number), sf.lit(False)))
 
 
 def _null_or(column: Column, check: Callable[[Column], Column]) -> Column:

@@ -67,7 +67,8 @@ def find_libraries() -> list[Path]:
 
 def _download(jars: Path, libraries: Path) -> None:
     """Run Spark's own Ivy once. With `spark.jars.packages`, it would run and log at every start."""
-    java = Path(home, "bin", "java") if (home := os.environ.get("JAVA_HOME")) else "java"
+    java_home = os.environ.get("JAVA_HOME")
+    java = Path(java_home, "bin", "java") if java_home else "java"
     hadoop_version = next(jars.glob("hadoop-client-api-*.jar")).stem.removeprefix("hadoop-client-api-")
     versions = {"hadoop": hadoop_version, "spark": pyspark.__version__, "aws": AWS_SDK_VERSION}
 
@@ -92,5 +93,5 @@ def _download(jars: Path, libraries: Path) -> None:
 if __name__ == "__main__":
     target = Path(sys.argv[1])
     target.mkdir(parents=True, exist_ok=True)
-    for found in find_libraries():
-        shutil.copy(found, target)
+    for library in find_libraries():
+        shutil.copy(library, target)

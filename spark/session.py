@@ -112,18 +112,24 @@ def choose_settings(
     if is_s3(storage):
         defaults = {**s3_settings(), **defaults}
         if jars := [library.as_uri() for library in find_libraries()]:
-            own_jars = chosen.get("spark.jars", from_file.get("spark.jars"))
-            chosen = {**chosen, "spark.jars": ",".join(filter(None, [*jars, own_jars]))}
+            configured_jars = chosen.get("spark.jars", from_file.get("spark.jars"))
+            chosen = {**chosen, "spark.jars": ",".join(filter(None, [*jars, configured_jars]))}
 
-    applied = {name: value for name, value in defaults.items() if name not in from_file}
-    return {**applied, **chosen}
+    remaining_defaults = {name: value for name, value in defaults.items() if name not in from_file}
+    return {**remaining_defaults, **chosen}
 
 
 def _read_defaults_file() -> dict[str, str]:
     """Read spark-defaults.conf, a Java properties file, from where Spark will look for it."""
     home = os.environ.get("SPARK_HOME")
-    directory = os.environ.get("SPARK_CONF_DIR") or (home and f"{home}/conf")
-    if not directory or not (path := Path(directory, "spark-defaults.conf")).is_file():
+    directory = os.environ.get("SPARK_CONF_DIR")
+    if not directory and home:
+        directory = f"{home}/conf"
+    if not directory:
+        return {}
+
+    path = Path(directory, "spark-defaults.conf")
+    if not path.is_file():
         return {}
 
     lines = [line.strip() for line in path.read_text(errors="replace").splitlines()]

@@ -106,9 +106,8 @@ def _write_parquet(location: str, schema: pa.Schema, pages: Iterable[Sequence[ob
 def read_coverage(location: str, day: date) -> Coverage | None:
     """Return None unless the day has been exported."""
     try:
-        return msgspec.json.decode(
-            read_bytes(f"{day_location(location, day)}/{_COVERAGE_FILE}"), type=Coverage
-        )
+        content = read_bytes(f"{day_location(location, day)}/{_COVERAGE_FILE}")
+        return msgspec.json.decode(content, type=Coverage)
     except (FileNotFoundError, msgspec.DecodeError):
         return None
 

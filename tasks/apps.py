@@ -45,14 +45,14 @@ class TaskSender(BackgroundSender[TaskCall]):
         options = {**app.conf.broker_transport_options, "socket_timeout": BROKER_TIMEOUT_SECONDS}
         self._connection = app.connection_for_write(transport_options=options)
 
-    def send(self, things: Sequence[TaskCall]) -> None:
+    def send(self, items: Sequence[TaskCall]) -> None:
         """Enqueue the tasks. On a broker error, log it and drop the rest."""
-        for done, (task, argument) in enumerate(things):
+        for index, (task, argument) in enumerate(items):
             try:
                 self._queue(task, argument)
             except Exception as error:
-                rest = len(things) - done - 1
-                more = f" (and {rest} more)" if rest else ""
+                remaining_count = len(items) - index - 1
+                more = f" (and {remaining_count} more)" if remaining_count else ""
                 logger.warning("%s(%s) was not queued%s: %s", task, argument, more, error)
                 return
 

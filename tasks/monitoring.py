@@ -55,30 +55,33 @@ def periodic(task: Callable[[], None]) -> Callable[[], None]:
 
     @functools.wraps(task)
     def run() -> None:
-        received = app.current_worker_task
-        if received is None:
+        worker_task = app.current_worker_task
+        if worker_task is None:
             task()
             return
 
-        is_scheduled = received.name == app.conf.beat_schedule[name]["task"]
-        if not (is_scheduled and cluster.is_schedule_paused(name=name)):
+        is_scheduled = worker_task.name == app.conf.beat_schedule[name]["task"]
+        # A run that an operator requests comes through `run_requested`, and ignores the pause.
+        is_paused = is_scheduled and cluster.is_schedule_paused(name=name)
+        if not is_paused:
             _run_and_record(name, task)
 
     return run
 
 
 def _run_and_record(name: str, task: Callable[[], None]) -> None:
-    started_at, message = time.monotonic(), ""
+    started_at = time.monotonic()
+    error_message = ""
     try:
         task()
     except Exception as error:
-        message = f"{type(error).__name__}: {error}"
+        error_message = f"{type(error).__name__}: {error}"
         connection.close()  # The failure may have broken it.
         raise
     finally:
         duration_ms = round((time.monotonic() - started_at) * 1000)
         with best_effort(f"record a run of {name}"):
-            cluster.record_run(name=name, duration_ms=duration_ms, error=message)
+            cluster.record_run(name=name, duration_ms=duration_ms, error=error_message)
 
 
 @worker_ready.connect
@@ -165,26 +168,32 @@ class ReportingScheduler(PersistentScheduler):
         self._restart_future_waits()
         if time.monotonic() >= self._publish_at:
             with best_effort("publish the schedule"), limit_statements(SHORT_STATEMENT_SECONDS):
-                if not self._is_start_recorded:
-                    cluster.detect_cluster_start()
-                    cluster.record_start("beat", "beat")
-                    self._is_start_recorded = True
-                entries = [_describe(self.schedule[name]) for name in app.conf.beat_schedule]
-                cluster.publish_schedule(entries, idle=self._idle)
-                cluster.enqueue_requested_runs()
-                diagnose_services_if_stale()
+                self._publish()
             self._publish_at = time.monotonic() + cluster.HEARTBEAT_INTERVAL_SECONDS
 
         return min(super().tick(*args, **kwargs), cluster.HEARTBEAT_INTERVAL_SECONDS)
 
+    def _publish(self) -> None:
+        if not self._is_start_recorded:
+            cluster.detect_cluster_start()
+            cluster.record_start("beat", "beat")
+            self._is_start_recorded = True
+
+        entries = [_describe(self.schedule[name]) for name in app.conf.beat_schedule]
+        cluster.publish_schedule(entries, idle=self._idle)
+        cluster.enqueue_requested_runs()
+        diagnose_services_if_stale()
+
     def _restart_future_waits(self) -> None:
         """Celery waits from each task's last run. That is in the future if the clock was set back."""
         now = self.app.now()
-        ahead = [entry for entry in self.schedule.values() if entry.last_run_at and entry.last_run_at > now]
+        future_entries = [
+            entry for entry in self.schedule.values() if entry.last_run_at and entry.last_run_at > now
+        ]
 
-        for entry in ahead:
+        for entry in future_entries:
             entry.last_run_at = now
-        if ahead:
+        if future_entries:
             self.populate_heap()
 
     def close(self) -> None:
@@ -202,8 +211,8 @@ def _exit_before_closing(**_: Any) -> None:
     Celery's handlers close the broker connection first. If they interrupt a send, that turns a clean stop
     into a crash.
     """
-    for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, lambda *_: sys.exit())
+    for signal_number in (signal.SIGTERM, signal.SIGINT):
+        signal.signal(signal_number, lambda *_: sys.exit())
 
 
 def _describe(entry: Any) -> ScheduleEntry:

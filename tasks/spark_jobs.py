@@ -83,12 +83,14 @@ def run_job(job_id: str) -> None:
         job = jobs.claim_job(job_id=job_id, runner=runner)
     except JobNotFound:
         return
-    if job is not None:
-        _Attempt(job, runner).drive()
-        try:
-            jobs.delete_orphaned_results()
-        except OSError as error:
-            logger.warning("Could not delete the output of old jobs: %s", error)
+    if job is None:
+        return
+
+    _Attempt(job, runner).drive()
+    try:
+        jobs.delete_orphaned_results()
+    except OSError as error:
+        logger.warning("Could not delete the output of old jobs: %s", error)
 
 
 class _Interrupted(Exception):
@@ -126,7 +128,8 @@ class _Attempt:
         action = JobAction.CONTINUE
         try:
             while process.poll() is None and action is JobAction.CONTINUE:
-                action = self._report_counts(parse_counts(read_status(self._job.kind.value, process.pid)))
+                status = read_status(self._job.kind.value, process.pid)
+                action = self._report_counts(parse_counts(status))
                 with contextlib.suppress(subprocess.TimeoutExpired):
                     process.wait(POLL_SECONDS)
         finally:
@@ -195,21 +198,17 @@ class _Attempt:
 
     def _save_outcome(self, state: JobState, result: Mapping[str, Any] | None, error: str) -> bool:
         """Save the outcome, or return False if the database is unavailable. Safe to repeat."""
+        job_id = self._job.job_id
         try:
             if result and "report" in result:
                 result = {**result, "recordedUntilMs": self._recorded_until_ms}
-                jobs.import_report(job_id=self._job.job_id, runner=self._runner, result=result)
+                jobs.import_report(job_id=job_id, runner=self._runner, result=result)
             if result and "capacity" in result:
-                jobs.import_capacity_report(
-                    job_id=self._job.job_id, runner=self._runner, location=result["capacity"]
-                )
-            jobs.end_job(
-                job_id=self._job.job_id, runner=self._runner, state=state, result=result, error=error
-            )
+                jobs.import_capacity_report(job_id=job_id, runner=self._runner, location=result["capacity"])
+
+            jobs.end_job(job_id=job_id, runner=self._runner, state=state, result=result, error=error)
         except (OperationalError, InterfaceError, InternalError) as database_error:
-            logger.warning(
-                "Could not save the outcome of job %s; retrying: %s", self._job.job_id, database_error
-            )
+            logger.warning("Could not save the outcome of job %s; retrying: %s", job_id, database_error)
             return False
         except (OSError, msgspec.DecodeError) as unreadable:
             self._end(JobState.FAILED, error=f"Could not read the report: {unreadable}")
@@ -265,14 +264,14 @@ def start(job: str, *arguments: str) -> Process:
         environment[STORAGE_SETTING] = settings.SCALABLE_SPARK_STORAGE
 
     log = directory / f"{job}.log"
-    with log.open("wb") as out:
+    with log.open("wb") as log_file:
         process = Process(
             [sys.executable, "-m", f"spark.batch.{job}", "--with-parent", *arguments],
             cwd=settings.BASE_DIR,
             env=environment,
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL,
-            stderr=out,
+            stderr=log_file,
         )
     process.log = log
     return process
@@ -290,7 +289,8 @@ def read_status(job: str, pid: int) -> dict[str, Any]:
 
 def parse_counts(status: Mapping[str, Any]) -> Counts:
     """Extract the stage and task counts, capping each finished count at its total."""
-    stages, tasks = status.get("stages") or {}, status.get("tasks") or {}
+    stages = status.get("stages") or {}
+    tasks = status.get("tasks") or {}
     return Counts(*_done_and_total(stages), *_done_and_total(tasks))
 
 

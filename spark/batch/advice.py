@@ -137,20 +137,19 @@ def _write_advice(
     )
     ranges = load_by_range(read_suspects("mean")).join(sf.broadcast(tasks.drop("incarnation")), "topic")
 
-    needed = {suspect.policy_id: policies[suspect.policy_id] for suspect in suspects}
+    suspect_policies = {suspect.policy_id: policies[suspect.policy_id] for suspect in suspects}
     seconds = options.replay_seconds / TASKS
 
     def judge(minutes: pa.Table, ranges: pa.Table) -> pa.Table:
-        verdicts = _judge_topics(minutes, ranges, suspects, needed, week, seconds=seconds)
+        verdicts = _judge_topics(minutes, ranges, suspects, suspect_policies, week, seconds=seconds)
         return pa.table(
             {"value": pa.array([msgspec.json.encode(verdict) for verdict in verdicts], pa.string())}
         )
 
     # With an explicit count, adaptive execution does not merge the tasks.
-    groups = [
-        table.repartition(TASKS * TASKS_PER_CORE, "task").groupBy("task") for table in (minutes, ranges)
-    ]
-    judged = groups[0].cogroup(groups[1]).applyInArrow(judge, "value string")
+    minute_groups = minutes.repartition(TASKS * TASKS_PER_CORE, "task").groupBy("task")
+    range_groups = ranges.repartition(TASKS * TASKS_PER_CORE, "task").groupBy("task")
+    judged = minute_groups.cogroup(range_groups).applyInArrow(judge, "value string")
 
     skipped = sf.struct(*TOPIC, "policy_id", "rank", sf.lit("time_limit").alias("reason"))
     unread = ranked.where(~sf.col("is_read")).select(sf.to_json(skipped).alias("value"))
@@ -181,10 +180,18 @@ def _list_topics(export: PolicyExport) -> tuple[dict[str, AutoScalePolicy], pa.T
             if tenant == SYSTEM_TENANT:
                 continue
 
-            kept = policy.min_segments if policy.enabled else topic.segments
-            row = (topic.topic, topic.incarnation, tenant, policy_id, topic.segments, topic.created_at_ms)
-            reserved_demand = (kept - 1) * policy.split_target_share
-            rows.append(dict(zip(_TOPICS_SCHEMA.names, (*row, reserved_demand), strict=True)))
+            kept_segments = policy.min_segments if policy.enabled else topic.segments
+            rows.append(
+                {
+                    "topic": topic.topic,
+                    "incarnation": topic.incarnation,
+                    "tenant": tenant,
+                    "policy_id": policy_id,
+                    "present_segments": topic.segments,
+                    "created_at_ms": topic.created_at_ms,
+                    "reserved_demand": (kept_segments - 1) * policy.split_target_share,
+                }
+            )
 
     return policies, pa.Table.from_pylist(rows, _TOPICS_SCHEMA)
 
@@ -199,7 +206,8 @@ def _is_in(week: _Week) -> Column:
 
 def _summarize(rows: DataFrame, week: _Week) -> DataFrame:
     """Aggregate the rows of `with_load` per topic. `overload` counts the minutes of each segment."""
-    share, load = sf.col("observed_ms") / MINUTE_MS, sf.col("load")
+    share = sf.col("observed_ms") / MINUTE_MS
+    load = sf.col("load")
     return rows.groupBy("incarnation").agg(
         sf.min("minute_ms").alias("first_ms"),
         sf.count("*").alias("rows"),
@@ -210,23 +218,26 @@ def _summarize(rows: DataFrame, week: _Week) -> DataFrame:
 
 def _rank(topics: DataFrame, summaries: DataFrame, week: _Week, recorded_from_ms: int) -> DataFrame:
     """Return the topics that look overloaded or oversized, with their `rank`, and whether each `is_read`."""
-    known = topics.join(summaries, "incarnation", "left").fillna(0, ["rows", "overload", "demand_at_most"])
+    measured = topics.join(summaries, "incarnation", "left").fillna(0, ["rows", "overload", "demand_at_most"])
 
     # The history has no rows for idle time. A topic that existed before its first row was idle.
     observed_ms = sf.greatest("created_at_ms", sf.lit(recorded_from_ms))
-    known = known.withColumn("from_ms", sf.greatest(sf.least("first_ms", observed_ms), sf.lit(week.from_ms)))
+    measured = measured.withColumn(
+        "from_ms", sf.greatest(sf.least("first_ms", observed_ms), sf.lit(week.from_ms))
+    )
 
     is_overloaded = sf.col("overload") >= MIN_RECORDED_OVERLOAD_MINUTES
     is_whole_week = (sf.col("from_ms") == week.from_ms) & sf.lit(week.is_complete)
     is_oversized = is_whole_week & (sf.col("demand_at_most") < sf.col("reserved_demand"))
-    suspects = known.where(is_overloaded | is_oversized)
+    suspects = measured.where(is_overloaded | is_oversized)
 
     # Tenants take turns, so that one cannot use up the time of all.
     urgency = (sf.desc("overload"), sf.desc("reserved_demand"), "incarnation")
     turns = suspects.withColumn("turn", sf.row_number().over(Window.partitionBy("tenant").orderBy(*urgency)))
 
     order = Window.orderBy("turn", *urgency)
-    rank, rows_before = sf.row_number().over(order), sf.sum("rows").over(order) - sf.col("rows")
+    rank = sf.row_number().over(order)
+    rows_before = sf.sum("rows").over(order) - sf.col("rows")
     return turns.withColumns({"rank": rank, "is_read": (rank <= MAX_TOPICS) & (rows_before < MAX_ROWS)})
 
 
@@ -239,9 +250,9 @@ def _hot_key() -> Column:
     seen = sf.col("keys_seen")
     too_many_bytes = sf.col("bytes_rate_in") > sf.col("bytes_rate_in_threshold")
 
-    def overloads(entry: Column) -> Column:
-        too_many_messages = sf.col("msg_rate_in") * entry["count"] > sf.col("msg_rate_in_threshold") * seen
-        return too_many_messages | (too_many_bytes & (entry["count"] >= seen))
+    def overloads(hot_key: Column) -> Column:
+        too_many_messages = sf.col("msg_rate_in") * hot_key["count"] > sf.col("msg_rate_in_threshold") * seen
+        return too_many_messages | (too_many_bytes & (hot_key["count"] >= seen))
 
     return sf.when((sf.col("load") > 1) & (seen > 0), sf.get(sf.filter("hot_keys", overloads), 0)["key"])
 
@@ -263,32 +274,31 @@ def _judge_topics(
 
     verdicts = []
     for suspect in sorted(suspects, key=lambda suspect: suspect.rank):
-        is_own = pc.field("topic") == suspect.topic
-        own_minutes = minutes.filter(is_own)
-        if len(own_minutes) == 0:  # Another task has the topic.
+        is_of_topic = pc.field("topic") == suspect.topic
+        minutes_of_topic = minutes.filter(is_of_topic)
+        if len(minutes_of_topic) == 0:  # Another task has the topic.
             continue
 
-        load = _to_load(
-            own_minutes.filter(pc.field("minute_ms").is_valid()), ranges.filter(is_own), suspect, week
-        )
+        recorded_minutes = minutes_of_topic.filter(pc.field("minute_ms").is_valid())
+        load = _to_load(recorded_minutes, ranges.filter(is_of_topic), suspect, week)
         policy = policies[suspect.policy_id]
         if is_attached(_tenant(suspect.topic)):
             policy = restrict_policy(policy)
 
-        found: Advice | Reason | None
+        outcome: Advice | Reason | None
         try:
-            found = advise(load, policy, on_step=check_time)
+            outcome = advise(load, policy, on_step=check_time)
         except _OutOfTime:
-            found = "time_limit"
+            outcome = "time_limit"
 
-        if found is not None:
+        if outcome is not None:
             verdict = Verdict(
                 topic=suspect.topic,
                 incarnation=suspect.incarnation,
                 policy_id=suspect.policy_id,
                 rank=suspect.rank,
-                advice=found if isinstance(found, Advice) else None,
-                reason=None if isinstance(found, Advice) else found,
+                advice=outcome if isinstance(outcome, Advice) else None,
+                reason=None if isinstance(outcome, Advice) else outcome,
             )
             verdicts.append(verdict)
     return verdicts
@@ -305,11 +315,12 @@ def _limit_time(seconds: float) -> Callable[[], None]:
 
 
 def _to_load(minutes: pa.Table, ranges: pa.Table, suspect: _Suspect, week: _Week) -> RecordedLoad:
-    first, end = suspect.from_ms // MINUTE_MS, -(-week.to_ms // MINUTE_MS)
-    indexes = minutes["minute_ms"].to_numpy() // MINUTE_MS - first
+    first_minute = suspect.from_ms // MINUTE_MS
+    end_minute = -(-week.to_ms // MINUTE_MS)
+    indexes = minutes["minute_ms"].to_numpy() // MINUTE_MS - first_minute
 
     def to_series(column: str) -> Series:
-        series = np.zeros(end - first)
+        series = np.zeros(end_minute - first_minute)
         series[indexes] = minutes[column].to_numpy()
         return series
 
@@ -318,7 +329,7 @@ def _to_load(minutes: pa.Table, ranges: pa.Table, suspect: _Suspect, week: _Week
         key_minutes[row["key"]] += row["overloaded"]
 
     return RecordedLoad(
-        from_ms=first * MINUTE_MS,
+        from_ms=first_minute * MINUTE_MS,
         demand=np.minimum(to_series("demand"), MAX_DEMAND),
         segments=to_series("segments"),
         overload=to_series("overloaded"),

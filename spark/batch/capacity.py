@@ -75,14 +75,18 @@ def write_report(session: SparkSession, location: str, *, day: date, created_at_
 def _find_days(location: str, last: date) -> dict[date, usage.Coverage]:
     """Return the exported days of the report, oldest first. A day with a corrupt file counts as missing."""
     first = last - timedelta(days=HISTORY_DAYS - 1)
-    listed = [day for day in usage.list_days(location) if first <= day <= last]
-    exported = {day: coverage for day in listed if (coverage := usage.read_coverage(location, day))}
+    exported = {}
+    for day in usage.list_days(location):
+        if not first <= day <= last:
+            continue
+        if coverage := usage.read_coverage(location, day):
+            exported[day] = coverage
 
     # These files are small enough to decode them all, instead of repeating the job after a failure.
     files, directory = resolve_location(location)
     paths = [f"{usage.day_location(directory, day)}/{name}" for day in exported for name in _DAY_FILES]
-    corrupt = {name.partition("/")[0] for name in check_files(files, paths, decodes).unreadable}
-    return {day: coverage for day, coverage in exported.items() if f"day={day}" not in corrupt}
+    corrupt_folders = {name.partition("/")[0] for name in check_files(files, paths, decodes).unreadable}
+    return {day: coverage for day, coverage in exported.items() if f"day={day}" not in corrupt_folders}
 
 
 def _read(
@@ -99,8 +103,12 @@ def _read(
 def _list_watched_days(exported: Mapping[date, usage.Coverage], period: Period) -> list[date]:
     """Return the complete days since the last day of which some traffic may be missing from the history."""
     first = period.last_day
-    while (before := exported.get(first - timedelta(days=1))) and before.is_over:
+    while True:
+        previous_day = exported.get(first - timedelta(days=1))
+        if previous_day is None or not previous_day.is_over:
+            break
         first -= timedelta(days=1)
+
     return [day for day in period.complete_days if day >= first]
 
 

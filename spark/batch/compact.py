@@ -48,25 +48,28 @@ def compact(session: SparkSession, location: str, *, before: date) -> Result:
     """
     files, directory = resolve_location(location)
 
-    done: list[RecordedFiles] = []
+    days_done: list[RecordedFiles] = []
     failures: dict[date, str] = {}
     for day, path in sorted(list_days(files, directory)):
         if day >= before:
             continue
 
         try:
-            done.append(_compact_day(session, files, location, path))
+            days_done.append(_compact_day(session, files, location, path))
         except (PySparkException, Py4JJavaError, OSError) as error:
             failures[day] = summarize_error(error)
             logger.error("Could not compact %s: %s", day, failures[day])
 
     if failures:
-        days, reason = ", ".join(map(str, failures)), next(iter(failures.values()))
+        days = ", ".join(map(str, failures))
+        reason = next(iter(failures.values()))
         raise OSError(f"Could not compact {days}. First error: {reason}")
 
-    merged = [len(recorded.readable) for recorded in done if not _is_compact(recorded.readable)]
-    unreadable = [name for recorded in done for name in recorded.unreadable]
-    return {"days": len(merged), "files": sum(merged), "unreadable": unreadable}
+    merged_file_counts = [
+        len(recorded.readable) for recorded in days_done if not _is_compact(recorded.readable)
+    ]
+    unreadable = [name for recorded in days_done for name in recorded.unreadable]
+    return {"days": len(merged_file_counts), "files": sum(merged_file_counts), "unreadable": unreadable}
 
 
 def _is_compact(paths: Sequence[str]) -> bool:
@@ -91,10 +94,12 @@ def _merge(
 
     sources = [f"{path}/{name.rpartition('/')[2]}" for name in recorded.readable]
     size_bytes = sum(info.size for info in files.get_file_info(sources))
-    count = math.ceil(size_bytes / BYTES_PER_FILE)
+    file_count = math.ceil(size_bytes / BYTES_PER_FILE)
 
     rows = read_recorded(session, location, recorded).drop("day")
-    divided = rows.repartition(count, "incarnation", "segment_id") if count > 1 else rows.coalesce(1)
+    divided = (
+        rows.repartition(file_count, "incarnation", "segment_id") if file_count > 1 else rows.coalesce(1)
+    )
     ordered = divided.sortWithinPartitions("topic", "minute_ms", "segment_id")
     scratch = f"{path.rpartition('/')[2]}/{_SCRATCH}"
     ordered.write.mode("overwrite").option("compression", "zstd").parquet(f"{location}/{scratch}")

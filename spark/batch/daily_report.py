@@ -79,17 +79,19 @@ def busiest_keys(rows: DataFrame) -> DataFrame:
     """
     messages = sf.col("msg_rate_in") * sf.col("observed_ms") / 1000
     sampled = rows.where((sf.col("keys_seen") > 0) & (messages > 0))
-    each = messages / sf.col("keys_seen")
+    messages_per_seen_key = messages / sf.col("keys_seen")
 
     topics = sampled.groupBy(*TOPIC).agg(
-        sf.sum(sf.col("keys_error") * each).alias("unsure"), sf.sum(messages).alias("total")
+        sf.sum(sf.col("keys_error") * messages_per_seen_key).alias("unsure"), sf.sum(messages).alias("total")
     )
-    keys = _explode_keys(sampled).groupBy(*TOPIC, "key").agg(sf.sum(sf.col("count") * each).alias("least"))
+    lower_bound = sf.sum(sf.col("count") * messages_per_seen_key)
+    keys = _explode_keys(sampled).groupBy(*TOPIC, "key").agg(lower_bound.alias("least"))
 
     rank = sf.row_number().over(Window.partitionBy(*TOPIC).orderBy(sf.desc("least"), "key"))
     top = keys.withColumn("rank", rank).where(sf.col("rank") <= KEYS_PER_TOPIC).join(topics, list(TOPIC))
 
-    least, total = sf.col("least"), sf.col("total")
+    least = sf.col("least")
+    total = sf.col("total")
     most = sf.least(total, least + sf.col("unsure"))
     key = sf.struct(
         "rank", "key", (least / total).alias("share_at_least"), (most / total).alias("share_at_most")
@@ -107,12 +109,17 @@ def report(session: SparkSession, options: argparse.Namespace) -> Result:
     recorded = recorded_files(options.history, first=options.day, last=options.day)
     result = skip_corrupt_files(options.history, recorded, partial(_report, session, options))
 
-    output = f"{options.into or f'{options.output}/day={options.day}'}/capacity"
-    if capacity.write_report(
+    output = f"{_output_folder(options)}/capacity"
+    has_capacity_report = capacity.write_report(
         session, options.usage, day=options.day, created_at_ms=created_at_ms, output=output
-    ):
+    )
+    if has_capacity_report:
         result["capacity"] = output
     return {"day": str(options.day), "createdAtMs": created_at_ms, **result}
+
+
+def _output_folder(options: argparse.Namespace) -> str:
+    return options.into or f"{options.output}/day={options.day}"
 
 
 def _report(session: SparkSession, options: argparse.Namespace, recorded: RecordedFiles) -> Result:
@@ -143,7 +150,7 @@ def _report(session: SparkSession, options: argparse.Namespace, recorded: Record
     for part in (topic_points(minutes, from_ms=from_ms, step_ms=step_ms), busiest_keys(rows)):
         table = table.join(part, list(TOPIC), "left")
 
-    folder = options.into or f"{options.output}/day={options.day}"
+    folder = _output_folder(options)
     output = f"{folder}/{TOPICS_FILE}"
     table = table.withColumn("unreadable_files", sf.lit(len(recorded.unreadable)))
     table.write.json(output, mode="overwrite")

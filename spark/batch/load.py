@@ -58,7 +58,9 @@ def topic_minutes(rows: DataFrame, *extra: Column) -> DataFrame:
     each carried the same keys for a part of the minute, so the skew is unknown.
     """
     share = sf.col("observed_ms") / MINUTE_MS
-    rate, segments, demand = sf.col("msg_rate_in"), sf.col("segments"), _highest_ratio()
+    rate = sf.col("msg_rate_in")
+    segments = sf.col("segments")
+    demand = _highest_ratio()
     minutes = rows.groupBy(*TOPIC, "minute_ms").agg(
         *(sf.sum(sf.col(name) * share).alias(name) for name in RATE_COLUMNS),
         *(sf.max(name).alias(name) for name in ("load", *LIMITS)),

@@ -93,7 +93,7 @@ class Candidate:
 
 
 def build_candidates(profiles: Sequence[str], policies: Mapping[str, Mapping[str, Any]]) -> list[Candidate]:
-    """List the policies to compare. A custom policy without a profile extends the PIP-483 defaults."""
+    """List the policies to compare. A custom policy without a profile extends the default profile."""
     named = [Candidate(name, name) for name in profiles]
     custom = [
         Candidate(name, fields.get("profile", DEFAULT_PROFILE), fields) for name, fields in policies.items()
@@ -112,10 +112,8 @@ def replay_topics(rows: DataFrame, candidates: Sequence[Candidate], setup: Repla
     def replay_group(minutes: pa.Table, ranges: pa.Table) -> pa.Table:
         return replay_topic(minutes, ranges, candidates=candidates, setup=setup)
 
-    minutes, ranges = (
-        table.repartition(tasks, "topic").groupBy("topic")
-        for table in (load_by_minute(rows), load_by_range(rows))
-    )
+    minutes = load_by_minute(rows).repartition(tasks, "topic").groupBy("topic")
+    ranges = load_by_range(rows).repartition(tasks, "topic").groupBy("topic")
     return minutes.cogroup(ranges).applyInArrow(replay_group, RESULT_SCHEMA)
 
 
@@ -130,12 +128,12 @@ def load_by_minute(rows: DataFrame) -> DataFrame:
 
 def load_by_range(rows: DataFrame) -> DataFrame:
     """Sum the load of each of the 32 parts per topic and hash range."""
-    known = sf.col("hash_start").isNotNull() & sf.col("hash_end").isNotNull()
+    has_range = sf.col("hash_start").isNotNull() & sf.col("hash_end").isNotNull()
     weighted = [
         sf.sum(sf.get("mean", sf.lit(part)) * sf.col("observed_ms").cast("double")).alias(f"part_{part}")
         for part in range(PARTS)
     ]
-    table = rows.where(known & (sf.size("mean") == PARTS)).groupBy("topic", "hash_start", "hash_end")
+    table = rows.where(has_range & (sf.size("mean") == PARTS)).groupBy("topic", "hash_start", "hash_end")
     parts = sf.array(*(f"part_{part}" for part in range(PARTS)))
     return table.agg(*weighted).select("topic", "hash_start", "hash_end", parts.alias("parts"))
 
@@ -150,29 +148,35 @@ def replay_topic(
     if duration_minutes < MIN_MINUTES:
         return RESULT.empty_table()
 
-    topic, keys = minutes["topic"][0].as_py(), key_distribution(ranges)
+    topic = minutes["topic"][0].as_py()
+    keys = key_distribution(ranges)
     setup = replace(
         setup,
         initial_segments=min(minutes["segments"][0].as_py(), setup.max_segments),
         start_seconds=minutes["minute_ms"][0].as_py() / 1000,
     )
 
-    results = (
-        replay(topic, load, each.rule, config=setup, keys=keys, override=each.fields, label=each.name)[0]
-        for each in candidates
-    )
-    table = [
-        {**each.to_json(), "topic": topic, "policy": each.profile, "minutes": duration_minutes}
-        for each in results
-    ]
-    return pa.Table.from_pylist([{name: row[name] for name in RESULT.names} for row in table], schema=RESULT)
+    rows = []
+    for candidate in candidates:
+        metrics, _ = replay(
+            topic,
+            load,
+            candidate.rule,
+            config=setup,
+            keys=keys,
+            override=candidate.fields,
+            label=candidate.name,
+        )
+        values = {**metrics.to_json(), "topic": topic, "policy": metrics.profile, "minutes": duration_minutes}
+        rows.append({name: values[name] for name in RESULT.names})
+    return pa.Table.from_pylist(rows, schema=RESULT)
 
 
 def resample_load(minutes: pa.Table, step_seconds: float) -> Series:
     """Resample per-minute rates to simulation steps. Missing minutes count as idle."""
-    numbers = minutes["minute_ms"].to_numpy() // MINUTE_MS
-    by_minute = np.zeros(int(numbers.max() - numbers.min()) + 1)
-    np.add.at(by_minute, numbers - numbers.min(), minutes["rate"].to_numpy())
+    minute_numbers = minutes["minute_ms"].to_numpy() // MINUTE_MS
+    by_minute = np.zeros(int(minute_numbers.max() - minute_numbers.min()) + 1)
+    np.add.at(by_minute, minute_numbers - minute_numbers.min(), minutes["rate"].to_numpy())
     middles = (np.arange(len(by_minute)) + 0.5) * 60
     load: Series = np.interp(np.arange(0.0, len(by_minute) * 60, step_seconds), middles, by_minute)
     return load
@@ -203,7 +207,7 @@ def run(session: SparkSession, options: argparse.Namespace) -> Result:
 
 
 def _run(session: SparkSession, options: argparse.Namespace, recorded: RecordedFiles) -> Result:
-    last = options.last_day or options.day
+    last_day = options.last_day or options.day
     rows = in_namespace(read_recorded(session, options.history, recorded), options.namespace)
     rows = rows.select(*_INPUT_COLUMNS).cache()  # Read twice.
 
@@ -213,7 +217,7 @@ def _run(session: SparkSession, options: argparse.Namespace, recorded: RecordedF
     # coalesce(1) would run every replay in a single task.
     ordered = results.repartition(1).sortWithinPartitions("topic", "policy")
     ordered = ordered.withColumn("unreadable_files", sf.lit(len(recorded.unreadable)))
-    output = options.into or f"{options.output}/{options.namespace or 'all'}/{options.day}-{last}"
+    output = options.into or f"{options.output}/{options.namespace or 'all'}/{options.day}-{last_day}"
     ordered.write.mode("overwrite").parquet(f"{output}/results.parquet")
     write_csv(ordered, f"{output}/results.csv")
 
@@ -221,8 +225,8 @@ def _run(session: SparkSession, options: argparse.Namespace, recorded: RecordedF
     unreadable = list(recorded.unreadable)
     result = {"results": output, "files": ["results.csv"], "policies": policies, "unreadable": unreadable}
     if not policies:
-        where = options.namespace and f"in {options.namespace} "
-        days = f"on {last}" if last == options.day else f"from {options.day} to {last}"
+        where = f"in {options.namespace} " if options.namespace else ""
+        days = f"on {last_day}" if last_day == options.day else f"from {options.day} to {last_day}"
         result["notice"] = (
             f"Nothing was replayed, because no topic {where}has {MIN_MINUTES} minutes of recorded load "
             f"{days}. {describe_last_day(options.history)}"
@@ -242,7 +246,8 @@ def _setup(options: argparse.Namespace) -> ReplayConfig:
 
 def parse_options(arguments: Sequence[str], environment: Mapping[str, str]) -> argparse.Namespace:
     parser = job_parser("policy_replay", __doc__, environment)
-    add, defaults = parser.add_argument, ReplayConfig()
+    add = parser.add_argument
+    defaults = ReplayConfig()
 
     add(
         "--day",

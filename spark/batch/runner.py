@@ -252,8 +252,8 @@ def _stop(session: SparkSession, status_file: StatusFile) -> None:
 
 
 def _set_signal_handler(handler: Callable[..., object] | signal.Handlers) -> None:
-    for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, handler)
+    for signal_number in (signal.SIGTERM, signal.SIGINT):
+        signal.signal(signal_number, handler)
 
 
 def _watch_parent() -> None:
@@ -322,11 +322,11 @@ class StatusFile:
     def _write(self, state: str) -> bool:
         """Replace the status file. A write error, such as a full disk, does not stop the job."""
         self._status.update(state=state, atMs=_now_ms())
-        partial = self._path.with_suffix(".partial")
+        partial_path = self._path.with_suffix(".partial")
 
         try:
-            partial.write_text(json.dumps(self._status))
-            partial.replace(self._path)
+            partial_path.write_text(json.dumps(self._status))
+            partial_path.replace(self._path)
         except OSError as error:
             if not self._write_failed:
                 logger.error("Could not write the status file: %s", error)
@@ -346,16 +346,22 @@ def stage_counts(context: SparkContext, group: str) -> dict[str, dict[str, int]]
 
     for job_id in tracker.getJobIdsForGroup(group):
         job = tracker.getJobInfo(job_id)
-        for stage_id in job.stageIds if job else ():
+        if job is None:
+            continue
+
+        for stage_id in job.stageIds:
             stage = tracker.getStageInfo(stage_id)
-            if job is None or stage is None:
+            if stage is None:
                 continue
+
             succeeded = job.status == "SUCCEEDED"
-            done = stage.numTasks if succeeded else min(stage.numCompletedTasks, stage.numTasks)
-            counts["stages"]["total"] += 1
-            counts["stages"]["done"] += done == stage.numTasks
+            done_tasks = stage.numTasks if succeeded else min(stage.numCompletedTasks, stage.numTasks)
             counts["tasks"]["total"] += stage.numTasks
-            counts["tasks"]["done"] += done
+            counts["tasks"]["done"] += done_tasks
+            counts["stages"]["total"] += 1
+            if done_tasks == stage.numTasks:
+                counts["stages"]["done"] += 1
+
     return counts
 
 

@@ -48,16 +48,16 @@ class BacklogFilter:
             return value
 
         # A segment's first sample gives its age. For a segment that has since been idle, it is the only one.
-        needed = [
+        needed_indexes = [
             index
             for index, sample in enumerate(samples)
             if age_ms < sample.window_ms + sample.every_ms
             or (sample.incarnation, sample.segment_id) not in self._seen
         ]
-        self._seen.update((samples[index].incarnation, samples[index].segment_id) for index in needed)
+        self._seen.update((samples[index].incarnation, samples[index].segment_id) for index in needed_indexes)
 
-        encoded = msgspec.json.decode(fields["samples"], type=list[msgspec.Raw]) if needed else []
-        return msgspec.json.encode({**fields, "samples": [encoded[index] for index in needed]})
+        encoded = msgspec.json.decode(fields["samples"], type=list[msgspec.Raw]) if needed_indexes else []
+        return msgspec.json.encode({**fields, "samples": [encoded[index] for index in needed_indexes]})
 
 
 def _read_time_ms(value: bytes | None, now_ms: int) -> int:

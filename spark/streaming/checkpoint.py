@@ -45,6 +45,9 @@ class Manifest(msgspec.Struct, frozen=True):
     partitions: int
     query_id: str
 
+    def is_compatible(self, other: "Manifest") -> bool:
+        return self.version == other.version and self.partitions == other.partitions
+
 
 class Generation(NamedTuple):
     location: str
@@ -60,25 +63,33 @@ def open_checkpoint(
     """
     earlier = [f"{location}/{name}" for name in list_names(location) if _OWN_NAME.fullmatch(name)]
     lease.renew()  # This proves that the list has no successor's generation, however long we pause now.
-    own = f"{location}/generation-{lease.server.lease_token:010}-{uuid4().hex[:8]}"
-    complete = {path: found for path in earlier if (found := _read_manifest(path))}
-    _delete(path for path in earlier if path not in complete)
+
+    manifests = {}
+    for path in earlier:
+        if stored_manifest := _read_manifest(path):
+            manifests[path] = stored_manifest
+    _delete(path for path in earlier if path not in manifests)
+
+    # The name starts with the lease's token, so the newest generation has the highest name.
+    newest = max(manifests, default=None)
+    target = f"{location}/generation-{lease.server.lease_token:010}-{uuid4().hex[:8]}"
     manifest = Manifest(STATE_VERSION, partitions, uuid4().hex)
-    stored = complete[max(complete)] if complete and not reset else None
-    if (
-        stored
-        and (stored.version, stored.partitions) == (STATE_VERSION, partitions)
-        and _copy(max(complete), own)
-    ):
-        manifest = stored
-    elif earlier:
+
+    is_resumed = False
+    if newest and not reset and manifests[newest].is_compatible(manifest):
+        is_resumed = _copy(newest, target)
+        if is_resumed:
+            manifest = manifests[newest]
+
+    if earlier and not is_resumed:
         logger.warning("Cannot resume from %s. Rereading the retained samples", location)
-        if complete:  # The samples behind these history files may no longer be retained.
-            _copy(f"{max(complete)}/{STAGING}", f"{own}/{STAGING}")
+        if newest:  # The samples behind these history files may no longer be retained.
+            _copy(f"{newest}/{STAGING}", f"{target}/{STAGING}")
+
     lease.renew()
-    write_bytes(f"{own}/{MANIFEST}", msgspec.json.encode(manifest))
-    _delete(complete)
-    return Generation(own, manifest.query_id)
+    write_bytes(f"{target}/{MANIFEST}", msgspec.json.encode(manifest))
+    _delete(manifests)
+    return Generation(target, manifest.query_id)
 
 
 def _read_manifest(generation: str) -> Manifest | None:
@@ -93,13 +104,13 @@ def _copy(source: str, target: str) -> bool:
     _, target_path = resolve_location(target)
 
     def list_files() -> dict[str, tuple[int, int]]:
-        return {
-            name: (info.size, info.mtime_ns)
-            for info in files.get_file_info(
-                fs.FileSelector(source_path, recursive=True, allow_not_found=True)
-            )
-            if info.is_file and not _NOT_COPIED.search(name := info.path.removeprefix(source_path))
-        }
+        selector = fs.FileSelector(source_path, recursive=True, allow_not_found=True)
+        listing = {}
+        for info in files.get_file_info(selector):
+            name = info.path.removeprefix(source_path)
+            if info.is_file and not _NOT_COPIED.search(name):
+                listing[name] = (info.size, info.mtime_ns)
+        return listing
 
     def copy_file(name: str) -> None:
         make_parent(files, target_path + name)

@@ -10,7 +10,8 @@ from scalable.wire.load import POLLER_PREFIX
 CLOCK_TOLERANCE_MS = 60_000
 """A message is rejected if its timestamp is further in the future than this."""
 MISSED_HEARTBEATS = 3
-MIN_HEARTBEAT_MS, MAX_HEARTBEAT_MS = 1_000, 60_000
+MIN_HEARTBEAT_MS = 1_000
+MAX_HEARTBEAT_MS = 60_000
 RETENTION_MS = 3_600_000
 """How long a silent node or segment stays in the state."""
 MAX_GAP = 1_000_000
@@ -59,8 +60,8 @@ class Completeness(msgspec.Struct):
             return False
 
         self.ahead.pop(header.node, None)
-        first = NodeState(header.sequence - 1, header.at_ms - 1, header.timeout_ms)
-        node = self.nodes.setdefault(header.node, first)
+        initial_state = NodeState(header.sequence - 1, header.at_ms - 1, header.timeout_ms)
+        node = self.nodes.setdefault(header.node, initial_state)
         if header.sequence <= node.sequence:
             faults["duplicates"] += 1
             return False
@@ -68,7 +69,8 @@ class Completeness(msgspec.Struct):
         faults["missing"] += min(header.sequence - node.sequence - 1, MAX_GAP)
         node.sequence = header.sequence
         if header.complete:
-            node.complete_ms, node.timeout_ms = max(node.complete_ms, header.at_ms), header.timeout_ms
+            node.complete_ms = max(node.complete_ms, header.at_ms)
+            node.timeout_ms = header.timeout_ms
         return True
 
     def advance(self, *, now_ms: int) -> None:

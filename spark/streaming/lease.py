@@ -33,13 +33,18 @@ class ReporterLease:
 
     def acquire(self, stop: threading.Event) -> bool:
         """Wait for the lease. Return False if `stop` is set first. Raises ScalableError."""
-        active = None
-        while (lease := self.server.admin.claim_reporter_lease(self._holder))["holder"] != self._holder:
-            if active != lease["holder"]:
-                active = lease["holder"]
-                logger.info("Standing by while %s is the active load reporter", active)
+        logged_holder = None
+        while True:
+            lease = self.server.admin.claim_reporter_lease(self._holder)
+            if lease["holder"] == self._holder:
+                break
+
+            if lease["holder"] != logged_holder:
+                logged_holder = lease["holder"]
+                logger.info("Standing by while %s is the active load reporter", logged_holder)
             if stop.wait(RENEW_SECONDS):
                 return False
+
         logger.info("This is the active load reporter, %s", self._holder)
         self.server = replace(self.server, lease_token=lease["token"])
         self.mark_alive()
@@ -74,7 +79,8 @@ class ReporterLease:
             return
         self._released.set()
 
-        url, token = self.server.url, self.server.token
+        url = self.server.url
+        token = self.server.token
         with (
             suppress(ScalableError, OSError),
             Admin(url, token, timeout_seconds=RELEASE_TIMEOUT_SECONDS, retry_timeout_seconds=0) as admin,

@@ -81,27 +81,39 @@ class Pipeline:
         self._rates_sink = RatesSink(self._server, self._query_id, options.directory / "status.json")
 
         self._start_at: dict[str, float] = {}
+        """The monotonic time at which each query that is not running starts. 0 means at once."""
         self._failures = Counter[str]()
+        """How often each query has failed since it last finished a micro-batch."""
+
         session.dataSource.register(SampleSource)
 
     def run(self, stop: threading.Event) -> Exception | None:
         """Run the queries until `stop` is set, or return the error that a restart cannot repair."""
         self._start_at = {"rates": 0.0, "minutes": time.monotonic() + HEAD_START_SECONDS}
-        while (error := self.supervise()) is None and not stop.wait(POLL_SECONDS):
+
+        while True:
+            error = self.supervise()
+            if error is not None or stop.wait(POLL_SECONDS):
+                return error
+
             self._lease.mark_alive()
-            is_waiting = "minutes" in self._start_at and not self._failures["minutes"]
-            if is_waiting and self._rates_sink.has_reported.is_set():
+            awaits_first_rates = "minutes" in self._start_at and not self._failures["minutes"]
+            if awaits_first_rates and self._rates_sink.has_reported.is_set():
                 self._start_at["minutes"] = 0.0
-        return error
 
     def supervise(self) -> Exception | None:
         """Start the queries that are due, and plan the restart of failed ones. Return a fatal error."""
         for name, start in (("rates", self.start_rates), ("minutes", self.start_minutes)):
-            if (error := self._poll(name, start)) and not self._plan_restart(name, error):
+            error = self._poll(name, start)
+            if error is None:
+                continue
+            will_restart = self._plan_restart(name, error)
+            if not will_restart:
                 return error
         return None
 
     def _poll(self, name: str, start: Callable[[], None]) -> Exception | None:
+        """Start a query if it is due. Return the error with which it has failed to start or has stopped."""
         if name in self._start_at:
             if time.monotonic() >= self._start_at[name]:
                 del self._start_at[name]
@@ -109,13 +121,18 @@ class Pipeline:
                     start()
                 except (PySparkException, Py4JJavaError) as error:
                     return error
-        elif (query := self.queries.get(name)) and not query.isActive:
-            if query.lastProgress is not None:
-                del self._failures[name]
-            return query.exception() or RuntimeError(f"Spark stopped the {name} query.")
-        return None
+            return None
+
+        query = self.queries.get(name)
+        if query is None or query.isActive:
+            return None
+
+        if query.lastProgress is not None:
+            del self._failures[name]
+        return query.exception() or RuntimeError(f"Spark stopped the {name} query.")
 
     def _plan_restart(self, name: str, error: Exception) -> bool:
+        """Set the time at which a failed query starts again. Return False if a restart would not help."""
         text = str(error)
         if _SLOW_WORKER in text:
             logger.warning("Python took too long to start for the %s query. Trying again", name)
@@ -129,9 +146,8 @@ class Pipeline:
             return False
 
         logger.warning("The %s query failed. Trying again: %s", name, summarize_error(error))
-        self._start_at[name] = time.monotonic() + RESTART_DELAY_SECONDS * min(
-            self._failures[name], MAX_FAILURES
-        )
+        delay_seconds = RESTART_DELAY_SECONDS * min(self._failures[name], MAX_FAILURES)
+        self._start_at[name] = time.monotonic() + delay_seconds
         return True
 
     def start_rates(self) -> None:
@@ -150,13 +166,13 @@ class Pipeline:
         self._start("rates", summaries, self._rates_sink, trigger_ms=0)
 
     def start_minutes(self) -> None:
-        options, staging = self._options, f"{self._checkpoint}/{STAGING}"
-        history = (
-            History(options.history, staging=staging, kept_days=options.history_days, zone=options.zone)
-            if options.history_days > 0
-            else None
-        )
-        if history:
+        options = self._options
+        history = None
+        if options.history_days > 0:
+            staging = f"{self._checkpoint}/{STAGING}"
+            history = History(
+                options.history, staging=staging, kept_days=options.history_days, zone=options.zone
+            )
             history.publish()  # This also trims the history, which may have filled the disk.
 
         messages = self._read(
@@ -223,8 +239,8 @@ def run_queries(
 def run(options: ReportOptions) -> int:
     """Run the job and return its exit status. Raises ScalableError, UnusableMaster or OSError at start-up."""
     stop = threading.Event()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, lambda *_: stop.set())
+    for signal_number in (signal.SIGTERM, signal.SIGINT):
+        signal.signal(signal_number, lambda *_: stop.set())
 
     options.directory.mkdir(parents=True, exist_ok=True)
     lease = ReporterLease(_server(options))

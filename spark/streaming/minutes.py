@@ -30,15 +30,19 @@ def minute_windows(messages: DataFrame) -> DataFrame:
 
     Messages without such samples form a window with a null topic, whose `at_ms` shows the query's progress.
     """
-    at_ms, minute_ms, sample = sf.col("atMs"), sf.col("minute_ms"), sf.col("sample")
+    at_ms = sf.col("atMs")
+    minute_ms = sf.col("minute_ms")
+    sample = sf.col("sample")
 
     # A single message from the future would move Spark's watermark permanently.
-    plausible = sf.col("wellFormed") & (at_ms <= sf.unix_millis(sf.current_timestamp()) + CLOCK_TOLERANCE_MS)
+    is_plausible = sf.col("wellFormed") & (
+        at_ms <= sf.unix_millis(sf.current_timestamp()) + CLOCK_TOLERANCE_MS
+    )
     longest_ms = sf.least(sf.greatest(sf.array_max("samples.intervalMs"), sf.lit(1)), sf.lit(MAX_INTERVAL_MS))
     minutes = sf.sequence(_minute(at_ms - longest_ms), _minute(at_ms - 1), sf.lit(MINUTE_MS))
 
     unique = (
-        messages.where(plausible)
+        messages.where(is_plausible)
         .select("node", "sequence", "atMs", "samples", sf.explode(minutes).alias("minute_ms"))
         .withColumn("time", sf.timestamp_millis(sf.greatest(minute_ms, _minute(at_ms) - MAX_BACKDATING_MS)))
         .withWatermark("time", WATERMARK_DELAY)
@@ -46,9 +50,9 @@ def minute_windows(messages: DataFrame) -> DataFrame:
     )
 
     start_ms = at_ms - sample["intervalMs"]
-    overlaps = sample["intervalMs"] > at_ms - minute_ms - MINUTE_MS
+    overlaps_minute = sample["intervalMs"] > at_ms - minute_ms - MINUTE_MS
     rows = unique.select("time", "minute_ms", "atMs", sf.explode_outer("samples").alias("sample"))
-    rows = rows.where(sample.isNull() | (overlaps & is_valid_sample(sample, at_ms=at_ms)))
+    rows = rows.where(sample.isNull() | (overlaps_minute & is_valid_sample(sample, at_ms=at_ms)))
 
     measured = (sample[name].alias(name) for name in ("intervalMs", *COUNTS, "parts", "hotKeys"))
     windows = rows.groupBy(
@@ -91,7 +95,7 @@ class MinutesSink:
         self._newest_ms = session.sparkContext.accumulator(0, _Maximum())
 
     def __call__(self, windows: DataFrame, batch_id: int) -> None:
-        started = time.monotonic()
+        started_at = time.monotonic()
         post = partial(_post_rollups, self._server, self._newest_ms)
         # Posting is a separate job, so that a batch without closed minutes writes no files.
         closed = windows.mapInArrow(post, from_arrow_schema(SCHEMA)).persist(StorageLevel.DISK_ONLY)
@@ -103,7 +107,7 @@ class MinutesSink:
 
         progress = {
             "batchId": batch_id,
-            "durationMs": round((time.monotonic() - started) * 1000),
+            "durationMs": round((time.monotonic() - started_at) * 1000),
             "watermarkMs": self._newest_ms.value or None,
         }
         self._server.post_progress("minutes", self._query_id, progress)

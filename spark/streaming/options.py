@@ -104,16 +104,16 @@ class ReportOptions:
 def parse_options(arguments: Sequence[str], environment: Mapping[str, str]) -> ReportOptions:
     """Parse the command line, with defaults from the server's environment variables."""
     data = Path(environment.get("SCALABLE_DATA_DIR") or ".data")
-    token = environment.get("SCALABLE_SYSTEM_TOKEN_FILE") or str(data / "system-token")
-    node = environment.get("SCALABLE_NODE_URL") or "http://127.0.0.1:8080"
+    token_file = environment.get("SCALABLE_SYSTEM_TOKEN_FILE") or str(data / "system-token")
+    node_url = environment.get("SCALABLE_NODE_URL") or "http://127.0.0.1:8080"
 
     parser = argparse.ArgumentParser(
         prog="scalable-topics-server report_load",
         description="Turn load samples into load reports, rollups and history files until stopped.",
     )
     add = parser.add_argument
-    add("--url", default=node, help="comma-separated node URLs (SCALABLE_NODE_URL)")
-    add("--token-file", type=Path, default=Path(token), help="file with a token of the system role")
+    add("--url", default=node_url, help="comma-separated node URLs (SCALABLE_NODE_URL)")
+    add("--token-file", type=Path, default=Path(token_file), help="file with a token of the system role")
     add(
         "--master",
         default=environment.get("SPARK_MASTER") or DEFAULT_MASTER,
@@ -153,9 +153,8 @@ def parse_options(arguments: Sequence[str], environment: Mapping[str, str]) -> R
         parser.error(str(error))
 
     chosen.directory = chosen.directory.resolve()
-    chosen.partitions = chosen.partitions or (
-        LOCAL_PARTITIONS if is_local(chosen.master) else CLUSTER_PARTITIONS
-    )
+    if not chosen.partitions:
+        chosen.partitions = LOCAL_PARTITIONS if is_local(chosen.master) else CLUSTER_PARTITIONS
     chosen.conf = dict(chosen.conf)
     return ReportOptions(**vars(chosen))
 

@@ -37,21 +37,23 @@ def shard_rows(messages: DataFrame, shards: int) -> DataFrame:
     All shards therefore compute the same watermark, and idle rates decay without timers. A malformed
     message or sample becomes one row. Numbers that do not apply to a row's `kind` are 0.
     """
-    sample, well_formed = sf.col("sample"), sf.col("wellFormed")
+    sample = sf.col("sample")
+    well_formed = sf.col("wellFormed")
     # Position 0 stands for the header.
     entries = sf.when(well_formed, sf.array_prepend("samples", sf.lit(None)))
     rows = messages.select("*", sf.posexplode_outer(entries).alias("position", "sample"))
 
+    is_header = sf.col("position") == 0
     kind = (
-        sf.when(sf.col("position") == 0, RowKind.HEADER.value)
+        sf.when(is_header, RowKind.HEADER.value)
         .when(is_valid_sample(sample, at_ms=sf.col("atMs")), RowKind.SAMPLE.value)
         .otherwise(RowKind.MALFORMED.value)
     )
-    is_header = sf.col("position") == 0
 
-    own_shard = sf.array(sf.pmod(sf.hash(sample["incarnation"]), shards))
+    topic_shard = sf.array(sf.pmod(sf.hash(sample["incarnation"]), shards))
+    target_shards = sf.when(is_header, sf.lit(list(range(shards)))).otherwise(topic_shard)
     return rows.select(
-        sf.explode(sf.when(is_header, sf.lit(list(range(shards)))).otherwise(own_shard)).alias("shard"),
+        sf.explode(target_shards).alias("shard"),
         kind.alias("kind"),
         sf.when(is_header, sf.col("node")).alias("node"),
         sf.col("everyMs").alias("heartbeatMs"),
@@ -66,7 +68,9 @@ def report_rates(messages: DataFrame, server: Server, *, shards: int, change_thr
     """Return a stream that posts the changed loads, with one summary row per shard and micro-batch."""
 
     def advance(_key: Any, frames: Iterable[pd.DataFrame], state: GroupState) -> Iterator[pd.DataFrame]:
-        shard = (Shard.decode(state.get[0]) if state.exists else None) or Shard()
+        stored_shard = Shard.decode(state.get[0]) if state.exists else None
+        shard = stored_shard or Shard()
+
         update = shard.advance(
             pd.concat(frames, ignore_index=True),
             now_ms=state.getCurrentProcessingTimeMs(),  # Spark keeps this time when it repeats a batch.
@@ -97,7 +101,7 @@ class RatesSink:
     has_reported: Event = field(default_factory=Event)
 
     def __call__(self, summaries: DataFrame, batch_id: int) -> None:
-        started = time.monotonic()
+        started_at = time.monotonic()
         shards = summaries.collect()
         # Every shard counts the same faults of messages, so those are not added up.
         counts = {
@@ -108,7 +112,7 @@ class RatesSink:
 
         progress = {
             "batchId": batch_id,
-            "durationMs": round((time.monotonic() - started) * 1000),
+            "durationMs": round((time.monotonic() - started_at) * 1000),
             "watermarkMs": min((shard["watermarkMs"] for shard in shards), default=0) or None,
         }
         self.server.post_progress("rates", self.query_id, progress | faults)
@@ -117,8 +121,8 @@ class RatesSink:
         ahead = sorted({node for shard in shards for node in shard["ahead"]})
         if ahead:
             logger.warning("Load reports are paused. Correct the clock of these nodes: %s", ", ".join(ahead))
-        if found := [f"{name}={count}" for name, count in faults.items() if count]:
-            logger.warning("Micro-batch %d had faulty load samples: %s", batch_id, " ".join(found))
+        if fault_texts := [f"{name}={count}" for name, count in faults.items() if count]:
+            logger.warning("Micro-batch %d had faulty load samples: %s", batch_id, " ".join(fault_texts))
 
         is_settled = shards and not ahead and all(shard["settled"] for shard in shards)
         self._write_status(
@@ -132,9 +136,9 @@ class RatesSink:
         )
 
     def _write_status(self, status: Mapping[str, object]) -> None:
-        partial = self.status_file.with_suffix(".partial")
+        partial_path = self.status_file.with_suffix(".partial")
         try:
-            partial.write_text(json.dumps(status))
-            partial.replace(self.status_file)
+            partial_path.write_text(json.dumps(status))
+            partial_path.replace(self.status_file)
         except OSError as error:
             logger.warning("Could not write the status file: %s", error)

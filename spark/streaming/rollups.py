@@ -57,16 +57,17 @@ def summarize(windows: pa.RecordBatch) -> pa.RecordBatch:
 
     A sample's traffic is spread evenly over its period. Every window must have a sample.
     """
-    samples, minute_ms = windows["samples"].flatten(), windows["minute_ms"].to_numpy()
+    samples = windows["samples"].flatten()
+    minute_ms = windows["minute_ms"].to_numpy()
     window, first = _expand(windows["samples"].value_lengths().to_numpy())
     end_ms = samples.field("atMs").to_numpy() - minute_ms[window]
     periods = _Periods(window, first, end_ms - samples.field("intervalMs").to_numpy(), end_ms)
     counts = np.column_stack([samples.field(name).to_numpy() for name in COUNTS]).astype(np.float64)
     parts = _to_matrix(samples.field("parts"))
 
-    observed_ms, closed = _observed(
-        periods, counts.sum(axis=1) > 0, windows["born_ms"].to_numpy() - minute_ms
-    )
+    is_busy = counts.sum(axis=1) > 0
+    born_ms = windows["born_ms"].to_numpy() - minute_ms
+    observed_ms, closed = _observed(periods, is_busy, born_ms)
 
     inside_ms = np.minimum(periods.end_ms, MINUTE_MS) - np.maximum(periods.start_ms, 0)
     weight = (inside_ms / periods.duration_ms * 1000 / observed_ms[window])[:, None]
@@ -123,8 +124,8 @@ def _peaks(periods: _Periods, parts: Floats, every_ms: Integers) -> Floats:
     first_cell = start.astype(np.int64)
     sample, first_piece = _expand(np.ceil(end).astype(np.int64) - first_cell)
     cell = first_cell[sample] + np.arange(len(sample)) - first_piece[sample]
-    covered = np.minimum(end[sample], cell + 1) - np.maximum(start[sample], cell)
-    weight = covered * 1000 / periods.duration_ms[sample]
+    covered_fraction = np.minimum(end[sample], cell + 1) - np.maximum(start[sample], cell)
+    weight = covered_fraction * 1000 / periods.duration_ms[sample]
 
     # A slot numbers the cells of all windows consecutively.
     offsets = np.cumsum(cells) - cells
@@ -139,14 +140,16 @@ def _hot_keys(periods: _Periods, sketches: pa.StructArray, messages: Floats) -> 
     A node that inspected a tenth of its messages weighs ten times as much as one that inspected all. The
     result keeps the bounds of `scalable.domain.load`, in units of inspected keys.
     """
-    size = len(periods.first)
-    used = (periods.middle_ms > 0) & (periods.middle_ms <= MINUTE_MS)
-    used &= sketches.flatten()[0].fill_null(0).to_numpy() > 0
-    window, messages = periods.window[used], messages[used]
-    seen, error, counts = sketches.filter(used).flatten()
+    window_count = len(periods.first)
+    is_used = (periods.middle_ms > 0) & (periods.middle_ms <= MINUTE_MS)
+    keys_seen, _, _ = sketches.flatten()
+    is_used &= keys_seen.fill_null(0).to_numpy() > 0
+    window = periods.window[is_used]
+    messages = messages[is_used]
+    seen, error, counts = sketches.filter(is_used).flatten()
 
-    total_seen = np.minimum(np.bincount(window, seen, size), MAX_COUNT)
-    total_messages = np.bincount(window, messages, size)[window]
+    total_seen = np.minimum(np.bincount(window, seen, window_count), MAX_COUNT)
+    total_messages = np.bincount(window, messages, window_count)[window]
     scaled = messages / np.maximum(total_messages, 1) * total_seen[window] / seen.to_numpy()
     weight = np.where(total_messages > 0, scaled, 1)
 
@@ -160,20 +163,25 @@ def _hot_keys(periods: _Periods, sketches: pa.StructArray, messages: Floats) -> 
     merged = merged.sort_by([("window", "ascending"), ("count_sum", "descending"), ("key", "ascending")])
 
     # The rows are sorted by window, so a key's rank is its distance from its window's first row.
-    owner, exact = merged["window"].to_numpy(), np.minimum(merged["count_sum"].to_numpy(), MAX_COUNT)
-    rank = np.arange(len(owner)) - np.searchsorted(owner, owner)
-    rounded = np.where(rank < MAX_HOT_KEYS, exact + _ROUNDING_ERROR, 0).astype(np.int64)
+    key_window = merged["window"].to_numpy()
+    exact_counts = np.minimum(merged["count_sum"].to_numpy(), MAX_COUNT)
+    rank = np.arange(len(key_window)) - np.searchsorted(key_window, key_window)
+    rounded_counts = np.where(rank < MAX_HOT_KEYS, exact_counts + _ROUNDING_ERROR, 0).astype(np.int64)
 
-    dropped = np.zeros(size)
-    np.maximum.at(dropped, owner, exact - rounded)
-    total_error = np.minimum(np.bincount(window, error.to_numpy() * weight, size) + dropped, MAX_COUNT)
+    largest_dropped = np.zeros(window_count)
+    np.maximum.at(largest_dropped, key_window, exact_counts - rounded_counts)
+    total_error = np.minimum(
+        np.bincount(window, error.to_numpy() * weight, window_count) + largest_dropped, MAX_COUNT
+    )
 
-    kept = rounded > 0
+    is_kept = rounded_counts > 0
     keys = pa.StructArray.from_arrays(
-        [merged["key"].combine_chunks().filter(kept), rounded[kept]], ["key", "count"]
+        [merged["key"].combine_chunks().filter(is_kept), rounded_counts[is_kept]], ["key", "count"]
     )
     return {
-        "hot_keys": pa.ListArray.from_arrays(np.searchsorted(owner[kept], np.arange(size + 1)), keys),
+        "hot_keys": pa.ListArray.from_arrays(
+            np.searchsorted(key_window[is_kept], np.arange(window_count + 1)), keys
+        ),
         "keys_seen": total_seen,
         "keys_error": np.ceil(total_error - _ROUNDING_ERROR),
     }

@@ -51,9 +51,10 @@ def is_valid_sample(sample: Column, *, at_ms: Column) -> Column:
     valid &= (sf.size(sample["parts"]) == ROLLUP_PARTS) & _are_counts(sample["parts"])
     valid &= sample["nodeUs"].isNull() | sample["nodeUs"].between(0, MAX_COUNT)
 
-    start, end, keys = sample["hashStart"], sample["hashEnd"], sample["hotKeys"]
+    start, end = sample["hashStart"], sample["hashEnd"]
     valid &= (start.isNull() & end.isNull()) | (start.between(0, end) & (end < KEYSPACE_SIZE))
 
+    keys = sample["hotKeys"]
     key_counts = sf.concat(sf.array(keys["seen"], keys["error"]), sf.map_values(keys["counts"]))
     valid &= keys.isNull() | ((sf.size(keys["counts"]) <= HOT_KEYS_CAPACITY) & _are_counts(key_counts))
     return valid.eqNullSafe(True)

@@ -155,11 +155,10 @@ class Shard:
             samples = _unpack_records(stored.samples, _SAMPLE, stored.optional_columns)
         except (msgspec.DecodeError, ValueError, OSError):
             return None
-        return (
-            cls(stored.completeness, stored.topics, segments, samples)
-            if stored.version == STATE_VERSION
-            else None
-        )
+
+        if stored.version != STATE_VERSION:
+            return None
+        return cls(stored.completeness, stored.topics, segments, samples)
 
     def advance(
         self, rows: pd.DataFrame, *, now_ms: int, change_threshold: float = DEFAULT_CHANGE_THRESHOLD
@@ -167,34 +166,35 @@ class Shard:
         """Apply the shard's rows of a micro-batch, in any order. See `spark.streaming.rates.shard_rows`."""
         # After the clock was set back, every new sample would be late until it has caught up.
         if self.completeness.watermark_ms > now_ms + CLOCK_TOLERANCE_MS:
-            self.completeness, self.topics = Completeness(), {}
-            self.segments, self.samples = self.segments[:0], self.samples[:0]
+            self.completeness = Completeness()
+            self.topics = {}
+            self.segments = self.segments[:0]
+            self.samples = self.samples[:0]
 
-        before_ms = self.completeness.watermark_ms
+        previous_watermark_ms = self.completeness.watermark_ms
         kinds = rows["kind"].to_numpy()
         message_faults = Counter[str]()
         accepted = self._accept(rows[kinds == RowKind.HEADER], message_faults, now_ms)
 
-        new = rows[(kinds == RowKind.SAMPLE) & np.isin(rows["message"], list(accepted))]
-        polled = [message for message, node in accepted.items() if node.startswith(POLLER_PREFIX)]
-        is_polled = np.isin(new["message"], polled)
-        if len(new):
+        new_samples = rows[(kinds == RowKind.SAMPLE) & np.isin(rows["message"], list(accepted))]
+        polled_messages = [message for message, node in accepted.items() if node.startswith(POLLER_PREFIX)]
+        is_polled = np.isin(new_samples["message"], polled_messages)
+        if len(new_samples):
             # A fixed order makes the floating-point sums repeatable.
-            order = np.lexsort((new["message"], new["atMs"]))
-            self._add(new.take(order), is_polled[order])
+            order = np.lexsort((new_samples["message"], new_samples["atMs"]))
+            self._add(new_samples.take(order), is_polled[order])
 
         self.completeness.advance(now_ms=now_ms)
         watermark_ms = self.completeness.watermark_ms
         loads = []
         if len(self.segments):
-            loads = self._report(
-                change_threshold, refresh=watermark_ms // REFRESH_MS > before_ms // REFRESH_MS
-            )
+            is_refresh_due = watermark_ms // REFRESH_MS > previous_watermark_ms // REFRESH_MS
+            loads = self._report(change_threshold, refresh=is_refresh_due)
             self._evict()
 
         sample_faults = Counter(
             malformed=int(np.sum(kinds == RowKind.MALFORMED)),
-            late=int(np.sum((new["atMs"] < before_ms) & ~is_polled)),
+            late=int(np.sum((new_samples["atMs"] < previous_watermark_ms) & ~is_polled)),
         )
         return ShardUpdate(watermark_ms, loads, message_faults, sample_faults)
 
@@ -209,29 +209,33 @@ class Shard:
         """Return the node of each message that is neither a duplicate nor dated in the future."""
         names = ("node", "sequence", "message", "atMs", "heartbeatMs", "complete")
         ordered = sorted(zip(*(headers[name].tolist() for name in names), strict=True))
-        return {
-            message: node
-            for node, sequence, message, *rest in ordered
-            if self.completeness.accept(Header(node, sequence, *rest), faults, now_ms=now_ms)
-        }
+
+        nodes = {}
+        for node, sequence, message, at_ms, heartbeat_ms, is_complete in ordered:
+            header = Header(node, sequence, at_ms, heartbeat_ms, is_complete)
+            if self.completeness.accept(header, faults, now_ms=now_ms):
+                nodes[message] = node
+        return nodes
 
     def _add(self, rows: pd.DataFrame, is_polled: estimation.Mask) -> None:
-        new = np.zeros(len(rows), _SAMPLE)
-        new["segment"] = index = self._find_or_add_segments(rows)
-        new["end_ms"] = rows["atMs"]
-        new["start_ms"] = new["end_ms"] - rows["intervalMs"].to_numpy()
-        new["counts"] = np.column_stack([rows[name] for name in COUNTS])
-        is_unknown = (rows["nodeUs"].to_numpy() == UNKNOWN_NODE_US) & new["counts"].any(axis=1)
-        new["node_us"] = np.where(is_unknown, np.nan, np.maximum(rows["nodeUs"], 0))
-        self.samples = np.concatenate([self.samples, new])
+        index = self._find_or_add_segments(rows)
 
-        np.minimum.at(self.segments["born_ms"], index, new["start_ms"])
-        np.maximum.at(self.segments["seen_ms"], index, new["end_ms"])
+        new_samples = np.zeros(len(rows), _SAMPLE)
+        new_samples["segment"] = index
+        new_samples["end_ms"] = rows["atMs"]
+        new_samples["start_ms"] = new_samples["end_ms"] - rows["intervalMs"].to_numpy()
+        new_samples["counts"] = np.column_stack([rows[name] for name in COUNTS])
+        is_unknown = (rows["nodeUs"].to_numpy() == UNKNOWN_NODE_US) & new_samples["counts"].any(axis=1)
+        new_samples["node_us"] = np.where(is_unknown, np.nan, np.maximum(rows["nodeUs"], 0))
+        self.samples = np.concatenate([self.samples, new_samples])
+
+        np.minimum.at(self.segments["born_ms"], index, new_samples["start_ms"])
+        np.maximum.at(self.segments["seen_ms"], index, new_samples["end_ms"])
 
         # The newest sample has the topic's current policy.
-        newest = new["end_ms"] == self.segments["seen_ms"][index]
-        self.segments["every_ms"][index[newest]] = rows["everyMs"].to_numpy()[newest]
-        self.segments["window_ms"][index[newest]] = rows["windowMs"].to_numpy()[newest]
+        is_newest = new_samples["end_ms"] == self.segments["seen_ms"][index]
+        self.segments["every_ms"][index[is_newest]] = rows["everyMs"].to_numpy()[is_newest]
+        self.segments["window_ms"][index[is_newest]] = rows["windowMs"].to_numpy()[is_newest]
 
         topics = rows.drop_duplicates("incarnation", keep="last")
         self.topics.update(zip(topics["incarnation"].tolist(), topics["topic"].tolist(), strict=True))
@@ -254,21 +258,27 @@ class Shard:
 
     def _find_or_add_segments(self, rows: pd.DataFrame) -> estimation.Integers:
         """Return the index of each row's segment."""
-        known = len(self.segments)
+        known_count = len(self.segments)
         incarnations = np.concatenate([self.segments["incarnation"], rows["incarnation"]])
         ids = np.concatenate([self.segments["segment_id"], rows["segmentId"]])
         # `factorize` numbers values by first appearance, so known segments keep their index.
-        index, distinct = pd.factorize(pd.factorize(incarnations)[0] * len(ids) + pd.factorize(ids)[0])
+        incarnation_codes, _ = pd.factorize(incarnations)
+        id_codes, _ = pd.factorize(ids)
+        index, distinct = pd.factorize(incarnation_codes * len(ids) + id_codes)
 
-        added = np.zeros(len(distinct) - known, _SEGMENT)
-        added["born_ms"], added["reported"] = np.iinfo(np.int64).max, np.nan
+        added = np.zeros(len(distinct) - known_count, _SEGMENT)
+        added["born_ms"] = np.iinfo(np.int64).max  # `_add` lowers this to the start of the first sample.
+        added["reported"] = np.nan
         added["reported_share"] = np.nan
+
         self.segments = np.concatenate([self.segments, added])
-        self.segments["incarnation"][index], self.segments["segment_id"][index] = incarnations, ids
-        return np.asarray(index[known:], np.int64)
+        self.segments["incarnation"][index] = incarnations
+        self.segments["segment_id"][index] = ids
+        return np.asarray(index[known_count:], np.int64)
 
     def _report(self, change_threshold: float, *, refresh: bool) -> list[dict[str, Any]]:
-        segments, watermark_ms = self.segments, self.completeness.watermark_ms
+        segments = self.segments
+        watermark_ms = self.completeness.watermark_ms
         # Nodes sample a topic at multiples of its interval, so later traffic is not yet published.
         sampled_ms = watermark_ms - watermark_ms % segments["every_ms"]
         sampled_ms = np.where(segments["polled"], segments["seen_ms"], sampled_ms)
@@ -291,8 +301,8 @@ class Shard:
         )
         if refresh:
             idle_ms = np.where(segments["polled"], 0, REFRESH_IDLE_MS)
-            recent = watermark_ms - segments["seen_ms"] <= idle_ms + segments["every_ms"]
-            due |= estimation.is_known(current) & recent
+            is_recent = watermark_ms - segments["seen_ms"] <= idle_ms + segments["every_ms"]
+            due |= estimation.is_known(current) & is_recent
         segments["reported_share"][due] = shares[due]
 
         incarnations = segments["incarnation"][due].tolist()
@@ -311,10 +321,14 @@ class Shard:
         window_start_ms = self.segments["complete_ms"] - self.segments["window_ms"]
         # The window of a polled segment stops moving with its last sample.
         horizon_ms = np.where(self.segments["polled"], self.completeness.watermark_ms, window_start_ms)
-        kept, index = self.segments["seen_ms"] >= horizon_ms - RETENTION_MS, self.samples["segment"]
-        self.samples = self.samples[(self.samples["end_ms"] > window_start_ms[index]) & kept[index]]
+        is_kept = self.segments["seen_ms"] >= horizon_ms - RETENTION_MS
 
-        if not kept.all():
-            self.samples["segment"] = (np.cumsum(kept) - 1)[self.samples["segment"]]
-            self.segments = self.segments[kept]
-            self.topics = {key: self.topics[key] for key in np.unique(self.segments["incarnation"]).tolist()}
+        index = self.samples["segment"]
+        self.samples = self.samples[(self.samples["end_ms"] > window_start_ms[index]) & is_kept[index]]
+
+        if not is_kept.all():
+            new_indexes = np.cumsum(is_kept) - 1
+            self.samples["segment"] = new_indexes[self.samples["segment"]]
+            self.segments = self.segments[is_kept]
+            incarnations = np.unique(self.segments["incarnation"]).tolist()
+            self.topics = {incarnation: self.topics[incarnation] for incarnation in incarnations}

@@ -58,13 +58,15 @@ class SampleSource(ScalableTopicSource):
 
     def streamReader(self, schema: StructType) -> "SampleReader":
         options = CaseInsensitiveDict(self.options)
-        reporter, lease_token = options.pop("reporter"), int(options.pop("leaseToken"))
+        reporter = options.pop("reporter")
+        lease_token = int(options.pop("leaseToken"))
 
         if options.pop("query") == RatesReader.query:
             status_file = Path(options.pop("statusFile"))
             return RatesReader(source_options(options), reporter, lease_token, status_file=status_file)
 
-        step_ms, tasks = int(options.pop("catchUpStepMs")), int(options.pop("catchUpTasks"))
+        step_ms = int(options.pop("catchUpStepMs"))
+        tasks = int(options.pop("catchUpTasks"))
         return MinutesReader(source_options(options), reporter, lease_token, step_ms=step_ms, tasks=tasks)
 
 
@@ -79,9 +81,11 @@ class SampleReader(TopicStreamReader, ABC):
         self._server = Server(options.url, options.token, reporter, lease_token)
 
         self._planned_at_ms = 0
+        """When this source last gave Spark a micro-batch, in Unix milliseconds."""
         self._completeness: Completeness | None = None
         """The watermark's state after the deferred heartbeats, or None if there are none."""
         self._read_up_to: Mapping[int, int] = {}
+        """The offset after the deferred heartbeats, by segment id."""
         self._poll_at = 0.0
 
     def latestOffset(self, start: dict[str, Any], limit: ReadLimit) -> dict[str, Any]:
@@ -95,16 +99,18 @@ class SampleReader(TopicStreamReader, ABC):
         if self._defer(parse_offset(start), parse_offset(end)):
             return start
 
-        self._planned_at_ms, self._completeness, self._read_up_to = time.time_ns() // 1_000_000, None, {}
+        self._planned_at_ms = time.time_ns() // 1_000_000
+        self._completeness = None
+        self._read_up_to = {}
         return end
 
     def _defer(self, start: Checkpoint, end: Checkpoint) -> bool:
         """Post the watermark and return True, if the messages between the checkpoints can wait."""
         is_recent = 0 <= time.time() - self._planned_at_ms / 1000 < MAX_DEFERRED_SECONDS
         # Spark must catch up in one micro-batch, because the server ignores loads behind its watermark.
-        count = sum(end.positions.values()) - sum(start.positions.values())
+        message_count = sum(end.positions.values()) - sum(start.positions.values())
         limit = self._options.max_messages
-        is_small = count > 0 and (limit is None or count < limit // 2)
+        is_small = message_count > 0 and (limit is None or message_count < limit // 2)
         # After a database restore, the offsets that were read may hold other messages.
         is_same_log = start.timeline == end.timeline and start.positions.keys() <= end.positions.keys()
         if not (is_recent and is_small and is_same_log):
@@ -126,7 +132,8 @@ class SampleReader(TopicStreamReader, ABC):
 
     def _apply_heartbeats(self, completeness: Completeness, start: Checkpoint, end: Checkpoint) -> bool:
         """Return False at the first sample or fault. Spark then reads it, and handles any error."""
-        now_ms, faults = time.time_ns() // 1_000_000, Counter[str]()
+        now_ms = time.time_ns() // 1_000_000
+        faults = Counter[str]()
         try:
             for value in self._read_values(self._read_up_to or start.positions, end):
                 message = msgspec.json.decode(value, type=SampleMessage)

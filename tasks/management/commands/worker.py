@@ -23,9 +23,10 @@ class Command(BaseCommand):
             raise CommandError("--concurrency must be at least 1.")
         prepare_process(needs_valkey=True)
 
+        hostname = name if "@" in name else f"{name}@%h"
         # Tasks mostly wait for the database. Threads save memory, and let one signal stop the whole worker.
         arguments = [
-            *("--app", "tasks.app", "--quiet", "worker", "--hostname", name if "@" in name else f"{name}@%h"),
+            *("--app", "tasks.app", "--quiet", "worker", "--hostname", hostname),
             *("--pool", "threads", "--concurrency", str(concurrency), "--loglevel", "INFO"),
             *("--without-gossip", "--without-mingle", "--without-heartbeat"),
         ]
