@@ -157,15 +157,13 @@ def find_result(plan: LayoutChange, layout: Layout) -> LayoutChange | None:
         for segment_id, segment in sorted(layout.segments.items(), reverse=True)
         if segment_id >= min(plan.child_ids)
     }
-
     if any(child.hash_range not in oldest_by_range for child in plan.children):
         return None
-    result = replace(plan, children=tuple(oldest_by_range[child.hash_range] for child in plan.children))
 
-    has_planned_buckets = len(result.children[0].entry_bucket_splits) == len(
-        plan.children[0].entry_bucket_splits
-    )
-    if plan.kind is OperationKind.REBUCKET and not has_planned_buckets:
+    result = replace(plan, children=tuple(oldest_by_range[child.hash_range] for child in plan.children))
+    planned_splits = plan.children[0].entry_bucket_splits
+    actual_splits = result.children[0].entry_bucket_splits
+    if plan.kind is OperationKind.REBUCKET and len(actual_splits) != len(planned_splits):
         return None
     return result
 

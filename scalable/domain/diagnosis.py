@@ -449,7 +449,8 @@ def _describe_cause(lag: Lag, explanation: Explanation) -> tuple[str, str]:
     if explanation.cause == "disconnected_consumer" and lag.sharing and lag.sharing.consuming_peers:
         peers = _join(lag.sharing.consuming_peers)
         return (
-            f"Consumer {explanation.consumer} has disconnected, and the subscription has consumers on {peers}.",
+            f"Consumer {explanation.consumer} has disconnected,"
+            f" and the subscription has consumers on {peers}.",
             "Do not restart it here, because both sides would process the same messages.",
         )
 
@@ -462,7 +463,7 @@ def _describe_cause(lag: Lag, explanation: Explanation) -> tuple[str, str]:
 
 
 def _list_cause_sentences(lag: Lag, explanation: Explanation) -> Mapping[str, tuple[str, str]]:
-    """Return the reason and the fix by cause. Only those of the explanation's own cause have true values."""
+    """Return the reason and the fix by cause. Only the sentences of `explanation.cause` are meaningful."""
     # Not "after a timeout", which sounds like the ack timeout of Pulsar's clients. That one repeats messages.
     acknowledge = "acknowledge also when receive times out"
     if_batching = f"make it {acknowledge}" if explanation.is_awaited else "raise the lag threshold"

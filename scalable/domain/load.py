@@ -385,10 +385,12 @@ def _by_active_segment(
             messages[segment_id][at_ms] += total * share
             observed_ms[segment_id][at_ms] = max(observed_ms[segment_id][at_ms], duration_ms)
 
-    return {
-        key: {at_ms: sent / observed_ms[key][at_ms] for at_ms, sent in result.items()}
-        for key, result in messages.items()
-    }
+    rates: dict[int, ByMinute] = {}
+    for segment_id, by_minute in messages.items():
+        rates[segment_id] = {
+            at_ms: sent / observed_ms[segment_id][at_ms] for at_ms, sent in by_minute.items()
+        }
+    return rates
 
 
 def _overlapping_segments(layout: Layout, ends: Sequence[int], hash_range: HashRange) -> Iterable[Segment]:

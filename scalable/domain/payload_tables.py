@@ -6,7 +6,8 @@ from typing import Literal
 
 State = Literal["free", "open", "closed", "retired"]
 
-APPENDED, MOVED = 0, 1
+APPENDED = 0
+MOVED = 1
 """The generations. Moved payloads have their own tables, so that they do not mix with short-lived ones."""
 
 MIN_LIMIT_BYTES = 16 * 2**20

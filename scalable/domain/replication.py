@@ -153,9 +153,8 @@ class LinkPosition:
 
         for segment_id in self.offsets.keys() | offsets.keys():
             if not position.is_finished(segment_id):
-                position.offsets[segment_id] = max(
-                    self.offsets.get(segment_id, 0), offsets.get(segment_id, 0)
-                )
+                old_offset = self.offsets.get(segment_id, 0)
+                position.offsets[segment_id] = max(old_offset, offsets.get(segment_id, 0))
         return position
 
     def covers(self, other: LinkPosition) -> bool:
@@ -227,7 +226,7 @@ class Layer:
     def within(cls, hash_range: HashRange, ranges: Iterable[tuple[int, int]]) -> Layer:
         """Cover some source offsets in one hash range."""
         steps = {0: (), hash_range.start: merge_ranges(ranges), hash_range.end + 1: ()}
-        return _build_layer((start, ranges) for start, ranges in steps.items() if start <= MAX_HASH)
+        return _build_layer((start, offsets) for start, offsets in steps.items() if start <= MAX_HASH)
 
     @classmethod
     def from_rows(cls, rows: Iterable[Sequence[int]]) -> Layer:

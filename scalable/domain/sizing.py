@@ -110,7 +110,7 @@ def _suggest(measured: Consumption, capacity: float, *, may_shrink: bool) -> int
     if not may_shrink or (is_lagging and not measured.shares_segments):
         return current
 
-    # With fewer consumers, those that are behind would count as saturation, and more would be suggested again.
+    # Fewer consumers would count as saturated, and the next suggestion would add some again.
     fewest_unsaturated = floor(measured.behind / SATURATED_SHARE) + 1
     return min(current, max(needed, fewest_unsaturated))
 

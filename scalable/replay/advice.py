@@ -269,9 +269,8 @@ def _propose_maximums(load: RecordedLoad, policy: AutoScalePolicy, size: int) ->
 def _propose_windows(load: RecordedLoad, policy: AutoScalePolicy, present: Run) -> Iterator[Candidate]:
     for cycle in (peaks.HOUR, peaks.DAY):
         recurring_peaks = peaks.find_peaks(present.overload, load.demand, from_ms=load.from_ms, cycle=cycle)
-        explains_overload = (
-            sum(peak.overloaded_minutes for peak in recurring_peaks) * 2 >= present.overload.sum()
-        )
+        explained_minutes = sum(peak.overloaded_minutes for peak in recurring_peaks)
+        explains_overload = explained_minutes * 2 >= present.overload.sum()
         if not explains_overload or len(policy.schedules) + len(recurring_peaks) > MAX_SCHEDULES:
             continue
 

@@ -92,7 +92,7 @@ class YdbRules:
 
     def __init__(self, history: History) -> None:
         steps = min(len(history.load), max(1, round(YDB_SECONDS / history.config.step_seconds)))
-        # The padding gives the first steps a window too. Its NaN keeps the rules from firing on a partial one.
+        # Padding with NaN keeps the rules from firing before a whole window has been observed.
         rates = np.concatenate([np.full(steps, np.nan), history.window_rates(YDB_WINDOW_SECONDS)])
         windows = sliding_window_view(rates, steps + 1)
         self.lowest = windows.min(axis=1)

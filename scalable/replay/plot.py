@@ -28,7 +28,8 @@ def draw(replays: Sequence[tuple[ReplayMetrics, Outcome]], path: Path) -> None:
 
     first_columns: dict[str, list[Axes]] = {}
     for column, (metrics, outcome) in enumerate(replays):
-        load_axes, segment_axes, busiest_axes = axes = [row[column] for row in rows]
+        axes = [row[column] for row in rows]
+        load_axes, segment_axes, busiest_axes = axes
         _share_axes(axes, first_columns.setdefault(metrics.trace, axes))
         load_axes.set_title(f"{metrics.trace}, {metrics.profile}", fontsize=11, loc="left")
 

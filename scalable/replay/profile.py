@@ -255,10 +255,10 @@ class ProfileRules:
         if has_new_reports:
             screen.refresh()
         has_new_rollups = self.policy.uses_history and self._rollups.advance(now_ms)
+        if not (has_new_reports or has_new_rollups):
+            return
 
-        if (has_new_reports or has_new_rollups) and (
-            self._due_ms is None or self._due_ms > self._not_before_ms
-        ):
+        if self._due_ms is None or self._due_ms > self._not_before_ms:
             self._due_ms = self._not_before_ms
 
     def snapshot(self, topic: SimulatedTopic, now_ms: int) -> Snapshot:

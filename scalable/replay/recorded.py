@@ -110,10 +110,12 @@ def resample(periods: Sequence[Period]) -> Series:
     neighbour form one burst at the peak rate, next to its busier neighbour.
     """
     rates = np.zeros(periods[-1].end_ms // STEP_MS)
-    mean_by_end = {period.end_ms: period.mean for period in periods} | {0: periods[0].mean}
-    mean_by_start = {period.start_ms: period.mean for period in periods} | {
-        periods[-1].end_ms: periods[-1].mean
-    }
+
+    mean_by_end = {period.end_ms: period.mean for period in periods}
+    mean_by_start = {period.start_ms: period.mean for period in periods}
+    # Nothing is known beyond the ends of the recording, so a period there counts as its own neighbour.
+    mean_by_end[0] = periods[0].mean
+    mean_by_start[periods[-1].end_ms] = periods[-1].mean
 
     for start_ms, end_ms, mean, peak in periods:
         steps = rates[start_ms // STEP_MS : end_ms // STEP_MS]

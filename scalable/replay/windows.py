@@ -51,11 +51,9 @@ def with_bursts(config: ReplayConfig, name: str, days: tuple[float, float]) -> S
     extra = np.zeros(len(load))
     for start in starts:
         seconds_since_start = clock - start
-        extra += (
-            150_000
-            * np.clip(seconds_since_start / 30, 0, 1)
-            * np.clip((630 - seconds_since_start) / 30, 0, 1)
-        )
+        rise = np.clip(seconds_since_start / 30, 0, 1)
+        fall = np.clip((630 - seconds_since_start) / 30, 0, 1)
+        extra += 150_000 * rise * fall
 
     bursty: Series = np.minimum(load + extra, config.cap_rate)
     return bursty

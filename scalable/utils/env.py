@@ -164,11 +164,9 @@ def parse_database_url(url: str) -> dict[str, str]:
     try:
         parameters = {name: str(value) for name, value in conninfo_to_dict(url).items()}
     except ProgrammingError as error:
-        if unknown_parameter := re.match(
-            r'invalid (?:URI query parameter:|connection option) "(\w+)"', str(error)
-        ):
+        if match := re.match(r'invalid (?:URI query parameter:|connection option) "(\w+)"', str(error)):
             raise ValidationError(
-                f"libpq has no parameter {unknown_parameter[1]}. Pass server settings as options=-c%20name%3Dvalue."
+                f"libpq has no parameter {match[1]}. Pass server settings as options=-c%20name%3Dvalue."
             ) from None
         raise ValidationError(
             f"Expected a URL like postgresql://user:password@host/name. {ESCAPING}"
@@ -224,9 +222,14 @@ def listener_url(scheme: str) -> Callable[[str], None]:
 
     def validator(url: str) -> None:
         parts = _split_url(url)
-        has_address = parts is not None and parts.hostname and parts.port
-        has_more = "@" in url or (parts is not None and url != f"{scheme}://{parts.netloc}")
-        if not has_address or has_more:
+        is_valid = (
+            parts is not None
+            and parts.hostname
+            and parts.port
+            and "@" not in url
+            and url == f"{scheme}://{parts.netloc}"
+        )
+        if not is_valid:
             raise ValidationError(f"Expected {scheme}://host:port.")
 
     return validator

@@ -143,7 +143,7 @@ def _hand_back(*_: object) -> NoReturn:
 
 
 def _find_type(value: object) -> str:
-    """Return the SQL type of a parameter. Hand the call back if the value does not show one, as None."""
+    """Return the SQL type of a parameter. A value without one, such as None, makes the call run alone."""
     if isinstance(value, list) and value:
         return f"{_find_type(value[0])}[]"
 

@@ -35,9 +35,8 @@ def minute_windows(messages: DataFrame) -> DataFrame:
     sample = sf.col("sample")
 
     # A single message from the future would move Spark's watermark permanently.
-    is_plausible = sf.col("wellFormed") & (
-        at_ms <= sf.unix_millis(sf.current_timestamp()) + CLOCK_TOLERANCE_MS
-    )
+    latest_ms = sf.unix_millis(sf.current_timestamp()) + CLOCK_TOLERANCE_MS
+    is_plausible = sf.col("wellFormed") & (at_ms <= latest_ms)
     longest_ms = sf.least(sf.greatest(sf.array_max("samples.intervalMs"), sf.lit(1)), sf.lit(MAX_INTERVAL_MS))
     minutes = sf.sequence(_minute(at_ms - longest_ms), _minute(at_ms - 1), sf.lit(MINUTE_MS))
 

@@ -250,7 +250,8 @@ class Shard:
         samples = samples[np.lexsort((samples["start_ms"], samples["segment"]))]
 
         before, after = samples[:-1], samples[1:]
-        resumed = after[(after["segment"] == before["segment"]) & (after["start_ms"] > before["end_ms"])]
+        follows_gap = (after["segment"] == before["segment"]) & (after["start_ms"] > before["end_ms"])
+        resumed = after[follows_gap]
         resumed = resumed[resumed["start_ms"] > self.segments["born_ms"][resumed["segment"]]]
 
         np.maximum.at(self.segments["born_ms"], resumed["segment"], resumed["start_ms"])

@@ -122,7 +122,8 @@ class SampleReader(TopicStreamReader, ABC):
         if completeness is None or not self._apply_heartbeats(completeness, start, end):
             return False
 
-        self._completeness, self._read_up_to = completeness, end.positions
+        self._completeness = completeness
+        self._read_up_to = end.positions
         self._server.post_watermark(self.query, completeness.watermark_ms)
         return True
 

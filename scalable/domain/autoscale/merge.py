@@ -337,11 +337,10 @@ def _topic_guards(context: EvaluationContext) -> Iterator[Guard]:
         yield Guard(
             GuardCode.SCHEDULED_MINIMUM,
             COLD_RULE,
-            (),
-            active_count,
-            schedule.min_segments,
-            end_ms,
-            schedule.label,
+            current=active_count,
+            threshold=schedule.min_segments,
+            next_eligible_at_ms=end_ms,
+            detail=schedule.label,
         )
     elif active_count <= min_segment_count(context):
         yield Guard(

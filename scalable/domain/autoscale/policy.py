@@ -470,7 +470,8 @@ def _time_violations(policy: AutoScalePolicy) -> Iterator[str]:
     interval_seconds = policy.load_report_interval_seconds
     if window_seconds < interval_seconds:
         yield (
-            f"rateWindowSeconds ({_plain(window_seconds)}) is below loadReportIntervalSeconds ({_plain(interval_seconds)})"
+            f"rateWindowSeconds ({_plain(window_seconds)})"
+            f" is below loadReportIntervalSeconds ({_plain(interval_seconds)})"
         )
 
 
@@ -566,7 +567,7 @@ def change_threshold(environment: Mapping[str, str]) -> float:
 
 
 def _parse_value(text: str) -> Any:
-    """Parse a setting as a JSON list, a boolean or a number with an optional unit, or else return the text."""
+    """Parse a JSON list, a boolean or a number with an optional unit. Return any other text as it is."""
     if text.startswith("["):
         with suppress(ValueError):
             return json.loads(text)

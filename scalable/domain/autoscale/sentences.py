@@ -104,7 +104,8 @@ def add_summary(decision: Json) -> dict[str, Any]:
     elif guard:
         title, reasons = _describe_wait(guard, margins)
     else:
-        title, reasons = "No change needed", ["No segment needs to split or merge."]
+        title = "No change needed"
+        reasons = ["No segment needs to split or merge."]
 
     all_margins = [*(action["fired"] for action in actions), *margins]
     sentences = [*map(describe_guard, guards), *map(_describe_margin, all_margins)]

@@ -196,10 +196,9 @@ def may_be_isolated(context: EvaluationContext, run: Sequence[Segment]) -> bool:
     if sum(context.heat[segment.segment_id] for segment in run) < dominant_heat:
         return False
 
-    with_histogram = [segment_id for segment_id in get_ids(run) if segment_id in context.heat_density]
-    densities, bin_counts = zip(
-        *(context.heat_density[segment_id] for segment_id in with_histogram), strict=True
-    )
+    by_segment = context.heat_density
+    histograms = [by_segment[segment_id] for segment_id in get_ids(run) if segment_id in by_segment]
+    densities, bin_counts = zip(*histograms, strict=True)
     # The last bin of a merged segment also takes the remainder of its range.
     max_bin_size = sum(segment.hash_range.size for segment in run) / min(bin_counts) + max(bin_counts)
     return bool(max(densities) * max_bin_size >= dominant_heat)
@@ -242,9 +241,8 @@ def _loads_in(context: EvaluationContext, run: Sequence[Segment], parts: Sequenc
         first_part = bisect_left(ends, segment_range.start)
         last_part = bisect_left(ends, segment_range.end)
         for index in range(first_part, last_part + 1):
-            loads[index] += context.heat[segment.segment_id] * estimate_share(
-                parts[index], segment_range, heat
-            )
+            share = estimate_share(parts[index], segment_range, heat)
+            loads[index] += context.heat[segment.segment_id] * share
     return loads
 
 
@@ -269,9 +267,8 @@ def propose_minimum_splits(context: EvaluationContext) -> list[Proposal]:
         rule = SCHEDULE_RULE
         detail = schedule.label
 
-    return _grow_evenly(
-        context, min_segments, Margin(rule, "segments", (), active_count, min_segments, detail)
-    )
+    margin = Margin(rule, "segments", (), active_count, min_segments, detail)
+    return _grow_evenly(context, min_segments, margin)
 
 
 def _grow_evenly(context: EvaluationContext, segment_count: int, margin: Margin) -> list[Proposal]:
