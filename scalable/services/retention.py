@@ -121,12 +121,14 @@ class Constraints:
         store = self.stores.get(segment.segment_id)
         if not old or segment.segment_id in self.claimed or (store and store.is_pinned):
             return False
+
         return all(cursor and self._has_passed(cursor) for cursor in self._cursors(segment))
 
     def find_keeper(self, segment_id: int) -> Keeper | None:
         """Explain why a sealed segment outlasts its retention period."""
         if (store := self.stores.get(segment_id)) and store.is_pinned:
             return Keeper("transaction", segment_id)
+
         # Links come first, so that nobody clears a backlog while a link would keep the segment anyway.
         for holder in sorted(self.holders, key=lambda holder: not is_reserved(holder.name)):
             for cursor in self.cursors.get((segment_id, holder.name), ()):
@@ -135,6 +137,7 @@ class Constraints:
                     return Keeper(
                         "job" if is_job else "subscription", segment_id, holder.name, holder.replicated
                     )
+
         return Keeper("job", segment_id) if segment_id in self.delayed else None
 
     def trim_point(self, segment: Segment) -> int:
@@ -146,6 +149,7 @@ class Constraints:
         is_unsubscribed = all(is_reserved(holder.name) for holder in self.holders)
         if self.retention_seconds < 0 or (self.retention_seconds == 0 and is_unsubscribed):
             return 0
+
         points = [self._needed_from(cursor) if cursor else 0 for cursor in self._cursors(segment)]
         if self.retention_seconds > 0:
             points.append(self.expired_offsets.get(segment.segment_id, 0))
@@ -198,6 +202,7 @@ def sweep_due_topics(*, seconds: float = 0) -> list[int]:
     """
     swept: list[int] = []
     deadline = time.monotonic() + seconds
+
     while due := retention_metadata.take_due(limit=TOPICS_PER_BATCH, interval_seconds=_interval_seconds()):
         expired = _skip_unexpired(due)
         for index, (incarnation, idle_sweeps) in enumerate(expired.items()):
@@ -215,14 +220,17 @@ def _skip_unexpired(due: Mapping[int, int]) -> dict[int, int]:
         for key, own, inherited in retention_metadata.find_trim_only(due)
     }
     now_ms = milliseconds(database_now())
+
     expired = get_storage().find_topics_stored_before(
         {key: now_ms - seconds * 1000 for key, seconds in periods.items() if seconds > 0}
     )
+
     others = dict(due)
     skipped: dict[tuple[int, int], list[int]] = defaultdict(list)
     for key, seconds in periods.items():
         if seconds != 0 and key not in expired:
             skipped[others.pop(key), seconds].append(key)
+
     for (idle_sweeps, seconds), keys in skipped.items():
         _reschedule(keys, idle_sweeps + 1, retention_seconds=seconds)
     return others
@@ -237,9 +245,11 @@ def sweep_topic(*, incarnation: int, idle_sweeps: int = 0, seconds: float = math
     """
     state = _read_state(incarnation)
     deadline = time.monotonic() + seconds
+
     trimmed = trim_topic(incarnation=incarnation, state=state, seconds=seconds / 2)
     pruned = prune_topic(incarnation=incarnation, state=state, seconds=deadline - time.monotonic())
     retention_metadata.trim_operations(incarnation)
+
     if trimmed.has_work or 0 < len(pruned) < len(state.prunable):
         retention_metadata.sweep_soon(incarnation)
     else:
@@ -300,6 +310,7 @@ def prune_topic(
     """
     state = state or _read_state(incarnation)
     deadline = time.monotonic() + seconds
+
     pruned: list[int] = []
     for start in range(0, len(state.prunable), SEGMENTS_PER_ROUND):
         probe()
@@ -318,6 +329,7 @@ def _prune_round(incarnation: int, candidates: Sequence[Segment]) -> list[int]:
     keys = {each.segment_id for each in candidates}
     layout = subscriptions.read_layout(incarnation, keys.union(*(each.child_ids for each in candidates)))
     constraints = read_constraints(incarnation, keys)
+
     # An owner can still have messages that were evicted or skipped, so the children must wait for it.
     keys -= subscriptions.list_owned_segments(incarnation, keys)
     if pruned := find_prunable(layout, lambda each: each.segment_id in keys and constraints.may_prune(each)):
@@ -334,6 +346,7 @@ def prune_segment(*, incarnation: int, segment_id: int, force: bool = False) -> 
         topic = topics.lock_incarnation(incarnation)
         segment = topic.layout.get(segment_id)
         topic.layout.prune(segment_id)  # Report first what `force` cannot override.
+
         claimed = operations.find_claims(incarnation, [segment_id])
         if claimed:
             raise SegmentClaimed(segment_id=segment_id, operation_id=claimed[segment_id].operation_id)
@@ -342,10 +355,12 @@ def prune_segment(*, incarnation: int, segment_id: int, force: bool = False) -> 
                 segment_id=segment_id,
                 problem="it has unacknowledged or uncommitted messages or is within its retention period",
             )
+
         _remove_segments(incarnation, topic.layout, [segment_id])
         _record_replication_gaps(incarnation, segment_id)
         name = SegmentName(topic.name, segment.hash_range, segment_id)
         audit.record("segment.delete", f"{topic.name}/segments/{name.descriptor}")
+
     _finish(incarnation, (segment_id,))
 
 
@@ -363,14 +378,18 @@ def _remove_segments(incarnation: int, layout: Layout, pruned: Sequence[int]) ->
     # Lock all subscriptions first. `preserve` locks only the replicated ones, which would break the id order.
     keys = [each.subscription_id for each in subscriptions.list_for_topic(incarnation)]
     preserve(subscriptions.lock_many(keys), dict.fromkeys(pruned, ((0, maxsize),)))
+
     cursors = get_storage().backlogs(incarnation=incarnation, segment_ids=pruned)
     quotas.add_missed(incarnation, +count_backlogs(incarnation, layout, cursors, Scan()))
+
     stores = get_storage().segment_stats(incarnation=incarnation, segment_ids=pruned)
     # A missing store must not block pruning.
     ends = {key: stores[key].end_offset if key in stores else 0 for key in pruned}
+
     for subscription_id in retention_metadata.delete_segment_state(incarnation, pruned):
         subscriptions.increment_generations([subscription_id])
         events.publish(events.AssignmentChanged(subscription_id, incarnation))
+
     revision = topics.prune(incarnation, layout, ends)
     events.publish(events.TopicChanged(incarnation, str(topics.find_name(incarnation)), revision))
 
@@ -416,6 +435,7 @@ def _plan_rounds(state: RetentionState, search: TrimSearch) -> Iterator[list[Seg
         for key, each in segments.items()
         if constraints.count_trimmable(each)
     }
+
     search.advance(ends, constraints.spare)
     while search.has_work:
         group: list[Segment] = []
@@ -427,6 +447,7 @@ def _plan_rounds(state: RetentionState, search: TrimSearch) -> Iterator[list[Seg
             group.append(segments[key])
             candidates += min(count_offsets(ranges), BATCHES_PER_ROUND)
         yield group
+
         search.advance(ends, constraints.spare)
 
 
@@ -447,14 +468,17 @@ def delete_batches(incarnation: int, batches: Batches) -> Deleted:
     """Delete batches of a locked topic, and count what each subscription and replication link missed."""
     if not batches:
         return Deleted(0, 0)
+
     keys = [record.subscription_id for record in subscriptions.list_for_topic(incarnation)]
     records = subscriptions.lock_many(keys)
     replicated = links.lock_for_topic(incarnation)
     preserve(records, batches)
+
     divided = count_divided_losses(incarnation, batches)
     trimmed = get_storage().delete_batches(
         incarnation=incarnation, batches=batches, queues=queue_names(records)
     )
+
     missed: Counter[str] = Counter()
     unacknowledged = 0
     for key, result in trimmed.items():
@@ -462,6 +486,7 @@ def delete_batches(incarnation: int, batches: Batches) -> Deleted:
         missed += Counter(counts)
         unacknowledged += min(result.visible, max(counts.values(), default=0)) if records else result.visible
         events.publish(events.SegmentTrimmed(incarnation, key))
+
     quotas.add_missed(incarnation, missed)
     for link in replicated:
         if count := missed[link.subscription]:
@@ -489,6 +514,7 @@ def find_settled(topic: TopicRecord) -> frozenset[int]:
     )
     if not old:
         return frozenset()
+
     constraints = read_constraints(topic.incarnation, old)
     return frozenset(
         find_prunable(topic.layout, lambda each: each.segment_id in old and constraints.is_settled(each))
@@ -502,6 +528,7 @@ def find_keeper(incarnation: int, *, sealed_segments: int) -> Keeper:
     expired, roots = retention_metadata.read_expired(incarnation, sealed_by_ms=cutoff_ms)
     if seconds < 0 or 2 * expired < sealed_segments:
         return Keeper("retention")
+
     # Parents are pruned first, so whatever keeps the oldest segments keeps their descendants too.
     oldest = roots[:SEGMENTS_PER_ROUND]
     return next(filter(None, map(read_constraints(incarnation, oldest).find_keeper, oldest)), Keeper("sweep"))

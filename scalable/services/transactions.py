@@ -97,12 +97,15 @@ def begin(
     timeout_seconds = _resolve_timeout(timeout_seconds)
     validate_label(label, "label")
     validate_label(attempt_key, "attempt_key")
+
     if epoch is None and attempt_key is not None:
         raise InvalidParameter(parameter="attempt_key", value=attempt_key, problem="it requires an epoch")
+
     if epoch is None:
         return _insert(transaction_id, subject, timeout_seconds, label, epoch)
     if label is None:
         raise InvalidParameter(parameter="epoch", value=epoch, problem="it requires a label")
+
     with transaction.atomic():
         joined = _join_or_fence(subject.role, label, epoch, attempt_key)
         return joined or _insert(transaction_id, subject, timeout_seconds, label, epoch, attempt_key)
@@ -116,12 +119,14 @@ def commit(*, subject: Subject, transaction_id: UUID) -> TransactionRecord:
     # The sweep would come too late for a transaction that has just lost its access.
     if not subject.superuser and _find_revoked(transaction_id):
         force_abort(transaction_id, reason="revoked")
+
     try:
         end = get_storage().commit_transaction(transaction_id, owner=subject.role)
     except TransactionUnknown:
         end = _commit_as_admin(subject, transaction_id)
     if end.changed:
         _schedule_follow_up(end)
+
     record = force_abort(transaction_id, reason="conflict") if end.record.state == "OPEN" else end.record
     if record.abort_reason is not None:
         raise rejection_error(transaction_id, record.abort_reason)
@@ -147,8 +152,10 @@ def force_abort(transaction_id: UUID, *, reason: AbortReason) -> TransactionReco
         record = storage.lock_transaction(transaction_id)
         if record.state != "OPEN":
             return record
+
         locked = subscriptions.lock_many(storage.list_reserved_subscriptions(transaction_id))
         end = storage.abort_transaction(transaction_id, reason=reason)
+
         for subscription in locked:
             if released := [
                 reservation
@@ -156,6 +163,7 @@ def force_abort(transaction_id: UUID, *, reason: AbortReason) -> TransactionReco
                 if reservation.subscription_id == subscription.subscription_id
             ]:
                 redeliver(subscription, released)
+
         if reason == "admin":
             _audit("abort", record)
         _schedule_follow_up(end)
@@ -201,6 +209,7 @@ def _join_or_fence(owner: str, label: str, epoch: int, attempt_key: str | None) 
         raise TransactionEpochCommitted(label=label, committed_epoch=state.committed_epoch)
     if state.other_labels >= MAX_LABELS_PER_ROLE:
         raise TransactionLimitExceeded(role=owner, limit=MAX_LABELS_PER_ROLE, resource="labels with epochs")
+
     if state.open_id is not None:
         attempt = get_storage().lock_transaction(state.open_id)
         if attempt_key is not None and (attempt.epoch, attempt.attempt_key) == (epoch, attempt_key):
@@ -224,6 +233,7 @@ def _find_revoked(transaction_id: UUID | None = None) -> set[UUID]:
     """Return the open transactions whose subjects may no longer do what they did. An id selects just one."""
     needed = get_storage().transaction_access(transaction_id)
     doubtful = [each for each in needed if not _is_allowed(each, rules.current())]
+
     if not doubtful:
         return set()
     known = rules.refresh()  # Another node may have accepted a grant that this process has not seen yet.
@@ -236,6 +246,7 @@ def _is_allowed(needed: TransactionAccess, known: AccessRules) -> bool:
         authorization.check_current(subject=subject, known=known)
     except Unauthenticated:
         return False
+
     if topic is None:
         return authorization.has_permission(subject=subject, permission=Permission.TRANSACT, known=known)
     permission = Permission.PRODUCE if subscription_roles is None else Permission.CONSUME
@@ -436,10 +447,12 @@ def redeliver_owned(
     """Restart delivery wherever the consumer still owns the generation. Raises SubscriptionNotFound."""
     with transaction.atomic():
         locked = subscriptions.lock(subscription.subscription_id)
+
         owned, keys = subscriptions.current_ownerships(locked.subscription_id).owned, []
         for key, generation in generations.items():
             with suppress(GenerationSuperseded, SegmentNotOwned):
                 keys += find_owned_parts(owned, key, consumer=consumer, generation=generation)
+
         if keys:
             reconcile_after_abort(locked, keys=keys)
 
@@ -475,12 +488,14 @@ def after_commit(applied: Sequence[ResolvedReservation]) -> None:
     """Wake the new owners that waited for a durable commit, and unblock the children of drained segments."""
     for waiting in {(each.subscription_id, each.incarnation) for each in applied if each.reassigned}:
         events.publish(events.AssignmentChanged(*waiting))
+
     reached: dict[tuple[int, int], dict[int, int]] = {}
     for reservation in applied:
         positions = reached.setdefault((reservation.incarnation, reservation.subscription_id), {})
         positions[reservation.segment_id] = max(
             reservation.position, positions.get(reservation.segment_id, 0)
         )
+
     for (incarnation, subscription_id), positions in reached.items():
         drained = get_storage().find_ended(incarnation=incarnation, positions=positions)
         if drained and subscription_id in subscriptions.list_assignable_ids(incarnation):
@@ -537,8 +552,10 @@ def describe(records: Sequence[TransactionRecord], *, subject: Subject) -> list[
     uses = get_storage().topic_uses([record.transaction_id for record in records if record.state == "OPEN"])
     for record in records:
         uses += [TopicUse(record.transaction_id, key, [], [], []) for key in record.incarnations or ()]
+
     names = access.visible_topic_names(visible_scopes(subject=subject), {use.incarnation for use in uses})
     now = database_now()
+
     details = {record.transaction_id: TransactionDetail(record, {}, now) for record in records}
     for use in uses:
         if use.incarnation in names:
@@ -574,6 +591,7 @@ def abort_failed() -> None:
     """Abort transactions that have timed out, or lost their access, a segment or a cursor."""
     deadline = time.monotonic() + ABORT_WORK_SECONDS
     failed = get_storage().failed_transactions(limit=ABORTS_PER_SWEEP)
+
     for transaction_id in [*failed, *_find_revoked().difference(failed)]:
         try:
             # Storage recognizes a timeout itself.
@@ -583,6 +601,7 @@ def abort_failed() -> None:
         else:
             outcome = record.abort_reason or "committed"
             logger.info("Transaction %s of role %s ended: %s", transaction_id, record.owner, outcome)
+
         if time.monotonic() > deadline:
             return
 

@@ -170,6 +170,7 @@ def find_completeness(topics: QuerySet[Topic]) -> dict[str, SourceCompleteness]:
         .values_list("lineage_id")
         .annotate(any_role=Min("role"), oldest_ms=Min(Coalesce("complete_at_ms", 0)))
     )
+
     peers = dict(Peer.objects.values_list("lineage_id", "name")) if rows else {}
     return {
         lineage_id: SourceCompleteness(

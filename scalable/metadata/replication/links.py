@@ -180,6 +180,7 @@ def acquire_leases(owner: str, *, lease_seconds: float) -> list[LinkLease]:
     rows = prepared.execute(_OWNERS, [lease_seconds * 2 / 3])
     if not rows:
         return []
+
     counts = Counter(holder or owner for _, _, holder, _ in rows)
     wanted = {}
     for link_id, token, holder, needs_renewal in rows:
@@ -298,11 +299,13 @@ def summarize_peers(scopes: Collection[Scope] | None) -> defaultdict[int, PeerSt
         max_lag_seconds=Max("lag_seconds"),
         quota_ratio=Max(Cast("backlog_bytes", FloatField()) / F("backlog_quota_bytes")),
     )
+
     totals: defaultdict[int, PeerStatus] = defaultdict(PeerStatus)
     for group in groups:
         total, state = totals[group["peer_id"]], group["status"]
         total.links[state] = total.links.get(state, 0) + group["count"]
         total.links_with_gaps += group["count"] if group["has_gap"] else 0
+
         total.backlog_messages += group["messages"]
         total.backlog_bytes += group["size_bytes"]
         total.lag_seconds = max(total.lag_seconds, group["max_lag_seconds"])
@@ -332,6 +335,7 @@ def list_rules(
     namespaces = access.visible_namespaces(scopes)
     if selected := selector.topic or selector.namespace:
         namespaces = namespaces.filter(tenant=selected.tenant, name=selected.namespace)
+
     wanted = Q(topic=None, namespace__in=namespaces) | Q(topic__in=selector.select(scopes))
     return rules.to_records(ReplicationRule.objects.filter(wanted), page)
 

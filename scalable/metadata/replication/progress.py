@@ -72,9 +72,11 @@ def find_state(subscription_id: int) -> ReplicationState | None:
     row = SubscriptionReplication.objects.filter(subscription_id=subscription_id).first()
     if row is None:
         return None
+
     scans = msgspec.convert(row.scans, dict[int, SegmentScan], str_keys=True)
     # A seek reopens a segment by giving it a scan.
     finished = subtract_ranges(row.finished_segments or (), merge_ranges((key, key + 1) for key in scans))
+
     return ReplicationState(
         row.pk,
         row.created_by_peer,
@@ -142,6 +144,7 @@ def list_stalest(*, limit: int) -> list[tuple[TopicName, str, int | None, bool]]
         "exchanged_at",
         "conflict",
     )
+
     return [
         (TopicName(tenant, namespace, topic), name, optional_milliseconds(at), bool(conflict))
         for tenant, namespace, topic, name, at, conflict in rows[:limit]
@@ -199,6 +202,7 @@ def merge(subscription_id: int, progress: Progress) -> bool:
     known = read(subscription_id, progress)
     advances = find_advances(known, progress)
     overwrite(subscription_id, advances)
+
     if advances.keys() - known.keys():
         rows = OriginProgress.objects.filter(subscription_id=subscription_id)
         for cutoff in rows.order_by("-version").values_list("version", flat=True)[
@@ -220,8 +224,10 @@ def forget(subscription_id: int, installation_ids: Collection[str]) -> None:
 def overwrite(subscription_id: int, progress: Progress) -> None:
     if not progress:
         return
+
     rows = OriginProgress.objects.filter(subscription_id=subscription_id)
     last = rows.aggregate(last=Max("version", default=0))["last"]
+
     OriginProgress.objects.bulk_create(
         (
             OriginProgress(

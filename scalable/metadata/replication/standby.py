@@ -97,6 +97,7 @@ def read_sharing(subscription_ids: Collection[int]) -> dict[int, Sharing]:
     registered = dict(Peer.objects.values_list("lineage_id", "name"))
     sources = ReplicationSource.objects.filter(topic_id__in=incarnations)
     roles = {row[:2]: row[2] for row in sources.values_list("topic_id", "lineage_id", "role")}
+
     linked = defaultdict(list)
     links = ReplicationLink.objects.filter(topic_id__in=incarnations)
     for incarnation, name in links.values_list("topic_id", "peer__name"):

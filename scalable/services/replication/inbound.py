@@ -74,10 +74,12 @@ def authorize_source(
     record = sources.read_all(incarnation).get(lineage_id)
     if record and record.role == role and installation_id in (None, *record.installation_ids):
         return record
+
     with transaction.atomic():
         topics.lock_row(incarnation)
         others = sources.read_all(incarnation)
         record, own = others.pop(lineage_id, None), get_installation()
+
         if record and record.role not in ("", role):
             command = f"scalable-topics replication rebind {name.path} {lineage_id} {role}"
             remedy = f"Check the peer's audit log. To accept this role there, run `{command}`."
@@ -88,13 +90,16 @@ def authorize_source(
         if installation_id == own.installation_id or lineage_id == own.lineage_id:
             # Replicated subscriptions would mistake these messages for local ones with the same offsets.
             raise ReplicationConflict(problem="their origin is the receiving installation")
+
         if len(others) >= MAX_SOURCES:
             problem = f"the topic already receives messages from {MAX_SOURCES} installations"
             raise InvalidParameter(parameter="lineageId", value=lineage_id, problem=problem)
+
         ids = record.installation_ids if record else []
         if installation_id and installation_id not in ids:
             ids = [*ids, installation_id][-MAX_INSTALLATION_IDS:]
         sources.bind(incarnation, lineage_id, role=role, installation_ids=ids)
+
         after = {"lineageId": lineage_id, "installationId": installation_id, "role": role}
         audit.record("replication.receive", name, after=after)
         return sources.read_all(incarnation)[lineage_id]
@@ -107,6 +112,7 @@ def rebind_source(*, scope: SettingScope, lineage_id: str, role: str) -> None:
     if not incarnations:
         problem = f"{scope} receives no messages from this installation"
         raise InvalidParameter(parameter="lineageId", value=lineage_id, problem=problem)
+
     for incarnation in incarnations:
         with suppress(TopicNotFound):
             _rebind(incarnation, lineage_id, role)
@@ -118,12 +124,14 @@ def _rebind(incarnation: int, lineage_id: str, role: str) -> None:
     record = sources.read_all(incarnation)[lineage_id]
     if record.role == role:
         return
+
     # The previous role may have forged acknowledgements. The new one reports again whatever is true.
     replicated = [
         each.subscription_id for each in subscriptions.list_for_topic(incarnation) if each.replicated
     ]
     for subscription in subscriptions.lock_many(replicated):
         progress.forget(subscription.subscription_id, record.installation_ids)
+
     sources.bind(incarnation, lineage_id, role=role, installation_ids=record.installation_ids)
     after = {"lineageId": lineage_id, "role": role}
     audit.record("replication.rebind", topic.name, before={"role": record.role}, after=after)
@@ -167,11 +175,13 @@ class BatchRouter:
                 raise ReplicationRejected(
                     segment_id=batch.segment_id, offset=record.sequence, count=1, problem=KEYS_HIDDEN
                 )
+
         keyless_hash = batch.keyless_hash if header.unrouted else header.hash_min
         hashes = [keyless_hash if each.key is None else segment_hash(key_hash(each.key)) for each in records]
         groups = defaultdict(list)
         for position, hash16 in enumerate(hashes):
             groups[bisect_right(self._boundaries, hash16)].append(position)
+
         for index, positions in groups.items():
             segment = self._segments[index]
             payload = encode_batch(
@@ -182,6 +192,7 @@ class BatchRouter:
                 deliver_at_ms=header.deliver_at_ms,
                 attributes=header.attributes,
             )
+
             parts = None
             if header.mode is Mode.KEYED:
                 parts = count_parts(segment.hash_range, map(hashes.__getitem__, positions))
@@ -197,6 +208,7 @@ def _decode_records(batch: SourceBatch, header: BatchHeader) -> list[Record]:
     records = list(
         map(Record, columns.keys, columns.values, offsets, columns.event_times_ms, columns.properties)
     )
+
     limit_bytes = settings.SCALABLE_MAX_MESSAGE_BYTES
     if header.uncompressed_bytes > limit_bytes:
         for record in records:
@@ -241,10 +253,12 @@ def open_replica(
     if peer_lineage_id != own_lineage_id or lineage_id == own_lineage_id:
         problem = "the peer's URL leads to a different installation than the one that was registered"
         raise InvalidParameter(parameter="peerLineageId", value=peer_lineage_id, problem=problem)
+
     try:
         topic = topics.read_active(name)
     except TopicNotFound:
         with suppress(TopicExists), transaction.atomic():
+            # A link does not recreate a topic that was deleted during the link's lifetime.
             recreate = recreate and not topics.has_recent_tombstone(name, seconds=link_age_seconds)
             count = min(segments, MAX_INITIAL_SEGMENTS, limits.get_max_initial_segments(name))
             created = create_topic(
@@ -253,6 +267,7 @@ def open_replica(
             authorize_source(name, created.incarnation, lineage_id, role=role)
             sources.mark_creator(created.incarnation, lineage_id)
         topic = topics.read_active(name)
+
     record = authorize_source(name, topic.incarnation, lineage_id, role=role)
     return ReplicaState(
         version=record.version,
@@ -273,13 +288,16 @@ def receive(*, name: TopicName, shipment: Shipment, role: str) -> Received:
     record = authorize_source(
         name, topic.incarnation, shipment.lineage_id, role=role, installation_id=source.installation_id
     )
+
     if record.version != shipment.version:
         raise _outdated()
     if not source.signature:
         raise InvalidParameter(parameter="signature", value="", problem="the source must sign its progress")
+
     headers = [decode_header(batch.payload) for batch in shipment.batches]
     if (size_bytes := sum(header.uncompressed_bytes for header in headers)) > MAX_UNCOMPRESSED_BYTES:
         raise MessageTooLarge(size_bytes=size_bytes, limit_bytes=MAX_UNCOMPRESSED_BYTES)
+
     stored, before, known_starts = record.state, LinkPosition(), {}
     if stored and (stored.installation_id, stored.incarnation) == (
         source.installation_id,
@@ -287,6 +305,7 @@ def receive(*, name: TopicName, shipment: Shipment, role: str) -> Received:
     ):
         before, known_starts = stored.progress, record.origin_starts
     _check_offsets(before, shipment, headers)
+
     if record.awaits_settings and shipment.description and shipment.description.settings:
         adopt_settings(name, shipment.description.settings, role=role)
     try:
@@ -313,6 +332,7 @@ def _renumber_schemas(
             versions[version] = register_replicated_schema(topic=name, schema=schema, role=role)
         except (SchemaInvalid, SchemaLimitExceeded) as error:
             logger.warning("Replicating messages to %s without their schema: %s", name, error.reason)
+
     return [
         replace(
             each,
@@ -332,6 +352,7 @@ def _check_offsets(before: LinkPosition, shipment: Shipment, headers: Sequence[B
                 problem=f"segment {key} has finished or passed offset {batch.base_offset}"
             )
         offsets[key] = batch.base_offset + header.count
+
     if not shipment.source.progress.covers(before.advance(offsets)):
         raise ReplicationConflict(problem="the new progress leaves out stored messages")
 
@@ -359,16 +380,19 @@ def _store(
         cpu_seconds=MAX_CPU_SECONDS,
         elapsed_seconds=inf,
     )
+
     for batch, header in zip(shipment.batches, headers, strict=True):
         if scan.is_spent:
             raise ShipmentTooLarge(limit_seconds=MAX_CPU_SECONDS)
         scan.charge(batch.payload)
+
         origin = str(Origin(source.installation_id, source.incarnation, batch.segment_id))
         first = shipment.starts.get(batch.segment_id, maxsize)
         if batch.base_offset >= first:
             starts = origin_starts.setdefault(batch.segment_id, {})
         else:  # A gap may follow, so the batch stands only for itself.
             starts, first = {}, batch.base_offset
+
         for part in router.route(batch, header):
             routed.append(part)
             part_header, start = decode_header(part.batch), starts.get(part.segment_id, first)
@@ -376,11 +400,13 @@ def _store(
                 NewBatch(part.segment_id, part.batch, part_header, origin, start, target=batch.target)
             )
             starts[part.segment_id] = part_header.last_sequence + 1
+
     origin_starts = {key: each for key, each in origin_starts.items() if key in source.progress.offsets}
     request = AppendRequest(topic.incarnation, batches)
     if batches:
         quotas.admit(topic.incarnation, [batch.payload for batch in batches], from_peer=True)
         request = appends.upload(request)
+
     with transaction.atomic():
         version = sources.replace(topic.incarnation, shipment, origin_starts)
         if version is None:

@@ -47,6 +47,7 @@ def _reconcile(topic: TopicRecord) -> None:
     wanted = {rule.peer: rule for rule in rules.list_effective(topic.incarnation)}
     records = {record.name: record for record in subscriptions.list_for_topic(topic.incarnation)}
     subscriptions.lock_many([record.subscription_id for record in records.values()])
+
     for link in link_metadata.lock_for_topic(topic.incarnation):
         if rule := wanted.pop(link.peer, None):
             link_metadata.update(link.link_id, backlog_quota_bytes=rule.backlog_quota_bytes)
@@ -54,6 +55,7 @@ def _reconcile(topic: TopicRecord) -> None:
             link_metadata.delete(link.link_id)
             subscriptions.delete(records[link.subscription].subscription_id)
             delete_cursors(records[link.subscription], topic.layout)
+
     for rule in wanted.values():
         _create(topic, rule)
 

@@ -204,6 +204,7 @@ def _list_oldest(
 ) -> list[tuple[int, int]]:
     if not any(unsent.values()):
         return []
+
     return get_storage().list_oldest(
         incarnation=incarnation,
         spans=[(key, span) for key, span in unsent.items() if span or key in parents],
@@ -227,6 +228,7 @@ def _read_pages(incarnation: int, requests: list[ReadRequest], scale: int) -> di
         raise ReplicationRejected(
             segment_id=error.segment_id, offset=offset, count=count, problem=error.reason
         ) from error
+
     return {request.segment_id: page for request, page in zip(requests, pages, strict=False) if page}
 
 
@@ -255,14 +257,17 @@ def _add_batch(
     span = range(max(wanted.start, batch.base_offset), wanted.stop)
     if outbound.budget.is_spent:
         return span.start
+
     schemas = _find_new_schema(outbound, incarnation, batch.payload)
     extra_bytes = ENTRY_BYTES + sum(schema.size_bytes for schema in schemas.values())
     extra_bytes += len(msgspec.json.encode(batch.target)) if batch.target else 0
     payload, count = _fit(segment.segment_id, batch, span, limit_bytes - extra_bytes)
+
     size_bytes = outbound.size_bytes + len(payload) + extra_bytes
     is_too_large = size_bytes > limit_bytes or peek_uncompressed_bytes(payload) > outbound.budget.size_bytes
     if outbound.batches and is_too_large:
         return span.start
+
     routing_hash = keyless_hash(segment.hash_range, batch.base_offset)
     outbound.batches.append(SourceBatch(segment.segment_id, span.start, routing_hash, payload, batch.target))
     outbound.schemas |= schemas
@@ -278,8 +283,10 @@ def _find_new_schema(outbound: Outbound, incarnation: int, payload: bytes) -> di
         version = decode_header(payload).attributes.schema_version
     except BatchInvalid:  # `_fit` reports it.
         return {}
+
     if version is None or version in outbound.schemas or version >= MAX_VERSION_NUMBERS:
         return {}
+
     found = find_schema(incarnation, version)
     return {version: found.schema} if found else {}
 
@@ -304,6 +311,7 @@ def _slice(payload: bytes, first: int, count: int) -> bytes:
     header = decode_header(payload)
     if count == header.count:
         return payload
+
     return encode_batch(
         decode_batch(payload)[first : first + count],
         published_at_ms=header.published_at_ms,
@@ -365,17 +373,21 @@ class LinkCursors:
             position = cursor.end_offset if reached.is_finished(key) else reached.offsets.get(key, 0)
             if position > cursor.position:
                 acks.append(CursorAck(incarnation, key, self._name, self._generation(key), position))
+
         self._unconfirmed = {ack.segment_id for ack in acks}
         if not acks:
             return
+
         with transaction.atomic():
             total = F("replicated_messages") + messages
             self._lease.update(confirmed=confirmed.to_json(), replicated_messages=total)
             positions = get_storage().try_acknowledge(acks)
+
         self._unconfirmed = {ack.segment_id for ack, at in zip(acks, positions, strict=True) if at is None}
         has_drained = any(reached.is_finished(ack.segment_id) for ack in acks)
         if None in positions or len(self._generations) > len(cursors):
             self._generations.clear()
+
         if has_drained:
             reconcile_subscriptions(topic_id=incarnation)
 
@@ -497,6 +509,7 @@ def _record_lost_sources(lease: LinkLease) -> None:
         detail += f" {found.delayed:,} of them are delayed, and the last is due at {last_due}."
     if not found.is_exact:
         detail += " The topic is too large to examine them all."
+
     messages = found.messages if found.is_exact else 0
     record_gap(lease.row_id, GapCause.PEER_RESTORED, messages=messages, detail=detail)
 

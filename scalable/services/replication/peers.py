@@ -42,12 +42,14 @@ def set_peer(*, name: str, connection: PeerConnection) -> None:
     Raises InvalidName, PeerInvalid or SecretKeyRequired.
     """
     lineage_id = RemotePeer(validate_peer_name(name), connection).identify()
+
     with transaction.atomic():
         peer_metadata.lock_all()
         others = {peer.name: peer for peer in peer_metadata.read_all()}
         before = others.pop(name, None)
         if conflict := _find_conflict(lineage_id, before, list(others.values())):
             raise PeerInvalid(peer=name, field="url", problem=conflict[0], remedy=conflict[1])
+
         saved = peer_metadata.write(name, lineage_id=lineage_id, **asdict(connection))
         links.restart(links.lock_for_peer(saved.peer_id))
         audit.record("peer.set", f"peers/{name}", before=_describe(before), after=_describe(saved))
@@ -63,13 +65,16 @@ def delete_peer(*, name: str, force: bool = False) -> None:
             with suppress(ReplicationNotFound, TopicNotFound, NamespaceNotFound):
                 rules.remove(scope=rule.scope, peer=name)
     apply_rules(seconds=float("inf"))
+
     with transaction.atomic():
         peer_metadata.lock_all()
         peer = peer_metadata.read(name)
         if (remaining := list_for_peer(peer.peer_id)) or links.lock_for_peer(peer.peer_id):
             raise PeerInUse(peer=name, rules=len(remaining))
+
         peer_metadata.delete(peer.peer_id)
         audit.record("peer.delete", f"peers/{name}", before=_describe(peer))
+
     standby.forget_peer(peer.lineage_id)
 
 
@@ -106,6 +111,7 @@ def list_peers(*, subject: Subject) -> list[tuple[PeerRecord, PeerStatus]]:
     granted = own_grants(subject=subject).values()
     if not (subject.superuser or any(Permission.REPLICATE in permissions for permissions in granted)):
         return []
+
     totals = links.summarize_peers(visible_scopes(subject=subject))
     return [(peer, totals[peer.peer_id]) for peer in peer_metadata.read_all()]
 
@@ -138,6 +144,7 @@ def detach() -> str:
     peer_metadata.lock_all()
     for peer in peer_metadata.read_all():
         delete_peer(name=peer.name, force=True)
+
     previous_id = peer_metadata.get_installation().installation_id
     peer_metadata.replace_identity()
     _audit(previous_id, actor="manage.py detach_installation")

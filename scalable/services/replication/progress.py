@@ -147,11 +147,13 @@ class TopicStreams:
             sequence_deltas = in_publish_order(blocks, [block.sequence_deltas for block in blocks])
         except BatchInvalid:
             return []
+
         routing_hash = header.hash_min
         if header.unrouted:
             if (hash_range := self._find_hash_range(batch.segment_id)) is None:
                 return []
             routing_hash = keyless_hash(hash_range, batch.base_offset)
+
         is_local = batch.stream == self.local_stream(batch.segment_id)
         deltas = range(header.count) if is_local else sequence_deltas
         return [
@@ -167,8 +169,10 @@ class TopicStreams:
         """Like `identify`, but read the payload. That can wait for Pulsar, so hold no lock."""
         key = SegmentKey(self.incarnation, batch.segment_id)
         page = get_storage().read(key, offset=batch.base_offset, max_bytes=1, max_batches=1, kept=True)
+
         if not page.batches or page.batches[0].base_offset != batch.base_offset:  # It has just been trimmed.
             return []
+
         self._budget.charge(page.batches[0].payload)
         return self.identify(batch, page.batches[0].payload)
 
@@ -427,13 +431,16 @@ def cover_deleted(topic: TopicStreams, subscription: SubscriptionRecord) -> None
     pairing = progress_metadata.read_pairing(subscription.subscription_id)
     if pairing.inherited or set(pairing.partners.values()) != {pairing.id}:
         return
+
     cursors, acknowledged, _ = _read_cursors(topic, subscription, topic.read_layout())
     pruned = subscriptions.pruned_extents(topic.incarnation)
     deleted: dict[int, Ranges] = {key: ((0, each.end_offset),) for key, each in pruned.items()}
     deleted |= {key: clip_ranges(acknowledged[key], 0, row.start_offset) for key, row in cursors.items()}
+
     # Read the count last, so that it includes every deletion that the offsets show.
     if quotas.read_missed(topic.incarnation).get(subscription.name):
         return
+
     if progress_metadata.merge(subscription.subscription_id, topic.cover_local(deleted)):
         progress_metadata.write_pairing(subscription.subscription_id, replace(pairing, exclusive=True))
 
@@ -442,9 +449,11 @@ def is_truncated(subscription: SubscriptionRecord, state: ReplicationState) -> b
     """Return whether a segment's acknowledgements have more gaps than the progress can describe."""
     topic, limit = TopicStreams(subscription.incarnation), _get_max_runs(subscription)
     layout = topic.read_layout(state.finished)
+
     if subscription.type is SubscriptionType.QUEUE:
         _, acknowledged, _ = _read_queue(subscription, layout, state, {})
         return any(len(runs) >= limit for runs in acknowledged.values())
+
     for segment_id, rows in _list_cursors(subscription, layout).items():
         room = limit - len(rows)
         if sum(map(len, _read_passed(topic, rows, limit).values())) > room:
@@ -521,6 +530,7 @@ def _read_parts(key: SegmentKey, subscription: str, passed: Mapping[Hashes, Rang
     """Cut the key ranges at their blocked hashes, so that pending messages leave no gaps in the others."""
     cursors = get_storage().read_blocked_hashes(key, subscription=subscription)
     total = sum(len(blocked) for _, _, blocked in cursors)
+
     parts: dict[Hashes, Ranges] = {}
     for hashes, position, blocked in cursors:
         if blocked:
@@ -565,12 +575,14 @@ def store_locked(
     state = progress_metadata.find_state(subscription.subscription_id) if subscription.replicated else None
     if state is None:
         return
+
     # Read no payloads under the locks. A batch needs one only while it is partly acknowledged.
     progress, scans, finished, *_ = collect(
         TopicStreams(subscription.incarnation), subscription, state, lambda _: (), among
     )
     for key, end in replay_ends.items():  # A segment without a scan was finished.
         scans[key] = replace(scans.get(key) or SegmentScan(merge_ranges([(0, end)])), replay_end=end)
+
     progress_metadata.merge(subscription.subscription_id, progress)
     if replay_ends or (scans, finished) != (state.scans, state.finished):
         progress_metadata.write_scans(subscription.subscription_id, scans, finished)
@@ -623,6 +635,7 @@ def limit_to_received(topic: TopicStreams, progress: Progress, applies_to: Calla
     def find_limit(origin: Origin) -> int:
         if not applies_to(origin.installation_id):
             return maxsize
+
         source = known.get(origin.installation_id)
         if source is None or origin.incarnation > source.incarnation:
             return 0
@@ -680,6 +693,7 @@ class DeliveryFilter:
     ) -> None:
         self._keys = by_segment(keys)
         self._topic = TopicStreams(subscription.incarnation)
+
         spans = list({(key, range(batch.base_offset, batch.base_offset + 1)) for key, batch in batches})
         segment_ids = {key for key, _ in spans}
         ends = progress_metadata.read_replay_ends(subscription.subscription_id, segment_ids) if spans else {}
@@ -689,6 +703,7 @@ class DeliveryFilter:
             for batch in page
             if batch.base_offset >= ends[key]
         }
+
         streams = {batch.stream for batch in self._sources.values()}
         self._progress = progress_metadata.read(subscription.subscription_id, streams)
         self.budget = Budget()
@@ -698,12 +713,14 @@ class DeliveryFilter:
         source = self._sources.get((segment_id, batch.base_offset))
         if source is None:
             return ()
+
         coverage = self._progress.get(source.stream, NOTHING)
         if coverage.parts_end and (keys := self._keys.get(segment_id)):
             is_local = source.stream == self._topic.local_stream(segment_id)
             spans = (span for key in keys for span in list_selectors(source, key.hashes, is_local=is_local))
             if max(map(coverage.find_parts_end, spans)) <= source.first_source:
                 coverage = Coverage(coverage.common)
+
         runs = find_uncovered(
             {source.stream: coverage}, source, lambda each: self._identify(each, batch.payload)
         )
@@ -721,6 +738,7 @@ def cut_batch(batch: StoredBatch, runs: Sequence[range]) -> list[StoredBatch]:
         base, header, records = batch.base_offset, decode_header(batch.payload), decode_batch(batch.payload)
     except BatchInvalid:  # The consumer reports a corrupt batch with its location.
         return [batch]
+
     parts = []
     for run in runs:
         selected = records[run.start - base : run.stop - base]
@@ -734,6 +752,7 @@ def cut_batch(batch: StoredBatch, runs: Sequence[range]) -> list[StoredBatch]:
             )
         except BatchInvalid:
             return [batch]
+
         parts.append(
             StoredBatch(
                 run.start, len(run), payload, batch.origin, timestamp_us=batch.timestamp_us, is_cut=True
@@ -762,11 +781,13 @@ def export_checkpoint(*, name: TopicName, checkpoint: Checkpoint) -> PortableChe
     read = {
         key: merge_ranges([(extents[key].start_offset, end)]) for key, end in resumption.positions.items()
     }
+
     progress, _ = topic.scan(read, {}, topic.identify_within_budget)
     if not resumption.skipped:  # The reader has also seen the local messages that have been deleted.
         ends = {key: each.end_offset for key, each in subscriptions.pruned_extents(topic.incarnation).items()}
         ends |= resumption.positions
         progress |= topic.cover_local({key: ((0, end),) for key, end in ends.items() if end})
+
     return PortableCheckpoint(timelines=read_timelines(topic), streams=encode_progress(progress))
 
 
@@ -780,6 +801,7 @@ def import_checkpoint(
     timeline, topic = current_timeline(), TopicStreams(subscriptions.get_incarnation(name))
     extents, resumption = _resume(name, topic, start or Checkpoint.earliest(topic.incarnation))
     progress = limit_to_kept(topic, decode_progress(portable.streams), portable.timelines)
+
     unread = {key: range(first, extents[key].end_offset) for key, first in resumption.positions.items()}
     positions, complete = topic.pass_covered(unread, lambda _: progress)
     return ImportedCheckpoint(Checkpoint(topic.incarnation, positions, timeline=timeline), complete)
@@ -793,6 +815,7 @@ def _resume(
     timelines.verify_positions(
         name=name, timeline=checkpoint.timeline, incarnation=topic.incarnation, positions=checkpoint.positions
     )
+
     layout = topic.read_layout()
     extents = {
         key: SegmentExtent(
@@ -804,5 +827,6 @@ def _resume(
         for key, stats in get_storage().segment_stats(incarnation=topic.incarnation).items()
         if key in layout.segments
     }
+
     pruned = subscriptions.pruned_extents(topic.incarnation)
     return extents, resume(checkpoint, extents, pruned, next_segment_id=layout.next_segment_id)

@@ -55,6 +55,7 @@ class PeerConnection:
         else:
             context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # Unused, so skip the system's certificates.
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+
         if self.client_certificate or self.client_key:
             # The ssl module loads a key only from a file. Only this user can read the temporary one.
             with NamedTemporaryFile("w") as file:
@@ -117,6 +118,7 @@ class RemotePeer:
         if lineage_id == get_installation().lineage_id:
             remedy = "Use the URL of another installation. If it is a copy, run detach_installation there."
             raise self._invalid("url", "it is this installation", remedy)
+
         identity = self._get("/admin/v2/identity", _Identity)
         if not (identity.superuser or identity.replicated_scopes):
             raise self._invalid("token", "the token lacks the replicate permission", _GRANT)
@@ -128,6 +130,7 @@ class RemotePeer:
         granted = [each for each in identity.replicated_scopes if f"{scope.path}/".startswith(f"{each}/")]
         if not (identity.superuser or granted):
             raise self._invalid("peer", f"its token lacks the replicate permission on {scope.path}", _GRANT)
+
         if not any("/" in each for each in granted):  # A grant inside a namespace proves that it exists.
             self._request("GET", namespace_path(f"{scope.tenant}/{scope.namespace}"))
 
@@ -149,6 +152,7 @@ class RemotePeer:
         for peer in self._get(PEERS_PATH, _Peers).peers:
             if peer.lineage_id == lineage_id:
                 return peer.name
+
         problem = "it has not registered this installation as a peer"
         raise self._invalid("bothWays", problem, "Register this installation there, or use one direction.")
 
@@ -159,13 +163,17 @@ class RemotePeer:
             raise self._invalid("url", problem, _CHECK_URL)
         if (connection.ca_certificate or connection.client_certificate) and connection.url[:5] != "https":
             raise self._invalid("url", "certificates require an https URL", _CHECK_URL)
+
         try:
             validate_token(connection.token)
         except ValueError as error:
             raise self._invalid("token", "the token is malformed", str(error)) from None
+
         if "PRIVATE KEY" in connection.ca_certificate + connection.client_certificate:
             problem = "a certificate contains a private key"
             raise self._invalid("clientKey", problem, "Pass the key separately, so that it is encrypted.")
+
+        # The CA certificate is loaded alone first, so that the error names the right setting.
         trust_only = PeerConnection(connection.url, "", connection.ca_certificate)
         for name, checked in (("caCertificate", trust_only), ("clientCertificate", connection)):
             try:
@@ -183,6 +191,7 @@ class RemotePeer:
         except (httpx.HTTPError, httpx.InvalidURL, OSError, UnicodeError) as failure:
             remedy = "Check the URL, the network and the certificates."
             raise self._invalid("url", f"the request failed ({failure})", remedy) from None
+
         if status == httpx.codes.UNAUTHORIZED:
             raise self._invalid("token", "it rejected the token", "Use a valid token that the peer issued.")
         if status >= 300 and (error := self._decode(content, _Error, status=status)).code not in ignore:
@@ -192,6 +201,7 @@ class RemotePeer:
     def _exchange(self, method: str, path: str, body: object) -> tuple[int, bytes]:
         release_before_waiting()  # The peer may call back, and that request needs a connection too.
         deadline, content = time.monotonic() + TIMEOUT_SECONDS, bytearray()
+
         with httpx.stream(
             method,
             self.connection.url + path,
@@ -240,4 +250,5 @@ def _is_plain_url(url: str) -> bool:
         has_address = bool(parts.hostname) and parts.port != 0
     except ValueError:
         return False
+
     return has_address and url.startswith(("http://", "https://")) and not set(url) & set("@?#, ")

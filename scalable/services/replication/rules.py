@@ -51,10 +51,12 @@ def enable(
     """
     if scope.tenant == SYSTEM_TENANT:
         raise TenantProtected(tenant=scope.tenant)
+
     if _find_rule(scope, peer) is None:
         _connect(peer).check_scope(scope)
     if both_ways:
         _connect(peer).enable_reverse(scope, backlog_quota_bytes=backlog_quota_bytes)
+
     with transaction.atomic():
         key = _lock(scope, peer)
         before = rule_metadata.find(key)
@@ -62,6 +64,7 @@ def enable(
         rule_metadata.write(key, backlog_quota_bytes=quota)
         after = {"peer": peer, "backlogQuotaBytes": quota, "bothWays": both_ways}
         audit.record("replication.enable", scope, before=_describe(before), after=after)
+
     apply_rules(seconds=APPLY_SECONDS)
 
 
@@ -72,12 +75,14 @@ def remove(*, scope: SettingScope, peer: str, both_ways: bool = False) -> None:
     """
     if both_ways and _find_rule(scope, peer):
         _connect(peer).remove_reverse(scope)
+
     with transaction.atomic():
         key = _lock(scope, peer)
         if (before := rule_metadata.find(key)) is None:
             raise ReplicationNotFound(resource=str(scope), peer=peer)
         rule_metadata.delete(key)
         audit.record("replication.remove", scope, before=_describe(before))
+
     apply_rules(seconds=APPLY_SECONDS)
 
 
@@ -143,8 +148,10 @@ def skip_rejected_messages(link_id: int) -> None:
     link = links.find_link(link_id)
     if link is None or not link.rejected:
         return
+
     storage, name = get_storage(), subscription_name(link.peer.name)
     rejections = {fields["segment_id"]: ReplicationRejected(**fields) for fields in link.rejected}
+
     with transaction.atomic():
         topics.lock_row(link.topic_id)
         for cursor in storage.backlogs(incarnation=link.topic_id, subscription=name):
@@ -166,6 +173,7 @@ MAX_DROPPED_BATCHES = 100_000
 def sweep_links(*, seconds: float) -> None:
     """Finish applying changed rules, then check the links in turn. Each step takes about `seconds`."""
     apply_rules(seconds=seconds)
+
     deadline = time.monotonic() + seconds
     for link in links.list_unmeasured(limit=MAX_LINKS):
         # Measure first, so that a link that fails below moves to the end of the line.
@@ -182,9 +190,11 @@ def _measure(link: LinkRecord) -> int:
     lags = [lag for lag in read_lags([link.incarnation]) if lag.subscription == link.subscription]
     now_ms = milliseconds(database_now())
     oldest_ms = min([now_ms, *(lag.oldest_at_ms for lag in lags if lag.oldest_at_ms is not None)])
+
     usage = storage.usage(incarnation=link.incarnation, subscription=link.subscription)
     pending = {lag.segment_id for lag in lags if lag.backlog}  # `usage` counts a drained log's last batch.
     size_bytes = sum(cursor.bytes_ahead for cursor in usage if cursor.segment_id in pending)
+
     links.write_backlog(
         link.link_id,
         messages=sum(lag.backlog for lag in lags),
@@ -211,12 +221,14 @@ def _skip_oldest(link: LinkRecord, size_bytes: int) -> int:
     storage = get_storage()
     cursors = storage.backlogs(incarnation=link.incarnation, subscription=link.subscription)
     starts = {cursor.segment_id: max(cursor.position, cursor.start_offset) for cursor in cursors}
+
     oldest = storage.find_deletable(
         incarnation=link.incarnation,
         ranges={segment_id: [(start, maxsize)] for segment_id, start in starts.items()},
         size_bytes=size_bytes,
         max_batches=MAX_DROPPED_BATCHES,
     )
+
     skipped = 0
     for segment_id, ranges in sorted(oldest.items()):
         key, end = SegmentKey(link.incarnation, segment_id), ranges[-1][1]

@@ -178,6 +178,7 @@ def _find_busy(subscription: SubscriptionRecord, cursors: Mapping[int, CursorBac
     """
     owned = subscription_metadata.ownerships(subscription.subscription_id, cursors).owned
     sealed = {key for key, cursor in cursors.items() if cursor.terminated}
+
     return {
         key.segment_id
         for key, each in owned.items()
@@ -251,11 +252,13 @@ class ProgressExchange:
         ours = _build_report(
             topic, peer_lineage_id, self._versions, self._conflicts, with_activity=with_activity
         )
+
         response = send(msgspec.to_builtins(ProgressRequest(report=ours, since=self._versions)))
         try:
             theirs = msgspec.convert(response, ProgressReport)
         except msgspec.ValidationError as error:
             raise MalformedBody(problem=f"the peer's progress report is invalid: {error}") from error
+
         self._conflicts = _receive(name, topic, theirs, is_trusted=True)
         self._remember(ours, theirs)
         self.has_subscriptions = bool(ours.subscriptions) or any(each.create for each in theirs.subscriptions)
@@ -277,9 +280,11 @@ def respond_to_exchange(*, name: TopicName, request: ProgressRequest, role: str)
     Raises TopicNotFound, TopicDeleted, InvalidName, SubscriptionReserved or an error of `authorize`.
     """
     topic, report = TopicStreams(subscription_metadata.get_incarnation(name)), request.report
+
     authorize_source(
         name, topic.incarnation, report.lineage_id, role=role, installation_id=report.installation_id
     )
+
     replicate_earlier_redrives(name, topic.incarnation)
     conflicts = _receive(name, topic, report, is_trusted=False)
     with_activity = report.activity is not UNSET
@@ -316,6 +321,7 @@ def _build_report(
             max_ranges=max(spare_ranges // 2, REPORT_RANGES // len(replicated)),
         )
         spare_ranges -= sum(each.size for each in changes.values())
+
         pairing = progress_metadata.read_pairing(
             subscription.subscription_id
         )  # It must be as new as the changes.
@@ -355,6 +361,7 @@ def _receive(
     conflicts = {}
     local = {each.name: each for each in subscription_metadata.list_for_topic(topic.incarnation)}
     entries = {entry.name: entry for entry in report.subscriptions}
+
     for entry in report.subscriptions:
         reject_reserved(validate_part(entry.name, "subscription"))
         if entry.create and entry.name not in local:
@@ -402,6 +409,7 @@ def _create(name: TopicName, topic: TopicStreams, entry: SubscriptionProgress) -
     topics.lock_row(topic.incarnation)
     if found := subscription_metadata.find(topic.incarnation, entry.name):
         return found
+
     created = lifecycle.create_subscription(
         name=name,
         subscription=entry.name,
@@ -411,6 +419,7 @@ def _create(name: TopicName, topic: TopicStreams, entry: SubscriptionProgress) -
         incarnation=topic.incarnation,
         roles=entry.roles,
     )
+
     progress_metadata.write_pairing(created.subscription_id, Pairing(entry.pairing_id, inherited=True))
     return lifecycle.set_replicated(name=name, subscription=entry.name, replicated=True, created_by_peer=True)
 
@@ -423,6 +432,7 @@ def _pair(
         return f"The peer has a {subscription.type.value} subscription with this name."
     if not subscription.replicated:
         return "The peer's subscription with this name is not replicated."
+
     subscription_id, theirs = subscription.subscription_id, entry.pairing
     ours = progress_metadata.read_pairing(subscription_id)
     if ours.has_replaced(theirs, topic.installation.lineage_id) or theirs.has_replaced(ours, lineage_id):
@@ -433,8 +443,10 @@ def _pair(
     if is_new_partner and set(subscription.roles) != set(entry.roles):
         # Otherwise any consumer could acknowledge a subscription's messages by using its name on a peer.
         return "The two subscriptions were created separately and have different roles."
+
     if ours.partners.get(lineage_id) == theirs.id and ours.exclusive >= theirs.exclusive:
         return None
+
     with transaction.atomic():
         subscription_metadata.lock_many([subscription_id])
         ours = progress_metadata.read_pairing(subscription_id)
