@@ -87,8 +87,13 @@ def _no_probe() -> None:
 class Constraints:
     """The retention period, cursors and unfinished operations that protect a topic's messages.
 
-    `expired_offsets` maps each segment to the offset below which messages are past retention. `delayed` has
-    the segments with a message that waits for a future queue, because no queue retains messages yet.
+    Attributes:
+        cursors: By segment id and subscription name.
+        stores: By segment id.
+        expired_offsets: The offset below which messages are past retention, by segment id.
+        claimed: The segments that an unfinished split or merge has claimed.
+        delayed: The segments with a delayed message that waits for a future queue. It is empty once a queue
+            retains messages.
     """
 
     retention_seconds: int
@@ -102,31 +107,37 @@ class Constraints:
 
     @cached_property
     def holders(self) -> list[SubscriptionRecord]:
+        """The subscriptions that keep their unacknowledged messages from being deleted."""
         return [subscription for subscription in self.subscriptions if subscription.holds_pruning]
 
     @cached_property
     def spare(self) -> Spare:
-        """Unfinished jobs, and delayed messages whose retention period counts from their delivery time."""
+        """What a trim keeps: unfinished jobs, and delayed messages, whose retention starts when they are due."""
         due_after_ms = self.now_ms - self.retention_seconds * 1000
         return Spare(queue_names(self.holders), queue_names(self.subscriptions), due_after_ms)
 
     def may_prune(self, segment: Segment) -> bool:
         """Return whether a settled segment is drained and has no delayed message for a future queue."""
-        drained = all(each and each.next_offset >= each.end_offset for each in self._cursors(segment))
-        return drained and segment.segment_id not in self.delayed and self.is_settled(segment)
+        is_drained = all(
+            cursor and cursor.next_offset >= cursor.end_offset for cursor in self._cursors(segment)
+        )
+        return is_drained and segment.segment_id not in self.delayed and self.is_settled(segment)
 
     def is_settled(self, segment: Segment) -> bool:
         """Return whether only delayed or unfinished jobs can keep a sealed segment from being pruned."""
-        old = is_past_retention(self.retention_seconds, since_ms=segment.sealed_at_ms, now_ms=self.now_ms)
+        is_expired = is_past_retention(
+            self.retention_seconds, since_ms=segment.sealed_at_ms, now_ms=self.now_ms
+        )
         store = self.stores.get(segment.segment_id)
-        if not old or segment.segment_id in self.claimed or (store and store.is_pinned):
+        if not is_expired or segment.segment_id in self.claimed or (store and store.is_pinned):
             return False
 
         return all(cursor and self._has_passed(cursor) for cursor in self._cursors(segment))
 
     def find_keeper(self, segment_id: int) -> Keeper | None:
         """Explain why a sealed segment outlasts its retention period."""
-        if (store := self.stores.get(segment_id)) and store.is_pinned:
+        store = self.stores.get(segment_id)
+        if store and store.is_pinned:
             return Keeper("transaction", segment_id)
 
         # Links come first, so that nobody clears a backlog while a link would keep the segment anyway.
@@ -161,10 +172,12 @@ class Constraints:
         return max(0, self.trim_point(segment) - store.first_offset) if store else 0
 
     def _has_passed(self, cursor: CursorBacklog) -> bool:
+        """Return whether the subscription needs nothing more from the segment, apart from unfinished jobs."""
         return max(cursor.passed, self._needed_from(cursor)) >= cursor.end_offset
 
     def _needed_from(self, cursor: CursorBacklog) -> int:
-        if cursor.subscription in self.spare.holders:
+        """Return the offset from which the cursor protects all messages."""
+        if cursor.subscription in self.spare.holders:  # A queue's earlier jobs are protected by `spare`.
             return max(cursor.frontier, cursor.next_offset)
         # A checkpoint's reader would report deleted messages as lost even if they were aborted.
         return cursor.position if cursor.subscription in self._checkpoint_groups else cursor.next_offset
@@ -206,7 +219,9 @@ def sweep_due_topics(*, seconds: float = 0) -> list[int]:
     while due := retention_metadata.take_due(limit=TOPICS_PER_BATCH, interval_seconds=_interval_seconds()):
         expired = _skip_unexpired(due)
         for index, (incarnation, idle_sweeps) in enumerate(expired.items()):
-            _try_to_sweep(incarnation, idle_sweeps, (deadline - time.monotonic()) / (len(expired) - index))
+            share_seconds = (deadline - time.monotonic()) / (len(expired) - index)
+            _try_to_sweep(incarnation, idle_sweeps, share_seconds)
+
         swept += due
         if time.monotonic() >= deadline:
             break
@@ -214,26 +229,31 @@ def sweep_due_topics(*, seconds: float = 0) -> list[int]:
 
 
 def _skip_unexpired(due: Mapping[int, int]) -> dict[int, int]:
-    """Reschedule the topics in which nothing is old enough to delete, all together. Return the others."""
+    """Reschedule the topics in which nothing is old enough to delete, all together. Return the others.
+
+    `due` and the result have each topic's number of idle sweeps, by incarnation.
+    """
     periods = {
-        key: resolve(own, inherited, settings.SCALABLE_RETENTION_SECONDS).value
-        for key, own, inherited in retention_metadata.find_trim_only(due)
+        incarnation: resolve(topic_seconds, namespace_seconds, settings.SCALABLE_RETENTION_SECONDS).value
+        for incarnation, topic_seconds, namespace_seconds in retention_metadata.find_trim_only(due)
     }
     now_ms = milliseconds(database_now())
+    cutoffs_ms = {
+        incarnation: now_ms - seconds * 1000 for incarnation, seconds in periods.items() if seconds > 0
+    }
+    expired = get_storage().find_topics_stored_before(cutoffs_ms)
 
-    expired = get_storage().find_topics_stored_before(
-        {key: now_ms - seconds * 1000 for key, seconds in periods.items() if seconds > 0}
-    )
-
-    others = dict(due)
+    to_sweep = dict(due)
     skipped: dict[tuple[int, int], list[int]] = defaultdict(list)
-    for key, seconds in periods.items():
-        if seconds != 0 and key not in expired:
-            skipped[others.pop(key), seconds].append(key)
+    for incarnation, seconds in periods.items():
+        # Without a retention period, a message of any age can be deleted once it is acknowledged.
+        if seconds != 0 and incarnation not in expired:
+            idle_sweeps = to_sweep.pop(incarnation)
+            skipped[idle_sweeps, seconds].append(incarnation)
 
-    for (idle_sweeps, seconds), keys in skipped.items():
-        _reschedule(keys, idle_sweeps + 1, retention_seconds=seconds)
-    return others
+    for (idle_sweeps, seconds), incarnations in skipped.items():
+        _reschedule(incarnations, idle_sweeps + 1, retention_seconds=seconds)
+    return to_sweep
 
 
 def sweep_topic(*, incarnation: int, idle_sweeps: int = 0, seconds: float = math.inf) -> None:
@@ -250,13 +270,16 @@ def sweep_topic(*, incarnation: int, idle_sweeps: int = 0, seconds: float = math
     pruned = prune_topic(incarnation=incarnation, state=state, seconds=deadline - time.monotonic())
     retention_metadata.trim_operations(incarnation)
 
-    if trimmed.has_work or 0 < len(pruned) < len(state.prunable):
+    is_partly_pruned = 0 < len(pruned) < len(state.prunable)
+    if trimmed.has_work or is_partly_pruned:
         retention_metadata.sweep_soon(incarnation)
-    else:
-        has_sealed = len(state.layout.active) < len(state.layout.segments)
-        is_busy = has_sealed or trimmed.is_revisiting or (trimmed.rounds > 0 and not _is_trickle(state))
-        if (count := 0 if is_busy else idle_sweeps + 1) != idle_sweeps:
-            _reschedule([incarnation], count, retention_seconds=state.constraints.retention_seconds)
+        return
+
+    has_sealed = len(state.layout.active) < len(state.layout.segments)
+    is_busy = has_sealed or trimmed.is_revisiting or (trimmed.rounds > 0 and not _is_trickle(state))
+    new_idle_sweeps = 0 if is_busy else idle_sweeps + 1
+    if new_idle_sweeps != idle_sweeps:
+        _reschedule([incarnation], new_idle_sweeps, retention_seconds=state.constraints.retention_seconds)
 
 
 def _is_trickle(state: RetentionState) -> bool:
@@ -315,7 +338,7 @@ def prune_topic(
     for start in range(0, len(state.prunable), SEGMENTS_PER_ROUND):
         probe()
         group = state.prunable[start : start + SEGMENTS_PER_ROUND]
-        removed = _prune_round(incarnation, [state.layout.get(key) for key in group])
+        removed = _prune_round(incarnation, [state.layout.get(segment_id) for segment_id in group])
         _finish(incarnation, removed)
         pruned += removed
         if time.monotonic() >= deadline:
@@ -326,13 +349,18 @@ def prune_topic(
 @transaction.atomic
 def _prune_round(incarnation: int, candidates: Sequence[Segment]) -> list[int]:
     topics.lock_row(incarnation)
-    keys = {each.segment_id for each in candidates}
-    layout = subscriptions.read_layout(incarnation, keys.union(*(each.child_ids for each in candidates)))
-    constraints = read_constraints(incarnation, keys)
+    candidate_ids = {segment.segment_id for segment in candidates}
+    with_children = candidate_ids.union(*(segment.child_ids for segment in candidates))
+    layout = subscriptions.read_layout(incarnation, with_children)
+    constraints = read_constraints(incarnation, candidate_ids)
 
     # An owner can still have messages that were evicted or skipped, so the children must wait for it.
-    keys -= subscriptions.list_owned_segments(incarnation, keys)
-    if pruned := find_prunable(layout, lambda each: each.segment_id in keys and constraints.may_prune(each)):
+    candidate_ids -= subscriptions.list_owned_segments(incarnation, candidate_ids)
+
+    pruned = find_prunable(
+        layout, lambda segment: segment.segment_id in candidate_ids and constraints.may_prune(segment)
+    )
+    if pruned:
         _remove_segments(incarnation, layout, pruned)
     return pruned
 
@@ -366,9 +394,10 @@ def prune_segment(*, incarnation: int, segment_id: int, force: bool = False) -> 
 
 def _record_replication_gaps(incarnation: int, segment_id: int) -> None:
     for link in links.lock_for_topic(incarnation):
-        for cursor in get_storage().backlogs(
+        cursors = get_storage().backlogs(
             incarnation=incarnation, subscription=link.subscription, segment_ids=[segment_id]
-        ):
+        )
+        for cursor in cursors:
             if count := cursor.end_offset - cursor.next_offset:
                 detail = f"Segment {segment_id} was deleted before it was replicated."
                 links.record_gap(link.link_id, GapCause.DROPPED, messages=count, detail=detail)
@@ -376,15 +405,17 @@ def _record_replication_gaps(incarnation: int, segment_id: int) -> None:
 
 def _remove_segments(incarnation: int, layout: Layout, pruned: Sequence[int]) -> None:
     # Lock all subscriptions first. `preserve` locks only the replicated ones, which would break the id order.
-    keys = [each.subscription_id for each in subscriptions.list_for_topic(incarnation)]
-    preserve(subscriptions.lock_many(keys), dict.fromkeys(pruned, ((0, maxsize),)))
+    subscription_ids = [record.subscription_id for record in subscriptions.list_for_topic(incarnation)]
+    records = subscriptions.lock_many(subscription_ids)
+    preserve(records, dict.fromkeys(pruned, ((0, maxsize),)))
 
     cursors = get_storage().backlogs(incarnation=incarnation, segment_ids=pruned)
-    quotas.add_missed(incarnation, +count_backlogs(incarnation, layout, cursors, Scan()))
+    backlogs = count_backlogs(incarnation, layout, cursors, Scan())
+    quotas.add_missed(incarnation, +backlogs)  # The plus sign drops the counts of zero.
 
     stores = get_storage().segment_stats(incarnation=incarnation, segment_ids=pruned)
     # A missing store must not block pruning.
-    ends = {key: stores[key].end_offset if key in stores else 0 for key in pruned}
+    ends = {segment_id: stores[segment_id].end_offset if segment_id in stores else 0 for segment_id in pruned}
 
     for subscription_id in retention_metadata.delete_segment_state(incarnation, pruned):
         subscriptions.increment_generations([subscription_id])
@@ -414,50 +445,60 @@ def trim_topic(
     Raises TopicNotFound.
     """
     state = state or _read_state(incarnation)
-    search, deadline, rounds = TrimSearch(incarnation, "retention"), time.monotonic() + seconds, 0
+    search = TrimSearch(incarnation, "retention")
+    deadline = time.monotonic() + seconds
+
+    rounds = 0
     for group in _plan_rounds(state, search):
         if rounds >= ROUNDS_PER_SWEEP or (rounds and time.monotonic() >= deadline):
             break
         rounds += 1
-        if group and not _trim_round(incarnation, group, search):
-            break  # The state is out of date.
+
+        if group:
+            deleted_count = _trim_round(incarnation, group, search)
+            if not deleted_count:
+                break  # The state is out of date.
+
     return TrimResult(rounds, search.has_work, search.is_revisiting)
 
 
 def _plan_rounds(state: RetentionState, search: TrimSearch) -> Iterator[list[Segment]]:
     """Yield the segments of each round: many with a few expired messages, or a few with many.
 
-    A round has none if the search has only skipped waiting jobs.
+    A round has no segments if the search has only skipped waiting jobs.
     """
-    constraints, segments = state.constraints, state.layout.segments
-    ends = {
-        key: constraints.trim_point(each)
-        for key, each in segments.items()
-        if constraints.count_trimmable(each)
+    constraints = state.constraints
+    segments = state.layout.segments
+    trim_points = {
+        segment_id: constraints.trim_point(segment)
+        for segment_id, segment in segments.items()
+        if constraints.count_trimmable(segment)
     }
 
-    search.advance(ends, constraints.spare)
+    search.advance(trim_points, constraints.spare)
     while search.has_work:
         group: list[Segment] = []
         candidates = 0
-        for key, ranges in sorted(search.list_found(ends).items()):
+        for segment_id, ranges in sorted(search.list_found(trim_points).items()):
             if len(group) >= SEGMENTS_PER_ROUND or candidates >= CANDIDATES_PER_ROUND:
                 yield group
                 group, candidates = [], 0
-            group.append(segments[key])
+            group.append(segments[segment_id])
             candidates += min(count_offsets(ranges), BATCHES_PER_ROUND)
         yield group
 
-        search.advance(ends, constraints.spare)
+        search.advance(trim_points, constraints.spare)
 
 
 @transaction.atomic
 def _trim_round(incarnation: int, group: Sequence[Segment], search: TrimSearch) -> int:
     topics.lock_row(incarnation)
-    constraints = read_constraints(incarnation, [each.segment_id for each in group])
+    constraints = read_constraints(incarnation, [segment.segment_id for segment in group])
+    trim_points = {segment.segment_id: constraints.trim_point(segment) for segment in group}
+
     batches = get_storage().find_deletable(
         incarnation=incarnation,
-        ranges=search.list_found({each.segment_id: constraints.trim_point(each) for each in group}),
+        ranges=search.list_found(trim_points),
         max_batches=BATCHES_PER_ROUND,
         spare=constraints.spare,
     )
@@ -469,26 +510,31 @@ def delete_batches(incarnation: int, batches: Batches) -> Deleted:
     if not batches:
         return Deleted(0, 0)
 
-    keys = [record.subscription_id for record in subscriptions.list_for_topic(incarnation)]
-    records = subscriptions.lock_many(keys)
-    replicated = links.lock_for_topic(incarnation)
+    subscription_ids = [record.subscription_id for record in subscriptions.list_for_topic(incarnation)]
+    records = subscriptions.lock_many(subscription_ids)
+    topic_links = links.lock_for_topic(incarnation)
     preserve(records, batches)
 
-    divided = count_divided_losses(incarnation, batches)
+    divided_losses = count_divided_losses(incarnation, batches)
     trimmed = get_storage().delete_batches(
         incarnation=incarnation, batches=batches, queues=queue_names(records)
     )
 
     missed: Counter[str] = Counter()
     unacknowledged = 0
-    for key, result in trimmed.items():
-        counts = {name: divided.get((key, name), count) for name, count in result.missed.items()}
+    for segment_id, result in trimmed.items():
+        counts = {
+            name: divided_losses.get((segment_id, name), count) for name, count in result.missed.items()
+        }
         missed += Counter(counts)
-        unacknowledged += min(result.visible, max(counts.values(), default=0)) if records else result.visible
-        events.publish(events.SegmentTrimmed(incarnation, key))
+        if records:
+            unacknowledged += min(result.visible, max(counts.values(), default=0))
+        else:  # Without a subscription, nobody has acknowledged anything.
+            unacknowledged += result.visible
+        events.publish(events.SegmentTrimmed(incarnation, segment_id))
 
     quotas.add_missed(incarnation, missed)
-    for link in replicated:
+    for link in topic_links:
         if count := missed[link.subscription]:
             detail = "The topic's quota or message TTL deleted messages before they were replicated."
             links.record_gap(link.link_id, GapCause.DROPPED, messages=count, detail=detail)
@@ -497,7 +543,8 @@ def delete_batches(incarnation: int, batches: Batches) -> Deleted:
 
 def count_divided_losses(incarnation: int, batches: Batches) -> dict[tuple[int, str], int]:
     """Count the unacknowledged messages in batches of divided segments, by segment id and subscription."""
-    return count_divided(incarnation, {key: ranges[-1][1] for key, ranges in batches.items()})
+    end_offsets = {segment_id: ranges[-1][1] for segment_id, ranges in batches.items()}
+    return count_divided(incarnation, end_offsets)
 
 
 def queue_names(records: Sequence[SubscriptionRecord]) -> list[str]:
@@ -506,32 +553,38 @@ def queue_names(records: Sequence[SubscriptionRecord]) -> list[str]:
 
 def find_settled(topic: TopicRecord) -> frozenset[int]:
     """Return the segments that would be pruned if it were not for delayed or unfinished jobs."""
-    seconds, now_ms = resolve_retention(incarnation=topic.incarnation).value, milliseconds(database_now())
-    old = set(
-        find_prunable(
-            topic.layout, lambda each: is_past_retention(seconds, since_ms=each.sealed_at_ms, now_ms=now_ms)
-        )
-    )
-    if not old:
+    retention_seconds = resolve_retention(incarnation=topic.incarnation).value
+    now_ms = milliseconds(database_now())
+
+    def is_expired(segment: Segment) -> bool:
+        return is_past_retention(retention_seconds, since_ms=segment.sealed_at_ms, now_ms=now_ms)
+
+    expired_ids = set(find_prunable(topic.layout, is_expired))
+    if not expired_ids:
         return frozenset()
 
-    constraints = read_constraints(topic.incarnation, old)
-    return frozenset(
-        find_prunable(topic.layout, lambda each: each.segment_id in old and constraints.is_settled(each))
+    constraints = read_constraints(topic.incarnation, expired_ids)
+    settled_ids = find_prunable(
+        topic.layout, lambda segment: segment.segment_id in expired_ids and constraints.is_settled(segment)
     )
+    return frozenset(settled_ids)
 
 
 def find_keeper(incarnation: int, *, sealed_segments: int) -> Keeper:
     """Return what keeps most of a topic's sealed segments. Raises TopicNotFound."""
-    seconds = resolve_retention(incarnation=incarnation).value
-    cutoff_ms = milliseconds(database_now()) - seconds * 1000
-    expired, roots = retention_metadata.read_expired(incarnation, sealed_by_ms=cutoff_ms)
-    if seconds < 0 or 2 * expired < sealed_segments:
+    retention_seconds = resolve_retention(incarnation=incarnation).value
+    cutoff_ms = milliseconds(database_now()) - retention_seconds * 1000
+    expired_count, roots = retention_metadata.read_expired(incarnation, sealed_by_ms=cutoff_ms)
+    if retention_seconds < 0 or 2 * expired_count < sealed_segments:
         return Keeper("retention")
 
     # Parents are pruned first, so whatever keeps the oldest segments keeps their descendants too.
-    oldest = roots[:SEGMENTS_PER_ROUND]
-    return next(filter(None, map(read_constraints(incarnation, oldest).find_keeper, oldest)), Keeper("sweep"))
+    oldest_ids = roots[:SEGMENTS_PER_ROUND]
+    constraints = read_constraints(incarnation, oldest_ids)
+    for segment_id in oldest_ids:
+        if keeper := constraints.find_keeper(segment_id):
+            return keeper
+    return Keeper("sweep")
 
 
 def _read_state(incarnation: int) -> RetentionState:
@@ -540,24 +593,36 @@ def _read_state(incarnation: int) -> RetentionState:
 
 def read_constraints(incarnation: int, segment_ids: Collection[int] | None = None) -> Constraints:
     """With `segment_ids`, the result applies only to those segments."""
-    retention_seconds, now_ms = resolve_retention(incarnation=incarnation).value, milliseconds(database_now())
-    storage, running = get_storage(), operations.unfinished([incarnation])
-    oldest_ms = now_ms - retention_seconds * 1000
+    storage = get_storage()
+    retention_seconds = resolve_retention(incarnation=incarnation).value
+    now_ms = milliseconds(database_now())
+    cutoff_ms = now_ms - retention_seconds * 1000
+
+    running = operations.unfinished([incarnation])
     records = subscriptions.list_for_topic(incarnation)
+    cursors = index_backlogs(storage.backlogs(incarnation=incarnation, segment_ids=segment_ids))
+    stores = storage.segment_stats(incarnation=incarnation, segment_ids=segment_ids)
+
+    expired_offsets: Mapping[int, int] = {}
+    if retention_seconds > 0:
+        expired_offsets = storage.offsets_at(
+            incarnation=incarnation, segment_ids=segment_ids, time_ms=cutoff_ms
+        )
+
+    delayed: frozenset[int] = frozenset()
     has_queue = any(record.holds_pruning and record.type is SubscriptionType.QUEUE for record in records)
+    if not has_queue:
+        delayed = storage.find_delayed(
+            incarnation=incarnation, segment_ids=segment_ids, due_after_ms=cutoff_ms
+        )
+
     return Constraints(
         retention_seconds=retention_seconds,
         now_ms=now_ms,
         subscriptions=records,
-        cursors=index_backlogs(storage.backlogs(incarnation=incarnation, segment_ids=segment_ids)),
-        stores=storage.segment_stats(incarnation=incarnation, segment_ids=segment_ids),
-        expired_offsets=storage.offsets_at(
-            incarnation=incarnation, segment_ids=segment_ids, time_ms=oldest_ms
-        )
-        if retention_seconds > 0
-        else {},
-        claimed=frozenset(key for operation in running for key in operation.plan.parent_ids),
-        delayed=frozenset()
-        if has_queue
-        else storage.find_delayed(incarnation=incarnation, segment_ids=segment_ids, due_after_ms=oldest_ms),
+        cursors=cursors,
+        stores=stores,
+        expired_offsets=expired_offsets,
+        claimed=frozenset(segment_id for operation in running for segment_id in operation.plan.parent_ids),
+        delayed=delayed,
     )

@@ -127,7 +127,9 @@ def commit(*, subject: Subject, transaction_id: UUID) -> TransactionRecord:
     if end.changed:
         _schedule_follow_up(end)
 
-    record = force_abort(transaction_id, reason="conflict") if end.record.state == "OPEN" else end.record
+    record = end.record
+    if record.state == "OPEN":  # The commit has found a conflict.
+        record = force_abort(transaction_id, reason="conflict")
     if record.abort_reason is not None:
         raise rejection_error(transaction_id, record.abort_reason)
     return record
@@ -153,15 +155,16 @@ def force_abort(transaction_id: UUID, *, reason: AbortReason) -> TransactionReco
         if record.state != "OPEN":
             return record
 
-        locked = subscriptions.lock_many(storage.list_reserved_subscriptions(transaction_id))
+        locked_subscriptions = subscriptions.lock_many(storage.list_reserved_subscriptions(transaction_id))
         end = storage.abort_transaction(transaction_id, reason=reason)
 
-        for subscription in locked:
-            if released := [
+        for subscription in locked_subscriptions:
+            released = [
                 reservation
                 for reservation in end.reservations
                 if reservation.subscription_id == subscription.subscription_id
-            ]:
+            ]
+            if released:
                 redeliver(subscription, released)
 
         if reason == "admin":
@@ -204,6 +207,7 @@ def _insert(
 
 
 def _join_or_fence(owner: str, label: str, epoch: int, attempt_key: str | None) -> TransactionRecord | None:
+    """Return the label's open transaction if that is the same attempt. Otherwise abort it and return None."""
     state = get_storage().lock_label(owner=owner, label=label)
     if state.committed_epoch is not None and epoch <= state.committed_epoch:
         raise TransactionEpochCommitted(label=label, committed_epoch=state.committed_epoch)
@@ -231,28 +235,38 @@ def _commit_as_admin(subject: Subject, transaction_id: UUID) -> TransactionEnd:
 
 def _find_revoked(transaction_id: UUID | None = None) -> set[UUID]:
     """Return the open transactions whose subjects may no longer do what they did. An id selects just one."""
-    needed = get_storage().transaction_access(transaction_id)
-    doubtful = [each for each in needed if not _is_allowed(each, rules.current())]
-
+    accesses = get_storage().transaction_access(transaction_id)
+    doubtful = [needed for needed in accesses if not _is_allowed(needed, rules.current())]
     if not doubtful:
         return set()
-    known = rules.refresh()  # Another node may have accepted a grant that this process has not seen yet.
-    return {key for each in doubtful if not _is_allowed(each, known) for key in each.transaction_ids}
+
+    # Another node may have accepted a grant that this process has not seen yet.
+    latest_rules = rules.refresh()
+    revoked_ids: set[UUID] = set()
+    for needed in doubtful:
+        if not _is_allowed(needed, latest_rules):
+            revoked_ids.update(needed.transaction_ids)
+    return revoked_ids
 
 
-def _is_allowed(needed: TransactionAccess, known: AccessRules) -> bool:
+def _is_allowed(needed: TransactionAccess, access_rules: AccessRules) -> bool:
     subject, topic, subscription_roles, _ = needed
     try:
-        authorization.check_current(subject=subject, known=known)
+        authorization.check_current(subject=subject, known=access_rules)
     except Unauthenticated:
         return False
 
     if topic is None:
-        return authorization.has_permission(subject=subject, permission=Permission.TRANSACT, known=known)
+        return authorization.has_permission(
+            subject=subject, permission=Permission.TRANSACT, known=access_rules
+        )
+
     permission = Permission.PRODUCE if subscription_roles is None else Permission.CONSUME
-    return authorization.has_permission(
-        subject=subject, permission=permission, scope=topic, known=known
-    ) and (not subscription_roles or roles.may_use(subject, topic, subscription_roles, known))
+    if not authorization.has_permission(
+        subject=subject, permission=permission, scope=topic, known=access_rules
+    ):
+        return False
+    return not subscription_roles or roles.may_use(subject, topic, subscription_roles, access_rules)
 
 
 def _audit(action: str, record: TransactionRecord) -> None:
@@ -324,18 +338,20 @@ def add_reservations(
 
     parts = _locate_pending(subscription, parts)
     while parts:
-        errors |= {part.request_index: refusal for part in parts if (refusal := _check_part(part))}
+        for part in parts:
+            if refusal := _check_part(part):
+                errors[part.request_index] = refusal
         parts = [part for part in parts if part.request_index not in errors]
-        group, parts = parts[:MAX_GROUP_RESERVATIONS], parts[MAX_GROUP_RESERVATIONS:]
+        group = parts[:MAX_GROUP_RESERVATIONS]
+        parts = parts[MAX_GROUP_RESERVATIONS:]
 
         for part, rejection in _store_parts(subject, subscription, group):
-            moved = (
-                _follow_cursors(subscription, part) if isinstance(rejection, TransactionConflict) else part
-            )
-            if moved == part:
+            is_conflict = isinstance(rejection, TransactionConflict)
+            moved_part = _follow_cursors(subscription, part) if is_conflict else part
+            if moved_part == part:
                 errors.setdefault(part.request_index, rejection)
-            else:
-                parts.append(moved)
+            else:  # The messages have other cursors now, so try again with those.
+                parts.append(moved_part)
 
     return [errors.get(index) for index in range(len(requests))]
 
@@ -360,18 +376,20 @@ def _divide_request(
 
 def _locate_pending(subscription: SubscriptionRecord, parts: Sequence[_Part]) -> list[_Part]:
     """Give each part of pending messages the cursors that have them now."""
-    wanted = [(part.pending.segment_id, part.pending.ranges) for part in parts if part.pending]
+    pending_offsets = [(part.pending.segment_id, part.pending.ranges) for part in parts if part.pending]
     plans = iter(
         get_storage().plan_pending_reservations(
-            wanted, incarnation=subscription.incarnation, subscription=subscription.name
+            pending_offsets, incarnation=subscription.incarnation, subscription=subscription.name
         )
     )
     return [part.on_cursors(next(plans)) if part.pending else part for part in parts]
 
 
 def _check_part(part: _Part) -> ScalableError | None:
-    transaction_id, requests = part.reservation.transaction_id, part.reservation.requests
-    if len({(request.segment_id, request.hashes) for request in requests}) < len(requests):
+    transaction_id = part.reservation.transaction_id
+    requests = part.reservation.requests
+    key_ranges = {(request.segment_id, request.hashes) for request in requests}
+    if len(key_ranges) < len(requests):
         return FrameInvalid(problem="a reservation must list each key range only once")
 
     found_count = sum(count_offsets(request.ranges) for request in requests)
@@ -408,15 +426,18 @@ def _follow_divisions(
     subscription: SubscriptionRecord, requests: Sequence[ReservationRequest]
 ) -> list[ReservationRequest]:
     """Repeat each request for the current parts of its key range."""
-    stored = subscriptions.ownerships(subscription.subscription_id, {each.segment_id for each in requests})
-    keys = by_segment(stored.owned)
-    followed = []
-    for each in requests:
-        key = KeyRange(each.segment_id, each.hashes)
-        parts = list(filter(key.contains, keys.get(key.segment_id, ())))
-        is_divided = parts and sum(part.size for part in parts) == key.size
-        followed += [each._replace(hashes=part.hashes) for part in parts] if is_divided else [each]
-    return followed
+    segment_ids = {request.segment_id for request in requests}
+    current_keys = by_segment(subscriptions.ownerships(subscription.subscription_id, segment_ids).owned)
+
+    new_requests = []
+    for request in requests:
+        key = KeyRange(request.segment_id, request.hashes)
+        parts = [part for part in current_keys.get(key.segment_id, ()) if key.contains(part)]
+        if parts and sum(part.size for part in parts) == key.size:
+            new_requests += [request._replace(hashes=part.hashes) for part in parts]
+        else:
+            new_requests.append(request)
+    return new_requests
 
 
 def _build_request(subscription: SubscriptionRecord, messages: ReservedMessages) -> ReservationRequest:
@@ -448,7 +469,8 @@ def redeliver_owned(
     with transaction.atomic():
         locked = subscriptions.lock(subscription.subscription_id)
 
-        owned, keys = subscriptions.current_ownerships(locked.subscription_id).owned, []
+        owned = subscriptions.current_ownerships(locked.subscription_id).owned
+        keys = []
         for key, generation in generations.items():
             with suppress(GenerationSuperseded, SegmentNotOwned):
                 keys += find_owned_parts(owned, key, consumer=consumer, generation=generation)
@@ -461,47 +483,58 @@ def redeliver_owned(
 def plan_reset(subscription: SubscriptionRecord, consumer: str, wait: timedelta | None) -> None:
     """Plan or postpone the reset of a V5 consumer, or end it with None. Raises SubscriptionNotFound.
 
-    Its start and its end fence all deliveries so far.
+    Both the start and the end of a reset raise the generations of the consumer's key ranges, which fences all
+    deliveries so far.
     """
     locked = subscriptions.lock(subscription.subscription_id)
-    before = subscriptions.read_reset_wait(locked.subscription_id, consumer)
+    previous_wait = subscriptions.read_reset_wait(locked.subscription_id, consumer)
     subscriptions.write_reset(locked.subscription_id, consumer, wait)
-    if (before is None) != (wait is None):
+
+    starts_or_ends = (previous_wait is None) != (wait is None)
+    if starts_or_ends:
         with change_assignment(locked) as plan:
             plan.owned |= {
-                key: each.after_seek() for key, each in plan.owned.items() if each.owner == consumer
+                key: ownership.after_seek()
+                for key, ownership in plan.owned.items()
+                if ownership.owner == consumer
             }
 
 
 def redeliver(subscription: SubscriptionRecord, released: Sequence[ResolvedReservation]) -> None:
     """Deliver released messages again. This is part of the abort, which has locked the subscription."""
     if subscription.type is SubscriptionType.QUEUE:
-        for each in released:
-            events.publish(events.QueueChanged(subscription.subscription_id, each.segment_id))
+        for reservation in released:
+            events.publish(events.QueueChanged(subscription.subscription_id, reservation.segment_id))
     else:
-        reconcile_after_abort(
-            subscription, keys={KeyRange(each.segment_id, each.hashes) for each in released}
-        )
+        keys = {KeyRange(reservation.segment_id, reservation.hashes) for reservation in released}
+        reconcile_after_abort(subscription, keys=keys)
 
 
 def after_commit(applied: Sequence[ResolvedReservation]) -> None:
     """Wake the new owners that waited for a durable commit, and unblock the children of drained segments."""
-    for waiting in {(each.subscription_id, each.incarnation) for each in applied if each.reassigned}:
-        events.publish(events.AssignmentChanged(*waiting))
+    reassigned = {
+        (reservation.subscription_id, reservation.incarnation)
+        for reservation in applied
+        if reservation.reassigned
+    }
+    for subscription_id, incarnation in reassigned:
+        events.publish(events.AssignmentChanged(subscription_id, incarnation))
 
-    reached: dict[tuple[int, int], dict[int, int]] = {}
+    positions_by_subscription: dict[tuple[int, int], dict[int, int]] = {}
     for reservation in applied:
-        positions = reached.setdefault((reservation.incarnation, reservation.subscription_id), {})
+        positions = positions_by_subscription.setdefault(
+            (reservation.incarnation, reservation.subscription_id), {}
+        )
         positions[reservation.segment_id] = max(
             reservation.position, positions.get(reservation.segment_id, 0)
         )
 
-    for (incarnation, subscription_id), positions in reached.items():
-        drained = get_storage().find_ended(incarnation=incarnation, positions=positions)
-        if drained and subscription_id in subscriptions.list_assignable_ids(incarnation):
+    for (incarnation, subscription_id), positions in positions_by_subscription.items():
+        drained_ids = get_storage().find_ended(incarnation=incarnation, positions=positions)
+        if drained_ids and subscription_id in subscriptions.list_assignable_ids(incarnation):
             reconcile_subscription(subscription_id=subscription_id)
         else:
-            for segment_id in drained:
+            for segment_id in drained_ids:
                 events.publish(events.QueueChanged(subscription_id, segment_id))
 
 
@@ -525,13 +558,20 @@ class TransactionDetail:
 
 def get_transaction(*, subject: Subject, transaction_id: UUID) -> TransactionRecord:
     """Return a visible transaction, or raise TransactionUnknown."""
-    storage, owner = get_storage(), _owner_filter(subject)
-    found = storage.transactions(owner=owner, administered=(), transaction_id=transaction_id)
-    if not found and (administered := _administered_topics(subject)):
-        found = storage.transactions(owner=owner, administered=administered, transaction_id=transaction_id)
-    if not found:
+    storage = get_storage()
+    owner = _owner_filter(subject)
+
+    records = storage.transactions(owner=owner, administered=(), transaction_id=transaction_id)
+    if not records:
+        administered = _administered_topics(subject)
+        if administered:
+            records = storage.transactions(
+                owner=owner, administered=administered, transaction_id=transaction_id
+            )
+
+    if not records:
         raise TransactionUnknown(transaction_id=str(transaction_id))
-    return found[0]
+    return records[0]
 
 
 def list_transactions(
@@ -551,7 +591,10 @@ def describe(records: Sequence[TransactionRecord], *, subject: Subject) -> list[
     """Add the topics of each transaction, except those that are deleted or hidden from the subject."""
     uses = get_storage().topic_uses([record.transaction_id for record in records if record.state == "OPEN"])
     for record in records:
-        uses += [TopicUse(record.transaction_id, key, [], [], []) for key in record.incarnations or ()]
+        uses += [
+            TopicUse(record.transaction_id, incarnation, [], [], [])
+            for incarnation in record.incarnations or ()
+        ]
 
     names = access.visible_topic_names(visible_scopes(subject=subject), {use.incarnation for use in uses})
     now = database_now()
@@ -590,12 +633,14 @@ LABEL_RETENTION_SECONDS = 90 * 86_400
 def abort_failed() -> None:
     """Abort transactions that have timed out, or lost their access, a segment or a cursor."""
     deadline = time.monotonic() + ABORT_WORK_SECONDS
-    failed = get_storage().failed_transactions(limit=ABORTS_PER_SWEEP)
+    failed_ids = get_storage().failed_transactions(limit=ABORTS_PER_SWEEP)
+    revoked_ids = _find_revoked().difference(failed_ids)
 
-    for transaction_id in [*failed, *_find_revoked().difference(failed)]:
+    for transaction_id in [*failed_ids, *revoked_ids]:
+        # Storage recognizes a timeout itself.
+        reason: AbortReason = "revoked" if transaction_id in revoked_ids else "conflict"
         try:
-            # Storage recognizes a timeout itself.
-            record = force_abort(transaction_id, reason="conflict" if transaction_id in failed else "revoked")
+            record = force_abort(transaction_id, reason=reason)
         except OperationalError as error:  # One locked subscription must not delay the other transactions.
             logger.warning("Could not abort transaction %s: %s", transaction_id, error)
         else:
@@ -608,7 +653,8 @@ def abort_failed() -> None:
 
 def delete_expired() -> None:
     """Delete old outcomes and unused labels, and let readers skip deleted participants."""
-    storage, age_seconds = get_storage(), settings.SCALABLE_TRANSACTION_RETENTION_SECONDS
+    storage = get_storage()
+    age_seconds = settings.SCALABLE_TRANSACTION_RETENTION_SECONDS
     storage.advance_pin_floors(limit=LOGS_PER_SWEEP)
     storage.delete_unused_labels(age_seconds=LABEL_RETENTION_SECONDS, limit=ROWS_PER_DELETE)
 

@@ -148,12 +148,13 @@ def list_sources(topics: QuerySet[Topic], *, limit: int) -> list[SourceStatus]:
         )
     )
 
-    found = []
+    statuses = []
     for tenant, namespace, name, incarnation, lineage_id, peer, role, complete_at_ms, stored in rows[:limit]:
         description = msgspec.convert(stored, TopicDescription | None)
-        topic, source = TopicName(tenant, namespace, name), peer or name_sender(lineage_id, role)
-        found.append(SourceStatus(topic, incarnation, lineage_id, source, complete_at_ms, description))
-    return found
+        topic = TopicName(tenant, namespace, name)
+        source = peer or name_sender(lineage_id, role)
+        statuses.append(SourceStatus(topic, incarnation, lineage_id, source, complete_at_ms, description))
+    return statuses
 
 
 class SourceCompleteness(NamedTuple):

@@ -104,8 +104,8 @@ def _locked() -> QuerySet[ReplicationLink]:
 
 
 def _to_records(rows: QuerySet[ReplicationLink]) -> list[LinkRecord]:
-    found = rows.values_list("pk", "topic_id", "peer__name", "backlog_quota_bytes")
-    return [LinkRecord(*row) for row in found]
+    columns = rows.values_list("pk", "topic_id", "peer__name", "backlog_quota_bytes")
+    return [LinkRecord(*row) for row in columns]
 
 
 # Gaps
@@ -181,16 +181,18 @@ def acquire_leases(owner: str, *, lease_seconds: float) -> list[LinkLease]:
     if not rows:
         return []
 
-    counts = Counter(holder or owner for _, _, holder, _ in rows)
-    wanted = {}
+    link_counts = Counter(holder or owner for _, _, holder, _ in rows)  # The free links count as ours.
+    tokens = {}  # Of the leases to take or renew, by link id
     for link_id, token, holder, needs_renewal in rows:
         if holder is None or (holder == owner and needs_renewal):
-            wanted[link_id] = token
-        elif counts[holder] > counts[owner] + 1:
-            counts.update({holder: -1, owner: 1})
-            wanted[link_id] = token
-    if wanted:
-        values = {"owner": owner, "seconds": lease_seconds, "ids": [*wanted], "tokens": [*wanted.values()]}
+            tokens[link_id] = token
+        elif link_counts[holder] > link_counts[owner] + 1:
+            link_counts[holder] -= 1
+            link_counts[owner] += 1
+            tokens[link_id] = token
+
+    if tokens:
+        values = {"owner": owner, "seconds": lease_seconds, "ids": [*tokens], "tokens": [*tokens.values()]}
         prepared.execute(_EXTEND_LEASES, values)
     return [LinkLease(ReplicationLink, *row) for row in prepared.execute(_OWNED, [owner])]
 
@@ -302,9 +304,11 @@ def summarize_peers(scopes: Collection[Scope] | None) -> defaultdict[int, PeerSt
 
     totals: defaultdict[int, PeerStatus] = defaultdict(PeerStatus)
     for group in groups:
-        total, state = totals[group["peer_id"]], group["status"]
+        total = totals[group["peer_id"]]
+        state = group["status"]
         total.links[state] = total.links.get(state, 0) + group["count"]
-        total.links_with_gaps += group["count"] if group["has_gap"] else 0
+        if group["has_gap"]:
+            total.links_with_gaps += group["count"]
 
         total.backlog_messages += group["messages"]
         total.backlog_bytes += group["size_bytes"]
@@ -336,8 +340,8 @@ def list_rules(
     if selected := selector.topic or selector.namespace:
         namespaces = namespaces.filter(tenant=selected.tenant, name=selected.namespace)
 
-    wanted = Q(topic=None, namespace__in=namespaces) | Q(topic__in=selector.select(scopes))
-    return rules.to_records(ReplicationRule.objects.filter(wanted), page)
+    is_selected = Q(topic=None, namespace__in=namespaces) | Q(topic__in=selector.select(scopes))
+    return rules.to_records(ReplicationRule.objects.filter(is_selected), page)
 
 
 def _to_status(row: ReplicationLink, state: LinkState) -> LinkStatus:

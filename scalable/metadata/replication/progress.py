@@ -75,7 +75,8 @@ def find_state(subscription_id: int) -> ReplicationState | None:
 
     scans = msgspec.convert(row.scans, dict[int, SegmentScan], str_keys=True)
     # A seek reopens a segment by giving it a scan.
-    finished = subtract_ranges(row.finished_segments or (), merge_ranges((key, key + 1) for key in scans))
+    reopened_ids = merge_ranges((segment_id, segment_id + 1) for segment_id in scans)
+    finished = subtract_ranges(row.finished_segments or (), reopened_ids)
 
     return ReplicationState(
         row.pk,
@@ -146,8 +147,8 @@ def list_stalest(*, limit: int) -> list[tuple[TopicName, str, int | None, bool]]
     )
 
     return [
-        (TopicName(tenant, namespace, topic), name, optional_milliseconds(at), bool(conflict))
-        for tenant, namespace, topic, name, at, conflict in rows[:limit]
+        (TopicName(tenant, namespace, topic), name, optional_milliseconds(exchanged_at), bool(conflict))
+        for tenant, namespace, topic, name, exchanged_at, conflict in rows[:limit]
     ]
 
 
@@ -187,35 +188,40 @@ def read_changes(
 ) -> tuple[Progress, int]:
     """Return the oldest changes after a version, up to about `max_ranges`, and the version reached."""
     rows = OriginProgress.objects.filter(subscription_id=subscription_id, version__gt=since)
-    changes, size = {}, 0
-    for stream, steps, version in rows.order_by("version").values_list("stream", "steps", "version")[
-        :max_streams
-    ]:
-        changes[stream], since = Coverage.from_rows(steps).fit(max_ranges), version
-        if (size := size + changes[stream].size) >= max_ranges:
+    oldest = rows.order_by("version").values_list("stream", "steps", "version")[:max_streams]
+
+    changes = {}
+    range_count = 0
+    reached_version = since
+    for stream, steps, version in oldest:
+        changes[stream] = Coverage.from_rows(steps).fit(max_ranges)
+        range_count += changes[stream].size
+        reached_version = version
+        if range_count >= max_ranges:
             break
-    return changes, since
+    return changes, reached_version
 
 
 def merge(subscription_id: int, progress: Progress) -> bool:
     """Add to the stored progress. Return whether it has changed."""
-    known = read(subscription_id, progress)
-    advances = find_advances(known, progress)
+    stored = read(subscription_id, progress)
+    advances = find_advances(stored, progress)
     overwrite(subscription_id, advances)
 
-    if advances.keys() - known.keys():
+    has_new_streams = bool(advances.keys() - stored.keys())
+    if has_new_streams:
         rows = OriginProgress.objects.filter(subscription_id=subscription_id)
-        for cutoff in rows.order_by("-version").values_list("version", flat=True)[
-            MAX_STREAMS : MAX_STREAMS + 1
-        ]:
-            rows.filter(version__lte=cutoff).delete()
+        newest_first = rows.order_by("-version").values_list("version", flat=True)
+        for first_excess_version in newest_first[MAX_STREAMS : MAX_STREAMS + 1]:
+            rows.filter(version__lte=first_excess_version).delete()
+
     return bool(advances)
 
 
 def forget(subscription_id: int, installation_ids: Collection[str]) -> None:
     """Drop the progress in the streams of these installation ids."""
     streams = [
-        each for each in read(subscription_id) if Origin.parse(each).installation_id in installation_ids
+        stream for stream in read(subscription_id) if Origin.parse(stream).installation_id in installation_ids
     ]
     overwrite(subscription_id, dict.fromkeys(streams, NOTHING))
     _revise(subscription_id)
@@ -226,14 +232,14 @@ def overwrite(subscription_id: int, progress: Progress) -> None:
         return
 
     rows = OriginProgress.objects.filter(subscription_id=subscription_id)
-    last = rows.aggregate(last=Max("version", default=0))["last"]
+    last_version = rows.aggregate(last=Max("version", default=0))["last"]
 
     OriginProgress.objects.bulk_create(
         (
             OriginProgress(
-                subscription_id=subscription_id, stream=stream, steps=each.to_rows(), version=version
+                subscription_id=subscription_id, stream=stream, steps=coverage.to_rows(), version=version
             )
-            for version, (stream, each) in enumerate(progress.items(), last + 1)
+            for version, (stream, coverage) in enumerate(progress.items(), last_version + 1)
         ),
         update_conflicts=True,
         unique_fields=["subscription", "stream"],

@@ -75,7 +75,9 @@ def write(key: RuleKey, *, backlog_quota_bytes: int) -> None:
 def write_paused(key: RuleKey, paused: bool) -> int:
     """Change all rules within a scope and return their number."""
     rows = ReplicationRule.objects.filter(peer_id=key.peer_id, namespace_id=key.namespace_id)
-    return (rows if key.topic_id is None else rows.filter(topic_id=key.topic_id)).update(paused=paused)
+    if key.topic_id is not None:
+        rows = rows.filter(topic_id=key.topic_id)
+    return rows.update(paused=paused)
 
 
 def delete(key: RuleKey) -> None:
@@ -84,7 +86,7 @@ def delete(key: RuleKey) -> None:
 
 def to_records(rows: QuerySet[ReplicationRule], page: slice = slice(None)) -> list[RuleRecord]:
     """Return rules in name order."""
-    found = rows.order_by(
+    columns = rows.order_by(
         "namespace__tenant", "namespace__name", F("topic__name").asc(nulls_first=True), "peer__name"
     ).values_list(
         "namespace__tenant", "namespace__name", "topic__name", "peer__name", "paused", "backlog_quota_bytes"
@@ -96,5 +98,5 @@ def to_records(rows: QuerySet[ReplicationRule], page: slice = slice(None)) -> li
             paused,
             quota,
         )
-        for tenant, namespace, topic, peer, paused, quota in found[page]
+        for tenant, namespace, topic, peer, paused, quota in columns[page]
     ]

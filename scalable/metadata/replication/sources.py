@@ -31,6 +31,10 @@ FROM scalable_replicationsource WHERE topic_id = %s
 """
 
 OriginStarts = dict[int, dict[int, int]]
+"""The origin start of the next batch, by source segment id and then by local segment id.
+
+From its origin start to its end, a batch has all messages of its stream in the local segment's hash range.
+"""
 
 
 class SourceRecord(NamedTuple):
@@ -80,9 +84,8 @@ def forget(incarnations: Collection[int], lineage_id: str) -> None:
     """Hide a source from the failover check. Its next shipment undoes this."""
     rows = ReplicationSource.objects.filter(topic_id__in=incarnations, lineage_id=lineage_id)
     locked = rows.select_for_update(no_key=True).order_by("pk")
-    ReplicationSource.objects.filter(pk__in=list(locked.values_list("pk", flat=True))).update(
-        is_forgotten=True
-    )
+    locked_ids = list(locked.values_list("pk", flat=True))
+    ReplicationSource.objects.filter(pk__in=locked_ids).update(is_forgotten=True)
 
 
 def list_topics(scope: SettingScope, lineage_id: str) -> list[int]:

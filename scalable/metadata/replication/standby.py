@@ -94,34 +94,37 @@ def read_sharing(subscription_ids: Collection[int]) -> dict[int, Sharing]:
         return {}
     incarnations = {record.incarnation for record in records.values()}
 
-    registered = dict(Peer.objects.values_list("lineage_id", "name"))
+    peer_names = dict(Peer.objects.values_list("lineage_id", "name"))
     sources = ReplicationSource.objects.filter(topic_id__in=incarnations)
-    roles = {row[:2]: row[2] for row in sources.values_list("topic_id", "lineage_id", "role")}
+    roles = {
+        (incarnation, lineage_id): role
+        for incarnation, lineage_id, role in sources.values_list("topic_id", "lineage_id", "role")
+    }
 
-    linked = defaultdict(list)
+    linked_peers = defaultdict(list)
     links = ReplicationLink.objects.filter(topic_id__in=incarnations)
     for incarnation, name in links.values_list("topic_id", "peer__name"):
-        linked[incarnation].append(name)
+        linked_peers[incarnation].append(name)
 
-    found = {}
+    sharing = {}
     for subscription_id, record in records.items():
-        peers: dict[str, PeerReport | None] = dict.fromkeys(linked[record.incarnation])
+        peers: dict[str, PeerReport | None] = dict.fromkeys(linked_peers[record.incarnation])
         # A partner has no report if only processes before 0.5 have exchanged progress with it.
         reports = {**dict.fromkeys(record.partners, PeerReport()), **record.reports}
         for lineage_id, report in reports.items():
-            if lineage_id in registered:
-                peers[registered[lineage_id]] = report
+            if lineage_id in peer_names:
+                peers[peer_names[lineage_id]] = report
             elif not report.is_removed:
                 peers[name_sender(lineage_id, roles.get((record.incarnation, lineage_id)))] = report
 
-        found[subscription_id] = Sharing(
+        sharing[subscription_id] = Sharing(
             term=record.activity.term,
             has_consumers=record.activity.has_consumers,
             conflict=record.conflict,
             peers=peers,
             now_ms=record.now_ms,
         )
-    return found
+    return sharing
 
 
 @transaction.atomic
@@ -144,7 +147,7 @@ def record_report(subscription_id: int, lineage_id: str, report: PeerReport) -> 
 
 
 def read_shared_with(lineage_id: str) -> dict[int, StandbyRecord]:
-    """Return the replicated subscriptions that have met one of this installation."""
+    """Return the replicated subscriptions that have a partner on this peer, or a report from it."""
     has_met = Q(peer_reports__has_key=lineage_id) | Q(subscription__pairing__partners__has_key=lineage_id)
     return _read(SubscriptionReplication.objects.filter(has_met))
 

@@ -48,15 +48,14 @@ def adopt_settings(name: TopicName, original: TopicSettings, *, role: str) -> No
     Raises TopicNotFound.
     """
     incarnation = topics.lock_name(name)
-    if any(stats.end_offset for stats in get_storage().segment_stats(incarnation=incarnation).values()):
+    stores = get_storage().segment_stats(incarnation=incarnation)
+    if any(stats.end_offset for stats in stores.values()):
         return
 
     retention = overrides.read(name, "retention_seconds")
     # The server itself sets the retention of a new dead-letter topic.
-    is_retention_unset = retention.namespace is None and retention.topic in (
-        None,
-        dead_letters.RETENTION_SECONDS,
-    )
+    is_topic_default = retention.topic in (None, dead_letters.RETENTION_SECONDS)
+    is_retention_unset = retention.namespace is None and is_topic_default
     current_seconds = policies.RETENTION.resolve(retention).value
     if is_retention_unset and keeps_longer(original.retention_seconds, current_seconds):
         seconds = min(original.retention_seconds, policies.MAX_SECONDS)

@@ -104,7 +104,7 @@ def check_failover(*, subject: Subject, selector: TopicSelector, limit: int, off
     topic = selector.topic
     namespace = NamespaceName(topic.tenant, topic.namespace) if topic else selector.namespace
     completeness = facts.find_completeness(TopicSelector(None, namespace, "").select(scopes))
-    complete_times = {lineage_id: found.complete_at_ms for lineage_id, found in completeness.items()}
+    complete_times = {lineage_id: source.complete_at_ms for lineage_id, source in completeness.items()}
     page = list(_add_replay_times(checks[offset : offset + limit], complete_times, now_ms))
 
     return FailoverCheck(now_ms, _summarize(checks), page)
@@ -141,11 +141,11 @@ def _find_missing_topics(
     for status in statuses:
         by_namespace[status.topic.tenant, status.topic.namespace, status.lineage_id].append(status)
 
-    for (tenant, namespace, _), known in by_namespace.items():
-        latest = max(known, key=lambda status: status.complete_at_ms or 0)
-        waiting = set(latest.description.waiting_topics) if latest.description else set()
+    for (tenant, namespace, _), namespace_statuses in by_namespace.items():
+        latest = max(namespace_statuses, key=lambda status: status.complete_at_ms or 0)
+        waiting_names = set(latest.description.waiting_topics) if latest.description else set()
 
-        for name in waiting - {status.topic.name for status in known}:
+        for name in waiting_names - {status.topic.name for status in namespace_statuses}:
             is_visible = scopes is None or any(
                 scope in scopes for scope in Scope(tenant, namespace, name).enclosing
             )
@@ -172,7 +172,8 @@ def _add_replay_times(
             yield check
             continue
 
-        risks, replay_times = list(check.risks), []
+        risks = list(check.risks)
+        replay_times = []
         for name, history in sorted(histories[incarnation].items()):
             time_ms = find_replay_time(
                 history.advances,
@@ -185,13 +186,14 @@ def _add_replay_times(
                 replay_times.append((name, time_ms - 1))
 
             retention_seconds = settings[incarnation].retention_seconds
-            if risk := check_replay(
+            risk = check_replay(
                 name,
                 history.advances,
                 complete_at_ms=complete_at_ms,
                 retention_seconds=retention_seconds,
                 now_ms=now_ms,
-            ):
+            )
+            if risk:
                 risks.append(risk)
 
         yield TopicCheck(check.status, risks, replay_times)
@@ -199,8 +201,11 @@ def _add_replay_times(
 
 def _read_backlog_times(incarnations: list[int]) -> dict[tuple[int, str], int]:
     """Return when the oldest unacknowledged message was stored, by topic and subscription."""
+    if not incarnations:
+        return {}
+
     times_ms: dict[tuple[int, str], int] = {}
-    for lag in get_storage().lags(incarnations=incarnations) if incarnations else ():
+    for lag in get_storage().lags(incarnations=incarnations):
         if lag.backlog and lag.oldest_at_ms is not None:
             key = lag.incarnation, lag.subscription
             times_ms[key] = min(lag.oldest_at_ms, times_ms.get(key, lag.oldest_at_ms))
@@ -235,8 +240,11 @@ def find_differences() -> Iterator[tuple[SourceStatus, list[Difference]]]:
     settings = facts.read_settings({status.incarnation for status in statuses})
 
     for status in statuses:
-        here = settings.get(status.incarnation)
-        if here and status.description and (differences := list(compare_settings(here, status.description))):
+        local_settings = settings.get(status.incarnation)
+        if not local_settings or not status.description:
+            continue
+
+        if differences := list(compare_settings(local_settings, status.description)):
             yield status, differences
 
 

@@ -1,4 +1,4 @@
-"""The receiving side of a replication link."""
+"""The receiving side of a replication link. See docs/design/replication.md."""
 
 import logging
 from bisect import bisect_right
@@ -77,28 +77,31 @@ def authorize_source(
 
     with transaction.atomic():
         topics.lock_row(incarnation)
-        others = sources.read_all(incarnation)
-        record, own = others.pop(lineage_id, None), get_installation()
+        other_sources = sources.read_all(incarnation)
+        record = other_sources.pop(lineage_id, None)
+        installation = get_installation()
 
         if record and record.role not in ("", role):
             command = f"scalable-topics replication rebind {name.path} {lineage_id} {role}"
             remedy = f"Check the peer's audit log. To accept this role there, run `{command}`."
             raise ReplicationSourceTaken(source=lineage_id, topic=str(name), remedy=remedy)
-        if installation_id and any(installation_id in each.installation_ids for each in others.values()):
+        if installation_id and any(
+            installation_id in source.installation_ids for source in other_sources.values()
+        ):
             remedy = "Find the role in the peer's audit log, revoke it, and recreate the topic there."
             raise ReplicationSourceTaken(source=installation_id, topic=str(name), remedy=remedy)
-        if installation_id == own.installation_id or lineage_id == own.lineage_id:
+        if installation_id == installation.installation_id or lineage_id == installation.lineage_id:
             # Replicated subscriptions would mistake these messages for local ones with the same offsets.
             raise ReplicationConflict(problem="their origin is the receiving installation")
 
-        if len(others) >= MAX_SOURCES:
+        if len(other_sources) >= MAX_SOURCES:
             problem = f"the topic already receives messages from {MAX_SOURCES} installations"
             raise InvalidParameter(parameter="lineageId", value=lineage_id, problem=problem)
 
-        ids = record.installation_ids if record else []
-        if installation_id and installation_id not in ids:
-            ids = [*ids, installation_id][-MAX_INSTALLATION_IDS:]
-        sources.bind(incarnation, lineage_id, role=role, installation_ids=ids)
+        installation_ids = record.installation_ids if record else []
+        if installation_id and installation_id not in installation_ids:
+            installation_ids = [*installation_ids, installation_id][-MAX_INSTALLATION_IDS:]
+        sources.bind(incarnation, lineage_id, role=role, installation_ids=installation_ids)
 
         after = {"lineageId": lineage_id, "installationId": installation_id, "role": role}
         audit.record("replication.receive", name, after=after)
@@ -126,10 +129,12 @@ def _rebind(incarnation: int, lineage_id: str, role: str) -> None:
         return
 
     # The previous role may have forged acknowledgements. The new one reports again whatever is true.
-    replicated = [
-        each.subscription_id for each in subscriptions.list_for_topic(incarnation) if each.replicated
+    replicated_ids = [
+        subscription.subscription_id
+        for subscription in subscriptions.list_for_topic(incarnation)
+        if subscription.replicated
     ]
-    for subscription in subscriptions.lock_many(replicated):
+    for subscription in subscriptions.lock_many(replicated_ids):
         progress.forget(subscription.subscription_id, record.installation_ids)
 
     sources.bind(incarnation, lineage_id, role=role, installation_ids=record.installation_ids)
@@ -148,6 +153,8 @@ KEYS_HIDDEN = (
 
 
 class BatchRouter:
+    """Cuts a peer's batches by key hash, so that they fit the active segments of the local layout."""
+
     def __init__(self, layout: Layout) -> None:
         self._segments = layout.active
         self._boundaries = [segment.hash_range.start for segment in layout.active[1:]]
@@ -170,20 +177,23 @@ class BatchRouter:
     def _encode(
         self, batch: SourceBatch, header: BatchHeader, records: Sequence[Record]
     ) -> Iterator[Publish]:
-        for record in records if self._boundaries else ():
-            if record.is_encrypted and is_encrypted_batch(record):
-                raise ReplicationRejected(
-                    segment_id=batch.segment_id, offset=record.sequence, count=1, problem=KEYS_HIDDEN
-                )
+        if len(self._segments) > 1:
+            for record in records:
+                if record.is_encrypted and is_encrypted_batch(record):
+                    raise ReplicationRejected(
+                        segment_id=batch.segment_id, offset=record.sequence, count=1, problem=KEYS_HIDDEN
+                    )
 
         keyless_hash = batch.keyless_hash if header.unrouted else header.hash_min
-        hashes = [keyless_hash if each.key is None else segment_hash(key_hash(each.key)) for each in records]
-        groups = defaultdict(list)
+        hashes = [
+            keyless_hash if record.key is None else segment_hash(key_hash(record.key)) for record in records
+        ]
+        positions_by_segment = defaultdict(list)
         for position, hash16 in enumerate(hashes):
-            groups[bisect_right(self._boundaries, hash16)].append(position)
+            positions_by_segment[bisect_right(self._boundaries, hash16)].append(position)
 
-        for index, positions in groups.items():
-            segment = self._segments[index]
+        for segment_index, positions in positions_by_segment.items():
+            segment = self._segments[segment_index]
             payload = encode_batch(
                 [records[position] for position in positions],
                 published_at_ms=header.published_at_ms,
@@ -260,9 +270,13 @@ def open_replica(
         with suppress(TopicExists), transaction.atomic():
             # A link does not recreate a topic that was deleted during the link's lifetime.
             recreate = recreate and not topics.has_recent_tombstone(name, seconds=link_age_seconds)
-            count = min(segments, MAX_INITIAL_SEGMENTS, limits.get_max_initial_segments(name))
+            segment_count = min(segments, MAX_INITIAL_SEGMENTS, limits.get_max_initial_segments(name))
             created = create_topic(
-                name=name, initial_segments=count, properties=properties, recreate=recreate, actor=role
+                name=name,
+                initial_segments=segment_count,
+                properties=properties,
+                recreate=recreate,
+                actor=role,
             )
             authorize_source(name, created.incarnation, lineage_id, role=role)
             sources.mark_creator(created.incarnation, lineage_id)
@@ -284,7 +298,8 @@ def receive(*, name: TopicName, shipment: Shipment, role: str) -> Received:
     Raises ReplicationRejected, BatchInvalid, MessageTooLarge, ShipmentTooLarge, QuotaExceeded, DiskFull,
     TopicLeased or an error of `authorize`.
     """
-    topic, source = topics.read_active(name), shipment.source
+    topic = topics.read_active(name)
+    source = shipment.source
     record = authorize_source(
         name, topic.incarnation, shipment.lineage_id, role=role, installation_id=source.installation_id
     )
@@ -295,26 +310,30 @@ def receive(*, name: TopicName, shipment: Shipment, role: str) -> Received:
         raise InvalidParameter(parameter="signature", value="", problem="the source must sign its progress")
 
     headers = [decode_header(batch.payload) for batch in shipment.batches]
-    if (size_bytes := sum(header.uncompressed_bytes for header in headers)) > MAX_UNCOMPRESSED_BYTES:
+    size_bytes = sum(header.uncompressed_bytes for header in headers)
+    if size_bytes > MAX_UNCOMPRESSED_BYTES:
         raise MessageTooLarge(size_bytes=size_bytes, limit_bytes=MAX_UNCOMPRESSED_BYTES)
 
-    stored, before, known_starts = record.state, LinkPosition(), {}
-    if stored and (stored.installation_id, stored.incarnation) == (
-        source.installation_id,
-        source.incarnation,
+    # A source that was restored, or whose topic was recreated, starts new streams.
+    before = LinkPosition()
+    stored_starts: OriginStarts = {}
+    stored = record.state
+    if (
+        stored
+        and stored.installation_id == source.installation_id
+        and stored.incarnation == source.incarnation
     ):
-        before, known_starts = stored.progress, record.origin_starts
+        before = stored.progress
+        stored_starts = record.origin_starts
     _check_offsets(before, shipment, headers)
 
     if record.awaits_settings and shipment.description and shipment.description.settings:
         adopt_settings(name, shipment.description.settings, role=role)
+
     try:
-        return _store(
-            topic,
-            shipment,
-            _renumber_schemas(name, shipment, headers, role),
-            _continue_starts(topic, known_starts, before, shipment),
-        )
+        local_headers = _renumber_schemas(name, shipment, headers, role)
+        origin_starts = _continue_starts(topic, stored_starts, before, shipment)
+        return _store(topic, shipment, local_headers, origin_starts)
     except (SegmentTerminated, SegmentNotFound) as error:
         raise ReplicationConflict(problem="a segment was sealed during the request") from error
 
@@ -326,82 +345,64 @@ def _renumber_schemas(
 
     A batch whose schema cannot be stored gets no version. That must not hold up the messages.
     """
-    versions: dict[int | None, int] = {}
+    local_versions: dict[int | None, int] = {}
     for version, schema in sorted(shipment.schemas.items()):
         try:
-            versions[version] = register_replicated_schema(topic=name, schema=schema, role=role)
+            local_versions[version] = register_replicated_schema(topic=name, schema=schema, role=role)
         except (SchemaInvalid, SchemaLimitExceeded) as error:
             logger.warning("Replicating messages to %s without their schema: %s", name, error.reason)
 
-    return [
-        replace(
-            each,
-            attributes=replace(each.attributes, schema_version=versions.get(each.attributes.schema_version)),
-        )
-        for each in headers
-    ]
+    local_headers = []
+    for header in headers:
+        local_version = local_versions.get(header.attributes.schema_version)
+        attributes = replace(header.attributes, schema_version=local_version)
+        local_headers.append(replace(header, attributes=attributes))
+    return local_headers
 
 
 def _check_offsets(before: LinkPosition, shipment: Shipment, headers: Sequence[BatchHeader]) -> None:
     """Require every batch to lie between the stored position and the new one."""
     offsets = dict(before.offsets)
     for batch, header in zip(shipment.batches, headers, strict=True):
-        key = batch.segment_id
-        if before.is_finished(key) or batch.base_offset < offsets.get(key, 0):
+        segment_id = batch.segment_id
+        if before.is_finished(segment_id) or batch.base_offset < offsets.get(segment_id, 0):
             raise ReplicationConflict(
-                problem=f"segment {key} has finished or passed offset {batch.base_offset}"
+                problem=f"segment {segment_id} has finished or passed offset {batch.base_offset}"
             )
-        offsets[key] = batch.base_offset + header.count
+        offsets[segment_id] = batch.base_offset + header.count
 
     if not shipment.source.progress.covers(before.advance(offsets)):
         raise ReplicationConflict(problem="the new progress leaves out stored messages")
 
 
 def _continue_starts(
-    topic: TopicRecord, known: OriginStarts, before: LinkPosition, shipment: Shipment
+    topic: TopicRecord, stored_starts: OriginStarts, before: LinkPosition, shipment: Shipment
 ) -> OriginStarts:
     """Return the origin starts that are still valid, which are those of the streams without a new gap."""
-    after, active = shipment.source.progress, {segment.segment_id for segment in topic.layout.active}
-    return {
-        key: {segment_id: start for segment_id, start in starts.items() if segment_id in active}
-        for key, starts in known.items()
-        if before.offsets.get(key) == shipment.starts.get(key, after.offsets.get(key))
-    }
+    active_ids = {segment.segment_id for segment in topic.layout.active}
+    new_offsets = shipment.source.progress.offsets
+
+    valid_starts = {}
+    for source_segment_id, starts in stored_starts.items():
+        complete_from = shipment.starts.get(source_segment_id, new_offsets.get(source_segment_id))
+        if complete_from == before.offsets.get(source_segment_id):
+            valid_starts[source_segment_id] = {
+                segment_id: start for segment_id, start in starts.items() if segment_id in active_ids
+            }
+    return valid_starts
 
 
 def _store(
     topic: TopicRecord, shipment: Shipment, headers: Sequence[BatchHeader], origin_starts: OriginStarts
 ) -> Received:
-    source, router = shipment.source, BatchRouter(topic.layout)
-    routed, batches = [], []
-    scan = Scan(
-        size_bytes=maxsize,  # The caller has checked the size, which also bounds the records.
-        records=maxsize,
-        cpu_seconds=MAX_CPU_SECONDS,
-        elapsed_seconds=inf,
-    )
+    routed, batches = _route(topic, shipment, headers, origin_starts)
+    open_streams = shipment.source.progress.offsets
+    origin_starts = {
+        source_segment_id: starts
+        for source_segment_id, starts in origin_starts.items()
+        if source_segment_id in open_streams
+    }
 
-    for batch, header in zip(shipment.batches, headers, strict=True):
-        if scan.is_spent:
-            raise ShipmentTooLarge(limit_seconds=MAX_CPU_SECONDS)
-        scan.charge(batch.payload)
-
-        origin = str(Origin(source.installation_id, source.incarnation, batch.segment_id))
-        first = shipment.starts.get(batch.segment_id, maxsize)
-        if batch.base_offset >= first:
-            starts = origin_starts.setdefault(batch.segment_id, {})
-        else:  # A gap may follow, so the batch stands only for itself.
-            starts, first = {}, batch.base_offset
-
-        for part in router.route(batch, header):
-            routed.append(part)
-            part_header, start = decode_header(part.batch), starts.get(part.segment_id, first)
-            batches.append(
-                NewBatch(part.segment_id, part.batch, part_header, origin, start, target=batch.target)
-            )
-            starts[part.segment_id] = part_header.last_sequence + 1
-
-    origin_starts = {key: each for key, each in origin_starts.items() if key in source.progress.offsets}
     request = AppendRequest(topic.incarnation, batches)
     if batches:
         quotas.admit(topic.incarnation, [batch.payload for batch in batches], from_peer=True)
@@ -414,6 +415,50 @@ def _store(
         if batches:
             appends.append(topic.name, request, admitted=True)
     return Received(topic.incarnation, version, routed)
+
+
+def _route(
+    topic: TopicRecord, shipment: Shipment, headers: Sequence[BatchHeader], origin_starts: OriginStarts
+) -> tuple[list[Publish], list[NewBatch]]:
+    """Cut a shipment into local batches, and advance `origin_starts` past them.
+
+    Return each local batch as a frame and in the form that storage takes.
+    """
+    source = shipment.source
+    router = BatchRouter(topic.layout)
+    scan = Scan(
+        size_bytes=maxsize,  # `receive` has checked the size, which also bounds the records.
+        records=maxsize,
+        cpu_seconds=MAX_CPU_SECONDS,
+        elapsed_seconds=inf,
+    )
+
+    routed = []
+    batches = []
+    for batch, header in zip(shipment.batches, headers, strict=True):
+        if scan.is_spent:
+            raise ShipmentTooLarge(limit_seconds=MAX_CPU_SECONDS)
+        scan.charge(batch.payload)
+
+        complete_from = shipment.starts.get(batch.segment_id)
+        if complete_from is not None and batch.base_offset >= complete_from:
+            starts = origin_starts.setdefault(batch.segment_id, {})
+            default_start = complete_from
+        else:  # A gap may follow, so the batch stands only for itself.
+            starts = {}
+            default_start = batch.base_offset
+
+        origin = str(Origin(source.installation_id, source.incarnation, batch.segment_id))
+        for part in router.route(batch, header):
+            part_header = decode_header(part.batch)
+            origin_start = starts.get(part.segment_id, default_start)
+            routed.append(part)
+            batches.append(
+                NewBatch(part.segment_id, part.batch, part_header, origin, origin_start, target=batch.target)
+            )
+            starts[part.segment_id] = part_header.last_sequence + 1
+
+    return routed, batches
 
 
 def _outdated() -> ReplicationConflict:

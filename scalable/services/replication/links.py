@@ -44,19 +44,19 @@ def apply_rules(*, seconds: float) -> None:
 
 
 def _reconcile(topic: TopicRecord) -> None:
-    wanted = {rule.peer: rule for rule in rules.list_effective(topic.incarnation)}
+    unapplied_rules = {rule.peer: rule for rule in rules.list_effective(topic.incarnation)}
     records = {record.name: record for record in subscriptions.list_for_topic(topic.incarnation)}
     subscriptions.lock_many([record.subscription_id for record in records.values()])
 
     for link in link_metadata.lock_for_topic(topic.incarnation):
-        if rule := wanted.pop(link.peer, None):
+        if rule := unapplied_rules.pop(link.peer, None):
             link_metadata.update(link.link_id, backlog_quota_bytes=rule.backlog_quota_bytes)
         else:
             link_metadata.delete(link.link_id)
             subscriptions.delete(records[link.subscription].subscription_id)
             delete_cursors(records[link.subscription], topic.layout)
 
-    for rule in wanted.values():
+    for rule in unapplied_rules.values():
         _create(topic, rule)
 
 

@@ -1,4 +1,4 @@
-"""The sending side of a replication link."""
+"""The sending side of a replication link. See docs/design/replication.md."""
 
 import hmac
 import logging
@@ -83,7 +83,7 @@ class Outbound:
     budget: Budget = field(default_factory=Budget)
     batches: list[SourceBatch] = field(default_factory=list)
     starts: dict[int, int] = field(default_factory=dict)
-    """See `Shipment`."""
+    """The offset from which the shipment leaves out no message, by segment id. See `Shipment`."""
     schemas: dict[int, Schema] = field(default_factory=dict)
     messages: int = 0
     size_bytes: int = 0
@@ -92,10 +92,11 @@ class Outbound:
 
     def has_gap_after(self, before: LinkPosition) -> bool:
         """Return whether the shipment leaves out messages that follow the peer's current position."""
-        return any(
-            self.starts.get(key, end) > before.offsets.get(key, 0)
-            for key, end in self.reached.offsets.items()
-        )
+        for segment_id, end in self.reached.offsets.items():
+            complete_from = self.starts.get(segment_id, end)
+            if complete_from > before.offsets.get(segment_id, 0):
+                return True
+        return False
 
 
 def read_outbound(
@@ -113,57 +114,53 @@ def read_outbound(
     `stops` has the offsets of rejected messages by segment id. Raises ReplicationRejected for a corrupt
     or lost batch, and for a message that does not fit in a request.
     """
-    readable = [key for key in layout.segments if key in cursors]
-    # A cursor is ahead of the peer after aborted, dropped or skipped messages.
-    offsets = {key: max(reached.offsets.get(key, 0), cursors[key].next_offset) for key in readable}
-    ends = {key: stops.get(key, cursors[key].stable_offset) for key in readable}
-    entries = 2 * len(readable) + len(reached.offsets) + len(reached.finished)
-    limit_bytes = max_request_bytes - ENVELOPE_BYTES - ENTRY_BYTES * entries
-    starts = {
-        key: max(reached.offsets.get(key, 0), cursors[key].position, cursors[key].start_offset)
-        for key in readable
-    }
-    # Other segments wait for the children of these, but not for those behind a rejection or a transaction.
-    parents = {
-        key for key in readable if not layout.get(key).is_active and ends[key] >= cursors[key].end_offset
-    }
-    oldest = _list_oldest(
-        incarnation, {key: range(offsets[key], ends[key]) for key in readable}, parents, scale
-    )
-    requests = [ReadRequest(key, offsets[key], end - offsets[key]) for key, end in dict(oldest).items()]
-    pages = _read_pages(incarnation, requests, scale) if requests else {}
-    starts = {
-        key: _find_start(incarnation, key, range(starts[key], offsets[key]), pages.get(key))
-        for key in readable
-    }
-    local = {
-        (key, batch.base_offset + batch.count): batch
-        for key, page in pages.items()
-        for batch in page.batches
-        if batch.origin is None  # Sending a replicated batch on would create a loop.
-    }
-    outbound = Outbound(reached, Budget(size_bytes=scale * UNCOMPRESSED_BYTES, records=scale * RECORDS))
-    for key, end in oldest:
-        if key not in pages or pages[key].next_offset < end:  # The read ended before this batch.
-            break
-        span = range(offsets[key], min(end, ends[key]))
-        if batch := local.get((key, end)):
-            offsets[key] = _add_batch(outbound, incarnation, layout.get(key), batch, span, limit_bytes)
-        else:
-            offsets[key] = span.stop
-        if offsets[key] < span.stop:
-            break
+    readable_ids = [segment_id for segment_id in layout.segments if segment_id in cursors]
+    sealed_ids = [segment_id for segment_id in readable_ids if not layout.get(segment_id).is_active]
 
-    ended = [
-        key for key in readable if not layout.get(key).is_active and offsets[key] >= cursors[key].end_offset
+    unsent: dict[int, range] = {}
+    first_needed: dict[int, int] = {}
+    for segment_id in readable_ids:
+        cursor = cursors[segment_id]
+        peer_offset = reached.offsets.get(segment_id, 0)
+        # A cursor is ahead of the peer after aborted, dropped or skipped messages.
+        first_unsent = max(peer_offset, cursor.next_offset)
+        unsent[segment_id] = range(first_unsent, stops.get(segment_id, cursor.stable_offset))
+        first_needed[segment_id] = max(peer_offset, cursor.position, cursor.start_offset)
+
+    # Other segments wait for the children of these, but not for those behind a rejection or a transaction.
+    parent_ids = {
+        segment_id for segment_id in sealed_ids if unsent[segment_id].stop >= cursors[segment_id].end_offset
+    }
+    oldest = _list_oldest(incarnation, unsent, parent_ids, scale)
+    pages = _read_pages(incarnation, _plan_reads(oldest, unsent), scale) if oldest else {}
+
+    starts = {}
+    for segment_id in readable_ids:
+        passed = range(first_needed[segment_id], unsent[segment_id].start)
+        starts[segment_id] = _find_start(incarnation, segment_id, passed, pages.get(segment_id))
+
+    entry_count = 2 * len(readable_ids) + len(reached.offsets) + len(reached.finished)
+    limit_bytes = max_request_bytes - ENVELOPE_BYTES - ENTRY_BYTES * entry_count
+    outbound = Outbound(reached, Budget(size_bytes=scale * UNCOMPRESSED_BYTES, records=scale * RECORDS))
+    offsets = _add_oldest(outbound, incarnation, layout, oldest, pages, unsent, limit_bytes)
+
+    ended_ids = [
+        segment_id for segment_id in sealed_ids if offsets[segment_id] >= cursors[segment_id].end_offset
     ]
-    if pruned := reached.offsets.keys() - layout.segments.keys():
-        pruned -= subscriptions.read_layout(incarnation, pruned).segments.keys()  # These only wait.
+    finished = [
+        (segment_id, segment_id + 1)
+        for segment_id in (*ended_ids, *_find_pruned(incarnation, layout, reached))
+    ]
     # The lowest unfinished segment is always readable, and all future segments will have higher ids.
-    finished = [(0, min(layout.segments, default=0)), *((key, key + 1) for key in (*ended, *pruned))]
-    outbound.reached = reached.advance({key: offset for key, offset in offsets.items() if offset}, finished)
-    outbound.starts = {key: start for key, start in starts.items() if start < offsets[key]}
-    outbound.has_more = bool(ended) or any(offsets[key] < ends[key] for key in readable)
+    finished.append((0, min(layout.segments, default=0)))
+
+    started_offsets = {segment_id: offset for segment_id, offset in offsets.items() if offset}
+    has_unsent = any(offsets[segment_id] < span.stop for segment_id, span in unsent.items())
+    outbound.reached = reached.advance(started_offsets, finished)
+    outbound.starts = {
+        segment_id: start for segment_id, start in starts.items() if start < offsets[segment_id]
+    }
+    outbound.has_more = bool(ended_ids) or has_unsent  # The children of an ended segment become readable.
     return outbound
 
 
@@ -183,14 +180,14 @@ def measure_completeness(
     """
     times_ms = []
     unsent = []
-    for key, segment in layout.segments.items():
+    for segment_id, segment in layout.segments.items():
         # A child is not readable yet, but its messages are newer than the seal of its parent.
         if not segment.is_active:
             times_ms.append(segment.sealed_at_ms)
-        if key in cursors and not reached.is_finished(key):
-            offset = max(reached.offsets.get(key, 0), cursors[key].next_offset)
-            if offset < cursors[key].end_offset:
-                unsent.append((key, offset))
+        if segment_id in cursors and not reached.is_finished(segment_id):
+            offset = max(reached.offsets.get(segment_id, 0), cursors[segment_id].next_offset)
+            if offset < cursors[segment_id].end_offset:
+                unsent.append((segment_id, offset))
 
     heads = get_storage().find_heads(incarnation=incarnation, positions=unsent)
     times_ms += [head.stored_at_ms for head in heads.values()]
@@ -200,18 +197,28 @@ def measure_completeness(
 
 
 def _list_oldest(
-    incarnation: int, unsent: Mapping[int, range], parents: set[int], scale: int
+    incarnation: int, unsent: Mapping[int, range], parent_ids: set[int], scale: int
 ) -> list[tuple[int, int]]:
+    """Return the segment id and end offset of the oldest unsent batches, in the order of storage time."""
     if not any(unsent.values()):
         return []
 
     return get_storage().list_oldest(
         incarnation=incarnation,
-        spans=[(key, span) for key, span in unsent.items() if span or key in parents],
-        parent_ids=parents,
+        spans=[(segment_id, span) for segment_id, span in unsent.items() if span or segment_id in parent_ids],
+        parent_ids=parent_ids,
         max_bytes=scale * READ_BYTES,
         max_batches=scale * READ_BATCHES,
     )
+
+
+def _plan_reads(oldest: Iterable[tuple[int, int]], unsent: Mapping[int, range]) -> list[ReadRequest]:
+    """Read each segment from its first unsent message to the end of its last batch in `oldest`."""
+    last_ends = dict(oldest)
+    return [
+        ReadRequest(segment_id, unsent[segment_id].start, end_offset - unsent[segment_id].start)
+        for segment_id, end_offset in last_ends.items()
+    ]
 
 
 def _read_pages(incarnation: int, requests: list[ReadRequest], scale: int) -> dict[int, ReadResult]:
@@ -223,7 +230,9 @@ def _read_pages(incarnation: int, requests: list[ReadRequest], scale: int) -> di
             max_batches=scale * READ_BATCHES,
         )
     except StoredBatchLost as error:
-        offset = max(error.offset, *(each.offset for each in requests if each.segment_id == error.segment_id))
+        # The link may already have sent the start of the batch.
+        requested_offsets = [request.offset for request in requests if request.segment_id == error.segment_id]
+        offset = max(error.offset, *requested_offsets)
         count = error.offset + error.count - offset
         raise ReplicationRejected(
             segment_id=error.segment_id, offset=offset, count=count, problem=error.reason
@@ -233,16 +242,66 @@ def _read_pages(incarnation: int, requests: list[ReadRequest], scale: int) -> di
 
 
 def _find_start(incarnation: int, segment_id: int, passed: range, page: ReadResult | None) -> int:
-    """Return the offset from which no message is left out.
+    """Return the offset from which the shipment leaves out no message of a segment.
 
     `passed` leads from the first offset that the peer needs to where the page, if any, was requested.
     """
     span = range(max(passed.start, page.start_offset), page.next_offset) if page else passed
     batches = page.batches if page else ()
-    count = sum(each.base_offset + each.count - max(each.base_offset, span.start) for each in batches)
-    if count >= len(span):
+    read_count = sum(
+        batch.base_offset + batch.count - max(batch.base_offset, span.start) for batch in batches
+    )
+    if read_count >= len(span):
         return span.start
-    return max(span.start, get_storage().find_hidden_end(incarnation=incarnation, span=(segment_id, span)))
+
+    # Some offsets were not read. Aborted messages are no loss, but hidden batches are.
+    hidden_end = get_storage().find_hidden_end(incarnation=incarnation, span=(segment_id, span))
+    return max(span.start, hidden_end)
+
+
+def _find_pruned(incarnation: int, layout: Layout, reached: LinkPosition) -> set[int]:
+    """Return the pruned segments whose streams are still open on the peer."""
+    unreadable_ids = reached.offsets.keys() - layout.segments.keys()
+    if not unreadable_ids:
+        return set()
+
+    # `layout` also lacks the segments that wait for their ancestors.
+    waiting = subscriptions.read_layout(incarnation, unreadable_ids).segments
+    return unreadable_ids - waiting.keys()
+
+
+def _add_oldest(
+    outbound: Outbound,
+    incarnation: int,
+    layout: Layout,
+    oldest: Iterable[tuple[int, int]],
+    pages: Mapping[int, ReadResult],
+    unsent: Mapping[int, range],
+    limit_bytes: int,
+) -> dict[int, int]:
+    """Add batches in the order of `oldest`, until one does not fit. Return each segment's next offset."""
+    local_batches = {}  # By segment id and end offset
+    for segment_id, page in pages.items():
+        for stored in page.batches:
+            if stored.origin is None:  # Sending a replicated batch on would create a loop.
+                local_batches[segment_id, stored.base_offset + stored.count] = stored
+
+    offsets = {segment_id: span.start for segment_id, span in unsent.items()}
+    for segment_id, end_offset in oldest:
+        was_read = segment_id in pages and pages[segment_id].next_offset >= end_offset
+        if not was_read:
+            break
+
+        span = range(offsets[segment_id], min(end_offset, unsent[segment_id].stop))
+        if batch := local_batches.get((segment_id, end_offset)):
+            segment = layout.get(segment_id)
+            offsets[segment_id] = _add_batch(outbound, incarnation, segment, batch, span, limit_bytes)
+        else:  # The batch is aborted or came from a peer.
+            offsets[segment_id] = span.stop
+
+        if offsets[segment_id] < span.stop:
+            break
+    return offsets
 
 
 def _add_batch(
@@ -250,17 +309,18 @@ def _add_batch(
     incarnation: int,
     segment: Segment,
     batch: StoredBatch,
-    wanted: range,
+    unsent: range,
     limit_bytes: int,
 ) -> int:
-    """Add the batch's wanted messages as far as they fit, and return the offset to continue from."""
-    span = range(max(wanted.start, batch.base_offset), wanted.stop)
+    """Add the batch's unsent messages as far as they fit, and return the offset to continue from."""
+    span = range(max(unsent.start, batch.base_offset), unsent.stop)
     if outbound.budget.is_spent:
         return span.start
 
     schemas = _find_new_schema(outbound, incarnation, batch.payload)
     extra_bytes = ENTRY_BYTES + sum(schema.size_bytes for schema in schemas.values())
-    extra_bytes += len(msgspec.json.encode(batch.target)) if batch.target else 0
+    if batch.target:
+        extra_bytes += len(msgspec.json.encode(batch.target))
     payload, count = _fit(segment.segment_id, batch, span, limit_bytes - extra_bytes)
 
     size_bytes = outbound.size_bytes + len(payload) + extra_bytes
@@ -287,15 +347,20 @@ def _find_new_schema(outbound: Outbound, incarnation: int, payload: bytes) -> di
     if version is None or version in outbound.schemas or version >= MAX_VERSION_NUMBERS:
         return {}
 
-    found = find_schema(incarnation, version)
-    return {version: found.schema} if found else {}
+    record = find_schema(incarnation, version)
+    return {version: record.schema} if record else {}
 
 
 def _fit(segment_id: int, batch: StoredBatch, span: range, limit_bytes: int) -> tuple[bytes, int]:
-    """Return a payload with leading offsets of `span` that is within the limit, and its message count."""
-    count, skipped = len(span), span.start - batch.base_offset
+    """Return a payload with the batch's messages in `span`, and their count.
+
+    If the messages exceed the limit, the payload has only the earlier ones.
+    """
+    count = len(span)
+    first_index = span.start - batch.base_offset
+
     try:
-        while len(payload := _slice(batch.payload, skipped, count)) > limit_bytes:
+        while len(payload := _slice(batch.payload, first_index, count)) > limit_bytes:
             if count == 1:
                 problem = f"Its {len(payload)} bytes do not fit in the peer's SCALABLE_MAX_FRAME_BYTES."
                 raise ReplicationRejected(segment_id=segment_id, offset=span.start, count=1, problem=problem)
@@ -304,6 +369,7 @@ def _fit(segment_id: int, batch: StoredBatch, span: range, limit_bytes: int) -> 
         raise ReplicationRejected(
             segment_id=segment_id, offset=span.start, count=len(span), problem=error.reason
         ) from error
+
     return payload, count
 
 
@@ -349,7 +415,10 @@ class LinkCursors:
         self._name = subscription_name(lease.peer)
         self._generations: dict[int, int] = {}
         self._unconfirmed: set[int] | None = None
-        """The cursors that the last `confirm` could not move. Before the first call, any may be behind."""
+        """The segments whose cursors the last `confirm` could not move.
+
+        It is None before the first call, when any cursor may be behind.
+        """
 
     def read(self, segment_ids: Iterable[int] = ()) -> dict[int, CursorBacklog]:
         """Return the cursors of these segments, and all that may be behind the peer, by segment id."""
@@ -367,27 +436,34 @@ class LinkCursors:
         The lease is checked in the same transaction, so a stale replicator cannot undo a rewind. A locked
         cursor is left for the next call, which keeps this transaction out of the lock order.
         """
-        reached, incarnation = confirmed.progress, self._lease.incarnation
+        reached = confirmed.progress
+        incarnation = self._lease.incarnation
         acks = []
-        for key, cursor in cursors.items():
-            position = cursor.end_offset if reached.is_finished(key) else reached.offsets.get(key, 0)
+        for segment_id, cursor in cursors.items():
+            position = (
+                cursor.end_offset if reached.is_finished(segment_id) else reached.offsets.get(segment_id, 0)
+            )
             if position > cursor.position:
-                acks.append(CursorAck(incarnation, key, self._name, self._generation(key), position))
+                acks.append(
+                    CursorAck(incarnation, segment_id, self._name, self._generation(segment_id), position)
+                )
 
         self._unconfirmed = {ack.segment_id for ack in acks}
         if not acks:
             return
 
         with transaction.atomic():
-            total = F("replicated_messages") + messages
-            self._lease.update(confirmed=confirmed.to_json(), replicated_messages=total)
+            total_messages = F("replicated_messages") + messages
+            self._lease.update(confirmed=confirmed.to_json(), replicated_messages=total_messages)
             positions = get_storage().try_acknowledge(acks)
 
-        self._unconfirmed = {ack.segment_id for ack, at in zip(acks, positions, strict=True) if at is None}
-        has_drained = any(reached.is_finished(ack.segment_id) for ack in acks)
+        self._unconfirmed = {
+            ack.segment_id for ack, result in zip(acks, positions, strict=True) if result is None
+        }
         if None in positions or len(self._generations) > len(cursors):
             self._generations.clear()
 
+        has_drained = any(reached.is_finished(ack.segment_id) for ack in acks)
         if has_drained:
             reconcile_subscriptions(topic_id=incarnation)
 
@@ -408,6 +484,10 @@ FORGED_DETAIL = (
     "The peer had progress that this installation never sent, and may have forged messages. "
     "Replication continues from the last confirmed message."
 )
+RESTORED_DETAIL = "This installation was restored. The peer keeps the messages that the restore removed here."
+RECREATED_DETAIL = (
+    "The topic was recreated here. The peer keeps any messages that the deleted topic had sent."
+)
 
 
 def sign(key: bytes, peer_lineage_id: str, state: SourceState) -> str:
@@ -422,59 +502,66 @@ def resume_link(lease: LinkLease, replica: ReplicaState, sign: Callable[[SourceS
 
     Raises LeaseLost, also after giving a restored installation its new id.
     """
-    timeline, installation_id = timelines.current_timeline(), get_installation().installation_id
-    link, topic, stored = lease.read(), topics.read_incarnation(lease.incarnation), replica.source
+    timeline = timelines.current_timeline()
+    installation_id = get_installation().installation_id
+    link = lease.read()
+    topic = topics.read_incarnation(lease.incarnation)
     confirmed = Confirmed.from_json(link.confirmed)
-    known = confirmed.progress if confirmed else LinkPosition()
-    reached, surviving, has_replicated = LinkPosition(), None, False
-    cause = GapCause.RESTORED
-    detail = "This installation was restored. The peer keeps the messages that the restore removed here."
+    last_confirmed = confirmed.progress if confirmed else LinkPosition()
+
+    # `reached` is the peer's position. If the peer has messages that this database lacks, `surviving` is the
+    # part of that position that is still valid here.
+    stored = replica.source
+    reached = LinkPosition()
+    surviving = None
+    has_replicated = False
+    cause, detail = GapCause.RESTORED, RESTORED_DETAIL
     if stored and stored.signature and not hmac.compare_digest(stored.signature, sign(stored)):
-        reached = surviving = known
+        reached = surviving = last_confirmed
         cause, detail = GapCause.FORGED, FORGED_DETAIL
     elif stored and (stored.incarnation, stored.created_at_ms) == (topic.incarnation, topic.created_at_ms):
-        reached, has_replicated = stored.progress, True
-        end = timelines.read_common_end(stored.timeline, topic.incarnation)
-        surviving = surviving_position(reached, end.kept) if end else None
+        reached = stored.progress
+        has_replicated = True
+        timeline_end = timelines.read_common_end(stored.timeline, topic.incarnation)
+        surviving = surviving_position(reached, timeline_end.kept) if timeline_end else None
     elif stored and stored.incarnation >= topic.incarnation:  # A restore has undone that topic's creation.
-        reached = surviving = known
+        reached = surviving = last_confirmed
     elif stored and stored.progress != LinkPosition():
-        detail = "The topic was recreated here. The peer keeps any messages that the deleted topic had sent."
-        record_gap(lease.row_id, GapCause.TOPIC_RECREATED, detail=detail)
-    peer_is_behind = not reached.covers(known)
+        record_gap(lease.row_id, GapCause.TOPIC_RECREATED, detail=RECREATED_DETAIL)
+    peer_is_behind = not reached.covers(last_confirmed)
 
     if stored and surviving is not None:
+        # Under the old id, the peer would discard new messages as duplicates. The link starts again.
         if stored.installation_id == installation_id:
             renew_installation(installation_id, evidence=f"Peer {lease.peer} is ahead of {topic.name}.")
             raise LeaseLost(resource=f"installation id {installation_id}", token=lease.token)
         record_gap(lease.row_id, cause, detail=detail)
-        reached = surviving if peer_is_behind else surviving.advance({}, known.finished)
+        reached = surviving if peer_is_behind else surviving.advance({}, last_confirmed.finished)
 
-    current, pruned = (
-        Confirmed(replica.created_at_ms, reached),
-        subscriptions.pruned_extents(topic.incarnation),
-    )
+    current = Confirmed(replica.created_at_ms, reached)
+    pruned = subscriptions.pruned_extents(topic.incarnation)
     if confirmed and peer_is_behind:
         is_same_topic = confirmed.replica_created_at_ms == replica.created_at_ms
-        _rewind(
-            lease, current, known, GapCause.PEER_RESTORED if is_same_topic else GapCause.PEER_TOPIC_DELETED
-        )
+        rewind_cause = GapCause.PEER_RESTORED if is_same_topic else GapCause.PEER_TOPIC_DELETED
+        _rewind(lease, current, last_confirmed, rewind_cause)
     elif confirmed is None and has_replicated:
         # An earlier link was removed, and nothing has retained the messages since then.
-        _rewind(lease, current, known, GapCause.DROPPED)
+        _rewind(lease, current, last_confirmed, GapCause.DROPPED)
     else:
         with transaction.atomic():
             lease.update(confirmed=current.to_json())
             if confirmed is None:
                 _record_kept_jobs(lease)
                 _record_lost_sources(lease)
+
     reached = _retire(reached, pruned)  # A later rewind must not count these segments again.
     return SourceState(installation_id, topic.incarnation, topic.created_at_ms, timeline, reached)
 
 
 def _record_kept_jobs(lease: LinkLease) -> None:
     """Report the jobs that a trim had already passed when the link began. Only their queues can read them."""
-    if any(cursor.first_offset < cursor.start_offset for cursor in LinkCursors(lease).read().values()):
+    cursors = LinkCursors(lease).read()
+    if any(cursor.first_offset < cursor.start_offset for cursor in cursors.values()):
         detail = "Unfinished jobs from before the replication began stay on this installation."
         record_gap(lease.row_id, GapCause.DROPPED, detail=detail)
 
@@ -485,38 +572,38 @@ def _record_lost_sources(lease: LinkLease) -> None:
     Only the installation that produced a message sends it. If east was lost and rebuilt, west still has the
     messages of the old east, which is no longer a peer.
     """
-    registered = {peer.lineage_id for peer in peers.read_all()}
-    lost_ids = [
-        installation_id
-        for lineage_id, source in sources.read_all(lease.incarnation).items()
-        if lineage_id not in registered
-        for installation_id in source.installation_ids
-    ]
+    peer_lineage_ids = {peer.lineage_id for peer in peers.read_all()}
+    lost_ids: list[str] = []
+    for lineage_id, source in sources.read_all(lease.incarnation).items():
+        if lineage_id not in peer_lineage_ids:
+            lost_ids += source.installation_ids
     if not lost_ids:
         return
 
-    found = get_storage().count_from_installations(
+    count = get_storage().count_from_installations(
         incarnation=lease.incarnation, installation_ids=lost_ids, max_batches=MAX_COUNTED_BATCHES
     )
-    if found.is_exact and not found.messages:
+    if count.is_exact and not count.messages:
         return
 
     detail = (
         "The peer lacks the history and any unfinished jobs that began on an installation that is not a peer."
     )
-    if found.last_due_at_ms is not None:
-        last_due = to_datetime(min(found.last_due_at_ms, MAX_TIME_MS)).isoformat(timespec="seconds")
-        detail += f" {found.delayed:,} of them are delayed, and the last is due at {last_due}."
-    if not found.is_exact:
+    if count.last_due_at_ms is not None:
+        last_due = to_datetime(min(count.last_due_at_ms, MAX_TIME_MS)).isoformat(timespec="seconds")
+        detail += f" {count.delayed:,} of them are delayed, and the last is due at {last_due}."
+    if not count.is_exact:
         detail += " The topic is too large to examine them all."
 
-    messages = found.messages if found.is_exact else 0
+    messages = count.messages if count.is_exact else 0
     record_gap(lease.row_id, GapCause.PEER_RESTORED, messages=messages, detail=detail)
 
 
-def _rewind(lease: LinkLease, current: Confirmed, known: LinkPosition, cause: GapCause) -> None:
+def _rewind(lease: LinkLease, current: Confirmed, last_confirmed: LinkPosition, cause: GapCause) -> None:
     """Move the cursors back to the peer's position, and record a gap for messages that no longer exist."""
-    reached, name = current.progress, subscription_name(lease.peer)
+    reached = current.progress
+    name = subscription_name(lease.peer)
+
     with transaction.atomic():
         topic = topics.lock_incarnation(lease.incarnation)  # This excludes retention.
         record = subscriptions.find(topic.incarnation, name)
@@ -524,31 +611,41 @@ def _rewind(lease: LinkLease, current: Confirmed, known: LinkPosition, cause: Ga
             raise SubscriptionNotFound(subscription=name)
         subscription = subscriptions.lock(record.subscription_id)
         lease.update(confirmed=current.to_json())
-        deleted, moves = 0, {}
-        for key, cursor in LinkCursors(lease).read().items():
-            if reached.is_finished(key):
+
+        deleted_count = 0
+        moves = {}
+        for segment_id, cursor in LinkCursors(lease).read().items():
+            if reached.is_finished(segment_id):
                 continue
-            offset = reached.offsets.get(key, 0)
-            deleted += max(0, cursor.start_offset - offset)
-            if cursor.position > (position := max(offset, cursor.start_offset)):
-                moves[Cursor(SegmentKey(topic.incarnation, key), name)] = Move(position)
+            peer_offset = reached.offsets.get(segment_id, 0)
+            deleted_count += max(0, cursor.start_offset - peer_offset)
+            position = max(peer_offset, cursor.start_offset)
+            if cursor.position > position:
+                moves[Cursor(SegmentKey(topic.incarnation, segment_id), name)] = Move(position)
+
         move_cursors(moves)
         reconcile_after_seek(subscription, segment_ids={cursor.key.segment_id for cursor in moves})
+
         pruned = subscriptions.pruned_extents(topic.incarnation)
-        for key, extent in pruned.items():
-            if not reached.is_finished(key):
-                deleted += max(0, extent.end_offset - reached.offsets.get(key, 0))
+        for segment_id, extent in pruned.items():
+            if not reached.is_finished(segment_id):
+                deleted_count += max(0, extent.end_offset - reached.offsets.get(segment_id, 0))
+
         # The history of pruned segments is bounded, so older ones cannot be counted.
         counted = _retire(reached, [*topic.layout.segments, *pruned])
-        needed = known.advance({}, [(0, min(topic.layout.segments))])
+        needed = last_confirmed.advance({}, [(0, min(topic.layout.segments))])
         lacks_uncounted = bool(counted.offsets) or not counted.covers(needed)
-        if deleted or lacks_uncounted:
+
+        if deleted_count or lacks_uncounted:
             detail = "The peer lacks messages that retention has deleted here."
-            suffix = " The count may leave out old segments." if lacks_uncounted else ""
-            record_gap(lease.row_id, cause, messages=deleted, detail=detail + suffix)
+            if lacks_uncounted:
+                detail += " The count may leave out old segments."
+            record_gap(lease.row_id, cause, messages=deleted_count, detail=detail)
+
     if moves:
         logger.warning("Sending messages of %s to peer %s again (%s)", topic.name, lease.peer, cause)
 
 
 def _retire(reached: LinkPosition, segment_ids: Iterable[int]) -> LinkPosition:
-    return reached.advance({}, [(key, key + 1) for key in segment_ids])
+    """Return the position in which the streams of these segments are finished too."""
+    return reached.advance({}, [(segment_id, segment_id + 1) for segment_id in segment_ids])

@@ -45,10 +45,11 @@ def set_peer(*, name: str, connection: PeerConnection) -> None:
 
     with transaction.atomic():
         peer_metadata.lock_all()
-        others = {peer.name: peer for peer in peer_metadata.read_all()}
-        before = others.pop(name, None)
-        if conflict := _find_conflict(lineage_id, before, list(others.values())):
-            raise PeerInvalid(peer=name, field="url", problem=conflict[0], remedy=conflict[1])
+        other_peers = {peer.name: peer for peer in peer_metadata.read_all()}
+        before = other_peers.pop(name, None)
+        if conflict := _find_conflict(lineage_id, before, list(other_peers.values())):
+            problem, remedy = conflict
+            raise PeerInvalid(peer=name, field="url", problem=problem, remedy=remedy)
 
         saved = peer_metadata.write(name, lineage_id=lineage_id, **asdict(connection))
         links.restart(links.lock_for_peer(saved.peer_id))
@@ -69,8 +70,9 @@ def delete_peer(*, name: str, force: bool = False) -> None:
     with transaction.atomic():
         peer_metadata.lock_all()
         peer = peer_metadata.read(name)
-        if (remaining := list_for_peer(peer.peer_id)) or links.lock_for_peer(peer.peer_id):
-            raise PeerInUse(peer=name, rules=len(remaining))
+        remaining_rules = list_for_peer(peer.peer_id)
+        if remaining_rules or links.lock_for_peer(peer.peer_id):
+            raise PeerInUse(peer=name, rules=len(remaining_rules))
 
         peer_metadata.delete(peer.peer_id)
         audit.record("peer.delete", f"peers/{name}", before=_describe(peer))
@@ -79,16 +81,16 @@ def delete_peer(*, name: str, force: bool = False) -> None:
 
 
 def _find_conflict(
-    lineage_id: str, before: PeerRecord | None, others: list[PeerRecord]
+    lineage_id: str, before: PeerRecord | None, other_peers: list[PeerRecord]
 ) -> tuple[str, str] | None:
     """Return the problem and its remedy if the installation cannot be saved under this name."""
-    for other in others:
-        if other.lineage_id == lineage_id:
-            return f"the installation is already registered as {other.name}", "Use that peer."
+    for peer in other_peers:
+        if peer.lineage_id == lineage_id:
+            return f"the installation is already registered as {peer.name}", "Use that peer."
     if before is not None and before.lineage_id != lineage_id:
         # The links' cursors would hide that the new installation lacks all earlier messages.
         return "the URL leads to a different installation", "Delete the peer first, or use another name."
-    if len(others) >= MAX_PEERS:
+    if len(other_peers) >= MAX_PEERS:
         return f"an installation can have at most {MAX_PEERS} peers", "Delete an unused peer."
     return None
 
@@ -120,7 +122,8 @@ def search_replication(
     *, subject: Subject, selector: TopicSelector, limit: int, offset: int = 0
 ) -> tuple[list[RuleRecord], list[LinkStatus]]:
     """Return a page of rules and a page of links."""
-    scopes, page = visible_scopes(subject=subject), slice(offset, offset + limit)
+    scopes = visible_scopes(subject=subject)
+    page = slice(offset, offset + limit)
     return links.list_rules(scopes, selector, page), links.list_links(scopes, selector, page)
 
 

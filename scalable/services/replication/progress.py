@@ -1,4 +1,9 @@
-"""Track progress: what a replicated subscription has acknowledged, in terms that all replicas share."""
+"""Track progress: what a replicated subscription has acknowledged, in terms that all replicas share.
+
+The messages that were produced into one segment form an origin stream. A message has the same stream and
+source offset on every installation, so progress lists source offsets, and is said to cover those messages.
+See docs/design/replicated-subscriptions.md.
+"""
 
 from bisect import bisect_right
 from collections import defaultdict
@@ -101,7 +106,10 @@ def _pass_budget() -> Scan:
 
 
 class TopicStreams:
-    """A short-lived view of one topic. Its methods raise TopicNotFound."""
+    """Converts between a topic's local offsets and the source offsets of its origin streams.
+
+    An instance caches what it reads, so use it only briefly. Its methods raise TopicNotFound.
+    """
 
     def __init__(self, incarnation: int) -> None:
         self.incarnation = incarnation
@@ -117,26 +125,33 @@ class TopicStreams:
         return self.installation.installation_id
 
     def read_layout(self, excluded: Ranges = ()) -> Layout:
-        """Return the layout without the `excluded` ids. Only its segments can be scanned."""
+        """Return the layout without the `excluded` segment ids. Call this before scanning its segments."""
         layout = topics.read_unfinished(self.incarnation, excluded).layout
-        self._hash_ranges |= {key: segment.hash_range for key, segment in layout.segments.items()}
+        for segment_id, segment in layout.segments.items():
+            self._hash_ranges[segment_id] = segment.hash_range
         return layout
 
-    def _find_hash_range(self, key: int) -> HashRange | None:
-        if key not in self._hash_ranges and (found := subscriptions.find_segment(self.incarnation, key)):
-            self._hash_ranges[key] = found.segment.hash_range
-        return self._hash_ranges.get(key)
+    def _find_hash_range(self, segment_id: int) -> HashRange | None:
+        if segment_id not in self._hash_ranges:
+            record = subscriptions.find_segment(self.incarnation, segment_id)
+            if record:
+                self._hash_ranges[segment_id] = record.segment.hash_range
+        return self._hash_ranges.get(segment_id)
 
     def local_stream(self, segment_id: int) -> str:
         return str(Origin(self.installation_id, self.incarnation, segment_id))
 
     def cover_local(self, offsets: Mapping[int, Ranges]) -> dict[str, Coverage]:
         """Cover the local messages at some offsets of each segment, whether or not they are still stored."""
-        return {self.local_stream(key): Coverage.within(FULL_RANGE, each) for key, each in offsets.items()}
+        return {
+            self.local_stream(segment_id): Coverage.within(FULL_RANGE, ranges)
+            for segment_id, ranges in offsets.items()
+        }
 
     def list_batches(self, spans: Sequence[Span], *, limit: int) -> dict[int, list[SourceBatch]]:
         """Return up to `limit` batches per span, by segment id."""
-        return self._group(get_storage().list_origins(incarnation=self.incarnation, spans=spans, limit=limit))
+        rows = get_storage().list_origins(incarnation=self.incarnation, spans=spans, limit=limit)
+        return self._group_by_segment(rows)
 
     def identify(self, batch: SourceBatch, payload: bytes) -> list[SourceMessage]:
         """Return the messages of a batch, or nothing if it is corrupt."""
@@ -154,15 +169,18 @@ class TopicStreams:
                 return []
             routing_hash = keyless_hash(hash_range, batch.base_offset)
 
+        # The sequence ids of a replicated batch are its source offsets.
         is_local = batch.stream == self.local_stream(batch.segment_id)
         deltas = range(header.count) if is_local else sequence_deltas
+        source_offsets = (batch.first_source + delta for delta in deltas)
+
         return [
             (
                 routing_hash if key is None else segment_hash(key_hash(key)),
-                source,
-                find_selectors(key, source),
+                source_offset,
+                find_selectors(key, source_offset),
             )
-            for key, source in zip(keys, (batch.first_source + delta for delta in deltas), strict=True)
+            for key, source_offset in zip(keys, source_offsets, strict=True)
         ]
 
     def read_and_identify(self, batch: SourceBatch) -> list[SourceMessage]:
@@ -173,8 +191,9 @@ class TopicStreams:
         if not page.batches or page.batches[0].base_offset != batch.base_offset:  # It has just been trimmed.
             return []
 
-        self._budget.charge(page.batches[0].payload)
-        return self.identify(batch, page.batches[0].payload)
+        payload = page.batches[0].payload
+        self._budget.charge(payload)
+        return self.identify(batch, payload)
 
     def identify_within_budget(self, batch: SourceBatch) -> list[SourceMessage]:
         """Like `read_and_identify`, but return nothing once the budget is spent. A later pass tries again."""
@@ -183,68 +202,82 @@ class TopicStreams:
     def scan(
         self, acknowledged: Mapping[int, Ranges], done: Mapping[int, Ranges], identify: Identify
     ) -> tuple[dict[str, Coverage], dict[int, Ranges]]:
-        """Return the progress that the retained batches prove, and the offsets that need no further scan.
+        """Convert acknowledged offsets to progress. Only the batches that are still stored count.
 
-        Both arguments have offsets by segment id. Those in `done` are left out.
+        `acknowledged` and `done` have offsets by segment id. The offsets in `done` were scanned before, and
+        are left out. Return the new progress, and the offsets that need no further scan.
         """
-        found: dict[tuple[int, str], list[tuple[int, int]]] = defaultdict(list)
+        source_ranges: dict[tuple[int, str], list[Range]] = defaultdict(list)  # By segment id and stream
         scanned = dict(acknowledged)
-        todo = [
-            (key, range(*each))
-            for key, ranges in acknowledged.items()
-            for each in subtract_ranges(ranges, done.get(key, ()))
-        ]
-        while todo:
-            size = max(1, SCAN_MESSAGES // len(todo))
-            spans = [(key, span[:size]) for key, span in todo]
-            todo = [(key, span[size:]) for key, span in todo if span[size:]]
+        new_offsets = {
+            segment_id: subtract_ranges(ranges, done.get(segment_id, ()))
+            for segment_id, ranges in acknowledged.items()
+        }
+
+        remaining = _to_spans(new_offsets)
+        while remaining:
+            span_size = max(1, SCAN_MESSAGES // len(remaining))
+            spans = [(segment_id, span[:span_size]) for segment_id, span in remaining]
+            remaining = [(segment_id, span[span_size:]) for segment_id, span in remaining if span[span_size:]]
+
             for run in get_storage().summarize_origins(incarnation=self.incarnation, spans=spans):
                 stream = run.origin or self.local_stream(run.segment_id)
-                found[run.segment_id, stream].append((run.first, run.end))
+                source_ranges[run.segment_id, stream].append((run.first, run.end))
+
+            # The summary has only the batches that lie completely within a span.
             for batch in self._list_edges(spans):
-                key, offsets = batch.segment_id, (batch.base_offset, batch.end_offset)
+                segment_id = batch.segment_id
+                batch_range = batch.base_offset, batch.end_offset
                 # The local stream also takes the offsets of other batches, so that its ranges join.
-                found[key, self.local_stream(key)] += clip_ranges(acknowledged[key], *offsets)
-                sources = () if batch.aborted else find_sources(batch, acknowledged[key], identify)
-                if sources is None:
-                    scanned[key] = subtract_ranges(scanned[key], (offsets,))
+                local_ranges = clip_ranges(acknowledged[segment_id], *batch_range)
+                source_ranges[segment_id, self.local_stream(segment_id)] += local_ranges
+
+                batch_sources = (
+                    () if batch.aborted else find_sources(batch, acknowledged[segment_id], identify)
+                )
+                if batch_sources is None:  # The batch is unreadable, so the next scan tries again.
+                    scanned[segment_id] = subtract_ranges(scanned[segment_id], (batch_range,))
                 else:
-                    found[key, batch.stream] += sources
+                    source_ranges[segment_id, batch.stream] += batch_sources
+
         progress: dict[str, Coverage] = {}
-        for (key, stream), ranges in found.items():
-            hashes = FULL_RANGE if stream == self.local_stream(key) else self._hash_ranges[key]
-            progress[stream] = progress.get(stream, NOTHING).merge(Coverage.within(hashes, ranges))
+        for (segment_id, stream), ranges in source_ranges.items():
+            # Of a peer's stream, a segment has only the messages in its own hash range.
+            is_local = stream == self.local_stream(segment_id)
+            hash_range = FULL_RANGE if is_local else self._hash_ranges[segment_id]
+            progress[stream] = progress.get(stream, NOTHING).merge(Coverage.within(hash_range, ranges))
         return progress, scanned
 
     def scan_key_ranges(
         self, segment_id: int, todo: Mapping[Hashes, Ranges], identify: Identify, *, max_batches: int
     ) -> tuple[Progress, Ranges]:
-        """Like `scan`, for the newly acknowledged offsets of all key ranges of a segment.
+        """Like `scan`, for one segment. `todo` has the newly acknowledged offsets of each key range.
 
-        It lists each batch once, and leaves the newer ones to the next call if there are too many.
+        A batch is listed once for all key ranges. Beyond `max_batches`, the newer batches are left to the
+        next call.
         """
-        wanted = merge_ranges(chain.from_iterable(todo.values()))[:max_batches]
-        if not wanted:
+        new_ranges = merge_ranges(chain.from_iterable(todo.values()))[:max_batches]
+        if not new_ranges:
             return {}, ()
-        size = max(1, max_batches * SCAN_MESSAGES // PASS_BATCHES // len(wanted))
-        spans = [(segment_id, range(*each)[:size]) for each in wanted]
-        rows = sorted(
-            set(
-                get_storage().list_origins(
-                    incarnation=self.incarnation, spans=spans, limit=max_batches // len(spans)
-                )
-            )
+
+        span_size = max(1, max_batches * SCAN_MESSAGES // PASS_BATCHES // len(new_ranges))
+        spans = [(segment_id, range(first, end)[:span_size]) for first, end in new_ranges]
+        listed_rows = get_storage().list_origins(
+            incarnation=self.incarnation, spans=spans, limit=max_batches // len(spans)
         )
+        rows = sorted(set(listed_rows))  # A batch can overlap several spans.
+
         scanned = merge_ranges((row.base_offset, row.end_offset) for row in rows)
         stored = merge_ranges((row.base_offset, row.end_offset) for row in rows if not row.hidden)
         acknowledged = {hashes: intersect_ranges(ranges, stored) for hashes, ranges in todo.items()}
-        progress, streams = (
-            {self.local_stream(segment_id): cover_local_ranges(acknowledged)},
-            defaultdict(list),
-        )
-        for batch in self._group(row for row in rows if row.origin and not row.aborted).get(segment_id, ()):
-            streams[batch.stream].append(batch)
-        for stream, batches in streams.items():
+        progress = {self.local_stream(segment_id): cover_local_ranges(acknowledged)}
+
+        replicated_rows = (row for row in rows if row.origin and not row.aborted)
+        batches_by_stream = defaultdict(list)
+        for batch in self._group_by_segment(replicated_rows).get(segment_id, ()):
+            batches_by_stream[batch.stream].append(batch)
+
+        for stream, batches in batches_by_stream.items():
             progress[stream], unreadable = cover_replicated_ranges(
                 acknowledged, batches, self._hash_ranges[segment_id], cache(identify)
             )
@@ -252,12 +285,12 @@ class TopicStreams:
         return progress, scanned
 
     def _list_edges(self, spans: Sequence[Span]) -> set[SourceBatch]:
-        """Return the first and last batch of each span, which may reach beyond it."""
-        edges = [(key, edge) for key, span in spans for edge in {span[:1], span[-1:]}]
+        """Return the first and last batch of each span. These batches may reach beyond the span."""
+        edges = [(segment_id, edge) for segment_id, span in spans for edge in {span[:1], span[-1:]}]
         rows = get_storage().list_origins(incarnation=self.incarnation, spans=edges, limit=1)
-        return {
-            batch for page in self._group(row for row in rows if not row.hidden).values() for batch in page
-        }
+
+        pages = self._group_by_segment(row for row in rows if not row.hidden)
+        return set(chain.from_iterable(pages.values()))
 
     def pass_covered(
         self, unread: Mapping[int, range], load: Callable[[Collection[str]], Progress]
@@ -266,84 +299,130 @@ class TopicStreams:
 
         Return the offsets, and whether they are final. If not, another call continues from them.
         """
-        positions = {key: span.start for key, span in unread.items()}
-        todo, limit, listed = [key for key in unread if unread[key]], 4, 0
+        positions = {segment_id: span.start for segment_id, span in unread.items()}
+        moving_ids = [segment_id for segment_id, span in unread.items() if span]
+        page_size = 4
+        listed_count = 0
         self._budget = _pass_budget()
-        while todo and listed < PASS_BATCHES and not self._budget.is_spent:
-            pages = self.list_batches(
-                [(key, range(positions[key], unread[key].stop)) for key in todo], limit=limit
-            )
-            progress, todo = load({batch.stream for page in pages.values() for batch in page}), []
-            for key, page in pages.items():
-                listed += len(page)
+
+        while moving_ids and listed_count < PASS_BATCHES and not self._budget.is_spent:
+            spans = [
+                (segment_id, range(positions[segment_id], unread[segment_id].stop))
+                for segment_id in moving_ids
+            ]
+            pages = self.list_batches(spans, limit=page_size)
+            progress = load(_list_streams(pages))
+
+            moving_ids = []
+            for segment_id, page in pages.items():
+                listed_count += len(page)
+                position = positions[segment_id]
                 for batch in page:
-                    positions[key] = pass_covered(progress, positions[key], [batch], self.read_and_identify)
-                    if positions[key] < batch.end_offset or self._budget.is_spent:
+                    position = pass_covered(progress, position, [batch], self.read_and_identify)
+                    if position < batch.end_offset or self._budget.is_spent:
                         break
-                if batch.end_offset <= positions[key] < unread[key].stop:
-                    todo.append(key)
-            limit = min(8 * limit, PASS_BATCHES // max(1, len(todo)) + 1)
-        return positions, not todo
+                positions[segment_id] = position
+
+                has_passed_last_batch = position >= batch.end_offset
+                if has_passed_last_batch and position < unread[segment_id].stop:
+                    moving_ids.append(segment_id)
+
+            page_size = min(8 * page_size, PASS_BATCHES // max(1, len(moving_ids)) + 1)
+
+        return positions, not moving_ids
 
     def find_covered(
         self, unread: Mapping[int, Ranges], load: Callable[[Collection[str]], Progress]
     ) -> dict[int, Ranges]:
         """Like `pass_covered`, but look beyond uncovered messages. Return the covered offsets it finds."""
-        covered: dict[int, list[tuple[int, int]]] = defaultdict(list)
-        todo = [(key, range(*each)) for key, ranges in unread.items() for each in ranges]
-        self._budget, listed = _pass_budget(), 0
-        while todo and listed < PASS_BATCHES and not self._budget.is_spent:
-            spans, todo = todo, []
-            pages = self.list_batches(spans, limit=min(LOOKAHEAD_BATCHES, PASS_BATCHES // len(spans) + 1))
-            progress = load({batch.stream for page in pages.values() for batch in page})
-            ends = {stream: coverage.end for stream, coverage in progress.items()}
-            for key, span in reversed(spans):  # Newest first, because the old ones rarely change.
-                page = list(_overlapping(pages.get(key, []), span))
-                listed += len(page)
-                for batch in page:
-                    runs = find_uncovered(progress, batch, self.identify_within_budget)
-                    offsets = max(batch.base_offset, span.start), min(batch.end_offset, span.stop)
-                    covered[key] += subtract_ranges([offsets], tuple((run.start, run.stop) for run in runs))
-                if any(batch.first_source < ends.get(batch.stream, 0) for batch in page):
-                    todo += [(key, rest)] if (rest := range(page[-1].end_offset, span.stop)) else []
-        return {key: merge_ranges(ranges) for key, ranges in covered.items() if ranges}
+        covered: dict[int, list[Range]] = defaultdict(list)
+        spans = _to_spans(unread)
+        listed_count = 0
+        self._budget = _pass_budget()
 
-    def _group(self, rows: Iterable[BatchOrigin]) -> dict[int, list[SourceBatch]]:
+        while spans and listed_count < PASS_BATCHES and not self._budget.is_spent:
+            pages = self.list_batches(spans, limit=min(LOOKAHEAD_BATCHES, PASS_BATCHES // len(spans) + 1))
+            progress = load(_list_streams(pages))
+            progress_ends = {stream: coverage.end for stream, coverage in progress.items()}
+
+            next_spans = []
+            for segment_id, span in reversed(spans):  # Newest first, because the old ones rarely change.
+                page = list(_overlapping(pages.get(segment_id, []), span))
+                listed_count += len(page)
+                for batch in page:
+                    uncovered = find_uncovered(progress, batch, self.identify_within_budget)
+                    in_span = max(batch.base_offset, span.start), min(batch.end_offset, span.stop)
+                    covered[segment_id] += subtract_ranges([in_span], _to_ranges(uncovered))
+
+                is_within_progress = any(
+                    batch.first_source < progress_ends.get(batch.stream, 0) for batch in page
+                )
+                if is_within_progress and page[-1].end_offset < span.stop:
+                    next_spans.append((segment_id, range(page[-1].end_offset, span.stop)))
+            spans = next_spans
+
+        return {segment_id: merge_ranges(ranges) for segment_id, ranges in covered.items() if ranges}
+
+    def _group_by_segment(self, rows: Iterable[BatchOrigin]) -> dict[int, list[SourceBatch]]:
         batches: dict[int, list[SourceBatch]] = {}
         for row in rows:
-            if row.origin is None:
-                source = (
-                    self.local_stream(row.segment_id),
-                    row.base_offset,
-                    row.base_offset,
-                    row.end_offset - 1,
-                )
+            if row.origin is None:  # The source offsets of a local batch are its own offsets.
+                stream = self.local_stream(row.segment_id)
+                origin_start = first_source = row.base_offset
+                last_source = row.end_offset - 1
             else:
-                source = row.origin, row.origin_start, row.first_sequence, row.last_sequence
-            batches.setdefault(row.segment_id, []).append(
-                SourceBatch(
-                    row.segment_id,
-                    row.base_offset,
-                    row.end_offset,
-                    *source,
-                    row.hash_min,
-                    row.hash_max,
-                    row.aborted,
-                )
+                stream = row.origin
+                origin_start = row.origin_start
+                first_source = row.first_sequence
+                last_source = row.last_sequence
+
+            batch = SourceBatch(
+                row.segment_id,
+                row.base_offset,
+                row.end_offset,
+                stream,
+                origin_start,
+                first_source,
+                last_source,
+                row.hash_min,
+                row.hash_max,
+                row.aborted,
             )
+            batches.setdefault(row.segment_id, []).append(batch)
         return batches
 
 
+def _to_spans(offsets: Mapping[int, Ranges]) -> list[Span]:
+    spans: list[Span] = []
+    for segment_id, ranges in offsets.items():
+        spans += [(segment_id, range(first, end)) for first, end in ranges]
+    return spans
+
+
+def _to_ranges(runs: Iterable[range]) -> Ranges:
+    return tuple((run.start, run.stop) for run in runs)
+
+
+def _list_streams(pages: Mapping[int, Sequence[SourceBatch]]) -> set[str]:
+    return {batch.stream for batch in chain.from_iterable(pages.values())}
+
+
 def _overlapping(batches: Sequence[SourceBatch], span: range) -> Iterator[SourceBatch]:
-    """Yield the sorted batches that overlap a span without an interruption, each of them once."""
-    end = None
-    for index in range(bisect_right(batches, span.start, key=attrgetter("end_offset")), len(batches)):
+    """Yield the batches that overlap a span, up to the first one that is missing from the list.
+
+    `batches` is sorted, and has the pages of several spans. It can therefore repeat a batch or have holes.
+    """
+    first_index = bisect_right(batches, span.start, key=attrgetter("end_offset"))
+    previous_end = None
+    for index in range(first_index, len(batches)):
         batch = batches[index]
-        if batch.base_offset >= span.stop or (end is not None and batch.base_offset > end):
+        follows_hole = previous_end is not None and batch.base_offset > previous_end
+        if batch.base_offset >= span.stop or follows_hole:
             return
-        if batch.end_offset != end:
+
+        if batch.end_offset != previous_end:
             yield batch
-        end = batch.end_offset
+        previous_end = batch.end_offset
 
 
 # From cursors to progress
@@ -353,7 +432,15 @@ def _overlapping(batches: Sequence[SourceBatch], span: range) -> Iterator[Source
 
 
 class CollectedProgress(NamedTuple):
-    """New progress, and each unfinished segment's updated scan, slowest cursor and acknowledged offsets."""
+    """The result of `collect`. The mappings have the unfinished segments, by id.
+
+    Attributes:
+        progress: What has been acknowledged since the last scans.
+        scans: The updated scans.
+        finished: The ids of the sealed segments that are fully acknowledged and scanned.
+        cursors: The slowest cursor of each segment.
+        acknowledged: The offsets that all cursors of a segment have acknowledged.
+    """
 
     progress: Progress
     scans: dict[int, SegmentScan]
@@ -372,96 +459,153 @@ def collect(
     """Compute the progress since the last scans, without storing it. Raises TopicNotFound.
 
     With `among`, only those segments are scanned, and the others keep their last scans. A queue with
-    many waiting jobs is scanned in steps, but each includes the offsets in `among`.
+    many waiting jobs is scanned in steps, but every step includes the offsets in `among`.
     """
-    wanted = ALL_SEGMENTS if among is None else merge_ranges((key, key + 1) for key in among)
-    layout = topic.read_layout(merge_ranges([*state.finished, *subtract_ranges(ALL_SEGMENTS, wanted)]))
+    selected_ids = ALL_SEGMENTS if among is None else _to_id_ranges(among)
+    excluded_ids = merge_ranges([*state.finished, *subtract_ranges(ALL_SEGMENTS, selected_ids)])
+    layout = topic.read_layout(excluded_ids)
+
+    is_queue = subscription.type is SubscriptionType.QUEUE
     divided: dict[int, dict[Hashes, Ranges]] = {}
     page_starts: dict[int, int] = {}
-    if subscription.type is SubscriptionType.QUEUE:
+    if is_queue:
         cursors, acknowledged, page_starts = _read_queue(subscription, layout, state, among or {})
     else:
         cursors, acknowledged, divided = _read_cursors(topic, subscription, layout)
-    before = {
-        key: state.scans.get(key) or SegmentScan(((0, row.first_offset),)) for key, row in cursors.items()
-    }
-    done = {key: scan.done for key, scan in before.items()}
-    if subscription.type is not SubscriptionType.QUEUE:
-        # Eviction moves these cursors past batches that the log keeps for a queue.
-        done = {key: merge_ranges([*done[key], (0, row.start_offset)]) for key, row in cursors.items()}
+
+    last_scans: dict[int, SegmentScan] = {}
+    done: dict[int, Ranges] = {}
+    for segment_id, cursor in cursors.items():
+        last_scans[segment_id] = state.scans.get(segment_id) or SegmentScan(done=((0, cursor.first_offset),))
+        done[segment_id] = last_scans[segment_id].done
+        if not is_queue:
+            # Eviction moves these cursors past batches that the log keeps for a queue.
+            done[segment_id] = merge_ranges([*done[segment_id], (0, cursor.start_offset)])
+
     progress, done = topic.scan(acknowledged, done, identify)
-    after = {
-        key: replace(scan, done=done[key], parts=(), page_start=page_starts.get(key, 0))
-        for key, scan in before.items()
+    scans = {
+        segment_id: replace(scan, done=done[segment_id], parts=(), page_start=page_starts.get(segment_id, 0))
+        for segment_id, scan in last_scans.items()
     }
-    for key, passed in divided.items():
-        shared = 0, cursors[key].next_offset
-        todo = {}
-        for hashes, ranges in passed.items():
-            known = merge_ranges([shared, *before[key].find_done(hashes)])
-            # One scan over closed gaps is cheaper than one for each, and restores any dropped ranges.
-            todo[hashes] = subtract_ranges(ranges, known[:1] if len(ranges) == 1 else known)
-        found, scanned = topic.scan_key_ranges(
-            key, todo, identify, max_batches=PASS_BATCHES // len(divided) + 1
+
+    for segment_id, passed in divided.items():
+        part_progress, done_parts = _scan_parts(
+            topic,
+            cursors[segment_id],
+            passed,
+            last_scans[segment_id],
+            identify,
+            max_batches=PASS_BATCHES // len(divided) + 1,
         )
-        progress |= {stream: progress.get(stream, NOTHING).merge(each) for stream, each in found.items()}
-        parts = (
-            (hashes, subtract_ranges(passed[hashes], subtract_ranges(todo[hashes], scanned)))
-            for hashes in passed
-        )
-        after[key] = replace(after[key], parts=tuple(parts))
-    sealed = (key for key, row in cursors.items() if row.terminated and not layout.get(key).is_active)
-    ended = [key for key in sealed if not subtract_ranges([(0, cursors[key].end_offset)], done[key])]
-    for key in ended:
-        del after[key], cursors[key]
-    finished = [*state.finished, *((key, key + 1) for key in ended)]
+        for stream, coverage in part_progress.items():
+            progress[stream] = progress.get(stream, NOTHING).merge(coverage)
+        scans[segment_id] = replace(scans[segment_id], parts=done_parts)
+
+    finished = list(state.finished)
+    for segment_id, cursor in list(cursors.items()):
+        is_sealed = cursor.terminated and not layout.get(segment_id).is_active
+        if is_sealed and not subtract_ranges([(0, cursor.end_offset)], done[segment_id]):
+            del scans[segment_id], cursors[segment_id]
+            finished.append((segment_id, segment_id + 1))
+
     if among is None:  # Close the gaps of pruned segments and unused ids.
         finished.append((0, min(layout.segments, default=0)))
     else:
-        after |= {key: state.scans[key] for key in state.scans.keys() - among}
-    return CollectedProgress(progress, after, merge_ranges(finished), cursors, acknowledged)
+        scans |= {segment_id: state.scans[segment_id] for segment_id in state.scans.keys() - among}
+    return CollectedProgress(progress, scans, merge_ranges(finished), cursors, acknowledged)
+
+
+def _to_id_ranges(segment_ids: Iterable[int]) -> Ranges:
+    return merge_ranges((segment_id, segment_id + 1) for segment_id in segment_ids)
+
+
+def _scan_parts(
+    topic: TopicStreams,
+    slowest_cursor: CursorBacklog,
+    passed: Mapping[Hashes, Ranges],
+    last_scan: SegmentScan,
+    identify: Identify,
+    *,
+    max_batches: int,
+) -> tuple[Progress, tuple[tuple[Hashes, Ranges], ...]]:
+    """Scan what the parts of a divided segment have acknowledged beyond the segment's slowest cursor.
+
+    `passed` has the acknowledged offsets of each part. Return the new progress, and the offsets of each part
+    that need no further scan.
+    """
+    unscanned = {}
+    for hashes, ranges in passed.items():
+        done = merge_ranges([(0, slowest_cursor.next_offset), *last_scan.find_done(hashes)])
+        if len(ranges) == 1:
+            # The part has no gaps any more. One scan from the first former gap is cheaper than a scan for
+            # each gap, and restores any dropped ranges.
+            done = done[:1]
+        unscanned[hashes] = subtract_ranges(ranges, done)
+
+    progress, scanned = topic.scan_key_ranges(
+        slowest_cursor.segment_id, unscanned, identify, max_batches=max_batches
+    )
+
+    done_parts = []
+    for hashes, ranges in passed.items():
+        still_unscanned = subtract_ranges(unscanned[hashes], scanned)
+        done_parts.append((hashes, subtract_ranges(ranges, still_unscanned)))
+    return progress, tuple(done_parts)
 
 
 def cover_deleted(topic: TopicStreams, subscription: SubscriptionRecord) -> None:
-    """Let copies start where their original is, even if a peer retains messages that were deleted here.
+    """Add the messages that were deleted here to the progress of an original subscription.
 
+    A peer may still retain those messages. Its copy of the subscription then starts where the original is.
     Do nothing if the subscription has missed messages, or has a partner that is not its copy. The caller
     holds the subscription lock.
     """
     pairing = progress_metadata.read_pairing(subscription.subscription_id)
-    if pairing.inherited or set(pairing.partners.values()) != {pairing.id}:
+    has_only_copies = set(pairing.partners.values()) == {pairing.id}
+    if pairing.inherited or not has_only_copies:
         return
 
     cursors, acknowledged, _ = _read_cursors(topic, subscription, topic.read_layout())
     pruned = subscriptions.pruned_extents(topic.incarnation)
-    deleted: dict[int, Ranges] = {key: ((0, each.end_offset),) for key, each in pruned.items()}
-    deleted |= {key: clip_ranges(acknowledged[key], 0, row.start_offset) for key, row in cursors.items()}
+    deleted: dict[int, Ranges] = {
+        segment_id: ((0, extent.end_offset),) for segment_id, extent in pruned.items()
+    }
+    for segment_id, cursor in cursors.items():
+        deleted[segment_id] = clip_ranges(acknowledged[segment_id], 0, cursor.start_offset)
 
     # Read the count last, so that it includes every deletion that the offsets show.
     if quotas.read_missed(topic.incarnation).get(subscription.name):
         return
 
-    if progress_metadata.merge(subscription.subscription_id, topic.cover_local(deleted)):
+    has_changed = progress_metadata.merge(subscription.subscription_id, topic.cover_local(deleted))
+    if has_changed:
         progress_metadata.write_pairing(subscription.subscription_id, replace(pairing, exclusive=True))
 
 
 def is_truncated(subscription: SubscriptionRecord, state: ReplicationState) -> bool:
     """Return whether a segment's acknowledgements have more gaps than the progress can describe."""
-    topic, limit = TopicStreams(subscription.incarnation), _get_max_runs(subscription)
+    topic = TopicStreams(subscription.incarnation)
+    max_runs = _get_max_runs(subscription)
     layout = topic.read_layout(state.finished)
 
     if subscription.type is SubscriptionType.QUEUE:
         _, acknowledged, _ = _read_queue(subscription, layout, state, {})
-        return any(len(runs) >= limit for runs in acknowledged.values())
+        return any(len(runs) >= max_runs for runs in acknowledged.values())
 
-    for segment_id, rows in _list_cursors(subscription, layout).items():
-        room = limit - len(rows)
-        if sum(map(len, _read_passed(topic, rows, limit).values())) > room:
-            key = SegmentKey(topic.incarnation, segment_id)
-            cursors = get_storage().read_blocked_hashes(key, subscription=subscription.name)
-            has_other_gaps = sum(row.set_aside for row in rows) < room
-            if has_other_gaps or sum(len(blocked) for _, _, blocked in cursors) > MAX_BLOCKED_HASHES:
-                return True
+    for segment_id, cursors in _list_cursors(subscription, layout).items():
+        max_gaps = max_runs - len(cursors)  # Each cursor has one run before its first gap.
+        passed = _read_passed(topic, cursors, max_runs)
+        if sum(len(runs) for runs in passed.values()) <= max_gaps:
+            continue
+
+        # Pending messages are reported by their blocked hashes, so their gaps have a separate limit.
+        key = SegmentKey(topic.incarnation, segment_id)
+        blocked_rows = get_storage().read_blocked_hashes(key, subscription=subscription.name)
+        blocked_count = sum(len(blocked) for _, _, blocked in blocked_rows)
+        has_other_gaps = sum(cursor.set_aside for cursor in cursors) < max_gaps
+        if has_other_gaps or blocked_count > MAX_BLOCKED_HASHES:
+            return True
+
     return False
 
 
@@ -470,98 +614,134 @@ def _get_max_runs(subscription: SubscriptionRecord) -> int:
 
 
 def _list_cursors(subscription: SubscriptionRecord, layout: Layout) -> dict[int, list[CursorBacklog]]:
-    by_id = defaultdict(list)
-    for row in get_storage().backlogs(
+    cursors = get_storage().backlogs(
         incarnation=subscription.incarnation,
         subscription=subscription.name,
         segment_ids=layout.segments,
         exact=False,
-    ):
-        by_id[row.segment_id].append(row)
-    return by_id
+    )
+
+    by_segment_id = defaultdict(list)
+    for cursor in cursors:
+        by_segment_id[cursor.segment_id].append(cursor)
+    return by_segment_id
 
 
 def _read_cursors(
     topic: TopicStreams, subscription: SubscriptionRecord, layout: Layout
 ) -> tuple[dict[int, CursorBacklog], dict[int, Ranges], dict[int, dict[Hashes, Ranges]]]:
-    """Return each segment's slowest cursor, the offsets that all have passed, and those of each part."""
-    by_id, limit = _list_cursors(subscription, layout), _get_max_runs(subscription)
-    passed = {key: _read_passed(topic, rows, limit) for key, rows in by_id.items()}
-    parts = passed | {
-        key: _read_parts(SegmentKey(topic.incarnation, key), subscription.name, passed[key])
-        for key, rows in by_id.items()
-        if any(row.set_aside for row in rows)
-    }
-    return (
-        {key: min(rows, key=attrgetter("next_offset")) for key, rows in by_id.items()},
-        {key: reduce(intersect_ranges, each.values()) for key, each in passed.items()},
-        {key: each for key, each in parts.items() if len(each) > 1},
-    )
+    """Read what a stream or checkpoint subscription has acknowledged. Return three mappings by segment id.
+
+    They have the slowest cursor, the offsets that all cursors have passed, and the offsets that each part
+    has passed. Only a segment that is divided or has blocked keys has parts.
+    """
+    cursors = _list_cursors(subscription, layout)
+    max_runs = _get_max_runs(subscription)
+    passed = {segment_id: _read_passed(topic, rows, max_runs) for segment_id, rows in cursors.items()}
+
+    slowest_cursors = {}
+    common_offsets = {}
+    divided = {}
+    for segment_id, rows in cursors.items():
+        parts = passed[segment_id]
+        slowest_cursors[segment_id] = min(rows, key=attrgetter("next_offset"))
+        common_offsets[segment_id] = reduce(intersect_ranges, parts.values())
+
+        if any(row.set_aside for row in rows):
+            parts = _read_parts(SegmentKey(topic.incarnation, segment_id), subscription.name, parts)
+        if len(parts) > 1:
+            divided[segment_id] = parts
+
+    return slowest_cursors, common_offsets, divided
 
 
 def _read_queue(
     subscription: SubscriptionRecord,
     layout: Layout,
     state: ReplicationState,
-    wanted: Mapping[int, Sequence[Range]],
+    required: Mapping[int, Sequence[Range]],
 ) -> tuple[dict[int, CursorBacklog], dict[int, Ranges], dict[int, int]]:
-    """Return each segment's cursor, the offsets known to be acknowledged, and the next `page_start`."""
-    cursors = {key: row for key, (row,) in _list_cursors(subscription, layout).items()}
-    acknowledged, page_starts = dict[int, Ranges](), dict[int, int]()
-    for key, row in cursors.items():
+    """Return each segment's cursor, the offsets known to be acknowledged, and the next `page_start`.
+
+    The result is exact for the `required` offsets. Other finished jobs may be found only by a later call.
+    """
+    cursors = {segment_id: cursor for segment_id, (cursor,) in _list_cursors(subscription, layout).items()}
+    acknowledged: dict[int, Ranges] = {}
+    page_starts: dict[int, int] = {}
+
+    for segment_id, cursor in cursors.items():
         runs: Ranges = ()
-        if row.acknowledged:
-            scan = state.scans.get(key) or SegmentScan()
-            found, next_start = get_storage().refresh_acknowledged(
-                SegmentKey(subscription.incarnation, key),
+        if cursor.acknowledged:
+            scan = state.scans.get(segment_id) or SegmentScan()
+            offsets, next_page_start = get_storage().refresh_acknowledged(
+                SegmentKey(subscription.incarnation, segment_id),
                 subscription=subscription.name,
                 known=scan.done,
-                wanted=wanted.get(key, ()),
+                wanted=required.get(segment_id, ()),
                 page_start=scan.page_start,
             )
-            runs = clip_ranges(found, row.position, maxsize)
+            runs = clip_ranges(offsets, cursor.position, maxsize)
+
             # Once all are found, the scan stays the same, so an idle queue causes no writes.
-            page_starts[key] = scan.page_start if count_offsets(runs) == row.acknowledged else next_start
-        acknowledged[key] = merge_ranges([(0, row.next_offset), *runs[:MAX_ACKNOWLEDGED_RANGES]])
+            has_found_all = count_offsets(runs) == cursor.acknowledged
+            page_starts[segment_id] = scan.page_start if has_found_all else next_page_start
+
+        acknowledged[segment_id] = merge_ranges([(0, cursor.next_offset), *runs[:MAX_ACKNOWLEDGED_RANGES]])
+
     return cursors, acknowledged, page_starts
 
 
 def _read_parts(key: SegmentKey, subscription: str, passed: Mapping[Hashes, Ranges]) -> dict[Hashes, Ranges]:
     """Cut the key ranges at their blocked hashes, so that pending messages leave no gaps in the others."""
     cursors = get_storage().read_blocked_hashes(key, subscription=subscription)
-    total = sum(len(blocked) for _, _, blocked in cursors)
+    blocked_count = sum(len(blocked) for _, _, blocked in cursors)
 
     parts: dict[Hashes, Ranges] = {}
     for hashes, position, blocked in cursors:
         if blocked:
-            share = max(1, MAX_BLOCKED_HASHES * len(blocked) // total)
+            share = max(1, MAX_BLOCKED_HASHES * len(blocked) // blocked_count)
             parts |= divide_at_blocked(hashes, position, blocked, max_groups=share)
         else:
             parts[hashes] = passed.get(hashes, ())
     return parts
 
 
-def _read_passed(topic: TopicStreams, rows: Sequence[CursorBacklog], limit: int) -> dict[Hashes, Ranges]:
-    """The cursors share `limit` runs. Those with many gaps get what the others do not need."""
-    key, runs = SegmentKey(topic.incarnation, rows[0].segment_id), {}
-    if any(row.acknowledged for row in rows):
+def _read_passed(
+    topic: TopicStreams, cursors: Sequence[CursorBacklog], max_runs: int
+) -> dict[Hashes, Ranges]:
+    """Return the offsets that each cursor of one segment has acknowledged, by the cursor's key range.
+
+    The cursors share `max_runs` runs of offsets. A cursor with many gaps gets what the others do not need.
+    """
+    runs: dict[Hashes, Ranges] = {}
+    if any(cursor.acknowledged for cursor in cursors):
+        key = SegmentKey(topic.incarnation, cursors[0].segment_id)
         with suppress(SegmentStoreMissing):  # It has just been pruned.
-            read = partial(get_storage().cursors, key, subscription=rows[0].subscription)
-            share = limit // len(rows)
-            runs = {state.hashes: state.acknowledged for state in read(max_ranges=share)}
-            cut_short = sum(len(each) >= share for each in runs.values())
-            if cut_short and (spare := (limit - sum(map(len, runs.values()))) // cut_short) > 0:
-                runs = {state.hashes: state.acknowledged for state in read(max_ranges=share + spare)}
-    return {row.hashes: merge_ranges([(0, row.next_offset), *runs.get(row.hashes, ())]) for row in rows}
+            read_states = partial(get_storage().cursors, key, subscription=cursors[0].subscription)
+            share = max_runs // len(cursors)
+            runs = {state.hashes: state.acknowledged for state in read_states(max_ranges=share)}
+
+            truncated_count = sum(len(ranges) >= share for ranges in runs.values())
+            unused_runs = max_runs - sum(len(ranges) for ranges in runs.values())
+            if truncated_count and unused_runs >= truncated_count:
+                share += unused_runs // truncated_count
+                runs = {state.hashes: state.acknowledged for state in read_states(max_ranges=share)}
+
+    return {
+        cursor.hashes: merge_ranges([(0, cursor.next_offset), *runs.get(cursor.hashes, ())])
+        for cursor in cursors
+    }
 
 
 def preserve(candidates: Iterable[SubscriptionRecord], batches: Mapping[int, Sequence[Range]]) -> None:
-    """Store replicated subscriptions' progress in some segments, before the batches that prove it go.
+    """Store the progress of the replicated subscriptions among `candidates`, before `batches` are deleted.
 
-    The caller holds the topic lock.
+    Only a stored batch can become progress. `batches` has offsets by segment id. The caller holds the topic
+    lock.
     """
-    if keys := [each.subscription_id for each in candidates if each.replicated]:
-        for subscription in subscriptions.lock_many(keys):
+    replicated_ids = [candidate.subscription_id for candidate in candidates if candidate.replicated]
+    if replicated_ids:
+        for subscription in subscriptions.lock_many(replicated_ids):
             store_locked(subscription, replay_ends={}, among=batches)
 
 
@@ -577,11 +757,13 @@ def store_locked(
         return
 
     # Read no payloads under the locks. A batch needs one only while it is partly acknowledged.
-    progress, scans, finished, *_ = collect(
-        TopicStreams(subscription.incarnation), subscription, state, lambda _: (), among
-    )
-    for key, end in replay_ends.items():  # A segment without a scan was finished.
-        scans[key] = replace(scans.get(key) or SegmentScan(merge_ranges([(0, end)])), replay_end=end)
+    topic = TopicStreams(subscription.incarnation)
+    progress, scans, finished, *_ = collect(topic, subscription, state, identify=lambda _: (), among=among)
+
+    for segment_id, replay_end in replay_ends.items():
+        # A segment without a scan was finished.
+        scan = scans.get(segment_id) or SegmentScan(done=merge_ranges([(0, replay_end)]))
+        scans[segment_id] = replace(scan, replay_end=replay_end)
 
     progress_metadata.merge(subscription.subscription_id, progress)
     if replay_ends or (scans, finished) != (state.scans, state.finished):
@@ -595,19 +777,21 @@ def store_locked(
 
 def read_timelines(topic: TopicStreams) -> dict[str, int]:
     """Return this installation's timeline and those of the topic's sources, by installation id."""
-    timelines = {key: source.timeline for key, source in _read_sources(topic).items()}
+    timelines = {installation_id: source.timeline for installation_id, source in _read_sources(topic).items()}
     return timelines | {topic.installation_id: current_timeline()}
 
 
 def limit_to_kept(topic: TopicStreams, progress: Progress, timelines: Mapping[str, int]) -> Progress:
     """Limit the local streams to the offsets that survive from the timeline that the reporter knows."""
-    end = read_end(timelines.get(topic.installation_id, 0), topic.incarnation)
-    if end is not None and not end.recorded:
+    timeline_end = read_end(timelines.get(topic.installation_id, 0), topic.incarnation)
+    if timeline_end is not None and not timeline_end.recorded:
         return progress
-    kept = counter_offsets(end.kept) if end else {}
+    kept_offsets = counter_offsets(timeline_end.kept) if timeline_end else {}
 
     def find_limit(origin: Origin) -> int:
-        return kept.get(origin.segment_id, 0) if origin.installation_id == topic.installation_id else maxsize
+        if origin.installation_id != topic.installation_id:
+            return maxsize
+        return kept_offsets.get(origin.segment_id, 0)
 
     return _limit(progress, find_limit)
 
@@ -615,28 +799,30 @@ def limit_to_kept(topic: TopicStreams, progress: Progress, timelines: Mapping[st
 def limit_to_written(topic: TopicStreams, progress: Progress) -> Progress:
     """Limit the local streams to their current ends, so that a peer cannot acknowledge future messages."""
     next_segment_id = subscriptions.read_layout(topic.incarnation, ()).next_segment_id
-    named = {key for stream in progress if (key := Origin.parse(stream).segment_id) < next_segment_id}
-    stats = get_storage().segment_stats(incarnation=topic.incarnation, segment_ids=named)
+    named_ids = {Origin.parse(stream).segment_id for stream in progress}
+    created_ids = {segment_id for segment_id in named_ids if segment_id < next_segment_id}
+    stats = get_storage().segment_stats(incarnation=topic.incarnation, segment_ids=created_ids)
 
     def find_limit(origin: Origin) -> int:
         if (origin.installation_id, origin.incarnation) != (topic.installation_id, topic.incarnation):
             return maxsize
         if origin.segment_id in stats:
             return stats[origin.segment_id].end_offset
-        return maxsize if origin.segment_id < next_segment_id else 0
+        is_future_segment = origin.segment_id >= next_segment_id
+        return 0 if is_future_segment else maxsize
 
     return _limit(progress, find_limit)
 
 
 def limit_to_received(topic: TopicStreams, progress: Progress, applies_to: Callable[[str], bool]) -> Progress:
     """Limit the streams of the selected installation ids to the messages that have arrived here."""
-    known = _read_sources(topic)
+    source_states = _read_sources(topic)
 
     def find_limit(origin: Origin) -> int:
         if not applies_to(origin.installation_id):
             return maxsize
 
-        source = known.get(origin.installation_id)
+        source = source_states.get(origin.installation_id)
         if source is None or origin.incarnation > source.incarnation:
             return 0
         if origin.incarnation < source.incarnation or source.progress.is_finished(origin.segment_id):
@@ -653,17 +839,19 @@ def follow_timeline(
 
     The peer reports again whatever is still true. The caller holds the subscription lock.
     """
-    if state.peer_timelines.get(peer) != timeline:
-        stored = progress_metadata.read(subscription_id)
-        limited = limit_to_received(topic, stored, lambda each: each == peer)
-        progress_metadata.overwrite(
-            subscription_id, {key: each for key, each in limited.items() if each != stored[key]}
-        )
-        progress_metadata.write_peer_timelines(subscription_id, {**state.peer_timelines, peer: timeline})
+    if state.peer_timelines.get(peer) == timeline:
+        return
+
+    stored = progress_metadata.read(subscription_id)
+    limited = limit_to_received(topic, stored, lambda installation_id: installation_id == peer)
+    changes = {stream: coverage for stream, coverage in limited.items() if coverage != stored[stream]}
+
+    progress_metadata.overwrite(subscription_id, changes)
+    progress_metadata.write_peer_timelines(subscription_id, {**state.peer_timelines, peer: timeline})
 
 
 def _limit(progress: Progress, find_limit: Callable[[Origin], int]) -> Progress:
-    return {stream: each.limit(find_limit(Origin.parse(stream))) for stream, each in progress.items()}
+    return {stream: coverage.limit(find_limit(Origin.parse(stream))) for stream, coverage in progress.items()}
 
 
 def _read_sources(topic: TopicStreams) -> dict[str, SourceState]:
@@ -682,7 +870,8 @@ def _read_sources(topic: TopicStreams) -> dict[str, SourceState]:
 class DeliveryFilter:
     """Filters one read or claim, given its batches with their segment ids. Raises TopicNotFound.
 
-    If the read is only for some `keys`, it does not decode a batch just because other ranges have passed it.
+    If the read is only for some key ranges, pass them as `keys`. A batch then needs no decoding if only other
+    key ranges have acknowledged messages in it.
     """
 
     def __init__(
@@ -694,15 +883,22 @@ class DeliveryFilter:
         self._keys = by_segment(keys)
         self._topic = TopicStreams(subscription.incarnation)
 
-        spans = list({(key, range(batch.base_offset, batch.base_offset + 1)) for key, batch in batches})
-        segment_ids = {key for key, _ in spans}
-        ends = progress_metadata.read_replay_ends(subscription.subscription_id, segment_ids) if spans else {}
-        self._sources = {
-            (key, batch.base_offset): batch
-            for key, page in (self._topic.list_batches(spans, limit=1) if ends else {}).items()
-            for batch in page
-            if batch.base_offset >= ends[key]
-        }
+        spans = list(
+            {(segment_id, range(batch.base_offset, batch.base_offset + 1)) for segment_id, batch in batches}
+        )
+        segment_ids = {segment_id for segment_id, _ in spans}
+        replay_ends = (
+            progress_metadata.read_replay_ends(subscription.subscription_id, segment_ids) if spans else {}
+        )
+        pages = self._topic.list_batches(spans, limit=1) if replay_ends else {}
+
+        self._sources: dict[tuple[int, int], SourceBatch] = {}
+        """The batches to which the progress applies, by segment id and base offset."""
+        for segment_id, page in pages.items():
+            for source in page:
+                # A seek has asked for the earlier batches again.
+                if source.base_offset >= replay_ends[segment_id]:
+                    self._sources[segment_id, source.base_offset] = source
 
         streams = {batch.stream for batch in self._sources.values()}
         self._progress = progress_metadata.read(subscription.subscription_id, streams)
@@ -715,17 +911,23 @@ class DeliveryFilter:
             return ()
 
         coverage = self._progress.get(source.stream, NOTHING)
-        if coverage.parts_end and (keys := self._keys.get(segment_id)):
-            is_local = source.stream == self._topic.local_stream(segment_id)
-            spans = (span for key in keys for span in list_selectors(source, key.hashes, is_local=is_local))
-            if max(map(coverage.find_parts_end, spans)) <= source.first_source:
-                coverage = Coverage(coverage.common)
+        if coverage.parts_end and self._can_ignore_parts(source, coverage):
+            coverage = Coverage(coverage.common)
 
-        runs = find_uncovered(
-            {source.stream: coverage}, source, lambda each: self._identify(each, batch.payload)
+        uncovered = find_uncovered(
+            {source.stream: coverage}, source, lambda _: self._identify(source, batch.payload)
         )
-        uncovered = tuple((run.start, run.stop) for run in runs)
-        return subtract_ranges([(source.base_offset, source.end_offset)], uncovered)
+        return subtract_ranges([(source.base_offset, source.end_offset)], _to_ranges(uncovered))
+
+    def _can_ignore_parts(self, source: SourceBatch, coverage: Coverage) -> bool:
+        """Return whether the progress of the key ranges that are being read ends before the batch."""
+        keys = self._keys.get(source.segment_id)
+        if not keys:
+            return False
+
+        is_local = source.stream == self._topic.local_stream(source.segment_id)
+        selectors = chain.from_iterable(list_selectors(source, key.hashes, is_local=is_local) for key in keys)
+        return max(map(coverage.find_parts_end, selectors)) <= source.first_source
 
     def _identify(self, source: SourceBatch, payload: bytes) -> list[SourceMessage]:
         self.budget.charge(payload)
@@ -735,13 +937,15 @@ class DeliveryFilter:
 def cut_batch(batch: StoredBatch, runs: Sequence[range]) -> list[StoredBatch]:
     """Return one batch per run of offsets, or the whole batch if it cannot be cut."""
     try:
-        base, header, records = batch.base_offset, decode_header(batch.payload), decode_batch(batch.payload)
+        base_offset = batch.base_offset
+        header = decode_header(batch.payload)
+        records = decode_batch(batch.payload)
     except BatchInvalid:  # The consumer reports a corrupt batch with its location.
         return [batch]
 
     parts = []
     for run in runs:
-        selected = records[run.start - base : run.stop - base]
+        selected = records[run.start - base_offset : run.stop - base_offset]
         try:
             payload = encode_batch(
                 selected,
@@ -778,15 +982,17 @@ def export_checkpoint(*, name: TopicName, checkpoint: Checkpoint) -> PortableChe
     """
     topic = TopicStreams(subscriptions.get_incarnation(name))
     extents, resumption = _resume(name, topic, checkpoint)
-    read = {
-        key: merge_ranges([(extents[key].start_offset, end)]) for key, end in resumption.positions.items()
+    read_offsets = {
+        segment_id: merge_ranges([(extents[segment_id].start_offset, position)])
+        for segment_id, position in resumption.positions.items()
     }
 
-    progress, _ = topic.scan(read, {}, topic.identify_within_budget)
+    progress, _ = topic.scan(read_offsets, done={}, identify=topic.identify_within_budget)
     if not resumption.skipped:  # The reader has also seen the local messages that have been deleted.
-        ends = {key: each.end_offset for key, each in subscriptions.pruned_extents(topic.incarnation).items()}
+        pruned = subscriptions.pruned_extents(topic.incarnation)
+        ends = {segment_id: extent.end_offset for segment_id, extent in pruned.items()}
         ends |= resumption.positions
-        progress |= topic.cover_local({key: ((0, end),) for key, end in ends.items() if end})
+        progress |= topic.cover_local({segment_id: ((0, end),) for segment_id, end in ends.items() if end})
 
     return PortableCheckpoint(timelines=read_timelines(topic), streams=encode_progress(progress))
 
@@ -798,11 +1004,15 @@ def import_checkpoint(
 
     Raises the same errors as `export_checkpoint`.
     """
-    timeline, topic = current_timeline(), TopicStreams(subscriptions.get_incarnation(name))
+    timeline = current_timeline()
+    topic = TopicStreams(subscriptions.get_incarnation(name))
     extents, resumption = _resume(name, topic, start or Checkpoint.earliest(topic.incarnation))
     progress = limit_to_kept(topic, decode_progress(portable.streams), portable.timelines)
 
-    unread = {key: range(first, extents[key].end_offset) for key, first in resumption.positions.items()}
+    unread = {
+        segment_id: range(position, extents[segment_id].end_offset)
+        for segment_id, position in resumption.positions.items()
+    }
     positions, complete = topic.pass_covered(unread, lambda _: progress)
     return ImportedCheckpoint(Checkpoint(topic.incarnation, positions, timeline=timeline), complete)
 
@@ -818,14 +1028,14 @@ def _resume(
 
     layout = topic.read_layout()
     extents = {
-        key: SegmentExtent(
+        segment_id: SegmentExtent(
             stats.start_offset,
             stats.stable_offset,
             stats.terminated and not stats.is_pinned,
-            layout.get(key).parent_ids,
+            layout.get(segment_id).parent_ids,
         )
-        for key, stats in get_storage().segment_stats(incarnation=topic.incarnation).items()
-        if key in layout.segments
+        for segment_id, stats in get_storage().segment_stats(incarnation=topic.incarnation).items()
+        if segment_id in layout.segments
     }
 
     pruned = subscriptions.pruned_extents(topic.incarnation)

@@ -25,12 +25,12 @@ def replicate_earlier_redrives(name: TopicName, incarnation: int) -> None:
     if all(cursor.replicated for cursor in cursors):
         return
 
-    wanted = _list_cursors_of_replicated(name)
-    if any(cursor.name in wanted for cursor in cursors):
-        wanted.add(dead_letters.REDRIVEN)
+    names_to_replicate = _list_cursors_of_replicated(name)
+    if any(cursor.name in names_to_replicate for cursor in cursors):
+        names_to_replicate.add(dead_letters.REDRIVEN)
 
     for cursor in cursors:
-        if cursor.name in wanted and not cursor.replicated:
+        if cursor.name in names_to_replicate and not cursor.replicated:
             # The cursor may be gone, or the topic at its limit. Neither must stop the link.
             with suppress(SubscriptionNotFound, InvalidParameter):
                 lifecycle.set_replicated(name=name, subscription=cursor.name, replicated=True)

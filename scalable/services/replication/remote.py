@@ -127,11 +127,15 @@ class RemotePeer:
     def check_scope(self, scope: SettingScope) -> None:
         """Verify that the peer has the namespace and lets the token replicate into the scope."""
         identity = self._get("/admin/v2/identity", _Identity)
-        granted = [each for each in identity.replicated_scopes if f"{scope.path}/".startswith(f"{each}/")]
-        if not (identity.superuser or granted):
+        granted_paths = [
+            path for path in identity.replicated_scopes if f"{scope.path}/".startswith(f"{path}/")
+        ]
+        if not (identity.superuser or granted_paths):
             raise self._invalid("peer", f"its token lacks the replicate permission on {scope.path}", _GRANT)
 
-        if not any("/" in each for each in granted):  # A grant inside a namespace proves that it exists.
+        if not any(
+            "/" in path for path in granted_paths
+        ):  # A grant inside a namespace proves that it exists.
             self._request("GET", namespace_path(f"{scope.tenant}/{scope.namespace}"))
 
     def enable_reverse(self, scope: SettingScope, *, backlog_quota_bytes: int | None) -> None:
@@ -161,7 +165,8 @@ class RemotePeer:
         if not _is_plain_url(connection.url):
             problem = "the URL must use http or https, and have no credentials, query or fragment"
             raise self._invalid("url", problem, _CHECK_URL)
-        if (connection.ca_certificate or connection.client_certificate) and connection.url[:5] != "https":
+        has_certificates = connection.ca_certificate or connection.client_certificate
+        if has_certificates and not connection.url.startswith("https"):
             raise self._invalid("url", "certificates require an https URL", _CHECK_URL)
 
         try:
@@ -194,13 +199,16 @@ class RemotePeer:
 
         if status == httpx.codes.UNAUTHORIZED:
             raise self._invalid("token", "it rejected the token", "Use a valid token that the peer issued.")
-        if status >= 300 and (error := self._decode(content, _Error, status=status)).code not in ignore:
-            raise self._invalid("url", f'it responded "{error.reason}"', f"On the peer: {error.hint}")
+        if status >= 300:
+            error = self._decode(content, _Error, status=status)
+            if error.code not in ignore:
+                raise self._invalid("url", f'it responded "{error.reason}"', f"On the peer: {error.hint}")
         return content
 
     def _exchange(self, method: str, path: str, body: object) -> tuple[int, bytes]:
         release_before_waiting()  # The peer may call back, and that request needs a connection too.
-        deadline, content = time.monotonic() + TIMEOUT_SECONDS, bytearray()
+        deadline = time.monotonic() + TIMEOUT_SECONDS
+        content = bytearray()
 
         with httpx.stream(
             method,
@@ -226,7 +234,8 @@ class RemotePeer:
 
     def _invalid(self, field: str, problem: str, remedy: str) -> PeerInvalid:
         if field == "url":  # The text can quote the other server, which may echo the request.
-            problem, remedy = (text.replace(self.connection.token, "***") for text in (problem, remedy))
+            problem = problem.replace(self.connection.token, "***")
+            remedy = remedy.replace(self.connection.token, "***")
         return PeerInvalid(peer=self.name, field=field, problem=problem, remedy=remedy)
 
 
@@ -251,4 +260,5 @@ def _is_plain_url(url: str) -> bool:
     except ValueError:
         return False
 
-    return has_address and url.startswith(("http://", "https://")) and not set(url) & set("@?#, ")
+    has_forbidden_character = any(character in url for character in "@?#, ")
+    return has_address and url.startswith(("http://", "https://")) and not has_forbidden_character

@@ -60,9 +60,10 @@ def enable(
     with transaction.atomic():
         key = _lock(scope, peer)
         before = rule_metadata.find(key)
-        quota = backlog_quota_bytes or (before.backlog_quota_bytes if before else DEFAULT_BACKLOG_QUOTA_BYTES)
-        rule_metadata.write(key, backlog_quota_bytes=quota)
-        after = {"peer": peer, "backlogQuotaBytes": quota, "bothWays": both_ways}
+        current_quota = before.backlog_quota_bytes if before else DEFAULT_BACKLOG_QUOTA_BYTES
+        quota_bytes = backlog_quota_bytes or current_quota
+        rule_metadata.write(key, backlog_quota_bytes=quota_bytes)
+        after = {"peer": peer, "backlogQuotaBytes": quota_bytes, "bothWays": both_ways}
         audit.record("replication.enable", scope, before=_describe(before), after=after)
 
     apply_rules(seconds=APPLY_SECONDS)
@@ -106,15 +107,17 @@ def resume(*, scope: SettingScope, peer: str, skip_rejected: bool = False) -> No
 @transaction.atomic
 def acknowledge_gaps(*, scope: SettingScope, peer: str) -> None:
     """Move the gaps of a scope from its status to the audit log."""
-    missed = links.delete_gaps(links.lock_in_scope(_lock(scope, peer)))
-    audit.record("replication.acknowledge_gaps", scope, before={"peer": peer, "messages": missed})
+    link_ids = links.lock_in_scope(_lock(scope, peer))
+    missed_by_cause = links.delete_gaps(link_ids)
+    audit.record("replication.acknowledge_gaps", scope, before={"peer": peer, "messages": missed_by_cause})
 
 
 def _write_paused(scope: SettingScope, peer: str, *, paused: bool) -> list[int]:
     """Change the rules in a scope. Lock its links and return their ids."""
     key = _lock(scope, peer)
     link_ids = links.lock_in_scope(key)
-    if not rule_metadata.write_paused(key, paused) and not link_ids:
+    rule_count = rule_metadata.write_paused(key, paused)
+    if not rule_count and not link_ids:
         raise ReplicationNotFound(resource=str(scope), peer=peer)
     return link_ids
 
@@ -149,7 +152,8 @@ def skip_rejected_messages(link_id: int) -> None:
     if link is None or not link.rejected:
         return
 
-    storage, name = get_storage(), subscription_name(link.peer.name)
+    storage = get_storage()
+    name = subscription_name(link.peer.name)
     rejections = {fields["segment_id"]: ReplicationRejected(**fields) for fields in link.rejected}
 
     with transaction.atomic():
@@ -192,8 +196,9 @@ def _measure(link: LinkRecord) -> int:
     oldest_ms = min([now_ms, *(lag.oldest_at_ms for lag in lags if lag.oldest_at_ms is not None)])
 
     usage = storage.usage(incarnation=link.incarnation, subscription=link.subscription)
-    pending = {lag.segment_id for lag in lags if lag.backlog}  # `usage` counts a drained log's last batch.
-    size_bytes = sum(cursor.bytes_ahead for cursor in usage if cursor.segment_id in pending)
+    # `usage` counts a drained log's last batch.
+    undrained_ids = {lag.segment_id for lag in lags if lag.backlog}
+    size_bytes = sum(cursor.bytes_ahead for cursor in usage if cursor.segment_id in undrained_ids)
 
     links.write_backlog(
         link.link_id,
@@ -209,7 +214,10 @@ def _enforce_quotas(incarnation: int) -> None:
     topic = topics.lock_incarnation(incarnation)
     for link in links.lock_for_topic(incarnation):
         excess_bytes = _measure(link) - link.backlog_quota_bytes
-        if excess_bytes > 0 and (dropped := _skip_oldest(link, excess_bytes)):
+        if excess_bytes <= 0:
+            continue
+
+        if dropped := _skip_oldest(link, excess_bytes):
             detail = f"The backlog exceeded its quota of {link.backlog_quota_bytes} bytes."
             record_gap(link.link_id, GapCause.DROPPED, messages=dropped, detail=detail)
             logger.warning("%d messages of %s will not reach %s. %s", dropped, topic.name, link.peer, detail)
@@ -229,9 +237,10 @@ def _skip_oldest(link: LinkRecord, size_bytes: int) -> int:
         max_batches=MAX_DROPPED_BATCHES,
     )
 
-    skipped = 0
+    skipped_count = 0
     for segment_id, ranges in sorted(oldest.items()):
-        key, end = SegmentKey(link.incarnation, segment_id), ranges[-1][1]
-        skipped += storage.count_visible(key, first=starts[segment_id], end=end)
+        key = SegmentKey(link.incarnation, segment_id)
+        _, end = ranges[-1]
+        skipped_count += storage.count_visible(key, first=starts[segment_id], end=end)
         storage.skip_to(key, subscription=link.subscription, position=end)
-    return skipped
+    return skipped_count

@@ -22,15 +22,16 @@ def observe_consumers(subscriptions: Sequence[SubscriptionRecord]) -> dict[int, 
         return {}
     consumers = count_consumers(list(records), {record.incarnation for record in records.values()})
 
-    changed = []
+    changed_ids = []
     for subscription_id, record in records.items():
-        has_consumers, term = subscription_id in consumers, record.activity.term
+        has_consumers = subscription_id in consumers
+        term = record.activity.term
         is_outbid = has_consumers and next_term(term, record.reports, had_consumers=True) != term
         if is_outbid or has_consumers != record.activity.has_consumers:
             standby_metadata.record_consumers(subscription_id, has_consumers=has_consumers)
-            changed.append(subscription_id)
+            changed_ids.append(subscription_id)
 
-    return records | standby_metadata.read_records(changed)
+    return records | standby_metadata.read_records(changed_ids)
 
 
 def store_report(
@@ -43,20 +44,24 @@ def store_report(
     activity: Activity | None,
 ) -> None:
     """Store what a peer has said about a subscription, if that is new."""
-    known = record.reports.get(lineage_id)
-    if known is None and status == "missing" and lineage_id not in record.partners:
+    last_report = record.reports.get(lineage_id)
+    if last_report is None and status == "missing" and lineage_id not in record.partners:
         return  # The peer has never had it.
 
-    if known and known.installation_id not in ("", installation_id):
+    if last_report and last_report.installation_id not in ("", installation_id):
         # A restore has given the peer a new id, under which it reports any conflict that remains.
-        progress_metadata.record_conflict(subscription_id, known.installation_id, "")
+        progress_metadata.record_conflict(subscription_id, last_report.installation_id, "")
 
-    if known and (known.status, known.installation_id, known.is_removed) == (status, installation_id, False):
+    if last_report and (last_report.status, last_report.installation_id, last_report.is_removed) == (
+        status,
+        installation_id,
+        False,
+    ):
         # During an upgrade, only one of the two links between the installations may carry the activity.
-        if known.activity and activity is None and known.is_recent(record.now_ms):
+        if last_report.activity and activity is None and last_report.is_recent(record.now_ms):
             return
-        is_same = _without_lag(known.activity) == _without_lag(activity)
-        if is_same and known.is_recent(record.now_ms, within_ms=REFRESH_MS):
+        is_same = _without_lag(last_report.activity) == _without_lag(activity)
+        if is_same and last_report.is_recent(record.now_ms, within_ms=REFRESH_MS):
             return
 
     report = PeerReport(status, activity, installation_id, record.now_ms)
@@ -83,6 +88,6 @@ def forget_peer(lineage_id: str, *, incarnations: Collection[int] | None = None)
         if incarnations is not None and record.incarnation not in incarnations:
             continue
 
-        known = record.reports.get(lineage_id, PeerReport())
-        standby_metadata.record_report(subscription_id, lineage_id, replace(known, is_removed=True))
-        progress_metadata.record_conflict(subscription_id, known.installation_id, "")
+        last_report = record.reports.get(lineage_id, PeerReport())
+        standby_metadata.record_report(subscription_id, lineage_id, replace(last_report, is_removed=True))
+        progress_metadata.record_conflict(subscription_id, last_report.installation_id, "")

@@ -1,4 +1,4 @@
-"""Keep replicated subscriptions in step across installations."""
+"""Keep replicated subscriptions in step across installations. See docs/design/replicated-subscriptions.md."""
 
 import logging
 import time
@@ -26,7 +26,7 @@ from scalable.domain.errors import (
 from scalable.domain.failover import Advance
 from scalable.domain.names import TopicName, validate_part
 from scalable.domain.ranges import Ranges, subtract_ranges
-from scalable.domain.replication import Origin, Pairing, Progress, reject_reserved
+from scalable.domain.replication import Origin, Pairing, Progress, SegmentScan, reject_reserved
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.dead_letters import REDRIVE_PREFIX
 from scalable.domain.subscriptions.standby import PeerStatus, Sharing
@@ -75,23 +75,24 @@ class ReplicationStatus(NamedTuple):
 
 def read_status(*, name: TopicName, subscription: str) -> ReplicationStatus:
     """Raises TopicNotFound, InvalidName or SubscriptionNotFound."""
-    found = subscription_metadata.find(
-        subscription_metadata.get_incarnation(name), validate_part(subscription, "subscription")
-    )
-    if found is None:
+    incarnation = subscription_metadata.get_incarnation(name)
+    record = subscription_metadata.find(incarnation, validate_part(subscription, "subscription"))
+    if record is None:
         raise SubscriptionNotFound(subscription=subscription)
-    state = progress_metadata.find_state(found.subscription_id)
+
+    subscription_id = record.subscription_id
+    state = progress_metadata.find_state(subscription_id)
     if state is None:
         return ReplicationStatus()
-    streams = progress_metadata.count_streams(found.subscription_id)
+
     return ReplicationStatus(
-        True,
-        state.created_by_peer,
-        state.exchanged_at_ms,
-        state.conflict or None,
-        streams,
-        is_truncated(found, state),
-        standby_metadata.read_sharing([found.subscription_id]).get(found.subscription_id),
+        replicated=True,
+        created_by_peer=state.created_by_peer,
+        exchanged_at_ms=state.exchanged_at_ms,
+        conflict=state.conflict or None,
+        origin_streams=progress_metadata.count_streams(subscription_id),
+        truncated=is_truncated(record, state),
+        sharing=standby_metadata.read_sharing([subscription_id]).get(subscription_id),
     )
 
 
@@ -117,57 +118,81 @@ def synchronize(subscription: SubscriptionRecord) -> None:
 
 
 def _synchronize(subscription: SubscriptionRecord) -> None:
-    """Plan without a lock. Drop the plan if a seek or another process has changed the state meanwhile."""
-    subscription_id, topic = subscription.subscription_id, TopicStreams(subscription.incarnation)
+    """Plan without a lock, because reading a payload can wait for Pulsar. Then apply the plan under the lock.
+
+    The plan is dropped if a seek or another process has changed the state meanwhile.
+    """
+    subscription_id = subscription.subscription_id
     state = progress_metadata.find_state(subscription_id)
     if state is None:
         return
+
+    topic = TopicStreams(subscription.incarnation)
     progress, scans, finished, cursors, acknowledged = collect(
         topic, subscription, state, topic.identify_within_budget
     )
-    load, is_queue = (
-        partial(progress_metadata.read, subscription_id),
-        subscription.type is SubscriptionType.QUEUE,
-    )
-    covered: dict[int, Ranges] = {}
+
+    covered_jobs: dict[int, Ranges] = {}
     targets: dict[int, int] = {}
-    if is_queue:
-        waiting = {
-            key: subtract_ranges([(scans[key].replay_end, cursor.stable_offset)], acknowledged[key])
-            for key, cursor in cursors.items()
+    if subscription.type is SubscriptionType.QUEUE:
+        waiting_jobs = {
+            segment_id: subtract_ranges(
+                [(scans[segment_id].replay_end, cursor.stable_offset)], acknowledged[segment_id]
+            )
+            for segment_id, cursor in cursors.items()
         }
-        covered = topic.find_covered(waiting, load)
+        covered_jobs = topic.find_covered(waiting_jobs, partial(progress_metadata.read, subscription_id))
     else:
-        busy = _find_busy(subscription, cursors)
-        unread = {
-            key: range(cursor.next_offset, cursor.stable_offset)
-            for key, cursor in cursors.items()
-            if cursor.next_offset >= scans[key].replay_end and key not in busy
-        }
-        positions, _ = topic.pass_covered(unread, load)
-        targets = {key: position for key, position in positions.items() if position > unread[key].start}
-    if not targets and not covered and (scans, finished) == (state.scans, state.finished):
+        targets = _find_targets(topic, subscription, cursors, scans)
+
+    has_new_scans = (scans, finished) != (state.scans, state.finished)
+    if not (targets or covered_jobs or has_new_scans):
         return
+
     with transaction.atomic():
         subscription_metadata.lock(subscription_id)
         current = progress_metadata.find_state(subscription_id)
         if current is None or (current.state_id, current.revision) != (state.state_id, state.revision):
             return
-        reached = _move_cursors(subscription, targets, cursors) if targets else {}
-        if covered:
-            reached = get_storage().follow_ranges(
-                incarnation=subscription.incarnation, subscription=subscription.name, ranges=covered
+
+        positions = _move_cursors(subscription, targets, cursors) if targets else {}
+        if covered_jobs:
+            positions = get_storage().follow_ranges(
+                incarnation=subscription.incarnation, subscription=subscription.name, ranges=covered_jobs
             )
-        if reached:
-            first_offsets = {key: cursors[key].next_offset for key in targets}
-            _record_advance(
-                subscription, first_offsets | {key: runs[0][0] for key, runs in covered.items() if runs}
-            )
+        if positions:
+            first_offsets = {segment_id: cursors[segment_id].next_offset for segment_id in targets}
+            first_offsets |= {segment_id: runs[0][0] for segment_id, runs in covered_jobs.items() if runs}
+            _record_advance(subscription, first_offsets)
+
         progress_metadata.merge(subscription_id, progress)
         progress_metadata.write_scans(subscription_id, scans, finished)
-    if reached:
+
+    if positions:
         schedule_measurement_on_commit(subscription.incarnation)
-        _report_drained(subscription, reached)
+        _report_drained(subscription, positions)
+
+
+def _find_targets(
+    topic: TopicStreams,
+    subscription: SubscriptionRecord,
+    cursors: Mapping[int, CursorBacklog],
+    scans: Mapping[int, SegmentScan],
+) -> dict[int, int]:
+    """Return the new positions of the stream cursors that the stored progress moves, by segment id."""
+    busy_ids = _find_busy(subscription, cursors)
+    unread = {}
+    for segment_id, cursor in cursors.items():
+        is_replaying = cursor.next_offset < scans[segment_id].replay_end
+        if not is_replaying and segment_id not in busy_ids:
+            unread[segment_id] = range(cursor.next_offset, cursor.stable_offset)
+
+    positions, _ = topic.pass_covered(unread, partial(progress_metadata.read, subscription.subscription_id))
+    return {
+        segment_id: position
+        for segment_id, position in positions.items()
+        if position > unread[segment_id].start
+    }
 
 
 def _find_busy(subscription: SubscriptionRecord, cursors: Mapping[int, CursorBacklog]) -> set[int]:
@@ -177,20 +202,22 @@ def _find_busy(subscription: SubscriptionRecord, cursors: Mapping[int, CursorBac
     segment, the ranges would follow each other's progress, and disturb their transactions and rejoins.
     """
     owned = subscription_metadata.ownerships(subscription.subscription_id, cursors).owned
-    sealed = {key for key, cursor in cursors.items() if cursor.terminated}
+    sealed_ids = {segment_id for segment_id, cursor in cursors.items() if cursor.terminated}
 
     return {
         key.segment_id
-        for key, each in owned.items()
-        if each.owner is not None and (key.segment_id in sealed or not key.is_whole)
+        for key, ownership in owned.items()
+        if ownership.owner is not None and (key.segment_id in sealed_ids or not key.is_whole)
     }
 
 
 def _move_cursors(
     subscription: SubscriptionRecord, targets: Mapping[int, int], cursors: Mapping[int, CursorBacklog]
 ) -> dict[int, int]:
-    busy = _find_busy(subscription, cursors)
-    positions = {key: each for key, each in targets.items() if key not in busy}
+    busy_ids = _find_busy(subscription, cursors)
+    positions = {
+        segment_id: position for segment_id, position in targets.items() if segment_id not in busy_ids
+    }
     return get_storage().follow(
         incarnation=subscription.incarnation, subscription=subscription.name, positions=positions
     )
@@ -205,11 +232,11 @@ def _record_advance(subscription: SubscriptionRecord, first_offsets: Mapping[int
 
 
 def _report_drained(subscription: SubscriptionRecord, positions: Mapping[int, int]) -> None:
-    ended = get_storage().find_ended(incarnation=subscription.incarnation, positions=positions)
+    ended_ids = get_storage().find_ended(incarnation=subscription.incarnation, positions=positions)
     if subscription.type is SubscriptionType.QUEUE:
-        for segment_id in ended:
+        for segment_id in ended_ids:
             events.publish(events.QueueChanged(subscription.subscription_id, segment_id))
-    elif ended:
+    elif ended_ids:
         reconcile_subscription(subscription_id=subscription.subscription_id)
 
 
@@ -232,7 +259,9 @@ class ProgressExchange:
         self._incarnation = incarnation
         self.has_subscriptions = False
         self._versions: dict[str, int] = {}
+        """The exchanged version of each subscription on both sides, by state id."""
         self._conflicts: dict[str, str] = {}
+        """Why the peer's last report could not be applied, by subscription name."""
 
     def run(
         self,
@@ -249,28 +278,41 @@ class ProgressExchange:
         """
         replicate_earlier_redrives(name, self._incarnation)
         topic = TopicStreams(self._incarnation)
-        ours = _build_report(
+        local_report = _build_report(
             topic, peer_lineage_id, self._versions, self._conflicts, with_activity=with_activity
         )
 
-        response = send(msgspec.to_builtins(ProgressRequest(report=ours, since=self._versions)))
+        response = send(msgspec.to_builtins(ProgressRequest(report=local_report, since=self._versions)))
         try:
-            theirs = msgspec.convert(response, ProgressReport)
+            peer_report = msgspec.convert(response, ProgressReport)
         except msgspec.ValidationError as error:
             raise MalformedBody(problem=f"the peer's progress report is invalid: {error}") from error
 
-        self._conflicts = _receive(name, topic, theirs, is_trusted=True)
-        self._remember(ours, theirs)
-        self.has_subscriptions = bool(ours.subscriptions) or any(each.create for each in theirs.subscriptions)
+        self._conflicts = _receive(name, topic, peer_report, is_trusted=True)
+        self._remember(local_report, peer_report)
+        is_copy_requested = any(entry.create for entry in peer_report.subscriptions)
+        self.has_subscriptions = bool(local_report.subscriptions) or is_copy_requested
 
-    def _remember(self, ours: ProgressReport, theirs: ProgressReport) -> None:
+    def _remember(self, local_report: ProgressReport, peer_report: ProgressReport) -> None:
+        peer_entries = {
+            entry.name: entry
+            for entry in peer_report.subscriptions
+            if entry.name not in peer_report.conflicts
+        }
+
         versions: dict[str, int] = {}
-        by_name = {each.name: each for each in theirs.subscriptions if each.name not in theirs.conflicts}
-        for local in ours.subscriptions:
-            remote = by_name.get(local.name)
+        for local in local_report.subscriptions:
+            remote = peer_entries.get(local.name)
+            if remote is None:
+                continue
+
             # If only one side is new, it has missed the other's earlier changes. Both then start again.
-            if remote and (local.state_id in self._versions) == (remote.state_id in self._versions):
-                versions |= {local.state_id: local.version, remote.state_id: remote.version}
+            is_local_new = local.state_id not in self._versions
+            is_remote_new = remote.state_id not in self._versions
+            if is_local_new == is_remote_new:
+                versions[local.state_id] = local.version
+                versions[remote.state_id] = remote.version
+
         self._versions = versions
 
 
@@ -279,7 +321,8 @@ def respond_to_exchange(*, name: TopicName, request: ProgressRequest, role: str)
 
     Raises TopicNotFound, TopicDeleted, InvalidName, SubscriptionReserved or an error of `authorize`.
     """
-    topic, report = TopicStreams(subscription_metadata.get_incarnation(name)), request.report
+    topic = TopicStreams(subscription_metadata.get_incarnation(name))
+    report = request.report
 
     authorize_source(
         name, topic.incarnation, report.lineage_id, role=role, installation_id=report.installation_id
@@ -299,10 +342,13 @@ def _build_report(
     *,
     with_activity: bool,
 ) -> ProgressReport:
-    timelines, entries = replication_progress.read_timelines(topic), []
-    replicated = [each for each in subscription_metadata.list_for_topic(topic.incarnation) if each.replicated]
-    records, activity = standby.observe_consumers(replicated), {}
+    timelines = replication_progress.read_timelines(topic)
+    subscriptions = subscription_metadata.list_for_topic(topic.incarnation)
+    replicated = [subscription for subscription in subscriptions if subscription.replicated]
+    records = standby.observe_consumers(replicated)
 
+    entries = []
+    activity = {}
     spare_ranges = REPORT_RANGES
     for subscription in replicated:
         synchronize(subscription)
@@ -320,11 +366,10 @@ def _build_report(
             max_streams=REPORT_STREAMS // len(replicated),
             max_ranges=max(spare_ranges // 2, REPORT_RANGES // len(replicated)),
         )
-        spare_ranges -= sum(each.size for each in changes.values())
+        spare_ranges -= sum(coverage.size for coverage in changes.values())
 
-        pairing = progress_metadata.read_pairing(
-            subscription.subscription_id
-        )  # It must be as new as the changes.
+        # Read the pairing last, because it must be as new as the changes.
+        pairing = progress_metadata.read_pairing(subscription.subscription_id)
         entries.append(
             SubscriptionProgress(
                 name=subscription.name,
@@ -359,25 +404,31 @@ def _receive(
     A registered peer's response is trusted. A request can acknowledge only the messages of its sender.
     """
     conflicts = {}
-    local = {each.name: each for each in subscription_metadata.list_for_topic(topic.incarnation)}
-    entries = {entry.name: entry for entry in report.subscriptions}
+    subscriptions = {
+        record.name: record for record in subscription_metadata.list_for_topic(topic.incarnation)
+    }
 
     for entry in report.subscriptions:
         reject_reserved(validate_part(entry.name, "subscription"))
-        if entry.create and entry.name not in local:
+        if entry.create and entry.name not in subscriptions:
             try:
-                local[entry.name] = _create(name, topic, entry)
+                subscriptions[entry.name] = _create(name, topic, entry)
             except (InvalidParameter, LimitExceeded, Throttled) as error:
                 conflicts[entry.name] = f"The peer cannot create the subscription. {error}"
-        if entry.name in local and (conflict := _pair(topic, local[entry.name], report.lineage_id, entry)):
-            conflicts[entry.name] = conflict
-        elif entry.name in local and entry.roles and not local[entry.name].roles:
-            roles.adopt(name, local[entry.name], entry.roles)
 
-    replicated = [subscription for subscription in local.values() if subscription.replicated]
+        local = subscriptions.get(entry.name)
+        if local is None:
+            continue
+        if conflict := _pair(topic, local, report.lineage_id, entry):
+            conflicts[entry.name] = conflict
+        elif entry.roles and not local.roles:
+            roles.adopt(name, local, entry.roles)
+
+    entries = {entry.name: entry for entry in report.subscriptions}
+    replicated = [subscription for subscription in subscriptions.values() if subscription.replicated]
     for subscription in replicated:
-        accepted = None if subscription.name in conflicts else entries.get(subscription.name)
-        _store(topic, subscription, report, accepted, is_trusted)
+        accepted_entry = None if subscription.name in conflicts else entries.get(subscription.name)
+        _store(topic, subscription, report, accepted_entry, is_trusted)
 
     _store_activity(replicated, report, {*conflicts, *report.conflicts})
     return conflicts
@@ -386,13 +437,13 @@ def _receive(
 def _store_activity(
     subscriptions: Sequence[SubscriptionRecord], report: ProgressReport, conflicts: Collection[str]
 ) -> None:
-    by_id = {subscription.subscription_id: subscription.name for subscription in subscriptions}
+    names = {subscription.subscription_id: subscription.name for subscription in subscriptions}
     statuses: dict[str, PeerStatus] = {entry.name: "shared" for entry in report.subscriptions}
     statuses.update(dict.fromkeys(conflicts, "conflict"))
     activity = {} if report.activity is UNSET else report.activity
 
-    for subscription_id, record in standby_metadata.read_records(by_id).items():
-        name = by_id[subscription_id]
+    for subscription_id, record in standby_metadata.read_records(names).items():
+        name = names[subscription_id]
         status = statuses.get(name, "missing")
         standby.store_report(
             subscription_id,
@@ -407,8 +458,8 @@ def _store_activity(
 @transaction.atomic
 def _create(name: TopicName, topic: TopicStreams, entry: SubscriptionProgress) -> SubscriptionRecord:
     topics.lock_row(topic.incarnation)
-    if found := subscription_metadata.find(topic.incarnation, entry.name):
-        return found
+    if existing := subscription_metadata.find(topic.incarnation, entry.name):
+        return existing
 
     created = lifecycle.create_subscription(
         name=name,
@@ -433,27 +484,30 @@ def _pair(
     if not subscription.replicated:
         return "The peer's subscription with this name is not replicated."
 
-    subscription_id, theirs = subscription.subscription_id, entry.pairing
+    subscription_id = subscription.subscription_id
     ours = progress_metadata.read_pairing(subscription_id)
+    theirs = entry.pairing
     if ours.has_replaced(theirs, topic.installation.lineage_id) or theirs.has_replaced(ours, lineage_id):
         return "One of the two subscriptions was recreated, and the other has the old progress."
     if ours.id != theirs.id and (ours.exclusive or theirs.exclusive):
         return "The two subscriptions were created separately, and one started after the earliest message."
+
     is_new_partner = theirs.id not in {ours.id, ours.partners.get(lineage_id)}
     if is_new_partner and set(subscription.roles) != set(entry.roles):
         # Otherwise any consumer could acknowledge a subscription's messages by using its name on a peer.
         return "The two subscriptions were created separately and have different roles."
 
-    if ours.partners.get(lineage_id) == theirs.id and ours.exclusive >= theirs.exclusive:
+    is_recorded = ours.partners.get(lineage_id) == theirs.id
+    becomes_exclusive = theirs.exclusive and not ours.exclusive
+    if is_recorded and not becomes_exclusive:
         return None
 
     with transaction.atomic():
         subscription_metadata.lock_many([subscription_id])
         ours = progress_metadata.read_pairing(subscription_id)
-        partners, exclusive = {**ours.partners, lineage_id: theirs.id}, ours.exclusive or theirs.exclusive
-        progress_metadata.write_pairing(
-            subscription_id, replace(ours, partners=partners, exclusive=exclusive)
-        )
+        partners = {**ours.partners, lineage_id: theirs.id}
+        pairing = replace(ours, partners=partners, exclusive=ours.exclusive or theirs.exclusive)
+        progress_metadata.write_pairing(subscription_id, pairing)
         cover_deleted(topic, subscription)
     return None
 
@@ -465,21 +519,34 @@ def _store(
     entry: SubscriptionProgress | None,
     is_trusted: bool,
 ) -> None:
-    subscription_id, peer = subscription.subscription_id, report.installation_id
-    state, timeline = progress_metadata.find_state(subscription_id), report.timelines.get(peer, 0)
+    """Store what a report says about one subscription. `entry` is None if that is missing or in conflict."""
+    subscription_id = subscription.subscription_id
+    state = progress_metadata.find_state(subscription_id)
     if state is None:
         return
-    if (conflict := report.conflicts.get(subscription.name, "")) != state.conflict:
+
+    peer = report.installation_id
+    conflict = report.conflicts.get(subscription.name, "")
+    if conflict != state.conflict:
         progress_metadata.record_conflict(subscription_id, peer, conflict)
+
     progress: Progress = decode_progress(entry.streams) if entry else {}
     if not is_trusted:
-        progress = {key: each for key, each in progress.items() if Origin.parse(key).installation_id == peer}
+        progress = {
+            stream: coverage
+            for stream, coverage in progress.items()
+            if Origin.parse(stream).installation_id == peer
+        }
+
+    timeline = report.timelines.get(peer, 0)
     if progress or state.peer_timelines.get(peer) != timeline:
         progress = replication_progress.limit_to_kept(topic, progress, report.timelines)
         progress = replication_progress.limit_to_written(topic, progress)
+        # The peer may not know that a third installation was restored.
         progress = replication_progress.limit_to_received(
-            topic, progress, lambda each: each not in (peer, topic.installation_id)
+            topic, progress, lambda installation_id: installation_id not in (peer, topic.installation_id)
         )
+
         with transaction.atomic():
             subscription_metadata.lock_many([subscription_id])
             if state := progress_metadata.find_state(subscription_id):
@@ -487,5 +554,6 @@ def _store(
                     topic, subscription_id, state, peer=peer, timeline=timeline
                 )
                 progress_metadata.merge(subscription_id, progress)
+
     if entry:
         progress_metadata.record_exchange(subscription_id)
